@@ -14,8 +14,6 @@ pub mod replay;
 pub mod route;
 pub mod validate_config;
 pub mod witness;
-#[cfg(test)]
-mod zz_program;
 
 use std::path::PathBuf;
 

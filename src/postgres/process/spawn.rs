@@ -130,8 +130,18 @@ fn child_of_parent(mut command: Command) -> Result<io::Result<ProcessId>, String
     })
 }
 
+/// The cause of an [`io::Error`] if the program ran, and had ended before the agent looked for it.
+#[derive(Debug, thiserror::Error)]
+#[error("it ended at once; its output says why")]
+struct EndedAtOnce;
+
 fn ended_at_once() -> io::Error {
-    io::Error::other("it ended at once; its output says why")
+    io::Error::other(EndedAtOnce)
+}
+
+/// True if the program of this error did run.
+pub fn has_ended_at_once(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|cause| cause.is::<EndedAtOnce>())
 }
 
 /// Returns the variable that shows PostgreSQL's programs that the pid in `postmaster.pid` is not a

@@ -84,12 +84,16 @@ impl LocalPostgres {
             let (began, stops) = (boottime(), self.stops.load(Ordering::Acquire));
             self.role_settings_due.store(false, Ordering::Release);
             let tried = self.settings();
-            let (started, postmaster) =
+            let (started, has_run, ended) =
                 match self.launch(tried.clone(), recovery.clone(), by, &[]).await {
-                    Ok(server) => (self.wait_until_ready(&server, by).await, Some(server)),
+                    Ok(Some(server)) => {
+                        let started = self.wait_until_ready(&server, by).await;
+                        (started, true, !server.is_alive())
+                    }
+                    Ok(None) => (Err(self.ended_during_start()), true, true),
                     Err(why) => {
                         self.enter(State::StartFailed);
-                        (Err(why), None)
+                        (Err(why), false, true)
                     }
                 };
             let why = match started {
@@ -101,12 +105,11 @@ impl LocalPostgres {
                 }
                 Err(why) => why,
             };
-            let ended = postmaster.as_ref().is_none_or(|server| !server.is_alive());
             // The WAL that a standby replays may require larger settings than its control file knew. Now the
             // control file contains them. Each attempt raises one of the settings, so the attempts end.
             // (PG-190)
             let again = failed.is_none()
-                && postmaster.is_some()
+                && has_run
                 && recovery != RecoverySettings::Primary
                 && ended
                 && self.limits(Deadline::in_ms(10_000)).await != before;
@@ -121,7 +124,7 @@ impl LocalPostgres {
                     Some(failed) if !by_itself => return Err(self.end_attempts(failed).await),
                     Some(failed) => failed,
                     None if !by_itself => return Err(why),
-                    None => self.plan_attempts(why, tried, postmaster.is_some(), by).await?,
+                    None => self.plan_attempts(why, tried, has_run, by).await?,
                 };
                 if !self.next_attempt(&mut attempts).await {
                     return Err(attempts.why);
@@ -173,13 +176,14 @@ impl LocalPostgres {
     }
 
     /// Writes the files and starts the postmaster; `more` are additional options for this start only.
+    /// `None`: the postmaster ran, and has ended already. On a busy machine a refused start is as quick as that.
     pub(in crate::postgres) async fn launch(
         &self,
         settings: Arc<Settings>,
         recovery: RecoverySettings,
         by: Deadline,
         more: &[String],
-    ) -> Result<Postmaster, PgError> {
+    ) -> Result<Option<Postmaster>, PgError> {
         let major = major_version(&settings.data_dir);
         if major == 0 {
             let why = format!("{} has no readable PG_VERSION", settings.data_dir.display());
@@ -239,14 +243,18 @@ impl LocalPostgres {
         let (parent, more) = ((self.hooks.parent)(), more.to_vec());
         let spawned =
             on_disk(move || spawn::postmaster(&settings, &parameters, &more, &parent)).await;
-        let id = match spawned {
-            Some(Ok(id)) => id,
-            Some(Err(why)) => {
-                return Err(Self::failed(OPERATION, format!("{}: {why}", self.program())));
-            }
-            None => return Err(PgError::Cancelled),
-        };
-        self.hold(id).ok_or_else(|| Self::failed(OPERATION, self.last_output("it ended at once")))
+        match spawned {
+            Some(Ok(id)) => Ok(self.hold(id)),
+            Some(Err(why)) if spawn::has_ended_at_once(&why) => Ok(None),
+            Some(Err(why)) => Err(Self::failed(OPERATION, format!("{}: {why}", self.program()))),
+            None => Err(PgError::Cancelled),
+        }
+    }
+
+    /// Records that the postmaster ended before it was ready, and returns the error with its last output.
+    pub(in crate::postgres) fn ended_during_start(&self) -> PgError {
+        self.enter(State::StartFailed);
+        Self::failed(OPERATION, self.last_output("PostgreSQL ended during its start"))
     }
 
     fn program(&self) -> String {
@@ -289,11 +297,7 @@ impl LocalPostgres {
         let mut last_try = began;
         loop {
             if !postmaster.is_alive() {
-                self.enter(State::StartFailed);
-                return Err(Self::failed(
-                    OPERATION,
-                    self.last_output("PostgreSQL ended during its start"),
-                ));
+                return Err(self.ended_during_start());
             }
             self.cancel.check()?;
             let status = PidFile::read(&settings.data_dir)

@@ -225,16 +225,22 @@ impl LocalPostgres {
             ];
             let server = self.launch(settings.clone(), recovery.clone(), by, &words).await?;
             self.reach(settings, RestoreStep::Recovering).await?;
-            match self.until_recovered(settings, &server).await {
-                Ok(Some(session)) => {
+            let recovered = match &server {
+                Some(server) => {
+                    self.until_recovered(settings, server).await.map(|session| (server, session))
+                }
+                None => Err(self.ended_during_start()),
+            };
+            match recovered {
+                Ok((server, Some(session))) => {
                     let by = Deadline::in_ms(60_000);
                     let set = users::set_superuser(&session, settings, by).await;
                     drop(session);
                     set.map_err(|why| Self::failed("setting the superuser's password", why))?;
-                    return self.end_recovered(&server).await;
+                    return self.end_recovered(server).await;
                 }
-                Ok(None) => {
-                    self.end_recovered(&server).await?;
+                Ok((server, None)) => {
+                    self.end_recovered(server).await?;
                     if std::mem::replace(&mut unlocked, true) {
                         let why = "no superuser of the restored backup may log in";
                         return Err(Self::failed(OPERATION, why));
@@ -247,7 +253,8 @@ impl LocalPostgres {
                     // The WAL requires larger settings than the backup knew. Now the control file contains
                     // them.
                     let grew = self.limits(Deadline::in_ms(10_000)).await != before;
-                    if !hot_standby || server.is_alive() || !grew || self.cancel.is_set() {
+                    let runs = server.is_some_and(|server| server.is_alive());
+                    if !hot_standby || runs || !grew || self.cancel.is_set() {
                         return Err(why);
                     }
                     tracing::info!(

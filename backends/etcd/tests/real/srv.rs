@@ -130,7 +130,9 @@ async fn dns_is_away_for_a_while() {
     etcd.kill_all();
     let lost = a.load(Freshness::Latest, Deadline::in_ms(2_500)).await;
     let text = lost.expect_err("nobody answers").to_string();
-    assert!(text.contains("DNS names no etcd") && text.contains("localhost"), "{text}");
+    // The server has the name from DNS, or by now the address that it advertises itself.
+    let server = format!(":{} ", etcd.client_ports()[0]);
+    assert!(text.contains("DNS names no etcd") && text.contains(&server), "{text}");
     etcd.start_all();
     etcd.ready().await;
     a.load(Freshness::Latest, soon()).await.expect("where it was");
