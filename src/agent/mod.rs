@@ -21,6 +21,7 @@ mod log_control;
 pub(crate) mod memory_trim;
 mod password_change;
 pub mod peers;
+mod problem_monitor;
 mod publisher;
 mod refused_change;
 mod routers;

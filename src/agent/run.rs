@@ -14,7 +14,7 @@ use crate::agent::publisher::Publisher;
 use crate::agent::routers::FollowingRouters;
 use crate::agent::systemd_watchdog;
 use crate::agent::systemd_watchdog::notify;
-use crate::agent::{dcs_factory, memory_trim, startup_checks};
+use crate::agent::{dcs_factory, memory_trim, problem_monitor, startup_checks};
 use crate::api::{self, Snapshot};
 use crate::config::{self, GuardMode, Local};
 use crate::guard::{GuardClient, NoGuard};
@@ -145,6 +145,8 @@ pub async fn run(
     let began = hathi_dcs::boottime();
     let seen = ports.postgres.observe(Deadline::in_ms(2_000)).await;
     publisher.observed(&seen, began);
+    let problem_task =
+        tokio::spawn(problem_monitor::run(postgres.clone(), snapshot.clone(), publisher.clone()));
 
     let (command, commands) = mpsc::channel(64);
     let (end_api, api_ends) = oneshot::channel::<()>();
@@ -207,7 +209,15 @@ pub async fn run(
     let _ = end_api.send(());
     // The API ends within its own grace period, and has delayed nothing before this line.
     let _ = serving.await;
-    let tasks = [watch_task, leader_task, password_task, signal_task, command_task, trim_task];
+    let tasks = [
+        watch_task,
+        leader_task,
+        password_task,
+        signal_task,
+        command_task,
+        trim_task,
+        problem_task,
+    ];
     for task in tasks.into_iter().chain(systemd_task) {
         task.abort();
     }

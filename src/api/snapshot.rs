@@ -10,6 +10,7 @@ use crate::api::pausing_routers::PausingRouters;
 use crate::ha::failsafe::promise::PromiseGuard;
 use crate::ha::model::handover::AnnouncedHandover;
 use crate::ha::model::observation::Observation;
+use crate::ha::model::problem::Problem;
 use crate::ha::model::settings::Settings;
 use crate::ha::model::status::LoopStatus;
 use crate::ha::model::task::PLANNED_DEMOTION;
@@ -99,6 +100,8 @@ pub struct Snapshot {
     pub unknown_slots: Vec<String>,
     /// The configured values that are not in force here, because this PostgreSQL refuses them. (REST-477)
     pub refused_settings: Vec<String>,
+    /// What needs an operator on this member. (REST-521)
+    pub problems: Vec<Problem>,
     /// The last view, however old it is; it outlives `view`. (REST-501)
     pub last_view: Option<Arc<ClusterView>>,
     /// The planned change of the leader that this member has announced. (REST-500)
@@ -150,6 +153,7 @@ impl Snapshot {
             awaited_passwords: Vec::new(),
             unknown_slots: Vec::new(),
             refused_settings: Vec::new(),
+            problems: Vec::new(),
             last_view: None,
             handover: None,
             completed_handover: None,

@@ -64,6 +64,7 @@ pub(super) const DEFAULTS: [(&str, &str); 58] = [
     ("postgresql.pg_ctl_timeout", "60"),
     ("postgresql.callback_timeout", "0"),
     ("postgresql.replica_method_timeout", "0"),
+    ("postgresql.script_timeout", "0"),
     ("postgresql.use_pg_rewind", "false"),
     ("postgresql.remove_data_directory_on_rewind_failure", "false"),
     ("postgresql.remove_data_directory_on_diverged_timelines", "false"),

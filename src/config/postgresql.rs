@@ -184,6 +184,7 @@ pub(super) fn shared(dynamic: &Reader<'_>, local: &Reader<'_>) -> Postgresql {
         pg_ctl_timeout: pick("pg_ctl_timeout").integer_u32(60),
         callback_timeout: pick("callback_timeout").integer_u32(0),
         replica_method_timeout: pick("replica_method_timeout").integer_u32(0),
+        script_timeout: pick("script_timeout").integer_u32(0),
         use_pg_rewind: legacy || pick("use_pg_rewind").flag(),
         remove_data_directory_on_rewind_failure: pick("remove_data_directory_on_rewind_failure")
             .flag(),

@@ -95,6 +95,8 @@ pub struct Postgresql {
     pub callback_timeout: u32,
     /// Seconds without progress after which a method that makes a replica is ended; 0: never. (CFG-510)
     pub replica_method_timeout: u32,
+    /// Seconds after which `pre_promote` and `before_stop` are ended; 0: never. (PG-621)
+    pub script_timeout: u32,
     pub use_pg_rewind: bool,
     pub remove_data_directory_on_rewind_failure: bool,
     pub remove_data_directory_on_diverged_timelines: bool,

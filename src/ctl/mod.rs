@@ -27,6 +27,7 @@ mod outcome;
 mod output;
 mod plan;
 mod replies;
+mod reported_problem;
 mod schedule;
 mod selection;
 mod status_line;

@@ -6,6 +6,7 @@
 
 use crate::postgres::process::subprocess::command_line;
 use crate::postgres::process::{ProcessId, descendants, kill};
+use crate::postgres::scripts::RunningScripts;
 use crate::postgres::server::{LocalPostgres, lock};
 use hathi_dcs::{Deadline, Role};
 use rustix::process::Signal;
@@ -84,11 +85,11 @@ impl QueuedCallbacks {
 
 /// Runs the waiting scripts one after the other. A script that exceeds `timeout` is ended as soon as
 /// another one waits.
-async fn work_off(queue: Arc<Mutex<QueuedCallbacks>>, timeout: Duration) {
+async fn work_off(queue: Arc<Mutex<QueuedCallbacks>>, timeout: Duration, listed: RunningScripts) {
     loop {
         let next = lock(&queue).next();
         let Some((action, command)) = next else { return };
-        let mut script = std::pin::pin!(run(action, command));
+        let mut script = std::pin::pin!(run(action, command, &listed));
         if tokio::time::timeout(timeout, &mut script).await.is_ok() {
             continue;
         }
@@ -110,7 +111,8 @@ async fn work_off(queue: Arc<Mutex<QueuedCallbacks>>, timeout: Duration) {
 }
 
 /// Runs one script to its end. If this future is dropped, the script is killed with all its descendants.
-async fn run(action: CallbackAction, mut command: Command) {
+async fn run(action: CallbackAction, mut command: Command, listed: &RunningScripts) {
+    let _running = listed.register(action.key());
     tracing::debug!(target: "hathi::postgres", action = action.key(), "callback");
     match command.spawn() {
         Ok(mut child) => {
@@ -221,10 +223,11 @@ impl LocalPostgres {
             | CallbackAction::Restart
             | CallbackAction::RoleChange => &self.callbacks.main,
         };
+        let listed = self.scripts.clone();
         if settings.callback_timeout > 0 {
             let timeout = Duration::from_secs(settings.callback_timeout.into());
             if lock(&scripts.queue).push(action, command) {
-                tokio::spawn(work_off(scripts.queue.clone(), timeout));
+                tokio::spawn(work_off(scripts.queue.clone(), timeout, listed));
             }
             return;
         }
@@ -236,7 +239,7 @@ impl LocalPostgres {
                 // Its `ProcessTreeGuard` kills the script. Wait until that is done.
                 let _ = previous.await;
             }
-            run(action, command).await;
+            run(action, command, &listed).await;
         }));
     }
 

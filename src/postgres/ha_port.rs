@@ -26,7 +26,7 @@ impl Postgres for LocalPostgres {
 
     fn set_role(&self, role: Role) {
         self.become_role(role);
-        self.follow_role();
+        self.apply_due_settings();
     }
 
     fn set_state(&self, state: State) {

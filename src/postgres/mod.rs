@@ -18,9 +18,11 @@ mod callbacks;
 pub mod config;
 pub mod data_dir;
 mod ha_port;
+mod problems;
 pub mod process;
 mod replication;
 mod running_server;
+mod scripts;
 mod server;
 mod sql;
 

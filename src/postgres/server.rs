@@ -2,6 +2,7 @@
 
 use crate::ha::model::effects::PgError;
 use crate::ha::model::observation::{DataDirContent, UnfinishedRewind};
+use crate::ha::model::problem::ProblemKind;
 use crate::postgres::callbacks::CallbackRunner;
 use crate::postgres::config::known_passwords::{AgentUser, KnownPasswords};
 use crate::postgres::config::last_start::StartMemory;
@@ -14,6 +15,7 @@ use crate::postgres::process::start_progress::StartProgress;
 use crate::postgres::process::subprocess::CancelSwitch;
 use crate::postgres::process::{self, Postmaster, ProcessId};
 use crate::postgres::replication::restore::RestoreStep;
+use crate::postgres::scripts::RunningScripts;
 use crate::postgres::sql::monitoring::MonitoringRow;
 use crate::postgres::sql::session::Session;
 use hathi_dcs::{CopyProgress, Deadline, Millis, PendingChange, Role, State, Timeline, boottime};
@@ -128,8 +130,8 @@ pub struct LocalPostgresState {
     pub(super) cancel: CancelSwitch,
     pub(super) callbacks: CallbackRunner,
     recovery: Mutex<Option<RecoverySettings>>,
-    /// The server runs with the settings of another role. (PG-392)
-    pub(super) role_settings_due: AtomicBool,
+    /// The server runs with the settings of another role, or its files lack a change. (PG-392, PG-622)
+    pub(super) settings_due: AtomicBool,
     /// Earlier results of `postgres -C`. (PG-454)
     pub(super) dry_runs: Mutex<super::config::parameter_check::TrialCache>,
     /// The warnings about refused parameters that were logged last.
@@ -175,6 +177,9 @@ pub struct LocalPostgresState {
     pub(super) archiver: tokio::sync::Mutex<()>,
     /// The last method that made no usable copy, and why. Cleared by a copy that succeeds. (PG-461)
     pub(super) copy_failure: Mutex<Option<String>>,
+    /// The operations whose last attempt failed, and why. (PG-620)
+    pub(super) failures: Mutex<BTreeMap<ProblemKind, String>>,
+    pub(super) scripts: RunningScripts,
 }
 
 /// The local PostgreSQL. Clones refer to the same server.
@@ -225,7 +230,7 @@ impl LocalPostgres {
             cancel: CancelSwitch::default(),
             callbacks: CallbackRunner::of(role),
             recovery: Mutex::new(None),
-            role_settings_due: AtomicBool::new(false),
+            settings_due: AtomicBool::new(false),
             dry_runs: Mutex::default(),
             logged_remarks: Mutex::default(),
             pg_controldata_output: Mutex::default(),
@@ -248,6 +253,8 @@ impl LocalPostgres {
             archives_left_over: AtomicBool::new(false),
             archiver: tokio::sync::Mutex::default(),
             copy_failure: Mutex::default(),
+            failures: Mutex::default(),
+            scripts: RunningScripts::default(),
         }));
         let settings = postgres.settings();
         postgres.disk_watch.monitor(settings.watch_disk.then(|| settings.data_dir.clone()));
@@ -307,11 +314,11 @@ impl LocalPostgres {
         }
     }
 
-    /// Sets the role, and with it the settings in use. [`LocalPostgres::follow_role`] puts them in force.
+    /// Sets the role, and with it the settings in use. [`LocalPostgres::apply_due_settings`] puts them in force.
     pub(super) fn become_role(&self, role: Role) {
         lock(&self.tracked).role = role;
         if self.change_start_memory(|memory| memory.take_role(role_of_settings(role))) {
-            self.role_settings_due.store(true, Ordering::Release);
+            self.settings_due.store(true, Ordering::Release);
         }
     }
 

@@ -22,6 +22,7 @@ mod outage;
 mod passwords;
 mod pause;
 mod planned;
+mod problems;
 mod records;
 mod releases;
 mod reload;

@@ -9,6 +9,7 @@ use crate::api::render::response_cache::RenderedResponses;
 use crate::api::render::status_document::{Positions, is_unlocked};
 use crate::api::routes::ApiContext;
 use crate::api::routes::read_request::{ReadRequest, readable_under};
+use crate::ha::model::problem::Problem;
 use crate::ha::model::settings::EMULATED_VERSION;
 use bytes::Bytes;
 use hathi_dcs::{Millis, Role, State, boottime, timestamp};
@@ -32,6 +33,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
                 let mut body = render(&prepared, now);
                 own(&prepared, now, &labels, &mut body);
                 prepared.snapshot.agent_metrics.render(&labels, &mut body);
+                render_problems(&prepared.snapshot.problems, &labels, &mut body);
                 context.http_metrics.render(&labels, &mut body);
                 body
             });
@@ -75,6 +77,17 @@ fn labels(prepared: &RenderedResponses) -> String {
     let escape = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
     let snapshot = &prepared.snapshot;
     format!("scope=\"{}\",name=\"{}\"", escape(&snapshot.scope), escape(snapshot.me.as_str()))
+}
+
+/// Adds one series for each problem that lasts. (REST-521)
+fn render_problems(problems: &[Problem], labels: &str, page: &mut String) {
+    if !problems.is_empty() {
+        page.push_str("# HELP hathi_problem 1 while this member has a problem of this kind.\n");
+        page.push_str("# TYPE hathi_problem gauge\n");
+    }
+    for problem in problems {
+        let _ = writeln!(page, "hathi_problem{{{labels},kind=\"{}\"}} 1", problem.kind.as_str());
+    }
 }
 
 /// Collects the lines of one node.

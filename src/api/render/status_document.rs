@@ -241,6 +241,9 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> M
     if let Some(why) = &seen.copy_failure {
         put("copy_failure", why.clone().into()); // REST-520
     }
+    if !snapshot.problems.is_empty() {
+        put("problems", json!(snapshot.problems)); // REST-521
+    }
     doc
 }
 

@@ -520,6 +520,7 @@ fn keys_of_postgresql_for_the_cluster() {
         ),
         // CFG-492
         ("callback_timeout", |it| shown(it.callback_timeout), "0", ("5", "5"), ("6", "6")),
+        ("script_timeout", |it| shown(it.script_timeout), "0", ("5", "5"), ("6", "6")),
         (
             "replica_method_timeout",
             |it| shown(it.replica_method_timeout),

@@ -12,9 +12,9 @@ mod records;
 use crate::ctl::connection::{Cluster, Context};
 use crate::ctl::logged_decision::{self, LoggedDecision, LoggedReason};
 use crate::ctl::outcome::{CtlError, Outcome};
-use crate::ctl::{schedule, selection};
+use crate::ctl::{reported_problem, schedule, selection};
 use chrono::{DateTime, Local, Utc};
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use hathi_dcs::{ClusterView, Member, MemberName};
 use http::Method;
 use serde::Serialize;
@@ -52,13 +52,21 @@ pub async fn run(context: &Context<'_>, arguments: &ExplainArguments) -> Result<
     let explained = loop {
         let view = cluster.view().await?;
         let members = named_members(&cluster, &view, arguments.member.as_deref())?;
-        let logs = join_all(members.iter().map(|member| decision_log(context, member))).await;
+        let logs = join_all(members.iter().map(|member| decision_log(context, member)));
+        // Members keep no problems of the past.
+        let asked = members.iter().filter(|_| at.is_none());
+        let (logs, problems) =
+            join(logs, join_all(asked.map(|member| problems(context, member)))).await;
         let named_logs = || members.iter().map(|member| &member.name).zip(&logs);
         let is_late = named_logs()
             .any(|(name, log)| log.as_ref().is_ok_and(|log| is_outdated(&view, name, log)));
         if at.is_some() || !is_late || began.elapsed() >= CATCH_UP {
             let explained = named_logs().map(|(name, log)| explain(&view, name, log, at));
-            break explained.collect::<Vec<Explanation>>();
+            let mut explained: Vec<Explanation> = explained.collect();
+            for (explanation, problems) in explained.iter_mut().zip(problems) {
+                explanation.notes.extend(problems);
+            }
+            break explained;
         }
         tokio::time::sleep(ASK_AGAIN).await;
     };
@@ -112,6 +120,14 @@ async fn decision_log(
     let answer = answer.map_err(|error| format!("it does not answer: {}", error.why))?;
     let log = answer.status.is_success().then(|| serde_json::from_slice(&answer.body).ok());
     log.flatten().ok_or_else(|| "it keeps no decisions, as members that run Patroni".to_owned())
+}
+
+/// Returns one line for each problem that a member reports now. (PG-620)
+async fn problems(context: &Context<'_>, member: &Member) -> Vec<String> {
+    let answer = context.members.quick(member, Method::GET, "patroni", None).await;
+    let status = answer.ok().and_then(|answer| serde_json::from_slice(&answer.body).ok());
+    let problems = status.iter().flat_map(reported_problem::of_status);
+    problems.map(|problem| format!("problem: {}; {}", problem.what, problem.advice)).collect()
 }
 
 /// Where an explanation comes from.

@@ -3,24 +3,18 @@
 //! Only a leader is judged: a former one may keep files that wait, which it archives when it leads again.
 
 use super::finding::{Check, Finding};
+use crate::ha::model::problem::ProblemKind;
+use crate::postgres::data_dir::archive_backlog::{self, ArchiveBacklog};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 /// How long a file may wait.
 const PATIENCE: Duration = Duration::from_secs(300);
 
-/// The files that PostgreSQL has marked for its archiver.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Waiting {
-    files: usize,
-    /// How long the oldest has waited.
-    longest: Duration,
-}
-
 /// Checks the marks. Blocks on the disk.
 pub fn check(data_dir: &Path, now: SystemTime) -> Option<Finding> {
-    match waiting(&data_dir.join("pg_wal/archive_status"), now) {
-        Ok(waiting) => judge(waiting),
+    match archive_backlog::read(data_dir, now) {
+        Ok(backlog) => judge(backlog),
         Err(why) => {
             let what = format!("what waits for the archive is unknown: {why}");
             Some(Finding::skipped(Check::Archive, data_dir.display(), what))
@@ -28,34 +22,10 @@ pub fn check(data_dir: &Path, now: SystemTime) -> Option<Finding> {
     }
 }
 
-fn waiting(marks: &Path, now: SystemTime) -> std::io::Result<Waiting> {
-    let mut waiting = Waiting::default();
-    let mut oldest = None;
-    for entry in std::fs::read_dir(marks)? {
-        let name = entry?.file_name();
-        if Path::new(&name).extension().is_some_and(|extension| extension == "ready") {
-            waiting.files += 1;
-            // The names of WAL files are in the order in which they were written.
-            if oldest.as_ref().is_none_or(|oldest| name < *oldest) {
-                oldest = Some(name);
-            }
-        }
-    }
-    // The archiver may have just finished it.
-    let since = oldest.and_then(|name| marks.join(name).metadata().ok()?.modified().ok());
-    waiting.longest = since.and_then(|since| now.duration_since(since).ok()).unwrap_or_default();
-    Ok(waiting)
-}
-
-fn judge(waiting: Waiting) -> Option<Finding> {
-    let Waiting { files, longest } = waiting;
-    (longest > PATIENCE).then(|| {
-        let what =
-            format!("{files} files of WAL wait, the oldest for {} min", longest.as_secs() / 60);
-        let advice =
-            "PostgreSQL's log tells why archive_command fails; until it works, WAL fills the disk";
-        Finding::error(Check::Archive, "archive", what, advice)
-    })
+fn judge(backlog: ArchiveBacklog) -> Option<Finding> {
+    let advice = ProblemKind::Archive.advice();
+    (backlog.longest > PATIENCE)
+        .then(|| Finding::error(Check::Archive, "archive", backlog.to_string(), advice))
 }
 
 #[cfg(test)]

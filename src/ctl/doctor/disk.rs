@@ -2,7 +2,8 @@
 
 use super::finding::{Check, Finding};
 use crate::ctl::plan;
-use rustix::fs::{stat, statvfs};
+use crate::ha::model::problem::ProblemKind;
+use crate::postgres::data_dir::disk_space;
 use std::path::Path;
 
 /// Percent of free space below which there is a finding.
@@ -11,30 +12,20 @@ const VERY_LOW: u64 = 3;
 
 /// Checks the file systems of the data directory and of `pg_wal`, which may be another one. Blocks on the disk.
 pub fn check(data_dir: &Path) -> Vec<Finding> {
-    let wal = data_dir.join("pg_wal");
-    // Only PostgreSQL's user can look into the data directory.
-    let device = |path: &Path| stat(path).ok().map(|found| found.st_dev);
-    let is_apart = device(&wal).is_some_and(|wal| device(data_dir) != Some(wal));
-    let paths = std::iter::once(data_dir).chain(is_apart.then_some(wal.as_path()));
-    let finding = |path: &Path| match statvfs(path) {
-        Ok(space) => {
-            // As `df`: what is reserved for root counts as used.
-            let used = space.f_blocks.saturating_sub(space.f_bfree);
-            let bytes = |blocks: u64| blocks.saturating_mul(space.f_frsize);
-            judge(path, bytes(space.f_bavail), bytes(used.saturating_add(space.f_bavail)))
-        }
+    let findings = disk_space::read(data_dir).into_iter().map(|(path, space)| match space {
+        Ok(space) => judge(&path, space.free, space.total),
         Err(why) => {
             let what = format!("the free space is unknown: {why}");
             Finding::skipped(Check::Disk, path.display(), what)
         }
-    };
-    paths.map(finding).collect()
+    });
+    findings.collect()
 }
 
 fn judge(path: &Path, free: u64, total: u64) -> Finding {
     let percent = free.saturating_mul(100).checked_div(total).unwrap_or(0);
     let what = format!("{percent} % free ({})", plan::size(free));
-    let advice = "free space or enlarge the disk: PostgreSQL stops when it cannot write WAL";
+    let advice = ProblemKind::DiskSpace.advice();
     match percent {
         0..VERY_LOW => Finding::error(Check::Disk, path.display(), what, advice),
         VERY_LOW..LOW => Finding::warning(Check::Disk, path.display(), what, advice),

@@ -5,6 +5,7 @@ use super::dcs::is_slow;
 use super::finding::{Check, Finding};
 use crate::ctl::connection::Context;
 use crate::ctl::dynamic_settings;
+use crate::ctl::reported_problem;
 use futures::future::join3;
 use hathi_dcs::{ClusterView, Member, MemberName};
 use http::{Method, StatusCode};
@@ -96,7 +97,10 @@ fn judge_one(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
         let what = format!("its REST API does not answer: {why}");
         return vec![Finding::error(Check::Member, name, what, advice)];
     }
-    let mut findings = Vec::new();
+    let problems = member.status.iter().flat_map(reported_problem::of_status);
+    let mut findings: Vec<Finding> = problems
+        .map(|problem| Finding::error(Check::Member, name, problem.what, problem.advice))
+        .collect();
     if member.is_alive == Some(false) {
         let advice = "its log tells what the loop waits for; restart the agent if nothing moves";
         findings.push(Finding::error(Check::Member, name, "its HA loop stands still", advice));
@@ -159,6 +163,13 @@ pub(super) mod tests {
         for (member, expected) in [
             (good.clone(), (Severity::Good, "all 1 members")),
             (slow, (Severity::Warning, "1500 ms on average")),
+            (
+                answered(
+                    "p1",
+                    json!({"problems": [{"kind": "new", "what": "no space", "advice": "free some"}]}),
+                ),
+                (Severity::Error, "no space"),
+            ),
             (
                 MemberFacts { status: Err("refused".into()), ..good.clone() },
                 (Severity::Error, "refused"),

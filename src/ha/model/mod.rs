@@ -9,6 +9,7 @@ pub mod handover;
 pub mod loop_state;
 pub mod observation;
 pub mod peers;
+pub mod problem;
 pub mod serde_help;
 pub mod settings;
 pub mod slots;

@@ -1,6 +1,7 @@
 //! Writes the configuration files, and puts changed settings in force. (PG-170 … PG-177, PG-240 …)
 
 use crate::ha::model::effects::PgError;
+use crate::ha::model::problem::ProblemKind;
 use crate::postgres::config::Settings;
 use crate::postgres::config::access_check::{AccessVerdict, lines_on_disk};
 use crate::postgres::config::postgresql_conf::{
@@ -36,9 +37,12 @@ impl LocalPostgres {
         let may = matches!(state, State::Running | State::Starting | State::Restarting);
         if !may || self.is_busy() || major_version(&settings.data_dir) == 0 {
             // The start writes the files; a missing data directory has none. (PG-106)
+            // A start that is under way may have written them already. (PG-622)
+            self.settings_due.fetch_or(may, Ordering::AcqRel);
             return Ok(());
         }
-        self.put_in_force().await
+        // The next observation repeats what failed. (PG-622)
+        self.put_in_force().await.inspect_err(|_| self.settings_due.store(true, Ordering::Release))
     }
 
     /// Writes the files, asks the running server about those that control logins, and reloads. (PG-545)
@@ -68,20 +72,20 @@ impl LocalPostgres {
         Ok(())
     }
 
-    /// Puts the settings of a new role in force, as far as a reload can, if the server runs; otherwise its start
+    /// Puts settings that are due in force, as far as a reload can, if the server runs; otherwise its start
     /// does. Works beside the caller, because the check of the settings must delay neither a cycle nor a promotion.
     /// (PG-392)
-    pub(in crate::postgres) fn follow_role(&self) {
+    pub(in crate::postgres) fn apply_due_settings(&self) {
         let may = self.state() == State::Running && !self.is_busy();
-        if !may || !self.role_settings_due.swap(false, Ordering::AcqRel) {
+        if !may || !self.settings_due.swap(false, Ordering::AcqRel) {
             return;
         }
         let postgres = self.clone();
         tokio::spawn(async move {
             if let Err(why) = postgres.put_in_force().await {
                 // The next observation repeats it.
-                postgres.role_settings_due.store(true, Ordering::Release);
-                postgres.say_once(format!("the settings of the new role are not in force: {why}"));
+                postgres.settings_due.store(true, Ordering::Release);
+                postgres.say_once(format!("the settings are not in force: {why}"));
             }
         });
     }
@@ -135,6 +139,13 @@ impl LocalPostgres {
         }
         let work = on_disk(move || write_all(&settings, &recovery, &parameters));
         let result = work.await.unwrap_or_else(|| Err("the agent is ending".into()));
+        match &result {
+            Ok(_) => self.forget_failure(ProblemKind::Configuration),
+            Err(why) => self.record_failure(
+                ProblemKind::Configuration,
+                format!("PostgreSQL's configuration cannot be written: {why}"),
+            ),
+        }
         result.map_err(|why| Self::failed(OPERATION, why))
     }
 

@@ -91,6 +91,7 @@ impl Settings {
             pg_ctl_timeout: shared.pg_ctl_timeout,
             callback_timeout: shared.callback_timeout,
             replica_method_timeout: shared.replica_method_timeout,
+            script_timeout: shared.script_timeout,
             use_pg_rewind: shared.use_pg_rewind,
             use_slots: now.cluster.use_slots,
             watch_disk: now.primary_disk_timeout > 0,

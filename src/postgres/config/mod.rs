@@ -142,6 +142,8 @@ pub struct Settings {
     pub callback_timeout: u32,
     /// Seconds without progress after which a method of `create_replica_methods` is ended; 0: never. (PG-602)
     pub replica_method_timeout: u32,
+    /// Seconds after which `pre_promote` and `before_stop` are ended; 0: never. (PG-621)
+    pub script_timeout: u32,
     pub use_pg_rewind: bool,
     pub use_slots: bool,
     /// The health of the disk is monitored. (HA-314)
@@ -228,6 +230,7 @@ impl Settings {
             pg_ctl_timeout: 60,
             callback_timeout: 0,
             replica_method_timeout: 0,
+            script_timeout: 0,
             use_pg_rewind: false,
             use_slots: true,
             watch_disk: false,

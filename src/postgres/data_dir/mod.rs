@@ -1,8 +1,10 @@
 //! The data directory: read as a whole, under a deadline, on a thread that may block. (PG-003 … PG-007)
 
+pub mod archive_backlog;
 pub mod atomic_files;
 pub mod control_file;
 pub mod disk_health;
+pub mod disk_space;
 pub mod preflight;
 pub mod preserved_files;
 pub mod start_requirements;

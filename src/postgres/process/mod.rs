@@ -4,6 +4,7 @@
 //! mistaken for it. Signals go through a pidfd if there is one. A zombie counts as dead.
 
 pub mod consistency;
+pub mod left_behind;
 pub mod listen_addresses;
 pub mod promote;
 pub mod replay_conflicts;

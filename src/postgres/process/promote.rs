@@ -6,7 +6,7 @@ use crate::postgres::callbacks::CallbackAction;
 use crate::postgres::config::postgresql_conf::RecoverySettings;
 use crate::postgres::data_dir::atomic_files::create_signal_file;
 use crate::postgres::process::Postmaster;
-use crate::postgres::process::subprocess::{SubprocessOptions, command_line};
+use crate::postgres::process::subprocess::SubprocessOptions;
 use crate::postgres::server::{LocalPostgres, on_disk};
 use hathi_dcs::{Deadline, Role, boottime};
 use rustix::process::Signal;
@@ -15,26 +15,10 @@ use std::time::Duration;
 
 const OPERATION: &str = "promote";
 
-/// Time after which the log names a script that delays the promotion.
-const SLOW_SCRIPT: Duration = Duration::from_secs(5);
-
 impl LocalPostgres {
     pub(in crate::postgres) async fn run_pre_promote(&self) -> Result<(), PgError> {
         let Some(text) = self.settings().pre_promote.clone() else { return Ok(()) };
-        let command = command_line("pre_promote", &text)?;
-        let script = SubprocessOptions::new("pre_promote").cancel(&self.cancel).success(command);
-        let mut script = std::pin::pin!(script);
-        let done = match tokio::time::timeout(SLOW_SCRIPT, &mut script).await {
-            Ok(done) => done,
-            Err(_) => {
-                tracing::warn!(
-                    target: "hathi::postgres",
-                    "the cluster has no primary while the script pre_promote runs, and the script has no time limit"
-                );
-                script.await
-            }
-        };
-        done.map(|_| ())
+        self.run_script(&text, SubprocessOptions::new("pre_promote").cancel(&self.cancel)).await
     }
 
     /// Requests the promotion as `pg_ctl promote` does (a file and a signal), and waits until the control
@@ -66,7 +50,7 @@ impl LocalPostgres {
         self.fire(CallbackAction::RoleChange); // PG-064
         // The recovery settings stay as they are until the end of the recovery: PostgreSQL still replays what the
         // archive has.
-        self.follow_role();
+        self.apply_due_settings();
         tokio::select! {
             promoted = self.wait_for_production(&postmaster, by) => promoted,
             never = self.end_replay_conflicts() => match never {},
@@ -103,8 +87,8 @@ impl LocalPostgres {
         self.become_role(Role::Primary);
         if !self.settings().by_role.is_empty() {
             // The files were written with the recovery settings of the standby. (PG-392)
-            self.role_settings_due.store(true, Ordering::Release);
-            self.follow_role();
+            self.settings_due.store(true, Ordering::Release);
+            self.apply_due_settings();
         }
     }
 

@@ -1,6 +1,7 @@
 //! Starts the server. (PG-020 … PG-032, PG-190)
 
 use crate::ha::model::effects::{PgError, StartMode, StartOutcome};
+use crate::ha::model::problem::ProblemKind;
 use crate::postgres::config::Settings;
 use crate::postgres::config::config_files::write_signal_files;
 use crate::postgres::config::last_start::StartMemory;
@@ -54,7 +55,11 @@ impl LocalPostgres {
         } else {
             self.callbacks.expect_start();
         }
-        self.start_with(recovery, State::Starting, by).await
+        let started = self.start_with(recovery, State::Starting, by).await;
+        if let Err(why @ PgError::Failed { .. }) = &started {
+            self.record_failure(ProblemKind::Start, why.to_string());
+        }
+        started
     }
 
     /// Starts the server with this recovery configuration; its state meanwhile is `state`.
@@ -82,7 +87,7 @@ impl LocalPostgres {
         loop {
             let before = self.limits(by).await;
             let (began, stops) = (boottime(), self.stops.load(Ordering::Acquire));
-            self.role_settings_due.store(false, Ordering::Release);
+            self.settings_due.store(false, Ordering::Release);
             let tried = self.settings();
             let (started, has_run, ended) =
                 match self.launch(tried.clone(), recovery.clone(), by, &[]).await {
@@ -349,6 +354,7 @@ impl LocalPostgres {
 
     /// Enters the state `running`, copies the configuration files, and runs the pending callback. (PG-030)
     pub(in crate::postgres) fn became_running(&self) {
+        self.forget_failure(ProblemKind::Start);
         self.enter(State::Running);
         self.note_start();
         self.save_passwords();

@@ -4,7 +4,7 @@ use crate::ha::model::effects::{StopMode, StopProgress, StopRequest};
 use crate::ha::model::observation::ControlState;
 use crate::postgres::callbacks::CallbackAction;
 use crate::postgres::process::stop_watcher::{StopPhase, StopWatcher};
-use crate::postgres::process::subprocess::{SubprocessOptions, command_line};
+use crate::postgres::process::subprocess::SubprocessOptions;
 use crate::postgres::process::{
     self, PidFile, Postmaster, children, descendants, is_auxiliary, title,
 };
@@ -305,14 +305,7 @@ impl LocalPostgres {
     async fn run_before_stop(&self, how: &StopRequest, postmaster: &Postmaster) {
         let Some(text) = self.settings().before_stop.clone() else { return };
         let by = how.immediate_at.map_or_else(|| Deadline::in_ms(NO_LIMIT_MS), Deadline);
-        let script = async {
-            match command_line("before_stop", &text) {
-                Ok(command) => {
-                    SubprocessOptions::new("before_stop").by(by).success(command).await.map(|_| ())
-                }
-                Err(why) => Err(why),
-            }
-        };
+        let script = self.run_script(&text, SubprocessOptions::new("before_stop").by(by));
         tokio::select! {
             result = script => if let Err(why) = result {
                 tracing::warn!(target: "hathi::postgres", "{why}");

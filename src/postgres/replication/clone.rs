@@ -8,6 +8,7 @@ use crate::postgres::data_dir::atomic_files::{remove_tree, rename_tree};
 use crate::postgres::data_dir::preflight::release;
 use crate::postgres::data_dir::preserved_files::PreservedFiles;
 use crate::postgres::data_dir::wal_dir;
+use crate::postgres::process::left_behind;
 use crate::postgres::process::subprocess::{LastProgress, SubprocessOptions, command_line};
 use crate::postgres::replication::bootstrap::option_word;
 use crate::postgres::replication::{restore, unfinished_copy};
@@ -16,6 +17,7 @@ use crate::postgres::sql::conninfo::{Conninfo, ServerAddress};
 use crate::postgres::sql::replication_protocol::ReplicationConnection;
 use crate::postgres::sql::session::ConnectTarget;
 use hathi_dcs::{Deadline, Role, State};
+use std::ffi::OsString;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::process::Command;
@@ -49,7 +51,7 @@ impl LocalPostgres {
         let _busy = self.busy();
         self.cancel.check()?;
         self.refuse_while_running(OPERATION).await?;
-        self.end_earlier_rewind(OPERATION).await?;
+        self.end_earlier_tools(OPERATION).await?;
         self.enter(State::CreatingReplica);
         self.become_role(Role::Replica);
         let settings = self.settings();
@@ -168,8 +170,7 @@ impl LocalPostgres {
             self.clear_wal_directory(settings, address).await?;
             let mut command = Command::new(settings.binary("pg_basebackup"));
             command
-                .arg(format!("--pgdata={}", settings.data_dir.display()))
-                .args(["-X", "stream"])
+                .args(basebackup_target(settings))
                 .arg(format!("--dbname={}", info.to_text(major)));
             command.args(&words).envs(settings.kerberos_service());
             if settings.replication.password.is_some() {
@@ -180,6 +181,7 @@ impl LocalPostgres {
                 .cancel(&self.cancel)
                 .idle_limit(&progress, idle_limit(settings))
                 .success(command);
+            let copy = self.mark_during(settings, copy);
             let options = Some(settings.basebackup.as_slice());
             match self.measured(Some(address), options, &progress, copy).await {
                 Ok(_) => return Ok(()),
@@ -199,6 +201,35 @@ impl LocalPostgres {
                 () = self.cancel.wait() => return Err(PgError::Cancelled),
             }
         }
+    }
+
+    /// Runs pg_basebackup, and marks its directory as unfinished, for an agent that is killed meanwhile. (PG-623)
+    ///
+    /// pg_basebackup demands an empty directory. It makes `pg_wal/archive_status` after that check.
+    async fn mark_during<T>(&self, settings: &Settings, copy: impl Future<Output = T>) -> T {
+        let has_begun = async {
+            loop {
+                let status = settings.data_dir.join("pg_wal/archive_status");
+                if on_disk(move || status.exists()).await == Some(true) {
+                    return;
+                }
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        let mut copy = std::pin::pin!(copy);
+        tokio::select! {
+            result = &mut copy => return result,
+            () = has_begun => {}
+        }
+        // Both end before the caller removes the mark.
+        tokio::join!(copy, self.mark_unfinished(settings)).0
+    }
+
+    /// Ends a pg_rewind or a pg_basebackup of an earlier agent. (PG-610, PG-623)
+    async fn end_earlier_tools(&self, what: &'static str) -> Result<(), PgError> {
+        self.end_earlier_rewind(what).await?;
+        let words = basebackup_target(&self.settings());
+        left_behind::end("pg_basebackup", words).await.map_err(|why| Self::failed(what, why))
     }
 
     /// Removes what an earlier copy left in the configured WAL directory. (PG-462)
@@ -343,7 +374,7 @@ impl LocalPostgres {
     pub(in crate::postgres) async fn delete_data_dir(&self) -> Result<(), PgError> {
         let _busy = self.busy();
         self.refuse_while_running("removing the data directory").await?;
-        self.end_earlier_rewind("removing the data directory").await?;
+        self.end_earlier_tools("removing the data directory").await?;
         self.close_session();
         self.become_role(Role::Uninitialized);
         let settings = self.settings();
@@ -351,6 +382,11 @@ impl LocalPostgres {
         tracing::info!(target: "hathi::postgres", "removing {}", settings.data_dir.display());
         self.clear_data_dir(&settings).await
     }
+}
+
+/// Returns the first words of pg_basebackup. They also identify a running one, whatever the program is called.
+fn basebackup_target(settings: &Settings) -> Vec<OsString> {
+    vec![format!("--pgdata={}", settings.data_dir.display()).into(), "-X".into(), "stream".into()]
 }
 
 /// Returns the time without progress after which a method is ended; zero: never. (PG-602)

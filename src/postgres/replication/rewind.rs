@@ -9,7 +9,7 @@ use crate::postgres::config::postgresql_conf::RecoverySettings;
 use crate::postgres::data_dir::major_version;
 use crate::postgres::data_dir::start_requirements::passfile_for;
 use crate::postgres::data_dir::unfinished_rewind;
-use crate::postgres::process;
+use crate::postgres::process::left_behind;
 use crate::postgres::process::single_user::restore_command;
 use crate::postgres::process::spawn::dead_postmaster;
 use crate::postgres::process::subprocess::SubprocessOptions;
@@ -17,19 +17,14 @@ use crate::postgres::replication::bootstrap::option_word;
 use crate::postgres::server::{LocalPostgres, on_disk};
 use crate::postgres::sql::conninfo::{Conninfo, ServerAddress};
 use hathi_dcs::Deadline;
-use rustix::process::Signal;
-use std::ffi::OsStr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::process::Command;
 
 const OPERATION: &str = "pg_rewind";
 /// The option before the address of the source. It also identifies a running pg_rewind, whatever the
 /// program is called.
 const SOURCE_OPTION: &str = "--source-server";
-/// Time limit in milliseconds for the end of a killed pg_rewind, which may wait for its disk.
-const REWIND_END_LIMIT_MS: u64 = 10_000;
 
 impl LocalPostgres {
     /// Runs pg_rewind. From before its first change until its success the data directory is marked, and
@@ -205,21 +200,8 @@ impl LocalPostgres {
         &self,
         what: &'static str,
     ) -> Result<(), PgError> {
-        let by = Deadline::in_ms(REWIND_END_LIMIT_MS);
-        loop {
-            let data_dir = self.settings().data_dir.clone();
-            let running = on_disk(move || {
-                let found = process::with_words(&[OsStr::new(SOURCE_OPTION), data_dir.as_os_str()]);
-                found.iter().for_each(|left| process::kill(*left, Signal::KILL));
-                found.first().copied()
-            });
-            let Some(left) = running.await.flatten() else { return Ok(()) };
-            if by.left().is_zero() {
-                let why = format!("an earlier pg_rewind does not end (process {})", left.pid);
-                return Err(Self::failed(what, why));
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let words = vec![SOURCE_OPTION.into(), self.settings().data_dir.clone().into()];
+        left_behind::end(OPERATION, words).await.map_err(|why| Self::failed(what, why))
     }
 
     /// Finishes the recovery of a standby that was killed. pg_rewind needs that, and cannot do it itself:

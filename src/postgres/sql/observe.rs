@@ -292,7 +292,7 @@ impl LocalPostgres {
             | State::Crashed => self.became_running(),
         }
         if !joining {
-            self.follow_role();
+            self.apply_due_settings();
             return;
         }
         let postgres = self.clone();
@@ -302,7 +302,7 @@ impl LocalPostgres {
             postgres.know_last_start(settings.clone()).await;
             if !is_primary && !settings.by_role.is_empty() {
                 // Only the HA loop knows whether this is the standby leader. (PG-392)
-                postgres.role_settings_due.store(true, Ordering::Release);
+                postgres.settings_due.store(true, Ordering::Release);
             } else if let Err(why) = postgres.apply_configuration().await {
                 tracing::error!(target: "hathi::postgres", "joining the running server: {why}");
             }

@@ -1,0 +1,60 @@
+//! Keeps the problems of this member up to date in the REST API and in the log. (PG-620)
+//!
+//! The monitor wakes with the snapshots that the cycles publish, so it needs no timer in an idle agent. No cycle waits
+//! for the monitor.
+
+use crate::agent::publisher::Publisher;
+use crate::api::Snapshot;
+use crate::ha::model::problem::Problem;
+use crate::postgres::LocalPostgres;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+/// Shortest time between two reads of the disk. Clients of `GET /patroni` cause many snapshots.
+const DISK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Runs until the task is aborted.
+pub async fn run(
+    postgres: LocalPostgres,
+    mut snapshots: watch::Receiver<Arc<Snapshot>>,
+    publisher: Arc<Publisher>,
+) {
+    // One read at a time: a disk that hangs holds one thread, and the other problems are still reported.
+    let mut reading = JoinSet::new();
+    let (mut of_disk, mut next_read) = (Vec::new(), Instant::now());
+    loop {
+        if reading.is_empty() && Instant::now() >= next_read {
+            let postgres = postgres.clone();
+            reading.spawn_blocking(move || postgres.disk_problems());
+        }
+        tokio::select! {
+            Some(read) = reading.join_next() => {
+                (of_disk, next_read) = (read.unwrap_or_default(), Instant::now() + DISK_INTERVAL);
+            }
+            Ok(()) = snapshots.changed() => {}
+            else => return,
+        }
+        let shown = snapshots.borrow_and_update().clone();
+        let mut problems = postgres.known_problems(&shown.postgres);
+        problems.extend_from_slice(&of_disk);
+        problems.sort_by_key(|problem| problem.kind);
+        if problems != shown.problems {
+            log_changes(&shown.problems, &problems);
+            publisher.change(|snapshot| snapshot.problems = problems);
+        }
+    }
+}
+
+/// Logs the beginning and the end of each kind of problem.
+fn log_changes(before: &[Problem], now: &[Problem]) {
+    let lacks =
+        |list: &[Problem], problem: &Problem| list.iter().all(|other| other.kind != problem.kind);
+    for Problem { kind, what, advice } in now.iter().filter(|problem| lacks(before, problem)) {
+        tracing::warn!(target: "hathi::postgres", "problem ({}): {what}; {advice}", kind.as_str());
+    }
+    for problem in before.iter().filter(|problem| lacks(now, problem)) {
+        tracing::info!(target: "hathi::postgres", "problem ({}) has ended", problem.kind.as_str());
+    }
+}

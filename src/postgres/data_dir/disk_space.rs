@@ -1,0 +1,29 @@
+//! The space that is left for the data directory and its WAL.
+
+use rustix::fs::{stat, statvfs};
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// The space of one file system in bytes, as `df` counts it: without what is reserved for root.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskSpace {
+    pub free: u64,
+    pub total: u64,
+}
+
+/// Measures the file system of the data directory, and that of `pg_wal` if it is another one. Blocks on the disk.
+pub fn read(data_dir: &Path) -> Vec<(PathBuf, io::Result<DiskSpace>)> {
+    let wal = data_dir.join("pg_wal");
+    // Only PostgreSQL's user can look into the data directory.
+    let device = |path: &Path| stat(path).ok().map(|found| found.st_dev);
+    let is_apart = device(&wal).is_some_and(|wal| device(data_dir) != Some(wal));
+    let paths = std::iter::once(data_dir).chain(is_apart.then_some(wal.as_path()));
+    paths.map(|path| (path.to_owned(), measure(path))).collect()
+}
+
+fn measure(path: &Path) -> io::Result<DiskSpace> {
+    let space = statvfs(path)?;
+    let used = space.f_blocks.saturating_sub(space.f_bfree);
+    let bytes = |blocks: u64| blocks.saturating_mul(space.f_frsize);
+    Ok(DiskSpace { free: bytes(space.f_bavail), total: bytes(used.saturating_add(space.f_bavail)) })
+}

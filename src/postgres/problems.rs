@@ -1,0 +1,87 @@
+//! Finds the problems of the local server that need an operator. (PG-620)
+
+use crate::ha::model::observation::{DataDirContent, Observation, ServerStatus};
+use crate::ha::model::problem::{Problem, ProblemKind};
+use crate::postgres::data_dir::archive_backlog;
+use crate::postgres::data_dir::disk_space::{self, DiskSpace};
+use crate::postgres::server::{LocalPostgres, lock};
+use hathi_dcs::State;
+use std::time::{Duration, SystemTime};
+
+/// Time for which WAL may wait for the archive. PostgreSQL tries a failed command again after a minute.
+const ARCHIVE_DELAY_LIMIT: Duration = Duration::from_secs(120);
+
+impl LocalPostgres {
+    /// Returns the problems that are known without an access to the disk. `seen`: the last observation.
+    pub fn known_problems(&self, seen: &Observation) -> Vec<Problem> {
+        let mut problems: Vec<Problem> =
+            lock(&self.failures).iter().map(|(kind, what)| Problem::new(*kind, what)).collect();
+        let mut add = |kind, what: String| problems.push(Problem::new(kind, &what));
+        if let DataDirContent::Inaccessible(why) = &seen.data_dir {
+            add(ProblemKind::DataDirectory, format!("the data directory cannot be read: {why}"));
+        }
+        // A server that is being stopped does not answer either.
+        if let (ServerStatus::Unresponsive(why), State::Running) = (&seen.server, seen.state) {
+            add(ProblemKind::Unresponsive, format!("PostgreSQL does not answer: {why}"));
+        }
+        if let Some(what) = self.scripts.describe_slow() {
+            add(ProblemKind::Script, what);
+        }
+        problems
+    }
+
+    /// Returns the problems of the free space and of the archive. Blocks on the disk.
+    pub fn disk_problems(&self) -> Vec<Problem> {
+        let data_dir = &self.settings().data_dir;
+        let space = disk_space::read(data_dir).into_iter().find_map(|(path, space)| {
+            let free_mb = space.ok().filter(is_almost_full)?.free >> 20;
+            let what = format!("the disk of {} has {free_mb} MB left", path.display());
+            Some(Problem::new(ProblemKind::DiskSpace, &what))
+        });
+        // A standby may keep marks from its time as the primary, on which no archiver works.
+        let backlog = self.is_primary().then(|| archive_backlog::read(data_dir, SystemTime::now()));
+        let backlog =
+            backlog.and_then(Result::ok).filter(|backlog| backlog.longest > ARCHIVE_DELAY_LIMIT);
+        let archive = backlog.map(|backlog| {
+            Problem::new(ProblemKind::Archive, &format!("the archive lags: {backlog}"))
+        });
+        space.into_iter().chain(archive).collect()
+    }
+
+    /// Records why an operation failed, until [`Self::forget_failure`].
+    pub(super) fn record_failure(&self, kind: ProblemKind, what: String) {
+        lock(&self.failures).insert(kind, what);
+    }
+
+    pub(super) fn forget_failure(&self, kind: ProblemKind) {
+        lock(&self.failures).remove(&kind);
+    }
+}
+
+/// True below 3 % of the disk, but never above PostgreSQL's default `max_wal_size`, and always below two WAL segments.
+fn is_almost_full(space: &DiskSpace) -> bool {
+    // Some network file systems report no size.
+    space.total > 0 && space.free < (space.total / 100 * 3).clamp(32 << 20, 1 << 30)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves PG-620 (the limit of the free space).
+    #[test]
+    fn the_limit_follows_the_size_of_the_disk() {
+        for (free_mb, total_mb, expected) in [
+            (31, 200, true),
+            (33, 200, false),
+            (299, 10_000, true),
+            (301, 10_000, false),
+            (1_023, 4_000_000, true),
+            (1_025, 4_000_000, false),
+            (0, 0, false),
+        ] {
+            let space = DiskSpace { free: free_mb << 20, total: total_mb << 20 };
+            assert_eq!(is_almost_full(&space), expected, "{free_mb} of {total_mb} MB");
+        }
+    }
+}

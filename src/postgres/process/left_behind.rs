@@ -1,0 +1,33 @@
+//! Ends a tool that has outlived its agent, and would write into the next data directory. (PG-610, PG-623)
+
+use crate::postgres::process;
+use crate::postgres::server::on_disk;
+use hathi_dcs::Deadline;
+use rustix::process::Signal;
+use std::ffi::OsString;
+use std::time::Duration;
+
+/// Time limit in milliseconds for the end of a killed process, which may wait for its disk.
+const END_LIMIT_MS: u64 = 10_000;
+
+/// Kills all processes that have each of these words on their command line, and waits for their end.
+///
+/// # Errors
+/// A line that names the `tool` and the process that still runs. The data directory must not be used then.
+pub async fn end(tool: &str, words: Vec<OsString>) -> Result<(), String> {
+    let by = Deadline::in_ms(END_LIMIT_MS);
+    loop {
+        let words = words.clone();
+        let running = on_disk(move || {
+            let found =
+                process::with_words(&words.iter().map(OsString::as_os_str).collect::<Vec<_>>());
+            found.iter().for_each(|left| process::kill(*left, Signal::KILL));
+            found.first().copied()
+        });
+        let Some(left) = running.await.flatten() else { return Ok(()) };
+        if by.left().is_zero() {
+            return Err(format!("an earlier {tool} does not end (process {})", left.pid));
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}

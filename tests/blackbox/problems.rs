@@ -1,0 +1,294 @@
+//! Faults around PostgreSQL that only an operator can mend. The member reports each one, its agent goes on, and the work
+//! continues when the cause is gone.
+
+use crate::{SETTLED, options};
+use hathi_test_support::process::{alive, belonging_to, pause_pid, signal_pid};
+use hathi_test_support::{Cluster, Store, osuser, rest, sql};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+/// Two nodes on etcd, of which none runs yet.
+async fn two_nodes(dcs: Value) -> Cluster {
+    let mut options = options(Store::Etcd { members: 1 });
+    (options.nodes, options.dcs) = (2, dcs);
+    Cluster::prepare(options).await
+}
+
+/// Starts all agents, makes the first node the leader, and writes a row that must survive.
+async fn start(cluster: &mut Cluster) {
+    (0..cluster.nodes.len()).for_each(|i| cluster.start_agent(i));
+    let leader = cluster.healthy(SETTLED).await;
+    sql::query(cluster.nodes[leader].pg(), "CREATE TABLE kept AS SELECT 7").await.expect("a table");
+    for i in 0..cluster.nodes.len() {
+        shows(cluster, i, "TABLE kept", "7").await;
+    }
+    if leader != 0 {
+        assert_eq!(switch_over(cluster, leader, 0).await, 200, "{}", cluster.report());
+        cluster.healthy(SETTLED).await;
+    }
+}
+
+async fn switch_over(cluster: &Cluster, from: usize, to: usize) -> u16 {
+    let order = json!({"leader": cluster.nodes[from].name, "candidate": cluster.nodes[to].name});
+    cluster.send(from, "POST", "/switchover", order).await.expect("an answer").status
+}
+
+async fn shows(cluster: &Cluster, i: usize, query: &str, expected: &str) {
+    let probe = || async {
+        let value = sql::value(cluster.nodes[i].pg(), query).await?;
+        if value == expected { Ok(()) } else { Err(value) }
+    };
+    cluster.wait(query, SETTLED, probe).await;
+}
+
+async fn configure(cluster: &Cluster, postgresql: Value) {
+    let probe = || async {
+        let answer = cluster.send(1, "PATCH", "/config", json!({"postgresql": postgresql})).await?;
+        if answer.status == 200 { Ok(()) } else { Err(answer.body) }
+    };
+    cluster.wait("a change of /config", SETTLED, probe).await;
+}
+
+/// Waits until `/patroni`, the metrics, `explain` and the log of a node report a problem with these words.
+async fn reports(cluster: &Cluster, i: usize, kind: &str, words: &str) {
+    let has = |text: String, part: &str| if text.contains(part) { Ok(()) } else { Err(text) };
+    let probe = || async {
+        has(cluster.get(i, "/patroni").await?.json()["problems"].to_string(), words)?;
+        has(cluster.get(i, "/metrics").await?.body, &format!("kind=\"{kind}\"}} 1"))?;
+        let mut explain = tokio::process::Command::new(cluster.hathi());
+        explain.args(["ctl", "-c"]).arg(cluster.nodes[i].yaml());
+        let output =
+            explain.args(["explain", &cluster.nodes[i].name]).output().await.expect("hathi ctl");
+        let text = String::from_utf8_lossy(&output.stdout);
+        let is_told = text.lines().any(|line| line.contains("problem: ") && line.contains(words));
+        if is_told { Ok(()) } else { Err(format!("{output:?}")) }
+    };
+    cluster.wait(&format!("the problem {kind}"), SETTLED, probe).await;
+    cluster.logged(i, &format!("problem ({kind}): ")).await;
+}
+
+/// Waits until all members work, have the row and report nothing. Returns the leader.
+async fn recovers(cluster: &Cluster) -> usize {
+    for i in 0..cluster.nodes.len() {
+        let probe = || async {
+            let status = cluster.get(i, "/patroni").await?.json();
+            status.get("problems").map_or(Ok(()), |problems| Err(problems.to_string()))
+        };
+        cluster.wait("no problems", SETTLED, probe).await;
+        shows(cluster, i, "TABLE kept", "7").await;
+    }
+    cluster.healthy(SETTLED).await
+}
+
+fn succeeds(command: &mut Command) {
+    assert!(command.status().expect("the program starts").success(), "{command:?}");
+}
+
+/// A file system of 256 MB. Only this thread and its children see it, so a killed test leaves no mount behind.
+struct SmallDisk(PathBuf);
+
+impl SmallDisk {
+    /// Mounts it in place of a node's directory, and keeps the node's file. The agent's log stays on the other disk.
+    fn under(cluster: &Cluster, i: usize) -> Self {
+        let node = &cluster.nodes[i];
+        let file = fs::read(node.yaml()).expect("the node's file");
+        // SAFETY: the call takes no pointers, and leaves the file descriptors shared.
+        assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNS) }, 0, "this test needs root");
+        succeeds(Command::new("mount").args(["--make-rprivate", "/"]));
+        succeeds(
+            Command::new("mount")
+                .args(["-t", "tmpfs", "-o", "size=256m,mode=755", "tmpfs"])
+                .arg(&node.dir),
+        );
+        osuser::give(&node.dir);
+        fs::write(node.yaml(), file).expect("the node's file");
+        std::os::unix::fs::symlink(node.dir.with_extension("log"), node.log()).expect("a link");
+        Self(node.dir.clone())
+    }
+
+    fn fill(&self) {
+        let mut ballast = File::create(self.0.join("ballast")).expect("a file");
+        let full = std::io::copy(&mut std::io::repeat(1), &mut ballast).expect_err("a full disk");
+        assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
+    }
+
+    fn free(&self) {
+        fs::remove_file(self.0.join("ballast")).expect("the ballast");
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+/// Proves PG-620, PG-622 and REST-521 (a full disk).
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_disk_of_the_primary_is_full() {
+    let mut cluster = two_nodes(json!({})).await;
+    let disk = SmallDisk::under(&cluster, 0);
+    start(&mut cluster).await;
+    let postmaster = cluster.nodes[0].postmaster();
+    // A checkpoint needs space, and the one after a promotion may still be under way.
+    sql::query(cluster.nodes[0].pg(), "CHECKPOINT").await.expect("a checkpoint");
+    disk.fill();
+    reports(&cluster, 0, "disk_space", "0 MB left").await;
+    disk.free();
+    assert_eq!((recovers(&cluster).await, cluster.nodes[0].postmaster()), (0, postmaster));
+
+    disk.fill();
+    configure(&cluster, json!({"parameters": {"work_mem": "7MB"}})).await;
+    cluster.kill_postmaster(0);
+    reports(&cluster, 0, "start", "start failed").await;
+    cluster.another_leader(0, SETTLED).await;
+    disk.free();
+    assert_eq!(recovers(&cluster).await, 1);
+    shows(&cluster, 0, "SHOW work_mem", "7MB").await;
+}
+
+/// Proves PG-620 where the embedded store shares the full disk: the other two members are a majority.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_disk_of_the_embedded_store_is_full() {
+    let mut cluster = Cluster::prepare(options(Store::Raft)).await;
+    let disk = SmallDisk::under(&cluster, 0);
+    start(&mut cluster).await;
+    sql::query(cluster.nodes[0].pg(), "CHECKPOINT").await.expect("a checkpoint");
+    disk.fill();
+    // The entry is larger than the rest of the log's last page.
+    configure(
+        &cluster,
+        json!({"parameters": {"work_mem": "7MB", "test.padding": "x".repeat(9000)}}),
+    )
+    .await;
+    reports(&cluster, 0, "disk_space", "0 MB left").await;
+    reports(&cluster, 0, "configuration", "No space left").await;
+    disk.free();
+    shows(&cluster, 0, "SHOW work_mem", "7MB").await;
+    assert_eq!(recovers(&cluster).await, 0, "{}", cluster.report());
+    // A write needs the vote of the first member now.
+    cluster.kill_node(2);
+    configure(&cluster, json!({"parameters": {"work_mem": "9MB"}})).await;
+}
+
+fn set_mode(path: &Path, mode: u32) {
+    fs::set_permissions(path, Permissions::from_mode(mode)).expect("the mode");
+}
+
+/// Proves PG-620 (the archive, a server that answers nothing, permissions) and PG-622.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn archive_server_and_permissions_fail_in_turn() {
+    let parameters = json!({"archive_mode": "on", "archive_command": "test ! -e ../no-archive"});
+    let mut cluster = two_nodes(json!({"postgresql": {"parameters": parameters}})).await;
+    start(&mut cluster).await;
+    let (node, data) = (&cluster.nodes[0], cluster.nodes[0].data());
+
+    let switch_wal = "SELECT pg_walfile_name(pg_switch_wal()) FROM pg_create_restore_point('test')";
+    fs::write(node.dir.join("no-archive"), "").expect("a file");
+    sql::query(node.pg(), switch_wal).await.expect("a new segment");
+    for mark in fs::read_dir(data.join("pg_wal/archive_status")).expect("the marks").flatten() {
+        let earlier = SystemTime::now() - Duration::from_secs(3 * 3600);
+        // A checkpoint may have removed an old mark.
+        let _ = File::open(mark.path()).and_then(|mark| mark.set_modified(earlier));
+    }
+    reports(&cluster, 0, "archive", "the oldest for 18").await;
+    fs::remove_file(node.dir.join("no-archive")).expect("the file");
+    sql::query(node.pg(), switch_wal).await.expect("a new segment");
+    assert_eq!(recovers(&cluster).await, 0);
+
+    set_mode(&data.join("postgresql.conf"), 0o400);
+    set_mode(&data, 0o500);
+    configure(&cluster, json!({"parameters": {"work_mem": "5MB"}})).await;
+    reports(&cluster, 0, "configuration", "Permission denied").await;
+    set_mode(&data, 0o700);
+    shows(&cluster, 0, "SHOW work_mem", "5MB").await;
+
+    let postmaster = cluster.nodes[1].postmaster().expect("a postmaster");
+    pause_pid(postmaster);
+    reports(&cluster, 1, "unresponsive", "does not answer").await;
+    signal_pid(postmaster, Signal::CONT);
+    assert_eq!(recovers(&cluster).await, 0);
+
+    set_mode(&data, 0);
+    reports(&cluster, 0, "data_directory", "Permission denied").await;
+    cluster.another_leader(0, SETTLED).await;
+    set_mode(&data, 0o700);
+    assert_eq!(recovers(&cluster).await, 1);
+}
+
+/// Proves PG-620 (scripts) and PG-621.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scripts_do_not_end() {
+    let mut cluster = two_nodes(json!({})).await;
+    let flag = |cluster: &Cluster, i: usize, script: &str| cluster.nodes[i].dir.join(script);
+    for i in 0..2 {
+        let waits = |script| {
+            json!(format!(
+                "sh -c 'while test -e {}; do sleep 0.2; done'",
+                flag(&cluster, i, script).display()
+            ))
+        };
+        cluster.change_file(i, |file| {
+            file["postgresql"]["pre_promote"] = waits("pre_promote");
+            file["postgresql"]["before_stop"] = waits("before_stop");
+            file["postgresql"]["callbacks"] = json!({"on_role_change": waits("on_role_change")});
+        });
+    }
+    start(&mut cluster).await;
+    let hold = |i, script| fs::write(flag(&cluster, i, script), "").expect("a file");
+
+    let held = [(1, "pre_promote"), (0, "on_role_change")];
+    held.iter().for_each(|(i, script)| hold(*i, script));
+    let operator = async {
+        for (i, script) in held {
+            reports(&cluster, i, "script", script).await;
+            fs::remove_file(flag(&cluster, i, script)).expect("the file");
+        }
+    };
+    assert_eq!(tokio::join!(switch_over(&cluster, 0, 1), operator).0, 200);
+    assert_eq!(recovers(&cluster).await, 1);
+
+    configure(&cluster, json!({"script_timeout": 3, "parameters": {"work_mem": "6MB"}})).await;
+    for i in 0..2 {
+        shows(&cluster, i, "SHOW work_mem", "6MB").await;
+    }
+    let stopped = cluster.nodes[1].postmaster();
+    hold(1, "before_stop");
+    hold(0, "pre_promote");
+    let order = json!({"leader": cluster.nodes[1].name, "candidate": cluster.nodes[0].name});
+    let answer =
+        rest::request("POST", cluster.nodes[1].rest(), "/switchover", Some(&order), SETTLED);
+    assert_eq!(answer.await.expect("an answer").status, 503, "{}", cluster.report());
+    assert_eq!(recovers(&cluster).await, 1);
+    assert_ne!(cluster.nodes[1].postmaster(), stopped);
+}
+
+/// Proves PG-623.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_agent_is_killed_during_a_base_backup() {
+    let mut cluster = two_nodes(json!({})).await;
+    cluster.start_agent(0);
+    cluster.wait("a leader", SETTLED, || cluster.looks_healthy(0)).await;
+    cluster.change_file(1, |file| file["postgresql"]["basebackup"] = json!({"max-rate": "32k"}));
+    cluster.start_agent(1);
+    let mark = cluster.nodes[1].data().join("hathi.unfinished_copy");
+    cluster
+        .wait("the mark", SETTLED, || async { mark.metadata().map_err(|why| why.to_string()) })
+        .await;
+    cluster.kill_agent(1);
+    let is_copy = |pid: &u32| {
+        fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"pg_basebackup\n")
+    };
+    let copies: Vec<u32> =
+        belonging_to(&cluster.nodes[1].dir).into_iter().filter(is_copy).collect();
+    assert!(!copies.is_empty(), "{}", cluster.report());
+    cluster.change_file(1, |file| file["postgresql"]["basebackup"] = json!({}));
+    cluster.start_agent(1);
+    cluster.healthy(SETTLED).await;
+    assert!(!mark.exists() && !copies.into_iter().any(alive));
+}
