@@ -68,7 +68,11 @@ async fn a_command_can_be_interrupted() {
     question.shows(&["Aborted!"]).await;
 
     let wait = Terminal::start(&cluster, "demote-cluster demo --host 10.0.0.9 --force", &[]).await;
-    wait.shows(&[" cluster is unlocked: False, leader role: primary"]).await;
+    wait.shows(&[
+        "writes stop until the cluster is promoted again",
+        " cluster is unlocked: False, leader role: primary",
+    ])
+    .await;
     wait.press("C-c").await;
     assert_eq!(wait.ended().await, 1);
     wait.shows(&["The change is stored: demo goes on with its demotion", "Aborted!"]).await;

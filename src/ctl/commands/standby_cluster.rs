@@ -4,6 +4,7 @@ use crate::ctl::connection::{Cluster, Context};
 use crate::ctl::console::Console;
 use crate::ctl::ongoing_operation::OngoingOperation;
 use crate::ctl::outcome::{CtlError, Outcome};
+use crate::ctl::plan::{self, PlannedOperation};
 use crate::ctl::{cluster_table, replies};
 use chrono::Local;
 use futures::StreamExt;
@@ -56,6 +57,7 @@ struct RoleChange<'a> {
     verb: &'static str,
     /// `demotion`, `promotion`
     noun: &'static str,
+    operation: PlannedOperation<'a>,
     /// The role of the leader afterwards.
     role: Role,
     /// The new value of `standby_cluster`.
@@ -85,6 +87,7 @@ pub async fn demote(
     let change = RoleChange {
         verb: "demote",
         noun: "demotion",
+        operation: PlannedOperation::ClusterDemotion,
         role: Role::StandbyLeader,
         standby_cluster: Value::Object(section),
         cluster_name: arguments.cluster_name.as_deref(),
@@ -102,6 +105,7 @@ pub async fn promote(
     let change = RoleChange {
         verb: "promote",
         noun: "promotion",
+        operation: PlannedOperation::ClusterPromotion,
         role: Role::Primary,
         standby_cluster: Value::Null,
         cluster_name: arguments.cluster_name.as_deref(),
@@ -126,6 +130,7 @@ async fn change_role(context: &Context<'_>, change: &RoleChange<'_>) -> Result<O
     }
     console.say("Current cluster topology");
     cluster_table::print_pretty(console, name, &view);
+    plan::show(context, &view, change.operation, change.force).await;
     let question = format!("Are you sure you want to {verb} {name} cluster?");
     if !change.force && !console.confirm(&question).await? {
         return Err(CtlError::refused(format!("Aborted cluster {noun}")));

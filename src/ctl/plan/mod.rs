@@ -30,6 +30,10 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 pub const FORBIDDEN_BY_TAGS: &str =
     "its tags forbid it to lead (nofailover, or failover_priority 0)";
 
+/// The actions that change the role of the whole cluster, as `--json` names them.
+const CLUSTER_DEMOTION: &str = "demotion";
+const CLUSTER_PROMOTION: &str = "promotion";
+
 /// An operation that has a plan.
 #[derive(Clone, Copy, Debug)]
 pub enum PlannedOperation<'a> {
@@ -37,6 +41,10 @@ pub enum PlannedOperation<'a> {
     LeaderChange(&'a SwitchoverRequest),
     /// A restart of these members.
     Restart(&'a [&'a Member]),
+    /// The cluster becomes a standby cluster.
+    ClusterDemotion,
+    /// A standby cluster begins to accept writes.
+    ClusterPromotion,
 }
 
 /// Shows the plan to people and to readers of `--json`. Scripts that read `patronictl` see nothing of it: it goes to
@@ -226,6 +234,17 @@ impl Plan {
                 plan.next_leader = next_leaders(view, request, &plan.candidates);
                 plan.earlier_write_stops = write_stop::of_switchovers(&logs);
             }
+            PlannedOperation::ClusterDemotion => {
+                // The leader may release its lock, and takes part in the race for it. (HA-116)
+                let request = SwitchoverRequest { switchover: true, failover: Failover::default() };
+                plan.action = CLUSTER_DEMOTION;
+                plan.candidates = candidates(view, &request, reports);
+                plan.next_leader.extend(next_leaders(view, &request, &plan.candidates));
+            }
+            PlannedOperation::ClusterPromotion => {
+                plan.action = CLUSTER_PROMOTION;
+                plan.other_receivers.clear();
+            }
             PlannedOperation::Restart(members) => {
                 let is_restarted =
                     |name: &MemberName| members.iter().any(|member| member.name == *name);
@@ -285,6 +304,9 @@ impl Plan {
                 true => format!(
                     "synchronous standbys that restart: {standbys}; commits may wait for another one"
                 ),
+                false if self.action == CLUSTER_DEMOTION => {
+                    format!("synchronous standbys: {standbys}; a standby cluster has none")
+                }
                 false => {
                     format!("synchronous standbys: {standbys}; the next leader chooses them anew")
                 }
@@ -309,6 +331,13 @@ impl Plan {
     fn write_stop(&self) -> Option<String> {
         let longest = self.earlier_write_stops.iter().copied().fold(0.0, f64::max);
         Some(match (&self.leader, self.earlier_write_stops.as_slice()) {
+            _ if self.action == CLUSTER_DEMOTION => {
+                "writes stop until the cluster is promoted again".to_owned()
+            }
+            _ if self.action == CLUSTER_PROMOTION => {
+                "writes begin here; stop or demote the remote primary first, or both accept writes"
+                    .to_owned()
+            }
             (None, _) if self.action == "restart" => return None,
             (None, _) => "writes are stopped already: the cluster has no leader".to_owned(),
             (Some(_), []) => {
@@ -529,6 +558,29 @@ mod tests {
         assert!(
             told.contains(&"  writes are stopped already: the cluster has no leader".to_owned())
         );
+    }
+
+    /// Proves CTL-370 (demote-cluster and promote-cluster).
+    #[test]
+    fn a_new_role_of_the_cluster_is_told() {
+        let view = view("a", &json!({ "synchronous_mode": true }));
+        let lines = |operation| Plan::new(&view, operation, &reports([9; 4])).lines();
+        let told = lines(PlannedOperation::ClusterDemotion);
+        assert_eq!(
+            told[..2],
+            ["Plan of the demotion:", "  next leader: a or b, whichever is first"]
+        );
+        assert_eq!(
+            told[5..],
+            [
+                "  synchronous standbys: b; a standby cluster has none",
+                "  connections for replication that end: audit (streaming)",
+                "  writes stop until the cluster is promoted again",
+            ]
+        );
+        let told = lines(PlannedOperation::ClusterPromotion);
+        assert_eq!(told[..2], ["Plan of the promotion:", "  next leader: a"]);
+        assert!(told[3].contains("stop or demote the remote primary first"), "{told:?}");
     }
 
     /// Proves CTL-370 (a restart).
