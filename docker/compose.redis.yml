@@ -142,6 +142,15 @@ services:
     volumes:
     - ./haproxy.cfg:/usr/local/etc/haproxy/haproxy.cfg:ro
 
+  # Tells HAProxy of each change at once. Without it HAProxy's own checks do that, about a second later.
+  route:
+    <<: *node
+    command: [route, /etc/hathi/route.yml]
+    network_mode: service:haproxy
+    healthcheck: {disable: true}
+    volumes:
+    - ./route.yml:/etc/hathi/route.yml:ro
+
 volumes:
   node1:
   node2:

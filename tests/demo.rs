@@ -96,7 +96,7 @@ async fn leader(demo: &Demo) -> Result<String, String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_demo_cluster_recovers_from_failures() {
-    let mut demo = Demo::start(&["--nodes", "3"]);
+    let mut demo = Demo::start(&["--nodes", "3", "--haproxy"]);
     assert_eq!(demo.members().len(), 3);
     let first = demo.document["leader"].as_str().expect("a leader").to_owned();
     for member in demo.members() {
@@ -118,6 +118,15 @@ async fn the_demo_cluster_recovers_from_failures() {
         if now == first { Err(format!("{now} still leads")) } else { Ok(()) }
     });
     taken.await.unwrap_or_else(|e| panic!("{e}"));
+
+    // The demo's client goes on through HAProxy.
+    let balancer = serde_json::json!({"postgresql": demo.document["haproxy"]});
+    let mut writes = "0".to_owned();
+    for _ in 0..2 {
+        let more = format!("SELECT writes FROM demo_writes WHERE writes > {writes}");
+        let seen = wait::until("more writes", PATIENCE, || select(&demo, &balancer, &more)).await;
+        writes = seen.unwrap_or_else(|e| panic!("{e}"));
+    }
 
     // A killed agent is started again.
     let agent = number(&old["agent_pid"]);

@@ -74,5 +74,6 @@ fn document(layout: &ClusterLayout, watch: &ClusterWatch) -> Value {
             "replication": {"username": REPLICATION_USER, "password": layout.replication_password}
         },
         "url": layout.url(),
+        "haproxy": layout.balancer.as_ref().map(|at| json!({"host": "127.0.0.1", "port": at.port})),
     })
 }

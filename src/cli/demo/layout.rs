@@ -3,6 +3,7 @@
 //! started.
 
 use crate::cli::demo::DemoArgs;
+use crate::cli::demo::balancer::{self, BalancerPlan};
 use crate::cli::demo::program;
 use crate::cli::demo::program::RunAs;
 use anyhow::{Context, bail, ensure};
@@ -47,6 +48,7 @@ impl NodePlan {
 pub struct ClusterLayout {
     pub dir: PathBuf,
     pub nodes: Vec<NodePlan>,
+    pub balancer: Option<BalancerPlan>,
     pub store: String,
     pub password: String,
     pub replication_password: String,
@@ -72,8 +74,15 @@ impl ClusterLayout {
         let bin_dir = program::postgres_bin_dir(args.bin_dir.as_deref())?;
         let run_as = program::run_as()?;
         let ports = ports(args)?;
+        let haproxy = args.haproxy.then(balancer::find_haproxy).transpose()?;
         let (dir, made) = directory(args.dir.as_deref())?;
+        let balancer = haproxy.zip(ports.last()).map(|(program, port)| BalancerPlan {
+            program,
+            dir: dir.join("haproxy"),
+            port: *port,
+        });
         let mut layout = Self {
+            balancer,
             dir,
             nodes: Vec::new(),
             store: if args.etcd.is_some() { "etcd3" } else { "raft" }.to_owned(),
@@ -112,16 +121,26 @@ impl ClusterLayout {
                 "{}: the path is too long for PostgreSQL's unix sockets; choose a shorter --dir",
                 node.dir.display()
             );
-            std::fs::create_dir(&node.dir)
-                .with_context(|| format!("{} cannot be created", node.dir.display()))?;
-            self.give(&node.dir)?;
-            let file = node.file();
-            std::fs::write(&file, self.yaml(i, bin_dir, args.etcd.as_deref()))
-                .with_context(|| format!("{} cannot be written", file.display()))?;
-            set_private(&file)?;
-            self.give(&file)?;
+            self.create_directory(&node.dir)?;
+            self.write_private(&node.file(), &self.yaml(i, bin_dir, args.etcd.as_deref()))?;
         }
-        Ok(())
+        self.balancer.iter().try_for_each(|balancer| self.create_directory(&balancer.dir))
+    }
+
+    fn create_directory(&self, dir: &Path) -> anyhow::Result<()> {
+        std::fs::create_dir(dir).with_context(|| format!("{} cannot be created", dir.display()))?;
+        self.give(dir)
+    }
+
+    /// Writes a file that only the cluster's user may read.
+    ///
+    /// # Errors
+    /// One line that names the file.
+    pub fn write_private(&self, file: &Path, text: &str) -> anyhow::Result<()> {
+        std::fs::write(file, text)
+            .with_context(|| format!("{} cannot be written", file.display()))?;
+        set_private(file)?;
+        self.give(file)
     }
 
     /// Returns the text of one node's file: a small, complete example of what an agent needs.
@@ -203,7 +222,12 @@ impl ClusterLayout {
         let removed = if self.made {
             std::fs::remove_dir_all(&self.dir)
         } else {
-            self.nodes.iter().try_for_each(|n| std::fs::remove_dir_all(&n.dir))
+            let of_balancer = self.balancer.iter().map(|balancer| &balancer.dir);
+            self.nodes
+                .iter()
+                .map(|node| &node.dir)
+                .chain(of_balancer)
+                .try_for_each(std::fs::remove_dir_all)
         };
         removed.err().map(|_| self.dir.clone())
     }
@@ -249,11 +273,14 @@ fn directory(wanted: Option<&Path>) -> anyhow::Result<(PathBuf, bool)> {
 /// outgoing connections.
 const PORT_RANGE: std::ops::Range<u16> = 15430..31000;
 
-/// Chooses three ports for each node: PostgreSQL, REST, the embedded store.
+/// Chooses three ports for each node: PostgreSQL, REST, the embedded store. HAProxy's port follows, if it is wanted.
 fn ports(args: &DemoArgs) -> anyhow::Result<Vec<u16>> {
     let nodes = args.nodes;
     let from = |base: u16| -> Vec<u16> {
-        (0..nodes).flat_map(|i| [base + i, base + 10 + i, base + 20 + i]).collect()
+        (0..nodes)
+            .flat_map(|i| [base + i, base + 10 + i, base + 20 + i])
+            .chain(args.haproxy.then_some(base + 19))
+            .collect()
     };
     let usable = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).map(drop);
     let Some(base) = args.port_base else {

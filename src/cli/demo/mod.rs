@@ -6,6 +6,7 @@
 //! JSON document (`document`). The demo acts as an operator and is not a part of the cluster: the
 //! agents lead, follow and fail over without it.
 
+mod balancer;
 mod cluster_status;
 mod document;
 mod layout;
@@ -14,6 +15,7 @@ mod program;
 mod supervisor;
 mod view;
 mod watch;
+mod writer;
 
 use anyhow::Context;
 use std::io::IsTerminal;
@@ -35,8 +37,11 @@ pub struct DemoArgs {
     /// Use this etcd (host:port[,host:port...]) instead of the embedded store
     #[arg(long, value_name = "HOSTS")]
     pub etcd: Option<String>,
+    /// Put HAProxy and `hathi route` in front, and let a client write through them
+    #[arg(long)]
+    pub haproxy: bool,
     /// First port: PostgreSQL from here, the REST API from here + 10, the embedded store from
-    /// here + 20 [default: free ports]
+    /// here + 20, HAProxy at here + 19 [default: free ports]
     #[arg(long, value_name = "PORT")]
     pub port_base: Option<u16>,
     /// Directory of PostgreSQL's programs [default: the newest below /usr/lib/postgresql, or the PATH]
@@ -65,6 +70,8 @@ pub fn run(args: &DemoArgs) -> anyhow::Result<()> {
 async fn demo(args: &DemoArgs) -> anyhow::Result<()> {
     let mut end = EndSignals::listen()?;
     let layout = layout::ClusterLayout::prepare(args)?;
+    let balancer = layout.balancer.as_ref().map(|plan| balancer::Balancer::start(&layout, plan));
+    let balancer = balancer.transpose().inspect_err(|_| drop(layout.finish(false)))?;
     let mut supervisor = supervisor::Supervisor::start(&layout)?;
     let mut watch = watch::ClusterWatch::new(&layout);
     let outcome = if args.json {
@@ -77,6 +84,9 @@ async fn demo(args: &DemoArgs) -> anyhow::Result<()> {
     // The agents are stopped in any case. The first error is the one to report.
     if !args.json {
         println!("stopping {} agents and their PostgreSQL ...", layout.nodes.len());
+    }
+    if let Some(balancer) = balancer {
+        balancer.stop().await;
     }
     let stopped = supervisor.stop(&layout).await;
     let failed = outcome.is_err();

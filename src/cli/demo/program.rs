@@ -119,3 +119,18 @@ pub fn secret() -> anyhow::Result<String> {
     read.context("/dev/urandom cannot be read")?;
     Ok(raw.iter().map(|b| format!("{b:02x}")).collect())
 }
+
+/// Returns a command that runs as `user` and appends its output to `log`.
+///
+/// # Errors
+/// The log cannot be written.
+pub fn logged_command(program: &Path, log: &Path, user: Option<&RunAs>) -> anyhow::Result<Command> {
+    let out = std::fs::File::options().create(true).append(true).open(log);
+    let out = out.with_context(|| format!("{} cannot be written", log.display()))?;
+    let err = out.try_clone().context("a file handle cannot be duplicated")?;
+    let mut command = Command::new(program);
+    command.stdin(Stdio::null()).stdout(out).stderr(err);
+    // Ctrl-C in the terminal is for the demo, which then stops its processes in order.
+    become_user(&mut command, user).process_group(0);
+    Ok(command)
+}

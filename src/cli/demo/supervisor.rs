@@ -1,11 +1,11 @@
 //! Starts the demo's agents, restarts agents that were killed, and stops all of them in order.
 
 use crate::cli::demo::layout::{ClusterLayout, NodePlan};
-use crate::cli::demo::program::become_user;
+use crate::cli::demo::program::logged_command;
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
 /// Time before an agent is restarted, like systemd's RestartSec.
@@ -176,19 +176,9 @@ struct Commander {
 
 impl Commander {
     fn spawn(&self, node: &NodePlan) -> anyhow::Result<Child> {
-        let log = node.log();
-        let open = || {
-            let mut options = std::fs::File::options();
-            options.create(true).append(true).open(&log)
-        };
-        let out = open().with_context(|| format!("{} cannot be written", log.display()))?;
-        let err = out.try_clone().context("a file handle cannot be duplicated")?;
-        let mut command = Command::new(&self.program);
-        command.arg(node.file()).current_dir(&node.dir);
-        command.stdin(Stdio::null()).stdout(out).stderr(err);
-        // Ctrl-C in the terminal is for the demo, which then stops the agents in order.
-        command.process_group(0);
-        become_user(&mut command, self.run_as.as_ref())
+        logged_command(&self.program, &node.log(), self.run_as.as_ref())?
+            .arg(node.file())
+            .current_dir(&node.dir)
             .spawn()
             .with_context(|| format!("{} cannot be started", self.program.display()))
     }

@@ -44,7 +44,7 @@ pub async fn run(
             events.push_front(event);
         }
         events.truncate(MAX_EVENTS);
-        if let Err(e) = terminal.draw(|frame| draw(frame, layout, &watch.status, &events)) {
+        if let Err(e) = terminal.draw(|frame| draw(frame, layout, watch, &events)) {
             break Err(e).context("the terminal cannot be drawn on");
         }
         tokio::select! {
@@ -98,13 +98,15 @@ fn keys(is_over: Arc<AtomicBool>) -> mpsc::Receiver<ViewKey> {
 fn draw(
     frame: &mut Frame<'_>,
     layout: &ClusterLayout,
-    status: &ClusterStatus,
+    watch: &ClusterWatch,
     events: &VecDeque<HistoryEvent>,
 ) {
+    let status = &watch.status;
     let advice = advice(layout, status);
     let members = layout.nodes.len() as u16 + 2;
-    let [head, table, history, advice_area, foot] = Layout::vertical([
+    let [head, client, table, history, advice_area, foot] = Layout::vertical([
         Constraint::Length(1),
+        Constraint::Length(layout.balancer.is_some().into()),
         Constraint::Length(members),
         Constraint::Min(4),
         Constraint::Length(ADVICE_HEIGHT),
@@ -112,6 +114,13 @@ fn draw(
     ])
     .areas(frame.area());
     draw_head(frame, head, layout, status);
+    if let Some(balancer) = &layout.balancer {
+        let (port, writes, errors) = (balancer.port, watch.written.writes, watch.written.errors);
+        let line = format!(
+            "a client behind HAProxy (127.0.0.1:{port})   writes {writes}   errors {errors}"
+        );
+        frame.render_widget(Paragraph::new(line), client);
+    }
     draw_members(frame, table, layout, status);
     let height = history.height.saturating_sub(1) as usize;
     let lines: Vec<Line<'_>> = events
@@ -207,7 +216,8 @@ fn advice(layout: &ClusterLayout, status: &ClusterStatus) -> Vec<String> {
     let Some(node) = layout.nodes.iter().find(|n| n.name == leader.name) else { return lines };
     lines.push(format!(
         "psql postgresql://{SUPERUSER}:{}@127.0.0.1:{}/postgres",
-        layout.password, node.pg_port
+        layout.password,
+        layout.balancer.as_ref().map_or(node.pg_port, |balancer| balancer.port)
     ));
     if let Some(pid) = leader.postmaster {
         lines.push(format!("kill -9 {pid}   # {}'s PostgreSQL: another takes over", leader.name));

@@ -4,6 +4,7 @@
 use crate::cli::demo::cluster_status::{ClusterStatus, MemberStatus, from_cluster};
 use crate::cli::demo::layout::{ClusterLayout, NodePlan};
 use crate::cli::demo::supervisor::{ProcessChange, Supervisor};
+use crate::cli::demo::writer::{self, WriterStatus};
 use bytes::Bytes;
 use futures::future::join_all;
 use http_body_util::{BodyExt, Empty, Limited};
@@ -33,6 +34,9 @@ pub struct ClusterWatch {
     pub status: ClusterStatus,
     /// Number of observations in a row that each agent did not answer.
     silent: Vec<u32>,
+    writer: Option<tokio::sync::watch::Receiver<WriterStatus>>,
+    /// What the client behind HAProxy has seen, if there is one.
+    pub written: WriterStatus,
 }
 
 impl ClusterWatch {
@@ -43,6 +47,8 @@ impl ClusterWatch {
             client,
             status: ClusterStatus::default(),
             silent: vec![0; layout.nodes.len()],
+            writer: layout.balancer.as_ref().map(|balancer| writer::start(layout, balancer.port)),
+            written: WriterStatus::default(),
         }
     }
 
@@ -90,6 +96,10 @@ impl ClusterWatch {
         let now = ClusterStatus { members };
         events.extend(now.changes_since(&self.status));
         self.status = now;
+        if let Some(writer) = &self.writer {
+            let before = std::mem::replace(&mut self.written, writer.borrow().clone());
+            events.extend((before.event != self.written.event).then(|| self.written.event.clone()));
+        }
         let at = chrono::Local::now().format("%H:%M:%S").to_string();
         events.into_iter().map(|what| HistoryEvent { at: at.clone(), what }).collect()
     }
