@@ -1,9 +1,11 @@
 //! What clients behind HAProxy or PgBouncer notice of a new primary: hathi with `hathi route`, and Patroni with the
 //! checks of its own template for HAProxy.
 
+use crate::measure::{agents_of, percent_of_core};
 use crate::table::Table;
 use crate::{Contender, hathi_binary, options};
 use hathi_test_support::haproxy;
+use hathi_test_support::process::resident_kb;
 use hathi_test_support::sql::{self, SUPERUSER};
 use hathi_test_support::{
     Agent, Cluster, Haproxy, HaproxyOptions, Pgbouncer, PgbouncerOptions, Router, Store,
@@ -17,26 +19,29 @@ use std::time::{Duration, Instant};
 const CLIENTS: usize = 50;
 const PAUSE: Duration = Duration::from_millis(10);
 const PATIENCE: Duration = Duration::from_secs(120);
+const SWITCHOVERS: usize = 20;
+const IDLE_DURATION: Duration = Duration::from_secs(15);
 
 /// As `hathi route --config haproxy` has it.
 const RETRIES: &str = "    retries 100\n    option redispatch 1\n    timeout connect 100ms\n    server none 127.0.0.1:1 backup\n";
 
 const HAPROXY: Contender =
-    Contender { name: "haproxy+route", agent: Agent::Hathi, store: Store::Etcd { members: 1 } };
-const PGBOUNCER: Contender = Contender { name: "hathi-etcd", ..HAPROXY };
+    Contender { name: "hathi-etcd", agent: Agent::Hathi, store: Store::Etcd { members: 1 } };
+const PGBOUNCER: Contender = Contender { name: "pgbouncer", ..HAPROXY };
 const PATRONI: Contender =
     Contender { name: "patroni-etcd", agent: Agent::Patroni, store: Store::Etcd { members: 1 } };
 
 /// Measures all three and prints their medians.
 pub async fn compare(rounds: usize) {
     println!(
-        "\nclients behind HAProxy with `hathi route`, behind PgBouncer with it (hathi-etcd), and behind HAProxy"
+        "\nclients behind HAProxy with `hathi route` (hathi-etcd), behind PgBouncer with it, and behind HAProxy"
     );
     println!("with Patroni's own template (patroni-etcd)");
     let mut table = Table::new(rounds);
-    for who in [HAPROXY, PGBOUNCER, PATRONI] {
+    for who in [PGBOUNCER, HAPROXY, PATRONI] {
         eprintln!("{}: bootstrap", who.name);
         let mut options = options(who, &hathi_binary());
+        options.dcs["postgresql"] = json!({"parameters": {"max_connections": 100}});
         if who == PGBOUNCER {
             options.dcs["router_pause_timeout"] = json!(10);
         }
@@ -51,16 +56,24 @@ pub async fn compare(rounds: usize) {
                 "databases_file": pgbouncer.databases_file(),
                 "databases": ["postgres"],
             }});
-            let _router = Router::start(&cluster, &section);
+            let router = Router::start(&cluster, &section);
             measure(&cluster, who, pgbouncer.port, rounds, &mut table).await;
+            in_a_row(&cluster, who, pgbouncer.port, &mut table).await;
+            idle_router(&router, who, &mut table).await;
         } else {
             let servers = haproxy::of_cluster(&cluster);
             let more = if who == HAPROXY { RETRIES } else { "" };
             let options = HaproxyOptions { more, ..HaproxyOptions::new(servers) };
             let haproxy = Haproxy::start(&options).await;
             let section = json!({"haproxy": {"socket": haproxy.socket()}});
-            let _router = (who == HAPROXY).then(|| Router::start(&cluster, &section));
+            let router = (who == HAPROXY).then(|| Router::start(&cluster, &section));
             measure(&cluster, who, haproxy.ports[0], rounds, &mut table).await;
+            if let Some(router) = router {
+                cluster.healthy(PATIENCE).await;
+                idle_router(&router, who, &mut table).await;
+                drop((router, haproxy));
+                cost_of_checks(&cluster, who, &mut table).await;
+            }
         }
     }
     table.print();
@@ -74,12 +87,7 @@ async fn measure(cluster: &Cluster, who: Contender, port: u16, rounds: usize, ta
             clients.write(Instant::now()).await;
             let began = Instant::now();
             if is_planned {
-                let new = (old + 1) % cluster.nodes.len();
-                let order = json!({
-                    "leader": cluster.nodes[old].name, "candidate": cluster.nodes[new].name
-                });
-                let answer = cluster.send(old, "POST", "/switchover", order).await;
-                assert_eq!(answer.expect("an answer").status, 200);
+                switch_over(cluster, old).await;
             } else {
                 cluster.kill_postmaster(old);
             }
@@ -90,40 +98,99 @@ async fn measure(cluster: &Cluster, who: Contender, port: u16, rounds: usize, ta
             let pause = noticed.pause.as_secs_f64();
             table.add(who, &format!("{what}: longest time without a write, s"), pause);
             table.add(who, &format!("{what}: errors of {CLIENTS} clients"), noticed.errors as f64);
+            table.add(
+                who,
+                &format!("{what}: most errors of one client"),
+                noticed.errors_of_one as f64,
+            );
         }
     }
 }
 
-struct Noticed {
-    pause: Duration,
-    errors: usize,
+/// Moves the primary from `old` to the next member.
+pub async fn switch_over(cluster: &Cluster, old: usize) {
+    let new = (old + 1) % cluster.nodes.len();
+    let order = json!({"leader": cluster.nodes[old].name, "candidate": cluster.nodes[new].name});
+    let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
+    assert_eq!(answer.status, 200, "{}", answer.body);
 }
 
-/// Times of the acknowledged rows, and the number of errors.
-#[derive(Default)]
+/// Many switchovers under the same clients. The worst case counts.
+async fn in_a_row(cluster: &Cluster, who: Contender, port: u16, table: &mut Table) {
+    cluster.healthy(PATIENCE).await;
+    let clients = Clients::start(port);
+    clients.write(Instant::now()).await;
+    let began = Instant::now();
+    for _ in 0..SWITCHOVERS {
+        switch_over(cluster, cluster.healthy(PATIENCE).await).await;
+        clients.write(Instant::now()).await;
+    }
+    let noticed = clients.stop(began).await;
+    table.add(
+        who,
+        &format!("{SWITCHOVERS} switchovers: longest wait of a client, s"),
+        noticed.wait.as_secs_f64(),
+    );
+    table.add(who, &format!("{SWITCHOVERS} switchovers: errors"), noticed.errors as f64);
+}
+
+async fn idle_router(router: &Router, who: Contender, table: &mut Table) {
+    let pid = [router.process.pid()];
+    table.add(who, "idle router: % of a core", percent_of_core(&pid, IDLE_DURATION).await);
+    table.add(who, "idle router: resident, MB", resident_kb(&pid).expect("root") as f64 / 1024.0);
+}
+
+/// What the checks of `hathi route --config haproxy` cost one agent.
+async fn cost_of_checks(cluster: &Cluster, who: Contender, table: &mut Table) {
+    let options = HaproxyOptions {
+        checks: "inter 500ms fastinter 100ms fall 2 rise 1",
+        ..HaproxyOptions::new(haproxy::of_cluster(cluster))
+    };
+    let _haproxy = Haproxy::start(&options).await;
+    let percent = percent_of_core(&agents_of(cluster, 0), IDLE_DURATION).await;
+    table.add(who, "agent with 4 checks a second: % of a core", percent);
+}
+
+struct Noticed {
+    /// The longest time in which no client wrote.
+    pause: Duration,
+    /// The longest time between two rows of one client.
+    wait: Duration,
+    errors: usize,
+    errors_of_one: usize,
+}
+
+/// Times of one client's acknowledged rows, and of its errors.
+#[derive(Clone, Default)]
 struct Seen {
     rows: Vec<Instant>,
-    errors: usize,
+    errors: Vec<Instant>,
 }
 
 /// Notes the outcome of one attempt to write a row.
-fn note(seen: &Mutex<Seen>, is_written: bool) {
-    let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
-    match is_written {
-        true => seen.rows.push(Instant::now()),
-        false => seen.errors += 1,
-    }
+fn note(seen: &Mutex<Vec<Seen>>, client: usize, is_written: bool) {
+    let seen = &mut seen.lock().unwrap_or_else(PoisonError::into_inner)[client];
+    if is_written { &mut seen.rows } else { &mut seen.errors }.push(Instant::now());
+}
+
+fn longest_gap(rows: &[Instant], since: Instant) -> Duration {
+    rows.windows(2)
+        .filter(|pair| pair[1] > since)
+        .map(|pair| pair[1] - pair[0])
+        .max()
+        .unwrap_or_default()
 }
 
 struct Clients {
     stop: Arc<AtomicBool>,
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<Vec<Seen>>>,
     tasks: tokio::task::JoinSet<()>,
 }
 
 impl Clients {
     fn start(port: u16) -> Self {
-        let (stop, seen) = (Arc::<AtomicBool>::default(), Arc::<Mutex<Seen>>::default());
+        let (stop, seen) =
+            (Arc::<AtomicBool>::default(), Arc::new(Mutex::new(vec![Seen::default(); CLIENTS])));
         let mut tasks = tokio::task::JoinSet::new();
         for client in 0..CLIENTS {
             let (stop, seen) = (stop.clone(), seen.clone());
@@ -141,7 +208,7 @@ impl Clients {
                         Ok::<_, String>(())
                     };
                     let written = written.await;
-                    note(&seen, written.is_ok());
+                    note(&seen, client, written.is_ok());
                     tokio::time::sleep(PAUSE).await;
                 }
             });
@@ -149,11 +216,11 @@ impl Clients {
         Self { stop, seen, tasks }
     }
 
-    /// Waits for a row after `since`.
+    /// Waits for a row of every client after `since`.
     async fn write(&self, since: Instant) {
         let is_there = || {
             let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-            seen.rows.last().is_some_and(|row| *row > since)
+            seen.iter().all(|client| client.rows.last().is_some_and(|row| *row > since))
         };
         while !is_there() {
             assert!(since.elapsed() < PATIENCE, "no client can write");
@@ -164,10 +231,20 @@ impl Clients {
     async fn stop(mut self, began: Instant) -> Noticed {
         self.stop.store(true, Ordering::Relaxed);
         while self.tasks.join_next().await.is_some() {}
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        seen.rows.sort();
-        let since = seen.rows.iter().rposition(|row| *row < began).unwrap_or(0);
-        let pauses = seen.rows[since..].windows(2).map(|pair| pair[1] - pair[0]);
-        Noticed { pause: pauses.max().unwrap_or_default(), errors: seen.errors }
+        let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rows: Vec<Instant> = seen.iter().flat_map(|client| client.rows.clone()).collect();
+        rows.sort();
+        let errors =
+            seen.iter().map(|client| client.errors.iter().filter(|at| **at > began).count());
+        Noticed {
+            pause: longest_gap(&rows, began),
+            wait: seen
+                .iter()
+                .map(|client| longest_gap(&client.rows, began))
+                .max()
+                .unwrap_or_default(),
+            errors: errors.clone().sum(),
+            errors_of_one: errors.max().unwrap_or_default(),
+        }
     }
 }

@@ -1,16 +1,36 @@
 //! Operators' commands: the time from the start of the program to its end, for `hathi ctl` and patronictl in turn, on
 //! the same cluster.
 
+use crate::measure::percent_of_core;
 use crate::table::median;
 use crate::{CONTENDERS, hathi_binary, options};
 use hathi_test_support::cluster::patroni_bin;
-use hathi_test_support::{Agent, Cluster, Store, osuser, yaml};
+use hathi_test_support::process::Process;
+use hathi_test_support::{Agent, Cluster, Store, osuser, sql};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// How often each program runs a command in each round.
-const CALLS: usize = 20;
+const CALLS: usize = 5;
+/// The commands of both programs that wait for no work of PostgreSQL. `;` separates a command from the one that undoes it.
+const SHARED_COMMANDS: [&str; 12] = [
+    "list",
+    "list -f json",
+    "topology",
+    "version hathi-test",
+    "history",
+    "show-config",
+    "dsn",
+    "query -U postgres -c SELECT",
+    "reload hathi-test --force",
+    "flush hathi-test restart --force",
+    "pause; resume",
+    "edit-config --force -s ttl=31; edit-config --force -s ttl=30",
+];
+const OWN_COMMANDS: [&str; 4] = ["health", "explain", "wait leader", "doctor"];
+/// How long `top` is watched.
+const TOP_DURATION: Duration = Duration::from_secs(20);
 
 /// Measures both programs and prints their medians.
 pub async fn compare(rounds: usize) {
@@ -20,8 +40,8 @@ pub async fn compare(rounds: usize) {
     eprintln!("hathi ctl, patronictl: bootstrap");
     let cluster = Cluster::start(options(*contender, &hathi)).await;
     println!("\nmedians of {} calls, in ms", rounds * CALLS);
-    println!("{:24}{:>14}{:>14}{:>10}", "", "hathi ctl", "patronictl", "ratio");
-    for line in [["list"].as_slice(), &["list", "-f", "json"], &["version", yaml::SCOPE]] {
+    println!("{:44}{:>14}{:>14}{:>10}", "", "hathi ctl", "patronictl", "ratio");
+    for line in SHARED_COMMANDS {
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
         // The first call of each warms the caches.
         for call in 0..=rounds * CALLS {
@@ -29,24 +49,62 @@ pub async fn compare(rounds: usize) {
                 (cluster.hathi(), Some("ctl"), &mut ours),
                 (patroni_bin("patronictl").as_path(), None, &mut theirs),
             ] {
-                let took = milliseconds(&cluster, program, first, line);
+                let each: Vec<f64> = line
+                    .split("; ")
+                    .map(|line| milliseconds(&cluster, program, first, line))
+                    .collect();
                 if call > 0 {
-                    times.push(took);
+                    times.extend(each);
                 }
             }
         }
         let (ours, theirs) = (median(&ours), median(&theirs));
-        println!("{:24}{ours:>14.1}{theirs:>14.1}{:>10.1}", line.join(" "), theirs / ours);
+        let name = line.split(" --force").next().unwrap_or(line);
+        println!("{name:44}{ours:>14.1}{theirs:>14.1}{:>10.1}", theirs / ours);
     }
+    for line in OWN_COMMANDS {
+        let times: Vec<f64> = (0..rounds * CALLS)
+            .map(|_| milliseconds(&cluster, cluster.hathi(), Some("ctl"), line))
+            .collect();
+        println!("{line:44}{:>14.1}", median(&times));
+    }
+    println!("{:44}{:>14.2}", "top, % of a core", percent_of_top(&cluster).await);
 }
 
-fn milliseconds(cluster: &Cluster, program: &Path, first: Option<&str>, line: &[&str]) -> f64 {
+/// Runs `top` in a terminal of `script`, and measures it after its first picture.
+async fn percent_of_top(cluster: &Cluster) -> f64 {
+    let (screen, pid_file) = (cluster.dir().join("screen"), cluster.dir().join("top.pid"));
+    let top = format!(
+        "stty cols 80 rows 24; echo $$ >top.pid; exec {} ctl -c {} top",
+        cluster.hathi().display(),
+        cluster.nodes[0].yaml().display()
+    );
+    let mut command = Command::new("script");
+    command.args(["-qc", &top, "/dev/null"]).env("TERM", "xterm").current_dir(cluster.dir());
+    let _terminal =
+        Process::start_by(command, &screen, |command| command.stdin(Stdio::piped()).spawn());
+    let is_drawn = || async {
+        let shown = std::fs::read_to_string(&screen).map_err(|why| why.to_string())?;
+        if shown.contains("streaming") { Ok(()) } else { Err(shown) }
+    };
+    cluster.wait("the first picture", TOP_DURATION, is_drawn).await;
+    let pid = std::fs::read_to_string(pid_file).expect("the file").trim().parse().expect("a pid");
+    percent_of_core(&[pid], TOP_DURATION).await
+}
+
+/// Runs one command with the first node's file, and returns its duration.
+pub fn milliseconds(cluster: &Cluster, program: &Path, first: Option<&str>, line: &str) -> f64 {
     let mut command = Command::new(program);
-    command.args(first).arg("-c").arg(cluster.nodes[0].yaml()).args(line);
-    command.env_clear().env("PATH", "/usr/bin:/bin").env("LANG", "C.UTF-8");
+    command.args(first).arg("-c").arg(cluster.nodes[0].yaml()).args(line.split(' '));
+    command
+        .env_clear()
+        .env("PATH", "/usr/bin:/bin")
+        .env("LANG", "C.UTF-8")
+        .env("PGPASSWORD", sql::SUPERUSER_PASSWORD);
     command.env("HOME", cluster.dir()).current_dir(cluster.dir()).stdout(Stdio::null());
     let started = Instant::now();
     let status = osuser::as_server(&mut command).status().expect("the program starts");
-    assert!(status.success(), "{program:?} {line:?}: {status}");
+    // The exit code of doctor tells its findings, such as `fsync = off`.
+    assert!(status.success() || line == "doctor", "{program:?} {line:?}: {status}");
     started.elapsed().as_secs_f64() * 1e3
 }

@@ -1,15 +1,17 @@
 //! Measures hathi beside real Patroni, on this machine, in one run, and prints a table of medians.
 //! Nothing here is a test: a slow machine gives slow numbers, and the ratio is what counts.
 //!
-//! `scripts/bench [--rounds N] [--only hathi-raft|hathi-etcd|patroni-etcd]... [--part idle|failover|http|crowd|ctl|balancers]...`
+//! `scripts/bench [--rounds N] [--only hathi-raft|hathi-etcd|patroni-etcd]... [--part idle|failover|http|crowd|ctl|restart|balancers|drivers]...`
 
 mod balancers;
 mod crowd;
 mod ctl;
+mod drivers;
 mod http;
 mod http_results;
 mod load;
 mod measure;
+mod restart;
 mod table;
 
 use hathi_test_support::{Agent, Cluster, ClusterOptions, Store};
@@ -64,6 +66,12 @@ async fn main() {
     }
     if wanted("ctl") {
         ctl::compare(rounds).await;
+    }
+    if wanted("restart") {
+        restart::compare(rounds).await;
+    }
+    if wanted("drivers") {
+        drivers::compare(rounds);
     }
     if wanted("balancers") {
         balancers::compare(rounds).await;

@@ -34,7 +34,8 @@ pub async fn all(
     }
 }
 
-async fn writing(cluster: &Cluster) -> (usize, Writers) {
+/// Returns the leader of the healthy cluster, and clients that have written their first row.
+pub async fn writing(cluster: &Cluster) -> (usize, Writers) {
     let leader = cluster.healthy(SETTLE_LIMIT).await;
     let writers = Writers::start(cluster, PAUSE).await;
     writers.accepts_after(Instant::now(), SETTLE_LIMIT).await.expect("a write");
@@ -135,6 +136,14 @@ async fn replicas_postmaster(cluster: &mut Cluster, who: Contender, table: &mut 
 pub fn agents_of(cluster: &Cluster, node: usize) -> Vec<u32> {
     let all = belonging_to(&cluster.nodes[node].dir).into_iter();
     all.filter(|pid| !is_postgres(*pid)).collect()
+}
+
+/// Returns the share of one core that these processes use in the next `duration`.
+pub async fn percent_of_core(pids: &[u32], duration: Duration) -> f64 {
+    let used = || pids.iter().map(|pid| cpu_seconds(*pid).expect("the process runs")).sum::<f64>();
+    let before = used();
+    tokio::time::sleep(duration).await;
+    (used() - before) / duration.as_secs_f64() * 100.0
 }
 
 pub fn is_postgres(pid: u32) -> bool {

@@ -1,0 +1,179 @@
+//! What clients without a balancer notice of a new primary: libpq, psycopg's pool, and JDBC in HikariCP, each with its
+//! defaults and with time limits. It prints the table of docs/clients.md.
+
+use crate::balancers::switch_over;
+use crate::table::median;
+use crate::{CONTENDERS, hathi_binary, options};
+use hathi_test_support::network::Traffic;
+use hathi_test_support::process::Process;
+use hathi_test_support::sql::{self, SUPERUSER, SUPERUSER_PASSWORD};
+use hathi_test_support::wait::{PATIENCE, POLL};
+use hathi_test_support::{Cluster, Network, yaml};
+use serde_json::json;
+use std::process::Command;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The machine of the clients, after those of the three members.
+const CLIENT_MACHINE: usize = 3;
+/// How long after a fault the clients are watched.
+const WATCHED: Duration = Duration::from_secs(30);
+
+const LIBPQ_LIMITS: &str =
+    "&connect_timeout=2&tcp_user_timeout=3000&keepalives_idle=1&keepalives_interval=1";
+const JDBC_LIMITS: &str = "&connectTimeout=2&socketTimeout=3&hostRecheckSeconds=1";
+const JARS: &str =
+    "/usr/share/java/postgresql.jar:/usr/share/java/HikariCP.jar:/usr/share/java/slf4j-api.jar";
+
+#[derive(Clone, Copy, PartialEq)]
+enum Driver {
+    Libpq,
+    PsycopgPool,
+    Jdbc,
+}
+
+/// The rows of the table: name, driver, and the end of its URL.
+const CLIENTS: [(&str, Driver, &str); 6] = [
+    ("libpq, defaults", Driver::Libpq, ""),
+    ("libpq, time limits", Driver::Libpq, LIBPQ_LIMITS),
+    ("psycopg pool, defaults", Driver::PsycopgPool, ""),
+    ("psycopg pool, time limits", Driver::PsycopgPool, LIBPQ_LIMITS),
+    ("JDBC in HikariCP, defaults", Driver::Jdbc, ""),
+    ("JDBC in HikariCP, time limits", Driver::Jdbc, JDBC_LIMITS),
+];
+
+#[derive(Clone, Copy)]
+enum Fault {
+    Switchover,
+    Crash,
+    MachineLost,
+    Frozen,
+}
+
+/// Measures all clients at the same time, and prints their medians as Markdown.
+pub fn compare(rounds: usize) {
+    let network = Network::lay(CLIENT_MACHINE + 1).unwrap_or_else(|why| panic!("{why}"));
+    // The thread stays in the network's namespace.
+    let measured = std::thread::spawn(move || network.observe(measure(&network, rounds)));
+    let rows = measured.join().expect("the measurements");
+    println!(
+        "\n| Client | switchover | postmaster killed | machine lost | processes frozen |\n|---|---|---|---|---|"
+    );
+    rows.iter().for_each(|row| println!("{row}"));
+}
+
+async fn measure(network: &Arc<Network>, rounds: usize) -> [String; CLIENTS.len()] {
+    let mut options = options(CONTENDERS[0], &hathi_binary());
+    options.network = Some(network.clone());
+    yaml::merge(&mut options.dcs, &json!({"ttl": 5, "loop_wait": 1, "retry_timeout": 1}));
+    let cluster = Cluster::start(options).await;
+    let leader = cluster.healthy(PATIENCE).await;
+    sql::query(cluster.nodes[leader].pg(), "CREATE TABLE noticed (client int)")
+        .await
+        .expect("a table");
+    for (name, text) in
+        [("writer.py", include_str!("writer.py")), ("Writer.java", include_str!("Writer.java"))]
+    {
+        std::fs::write(cluster.dir().join(name), text).expect("a file");
+    }
+    let mut rows = CLIENTS.map(|(name, ..)| format!("| {name} |"));
+    for fault in [Fault::Switchover, Fault::Crash, Fault::MachineLost, Fault::Frozen] {
+        let mut all = Vec::new();
+        for _ in 0..rounds {
+            all.push(round(network, &cluster, fault).await);
+        }
+        for (client, row) in rows.iter_mut().enumerate() {
+            let (gaps, errors): (Vec<f64>, Vec<f64>) =
+                all.iter().map(|round| round[client]).unzip();
+            *row += &match median(&gaps) {
+                f64::INFINITY => format!(" over {} s |", WATCHED.as_secs()),
+                gap => format!(" {gap:.1} s ({}) |", median(&errors)),
+            };
+        }
+    }
+    rows
+}
+
+/// Returns for each client its longest time in seconds without a row, and the number of its errors.
+async fn round(network: &Network, cluster: &Cluster, fault: Fault) -> [(f64, f64); CLIENTS.len()] {
+    let old = cluster.healthy(PATIENCE).await;
+    let clients = CLIENTS.map(|(name, driver, limits)| {
+        let log = cluster.dir().join(name);
+        std::fs::write(&log, "").expect("an empty log");
+        Process::start_on(
+            Some(network.machine(CLIENT_MACHINE)),
+            command(cluster, old, driver, limits),
+            &log,
+        )
+    });
+    for client in &clients {
+        // The pools are full after a second of rows.
+        let writes =
+            || async { times(client, "row").get(50).copied().ok_or_else(|| output(client)) };
+        cluster.wait("the first rows", PATIENCE, writes).await;
+    }
+    let (began, began_ms) = (Instant::now(), chrono::Utc::now().timestamp_millis());
+    match fault {
+        Fault::Switchover => switch_over(cluster, old).await,
+        Fault::Crash => cluster.kill_postmaster(old),
+        Fault::MachineLost => network.cut(&network.isolation(old, Traffic::All)),
+        Fault::Frozen => cluster.freeze_node(old),
+    }
+    cluster.another_leader(old, PATIENCE).await;
+    let changed_ms = chrono::Utc::now().timestamp_millis();
+    let is_back = |client: &Process| times(client, "row").last().is_some_and(|at| *at > changed_ms);
+    while !clients.iter().all(is_back) && began.elapsed() < WATCHED {
+        tokio::time::sleep(POLL).await;
+    }
+    let noticed = clients.map(|client| {
+        let rows = times(&client, "row");
+        let gaps = rows
+            .windows(2)
+            .filter(|pair| pair[1] > began_ms)
+            .map(|pair| (pair[1] - pair[0]) as f64 / 1e3);
+        let gap = if is_back(&client) { gaps.fold(0.0, f64::max) } else { f64::INFINITY };
+        (gap, times(&client, "error").len() as f64)
+    });
+    network.heal_all();
+    cluster.thaw_node(old);
+    noticed
+}
+
+/// Returns the command of a client. The primary stands first among its hosts, which is the worst place for one that fails.
+fn command(cluster: &Cluster, primary: usize, driver: Driver, limits: &str) -> Command {
+    let mut hosts: Vec<String> = cluster.nodes.iter().map(|node| node.pg().to_string()).collect();
+    hosts.rotate_left(primary);
+    let url = format!(
+        "postgresql://{}/postgres?user={SUPERUSER}&password={SUPERUSER_PASSWORD}{limits}",
+        hosts.join(",")
+    );
+    let mut command = Command::new(if driver == Driver::Jdbc { "java" } else { "python3" });
+    command.env_clear().env("PATH", "/usr/bin").current_dir(cluster.dir());
+    let for_libpq = format!("{url}&target_session_attrs=read-write");
+    match driver {
+        Driver::Libpq => command.args(["writer.py", "plain", &for_libpq]),
+        Driver::PsycopgPool => command.args(["writer.py", "pool", &for_libpq]),
+        Driver::Jdbc => {
+            command.args((!limits.is_empty()).then_some("-DvalidationTimeout=1000")).args([
+                "-XX:-UsePerfData",
+                "-cp",
+                JARS,
+                "Writer.java",
+                &format!("jdbc:{url}&targetServerType=primary"),
+            ])
+        }
+    };
+    command
+}
+
+fn output(client: &Process) -> String {
+    std::fs::read_to_string(client.log()).unwrap_or_default()
+}
+
+/// Returns the times of a client's attempts with this outcome, in milliseconds of the wall clock.
+fn times(client: &Process, outcome: &str) -> Vec<i64> {
+    output(client)
+        .lines()
+        .filter_map(|line| line.strip_suffix(outcome)?.trim().parse().ok())
+        .collect()
+}
