@@ -17,7 +17,7 @@ use crate::ha::ports::Ports;
 use crate::ha::sync::same;
 use crate::ha::testing::branch_coverage;
 use crate::ha::testing::mutation::{Mutation, is_mutated};
-use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, MemberName, Millis, Status};
+use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, MemberName, Millis};
 use std::sync::Arc;
 
 /// Everything one cycle works with.
