@@ -308,9 +308,12 @@ impl World {
         outside && agent.is_some_and(|agent| agent.settings.failsafe_mode)
     }
 
-    /// Forgets the node's promise to another member: its own promotion ends the promise. (INV-15)
-    pub fn forget_promise_of(&mut self, node: usize) {
-        self.watched.promises.given.remove(&node);
+    /// Ends the node's promise to another member at the node's own promotion (INV-15). The answer was still
+    /// given, and a primary that waits for other answers counts it (INV-16).
+    pub fn end_promise_of(&mut self, node: usize) {
+        if let Some((.., binds)) = self.watched.promises.given.get_mut(&node) {
+            *binds = 0;
+        }
     }
 
     /// HA-154: no primary stops for an outage during which every member would promise.

@@ -204,7 +204,7 @@ impl World {
 
     /// INV-17, INV-8, and that planned changes lose no commits.
     pub fn check_promoted(&mut self, node: usize, at: Tip) {
-        self.forget_promise_of(node);
+        self.end_promise_of(node);
         self.watched.promotions += 1;
         if self.remote.is_some_and(|remote| remote.demoted) {
             self.watched.confirmed.forget();
