@@ -25,12 +25,22 @@ pub struct Consumer {
     copies: BTreeSet<usize>,
     /// It missed a row, for whatever reason.
     missed: bool,
+    /// Its last row when an operator's failover gave the leader lock to a member outside `/sync`.
+    before_forced_failover: Option<Tip>,
 }
 
 impl Default for Consumer {
     fn default() -> Self {
         let copies = BTreeSet::new();
-        Self { reads: true, at: None, received: None, waits_since: None, copies, missed: false }
+        Self {
+            reads: true,
+            at: None,
+            received: None,
+            waits_since: None,
+            copies,
+            missed: false,
+            before_forced_failover: None,
+        }
     }
 }
 
@@ -51,6 +61,11 @@ impl Consumer {
         if !self.copies.contains(&leader) {
             self.copies.remove(&node);
         }
+    }
+
+    /// Notes that an operator accepts the loss of the rows that were received so far.
+    pub fn note_forced_failover(&mut self) {
+        self.before_forced_failover = self.received;
     }
 
     /// Notes that the server's copy of the slot went for a good reason.
@@ -162,8 +177,8 @@ impl World {
     /// cannot happen. Otherwise the rows were lost, as every commit of the last moment may be.
     fn check_lead(&mut self, node: usize, have: Tip, shared: Tip) {
         let listed = self.slots.logical == LogicalSlots::Synchronized && self.is_synchronous();
-        let manual = self.watched.request_at.is_some_and(|at| at + 60 * SECOND > self.now_us);
-        if !listed || manual || self.rows_may_be_missed() {
+        let is_forced = self.slots.consumer.before_forced_failover == Some(have);
+        if !listed || is_forced || self.rows_may_be_missed() {
             return self.count("consumers ahead of the next leader");
         }
         let what = format!(

@@ -292,6 +292,9 @@ impl World {
         let asked = self.store.failover.as_ref().is_some_and(|(request, _)| !request.is_empty());
         let recent = self.watched.request_at.is_some_and(|at| at + 5 * SECOND > self.now_us);
         self.watched.confirmed.manual = asked || recent || self.any_in_operators_hands();
+        if (asked || recent) && !self.may_be_elected(node) {
+            self.slots.consumer.note_forced_failover();
+        }
         if !self.is_synchronous() || self.watched.confirmed.manual {
             return;
         }
