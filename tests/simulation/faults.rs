@@ -184,6 +184,8 @@ impl World {
         self.watched.revoked_at = Some(self.now_us);
         let longest = (0..self.members()).map(|node| self.ttl_us(node)).max().unwrap_or(0);
         self.watched.apart_until = self.now_us + longest + longest / 15 + SECOND;
+        let owner = self.store.leader.as_ref().and_then(|held| self.node_of(&held.name));
+        self.watched.revoked_lease = owner.zip(self.store.leader_until());
         self.end_session(session);
     }
 

@@ -197,6 +197,11 @@ impl World {
         if self.holds_record(&record, node) || self.in_hands(node) {
             return;
         }
+        // The guard trusts a revoked lease to its end. To the other members the lease has expired.
+        let revoked = self.watched.revoked_lease;
+        if revoked.is_some_and(|(owner, until)| owner == node && self.now_us < until) {
+            return self.count("commits confirmed under a revoked lease");
+        }
         // Without a guard, nothing stops a primary whose agent is frozen or dead. An operator may have made
         // another member the leader meanwhile, whatever /sync says.
         let alone = self.nodes[node].agent.as_ref().is_none_or(|agent| agent.frozen);
