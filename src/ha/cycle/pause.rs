@@ -12,7 +12,7 @@ use crate::ha::cycle::{
 use crate::ha::failsafe;
 use crate::ha::model::decision::{Decision, Lock};
 use crate::ha::model::loop_state::RewindState;
-use crate::ha::model::observation::{DataDirContent, ServerStatus};
+use crate::ha::model::observation::{ControlState, DataDirContent, ServerStatus};
 use crate::ha::model::task::{Demotion, Task};
 use crate::ha::switchover::request;
 use crate::ha::testing::mutation::{Mutation, is_mutated};
@@ -49,6 +49,25 @@ pub async fn resumed(cycle: &mut Cycle<'_>) {
             "the pause is over; the lock is confirmed before anything is done",
         );
         cycle.confirm_lock().await;
+    }
+    detect_unobserved_promotion(cycle).await;
+}
+
+/// Takes the role of a server that does not answer from its data directory. An operator may have
+/// promoted the server since its last answer, and no guard is armed for it. (HA-138, INV-2; the
+/// simulator, seed 81)
+async fn detect_unobserved_promotion(cycle: &mut Cycle<'_>) {
+    let is_silent = matches!(cycle.pg.server, ServerStatus::Unresponsive(_));
+    if !is_silent || cycle.pg.is_primary || cycle.loop_state.task.is_some() {
+        return;
+    }
+    let by = cycle.deadline(1_000);
+    let Some(control) = cycle.ports.postgres.control(by).await else { return };
+    if control.state == ControlState::InProduction && !control.has_standby_signal {
+        cycle.add_reason("HA-138", "PostgreSQL does not answer, and pg_control shows a primary");
+        cycle.ports.postgres.set_role(Role::Primary);
+        cycle.pg.role = Role::Primary;
+        cycle.pg.is_primary = true;
     }
 }
 

@@ -393,3 +393,20 @@ fn a_resume_recovers() {
     );
     assert!(foreign.cycle().exit, "HA-036 holds again");
 }
+
+/// Proves HA-138 and INV-2: a server that was promoted in a pause is demoted after it, even if the server has
+/// not answered since. (the simulator, seed 81)
+#[test]
+fn a_resume_demotes_a_silent_primary() {
+    let resumed = |state: ControlState, has_standby_signal: bool| {
+        let mut scene = paused(Scenario::replica()).set(|script| {
+            script.pg.server = ServerStatus::Unresponsive("timed out".into());
+            script.control.insert(control(state)).has_standby_signal = has_standby_signal;
+        });
+        assert_eq!(scene.cycle().task, None);
+        scene.set(|script| script.settings.pause = false).cycle().task
+    };
+    assert_eq!(resumed(ControlState::InProduction, false), Some(Task::Demote(Demotion::LostLock)));
+    assert_eq!(resumed(ControlState::InArchiveRecovery, true), None);
+    assert_eq!(resumed(ControlState::InProduction, true), None, "a new copy of a primary");
+}
