@@ -5,7 +5,7 @@
 //! that, and [`status`] what the leader publishes about it.
 
 use crate::ha::model::loop_state::LoopState;
-use crate::ha::model::observation::{Observation, ServerStatus};
+use crate::ha::model::observation::{Observation, ServerStatus, StandbyStatus};
 use crate::ha::model::settings::{ClusterType, PermanentSlot, PermanentSlotKind, Settings};
 use crate::ha::model::slots::{Slot, SlotPlan, WantedLogicalSlot};
 use crate::ha::rules::{failover_slots, retained_rows, unknown_slots};
@@ -324,7 +324,11 @@ fn permanent(
                             }
                             let replayed = standby.replayed.unwrap_or_default();
                             let passes = is_mutated(Mutation::SlotPassesItsConsumer);
-                            let position = if passes { replayed } else { lsn.min(replayed) };
+                            let position = match shared_wal_end(view, i_lead, standby) {
+                                _ if passes => replayed,
+                                Some(end) => lsn.min(end),
+                                None => here.position().unwrap_or_default(),
+                            };
                             plan.slots.logical.insert(name.clone(), wanted(Some(position)));
                         } else if !i_lead {
                             plan.to_copy.push(name.clone());
@@ -335,6 +339,20 @@ fn permanent(
         }
     }
     declared
+}
+
+/// Returns the end of the WAL that this standby shares with the writer of `/status`; `None`: unknown.
+/// Positions in `/status` have no timeline. A position in the lost WAL of a former leader would move
+/// a logical slot past rows that its consumer never received. (PG-273; the simulator, seed 8379)
+fn shared_wal_end(view: &ClusterView, i_lead: bool, standby: &StandbyStatus) -> Option<Lsn> {
+    let leader = view.leader_name().filter(|_| !i_lead)?;
+    let timeline = view.member(leader).and_then(|member| member.data.timeline);
+    let timeline = timeline.filter(|_| standby.timeline.0 != 0);
+    let follows = timeline.map_or(standby.streaming, |it| it == standby.timeline);
+    let replayed = standby.replayed.filter(|_| follows)?;
+    // If `/status` is still the former leader's, this entry is what the new leader had received.
+    let of_leader = view.status.slots.get(&leader.slot_name());
+    Some(of_leader.map_or(replayed, |lsn| replayed.min(*lsn)))
 }
 
 /// Delays repeated copies of a logical slot. Each copy is a restart, and a slot that became

@@ -4,8 +4,8 @@ use crate::ha::model::settings::{IgnoredSlot, PermanentSlot};
 use crate::ha::model::slots::{LogicalSlot, Slot};
 use crate::ha::model::task::Task;
 use crate::ha::rules::slots;
-use crate::ha::tests::harness::{CycleOutcome, Scenario, running, standby};
-use hathi_dcs::Lsn;
+use crate::ha::tests::harness::{CycleOutcome, Scenario, TestWorld, running, standby};
+use hathi_dcs::{Lsn, Timeline};
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -145,12 +145,10 @@ fn a_replica_follows_and_copies() {
     let came = with_slots(Scenario::replica(), both()).cycle();
     assert!(came.task.is_none(), "without a position nothing is copied: {came:?}");
     for stop in [
-        |script: &mut crate::ha::tests::harness::TestWorld| script.settings.pause = true,
-        |script: &mut crate::ha::tests::harness::TestWorld| script.settings.nostream = true,
-        |script: &mut crate::ha::tests::harness::TestWorld| script.settings.nofailover = true,
-        |script: &mut crate::ha::tests::harness::TestWorld| {
-            script.settings.standby_cluster = Some(far())
-        },
+        |script: &mut TestWorld| script.settings.pause = true,
+        |script: &mut TestWorld| script.settings.nostream = true,
+        |script: &mut TestWorld| script.settings.nofailover = true,
+        |script: &mut TestWorld| script.settings.standby_cluster = Some(far()),
     ] {
         let came = turn(&mut known(with_slots(Scenario::replica(), both())).set(stop));
         assert!(!matches!(came.task, Some(Task::CopySlots { .. })), "{came:?}");
@@ -565,4 +563,30 @@ fn failover_slots_of_a_former_primary() {
         let came = scene(active, pause).cycle();
         assert!(!came.did("drop"), "{came:?}");
     }
+}
+
+/// Proves PG-273 and INV-40: a logical slot does not follow a position that may lie on another timeline. (the
+/// simulator, seed 8379)
+#[test]
+fn a_logical_slot_advances_only_in_shared_wal() {
+    let target = |change: fn(&mut TestWorld)| {
+        let scene = with_slots(Scenario::replica(), both()).set(|script| {
+            script.view.status.slots = [("cdc".to_owned(), Lsn(950))].into();
+            script.pg.slots.push(logical("cdc", 800));
+        });
+        let came = scene.set(change).cycle();
+        let mut done = came.done.iter();
+        done.find_map(|done| done.strip_prefix("logical cdc in app at ")).unwrap().to_owned()
+    };
+    assert_eq!(target(|_| {}), "Some(Lsn(950))");
+    let without_leader = target(|script| {
+        script.view.leader = None;
+        script.view.status.optime = Lsn(1 << 40);
+    });
+    assert_eq!(without_leader, "Some(Lsn(800))");
+    let elsewhere = target(|script| script.view.members[1].data.timeline = Some(Timeline(2)));
+    assert_eq!(elsewhere, "Some(Lsn(800))");
+    let of_former_leader =
+        target(|script| script.view.status.slots.extend([("b".to_owned(), Lsn(900))]));
+    assert_eq!(of_former_leader, "Some(Lsn(900))");
 }
