@@ -113,8 +113,9 @@ fn renewal_running_out(cycle: &mut Cycle<'_>) -> Decision {
 /// Writes `/status` after the renewal, if PostgreSQL reported a position. The DCS client skips an
 /// unchanged value. (HA-066)
 pub async fn write_status(cycle: &mut Cycle<'_>) {
-    let seen = &cycle.loop_state.slots_seen;
-    if let Some(status) = slots::status(&cycle.settings, &cycle.pg, seen, cycle.now()) {
+    let status =
+        slots::status(&cycle.settings, &cycle.view, &cycle.pg, cycle.loop_state, cycle.now());
+    if let Some(status) = status {
         let by = cycle.dcs_deadline();
         if let Err(error) = cycle.ports.dcs.write_status(&status, by).await {
             cycle.add_reason("HA-066", format!("status was not written: {error}"));

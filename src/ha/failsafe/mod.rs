@@ -103,7 +103,7 @@ pub async fn all_members_accept(cycle: &mut Cycle<'_>, until: Millis) -> bool {
         name: cycle.my_name().clone(),
         conn_url: cycle.settings.conn_url.clone(),
         api_url: cycle.settings.api_url.clone(),
-        slots: slots::status(&cycle.settings, &cycle.pg, &cycle.loop_state.slots_seen, sent)
+        slots: slots::status(&cycle.settings, &cycle.view, &cycle.pg, cycle.loop_state, sent)
             .map(|status| status.slots)
             .unwrap_or_default(),
         ttl: Some(cycle.settings.timing.ttl),

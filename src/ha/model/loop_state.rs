@@ -154,6 +154,9 @@ pub struct LoopState {
     pub short_ttl: bool,
     /// Last time at which an existing member needed each slot. (DCS-061)
     pub slots_seen: BTreeMap<String, Millis>,
+    /// Position of each slot when this member first observed it as the leader. (PG-276)
+    #[serde(default)]
+    pub slots_inherited: BTreeMap<String, Lsn>,
     /// The slots that this agent keeps here because a member needed them or an operator declared
     /// them. (PG-267)
     pub slots_kept: BTreeSet<String>,

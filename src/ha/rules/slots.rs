@@ -141,6 +141,7 @@ pub fn plan(
     let mut declared = BTreeSet::new();
     if settings.use_slots {
         note(settings, view, &mut loop_state.slots_seen, now);
+        note_inherited(settings, view, pg, &mut loop_state.slots_inherited);
         for_members(settings, view, &loop_state.slots_seen, now, &mut plan);
         declared = permanent(settings, view, pg, &mut plan);
         wait_before_copies(loop_state, now, &mut plan);
@@ -192,6 +193,24 @@ pub fn plan(
         plan.remarks.push(("PG-571", why));
     }
     plan
+}
+
+/// Notes where each slot was when this member became the leader. (PG-276)
+fn note_inherited(
+    settings: &Settings,
+    view: &ClusterView,
+    pg: &Observation,
+    inherited: &mut BTreeMap<String, Lsn>,
+) {
+    if view.leader_name() != Some(&settings.me) {
+        return inherited.clear();
+    }
+    inherited.retain(|name, _| view.status.slots.contains_key(name));
+    for slot in &pg.slots {
+        if let Some(lsn) = slot.position() {
+            inherited.entry(slot.name.clone()).or_insert(lsn);
+        }
+    }
 }
 
 /// Plans the physical slots of the other members. (PG-261 … PG-264)
@@ -458,10 +477,12 @@ fn decodes(settings: &Settings, view: &ClusterView) -> bool {
 /// members' slots that are kept. `None`: the position is unknown. (HA-066, PG-263, PG-276)
 pub fn status(
     settings: &Settings,
+    view: &ClusterView,
     pg: &Observation,
-    seen: &SlotLastWanted,
+    loop_state: &LoopState,
     now: Millis,
 ) -> Option<Status> {
+    let seen = &loop_state.slots_seen;
     let lsn = match &pg.server {
         ServerStatus::Primary { lsn, .. } => *lsn,
         ServerStatus::Standby(standby) if settings.standby_cluster.is_some() => standby.lsn(),
@@ -480,13 +501,22 @@ pub fn status(
     let retained = settings.member_slots_ttl > 0;
     let is_member =
         |name: &String| retained && seen.get(name).is_some_and(|at| is_kept(settings, *at, now));
+    // On a recent copy a member's slot begins after the WAL that the member needs. The standbys may
+    // still have that WAL, so the published position stays until the slot is read or moves.
+    let position = |slot: &Slot| {
+        let here = slot.position()?;
+        let has_moved = loop_state.slots_inherited.get(&slot.name).is_some_and(|at| *at != here);
+        let is_unconfirmed = is_member(&slot.name) && !slot.active && !has_moved;
+        let published = view.status.slots.get(&slot.name).filter(|_| is_unconfirmed);
+        Some(published.map_or(here, |lsn| here.min(*lsn)))
+    };
     // A lost slot is left out: a standby would copy it, or advance its own slot to a position
     // without WAL.
     let mut slots: BTreeMap<String, Lsn> = pg
         .slots
         .iter()
         .filter(|slot| !slot.lost && (is_member(&slot.name) || permanent(slot)))
-        .filter_map(|slot| Some((slot.name.clone(), slot.position()?)))
+        .filter_map(|slot| Some((slot.name.clone(), position(slot)?)))
         .collect();
     if !retained {
         return Some(Status { optime: lsn, slots, ..Status::default() });

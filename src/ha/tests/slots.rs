@@ -101,8 +101,8 @@ fn a_leader_creates_and_publishes() {
     }
     let (mut settings, pg) = scene.facts();
     settings.member_slots_ttl = 0;
-    let seen = scene.loop_state.slots_seen.clone();
-    let only = slots::status(&settings, &pg, &seen, scene.now()).unwrap();
+    let view = hathi_dcs::ClusterView::default();
+    let only = slots::status(&settings, &view, &pg, &scene.loop_state, scene.now()).unwrap();
     assert_eq!(only.slots.keys().collect::<Vec<_>>(), ["cdc", "keep"], "PG-276");
     assert!(only.retain_slots.is_empty());
 }
@@ -589,4 +589,26 @@ fn a_logical_slot_advances_only_in_shared_wal() {
     let of_former_leader =
         target(|script| script.view.status.slots.extend([("b".to_owned(), Lsn(900))]));
     assert_eq!(of_former_leader, "Some(Lsn(900))");
+}
+
+/// Proves PG-276 and INV-40: a leader that was copied while a member was away does not make the standbys
+/// remove the WAL of that member. (the simulator, seeds 3049, 5724)
+#[test]
+fn a_leader_publishes_no_position_that_a_member_never_reached() {
+    let publishes = |scene: &mut Scenario, entry: &str| {
+        scene.cycle().done.iter().any(|done| done.starts_with("status") && done.contains(entry))
+    };
+    let leader = || {
+        with_slots(Scenario::leader(), json!({})).set(|script| {
+            script.view.status.slots = [("c".to_owned(), Lsn(500))].into();
+            script.pg.slots[1] = physical("c", 800);
+        })
+    };
+    let mut scene = leader();
+    assert!(publishes(&mut scene, r#""c":500"#));
+    assert!(publishes(&mut scene, r#""c":500"#), "also in later cycles");
+    let mut moved = scene.set(|script| script.pg.slots[1] = physical("c", 900));
+    assert!(publishes(&mut moved, r#""c":900"#), "an operator can free the WAL");
+    let mut read = leader().set(|script| script.pg.slots[1].active = true);
+    assert!(publishes(&mut read, r#""c":800"#));
 }

@@ -477,12 +477,13 @@ fn the_status_of_a_standby_leader() {
     let scene = leader();
     let (mut settings, pg): (Settings, Observation) = scene.facts();
     settings.use_slots = true;
-    let seen = BTreeMap::new();
-    let status = slots::status(&settings, &pg, &seen, scene.now()).expect("a status");
+    let view = hathi_dcs::ClusterView::default();
+    let status =
+        slots::status(&settings, &view, &pg, &scene.loop_state, scene.now()).expect("a status");
     assert_eq!(status.optime, Lsn(1000));
     assert_eq!(status.slots, BTreeMap::from([("a".to_owned(), Lsn(1000))]));
     let primary_cluster = Settings { standby_cluster: None, ..settings };
-    assert_eq!(slots::status(&primary_cluster, &pg, &seen, scene.now()), None);
+    assert_eq!(slots::status(&primary_cluster, &view, &pg, &scene.loop_state, scene.now()), None);
 }
 
 /// Proves HA-117 (the member record): the same as Patroni's.
