@@ -11,26 +11,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const NO_LEADER_PER_MILLE: u64 = 10;
 const EQUAL_TIMELINES_PER_MILLE: u64 = 10;
 
-/// Known faults that are not mended yet: the seed that finds each one, and the rule it breaks. Every run
-/// prints them, and they are the first work to do here. Remove the line together with the fault.
-const KNOWN_FAULTS: &[(u64, &str)] = &[
-    // The lock is revoked in the DCS while the leader's agent is dead. A member that /sync does not name leads, and the
-    // old primary still confirms commits with the synchronous standby.
-    (9, "INV-12"),
-    // Two servers are promoted by hand in a pause. After it the second one is stopped twelve seconds late, because its
-    // PostgreSQL does not answer.
-    (81, "INV-2"),
-    // Consumers of logical slots, a new model: not looked at yet.
-    (2095, "INV-40"),
-    (3049, "INV-40"),
-    (3476, "INV-40"),
-];
-
-/// True if this seed fails because of a known fault.
-pub fn is_open(seed: u64, rule: &str) -> bool {
-    KNOWN_FAULTS.contains(&(seed, rule))
-}
-
 /// Sums over all seeds.
 #[derive(Default)]
 struct Total {
@@ -39,8 +19,6 @@ struct Total {
     no_eligible_member: Vec<u64>,
     twins: Vec<u64>,
     failed: BTreeMap<u64, (String, String)>,
-    /// Seeds that fail because of a known fault.
-    open: Vec<(u64, String)>,
 }
 
 impl Total {
@@ -53,11 +31,7 @@ impl Total {
         }
         self.no_eligible_member.extend(run.no_eligible_member.then_some(seed));
         self.twins.extend(run.twins.then_some(seed));
-        match run.failed {
-            Some((rule, _)) if is_open(seed, &rule) => self.open.push((seed, rule)),
-            Some(why) => drop(self.failed.insert(seed, why)),
-            None => {}
-        }
+        self.failed.extend(run.failed.map(|why| (seed, why)));
     }
 
     fn print(&self, count: u64) {
@@ -80,7 +54,6 @@ impl Total {
             "ended by timelines of one number that nobody can tell apart: {}",
             few(&self.twins)
         );
-        println!("KNOWN AND OPEN: {} of {count}: {:?}", self.open.len(), self.open);
         let mut by_rule: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
         for (seed, (rule, _)) in &self.failed {
             by_rule.entry(rule).or_default().push(*seed);

@@ -61,9 +61,7 @@ const MUTATIONS: &[(Mutation, bool)] = &[
 ];
 
 fn seed_fails(seed: u64, guarded: bool) -> Option<(String, String)> {
-    let failed = run(&Case { guarded, ..Case::of(seed) }, false).failed;
-    // A known open fault proves nothing about a mutation.
-    failed.filter(|(rule, _)| !crate::many_seeds::is_open(seed, rule))
+    run(&Case { guarded, ..Case::of(seed) }, false).failed
 }
 
 /// Control run: without a guard, the unmodified core keeps every rule that does not need one.
