@@ -197,6 +197,11 @@ impl World {
         if self.holds_record(&record, node) || self.in_hands(node) {
             return;
         }
+        // The guard trusts a revoked lease to its end. To the other members the lease has expired.
+        let revoked = self.watched.revoked_lease;
+        if revoked.is_some_and(|(owner, until)| owner == node && self.now_us < until) {
+            return self.count("commits confirmed under a revoked lease");
+        }
         // Without a guard, nothing stops a primary whose agent is frozen or dead. An operator may have made
         // another member the leader meanwhile, whatever /sync says.
         let alone = self.nodes[node].agent.as_ref().is_none_or(|agent| agent.frozen);
@@ -292,6 +297,9 @@ impl World {
         let asked = self.store.failover.as_ref().is_some_and(|(request, _)| !request.is_empty());
         let recent = self.watched.request_at.is_some_and(|at| at + 5 * SECOND > self.now_us);
         self.watched.confirmed.manual = asked || recent || self.any_in_operators_hands();
+        if (asked || recent) && !self.may_be_elected(node) {
+            self.slots.consumer.note_forced_failover();
+        }
         if !self.is_synchronous() || self.watched.confirmed.manual {
             return;
         }

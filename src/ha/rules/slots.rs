@@ -5,7 +5,7 @@
 //! that, and [`status`] what the leader publishes about it.
 
 use crate::ha::model::loop_state::LoopState;
-use crate::ha::model::observation::{Observation, ServerStatus};
+use crate::ha::model::observation::{Observation, ServerStatus, StandbyStatus};
 use crate::ha::model::settings::{ClusterType, PermanentSlot, PermanentSlotKind, Settings};
 use crate::ha::model::slots::{Slot, SlotPlan, WantedLogicalSlot};
 use crate::ha::rules::{failover_slots, retained_rows, unknown_slots};
@@ -141,6 +141,7 @@ pub fn plan(
     let mut declared = BTreeSet::new();
     if settings.use_slots {
         note(settings, view, &mut loop_state.slots_seen, now);
+        note_inherited(settings, view, pg, &mut loop_state.slots_inherited);
         for_members(settings, view, &loop_state.slots_seen, now, &mut plan);
         declared = permanent(settings, view, pg, &mut plan);
         wait_before_copies(loop_state, now, &mut plan);
@@ -192,6 +193,24 @@ pub fn plan(
         plan.remarks.push(("PG-571", why));
     }
     plan
+}
+
+/// Notes where each slot was when this member became the leader. (PG-276)
+fn note_inherited(
+    settings: &Settings,
+    view: &ClusterView,
+    pg: &Observation,
+    inherited: &mut BTreeMap<String, Lsn>,
+) {
+    if view.leader_name() != Some(&settings.me) {
+        return inherited.clear();
+    }
+    inherited.retain(|name, _| view.status.slots.contains_key(name));
+    for slot in &pg.slots {
+        if let Some(lsn) = slot.position() {
+            inherited.entry(slot.name.clone()).or_insert(lsn);
+        }
+    }
 }
 
 /// Plans the physical slots of the other members. (PG-261 … PG-264)
@@ -324,7 +343,11 @@ fn permanent(
                             }
                             let replayed = standby.replayed.unwrap_or_default();
                             let passes = is_mutated(Mutation::SlotPassesItsConsumer);
-                            let position = if passes { replayed } else { lsn.min(replayed) };
+                            let position = match shared_wal_end(view, i_lead, standby) {
+                                _ if passes => replayed,
+                                Some(end) => lsn.min(end),
+                                None => here.position().unwrap_or_default(),
+                            };
                             plan.slots.logical.insert(name.clone(), wanted(Some(position)));
                         } else if !i_lead {
                             plan.to_copy.push(name.clone());
@@ -335,6 +358,20 @@ fn permanent(
         }
     }
     declared
+}
+
+/// Returns the end of the WAL that this standby shares with the writer of `/status`; `None`: unknown.
+/// Positions in `/status` have no timeline. A position in the lost WAL of a former leader would move
+/// a logical slot past rows that its consumer never received. (PG-273; the simulator, seed 8379)
+fn shared_wal_end(view: &ClusterView, i_lead: bool, standby: &StandbyStatus) -> Option<Lsn> {
+    let leader = view.leader_name().filter(|_| !i_lead)?;
+    let timeline = view.member(leader).and_then(|member| member.data.timeline);
+    let timeline = timeline.filter(|_| standby.timeline.0 != 0);
+    let follows = timeline.map_or(standby.streaming, |it| it == standby.timeline);
+    let replayed = standby.replayed.filter(|_| follows)?;
+    // If `/status` is still the former leader's, this entry is what the new leader had received.
+    let of_leader = view.status.slots.get(&leader.slot_name());
+    Some(of_leader.map_or(replayed, |lsn| replayed.min(*lsn)))
 }
 
 /// Delays repeated copies of a logical slot. Each copy is a restart, and a slot that became
@@ -440,10 +477,12 @@ fn decodes(settings: &Settings, view: &ClusterView) -> bool {
 /// members' slots that are kept. `None`: the position is unknown. (HA-066, PG-263, PG-276)
 pub fn status(
     settings: &Settings,
+    view: &ClusterView,
     pg: &Observation,
-    seen: &SlotLastWanted,
+    loop_state: &LoopState,
     now: Millis,
 ) -> Option<Status> {
+    let seen = &loop_state.slots_seen;
     let lsn = match &pg.server {
         ServerStatus::Primary { lsn, .. } => *lsn,
         ServerStatus::Standby(standby) if settings.standby_cluster.is_some() => standby.lsn(),
@@ -462,13 +501,22 @@ pub fn status(
     let retained = settings.member_slots_ttl > 0;
     let is_member =
         |name: &String| retained && seen.get(name).is_some_and(|at| is_kept(settings, *at, now));
+    // On a recent copy a member's slot begins after the WAL that the member needs. The standbys may
+    // still have that WAL, so the published position stays until the slot is read or moves.
+    let position = |slot: &Slot| {
+        let here = slot.position()?;
+        let has_moved = loop_state.slots_inherited.get(&slot.name).is_some_and(|at| *at != here);
+        let is_unconfirmed = is_member(&slot.name) && !slot.active && !has_moved;
+        let published = view.status.slots.get(&slot.name).filter(|_| is_unconfirmed);
+        Some(published.map_or(here, |lsn| here.min(*lsn)))
+    };
     // A lost slot is left out: a standby would copy it, or advance its own slot to a position
     // without WAL.
     let mut slots: BTreeMap<String, Lsn> = pg
         .slots
         .iter()
         .filter(|slot| !slot.lost && (is_member(&slot.name) || permanent(slot)))
-        .filter_map(|slot| Some((slot.name.clone(), slot.position()?)))
+        .filter_map(|slot| Some((slot.name.clone(), position(slot)?)))
         .collect();
     if !retained {
         return Some(Status { optime: lsn, slots, ..Status::default() });
