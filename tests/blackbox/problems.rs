@@ -128,7 +128,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Proves PG-620, PG-622 and REST-521 (a full disk).
+/// Proves PG-620 and REST-521 (a full disk).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_disk_of_the_primary_is_full() {
     let mut cluster = two_nodes(json!({})).await;
@@ -145,14 +145,14 @@ async fn the_disk_of_the_primary_is_full() {
     disk.fill();
     configure(&cluster, json!({"parameters": {"work_mem": "7MB"}})).await;
     cluster.kill_postmaster(0);
-    reports(&cluster, 0, "start", "start failed").await;
+    reports(&cluster, 0, "start", "PostgreSQL does not run").await;
     cluster.another_leader(0, SETTLED).await;
     disk.free();
     assert_eq!(recovers(&cluster).await, 1);
     shows(&cluster, 0, "SHOW work_mem", "7MB").await;
 }
 
-/// Proves PG-620 where the embedded store shares the full disk: the other two members are a majority.
+/// Proves DCS-328 and PG-622: the embedded store shares the full disk, and the leader keeps its lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_disk_of_the_embedded_store_is_full() {
     let mut cluster = Cluster::prepare(options(Store::Raft)).await;

@@ -5,6 +5,7 @@
 
 use crate::config::StartError;
 use crate::disk::{self, DiskRecord};
+use crate::reserve;
 use crate::types::{LogEntry, LogId, Raft, Vote};
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
 use openraft::{AnyError, OptionalSend, RaftLogReader, StorageError, StorageIOError};
@@ -92,6 +93,7 @@ impl LogStore {
             }
         }
         disk::sync_dir(dir).map_err(cannot)?;
+        reserve::refill(dir);
         let inner =
             Inner { dir: dir.to_owned(), file, length: at, live: at, entries, purged, vote };
         Ok(Self(Arc::new(Mutex::new(inner))))
@@ -117,7 +119,14 @@ impl LogStore {
 impl Inner {
     fn write(&mut self, written: &LogRecord) -> io::Result<()> {
         let bytes = disk::record(&serde_json::to_vec(written)?)?;
-        self.file.write_all(&bytes)?;
+        let mut rest = bytes.as_slice();
+        while !rest.is_empty() {
+            // A call that fails has appended nothing. A failed sync is never repeated: the kernel may have dropped the data.
+            match reserve::with_space(&self.dir, || self.file.write(rest))? {
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                count => rest = &rest[count..],
+            }
+        }
         self.file.sync_data()?;
         self.length += bytes.len();
         Ok(())
@@ -143,6 +152,7 @@ impl Inner {
         self.file = OpenOptions::new().read(true).append(true).open(&path)?;
         self.length = bytes.len();
         self.live = bytes.len();
+        reserve::refill(&self.dir);
         Ok(())
     }
 }

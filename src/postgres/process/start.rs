@@ -57,7 +57,7 @@ impl LocalPostgres {
         }
         let started = self.start_with(recovery, State::Starting, by).await;
         if let Err(why @ PgError::Failed { .. }) = &started {
-            self.record_failure(ProblemKind::Start, why.to_string());
+            self.record_failure(ProblemKind::Start, format!("PostgreSQL does not run: {why}"));
         }
         started
     }
