@@ -49,6 +49,19 @@ pub async fn compare(rounds: usize) {
             };
             table.add(who, "restart of three members in turn, s", ms / 1e3);
         }
+        set_synchronous(&cluster, true).await;
+        for _ in 0..rounds {
+            has_synchronous_standbys(&cluster, "1").await;
+            let restart =
+                async |leader| send(&cluster, leader, "POST", "/restart", json!({})).await;
+            table.add(
+                who,
+                "restart, synchronous mode: without writes, s",
+                write_gap(&cluster, restart).await,
+            );
+        }
+        set_synchronous(&cluster, false).await;
+        has_synchronous_standbys(&cluster, "0").await;
         send(&cluster, 0, "PATCH", "/config", json!({"pause": true})).await;
         all_show(&cluster, |status| status["pause"] == true).await;
         let mut servers = Vec::new();
@@ -73,6 +86,20 @@ async fn send(cluster: &Cluster, node: usize, method: &str, path: &str, body: Va
 
 async fn set_parameter(cluster: &Cluster, name: &str, value: &str) {
     send(cluster, 0, "PATCH", "/config", json!({"postgresql": {"parameters": {name: value}}}))
+        .await;
+}
+
+async fn set_synchronous(cluster: &Cluster, is_on: bool) {
+    send(cluster, 0, "PATCH", "/config", json!({"synchronous_mode": is_on})).await;
+}
+
+async fn has_synchronous_standbys(cluster: &Cluster, count: &str) {
+    let leader = cluster.healthy(PATIENCE).await;
+    let query = format!(
+        "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync' HAVING count(*) = {count}"
+    );
+    cluster
+        .wait("synchronous standbys", PATIENCE, || sql::value(cluster.nodes[leader].pg(), &query))
         .await;
 }
 

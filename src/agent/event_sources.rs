@@ -5,8 +5,9 @@ use crate::agent::publisher::Publisher;
 use crate::agent::systemd_watchdog::notify;
 use crate::ha::events::Events;
 use crate::ha::model::event::Event;
+use crate::postgres::LocalPostgres;
 use futures::StreamExt;
-use hathi_dcs::{Change, Dcs};
+use hathi_dcs::{Change, Dcs, MemberName};
 use sd_notify::NotifyState;
 use std::sync::Arc;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -25,6 +26,18 @@ pub async fn show_leaders(dcs: Arc<dyn Dcs>, publisher: Arc<Publisher>) {
     while let Some(change) = changes.next().await {
         if matches!(change, Change::Leader | Change::Everything) {
             publisher.show_cluster(&*dcs).await;
+        }
+    }
+}
+
+/// Tells a standby of each change of another member, which may be its upstream that is back. (PG-624)
+pub async fn reconnect_standby(dcs: Arc<dyn Dcs>, postgres: LocalPostgres, me: MemberName) {
+    let mut changes = dcs.watch();
+    while let Some(change) = changes.next().await {
+        if let Change::Member(name) = change
+            && name != me
+        {
+            postgres.reconnect_to(&name).await;
         }
     }
 }

@@ -6,7 +6,7 @@ use crate::agent::active_config::{ActiveConfig, ConfigEffects, OnReload};
 use crate::agent::clock::{RealClock, TaskSpawner};
 use crate::agent::command_handler;
 use crate::agent::command_handler::CommandHandler;
-use crate::agent::event_sources::{Signals, show_leaders, watch_dcs};
+use crate::agent::event_sources::{Signals, reconnect_standby, show_leaders, watch_dcs};
 use crate::agent::instrumented_dcs::InstrumentedDcs;
 use crate::agent::password_change::PasswordChange;
 use crate::agent::peers::{ClientSettings, HttpClient, HttpPeers};
@@ -186,6 +186,8 @@ pub async fn run(
     let keeper = keeper(ports.clone(), lease.clone(), events.clone())?;
     let watch_task = tokio::spawn(watch_dcs(dcs.clone(), events.clone()));
     let leader_task = tokio::spawn(show_leaders(dcs.clone(), publisher));
+    let reconnect_task =
+        tokio::spawn(reconnect_standby(dcs.clone(), postgres.clone(), local.name.clone()));
     let password_task = tokio::spawn(password_change.serve());
     let signal_task = tokio::spawn(signals.serve(events.clone(), in_use));
     let trim_task = tokio::spawn(async {
@@ -216,6 +218,7 @@ pub async fn run(
         signal_task,
         command_task,
         trim_task,
+        reconnect_task,
         problem_task,
     ];
     for task in tasks.into_iter().chain(systemd_task) {

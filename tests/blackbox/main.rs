@@ -23,6 +23,7 @@ mod passwords;
 mod pause;
 mod planned;
 mod problems;
+mod reconnect;
 mod records;
 mod releases;
 mod reload;

@@ -152,7 +152,7 @@ async fn the_disk_of_the_primary_is_full() {
     shows(&cluster, 0, "SHOW work_mem", "7MB").await;
 }
 
-/// Proves DCS-328 and PG-622: the embedded store shares the full disk, and the leader keeps its lease.
+/// Proves DCS-328: the embedded store shares the full disk, and the leader keeps its lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_disk_of_the_embedded_store_is_full() {
     let mut cluster = Cluster::prepare(options(Store::Raft)).await;
@@ -167,7 +167,7 @@ async fn the_disk_of_the_embedded_store_is_full() {
     )
     .await;
     reports(&cluster, 0, "disk_space", "0 MB left").await;
-    reports(&cluster, 0, "configuration", "No space left").await;
+    cluster.logged(0, "the store uses its reserve").await;
     disk.free();
     shows(&cluster, 0, "SHOW work_mem", "7MB").await;
     assert_eq!(recovers(&cluster).await, 0, "{}", cluster.report());

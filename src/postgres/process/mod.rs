@@ -243,6 +243,11 @@ pub fn children(pid: i32) -> Vec<ProcessId> {
     all().into_iter().filter(living).map(id).collect()
 }
 
+/// The process that replays WAL for this postmaster, if there is one.
+pub fn startup_process(postmaster: ProcessId) -> Option<ProcessId> {
+    children(postmaster.pid).into_iter().find(|child| is_one_of(&title(child.pid), &["startup"]))
+}
+
 /// All living descendants of a process.
 pub fn descendants(pid: i32) -> Vec<ProcessId> {
     let table = all();

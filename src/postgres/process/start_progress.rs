@@ -3,7 +3,7 @@
 //! Crash recovery may take hours, and must not be interrupted. A standby whose next WAL exists nowhere waits
 //! for ever, and looks the same to its clients. The startup process shows the difference.
 
-use crate::postgres::process::{ProcessId, children, is_one_of, stat, title};
+use crate::postgres::process::{ProcessId, children, startup_process, stat, title};
 use crate::postgres::server::{LocalPostgres, lock, on_disk};
 use hathi_dcs::{Millis, boottime};
 
@@ -27,9 +27,7 @@ struct StartSigns {
 impl StartSigns {
     /// `None`: there is no startup process yet. Then nothing shows that the server is stuck.
     fn read(postmaster: ProcessId) -> Option<Self> {
-        let startup = children(postmaster.pid)
-            .into_iter()
-            .find(|child| is_one_of(&title(child.pid), &["startup"]))?;
+        let startup = startup_process(postmaster)?;
         let state = stat(startup.pid)?.state;
         Some(Self {
             postmaster,

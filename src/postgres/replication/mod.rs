@@ -9,6 +9,7 @@ pub mod follow;
 pub mod logical_slots;
 pub mod missing_wal;
 pub mod preserved_slots;
+pub mod reconnect;
 pub mod restore;
 pub mod retained_rows;
 pub mod rewind;

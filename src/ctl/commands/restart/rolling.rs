@@ -36,6 +36,8 @@ use std::time::{Duration, Instant};
 const DEFAULT_LIMIT: Duration = Duration::from_secs(300);
 /// Time between two questions to all members.
 const EVERY: Duration = Duration::from_millis(300);
+/// The same at the beginning of a wait: most waits end within some tens of milliseconds.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
 
 /// Runs `restart --rolling`. (CTL-400)
 pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<Outcome, CtlError> {
@@ -261,7 +263,7 @@ impl RollingRestart<'_> {
                 return Err(format!("{why}, also after {} s", self.limit.as_secs()));
             }
             status_line.show(format!("Waiting: {why}"));
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep((began.elapsed() / 5).clamp(SHORTEST_PAUSE, EVERY)).await;
         }
     }
 

@@ -1,0 +1,46 @@
+//! Makes a standby connect at once to an upstream that is back. (PG-624)
+//!
+//! After a refused connection PostgreSQL sleeps for `wal_retrieve_retry_interval`, 5 s by default. A restart of the
+//! primary takes a fraction of that, and in synchronous mode no commit ends until the standby is back.
+
+use crate::ha::model::observation::ServerStatus;
+use crate::postgres::config::postgresql_conf::RecoverySettings;
+use crate::postgres::process;
+use crate::postgres::server::{LocalPostgres, on_disk};
+use hathi_dcs::{Deadline, MemberName, Role, State};
+use rustix::process::Signal;
+
+/// Time limit in milliseconds for the query that shows whether the standby streams.
+const QUERY_LIMIT_MS: u64 = 1_000;
+
+impl LocalPostgres {
+    /// Ends the sleep of a standby that should stream from `member`, and does not. Call it when that member's record has
+    /// changed. If anything fails, PostgreSQL tries again in its own time.
+    pub async fn reconnect_to(&self, member: &MemberName) {
+        let may_follow = match self.recovery() {
+            Some(RecoverySettings::Standby(upstream)) => {
+                upstream.is_some_and(|upstream| upstream.name == *member)
+            }
+            Some(RecoverySettings::Primary) => false,
+            // An earlier agent chose the upstream.
+            Some(RecoverySettings::Given(_) | RecoverySettings::Existing) | None => true,
+        };
+        if !may_follow
+            || self.is_busy()
+            || (self.role(), self.state()) != (Role::Replica, State::Running)
+        {
+            return;
+        }
+        let Some(postmaster) = self.postmaster().map(|postmaster| postmaster.id) else { return };
+        let Ok(row) = self.monitor(Deadline::in_ms(QUERY_LIMIT_MS)).await else { return };
+        let is_waiting = matches!(row.server, ServerStatus::Standby(standby) if !standby.streaming);
+        if is_waiting && !row.primary_conninfo.is_empty() {
+            // A reload of the whole server would put an operator's unfinished changes in force for all clients.
+            on_disk(move || {
+                process::startup_process(postmaster)
+                    .map(|startup| process::kill(startup, Signal::HUP))
+            })
+            .await;
+        }
+    }
+}
