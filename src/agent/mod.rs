@@ -23,6 +23,7 @@ mod password_change;
 pub mod peers;
 mod publisher;
 mod refused_change;
+mod replacement;
 mod routers;
 mod run;
 mod startup_checks;
@@ -30,4 +31,5 @@ pub(crate) mod systemd_watchdog;
 
 pub use active_config::document_at_start;
 pub use log_control::LogControl;
+pub use replacement::is_replacement;
 pub use run::{AgentError, run};

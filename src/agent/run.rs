@@ -11,6 +11,7 @@ use crate::agent::instrumented_dcs::InstrumentedDcs;
 use crate::agent::password_change::PasswordChange;
 use crate::agent::peers::{ClientSettings, HttpClient, HttpPeers};
 use crate::agent::publisher::Publisher;
+use crate::agent::replacement::{self, Replacement};
 use crate::agent::routers::FollowingRouters;
 use crate::agent::systemd_watchdog;
 use crate::agent::systemd_watchdog::notify;
@@ -30,6 +31,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 
 /// Reason why the agent ended: one line for the operator.
@@ -69,10 +71,12 @@ pub async fn run(
     let system =
         |what| move |why: std::io::Error| AgentError::System { what, why: why.to_string() };
     let mut signals = Signals::new().map_err(system("signals"))?;
+    let replace_requests = signal(SignalKind::user_defined2()).map_err(system("signals"))?;
+    let (file, is_replacement) = (source.0.clone(), replacement::is_replacement());
     let (dynamic, basis) = active_config::first_document(&local);
     let (settings, _) = config::effective(&local, &dynamic);
     let client = HttpClient::new(&client_settings(&local))?;
-    let is_taken = startup_checks::own_address_answers(&local, &client).await;
+    let is_taken = !is_replacement && startup_checks::own_address_answers(&local, &client).await;
     // A socket belongs to the runtime it was bound in.
     let server = serving.spawn(api::ApiServer::bind(active_config::for_api(&local)));
     let server = server.await.map_err(|why| system("REST API")(why.into()))??;
@@ -148,9 +152,13 @@ pub async fn run(
 
     let (command, commands) = mpsc::channel(64);
     let (end_api, api_ends) = oneshot::channel::<()>();
-    let serving = serving.spawn(server.run(snapshot, command, async move {
-        let _ = api_ends.await;
-    }));
+    let (shown, first_due) = (snapshot.clone(), snapshot.borrow().next_cycle);
+    let serving = serving.spawn(async move {
+        if is_replacement {
+            replacement::first_cycle(shown.clone(), first_due).await;
+        }
+        server.run(shown, command, async move { api_ends.await.unwrap_or_default() }).await;
+    });
     let password_change = PasswordChange {
         me: local.name.clone(),
         postgres: postgres.clone(),
@@ -186,6 +194,14 @@ pub async fn run(
     let leader_task = tokio::spawn(show_leaders(dcs.clone(), publisher));
     let password_task = tokio::spawn(password_change.serve());
     let signal_task = tokio::spawn(signals.serve(events.clone(), in_use));
+    let replacement = Replacement {
+        file,
+        ports: ports.clone(),
+        lease: lease.clone(),
+        events: events.clone(),
+        snapshot,
+    };
+    let replacement_task = tokio::spawn(replacement.serve(replace_requests));
     let trim_task = tokio::spawn(async {
         tokio::time::sleep(MEMORY_TRIM_DELAY).await;
         let bytes = memory_trim::give_back_program_text();
@@ -200,6 +216,7 @@ pub async fn run(
 
     let exit = crate::ha::ha_loop::run_loop(ports, lease.clone(), events, queue).await;
 
+    replacement_task.abort();
     notify(&[sd_notify::NotifyState::Stopping]);
     postgres.leave_callbacks().await;
     startup_checks::wait_for_successor(&dcs, &local).await;

@@ -38,6 +38,6 @@ pub use crate::api::pausing_routers::PausingRouters;
 pub use crate::api::render::python_json;
 pub use crate::api::render::response::SERVER_TIMING;
 pub use crate::api::server::listen::ListenError;
-pub use crate::api::server::{ApiError, ApiHandle, ApiServer, serve};
+pub use crate::api::server::{ApiError, ApiHandle, ApiServer, inherited, serve};
 pub use settings::{Credentials, RestConfig, ServerTokens, VerifyClient};
 pub use snapshot::{ShownSyncMode, Snapshot};

@@ -15,8 +15,18 @@ pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
     let loaded = config::load(path, &environment);
     let (local, warnings) = loaded.inspect_err(|error| checks::show(&error.warnings))?;
     let (settings, _) = config::effective(&local, &local.first_dynamic());
-    checks::before_start(&local, &settings)?;
+    let is_replacement = crate::agent::is_replacement();
+    if is_replacement {
+        // This program has checked the configuration a moment ago, and health checks are waiting. (PKG-021)
+        // SAFETY: nothing has opened a socket yet.
+        unsafe { crate::api::inherited::adopt(local.restapi.listen.port) };
+    } else {
+        checks::before_start(&local, &settings)?;
+    }
     let (_log, control) = logging::start_changeable(&local.log).context("log.dir")?;
+    if is_replacement {
+        tracing::info!("hathi {} replaces the previous agent", env!("CARGO_PKG_VERSION"));
+    }
     for warning in &warnings {
         tracing::warn!("{warning}");
     }

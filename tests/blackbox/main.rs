@@ -25,6 +25,7 @@ mod planned;
 mod records;
 mod releases;
 mod reload;
+mod replacement;
 mod routers;
 mod slots;
 mod standby;
@@ -91,7 +92,7 @@ macro_rules! on_both_stores {
 macro_rules! on_another_store {
     ($store:ident, $options:expr) => {
         mod $store {
-            use super::{Store, crashes, failsafe, guard, outage, planned};
+            use super::{Store, crashes, failsafe, guard, outage, planned, replacement};
 
             const STORE: Store = $options;
 
@@ -113,6 +114,11 @@ macro_rules! on_another_store {
             #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
             async fn guard_stops_postgres_when_the_agent_is_frozen() {
                 guard::guard_stops_postgres_when_the_agent_is_frozen(STORE).await;
+            }
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+            async fn agents_are_replaced_under_writers() {
+                replacement::agents_are_replaced_under_writers(STORE).await;
             }
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -174,6 +180,7 @@ on_both_stores! {
     guard::guard_stops_postgres_when_the_agent_is_killed,
     guard::guard_stops_postgres_when_the_agent_is_frozen,
     guard::agent_back_in_time_takes_over_its_postgres,
+    replacement::agents_are_replaced_under_writers,
     sync::a_dead_primary_costs_no_row,
     sync::a_crashed_primary_costs_no_row_by_quorum,
     sync::switchover_goes_to_the_synchronous_standby,

@@ -130,6 +130,9 @@ fn one(address: SocketAddr, both: bool, backlog: u32) -> Result<TcpListener, Lis
 const SEND_BUFFER_BYTES: u32 = 64 * 1024;
 
 fn open(address: SocketAddr, both: bool, backlog: u32) -> io::Result<TcpListener> {
+    if let Some(inherited) = super::inherited::take(address) {
+        return TcpListener::from_std(inherited);
+    }
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.set_reuseaddr(true)?;
     if both {

@@ -4,6 +4,7 @@
 pub mod access;
 pub mod connection;
 pub mod connection_limit;
+pub mod inherited;
 pub mod listen;
 pub mod response_headers;
 pub mod tls;
@@ -139,6 +140,7 @@ impl ApiServer {
     pub async fn bind(config: RestConfig) -> Result<Self, ApiError> {
         let current = ReloadableConfig::of(&config)?;
         let listeners = listeners(&config).await?;
+        inherited::close_unused();
         let local = local(&config).await?;
         let (sender, changes) = mpsc::channel(1);
         let handle = ApiHandle { changes: sender };

@@ -1,0 +1,63 @@
+//! SIGUSR2 replaces the agent while PostgreSQL goes on. scripts/package-smoke does the same with a package.
+
+use crate::{PAUSE, SETTLED, TTL, cluster, options};
+use hathi_test_support::{Cluster, Store, Writers, check};
+use rustix::process::Signal;
+use serde_json::json;
+use std::time::Instant;
+
+fn replacements(cluster: &Cluster, i: usize) -> usize {
+    let log = std::fs::read_to_string(cluster.nodes[i].log()).unwrap();
+    log.matches("replaces the previous agent").count()
+}
+
+/// Proves PKG-020, PKG-023.
+pub async fn agents_are_replaced_under_writers(store: Store) {
+    let cluster = cluster(store).await;
+    let leader = cluster.healthy(SETTLED).await;
+    let postmasters = || cluster.nodes.iter().map(|node| node.postmaster()).collect::<Vec<_>>();
+    let before = postmasters();
+    let writers = Writers::start(&cluster, PAUSE).await;
+    for i in 0..cluster.nodes.len() {
+        cluster.signal_agent(i, Signal::USR2);
+        let answers_again = || async {
+            let is_replaced = replacements(&cluster, i) == 1;
+            let open = tokio::net::TcpStream::connect(cluster.nodes[i].rest()).await;
+            assert!(open.is_ok(), "{open:?}\n{}", cluster.report());
+            // A request that the old program had accepted gets no answer.
+            let status = cluster.get(i, "/primary").await?.status;
+            assert_eq!(status == 200, i == leader, "{}", cluster.report());
+            if is_replaced { Ok(()) } else { Err("the old program runs".to_owned()) }
+        };
+        cluster.wait("the new agent answers", SETTLED, answers_again).await;
+    }
+    // After the end of each lease and session of the old programs.
+    let again = writers.accepts_after(Instant::now() + TTL, TTL + SETTLED).await;
+    assert_eq!(again.map(|accepted| accepted.node), Ok(leader), "{}", cluster.report());
+    assert_eq!(postmasters(), before, "{}", cluster.report());
+    check::verify(&cluster, &writers.stop().await, &[]).await;
+}
+
+/// Proves PKG-021, PKG-022.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_replacement_is_refused_or_waits() {
+    let mut options = options(Store::Raft);
+    options.nodes = 1;
+    let cluster = Cluster::start(options).await;
+    let (file, postmaster) = (cluster.nodes[0].yaml(), cluster.nodes[0].postmaster());
+    let text = std::fs::read(&file).unwrap();
+    std::fs::write(&file, "scope: [").unwrap();
+    cluster.signal_agent(0, Signal::USR2);
+    cluster.logged(0, "the agent is not replaced").await;
+    std::fs::write(&file, text).unwrap();
+
+    let later = json!({"schedule": "2099-01-01T00:00:00+00:00"});
+    assert_eq!(cluster.send(0, "POST", "/restart", later).await.unwrap().status, 202);
+    cluster.signal_agent(0, Signal::USR2);
+    cluster.logged(0, "waits: a restart is scheduled").await;
+    assert_eq!(replacements(&cluster, 0), 0);
+    let _ = cluster.send(0, "DELETE", "/restart", json!({})).await;
+    cluster.logged(0, "replaces the previous agent").await;
+    cluster.healthy(SETTLED).await;
+    assert_eq!(cluster.nodes[0].postmaster(), postmaster, "{}", cluster.report());
+}
