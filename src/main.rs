@@ -28,6 +28,7 @@ fn main() -> ExitCode {
         Some(CliCommand::Replay(args)) => return cli::replay::run(args),
         Some(CliCommand::GenerateConfig(args)) => cli::generate_config::run(args),
         Some(CliCommand::GenerateSampleConfig(args)) => cli::generate_sample_config::run(args),
+        Some(CliCommand::Init(args)) => cli::init::run(args),
         Some(CliCommand::Demo(args)) => cli::demo::run(args),
         Some(CliCommand::Witness(args)) => cli::witness::run(args),
         Some(CliCommand::Route(args)) => cli::route::run(args),

@@ -7,6 +7,7 @@ pub mod demo;
 pub mod fence;
 pub mod generate_config;
 pub mod generate_sample_config;
+pub mod init;
 mod log_format;
 mod log_queue;
 pub mod logging;
@@ -89,6 +90,8 @@ impl Hathi {
 pub enum CliCommand {
     /// Show and control a cluster: patronictl's commands, and more.
     Ctl(Box<crate::ctl::CtlArguments>),
+    /// Set up this machine as a node of a new cluster, and print the commands for the others.
+    Init(Box<init::InitArgs>),
     /// Check a configuration without starting anything.
     ValidateConfig(validate_config::ValidateConfigArgs),
     /// Print the configuration with which an agent takes over a PostgreSQL that runs here.

@@ -236,7 +236,7 @@ impl Drop for HiddenInput {
 }
 
 /// Reads a line without its end, on a thread that blocks; `None` at the end of the input.
-async fn read_line(source: impl io::Read + Send + 'static) -> Option<String> {
+pub async fn read_line(source: impl io::Read + Send + 'static) -> Option<String> {
     let read = tokio::task::spawn_blocking(move || {
         let mut line = String::new();
         // One byte at a time: what follows the line belongs to the next question.

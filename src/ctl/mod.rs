@@ -14,7 +14,7 @@ mod cluster_health;
 mod cluster_table;
 mod commands;
 mod connection;
-mod console;
+pub(crate) mod console;
 mod copy_progress;
 mod doctor;
 mod dynamic_settings;

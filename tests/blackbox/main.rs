@@ -17,6 +17,7 @@ mod examples;
 mod failover_slots;
 mod failsafe;
 mod guard;
+mod init;
 mod operator;
 mod outage;
 mod passwords;

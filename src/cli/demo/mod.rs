@@ -10,7 +10,7 @@ mod cluster_status;
 mod document;
 mod layout;
 mod plain;
-mod program;
+pub(super) mod program;
 mod supervisor;
 mod view;
 mod watch;

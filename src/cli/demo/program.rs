@@ -38,7 +38,7 @@ pub fn run_as() -> anyhow::Result<Option<RunAs>> {
         ensure!(
             out.status.success(),
             "PostgreSQL does not run as root and there is no OS user {name}: install PostgreSQL, \
-             or start the demo as an ordinary user"
+             or run this command as an ordinary user"
         );
         String::from_utf8_lossy(&out.stdout).trim().parse().context("id printed no number")
     };

@@ -1,0 +1,222 @@
+//! `hathi init`: writes the configuration of one node of a new cluster, and prints the commands for the other nodes.
+//! (PKG-040 … PKG-046)
+
+mod plan;
+mod questions;
+mod secret;
+
+use super::configuration_file;
+use super::demo::program::{self, RunAs};
+use crate::ctl::console::Console;
+use anyhow::{Context, bail, ensure};
+use plan::NodePlan;
+use secret::ClusterSecret;
+use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+/// The directory in which `hathi@.service` expects its file.
+const SYSTEM_FILES: &str = "/etc/hathi";
+const SYSTEM_DATA: &str = "/var/lib/postgresql";
+/// The directory in which Debian's psql looks for sockets.
+const SYSTEM_SOCKETS: &str = "/var/run/postgresql";
+
+#[derive(Debug, clap::Args)]
+pub struct InitArgs {
+    /// Name of the cluster [default: main]
+    #[arg(long, value_name = "NAME")]
+    cluster: Option<String>,
+    /// Address at which the other nodes reach this one [default: that of the host name]
+    #[arg(long, value_name = "IP")]
+    address: Option<String>,
+    /// Addresses of the other nodes
+    #[arg(long, value_name = "IP,...")]
+    others: Option<String>,
+    /// raft (built in), etcd3, consul, zookeeper or redis [default: raft]
+    #[arg(long)]
+    store: Option<String>,
+    /// Servers of a store that is not built in
+    #[arg(long, value_name = "HOST:PORT,...")]
+    store_hosts: Option<String>,
+    /// Networks from which clients may log in, besides the nodes
+    #[arg(long, value_name = "IP/BITS,...", value_delimiter = ',')]
+    clients: Vec<String>,
+    /// Name of this node [default: made of its address]
+    #[arg(long)]
+    name: Option<String>,
+    /// Directory of PostgreSQL's programs [default: the newest version]
+    #[arg(long, value_name = "DIR")]
+    bin_dir: Option<PathBuf>,
+    /// Directory below which the data will be [default: /var/lib/postgresql for root, else the home directory]
+    #[arg(long, value_name = "DIR")]
+    directory: Option<PathBuf>,
+    /// File to write [default: /etc/hathi/NAME.yml for root, else DIR/hathi-NAME.yml]
+    #[arg(long)]
+    file: Option<PathBuf>,
+    /// Port of PostgreSQL on each node
+    #[arg(long, value_name = "PORT", default_value_t = plan::POSTGRES_PORT)]
+    postgres_port: u16,
+    /// Port of the REST API on each node
+    #[arg(long, value_name = "PORT", default_value_t = plan::API_PORT)]
+    api_port: u16,
+    /// Port of the built-in store on each node
+    #[arg(long, value_name = "PORT", default_value_t = plan::RAFT_PORT)]
+    raft_port: u16,
+    /// Read the first node's secret from the terminal or the standard input, instead of making one
+    #[arg(long)]
+    join: bool,
+    /// Enable and start the service hathi@NAME
+    #[arg(long)]
+    start: bool,
+    /// Take the defaults instead of asking
+    #[arg(short, long)]
+    yes: bool,
+}
+
+/// Asks, checks, and only then writes the file.
+///
+/// # Errors
+/// One line for the operator. Nothing was written, unless the line says so.
+pub fn run(args: &InitArgs) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .context("the runtime cannot be started")?;
+    let ended = runtime.block_on(async {
+        tokio::select! {
+            biased;
+            // Dropping a question gives the terminal its echo back.
+            Ok(()) = tokio::signal::ctrl_c() => bail!("interrupted; nothing was written"),
+            ended = initialize(args) => ended,
+        }
+    });
+    // A thread may still wait for an answer.
+    runtime.shutdown_background();
+    ended
+}
+
+async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
+    ensure!(
+        !args.start || can_start(args),
+        "--start needs root, systemd, the package's hathi@.service, and no --file; leave it out, and start the agent yourself"
+    );
+    let InitArgs { postgres_port, api_port, raft_port, .. } = args;
+    ensure!(
+        postgres_port != api_port && api_port != raft_port && raft_port != postgres_port,
+        "--postgres-port, --api-port and --raft-port must differ"
+    );
+    let user = program::run_as()?;
+    let plan = questions::plan(args, directory(args, user.as_ref())?).await?;
+    let file = match (&args.file, &user) {
+        (Some(file), _) => std::path::absolute(file).context("--file")?,
+        (None, Some(_)) => Path::new(SYSTEM_FILES).join(format!("{}.yml", plan.cluster)),
+        (None, None) => plan.path(".yml"),
+    };
+    // New passwords would not fit old data, and an old file may have the only copy of its passwords. (PKG-045)
+    for path in [&file, &plan.path(""), &plan.path(".raft")] {
+        ensure!(
+            path.symlink_metadata().is_err(),
+            "{}: exists already; choose another name with --cluster, or move it away",
+            path.display()
+        );
+    }
+    let secret = if args.join {
+        questions::secret(&plan.cluster).await?
+    } else {
+        ClusterSecret::generate()?
+    };
+    let sockets =
+        Some(Path::new(SYSTEM_SOCKETS)).filter(|sockets| user.is_some() && sockets.is_dir());
+    let text = plan.configuration(&secret, sockets.unwrap_or(&plan.directory));
+    validate(&text, user.as_ref())?;
+    configuration_file::write(&file, &text, false, user.as_ref().map(|user| (user.uid, user.gid)))?;
+    show_next_steps(&plan, &secret, &file, user.as_ref());
+    if plan.starts {
+        // The agent is not ready before the other members of the embedded store run.
+        systemctl(&["enable", "--now", "--no-block", &format!("hathi@{}", plan.cluster)])
+            .with_context(|| {
+                format!("{} is written, but its service is not started", file.display())
+            })?;
+    }
+    Ok(())
+}
+
+/// Returns the parent of the data directory.
+fn directory(args: &InitArgs, user: Option<&RunAs>) -> anyhow::Result<PathBuf> {
+    let default = || user.map(|_| PathBuf::from(SYSTEM_DATA)).or_else(std::env::home_dir);
+    let directory = args.directory.clone().or_else(default).unwrap_or_default();
+    ensure!(
+        directory.is_dir(),
+        "{}: no such directory; create it, or name another one with --directory",
+        directory.display()
+    );
+    std::path::absolute(directory).context("--directory")
+}
+
+/// True if systemd can run the agent with the file that will be written.
+fn can_start(args: &InitArgs) -> bool {
+    args.file.is_none()
+        && rustix::process::geteuid().is_root()
+        && Path::new("/run/systemd/system").is_dir()
+        && systemctl(&["cat", "hathi@.service"]).is_ok()
+}
+
+fn systemctl(words: &[&str]) -> anyhow::Result<()> {
+    succeeded(&Command::new("systemctl").args(words).output().context("systemctl")?)
+}
+
+/// Runs `validate-config` as the user of the agent, for whom the permissions have to be right. Only that user and root
+/// can read the environment of the process. (PKG-044)
+fn validate(text: &str, user: Option<&RunAs>) -> anyhow::Result<()> {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg("validate-config").env("PATRONI_CONFIGURATION", text).current_dir("/");
+    let output = program::become_user(&mut command, user).output().context("validate-config")?;
+    succeeded(&output).context("nothing was written")
+}
+
+/// Fails with the first problem that a failed program named.
+fn succeeded(output: &Output) -> anyhow::Result<()> {
+    let said = String::from_utf8_lossy(&output.stderr);
+    let problem = said.lines().find(|line| !line.starts_with("warning: "));
+    ensure!(
+        output.status.success(),
+        problem.map_or_else(|| output.status.to_string(), str::to_owned)
+    );
+    Ok(())
+}
+
+fn show_next_steps(plan: &NodePlan<'_>, secret: &ClusterSecret, file: &Path, user: Option<&RunAs>) {
+    let console = Console::default();
+    let file = file.to_string_lossy();
+    let file = shell_words::quote(&file);
+    console
+        .say(format!("Wrote {file}, with the passwords. PostgreSQL: {}", plan.bin_dir.display()));
+    if plan.store == plan::EMBEDDED && plan.others.len() == 1 {
+        console.note(
+            "warning: with two nodes the built-in store stops when either one fails; use three",
+        );
+    }
+    if !plan.starts {
+        let start = match user {
+            Some(_) if can_start(plan.args) => {
+                format!("systemctl enable --now --no-block hathi@{}", plan.cluster)
+            }
+            Some(user) => format!("runuser -u {} -- hathi {file}", user.name),
+            None => format!("hathi {file}"),
+        };
+        console.say(format!("\nStart this node:\n  {start}"));
+    }
+    if !plan.args.join && !plan.others.is_empty() {
+        let as_root = if user.is_some() { ", as root" } else { "" };
+        for other in &plan.others {
+            console.say(format!("\nOn {other}{as_root}:\n  {}", plan.command_for(*other)));
+        }
+        // Other output may end in a log. (PKG-042)
+        console.say(if std::io::stdout().is_terminal() {
+            format!("\nThat command asks for this secret:\n  {}", secret.text(&plan.cluster))
+        } else {
+            format!("\nThat command reads a secret, which this one prints:\n  sed -n 's/^# secret: //p' {file}")
+        });
+    }
+    console.say(format!("\nWhen all nodes run:\n  hathi ctl -c {file} list"));
+}

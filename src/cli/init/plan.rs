@@ -1,0 +1,127 @@
+//! The answers to `hathi init`, and the two texts that follow from them: this node's file, and the commands of the
+//! other nodes.
+
+use super::InitArgs;
+use super::secret::ClusterSecret;
+use serde_json::json;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+/// The section of the embedded store.
+pub const EMBEDDED: &str = "raft";
+pub const POSTGRES_PORT: u16 = 5432;
+pub const API_PORT: u16 = 8008;
+pub const RAFT_PORT: u16 = 2222;
+
+/// One node of a new cluster.
+pub struct NodePlan<'a> {
+    /// The options for which there is no question.
+    pub args: &'a InitArgs,
+    pub cluster: String,
+    pub address: IpAddr,
+    pub others: Vec<IpAddr>,
+    /// The name of the store's section.
+    pub store: String,
+    pub store_hosts: Vec<String>,
+    pub bin_dir: PathBuf,
+    /// The parent of the data directory.
+    pub directory: PathBuf,
+    pub starts: bool,
+}
+
+impl NodePlan<'_> {
+    /// Returns the data directory, or with a suffix a path beside it.
+    pub fn path(&self, suffix: &str) -> PathBuf {
+        self.directory.join(format!("hathi-{}{suffix}", self.cluster))
+    }
+
+    /// Returns the commented configuration. Values are written as JSON, which YAML reads unchanged. (PKG-041)
+    pub fn configuration(&self, secret: &ClusterSecret, sockets: &Path) -> String {
+        let by_address = || format!("node-{}", self.address).replace(['.', ':'], "-");
+        let path = |path: &Path| json!(path.to_string_lossy());
+        format!(
+            include_str!("node.yml.in"),
+            secret = secret.text(&self.cluster),
+            scope = json!(self.cluster),
+            name = json!(self.args.name.clone().unwrap_or_else(by_address)),
+            api = SocketAddr::new(self.address, self.args.api_port),
+            postgres = SocketAddr::new(self.address, self.args.postgres_port),
+            store = self.store_section(secret),
+            data_dir = path(&self.path("")),
+            pgpass = path(&self.path(".pgpass")),
+            bin_dir = path(&self.bin_dir),
+            sockets = path(sockets),
+            api_password = secret.password("restapi"),
+            superuser_password = secret.password("superuser"),
+            replication_password = secret.password("replication"),
+            rewind_password = secret.password("rewind"),
+            pg_hba = self.pg_hba().join("\n  - "),
+        )
+    }
+
+    fn store_section(&self, secret: &ClusterSecret) -> String {
+        if self.store != EMBEDDED {
+            return format!("{}:\n  hosts: {}", self.store, json!(self.store_hosts));
+        }
+        let member = |address: &IpAddr| SocketAddr::new(*address, self.args.raft_port).to_string();
+        format!(
+            "raft:\n  self_addr: {}\n  partner_addrs: {}\n  data_dir: {}\n  password: {}",
+            json!(member(&self.address)),
+            json!(self.others.iter().map(member).collect::<Vec<_>>()),
+            json!(self.path(".raft").to_string_lossy()),
+            json!(secret.password("raft")),
+        )
+    }
+
+    fn pg_hba(&self) -> Vec<String> {
+        let mut lines = vec!["local all all peer".to_owned()];
+        for node in self.nodes() {
+            // Connections to any address of 127/8 come from 127.0.0.1.
+            let bits = match node {
+                IpAddr::V4(node) if node.is_loopback() => 8,
+                IpAddr::V4(_) => 32,
+                IpAddr::V6(_) => 128,
+            };
+            lines.push(format!("host replication replicator {node}/{bits} scram-sha-256"));
+            lines.push(format!("host all all {node}/{bits} scram-sha-256"));
+        }
+        let clients = self.args.clients.iter();
+        lines.extend(clients.map(|network| format!("host all all {network} scram-sha-256")));
+        lines
+    }
+
+    pub fn nodes(&self) -> impl Iterator<Item = IpAddr> {
+        std::iter::once(self.address).chain(self.others.iter().copied())
+    }
+
+    /// Returns the command that makes `node` a member of the same cluster. It contains no secret. (PKG-043)
+    pub fn command_for(&self, node: IpAddr) -> String {
+        let others: Vec<String> =
+            self.nodes().filter(|other| *other != node).map(|other| other.to_string()).collect();
+        let port = |port: u16, default: u16| (port != default).then(|| port.to_string());
+        let list = |items: &[String]| (!items.is_empty()).then(|| items.join(","));
+        let options = [
+            ("--cluster", Some(self.cluster.clone())),
+            ("--address", Some(node.to_string())),
+            ("--others", list(&others)),
+            ("--store", (self.store != EMBEDDED).then(|| self.store.clone())),
+            ("--store-hosts", list(&self.store_hosts)),
+            ("--clients", list(&self.args.clients)),
+            // All nodes need the same major version, whatever else is installed.
+            ("--bin-dir", Some(self.bin_dir.display().to_string())),
+            (
+                "--directory",
+                self.args.directory.as_ref().map(|_| self.directory.display().to_string()),
+            ),
+            ("--postgres-port", port(self.args.postgres_port, POSTGRES_PORT)),
+            ("--api-port", port(self.args.api_port, API_PORT)),
+            ("--raft-port", port(self.args.raft_port, RAFT_PORT)),
+        ];
+        let mut words = vec!["hathi", "init", "--join", "--yes"];
+        words.extend(self.starts.then_some("--start"));
+        for (option, value) in &options {
+            words.extend(value.iter().flat_map(|value| [*option, value.as_str()]));
+        }
+        shell_words::join(words)
+    }
+}

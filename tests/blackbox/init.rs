@@ -1,0 +1,163 @@
+//! `hathi init` as an ordinary user, with a home directory and a loopback address for each machine.
+
+use crate::SETTLED;
+use hathi_test_support::process::{Process, tail};
+use hathi_test_support::{Etcd, EtcdVersion, leftovers, osuser, ports, program, rest, wait};
+use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+struct Machines {
+    dir: tempfile::TempDir,
+    _owner: leftovers::Owner,
+    /// The directory of the program.
+    bin: PathBuf,
+    api_port: u16,
+    /// `hathi init` with free ports.
+    init: String,
+}
+
+impl Machines {
+    fn new() -> Self {
+        leftovers::clean("hathi-init-");
+        let dir = osuser::server_dir("hathi-init-");
+        let owner = leftovers::Owner::of(dir.path()).unwrap();
+        let mut bin =
+            program::executable_by_servers(Path::new(env!("CARGO_BIN_EXE_hathi")), dir.path());
+        bin.pop();
+        let [postgres, api_port, raft] = [(); 3].map(|()| ports::free_port());
+        let init = format!(
+            "hathi init --postgres-port {postgres} --api-port {api_port} --raft-port {raft}"
+        );
+        let machines = Self { dir, _owner: owner, bin, api_port, init };
+        for n in 0..3 {
+            std::fs::create_dir(machines.home(n)).unwrap();
+            osuser::give(&machines.home(n));
+        }
+        machines
+    }
+
+    fn home(&self, n: usize) -> PathBuf {
+        self.dir.path().join(n.to_string())
+    }
+
+    fn shell(&self, n: usize, line: &str) -> Command {
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", &format!("exec {line}")]).env_clear().current_dir(self.home(n));
+        command.env("PATH", format!("{}:/usr/bin:/bin", self.bin.display()));
+        command.env("HOME", self.home(n)).env("HATHI_TEST_DIR", self.dir.path());
+        command
+    }
+
+    /// Returns stdout, or stderr after a failure.
+    fn run(&self, n: usize, line: &str, input: &str) -> Result<String, String> {
+        let mut command = self.shell(n, line);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = osuser::as_server(&mut command).spawn().unwrap();
+        let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
+        let output = child.wait_with_output().unwrap();
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+    }
+
+    /// Answers the questions on the first machine, and from then on runs only what was printed.
+    async fn make_cluster(&self, store_answers: &str) {
+        let answers = format!("orders\n127.0.0.1\n127.0.0.2, 127.0.0.3\n{store_answers}\n");
+        let first = self.run(0, &self.init, &answers).unwrap();
+        let secret = self.run(0, line_after(&first, "reads a secret"), "").unwrap();
+        let second = self.run(1, line_after(&first, "On 127.0.0.2"), &secret).unwrap();
+        let third = self.run(2, line_after(&first, "On 127.0.0.3"), &secret).unwrap();
+        let mut agents = Vec::new();
+        for (n, said) in [&first, &second, &third].into_iter().enumerate() {
+            let file = self.home(n).join("hathi-orders.yml");
+            assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+            let text = std::fs::read_to_string(file).unwrap();
+            let mut seen = vec![secret.trim()];
+            for password in text.lines().filter_map(|line| line.trim().strip_prefix("password: ")) {
+                let password = password.trim_matches('"');
+                assert!(password.len() == 32 && !seen.contains(&password), "{text}");
+                seen.push(password);
+            }
+            assert!(seen.len() >= 5 && !seen.iter().any(|secret| said.contains(secret)), "{said}");
+            let start = self.shell(n, line_after(said, "Start this node"));
+            agents.push(Process::start(start, &self.home(n).join("log")));
+        }
+        let streaming = wait::until("two standbys stream", SETTLED, || async {
+            let body = rest::get(self.api_port, "/cluster").await?.body;
+            let list = || self.run(2, line_after(&third, "When all nodes run"), "");
+            let shown = if body.matches("streaming").count() >= 2 { list()? } else { body };
+            if shown.matches("| streaming").count() == 2 { Ok(()) } else { Err(shown) }
+        });
+        if let Err(why) = streaming.await {
+            let logs: Vec<_> = agents.iter().map(|agent| tail(agent.log(), 30)).collect();
+            panic!("{why}\n{}", logs.join("\n\n"));
+        }
+    }
+}
+
+impl Drop for Machines {
+    fn drop(&mut self) {
+        leftovers::end_processes(self.dir.path());
+    }
+}
+
+fn line_after<'a>(said: &'a str, heading: &str) -> &'a str {
+    let line = said.lines().skip_while(|line| !line.contains(heading)).nth(1);
+    line.unwrap_or_else(|| panic!("no {heading:?} in\n{said}")).trim()
+}
+
+/// Proves PKG-040, PKG-041, PKG-042, PKG-043.
+#[tokio::test(flavor = "multi_thread")]
+async fn three_commands_make_a_cluster() {
+    Machines::new().make_cluster("").await;
+}
+
+/// Proves PKG-043 for a store with servers of its own.
+#[tokio::test(flavor = "multi_thread")]
+async fn three_commands_make_a_cluster_on_etcd() {
+    let etcd = Etcd::start(EtcdVersion::V35, 1).await;
+    Machines::new().make_cluster(&format!("etcd\n{}", etcd.hosts())).await;
+}
+
+/// Proves PKG-044, PKG-045.
+#[test]
+fn a_mistake_is_one_line_and_writes_nothing() {
+    let machines = Machines::new();
+    let init = |options: &str| format!("{} --address 127.0.0.1 {options}", machines.init);
+    machines.run(1, &init("-y"), "").unwrap();
+    let secret = machines.run(1, "sed -n 's/^# secret: //p' hathi-main.yml", "").unwrap();
+    assert!(machines.run(1, &init("-y"), "").unwrap_err().contains("exists already"));
+    std::fs::create_dir(machines.home(2).join("hathi-main")).unwrap();
+    assert!(machines.run(2, &init("-y"), "").unwrap_err().contains("exists already"));
+
+    let refused = |options: &str, input: &str, expected: &str| {
+        let said = machines.run(0, &init(options), input).unwrap_err();
+        assert!(said.contains(expected) && said.lines().count() == 1, "{options}: {said}");
+        assert_eq!(std::fs::read_dir(machines.home(0)).unwrap().count(), 0, "{options}");
+    };
+    for (options, input, expected) in [
+        ("", "", "--yes"),
+        ("-y --cluster ../x", "", "letters"),
+        ("-y --others db2", "", "no IP address"),
+        ("-y --others 127.0.0.1", "", "twice"),
+        ("-y --others 192.0.2.1", "", "loopback"),
+        ("-y --clients 10.0.0.0/33", "", "no network"),
+        ("-y --store files", "", "none of"),
+        ("-y --store consul", "", "--store-hosts"),
+        ("-y --bin-dir /nowhere", "", "no postgres"),
+        ("-y --directory /usr", "", "cannot be written"),
+        ("-y --start", "", "needs root"),
+        ("-y --join", "", "not the secret"),
+        ("-y --join", &secret[1..], "not the secret"),
+        ("-y --join --cluster other", &secret, "not the secret"),
+    ] {
+        refused(options, input, expected);
+    }
+    for store in ["etcd3", "consul", "zookeeper", "redis"] {
+        let options = format!("-y --store {store} --store-hosts 127.0.0.1:{}", ports::free_port());
+        refused(&options, "", "no server accepts");
+    }
+    let _taken = std::net::TcpListener::bind(("127.0.0.1", machines.api_port)).unwrap();
+    refused("-y", "", "in use");
+}
