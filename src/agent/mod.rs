@@ -24,6 +24,7 @@ pub mod peers;
 mod problem_monitor;
 mod publisher;
 mod refused_change;
+mod replacement;
 mod routers;
 mod run;
 mod startup_checks;
@@ -31,4 +32,5 @@ pub(crate) mod systemd_watchdog;
 
 pub use active_config::document_at_start;
 pub use log_control::LogControl;
+pub use replacement::is_replacement;
 pub use run::{AgentError, run};
