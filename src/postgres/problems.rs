@@ -33,11 +33,6 @@ impl LocalPostgres {
     /// Returns the problems of the free space and of the archive. Blocks on the disk.
     pub fn disk_problems(&self) -> Vec<Problem> {
         let data_dir = &self.settings().data_dir;
-        let space = disk_space::read(data_dir).into_iter().find_map(|(path, space)| {
-            let free_mb = space.ok().filter(is_almost_full)?.free >> 20;
-            let what = format!("the disk of {} has {free_mb} MB left", path.display());
-            Some(Problem::new(ProblemKind::DiskSpace, &what))
-        });
         // A standby may keep marks from its time as the primary, on which no archiver works.
         let backlog = self.is_primary().then(|| archive_backlog::read(data_dir, SystemTime::now()));
         let backlog =
@@ -45,7 +40,16 @@ impl LocalPostgres {
         let archive = backlog.map(|backlog| {
             Problem::new(ProblemKind::Archive, &format!("the archive lags: {backlog}"))
         });
-        space.into_iter().chain(archive).collect()
+        self.space_problem().into_iter().chain(archive).collect()
+    }
+
+    /// Returns the problem of a disk that is almost full. Blocks on the disk.
+    pub(super) fn space_problem(&self) -> Option<Problem> {
+        disk_space::read(&self.settings().data_dir).into_iter().find_map(|(path, space)| {
+            let free_mb = space.ok().filter(is_almost_full)?.free >> 20;
+            let what = format!("the disk of {} has {free_mb} MB left", path.display());
+            Some(Problem::new(ProblemKind::DiskSpace, &what))
+        })
     }
 
     /// Records why an operation failed, until [`Self::forget_failure`].

@@ -128,7 +128,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Proves PG-620 and REST-521 (a full disk).
+/// Proves PG-620, PG-622 and REST-521 (a full disk).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_disk_of_the_primary_is_full() {
     let mut cluster = two_nodes(json!({})).await;
@@ -144,11 +144,13 @@ async fn the_disk_of_the_primary_is_full() {
 
     disk.fill();
     configure(&cluster, json!({"parameters": {"work_mem": "7MB"}})).await;
+    reports(&cluster, 0, "configuration", "No space left").await;
+    // The server starts again with its old files if they need no change. Otherwise the other member takes over.
     cluster.kill_postmaster(0);
-    reports(&cluster, 0, "start", "PostgreSQL does not run").await;
-    cluster.another_leader(0, SETTLED).await;
+    cluster.logged(0, "starting primary after failure").await;
+    cluster.wait("a primary", SETTLED, || cluster.leader()).await;
     disk.free();
-    assert_eq!(recovers(&cluster).await, 1);
+    recovers(&cluster).await;
     shows(&cluster, 0, "SHOW work_mem", "7MB").await;
 }
 
@@ -212,6 +214,13 @@ async fn archive_server_and_permissions_fail_in_turn() {
     pause_pid(postmaster);
     reports(&cluster, 1, "unresponsive", "does not answer").await;
     signal_pid(postmaster, Signal::CONT);
+    assert_eq!(recovers(&cluster).await, 0);
+
+    let needed = cluster.nodes[1].data().join("pg_notify");
+    set_mode(&needed, 0);
+    cluster.kill_postmaster(1);
+    reports(&cluster, 1, "start", "PostgreSQL does not run").await;
+    set_mode(&needed, 0o700);
     assert_eq!(recovers(&cluster).await, 0);
 
     set_mode(&data, 0);

@@ -17,6 +17,7 @@ use crate::postgres::server::{LocalPostgres, lock, on_disk};
 use hathi_dcs::Deadline;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tokio::process::Command;
 
 /// Maximum number of entries that are tried one by one.
@@ -59,6 +60,8 @@ pub(in crate::postgres) struct FailedStart {
     pub why: PgError,
     /// PostgreSQL's own message for it.
     reason: String,
+    /// The agent could not write its files for want of space: the configured values are not to blame.
+    lacked_space: bool,
     /// What was held back before, and what has to be for the values of the last start.
     held: HeldBack,
     last_values: HeldBack,
@@ -99,7 +102,10 @@ impl LocalPostgres {
         let reason =
             if was_running { self.reason_of(&why, tried, by).await } else { why.to_string() };
         let (last_values, current) = (last_values.unwrap_or_default(), StartChange::default());
-        Ok(FailedStart { why, reason, held, last_values, auto_conf, current, left })
+        let postgres = self.clone();
+        let lacked_space =
+            !was_running && on_disk(move || postgres.space_problem()).await.flatten().is_some();
+        Ok(FailedStart { why, reason, lacked_space, held, last_values, auto_conf, current, left })
     }
 
     /// Prepares the next attempt. `false`: none is left, and everything is configured as before.
@@ -137,8 +143,12 @@ impl LocalPostgres {
         failed: FailedStart,
         outcome: StartOutcome,
     ) {
-        let FailedStart { reason, auto_conf, current, .. } = failed;
-        if current.last_values {
+        let FailedStart { reason, lacked_space, held, auto_conf, current, .. } = failed;
+        if current.last_values && lacked_space {
+            // The values are put in force when there is space again. (PG-622)
+            self.hold_back(held);
+            self.settings_due.store(true, Ordering::Release);
+        } else if current.last_values {
             self.tell_held(&reason, outcome).await;
         }
         if current.aside.is_empty() {
