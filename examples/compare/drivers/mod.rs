@@ -147,7 +147,8 @@ fn command(cluster: &Cluster, primary: usize, driver: Driver, limits: &str) -> C
         "postgresql://{}/postgres?user={SUPERUSER}&password={SUPERUSER_PASSWORD}{limits}",
         hosts.join(",")
     );
-    let mut command = Command::new(if driver == Driver::Jdbc { "java" } else { "python3" });
+    let python = hathi_test_support::etcd::cache_dir().join("drivers/bin/python");
+    let mut command = Command::new(if driver == Driver::Jdbc { "java".into() } else { python });
     command.env_clear().env("PATH", "/usr/bin").current_dir(cluster.dir());
     let for_libpq = format!("{url}&target_session_attrs=read-write");
     match driver {

@@ -3,6 +3,7 @@ import sys
 import time
 
 import psycopg
+import psycopg2
 from psycopg_pool import ConnectionPool
 
 INSERT = "INSERT INTO noticed VALUES (1)"
@@ -15,10 +16,12 @@ while True:
             with pool.connection() as lent:
                 lent.execute(INSERT)
         else:
-            session = session or psycopg.connect(url, autocommit=True)
-            session.execute(INSERT)
+            # psycopg2 leaves the choice of the host to libpq, as psql does.
+            session = session or psycopg2.connect(url)
+            session.autocommit = True
+            session.cursor().execute(INSERT)
         outcome = "row"
-    except psycopg.Error:
+    except (psycopg.Error, psycopg2.Error):
         session, outcome = None, "error"
     print(f"{time.time_ns() // 1_000_000} {outcome}", flush=True)
     time.sleep(0.02)
