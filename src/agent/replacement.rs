@@ -11,6 +11,7 @@ use crate::api::{Snapshot, inherited};
 use crate::ha::events::Events;
 use crate::ha::lease::Lease;
 use crate::ha::ports::Ports;
+use crate::postgres::LocalPostgres;
 use hathi_dcs::{Deadline, Freshness, Millis, boottime};
 use nix::sys::signal::{self, SaFlags, SigAction, SigHandler, SigSet, sigaction};
 use sd_notify::NotifyState;
@@ -48,6 +49,7 @@ pub struct Replacement {
     /// The configuration; `None` if it is in the environment.
     pub file: Option<PathBuf>,
     pub ports: Ports,
+    pub postgres: LocalPostgres,
     pub lease: Arc<Lease>,
     pub events: Events,
     pub snapshot: watch::Receiver<Arc<Snapshot>>,
@@ -123,6 +125,7 @@ impl Replacement {
         let snapshot = self.snapshot.borrow();
         let work = [
             snapshot.task,
+            self.postgres.has_callbacks().then_some("a callback runs"),
             self.events.is_shutdown().then_some("the agent stops"),
             self.events.has_commands().then_some("a command waits"),
             snapshot.scheduled_restart.is_some().then_some("a restart is scheduled"),

@@ -200,6 +200,7 @@ pub async fn run(
     let signal_task = tokio::spawn(signals.serve(events.clone(), in_use));
     let replacement = Replacement {
         file,
+        postgres: postgres.clone(),
         ports: ports.clone(),
         lease: lease.clone(),
         events: events.clone(),

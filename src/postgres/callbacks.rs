@@ -243,6 +243,14 @@ impl LocalPostgres {
         }));
     }
 
+    /// True while a callback runs or waits.
+    pub fn has_callbacks(&self) -> bool {
+        [&self.callbacks.main, &self.callbacks.reload].into_iter().any(|scripts| {
+            let is_queued = lock(&scripts.queue).working;
+            is_queued || lock(&scripts.running).as_ref().is_some_and(|task| !task.is_finished())
+        })
+    }
+
     /// Prepares the end of the agent. Running scripts continue without it; waiting ones get up to 5 s to
     /// begin.
     pub async fn leave_callbacks(&self) {

@@ -57,8 +57,9 @@ impl LocalPostgres {
         lock(&self.failures).insert(kind, what);
     }
 
-    pub(super) fn forget_failure(&self, kind: ProblemKind) {
-        lock(&self.failures).remove(&kind);
+    /// Returns true if there was a failure of this kind.
+    pub(super) fn forget_failure(&self, kind: ProblemKind) -> bool {
+        lock(&self.failures).remove(&kind).is_some()
     }
 }
 

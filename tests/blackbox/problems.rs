@@ -210,6 +210,16 @@ async fn archive_server_and_permissions_fail_in_turn() {
     set_mode(&data, 0o700);
     shows(&cluster, 0, "SHOW work_mem", "5MB").await;
 
+    // postgresql.conf is written, and the next file is not.
+    let hba = data.join("pg_hba.conf");
+    fs::rename(&hba, node.dir.join("hba"))
+        .and_then(|()| fs::create_dir(&hba))
+        .expect("an obstacle");
+    configure(&cluster, json!({"parameters": {"work_mem": "8MB"}})).await;
+    reports(&cluster, 0, "configuration", "pg_hba.conf").await;
+    fs::remove_dir(&hba).and_then(|()| fs::rename(node.dir.join("hba"), &hba)).expect("the file");
+    shows(&cluster, 0, "SHOW work_mem", "8MB").await;
+
     let postmaster = cluster.nodes[1].postmaster().expect("a postmaster");
     pause_pid(postmaster);
     reports(&cluster, 1, "unresponsive", "does not answer").await;
@@ -256,6 +266,10 @@ async fn scripts_do_not_end() {
     let operator = async {
         for (i, script) in held {
             reports(&cluster, i, "script", script).await;
+            if script == "on_role_change" {
+                cluster.signal_agent(i, Signal::USR2);
+                cluster.logged(i, "the replacement of the agent waits: a callback runs").await;
+            }
             fs::remove_file(flag(&cluster, i, script)).expect("the file");
         }
     };
@@ -275,6 +289,8 @@ async fn scripts_do_not_end() {
     assert_eq!(answer.await.expect("an answer").status, 503, "{}", cluster.report());
     assert_eq!(recovers(&cluster).await, 1);
     assert_ne!(cluster.nodes[1].postmaster(), stopped);
+    cluster.logged(1, "before_stop was not done within").await;
+    cluster.logged(0, "pre_promote was not done within").await;
 }
 
 /// Proves PG-623.

@@ -18,7 +18,7 @@ async fn a_standby_is_back_with_its_primary() {
         sql::query(standby.pg(), statement).await.expect("a long interval");
     }
     let before = standby.postmaster();
-    // PostgreSQL's first retry needs no help.
+    // PostgreSQL's own retry may serve for the first restart. The second one comes within the same hour.
     for _ in 0..2 {
         let answer = cluster.send(leader, "POST", "/restart", json!({})).await.expect("an answer");
         assert_eq!(answer.status, 200, "{}", answer.body);

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
+use std::io;
 use std::ops::RangeBounds;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -119,14 +119,8 @@ impl LogStore {
 impl Inner {
     fn write(&mut self, written: &LogRecord) -> io::Result<()> {
         let bytes = disk::record(&serde_json::to_vec(written)?)?;
-        let mut rest = bytes.as_slice();
-        while !rest.is_empty() {
-            // A call that fails has appended nothing. A failed sync is never repeated: the kernel may have dropped the data.
-            match reserve::with_space(&self.dir, || self.file.write(rest))? {
-                0 => return Err(io::ErrorKind::WriteZero.into()),
-                count => rest = &rest[count..],
-            }
-        }
+        reserve::append(&self.dir, &self.file, &bytes)?;
+        // A failed sync is never repeated: the kernel may have dropped the data.
         self.file.sync_data()?;
         self.length += bytes.len();
         Ok(())

@@ -5,7 +5,7 @@
 
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
 const FILE: &str = "reserve";
@@ -36,6 +36,25 @@ pub(crate) fn with_space<T>(dir: &Path, mut write: impl FnMut() -> io::Result<T>
             result => return result,
         }
     }
+}
+
+/// Appends to a file of this directory, with space from the reserve if the disk is full.
+///
+/// # Errors
+/// As for [`with_space`]. A part of `bytes` may have been appended.
+pub(crate) fn append(dir: &Path, mut file: &File, mut bytes: &[u8]) -> io::Result<()> {
+    while !bytes.is_empty() {
+        let mut is_repeated = false;
+        let count = with_space(dir, || {
+            if std::mem::replace(&mut is_repeated, true) {
+                // Claims the whole step before another program does. The write tells whether there is space.
+                let _ = fallocate(file, FallocateFlags::KEEP_SIZE, file.metadata()?.len(), STEP);
+            }
+            file.write(bytes)
+        })?;
+        bytes = bytes.get(count..).filter(|_| count > 0).ok_or(ErrorKind::WriteZero)?;
+    }
+    Ok(())
 }
 
 /// Releases one step. `false`: nothing was left.

@@ -48,14 +48,10 @@ impl LocalPostgres {
     /// Writes the files, asks the running server about those that control logins, and reloads. (PG-545)
     pub(in crate::postgres) async fn put_in_force(&self) -> Result<(), PgError> {
         let settings = self.settings();
-        let recovery = match self.recovery() {
-            Some(recovery) => recovery,
-            None => self.recovery_on_disk(&settings),
-        };
         // A library that was installed since needs no restart.
         lock(&self.dry_runs).forget_missing();
         let before = lines_on_disk(settings).await;
-        let changed = self.write_configuration(&recovery, None).await?;
+        let changed = self.rewrite_configuration().await?;
         let was_asked =
             self.change_start_memory(|memory| std::mem::replace(&mut memory.access_checked, true));
         if !changed && was_asked {
@@ -63,8 +59,7 @@ impl LocalPostgres {
         }
         let by = Deadline::in_ms(QUERY_LIMIT_MS);
         let verdict = self.hold_refused_lines(&before, by).await;
-        let again =
-            verdict == AccessVerdict::Held && self.write_configuration(&recovery, None).await?;
+        let again = verdict == AccessVerdict::Held && self.rewrite_configuration().await?;
         if changed || again {
             self.reload().await?;
             self.note_reload(&self.settings(), verdict == AccessVerdict::Accepted, by).await;
@@ -126,6 +121,22 @@ impl LocalPostgres {
         parameters: Option<BTreeMap<String, String>>,
     ) -> Result<bool, PgError> {
         let _writing = self.files.lock().await;
+        self.write_locked(recovery, parameters).await
+    }
+
+    /// Writes all files with the recovery settings that the server has. They are read under the lock, because the
+    /// writer before may have changed the upstream.
+    pub(in crate::postgres) async fn rewrite_configuration(&self) -> Result<bool, PgError> {
+        let _writing = self.files.lock().await;
+        let recovery = self.recovery().unwrap_or_else(|| self.recovery_on_disk(&self.settings()));
+        self.write_locked(&recovery, None).await
+    }
+
+    async fn write_locked(
+        &self,
+        recovery: &RecoverySettings,
+        parameters: Option<BTreeMap<String, String>>,
+    ) -> Result<bool, PgError> {
         let settings = self.fitted(self.settings()).await;
         let recovery = recovery.clone();
         let mut parameters = parameters.unwrap_or_else(|| settings.effective_parameters());
@@ -139,14 +150,17 @@ impl LocalPostgres {
         }
         let work = on_disk(move || write_all(&settings, &recovery, &parameters));
         let result = work.await.unwrap_or_else(|| Err("the agent is ending".into()));
-        match &result {
-            Ok(_) => self.forget_failure(ProblemKind::Configuration),
-            Err(why) => self.record_failure(
-                ProblemKind::Configuration,
-                format!("PostgreSQL's configuration cannot be written: {why}"),
-            ),
+        match result {
+            // An attempt that failed may have changed some files, which no reload has read. (PG-622)
+            Ok(changed) => Ok(self.forget_failure(ProblemKind::Configuration) || changed),
+            Err(why) => {
+                self.record_failure(
+                    ProblemKind::Configuration,
+                    format!("PostgreSQL's configuration cannot be written: {why}"),
+                );
+                Err(Self::failed(OPERATION, why))
+            }
         }
-        result.map_err(|why| Self::failed(OPERATION, why))
     }
 
     /// Writes the passfile of this login at this address, with the password that the server there accepts. Does not

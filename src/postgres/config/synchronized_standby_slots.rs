@@ -63,11 +63,7 @@ impl LocalPostgres {
             return Ok(());
         }
         lock(&self.synchronized).agents = Some(list.clone());
-        let recovery = match self.recovery() {
-            Some(recovery) => recovery,
-            None => self.recovery_on_disk(&self.settings()),
-        };
-        self.write_configuration(&recovery, None).await?;
+        self.rewrite_configuration().await?;
         let (_, loaded) = in_force(session, by).await.map_err(failed)?;
         self.reload().await?;
         loop {

@@ -36,11 +36,7 @@ impl LocalPostgres {
         let failed = |why: String| Self::failed(OPERATION, why);
         let wanted = names.map_or(ManagedBy::User, |names| ManagedBy::Core(names.to_owned()));
         *lock(&self.managed) = wanted;
-        let recovery = match self.recovery() {
-            Some(recovery) => recovery,
-            None => self.recovery_on_disk(&self.settings()),
-        };
-        if self.write_configuration(&recovery, None).await? {
+        if self.rewrite_configuration().await? {
             self.reload().await?;
         }
         let target = ConnectTarget::local(&self.reachable_settings(), 2_000);

@@ -291,13 +291,15 @@ pub fn title(pid: i32) -> String {
 /// Other processes whose command line contains all of these words.
 pub fn with_words(words: &[&OsStr]) -> Vec<ProcessId> {
     let own = std::process::id().cast_signed();
+    // The same path in a container is another directory.
+    let namespace = |pid: i32| std::fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
     let has_them = |pid: i32| {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let given: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
         words.iter().all(|word| given.contains(&word.as_bytes()))
     };
     let found = all().into_iter().filter(|(pid, stat)| *pid != own && !stat.is_dead());
-    let found = found.filter(|(pid, _)| has_them(*pid));
+    let found = found.filter(|(pid, _)| has_them(*pid) && namespace(*pid) == namespace(own));
     found.map(|(pid, stat)| ProcessId { pid, start_time: stat.start_time }).collect()
 }
 
