@@ -5,11 +5,15 @@
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 
-/// Returns the paths of the values that are left out, in lower case, as PostgreSQL compares names. A value of which
-/// a part is used, or that is corrected, is of use.
+/// Returns the paths of the values with which PostgreSQL would not work, in lower case, as PostgreSQL compares names. A
+/// value that is corrected is of use.
 pub fn refused_paths<'a>(refusals: impl IntoIterator<Item = &'a String>) -> BTreeSet<String> {
     let path = |text: &String| text.split(": ").next().unwrap_or_default().to_lowercase();
-    refusals.into_iter().filter(|text| text.contains(" is left out: ")).map(path).collect()
+    refusals
+        .into_iter()
+        .filter(|text| text.contains(" left out: ") || text.contains(" prevents a start: "))
+        .map(path)
+        .collect()
 }
 
 /// True if PostgreSQL refuses every value that the change sets, and the change does nothing else.

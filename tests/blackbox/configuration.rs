@@ -43,6 +43,17 @@ async fn a_change_that_no_member_accepts_is_refused() {
             assert!(answer.body.contains(words), "{words}: {}", answer.body);
         }
     }
+    for (name, value, words) in [
+        ("ssl", "on", "server.crt does not exist"),
+        ("shared_preload_libraries", "not_installed", "not_installed"),
+        ("session_preload_libraries", "auto_explain, not_installed", "not_installed"),
+    ] {
+        let answer = cluster
+            .send(0, "PATCH", "/config", parameters(json!({name: value})))
+            .await
+            .expect("an answer");
+        assert!(answer.status == 422 && answer.body.contains(words), "{name}: {answer:?}");
+    }
     let config = cluster.get(0, "/config").await.expect("an answer").json();
     assert!(config["postgresql"]["parameters"]["wrok_mem"].is_null(), "{config}");
 

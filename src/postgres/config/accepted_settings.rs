@@ -49,10 +49,13 @@ impl LocalPostgres {
         let running = self.running();
         let mut remarks = Vec::new();
         for settings in settings.in_each_role() {
-            let question = on_disk(move || TrialKey::new(&settings, running)).await;
-            if let Some(Some(question)) = question
-                && let Some(taken) = self.ask(question, by).await
-            {
+            let question = on_disk(move || {
+                let question = TrialKey::new(&settings, running)?;
+                Some((question.missing_resources(&settings.data_dir), question))
+            });
+            let Some(Some((missing, question))) = question.await else { continue };
+            add_new(&mut remarks, &missing);
+            if let Some(taken) = self.ask(question, by).await {
                 add_new(&mut remarks, &taken.remarks);
             }
         }

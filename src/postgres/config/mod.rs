@@ -10,6 +10,7 @@ pub mod hba;
 pub mod included_files;
 pub mod known_passwords;
 pub mod last_start;
+mod missing_resources;
 pub mod parameter_check;
 pub mod pending_restart;
 pub mod postgresql_conf;

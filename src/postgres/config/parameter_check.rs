@@ -10,6 +10,7 @@
 use crate::config::RECOVERY_PARAMETERS;
 use crate::postgres::config::included_files;
 use crate::postgres::config::included_files::REFUSED_LINE_PREFIX;
+use crate::postgres::config::missing_resources;
 use crate::postgres::config::postgresql_conf::{is_generated, quote, written_value};
 use crate::postgres::config::{FORCED_PARAMETERS, Settings};
 use crate::postgres::data_dir::major_version;
@@ -83,6 +84,16 @@ impl TrialLine {
             SettingSource::Ours(_) if !is_plain(&self.name) => "=".to_owned(),
             SettingSource::Ours(_) => format!("{} = '{}'", self.name, quote(&self.value)),
             SettingSource::Included(_) | SettingSource::Auto(_) => self.value.clone(),
+        }
+    }
+
+    /// Returns the value without quotes. `None`: a line of a file that has it in another form.
+    fn plain_value(&self) -> Option<String> {
+        match self.place {
+            SettingSource::Ours(_) => Some(self.value.clone()),
+            SettingSource::Included(_) | SettingSource::Auto(_) => {
+                self.value.split('\'').nth(1).map(str::to_owned)
+            }
         }
     }
 
@@ -209,6 +220,21 @@ impl TrialKey {
         }
         let control = Some(control).filter(|path| whole && path.exists());
         Some(Self { program, called, identity, lines, auto_conf, preloaded, control, major })
+    }
+
+    /// Returns one sentence for each value for which this machine lacks a file or memory. Blocks on the disk. (REST-477)
+    pub fn missing_resources(&self, data_dir: &Path) -> Vec<String> {
+        let line = |name: &str| self.lines.iter().rfind(|line| line.name == name);
+        // An empty text is neither a demand nor a missing file.
+        let found = missing_resources::find(data_dir, |name| {
+            Some(line(name)?.plain_value().unwrap_or_default())
+        });
+        found
+            .iter()
+            .filter_map(|(name, why)| {
+                Some(format!("{} prevents a start: {why}", line(name)?.shown()))
+            })
+            .collect()
     }
 
     /// Runs the check. `None`: the program gave no usable answer, and the configuration counts as accepted.
@@ -352,12 +378,6 @@ impl Trial<'_> {
     /// Leaves out libraries that are not installed: those of sessions, and those of the server where PostgreSQL
     /// cannot be asked whether it would start: in 13 and 14, and without a data directory. (PG-548, PG-454)
     async fn leave_out_missing_libraries(&mut self) {
-        let value = |line: &TrialLine| match line.place {
-            SettingSource::Ours(_) => Some(line.value.clone()),
-            SettingSource::Included(_) | SettingSource::Auto(_) => {
-                line.value.split('\'').nth(1).map(str::to_owned)
-            }
-        };
         let mut checked = SESSION_LIBRARY_PARAMETERS.to_vec();
         if self.question.control.is_none() {
             checked.push(PRELOAD_PARAMETER);
@@ -367,9 +387,9 @@ impl Trial<'_> {
         let (mut search, mut asked) = (Some("$libdir".to_owned()), Vec::new());
         for (at, line) in lines {
             if line.name == "dynamic_library_path" {
-                search = value(line);
+                search = line.plain_value();
             } else if checked.contains(&line.name.as_str())
-                && let Some(value) = value(line)
+                && let Some(value) = line.plain_value()
             {
                 asked.push((at, line.clone(), libraries(&value)));
             }

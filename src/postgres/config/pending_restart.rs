@@ -55,9 +55,12 @@ impl LocalPostgres {
                 let configured = all.get(name);
                 let forced = FORCED_PARAMETERS.contains(&name.as_str());
                 let new = if forced { configured } else { in_files.get(name).or(configured) };
+                // PostgreSQL keeps its flag when a line is removed again before the restart.
+                let is_removed = new.is_none();
+                let new = new.or_else(|| default.get(name));
                 let unit = units.get(name).map(String::as_str).unwrap_or_default();
                 let new = new.map_or_else(|| "?".to_owned(), |value| in_largest_unit(value, unit));
-                if forced && new == *old {
+                if (forced || is_removed) && new == *old {
                     continue; // PG-245
                 }
                 reasons
