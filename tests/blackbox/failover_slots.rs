@@ -1,7 +1,7 @@
 //! Failover slots of PostgreSQL 17: a consumer of changes continues on each new primary where it was.
 
 use crate::{SETTLED, TTL, options};
-use hathi_test_support::{Cluster, ClusterOptions, Store, sql};
+use hathi_test_support::{Cluster, ClusterOptions, Store, postgresql, sql};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -82,6 +82,20 @@ async fn until_ready(cluster: &Cluster, leader: usize, standby: usize, told: &mu
     }
 }
 
+async fn copy_anew(cluster: &Cluster, standby: usize) {
+    let old = cluster.nodes[standby].postmaster();
+    let answer = cluster.send(standby, "POST", "/reinitialize", json!({"force": true})).await;
+    assert_eq!(answer.expect("an answer").status, 200, "{}", cluster.report());
+    let runs = || async {
+        cluster.nodes[standby]
+            .postmaster()
+            .filter(|new| Some(*new) != old)
+            .ok_or("no new server".to_owned())
+    };
+    cluster.wait("the new copy runs", SETTLED, runs).await;
+    cluster.healthy(SETTLED).await;
+}
+
 fn has_all(cluster: &Cluster, told: &BTreeSet<u32>, rows: Range<u32>, when: &str) {
     let missing: Vec<u32> = rows.filter(|n| !told.contains(n)).collect();
     assert!(missing.is_empty(), "{when}: {missing:?} were never told\n{}", cluster.report());
@@ -97,17 +111,32 @@ async fn list_is(cluster: &Cluster, i: usize, expected: &str) {
         .await;
 }
 
-/// The consumer receives every row in spite of switchovers to and fro, the death of a primary, and a rewind.
-///
 /// Proves PG-395, PG-570 and PG-573 on real servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_consumer_misses_nothing() {
-    let mut cluster = Cluster::start(copying(2)).await;
+    follow_consumer(17, 10).await;
+}
+
+/// `scripts/test` names the versions that this machine could not get.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_consumer_misses_nothing_on_later_versions() {
+    for major in [18, 19].into_iter().filter(|major| postgresql::find(*major).is_some()) {
+        follow_consumer(major, 3).await;
+    }
+}
+
+/// The consumer receives every row in spite of switchovers to and fro, a new copy, the death of a primary, and a rewind.
+async fn follow_consumer(major: u32, switchovers: usize) {
+    let mut cluster = Cluster::start(copying(2).postgresql(major)).await;
     let mut leader = cluster.leader().await.expect("a leader");
     create_slot(&cluster, leader).await;
     let (mut told, mut end) = (BTreeSet::new(), 0);
-    for round in 0..4 {
+    // The last switchover follows the rewind.
+    for round in 1..switchovers {
         let standby = 1 - leader;
+        if round == switchovers / 2 {
+            copy_anew(&cluster, standby).await;
+        }
         list_is(&cluster, leader, &cluster.nodes[standby].name).await;
         list_is(&cluster, standby, "").await;
         insert(&cluster, leader, end..end + 50).await;
@@ -123,7 +152,14 @@ async fn a_consumer_misses_nothing() {
         assert_eq!(answer.warnings, Vec::<String>::new(), "no slot is lost");
         leader = cluster.healthy(SETTLED).await;
         assert_eq!(leader, standby, "{}", cluster.report());
-        read(&cluster, leader, &mut told).await;
+        let mut from_new_leader = BTreeSet::new();
+        read(&cluster, leader, &mut from_new_leader).await;
+        // The copy of the slot may lack the last confirmations, but none from before it was made.
+        assert!(
+            from_new_leader.first() >= Some(&(end - 100)),
+            "round {round}: {from_new_leader:?}"
+        );
+        told.extend(from_new_leader);
         has_all(&cluster, &told, 0..end, &format!("after switchover {round}"));
     }
 

@@ -2,7 +2,8 @@
 //! everything that they have not confirmed.
 
 use crate::{SETTLED, TTL, options};
-use hathi_test_support::{Cluster, Store, sql};
+use hathi_test_support::{Cluster, Store, postgresql, sql};
+use rustix::process::Signal;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -347,4 +348,67 @@ async fn an_absent_member_holds_up_no_vacuum() {
     let log = std::fs::read_to_string(cluster.nodes[away].log()).expect("the agent's log");
     assert!(!log.contains("HA-316"), "it found all WAL\n{}", cluster.report());
     answers(&cluster, &rows, "t", SETTLED).await;
+}
+
+/// Proves PG-266 for the reasons `idle_timeout` (on the primary) and `rows_removed` (on a standby). The member's agent
+/// stands still meanwhile, because it would prevent both.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn slots_come_back_after_other_invalidations() {
+    // `scripts/test` names the versions that this machine could not get.
+    if postgresql::find(18).is_none() {
+        return;
+    }
+    let mut options = options(Store::Etcd { members: 1 }).postgresql(18);
+    options.nodes = 2;
+    options.dcs = json!({
+        "ttl": 600,
+        "postgresql": {"parameters": {"wal_level": "logical"}},
+        "slots": {"backup": {"type": "physical"}, "cdc": {"database": "postgres", "plugin": "test_decoding"}},
+    });
+    let cluster = Cluster::start(options).await;
+    let leader = cluster.healthy(SETTLED).await;
+    let count_is = |count: usize, condition: &str| {
+        format!(
+            "SELECT 1 FROM pg_replication_slots WHERE slot_name IN ('backup', 'cdc') AND invalidation_reason {condition} HAVING count(*) = {count}"
+        )
+    };
+    let valid = count_is(2, "IS NULL");
+    let new_catalog = [
+        "CREATE TABLE gone (); DROP TABLE gone",
+        "SELECT pg_log_standby_snapshot()",
+        "SELECT pg_logical_slot_get_changes('cdc', NULL, NULL)",
+        "VACUUM pg_class",
+    ];
+    for (node, setting, work, invalid) in [
+        (
+            1 - leader,
+            "hot_standby_feedback = off",
+            new_catalog.as_slice(),
+            count_is(1, "= 'rows_removed'"),
+        ),
+        (
+            leader,
+            "idle_replication_slot_timeout = 1",
+            &["CHECKPOINT"],
+            count_is(2, "= 'idle_timeout'"),
+        ),
+    ] {
+        let server = cluster.nodes[node].pg();
+        cluster.wait("valid slots", SETTLED, || sql::value(server, &valid)).await;
+        cluster.healthy(SETTLED).await;
+        cluster.signal_agent(node, Signal::STOP);
+        run(&cluster, node, &format!("ALTER SYSTEM SET {setting}")).await;
+        run(&cluster, node, "SELECT pg_reload_conf()").await;
+        let is_invalid = || async {
+            for statement in work {
+                sql::query(cluster.nodes[leader].pg(), statement).await?;
+            }
+            sql::value(server, &invalid).await
+        };
+        cluster.wait(&invalid, SETTLED, is_invalid).await;
+        run(&cluster, node, "ALTER SYSTEM RESET ALL").await;
+        run(&cluster, node, "SELECT pg_reload_conf()").await;
+        cluster.signal_agent(node, Signal::CONT);
+        cluster.wait("new slots", SETTLED, || sql::value(server, &valid)).await;
+    }
 }
