@@ -2,8 +2,10 @@
 
 use crate::agent::LogControl;
 use crate::agent::active_config::ActiveConfig;
-use crate::api::{AgentMetrics, Snapshot};
+use crate::api::{AgentMetrics, Snapshot, config_hash};
+use crate::ha::events::Events;
 use crate::ha::model::decision::DecisionEntry;
+use crate::ha::model::event::Event;
 use crate::ha::model::observation::{Observation, ServerStatus};
 use crate::ha::model::status::{LoopStatus, Reason};
 use crate::ha::ports::Publish;
@@ -11,7 +13,7 @@ use crate::ha::recording::decision_log::DecisionLog;
 use chrono::Utc;
 use hathi_dcs::{ClusterView, Dcs, Deadline, Freshness, Millis, Version, boottime};
 use serde_json::Value;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -30,6 +32,9 @@ pub struct Publisher {
     last_read: Mutex<Millis>,
     /// The version of `/config` that was reported as unreadable.
     unreadable: Mutex<Option<Version>>,
+    /// Hash of the `/config` that the last cycle read.
+    last_config: AtomicU32,
+    events: Events,
     configuration: Mutex<Weak<ActiveConfig>>,
     decision_log: Arc<DecisionLog>,
     agent_metrics: Arc<AgentMetrics>,
@@ -42,6 +47,7 @@ impl Publisher {
         first: Snapshot,
         deduplicates: bool,
         log: Arc<dyn LogControl>,
+        events: Events,
     ) -> (Self, watch::Receiver<Arc<Snapshot>>) {
         let (decision_log, agent_metrics) =
             (first.decision_log.clone(), first.agent_metrics.clone());
@@ -53,6 +59,8 @@ impl Publisher {
             warned: Mutex::default(),
             last_read: Mutex::default(),
             unreadable: Mutex::default(),
+            last_config: AtomicU32::new(0),
+            events,
             configuration: Mutex::new(Weak::new()),
             decision_log,
             agent_metrics,
@@ -109,6 +117,17 @@ impl Publisher {
             );
         }
         *said = view.unreadable_config;
+    }
+
+    /// Returns the hash of the `/config` whose effect this cycle has observed. A cycle observes PostgreSQL before it applies
+    /// a change, so another cycle has to publish what waits for a restart. (REST-522)
+    fn observed_config(&self, view: &ClusterView) -> Option<u32> {
+        let read = config_hash::of(&view.config.as_ref()?.value);
+        let before = self.last_config.swap(read, Ordering::Relaxed);
+        if before != read {
+            self.events.post(Event::Poke("a new configuration"));
+        }
+        Some(before)
     }
 
     /// Changes the snapshot and notifies its readers.
@@ -263,6 +282,8 @@ impl Publisher {
 
 impl Publish for Publisher {
     fn publish(&self, mut seen: LoopStatus) {
+        let of_cycle = seen.view.as_ref().filter(|_| seen.decision.is_some());
+        let config_hash = of_cycle.and_then(|(view, _)| self.observed_config(view));
         if let Some(decision) = seen.decision.take() {
             say(&decision);
             self.count(&decision);
@@ -280,6 +301,7 @@ impl Publish for Publisher {
         };
         self.change(|snapshot| {
             snapshot.set_seen(&seen);
+            snapshot.config_hash = config_hash.unwrap_or(snapshot.config_hash);
             if read_anew {
                 snapshot.dcs_last_seen = Utc::now().timestamp();
             }

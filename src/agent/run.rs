@@ -89,7 +89,7 @@ pub async fn run(
     let (promise_guard, agent_metrics) = (first.promise_guard.clone(), first.agent_metrics.clone());
     let pausing_routers = first.pausing_routers.clone();
     let deduplicates = local.log.deduplicate_heartbeat_logs;
-    let (publisher, snapshot) = Publisher::new(first, deduplicates, log.clone());
+    let (publisher, snapshot) = Publisher::new(first, deduplicates, log.clone(), events.clone());
     let publisher = Arc::new(publisher);
     let postgres = LocalPostgres::new(
         Arc::new(postgres::Settings::from_config(&local, &settings)),

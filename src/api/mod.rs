@@ -39,5 +39,6 @@ pub use crate::api::render::python_json;
 pub use crate::api::render::response::SERVER_TIMING;
 pub use crate::api::server::listen::ListenError;
 pub use crate::api::server::{ApiError, ApiHandle, ApiServer, inherited, serve};
+pub(crate) use metrics::config_hash;
 pub use settings::{Credentials, RestConfig, ServerTokens, VerifyClient};
 pub use snapshot::{ShownSyncMode, Snapshot};

@@ -102,6 +102,8 @@ pub struct Snapshot {
     pub refused_settings: Vec<String>,
     /// What needs an operator on this member. (REST-521)
     pub problems: Vec<Problem>,
+    /// Identifies the `/config` whose effect the member record shows. (REST-522)
+    pub config_hash: u32,
     /// The last view, however old it is; it outlives `view`. (REST-501)
     pub last_view: Option<Arc<ClusterView>>,
     /// The planned change of the leader that this member has announced. (REST-500)
@@ -154,6 +156,7 @@ impl Snapshot {
             unknown_slots: Vec::new(),
             refused_settings: Vec::new(),
             problems: Vec::new(),
+            config_hash: 0,
             last_view: None,
             handover: None,
             completed_handover: None,

@@ -124,7 +124,7 @@ impl Console {
     /// # Errors
     /// As for [`Console::ask`].
     pub async fn ask_hidden(&self, question: &str) -> Result<String, CtlError> {
-        self.refuse_questions()?;
+        self.refuse_questions(question)?;
         let terminal = File::options().read(true).write(true).open("/dev/tty").ok();
         let Some(terminal) = terminal else {
             eprint!("{question}: ");
@@ -153,16 +153,19 @@ impl Console {
         self.is_lent.get()
     }
 
-    fn refuse_questions(&self) -> Result<(), CtlError> {
+    fn refuse_questions(&self, question: &str) -> Result<(), CtlError> {
         if self.json {
-            let text = "a question is open, and --json asks none: give the answer as an option, or --force";
+            let question = question.trim_end_matches([':', ' ']);
+            let text = format!(
+                "the question \"{question}\" is open, and --json asks none: give the answer as an option, or --force"
+            );
             return Err(CtlError::refused(text));
         }
         Ok(())
     }
 
     async fn answer(&self, prompt: &str) -> Result<String, CtlError> {
-        self.refuse_questions()?;
+        self.refuse_questions(prompt)?;
         write_out(prompt);
         match read_line(io::stdin()).await {
             Some(line) => Ok(line.trim().to_owned()),

@@ -9,6 +9,7 @@
 //! What never enters: a decision about leadership, a second client for a DCS or for HTTP. The commands use
 //! those of the agent. Requirements: docs/spec/ctl.md.
 
+mod applied_config;
 mod cluster_document;
 mod cluster_health;
 mod cluster_table;
@@ -21,6 +22,7 @@ mod dynamic_settings;
 mod leader_change;
 mod logged_decision;
 mod logging;
+mod member_metrics;
 mod new_copy;
 mod ongoing_operation;
 mod outcome;
@@ -54,14 +56,21 @@ pub struct GlobalOptions {
         long = "dcs-url",
         visible_alias = "dcs",
         value_name = "URL",
-        env = "DCS_URL"
+        env = "DCS_URL",
+        hide_env_values = true
     )]
     pub dcs_url: Option<String>,
     /// Accept every certificate of the members' REST APIs
     #[arg(short = 'k', long)]
     pub insecure: bool,
     /// Reach the cluster through the REST API of this member only, such as http://host:8008
-    #[arg(long, value_name = "URL", env = "PATRONICTL_API_URL", global = true)]
+    #[arg(
+        long,
+        value_name = "URL",
+        env = "PATRONICTL_API_URL",
+        hide_env_values = true,
+        global = true
+    )]
     pub api_url: Option<String>,
     /// Print one JSON document in place of texts and tables
     #[arg(long, global = true)]
@@ -138,4 +147,18 @@ async fn command(console: &Console, arguments: CtlArguments) -> Result<Outcome, 
     }
     let context = Context::new(console, &arguments.global)?;
     arguments.command.run(&context).await
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    /// A URL may contain a password, which is why it stands in a variable.
+    #[test]
+    fn the_help_shows_no_url_of_the_environment() {
+        let command = super::LinkedProgram::command();
+        let urls =
+            command.get_arguments().filter(|option| option.get_id().as_str().ends_with("url"));
+        assert_eq!(urls.map(clap::Arg::is_hide_env_values_set).collect::<Vec<_>>(), [true; 2]);
+    }
 }

@@ -93,6 +93,7 @@ fn duration(text: &str) -> Option<TimeDelta> {
     let unit_at = text.find(|c: char| !c.is_ascii_digit())?;
     let number = i64::from(text[..unit_at].parse::<u16>().ok()?);
     match text[unit_at..].trim_start() {
+        "second" | "seconds" => Some(TimeDelta::seconds(number)),
         "min" | "minute" | "minutes" => Some(TimeDelta::minutes(number)),
         "h" | "hour" | "hours" => Some(TimeDelta::hours(number)),
         "day" | "days" => Some(TimeDelta::days(number)),

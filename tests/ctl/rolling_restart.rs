@@ -96,3 +96,23 @@ async fn a_rolling_restart_follows_the_parameters_and_stops_at_a_doubt() {
     assert!(code == 1 && error.starts_with(expected), "{refused:#}");
     assert_eq!(cluster.nodes[leader].postmaster(), postmaster, "{refused:#}");
 }
+
+/// Proves CTL-404, REST-522 and PG-243 (a value that is withdrawn): a script needs no pause between its commands.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pending_restart_is_known_right_after_the_change() {
+    let mut options = ClusterOptions::new(Agent::Hathi, Store::Raft, env!("CARGO_BIN_EXE_hathi"));
+    (options.nodes, options.dcs) = (1, json!({"loop_wait": 300, "ttl": 900}));
+    let cluster = Cluster::start(options).await;
+    for (line, code) in [
+        ("edit-config --force -p max_files_per_process=700", 0),
+        ("wait no-pending-restart --timeout 0", 1),
+        ("edit-config --force -p max_files_per_process=null", 0),
+        ("wait no-pending-restart", 0),
+        ("edit-config --force -p max_connections=77", 0),
+        ("restart hathi-test --pending --force", 0),
+    ] {
+        let output = programs::ours(&cluster, line).await;
+        assert_eq!(output.code, code, "{line}: {output:?}\n{}", cluster.report());
+    }
+    assert_limit(&cluster, "77").await;
+}

@@ -2,6 +2,7 @@
 //! metrics. (REST-120, REST-361, REST-469)
 
 pub mod agent_metrics;
+pub mod config_hash;
 pub mod http_metrics;
 
 use crate::api::render::response;
@@ -34,6 +35,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
                 own(&prepared, now, &labels, &mut body);
                 prepared.snapshot.agent_metrics.render(&labels, &mut body);
                 render_problems(&prepared.snapshot.problems, &labels, &mut body);
+                config_hash::render(prepared.snapshot.config_hash, &labels, &mut body);
                 context.http_metrics.render(&labels, &mut body);
                 body
             });

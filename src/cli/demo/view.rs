@@ -159,23 +159,13 @@ fn draw_head(frame: &mut Frame<'_>, area: Rect, layout: &ClusterLayout, status: 
 }
 
 fn draw_members(frame: &mut Frame<'_>, area: Rect, layout: &ClusterLayout, status: &ClusterStatus) {
-    let titles = [
-        "member",
-        "role",
-        "state",
-        "TL",
-        "lag",
-        "PostgreSQL",
-        "REST API",
-        "agent pid",
-        "postmaster",
-    ];
+    let titles = ["member", "role", "state", "TL", "lag", "port", "REST", "agent", "postmaster"];
     let rows = layout.nodes.iter().map(|node| {
         let unknown = MemberStatus { name: node.name.clone(), ..MemberStatus::default() };
         let seen = status.members.iter().find(|m| m.name == node.name).unwrap_or(&unknown);
         row(node, seen)
     });
-    let widths = [7, 14, 16, 3, 9, 16, 16, 9, 10].map(Constraint::Length);
+    let widths = [6, 12, 16, 3, 8, 5, 5, 7, 10].map(Constraint::Length);
     let table = Table::new(rows, widths)
         .header(Row::new(titles).style(Style::new().add_modifier(Modifier::BOLD)))
         .block(Block::new().borders(Borders::TOP).border_style(Color::DarkGray));
@@ -201,8 +191,8 @@ fn row<'a>(node: &NodePlan, seen: &MemberStatus) -> Row<'a> {
         state,
         or_dash(seen.timeline.map(|t| t.to_string())),
         or_dash(seen.lag.clone()),
-        format!("127.0.0.1:{}", node.pg_port),
-        format!("127.0.0.1:{}", node.rest_port),
+        node.pg_port.to_string(),
+        node.rest_port.to_string(),
         or_dash(seen.agent.map(|p| p.to_string())),
         or_dash(seen.postmaster.map(|p| p.to_string())),
     ])

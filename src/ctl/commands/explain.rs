@@ -12,7 +12,7 @@ mod records;
 use crate::ctl::connection::{Cluster, Context};
 use crate::ctl::logged_decision::{self, LoggedDecision, LoggedReason};
 use crate::ctl::outcome::{CtlError, Outcome};
-use crate::ctl::{reported_problem, schedule, selection};
+use crate::ctl::{dynamic_settings, reported_problem, schedule, selection};
 use chrono::{DateTime, Local, Utc};
 use futures::future::{join, join_all};
 use hathi_dcs::{ClusterView, Member, MemberName};
@@ -47,7 +47,11 @@ pub async fn run(context: &Context<'_>, arguments: &ExplainArguments) -> Result<
     if at.is_some_and(|at| at > Utc::now()) {
         return Err(CtlError::refused("--at: this moment is still to come; name one in the past"));
     }
-    let cluster = context.cluster(&context.name(arguments.cluster.as_deref())?).await?;
+    let no_name = |_| {
+        CtlError::Usage("Name the cluster with --cluster, or set scope in the configuration".into())
+    };
+    let cluster =
+        context.cluster(&context.name(arguments.cluster.as_deref()).map_err(no_name)?).await?;
     let began = Instant::now();
     let explained = loop {
         let view = cluster.view().await?;
@@ -106,6 +110,14 @@ fn named_members<'a>(
 /// True if the member decided last before the leader changed. (CTL-377)
 fn is_outdated(view: &ClusterView, name: &MemberName, log: &[LoggedDecision]) -> bool {
     log.first().is_some_and(|last| !decisions::knows_leader(last, name, view.leader_name()))
+}
+
+/// True if the member had been silent at `at` for so long that its lease may have ended. Its last decision may then claim a
+/// leader lock that another member had. (CTL-381)
+fn is_expired(view: &ClusterView, last: &LoggedDecision, at: DateTime<Utc>) -> bool {
+    let (ttl, loop_wait) = (dynamic_settings::ttl(view), dynamic_settings::loop_wait(view));
+    let limit = Duration::from_secs(ttl.saturating_sub(loop_wait).max(loop_wait + 1));
+    (at - last.at).to_std().is_ok_and(|silence| silence > limit)
 }
 
 /// Reads the decisions of a member.
@@ -186,6 +198,11 @@ fn explain(
     let missing = match log {
         Err(why) => why.clone(),
         Ok(log) => match (decisions::explain(name, log, at), log.last()) {
+            (Some(Explanation { decision: Some(last), .. }), _)
+                if at.is_some_and(|at| is_expired(view, &last, at)) =>
+            {
+                format!("its agent had decided nothing since {}", local_time(last.at))
+            }
             (Some(mut explained), _) => {
                 if at.is_none() && explained.is_leader == Some(false) {
                     explained.reasons.extend(records::could_take_over(view, name));
@@ -248,6 +265,17 @@ mod tests {
         assert_eq!(told[2], "  it could take over now (HA-076)");
         let told = explain(&view, &"p3".into(), &Ok(log), None).lines();
         assert!(told[2].starts_with("  it could not take over now: its tags forbid"), "{told:?}");
+    }
+
+    /// Proves CTL-381: the last decision of a frozen leader does not last for ever.
+    #[test]
+    fn a_silent_member_is_no_leader_by_its_own_word() {
+        let log = Ok(vec![entry(900, "held by p1", "y", &[]), entry(60, "mine", "x", &[])]);
+        let told = |second| {
+            explain(&cluster(&[]), &"p2".into(), &log, DateTime::from_timestamp(second, 0))
+        };
+        assert_eq!((told(70).is_leader, told(100).is_leader), (Some(true), None));
+        assert!(told(100).notes.iter().any(|note| note.contains("decided nothing since")));
     }
 
     /// Proves CTL-377 (a member that does not learn of the change).

@@ -80,7 +80,6 @@ pub enum CtlCommand {
     /// Print the completions of a shell
     Completions(completions::CompletionsArguments),
     /// Write the man pages into a directory
-    #[command(hide = true)]
     ManPages(completions::ManPagesArguments),
 }
 

@@ -32,6 +32,11 @@ pub struct RemoveArguments {
 /// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<Outcome, CtlError> {
     context.refuse_group(arguments.group)?;
+    if context.api_url.is_some() {
+        return Err(CtlError::refused(
+            "the REST API cannot remove a cluster: name its DCS with -c or -d, in place of --api-url",
+        ));
+    }
     let console = context.console;
     let name = &arguments.cluster_name;
     let cluster = context.cluster(name).await?;

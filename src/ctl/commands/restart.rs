@@ -6,6 +6,7 @@ mod progress;
 mod rolling;
 
 use crate::api::routes::restart;
+use crate::ctl::applied_config;
 use crate::ctl::connection::Context;
 use crate::ctl::console::Console;
 use crate::ctl::ongoing_operation::OngoingOperation;
@@ -64,7 +65,10 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
     }
     let console = context.console;
     let cluster = context.cluster(&arguments.members.cluster_name).await?;
-    let view = cluster.view().await?;
+    let view = match arguments.pending {
+        true => applied_config::view(context, &cluster, cluster.deadline()).await?,
+        false => cluster.view().await?,
+    };
     let selected = &arguments.members;
     let mut members =
         selection::select(console, &cluster.name, &view, selected.role, &selected.member_names)?;

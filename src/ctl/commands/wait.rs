@@ -1,7 +1,8 @@
 //! Waits until a cluster is as a script needs it.
 
+use crate::ctl::applied_config;
 use crate::ctl::cluster_health::{
-    not_streaming, pending_restarts, synchronous_standbys, working_leader,
+    not_streaming, pending_restarts, synchronous_standbys, vanished, working_leader,
 };
 use crate::ctl::connection::{ClusterChanges, Context, unreachable};
 use crate::ctl::outcome::{CtlError, Outcome};
@@ -52,14 +53,28 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
     loop {
         let left = (end - Instant::now()).max(SHORTEST_READ);
         let by = Deadline::in_ms(u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
-        let read = cluster.dcs.load(Freshness::Latest, cluster.deadline().earlier(by)).await;
+        let read = if arguments.condition == Condition::NoPendingRestart {
+            let read = applied_config::view(context, &cluster, by);
+            let late = |_| {
+                Err(CtlError::refused(
+                    "the DCS or a member does not answer; hathi ctl doctor tells which",
+                ))
+            };
+            tokio::time::timeout(left + SHORTEST_READ, read).await.unwrap_or_else(late)
+        } else {
+            cluster
+                .dcs
+                .load(Freshness::Latest, cluster.deadline().earlier(by))
+                .await
+                .map_err(unreachable)
+        };
         let missing = match read.map(|view| arguments.condition.check(&view)) {
             Ok(Ok(met)) => {
                 console.say(met);
                 return Ok(Outcome::Done);
             }
             Ok(Err(missing)) => missing,
-            Err(error) => vec![unreachable(error).to_string()],
+            Err(error) => vec![error.to_string()],
         };
         if Instant::now() >= end {
             return Err(CtlError::refused(format!(
@@ -84,7 +99,9 @@ impl Condition {
         };
         match self {
             Self::Leader => Ok(format!("{} is the leader", leader.name)),
-            Self::AllStreaming => unless(not_streaming(view), "all replicas stream"),
+            Self::AllStreaming => {
+                unless([not_streaming(view), vanished(view)].concat(), "all replicas stream")
+            }
             Self::NoPendingRestart => unless(pending_restarts(view), "no member needs a restart"),
             Self::Sync => {
                 let standbys = synchronous_standbys(view).map_err(|why| vec![why])?;
@@ -109,6 +126,11 @@ mod tests {
         let record = ("sync", Some(json!({"leader": "p1", "sync_standby": "p2", "quorum": 0})));
         for (condition, met, changes) in [
             (Condition::Leader, "p1 is the leader", vec![("leader", None)]),
+            (
+                Condition::AllStreaming,
+                "all replicas stream",
+                vec![("status", Some(json!({"optime": 5, "retain_slots": ["p1", "gone"]})))],
+            ),
             (Condition::AllStreaming, "all replicas stream", vec![("members/p2", Some(json!({})))]),
             (
                 Condition::NoPendingRestart,

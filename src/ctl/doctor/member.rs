@@ -5,6 +5,7 @@ use super::dcs::is_slow;
 use super::finding::{Check, Finding};
 use crate::ctl::connection::Context;
 use crate::ctl::dynamic_settings;
+pub use crate::ctl::member_metrics::Metrics;
 use crate::ctl::reported_problem;
 use futures::future::join3;
 use hathi_dcs::{ClusterView, Member, MemberName};
@@ -35,20 +36,6 @@ impl MemberFacts {
     }
 }
 
-/// The text of `GET /metrics`; empty if there is none.
-#[derive(Clone, Debug, Default)]
-pub struct Metrics(pub String);
-
-impl Metrics {
-    /// Returns the sum of all samples of a metric; `None` if the member has no such metric.
-    pub fn sum(&self, name: &str) -> Option<f64> {
-        let samples = self.0.lines().filter_map(|line| {
-            line.strip_prefix(name)?.strip_prefix('{')?.rsplit_once(' ')?.1.parse::<f64>().ok()
-        });
-        samples.reduce(|sum, value| sum + value)
-    }
-}
-
 /// Asks one member.
 pub async fn ask(context: &Context<'_>, member: &Member) -> MemberFacts {
     let get = |path| context.members.quick(member, Method::GET, path, None);
@@ -58,24 +45,19 @@ pub async fn ask(context: &Context<'_>, member: &Member) -> MemberFacts {
         (answer, sent, chrono::Utc::now())
     };
     let ((status, sent, received), liveness, metrics) =
-        join3(status, get("liveness"), get("metrics")).await;
+        join3(status, get("liveness"), Metrics::read(context, member)).await;
     let clock =
         status.as_ref().ok().and_then(|answer| ClockReading::of(&answer.headers, sent, received));
     let document = status.map_err(|error| error.why).and_then(|answer| {
         let document = serde_json::from_slice::<Value>(&answer.body).ok().filter(Value::is_object);
         document.ok_or_else(|| format!("GET /patroni: {}, and no status document", answer.status))
     });
-    let metrics = metrics.ok().filter(|answer| answer.status.is_success());
     MemberFacts {
         name: member.name.clone(),
         status: document,
         clock,
         is_alive: liveness.ok().map(|answer| answer.status == StatusCode::OK),
-        metrics: Metrics(
-            metrics
-                .map(|page| String::from_utf8_lossy(&page.body).into_owned())
-                .unwrap_or_default(),
-        ),
+        metrics,
     }
 }
 

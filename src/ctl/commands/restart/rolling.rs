@@ -25,7 +25,7 @@ use crate::ctl::plan::restart_order::{
 use crate::ctl::plan::{self, PlannedOperation};
 use crate::ctl::replies::Replies;
 use crate::ctl::status_line::StatusLine;
-use crate::ctl::{dynamic_settings, selection};
+use crate::ctl::{applied_config, dynamic_settings, selection};
 use crate::ha::model::command::SwitchoverRequest;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Failover, Member, MemberName};
@@ -91,7 +91,7 @@ async fn informed_view(context: &Context<'_>, cluster: &Cluster) -> Result<Clust
     let began = Instant::now();
     let mut status_line = StatusLine::new(context.console);
     loop {
-        let view = cluster.view().await?;
+        let view = applied_config::view(context, cluster, cluster.deadline()).await?;
         let cycle = Duration::from_secs(dynamic_settings::loop_wait(&view) + 2);
         if have_same_limits_pending(&view) || began.elapsed() >= cycle {
             return Ok(view);

@@ -17,7 +17,7 @@ pub fn between(before: &ClusterView, now: &ClusterView) -> Vec<String> {
         match before.member(name) {
             None => texts.push(format!("{name} is there: {}", state(member))),
             Some(old) if state(old) != state(member) => {
-                texts.push(format!("{name}: {}, before {}", state(member), state(old)));
+                texts.push(format!("{name}: {}, was {}", state(member), state(old)));
             }
             Some(_) => {}
         }
@@ -72,7 +72,7 @@ mod tests {
         let unlocked = cluster(&[("leader", None), ("members/p1", Some(down))]);
         assert_eq!(
             between(&before, &unlocked),
-            ["p1 is the leader no more", "p1: crashed, before running"]
+            ["p1 is the leader no more", "p1: crashed, was running"]
         );
         let promoted = |timeline: u32| {
             let record = json!({"state": "running", "role": "primary", "timeline": timeline});
@@ -88,14 +88,14 @@ mod tests {
             [
                 "p2 became the leader",
                 "the cluster is paused",
-                "p2: running, before streaming",
+                "p2: running, was streaming",
                 "p1 has no record any more: its agent is down or cut off",
             ]
         );
         assert_eq!(between(&promoted(2), &promoted(3)), ["p2 leads on timeline 3"]);
         assert_eq!(
             between(&promoted(3), &before)[1..],
-            ["the cluster is resumed", "p1 is there: running", "p2: streaming, before running"]
+            ["the cluster is resumed", "p1 is there: running", "p2: streaming, was running"]
         );
         let changed = cluster(&[("config", Some(json!({"ttl": 20})))]);
         assert_eq!(between(&before, &changed), ["the dynamic configuration was changed"]);
