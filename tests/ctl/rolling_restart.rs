@@ -115,4 +115,23 @@ async fn a_pending_restart_is_known_right_after_the_change() {
         assert_eq!(output.code, code, "{line}: {output:?}\n{}", cluster.report());
     }
     assert_limit(&cluster, "77").await;
+
+    // The reason follows a value that changes again before the restart.
+    for value in ["800", "900"] {
+        for statement in [
+            &format!("ALTER SYSTEM SET max_files_per_process = {value}"),
+            "SELECT pg_reload_conf()",
+        ] {
+            sql::query(cluster.nodes[0].pg(), statement).await.expect("a new value");
+        }
+        let is_shown = || async {
+            let reasons = &cluster.get(0, "/patroni").await?.json()["pending_restart_reason"];
+            if reasons["max_files_per_process"]["new_value"] == value {
+                Ok(())
+            } else {
+                Err(reasons.to_string())
+            }
+        };
+        cluster.wait("the new value", SETTLED, is_shown).await;
+    }
 }

@@ -33,6 +33,8 @@ impl LocalPostgres {
                 key.insert(format!("={name}"), value.clone());
             }
         }
+        // The new values come from the files, which are written later than the configured values change.
+        key.extend((!waiting.is_empty()).then(|| ("@loaded".to_owned(), row.loaded.clone())));
         for (name, change) in &facts.raised {
             key.insert(format!("<{name}"), change.old_value.clone());
         }

@@ -56,7 +56,7 @@ defaults
     timeout server 24h
     option clitcpka
     option srvtcpka
-    # Each member answers four checks a second, which costs it less than a thousandth of a core. After the first
+    # Each member answers four checks a second, which costs it some thousandths of a core. After the first
     # check with another answer the next one follows at once.
     default-server inter 500ms fastinter 100ms fall 2 rise 1 on-marked-down shutdown-sessions
 
