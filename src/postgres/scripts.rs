@@ -46,18 +46,19 @@ impl LocalPostgres {
     /// Runs a script to its end, within `postgresql.script_timeout` and the limits of `options`. (PG-621)
     ///
     /// # Errors
-    /// The script did not start, failed, or is being ended.
+    /// The script did not start, failed, or is being ended. The log has the error.
     pub(super) async fn run_script(
         &self,
         text: &str,
         mut options: SubprocessOptions<'_>,
     ) -> Result<(), PgError> {
-        let command = command_line(options.what, text)?;
+        let warn = |why: &PgError| tracing::warn!(target: "hathi::postgres", "{why}");
+        let command = command_line(options.what, text).inspect_err(warn)?;
         if let seconds @ 1.. = self.settings().script_timeout {
             let limit = Deadline::in_ms(u64::from(seconds) * 1000);
             options.by = Some(options.by.map_or(limit, |by| by.earlier(limit)));
         }
         let _running = self.scripts.register(options.what);
-        options.success(command).await.map(drop)
+        options.success(command).await.map(drop).inspect_err(warn)
     }
 }

@@ -286,11 +286,12 @@ async fn scripts_do_not_end() {
     let order = json!({"leader": cluster.nodes[1].name, "candidate": cluster.nodes[0].name});
     let answer =
         rest::request("POST", cluster.nodes[1].rest(), "/switchover", Some(&order), SETTLED);
-    assert_eq!(answer.await.expect("an answer").status, 503, "{}", cluster.report());
-    assert_eq!(recovers(&cluster).await, 1);
-    assert_ne!(cluster.nodes[1].postmaster(), stopped);
+    // As with Patroni, the answer tells which member got the leader lock, not how its promotion ends. (REST-192)
+    answer.await.expect("an answer");
     cluster.logged(1, "before_stop was not done within").await;
     cluster.logged(0, "pre_promote was not done within").await;
+    assert_eq!(recovers(&cluster).await, 1);
+    assert_ne!(cluster.nodes[1].postmaster(), stopped);
 }
 
 /// Proves PG-623.

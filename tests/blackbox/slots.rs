@@ -374,7 +374,8 @@ async fn slots_come_back_after_other_invalidations() {
     };
     let valid = count_is(2, "IS NULL");
     let new_catalog = [
-        "CREATE TABLE gone (); DROP TABLE gone",
+        "CREATE TABLE IF NOT EXISTS gone ()",
+        "DROP TABLE gone",
         "SELECT pg_log_standby_snapshot()",
         "SELECT pg_logical_slot_get_changes('cdc', NULL, NULL)",
         "VACUUM pg_class",

@@ -65,7 +65,12 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
     }
     let console = context.console;
     let cluster = context.cluster(&arguments.members.cluster_name).await?;
-    let view = match arguments.pending {
+    // Of a scheduled restart the member itself judges whether it is pending then.
+    let is_scheduled = arguments
+        .scheduled
+        .as_deref()
+        .is_some_and(|text| matches!(schedule::parse(text), Ok(Some(_))));
+    let view = match arguments.pending && !is_scheduled {
         true => applied_config::view(context, &cluster, cluster.deadline()).await?,
         false => cluster.view().await?,
     };

@@ -307,9 +307,8 @@ impl LocalPostgres {
         let by = how.immediate_at.map_or_else(|| Deadline::in_ms(NO_LIMIT_MS), Deadline);
         let script = self.run_script(&text, SubprocessOptions::new("before_stop").by(by));
         tokio::select! {
-            result = script => if let Err(why) = result {
-                tracing::warn!(target: "hathi::postgres", "{why}");
-            },
+            // A script that fails does not prevent the stop.
+            _ = script => {}
             () = wait_for_exit(postmaster) => {}
         }
     }

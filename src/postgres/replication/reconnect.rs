@@ -34,7 +34,7 @@ impl LocalPostgres {
         let Some(postmaster) = self.postmaster().map(|postmaster| postmaster.id) else { return };
         let Ok(row) = self.monitor(Deadline::in_ms(QUERY_LIMIT_MS)).await else { return };
         let is_waiting = matches!(row.server, ServerStatus::Standby(standby) if !standby.streaming);
-        if is_waiting && !row.primary_conninfo.is_empty() {
+        if is_waiting && !row.primary_conninfo.is_empty() && !self.awaits_higher_limit() {
             // A reload of the whole server would put an operator's unfinished changes in force for all clients.
             on_disk(move || {
                 process::startup_process(postmaster)
@@ -42,5 +42,16 @@ impl LocalPostgres {
             })
             .await;
         }
+    }
+
+    /// True if a limit that a standby shares with its primary waits for a restart, to be raised. The restarted primary's WAL
+    /// would force that restart (PG-190), and `patronictl restart`, which comes to this member next, would be refused.
+    fn awaits_higher_limit(&self) -> bool {
+        let (pending, number) = (self.facts().pending, |text: &str| text.parse::<i64>().ok());
+        let control = self.last_disk().and_then(|disk| disk.control);
+        let limits = control.iter().flat_map(|control| &control.limits);
+        limits
+            .filter_map(|(name, _)| pending.get(*name))
+            .any(|change| number(&change.new_value) > number(&change.old_value))
     }
 }
