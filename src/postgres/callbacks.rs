@@ -332,7 +332,11 @@ mod tests {
         let queue = Arc::new(Mutex::new(QueuedCallbacks::default()));
         let slow = format!("echo slow >> {}; sleep 600; echo never >> {0}", told.display());
         assert!(lock(&queue).push(CallbackAction::Start, script(slow)), "no task runs the queue");
-        let work = tokio::spawn(work_off(queue.clone(), Duration::from_secs(3)));
+        let work = tokio::spawn(work_off(
+            queue.clone(),
+            Duration::from_secs(3),
+            RunningScripts::default(),
+        ));
         let began = std::time::Instant::now();
         while !told.exists() {
             assert!(began.elapsed() < Duration::from_secs(60));
