@@ -66,14 +66,17 @@ async fn read(cluster: &Cluster, leader: usize, told: &mut BTreeSet<u32>) {
     }));
 }
 
-/// Reads until the consumer could continue on the standby.
+/// Reads until the consumer could continue on the standby, after all that it had confirmed before this call.
 async fn until_ready(cluster: &Cluster, leader: usize, standby: usize, told: &mut BTreeSet<u32>) {
+    let confirmed = "SELECT confirmed_flush_lsn FROM pg_replication_slots WHERE slot_name = 'cdc'";
+    let confirmed = sql::value(cluster.nodes[leader].pg(), confirmed).await.expect("the slot");
+    let is_ready = format!("{IS_READY} AND confirmed_flush_lsn >= '{confirmed}'");
     let began = Instant::now();
     loop {
         // PostgreSQL writes one every 15 s if there is something to write.
         run(cluster, leader, "SELECT pg_log_standby_snapshot()").await;
         read(cluster, leader, told).await;
-        let ready = sql::value(cluster.nodes[standby].pg(), IS_READY).await;
+        let ready = sql::value(cluster.nodes[standby].pg(), &is_ready).await;
         if ready.as_deref() == Ok("t") {
             return;
         }
@@ -154,7 +157,7 @@ async fn follow_consumer(major: u32, switchovers: usize) {
         assert_eq!(leader, standby, "{}", cluster.report());
         let mut from_new_leader = BTreeSet::new();
         read(&cluster, leader, &mut from_new_leader).await;
-        // The copy of the slot may lack the last confirmations, but none from before it was made.
+        // The copy of the slot may lack the confirmations of this round, but no earlier one.
         assert!(
             from_new_leader.first() >= Some(&(end - 100)),
             "round {round}: {from_new_leader:?}"
