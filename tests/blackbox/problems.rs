@@ -274,6 +274,7 @@ async fn scripts_do_not_end() {
         }
     };
     assert_eq!(tokio::join!(switch_over(&cluster, 0, 1), operator).0, 200);
+    cluster.logged(0, "replaces the previous agent").await;
     assert_eq!(recovers(&cluster).await, 1);
 
     configure(&cluster, json!({"script_timeout": 3, "parameters": {"work_mem": "6MB"}})).await;
