@@ -170,13 +170,13 @@ fn asked() -> Result<Asked, String> {
     Ok(Asked { options, nodes, schedule })
 }
 
-/// Path of the hathi binary: beside this program's own directory, or as HATHI_CHAOS_BINARY says.
+/// Path of the hathi binary: beside this program, or as HATHI_CHAOS_BINARY says.
 fn hathi_binary() -> Result<String, String> {
     if let Ok(path) = std::env::var("HATHI_CHAOS_BINARY") {
         return Ok(path);
     }
     let own = std::env::current_exe().map_err(|e| e.to_string())?;
-    let beside = own.parent().and_then(|p| p.parent()).map(|p| p.join("hathi"));
+    let beside = own.parent().map(|p| p.join("hathi"));
     let beside = beside.filter(|p| p.exists());
     let beside = beside.ok_or("there is no hathi beside this program: scripts/chaos builds it")?;
     Ok(beside.display().to_string())

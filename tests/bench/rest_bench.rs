@@ -1,5 +1,5 @@
 //! Serves one snapshot without a cluster behind it, to measure the speed of the API itself: `cargo run
-//! --release --features full --example rest_bench [SECONDS] [PATH] [CONNECTIONS]`
+//! --release -p hathi-bench --bin rest_bench [SECONDS] [PATH] [CONNECTIONS]`
 
 use hathi::api::{AgentCommand, ApiServer, RestConfig, Snapshot};
 use hathi::ha::model::observation::{

@@ -18,7 +18,7 @@ struct Demo {
 impl Demo {
     /// Starts the demo and reads its document.
     fn start(args: &[&str]) -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_hathi"));
+        let mut command = Command::new(crate::hathi());
         command.args(["demo", "--json"]).args(args).stdin(Stdio::null());
         let mut child = command.stdout(Stdio::piped()).spawn().expect("the demo starts");
         let out = child.stdout.take().expect("its output");
@@ -113,7 +113,7 @@ async fn the_demo_cluster_recovers_from_failures() {
     // The demo itself suggests this failure. Its primary_start_timeout is 0, so another member takes over.
     let old = demo.members().iter().find(|m| m["name"] == first.as_str()).expect("it").clone();
     signal_pid(number(&old["postmaster_pid"]), Signal::KILL);
-    let taken = wait::until("another leads", Duration::from_secs(30), || async {
+    let taken = wait::until("another leads", || async {
         let now = leader(&demo).await?;
         if now == first { Err(format!("{now} still leads")) } else { Ok(()) }
     });
@@ -124,14 +124,14 @@ async fn the_demo_cluster_recovers_from_failures() {
     let mut writes = "0".to_owned();
     for _ in 0..2 {
         let more = format!("SELECT writes FROM demo_writes WHERE writes > {writes}");
-        let seen = wait::until("more writes", PATIENCE, || select(&demo, &balancer, &more)).await;
+        let seen = wait::until("more writes", || select(&demo, &balancer, &more)).await;
         writes = seen.unwrap_or_else(|e| panic!("{e}"));
     }
 
     // A killed agent is started again.
     let agent = number(&old["agent_pid"]);
     signal_pid(agent, Signal::KILL);
-    let back = wait::until("the agent is started again", Duration::from_secs(30), || async {
+    let back = wait::until("the agent is started again", || async {
         if alive(agent) {
             return Err("it lives on".to_owned());
         }
@@ -159,7 +159,7 @@ fn an_obstacle_is_reported_in_one_line() {
         (&["--port-base", &port], &port),
     ];
     for (args, word) in cases {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_hathi"));
+        let mut command = Command::new(crate::hathi());
         let out = command.arg("demo").args(args).output().expect("the demo runs");
         let said = String::from_utf8_lossy(&out.stderr);
         assert!(!out.status.success(), "{args:?}: {said}");

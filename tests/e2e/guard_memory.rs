@@ -49,7 +49,7 @@ impl Alone {
     /// Kilobytes that are locked, and that are in memory.
     async fn locked(&self) -> (u64, u64) {
         let status = format!("/proc/{}/status", self.0.id());
-        wait::until("the guard's memory is locked", Duration::from_secs(8), || async {
+        wait::until("the guard's memory is locked", || async {
             let text = std::fs::read_to_string(&status).map_err(|why| why.to_string())?;
             let field = |name: &str| -> u64 {
                 let line = text.lines().find_map(|line| line.strip_prefix(name));
@@ -90,19 +90,23 @@ fn open_dir() -> tempfile::TempDir {
 }
 
 /// With the right to lock memory, pages that the guard uses later are locked too, and locking does not load
-/// the rest of the program. If the limit is too small, the guard locks what it may, reports it in one line,
-/// and works.
+/// the rest of the program.
 #[tokio::test]
 async fn the_guard_stays_in_memory() {
     let dir = open_dir();
-    hathi_test_support::program::copy(Path::new(env!("CARGO_BIN_EXE_hathi")), dir.path());
-    if rustix::process::geteuid().is_root() {
-        let guard = Alone::start(dir.path(), None);
-        let (_, resident) = guard.locked().await;
-        println!("{resident} kB resident with the right to lock");
-        assert!(resident < 32 * 1024, "{resident} kB");
-        assert_eq!(guard.said(0), "");
-    }
+    hathi_test_support::program::copy(Path::new(crate::hathi()), dir.path());
+    let guard = Alone::start(dir.path(), None);
+    let (_, resident) = guard.locked().await;
+    println!("{resident} kB resident with the right to lock");
+    assert!(resident < 32 * 1024, "{resident} kB");
+    assert_eq!(guard.said(0), "");
+}
+
+/// If the limit for locked memory is too small, the guard locks what it may, reports it in one line, and works.
+#[tokio::test]
+async fn the_guard_locks_what_it_may() {
+    let dir = open_dir();
+    hathi_test_support::program::copy(Path::new(crate::hathi()), dir.path());
     let guard = Alone::start(dir.path(), Some(64));
     let (locked, _) = guard.locked().await;
     assert!((1..=64).contains(&locked), "{locked} kB");
@@ -116,7 +120,7 @@ async fn the_guard_stays_in_memory() {
 async fn a_sleeping_guard_is_woken_in_time() {
     let _only = ONE_CLIENT.lock().await;
     let dir = tempfile::tempdir().unwrap();
-    let program = Path::new(env!("CARGO_BIN_EXE_hathi"));
+    let program = Path::new(crate::hathi());
     let client = GuardClient::start_program(program, dir.path()).unwrap();
     let page = own_page();
 
@@ -131,7 +135,7 @@ async fn a_sleeping_guard_is_woken_in_time() {
         let mut postmaster = Command::new("sleep").arg("600").stdin(Stdio::null()).spawn().unwrap();
         client.postmaster(ProcessId::of(postmaster.id().cast_signed()));
         let guard = guard_of(&page).expect("the guard");
-        wait::until("the guard sleeps", Duration::from_secs(5), || async move {
+        wait::until("the guard sleeps", || async move {
             let state = stat(guard).map(|stat| stat.state);
             if state == Some('S') { Ok(()) } else { Err(format!("it is {state:?}")) }
         })
@@ -162,7 +166,7 @@ async fn a_sleeping_guard_is_woken_in_time() {
 async fn a_server_ends_with_its_parent_only_during_a_lease() {
     let _only = ONE_CLIENT.lock().await;
     let dir = tempfile::tempdir().unwrap();
-    let program = Path::new(env!("CARGO_BIN_EXE_hathi"));
+    let program = Path::new(crate::hathi());
     let client = GuardClient::start_program(program, dir.path()).unwrap();
     let page = own_page();
     let mut settings = Settings::new("m", "s", dir.path(), 1);
@@ -188,7 +192,7 @@ async fn a_server_ends_with_its_parent_only_during_a_lease() {
             }
         }
         let armed = leases.last().copied().unwrap_or(false);
-        wait::until("the parent knows it", Duration::from_secs(5), || async move {
+        wait::until("the parent knows it", || async move {
             if ends_with_its_parent(server.pid.cast_unsigned()) == armed {
                 Ok(())
             } else {
@@ -205,7 +209,7 @@ async fn a_server_ends_with_its_parent_only_during_a_lease() {
                 if process.alive().is_none() { Ok(()) } else { Err("it lives".to_owned()) }
             }
         };
-        wait::until("the parent's end", Duration::from_secs(5), is_gone(parent)).await.unwrap();
+        wait::until("the parent's end", is_gone(parent)).await.unwrap();
         if survives {
             let status = std::fs::read_to_string(format!("/proc/{}/status", server.pid)).unwrap();
             let mut pending = status.lines().filter(|line| line.contains("Pnd:"));
@@ -213,7 +217,7 @@ async fn a_server_ends_with_its_parent_only_during_a_lease() {
             assert!(server.alive().is_some(), "{what}");
             kill(server, rustix::process::Signal::KILL);
         }
-        let ended = wait::until("the server's end", Duration::from_secs(5), is_gone(server)).await;
+        let ended = wait::until("the server's end", is_gone(server)).await;
         ended.unwrap_or_else(|why| panic!("{what}: {why}"));
     }
     end(client, &page);

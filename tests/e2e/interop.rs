@@ -7,30 +7,26 @@ use serde_json::{Value, json};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-const PAUSE: Duration = Duration::from_millis(10);
-const SETTLED: Duration = Duration::from_secs(90);
-const SOON: Duration = Duration::from_secs(40);
-
 /// A healthy cluster of three with these agents.
 async fn cluster_of(agents: [Agent; 3]) -> Cluster {
     cluster_on(Store::Etcd { members: 1 }, agents).await
 }
 
 async fn cluster_on(store: Store, agents: [Agent; 3]) -> Cluster {
-    let options = ClusterOptions::new(Agent::Patroni, store, env!("CARGO_BIN_EXE_hathi"));
+    let options = ClusterOptions::new(Agent::Patroni, store, crate::hathi());
     let mut cluster = Cluster::prepare(options).await;
     for (i, agent) in agents.into_iter().enumerate() {
         cluster.nodes[i].agent = agent;
         cluster.start_agent(i);
     }
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     cluster
 }
 
 /// A healthy cluster with these agents and this dynamic configuration, which turns synchronous mode on.
 async fn synchronous_cluster_of(agents: &[Agent], dcs: Value) -> Cluster {
     let store = Store::Etcd { members: 1 };
-    let mut options = ClusterOptions::new(Agent::Patroni, store, env!("CARGO_BIN_EXE_hathi"));
+    let mut options = ClusterOptions::new(Agent::Patroni, store, crate::hathi());
     options.nodes = agents.len();
     options.dcs = dcs;
     let mut cluster = Cluster::prepare(options).await;
@@ -38,23 +34,23 @@ async fn synchronous_cluster_of(agents: &[Agent], dcs: Value) -> Cluster {
         cluster.nodes[i].agent = *agent;
         cluster.start_agent(i);
     }
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     cluster
 }
 
 /// A healthy cluster in failsafe mode, in which every member knows the map.
 async fn failsafe_cluster_of(agents: [Agent; 3]) -> Cluster {
     let store = Store::Etcd { members: 1 };
-    let mut options = ClusterOptions::new(Agent::Patroni, store, env!("CARGO_BIN_EXE_hathi"));
+    let mut options = ClusterOptions::new(Agent::Patroni, store, crate::hathi());
     options.dcs = json!({"failsafe_mode": true});
     let mut cluster = Cluster::prepare(options).await;
     for (i, agent) in agents.into_iter().enumerate() {
         cluster.nodes[i].agent = agent;
         cluster.start_agent(i);
     }
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     cluster
-        .wait("every member knows /failsafe", SETTLED, || async {
+        .wait("every member knows /failsafe", || async {
             for i in 0..cluster.nodes.len() {
                 let answer = cluster.get(i, "/failsafe").await?;
                 if !cluster.nodes.iter().all(|node| answer.body.contains(&node.name)) {
@@ -92,13 +88,10 @@ async fn switchover_by_patronictl(cluster: &Cluster, writers: &Writers, to: usiz
     let (leader, candidate) = (cluster.nodes[from].name.clone(), cluster.nodes[to].name.clone());
     let args = ["switchover", "--leader", &leader, "--candidate", &candidate, "--force"];
     let said = patronictl(cluster, &args);
-    // On a slow machine the member answers before the outcome is known.
-    let is_under_way = ["Successfully switched over", "status unknown"];
-    let is_under_way = is_under_way.iter().any(|text| said.contains(text));
-    assert!(is_under_way, "{said}\n{}", cluster.report());
-    let accepted = writers.accepts_after(Instant::now(), SOON).await;
+    assert!(said.contains("Successfully switched over"), "{said}\n{}", cluster.report());
+    let accepted = writers.accepts_after(Instant::now()).await;
     assert_eq!(accepted.map(|a| a.node), Ok(to), "{}", cluster.report());
-    assert_eq!(cluster.healthy(SETTLED).await, to, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, to, "{}", cluster.report());
 }
 
 /// The members in `patronictl list -f json`, as (member, role, state).
@@ -148,8 +141,8 @@ async fn each_leads_in_turn_on_zookeeper() {
 
 async fn each_leads_in_turn(store: Store, turns: &[usize]) {
     let cluster = cluster_on(store, [Agent::Hathi, Agent::Patroni, Agent::Hathi]).await;
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SOON).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     for (round, to) in turns.iter().copied().enumerate() {
         switchover_by_patronictl(&cluster, &writers, to).await;
         assert_listed(&cluster, to);
@@ -168,7 +161,7 @@ async fn each_leads_in_turn(store: Store, turns: &[usize]) {
         assert!(shown.contains(&format!("work_mem: {work_mem}")), "{shown}");
         for (i, node) in cluster.nodes.iter().enumerate() {
             cluster
-                .wait("the edited parameter on every node", SOON, || async {
+                .wait("the edited parameter on every node", || async {
                     let config = cluster.get(i, "/config").await?.json();
                     let stored = &config["postgresql"]["parameters"]["work_mem"];
                     let used =
@@ -185,7 +178,7 @@ async fn each_leads_in_turn(store: Store, turns: &[usize]) {
     }
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SOON).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 /// A node of a Patroni cluster gets hathi with the very same file, becomes the leader, and goes back, while
@@ -193,8 +186,8 @@ async fn each_leads_in_turn(store: Store, turns: &[usize]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_node_moves_from_patroni_and_back() {
     let mut cluster = cluster_of([Agent::Patroni, Agent::Patroni, Agent::Patroni]).await;
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SOON).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     let file = std::fs::read(cluster.nodes[0].yaml()).expect("the node's file");
     let first = cluster.leader().await.expect("a leader");
     let moving = (first + 1) % 3;
@@ -208,14 +201,14 @@ async fn a_node_moves_from_patroni_and_back() {
     change_agent(&mut cluster, moving, Agent::Patroni).await;
     let leader = cluster.leader().await.expect("a leader");
     assert_ne!(leader, moving);
-    writers.accepts_after(Instant::now(), SOON).await.expect("a write");
+    writers.accepts_after(Instant::now()).await.expect("a write");
     switchover_by_patronictl(&cluster, &writers, moving).await;
     assert_listed(&cluster, moving);
 
     assert_eq!(std::fs::read(cluster.nodes[0].yaml()).expect("the node's file"), file);
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SOON).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 async fn change_agent(cluster: &mut Cluster, node: usize, to: Agent) {
@@ -223,7 +216,7 @@ async fn change_agent(cluster: &mut Cluster, node: usize, to: Agent) {
     assert!(status.success(), "{status}\n{}", cluster.report());
     cluster.nodes[node].agent = to;
     cluster.start_agent(node);
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
 }
 
 /// Patroni is the leader and its node dies: a hathi member takes over when the lease ends. Then the other way
@@ -231,21 +224,21 @@ async fn change_agent(cluster: &mut Cluster, node: usize, to: Agent) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn each_takes_over_from_the_others_dead_leader() {
     let mut cluster = cluster_of([Agent::Hathi, Agent::Patroni, Agent::Hathi]).await;
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SOON).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     let mut windows = Vec::new();
     for victim in [1, 0] {
         switchover_by_patronictl(&cluster, &writers, victim).await;
         let killed = Instant::now();
         windows.push(check::Loss::just_before(killed));
         cluster.kill_node(victim);
-        let new = cluster.another_leader(victim, Duration::from_secs(45)).await;
+        let new = cluster.another_leader(victim).await;
         cluster.start_agent(victim);
-        assert_eq!(cluster.healthy(SETTLED).await, new, "{}", cluster.report());
+        assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
     }
     let written = writers.stop().await;
     check::verify(&cluster, &written, &windows).await;
-    check::same_rows_everywhere(&cluster, SOON).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 /// The real patronictl restarts and reinitialises hathi members, and schedules restarts and deletes the
@@ -253,8 +246,8 @@ async fn each_takes_over_from_the_others_dead_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn members_are_restarted_and_reinitialised_by_the_real_patronictl() {
     let cluster = cluster_of([Agent::Hathi, Agent::Hathi, Agent::Patroni]).await;
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SOON).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     switchover_by_patronictl(&cluster, &writers, 0).await;
     let scope = hathi_test_support::yaml::SCOPE;
     let (leader, replica) = (&cluster.nodes[0].name, &cluster.nodes[1].name);
@@ -289,18 +282,18 @@ async fn members_are_restarted_and_reinitialised_by_the_real_patronictl() {
     says(&["flush", scope, "switchover"], "Success: scheduled switchover deleted");
     // The real patronictl needs a moment to start, and refuses a time that has passed.
     switchover(&(chrono::Utc::now() + chrono::TimeDelta::seconds(30)).to_rfc3339());
-    assert_eq!(cluster.another_leader(0, SOON).await, 1, "{}", cluster.report());
-    assert_eq!(cluster.healthy(SETTLED).await, 1, "{}", cluster.report());
+    assert_eq!(cluster.another_leader(0).await, 1, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, 1, "{}", cluster.report());
 
     let begun = format!("Success: reinitialize for member {leader}");
     says(&["reinit", scope, leader, "--force", "--wait"], &begun);
     let waiting = ["reinit", scope, leader, "--force", "--wait"];
-    assert_eq!(cluster.healthy(SETTLED).await, 1, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, 1, "{}", cluster.report());
     says(&waiting, &format!("Reinitialize is completed on: {leader}"));
-    assert_eq!(cluster.healthy(SETTLED).await, 1, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, 1, "{}", cluster.report());
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SOON).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 /// etcd hangs for twice the lease: a Patroni primary continues because hathi replicas promise, and a hathi
@@ -310,8 +303,8 @@ async fn members_are_restarted_and_reinitialised_by_the_real_patronictl() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn failsafe_mode_holds_across_both() {
     let cluster = failsafe_cluster_of([Agent::Hathi, Agent::Patroni, Agent::Hathi]).await;
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SOON).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     let etcd = cluster.etcd.as_ref().expect("its etcd");
     for leader in [1, 0] {
         switchover_by_patronictl(&cluster, &writers, leader).await;
@@ -319,15 +312,15 @@ async fn failsafe_mode_holds_across_both() {
         let cut = Instant::now();
         etcd.pause();
         let long_after = cut + Duration::from_secs(40);
-        let accepted = writers.accepts_after(long_after, Duration::from_secs(50)).await;
+        let accepted = writers.accepts_after(long_after).await;
         assert_eq!(accepted.map(|a| a.node), Ok(leader), "{}", cluster.report());
         etcd.resume();
-        assert_eq!(cluster.healthy(SETTLED).await, leader, "{}", cluster.report());
+        assert_eq!(cluster.healthy().await, leader, "{}", cluster.report());
         assert_eq!(cluster.nodes[leader].postmaster(), postmaster, "{}", cluster.report());
     }
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SOON).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 /// Waits until `count` standbys are synchronous, both in PostgreSQL and in `/sync`. Returns the leader.
@@ -338,7 +331,7 @@ async fn synchronous(cluster: &Cluster, state: &str, count: usize) -> usize {
     );
     let path = if state == "quorum" { "/quorum" } else { "/sync" };
     cluster
-        .wait(&format!("{count} standbys in state {state}"), SETTLED, || async {
+        .wait(&format!("{count} standbys in state {state}"), || async {
             let leader = cluster.leader().await?;
             let names = sql::value(cluster.nodes[leader].pg(), &names).await?;
             let listed = names.split(',').filter(|name| !name.is_empty());
@@ -365,16 +358,16 @@ async fn synchronous_mode_holds_across_both() {
     let agents = [Agent::Hathi, Agent::Patroni];
     let mut cluster = synchronous_cluster_of(&agents, json!({"synchronous_mode": true})).await;
     let mut leader = synchronous(&cluster, "sync", 1).await;
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SOON).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     for _ in 0..4 {
         let killed = Instant::now();
         cluster.kill_node(leader);
-        let new = cluster.another_leader(leader, Duration::from_secs(45)).await;
-        let accepted = writers.accepts_after(killed + Duration::from_secs(1), SOON).await;
+        let new = cluster.another_leader(leader).await;
+        let accepted = writers.accepts_after(killed + Duration::from_secs(1)).await;
         assert_eq!(accepted.map(|a| a.node), Ok(new), "{}", cluster.report());
         cluster.start_agent(leader);
-        cluster.healthy(SETTLED).await;
+        cluster.healthy().await;
         leader = synchronous(&cluster, "sync", 1).await;
         assert_eq!(leader, new, "{}", cluster.report());
     }
@@ -385,7 +378,7 @@ async fn synchronous_mode_holds_across_both() {
     }
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SOON).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 /// The same in quorum mode, with two hathi members and one Patroni member.
@@ -397,22 +390,22 @@ async fn quorum_commit_holds_across_both() {
     let dcs = json!({"synchronous_mode": "quorum", "primary_start_timeout": 0});
     let cluster = synchronous_cluster_of(&agents, dcs).await;
     synchronous(&cluster, "quorum", 2).await;
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SOON).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     for victim in [1, 0, 2] {
         switchover_by_patronictl(&cluster, &writers, victim).await;
         synchronous(&cluster, "quorum", 2).await;
         let killed = Instant::now();
         cluster.kill_postmaster(victim);
-        let new = cluster.another_leader(victim, Duration::from_secs(60)).await;
-        let accepted = writers.accepts_after(killed + Duration::from_secs(1), SOON).await;
+        let new = cluster.another_leader(victim).await;
+        let accepted = writers.accepts_after(killed + Duration::from_secs(1)).await;
         assert_eq!(accepted.map(|a| a.node), Ok(new), "{}", cluster.report());
-        assert_eq!(cluster.healthy(SETTLED).await, new, "{}", cluster.report());
+        assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
         synchronous(&cluster, "quorum", 2).await;
     }
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SOON).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 /// Proves DCS-T10 (a real Patroni as leader and as replica, and its patronictl) on Kubernetes, in Endpoints.

@@ -7,8 +7,6 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-const BIN_DIR: &str = "/usr/lib/postgresql/15/bin";
-
 /// A valid node on free ports.
 struct Node {
     dir: tempfile::TempDir,
@@ -21,7 +19,7 @@ impl Node {
         let dir = osuser::server_dir("hathi-validate");
         let ports = ports::free_ports(3);
         let address = |n: usize| format!("127.0.0.1:{}", ports[n]);
-        let bin_dir = std::env::var("HATHI_PG_BIN").unwrap_or_else(|_| BIN_DIR.to_owned());
+        let bin_dir = hathi_test_support::yaml::bin_dir();
         let yaml = json!({
             "scope": "s", "name": "a",
             "restapi": {"listen": address(0), "connect_address": address(0)},
@@ -51,7 +49,7 @@ impl Node {
 }
 
 fn run_with(args: &[&str], file: &Path) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_hathi"));
+    let mut command = Command::new(crate::hathi());
     let command = command.args(args).arg(file).env_clear().env("PATH", "/usr/bin:/bin");
     osuser::as_server(command).output().unwrap()
 }
@@ -201,7 +199,7 @@ fn a_foreign_home_costs_no_initdb() {
     let file = node.dir.path().join("node.yml");
     std::fs::write(&file, node.yaml.to_string()).unwrap();
     for args in [&["validate-config"][..], &[]] {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_hathi"));
+        let mut command = Command::new(crate::hathi());
         let command = command.args(args).arg(&file).env_clear().env("PATH", "/usr/bin:/bin");
         let output = osuser::as_server(command).env("HOME", "/proc").output().unwrap();
         let text = stderr(&output);
@@ -217,7 +215,7 @@ fn a_foreign_home_costs_no_initdb() {
 fn a_sample_is_printed_or_written() {
     let dir = tempfile::tempdir().unwrap();
     let sample = |file: Option<&Path>| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_hathi"));
+        let mut command = Command::new(crate::hathi());
         command.arg("generate-sample-config").args(file).env_clear().output().unwrap()
     };
     let printed = sample(None);
@@ -239,7 +237,7 @@ fn a_server_that_cannot_be_taken_over_is_named() {
     let port = ports::free_port();
     let dsn = format!("host=127.0.0.1 port={port}");
     let generate = |command: &str, name: &str| {
-        let mut hathi = Command::new(env!("CARGO_BIN_EXE_hathi"));
+        let mut hathi = Command::new(crate::hathi());
         let hathi = hathi.args([command, "--dsn", &dsn]).arg(dir.path().join(name)).env_clear();
         let output = hathi.stdin(Stdio::null()).output().unwrap();
         let text = stderr(&output);
@@ -271,7 +269,7 @@ fn the_operators_file_is_found() {
     for (variable, option, expected) in
         [(None, None, &own), (Some(&named), None, &named), (Some(&named), Some(&given), &given)]
     {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_hathi"));
+        let mut command = Command::new(crate::hathi());
         command.arg("ctl").env_clear().env("XDG_CONFIG_HOME", dir.path());
         if let Some(file) = variable {
             command.env("PATRONICTL_CONFIG_FILE", file);
@@ -326,12 +324,8 @@ fn the_dcs_is_checked() {
     node.yaml["etcd3"] = json!({"host": format!("127.0.0.1:{port}")});
     let output = node.validate();
     let text = stderr(&output);
-    if cfg!(feature = "etcd") {
-        assert!(text.contains("etcd3: no server accepts a connection"), "{text}");
-        assert!(node.run(&["validate-config", "--no-connect"]).status.success());
-    } else {
-        assert!(text.contains("build with: cargo build --features etcd"), "{text}");
-    }
+    assert!(text.contains("etcd3: no server accepts a connection"), "{text}");
+    assert!(node.run(&["validate-config", "--no-connect"]).status.success());
     assert_eq!(output.status.code(), Some(1));
 }
 
@@ -393,7 +387,6 @@ fn refused(node: &Node, words: &str) {
 }
 
 /// A witness needs only `scope` and `raft`. It runs until it is stopped.
-#[cfg(feature = "raft")]
 #[test]
 fn a_witness_starts_and_ends() {
     let mut node = Node::new();
@@ -408,7 +401,7 @@ fn a_witness_starts_and_ends() {
     node.yaml = whole;
     let file = node.dir.path().join("node.yml");
     std::fs::write(&file, node.yaml.to_string()).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_hathi"));
+    let mut command = Command::new(crate::hathi());
     let log = std::fs::File::create(node.dir.path().join("log")).unwrap();
     let command = osuser::as_server(command.arg("witness").arg(&file).stderr(log));
     let mut child = command.spawn().unwrap();
@@ -438,7 +431,7 @@ fn a_witness_starts_and_ends() {
 
 #[test]
 fn version_and_usage() {
-    let run = |arg: &str| Command::new(env!("CARGO_BIN_EXE_hathi")).arg(arg).output().unwrap();
+    let run = |arg: &str| Command::new(crate::hathi()).arg(arg).output().unwrap();
     assert!(String::from_utf8(run("--version").stdout).unwrap().starts_with("hathi "));
     let help = String::from_utf8(run("--help").stdout).unwrap();
     assert!(help.contains("validate-config") && help.contains("witness"), "{help}");

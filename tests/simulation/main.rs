@@ -5,7 +5,7 @@
 //! cargo test -p hathi-simulation               optimised, and nothing else of hathi is built
 //! SIM_SEED=4711                                replays one seed and prints its trace
 //! SIM_SEED=4711 SIM_KEEP=3,17                  the same with only these of its planned faults
-//! SIM_SEEDS=20000                              number of seeds (default 2,000; scripts/test: 10,000),
+//! SIM_SEEDS=20000                              number of seeds (default 2,000; scripts/test: 300, --full: 10,000),
 //!                                              SIM_FROM=n from n on
 //! SIM_THREADS=2                                number of threads
 //! SIM_REPLAY=1                                 records and replays every cycle of every seed
@@ -14,11 +14,9 @@
 //! UPDATE_TRANSCRIPTS=1                         rewrites tests/simulation/transcripts
 //! ```
 
-#[cfg(feature = "own-core")]
 extern crate hathi_core as hathi;
 
 mod agent;
-#[cfg(feature = "mutations")]
 mod branches;
 mod clocks;
 mod consumer;
@@ -29,7 +27,6 @@ mod faults;
 mod freshness;
 mod invariants;
 mod many_seeds;
-#[cfg(feature = "mutations")]
 mod mutations;
 mod operators;
 mod patroni;
@@ -109,8 +106,7 @@ fn number(name: &str, default: u64) -> u64 {
 
 /// Root directory of the checkout.
 fn root() -> PathBuf {
-    let package = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
-    if cfg!(feature = "own-core") { package.join("../..") } else { package }
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
 /// Under random faults; each ends the run that breaks it (invariants.rs, operators.rs).

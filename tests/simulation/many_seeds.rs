@@ -80,7 +80,6 @@ pub fn run_all(from: u64, count: u64) {
                     let run = run_seed(seed, false);
                     total.lock().unwrap().add(seed, run);
                 }
-                #[cfg(feature = "mutations")]
                 crate::branches::hand_in();
             });
         }
@@ -89,7 +88,6 @@ pub fn run_all(from: u64, count: u64) {
     println!("{count} seeds from {from} in {seconds:.1} s, {:.0} a second", count as f64 / seconds);
     let total = total.into_inner().unwrap();
     total.print(count);
-    #[cfg(feature = "mutations")]
     crate::branches::print();
     if let Some((seed, (rule, _))) = total.failed.first_key_value() {
         let told = shrink::explain(&Case::of(*seed), rule);
@@ -102,7 +100,6 @@ pub fn run_all(from: u64, count: u64) {
         NO_LEADER_PER_MILLE,
     );
     assert_rare("twins", total.twins.len(), count, EQUAL_TIMELINES_PER_MILLE);
-    #[cfg(feature = "mutations")]
     crate::branches::assert_floor(count);
 }
 

@@ -2,7 +2,7 @@
 //! own rules for elections, the leader lock, release and following, and its own member record. It has no
 //! guard: its watchdog keeps the node from writing after its lease has ended. (INV-36)
 //!
-//! The model has asynchronous replication only, and no pause. `tests/interop.rs` tests these with the real
+//! The model has asynchronous replication only, and no pause. `tests/e2e/interop.rs` tests these with the real
 //! Patroni. For failsafe mode see `patroni_failsafe.rs`.
 
 use crate::agent::AgentPorts;

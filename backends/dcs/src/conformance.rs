@@ -390,23 +390,22 @@ pub fn soon() -> Deadline {
     Deadline::in_ms(20_000)
 }
 
-/// The shortest time limit of a wait for a fact, in milliseconds. The fact ends the wait, so this costs time only
+/// The time limit of a wait for a fact, in milliseconds. The fact ends the wait, so this costs time only
 /// where a test fails.
 pub const PATIENCE_MS: u64 = 120_000;
 
-/// Repeats `check` until it returns a value, for `ms` milliseconds or [`PATIENCE_MS`], whichever is longer; then
+/// Repeats `check` until it returns a value, for at most [`PATIENCE_MS`]; then
 /// panics with `what`. A test that requires a fact by some moment has to compare moments itself.
-pub async fn until<T, F>(what: &str, ms: u64, mut check: impl FnMut() -> F) -> T
+pub async fn until<T, F>(what: &str, mut check: impl FnMut() -> F) -> T
 where
     F: Future<Output = Option<T>>,
 {
-    let ms = ms.max(PATIENCE_MS);
-    let end = Deadline::in_ms(ms);
+    let end = Deadline::in_ms(PATIENCE_MS);
     loop {
         if let Some(found) = check().await {
             return found;
         }
-        assert!(!end.left().is_zero(), "{what}: not within {ms} ms");
+        assert!(!end.left().is_zero(), "{what}: not within {PATIENCE_MS} ms");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

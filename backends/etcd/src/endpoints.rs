@@ -361,6 +361,7 @@ mod tests {
     /// Proves DCS-075 on a real server: while no name server answers, a new connection uses the last known
     /// address of the name.
     #[tokio::test]
+    #[ignore = "needs etcd; scripts/test runs it"]
     async fn an_unreachable_name_server_costs_no_endpoint() {
         use hathi_test_support::{Etcd, EtcdVersion};
         let etcd = Etcd::start(EtcdVersion::V35, 1).await;

@@ -217,6 +217,7 @@ mod tests {
     /// Proves DCS-003 and HA-326: the request of a renewal does not bring back a released key, however late
     /// it arrives. A new renewal does, if no other member took the key.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs etcd; scripts/test runs it"]
     async fn a_late_renewal_creates_nothing() {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let etcd = hathi_test_support::Etcd::start(EtcdVersion::V35, 1).await;

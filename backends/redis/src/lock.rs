@@ -141,14 +141,14 @@ mod tests {
     /// Proves DCS-003 and HA-326: the first request of a renewal does not bring back a released lock, however
     /// late it arrives. A new renewal does, if no other member took the lock.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs Redis; scripts/test runs it"]
     async fn a_late_renewal_creates_nothing() {
         let redis = Redis::start(RedisOptions::default()).await;
         let config = RedisConfig { hosts: redis.hosts(), ..RedisConfig::default() };
         let timing = Timing { ttl: 10, loop_wait: 1, retry_timeout: 3 };
         let handle = open(config, Scope::new("service", "batman"), "a".into(), timing);
         let a = handle.store();
-        until("it is given away", 20_000, || async { handle.acquire_leader(soon()).await.ok() })
-            .await;
+        until("it is given away", || async { handle.acquire_leader(soon()).await.ok() }).await;
         handle.release_leader(None, soon()).await.expect("mine");
         let late = a.claim(ClaimRights { create: false, renew: true, force: false }, soon()).await;
         assert_eq!(late, Ok(false));

@@ -1,5 +1,5 @@
 //! `GET /openapi.json`: the description of this API. src/api/tests/openapi.rs compares it with the
-//! routes, and tests/rest/schema.rs with a live agent.
+//! routes, and tests/e2e/rest/schema.rs with a live agent.
 
 use crate::api::render::response;
 use crate::api::routes::ApiContext;

@@ -203,14 +203,15 @@ async fn only_the_first_request_waits_for_a_silent_postgresql() {
         observation(Role::Primary, ServerStatus::Unresponsive("no answer".to_owned()));
     let served = Served::new(frozen).await;
     let mut talk = served.connect().await;
-    let began = Instant::now();
-    for _ in 0..40 {
-        let document = talk.ask("GET", "/patroni", "", b"").await.expect("an answer").json();
-        assert_eq!(document["state"], "unknown");
-    }
-    // One deadline for each would be 28 s.
-    let took = began.elapsed();
-    assert!(took < Duration::from_secs(14), "{took:?}: they waited for each other's looks");
+    // One deadline for each would be 280 s.
+    let requests = async {
+        for _ in 0..400 {
+            let document = talk.ask("GET", "/patroni", "", b"").await.expect("an answer").json();
+            assert_eq!(document["state"], "unknown");
+        }
+    };
+    let answered = tokio::time::timeout(super::WAIT_LIMIT, requests).await;
+    answered.expect("no request waits for the observation of another");
 }
 
 /// Proves REST-452: an observation from before PostgreSQL's death that is published afterwards is ignored.
@@ -229,20 +230,16 @@ fn an_older_observation_is_not_shown_again() {
 /// within its deadline, and health checks do not wait at all.
 #[tokio::test]
 async fn a_silent_postgresql_delays_no_other_request() {
-    for _ in 0..20 {
-        let old = Snapshot { observed_at: boottime().minus(5000), ..primary() };
-        let served = Served::new(old).await;
-        let started = Instant::now();
-        let mut talk = served.connect().await;
-        for _ in 0..10 {
+    let old = Snapshot { observed_at: boottime().minus(5000), ..primary() };
+    let served = Served::new(old).await;
+    let mut talk = served.connect().await;
+    // Checks that waited for an observation would take 280 s.
+    let checks = async {
+        for _ in 0..400 {
             assert_eq!(talk.ask("GET", "/primary", "", b"").await.expect("an answer").status, 200);
         }
-        let quick = started.elapsed();
-        assert_eq!(served.get("/patroni").await.status, 200);
-        // A check that waits for an observation takes 700 ms each time. A machine that stands still does not.
-        if quick < Duration::from_millis(400) {
-            return;
-        }
-    }
-    panic!("health checks wait for PostgreSQL");
+    };
+    let answered = tokio::time::timeout(super::WAIT_LIMIT, checks).await;
+    answered.expect("no health check waits for PostgreSQL");
+    assert_eq!(served.get("/patroni").await.status, 200);
 }

@@ -116,7 +116,7 @@ fn agent(served: &mut Served) -> JoinHandle<()> {
     })
 }
 
-/// True for requests that the DCS, other members or the HA loop decide. tests/rest has those.
+/// True for requests that the DCS, other members or the HA loop decide. tests/e2e/rest has those.
 fn is_the_agents(request: &Value) -> bool {
     let answer = text(request, "answer");
     let status: u16 = text(request, "status").split(' ').next().unwrap_or("").parse().unwrap_or(0);
@@ -156,7 +156,7 @@ async fn refusals_are_the_same() {
 }
 
 /// Proves REST-163 (no document to merge into; a lost compare-and-set), REST-164 (PUT creates the first
-/// document) and REST-162 (none stored) by every answer captured. tests/rest has the same with a real DCS.
+/// document) and REST-162 (none stored) by every answer captured. tests/e2e/rest has the same with a real DCS.
 #[tokio::test]
 async fn outcomes_of_configuration_writes_are_the_same() {
     let mut without = replica();

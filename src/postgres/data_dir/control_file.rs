@@ -213,7 +213,7 @@ mod tests {
         bytes
     }
 
-    /// Proves PG-467 (each layout; tests/local_postgres reads real files).
+    /// Proves PG-467 (each layout; tests/e2e/local_postgres reads real files).
     #[test]
     fn each_layout_is_read() {
         assert_eq!(crc32c(b"123456789"), 0xE306_9283, "the check value of CRC-32C");

@@ -28,6 +28,7 @@ fn members_of(body: &str) -> Result<(String, Vec<Member>), String> {
 
 /// Proves CTL-510: HAProxy accepts what is printed, without a warning.
 #[test]
+#[ignore = "needs HAProxy; scripts/test runs it"]
 fn haproxy_accepts_its_configuration() {
     let plain: &[_] = &[
         ("node 1", "10.0.0.1", "http://10.0.0.1:8008/patroni"),
@@ -68,6 +69,7 @@ fn haproxy_accepts_its_configuration() {
 
 /// Proves CTL-511: PgBouncer starts with what is printed.
 #[test]
+#[ignore = "needs PgBouncer; scripts/test runs it"]
 fn pgbouncer_starts_with_its_configuration() {
     let dir = osuser::server_dir("hathi-pgbouncer");
     let (port, databases) = (ports::free_port(), dir.path().join("databases.ini"));
@@ -140,6 +142,7 @@ fn scripted_replica(name: &'static str) -> (Member, Arc<AtomicI32>) {
 
 /// Proves CTL-524 with the printed file: a replica that lags leaves, returns after several checks, and serves if all lag.
 #[test]
+#[ignore = "needs HAProxy; scripts/test runs it"]
 fn haproxy_takes_a_lagging_replica_out() {
     let dir = osuser::server_dir("hathi-haproxy");
     let ((a, checks_of_a), (b, checks_of_b)) = (scripted_replica("a"), scripted_replica("b"));

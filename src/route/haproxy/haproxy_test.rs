@@ -160,6 +160,7 @@ async fn greeting(port: u16) -> (TcpStream, String) {
 
 /// Proves CTL-522 on a real HAProxy: the new primary gets the clients, and the sessions of the old one end.
 #[tokio::test]
+#[ignore = "needs HAProxy; scripts/test runs it"]
 async fn the_new_primary_gets_the_clients() {
     let members = members().await;
     let haproxy = haproxy(&members, FIRST_CHECK_ONLY).await;
@@ -174,7 +175,7 @@ async fn the_new_primary_gets_the_clients() {
     assert_eq!(greeting(haproxy.ports[0]).await.1, "b");
     haproxy.has_up(READS, &["a", "b", "c"]).await;
     router.end.send_replace(true);
-    wait::until("the end of the driver", PATIENCE, || async {
+    wait::until("the end of the driver", || async {
         if router.task.is_finished() { Ok(()) } else { Err("it runs".to_owned()) }
     })
     .await
@@ -184,6 +185,7 @@ async fn the_new_primary_gets_the_clients() {
 /// Proves CTL-526 on a real HAProxy: what a router says that is gone, or wrong, is corrected by the next checks, in both
 /// directions.
 #[tokio::test]
+#[ignore = "needs HAProxy; scripts/test runs it"]
 async fn checks_overrule_the_router() {
     let members = members().await;
     let haproxy = haproxy(&members, "inter 200ms fall 2 rise 2").await;
@@ -191,7 +193,7 @@ async fn checks_overrule_the_router() {
     haproxy.has_up(WRITES, &["a"]).await;
     // The members' own answers stay as they were.
     router.status.send_replace(status(&members, Some("b")));
-    wait::until("the router's word", PATIENCE, || async {
+    wait::until("the router's word", || async {
         let log = haproxy.log();
         if log.contains("writes/b is UP, changed from CLI") { Ok(()) } else { Err(log) }
     })
@@ -204,6 +206,7 @@ async fn checks_overrule_the_router() {
 /// Proves CTL-527 on a real HAProxy: a new process, after a reload or a restart, is told again. It takes every server for
 /// good, because no check is answered.
 #[tokio::test]
+#[ignore = "needs HAProxy; scripts/test runs it"]
 async fn a_reloaded_haproxy_is_told_again() {
     let members = members().await;
     let servers = members.iter().map(Member::entry).collect();
@@ -221,6 +224,7 @@ async fn a_reloaded_haproxy_is_told_again() {
 /// Proves CTL-527 on a real HAProxy: the router still has the report of a primary whose API is gone, and the reloaded
 /// HAProxy has checked it.
 #[tokio::test]
+#[ignore = "needs HAProxy; scripts/test runs it"]
 async fn a_reload_brings_no_refused_server_back() {
     let members = members().await;
     // A replica gets a spare server after each reload.
@@ -247,6 +251,7 @@ async fn a_reload_brings_no_refused_server_back() {
 
 /// Proves CTL-525 on a real HAProxy: the spare servers are configured with the primary's API, as on one machine.
 #[tokio::test]
+#[ignore = "needs HAProxy; scripts/test runs it"]
 async fn a_spare_server_checks_its_own_member() {
     let members = members().await;
     let options = HaproxyOptions {
@@ -263,6 +268,7 @@ async fn a_spare_server_checks_its_own_member() {
 
 /// Proves CTL-528 on two real HAProxies: two routers serve both, and none undoes what the other did.
 #[tokio::test]
+#[ignore = "needs HAProxy; scripts/test runs it"]
 async fn two_routers_agree() {
     let members = members().await;
     let both =
@@ -290,6 +296,7 @@ async fn two_routers_agree() {
 /// Proves CTL-528 on a real HAProxy: a router that looks in the middle of another one's line does not put the old primary
 /// back. The test stands between router and socket, and is that other router.
 #[tokio::test]
+#[ignore = "needs HAProxy; scripts/test runs it"]
 async fn half_of_another_routers_line_is_not_undone() {
     let members = members().await;
     let haproxy = haproxy(&members, FIRST_CHECK_ONLY).await;
@@ -335,6 +342,7 @@ async fn haproxy_all_up(all: &[Haproxy], primary: &str) {
 
 /// Proves CTL-525 on a real HAProxy.
 #[tokio::test]
+#[ignore = "needs HAProxy; scripts/test runs it"]
 async fn a_new_member_gets_a_spare_server() {
     let mut members = members().await;
     let (port, api) = (ports::free_port(), ports::free_port());
@@ -361,7 +369,7 @@ async fn a_new_member_gets_a_spare_server() {
     members[0].writes.store(true, Ordering::SeqCst);
     members.pop();
     router.status.send_replace(status(&members, Some("a")));
-    wait::until("both servers are spare again", PATIENCE, || async {
+    wait::until("both servers are spare again", || async {
         let state = haproxy.command("show servers state")?;
         let spare = state.lines().filter(|line| line.contains(" spare1 0.0.0.0 0 5 ")).count();
         if spare == 2 { Ok(()) } else { Err(state) }
@@ -373,6 +381,7 @@ async fn a_new_member_gets_a_spare_server() {
 
 /// Proves CTL-520 on a real HAProxy (a socket that refuses): the checks go on, and the reason is told.
 #[tokio::test]
+#[ignore = "needs HAProxy; scripts/test runs it"]
 async fn a_socket_that_refuses_is_told() {
     let members = members().await;
     let servers = members.iter().map(Member::entry).collect();

@@ -151,7 +151,7 @@ fn status(primary: Option<&Postgres>, announced_by: Option<&Postgres>) -> Cluste
 }
 
 async fn session(pgbouncer: &Pgbouncer) -> Session {
-    let connected = wait::until("a session", PATIENCE, || sql::connect(pgbouncer.port, PATIENCE));
+    let connected = wait::until("a session", || sql::connect(pgbouncer.port, PATIENCE));
     connected.await.unwrap_or_else(|why| panic!("{why}\n{}", pgbouncer.log()))
 }
 
@@ -162,7 +162,7 @@ async fn asks(session: &Session, query: &str) -> String {
 
 async fn has_paused(pgbouncer: &Pgbouncer, expected: &[&str]) {
     let what = format!("{expected:?} are paused");
-    let seen = wait::until(&what, PATIENCE, || async {
+    let seen = wait::until(&what, || async {
         let paused = pgbouncer.paused().await?;
         if paused == expected { Ok(()) } else { Err(format!("{paused:?}")) }
     });
@@ -172,6 +172,7 @@ async fn has_paused(pgbouncer: &Pgbouncer, expected: &[&str]) {
 /// Proves CTL-540 … CTL-544 on a real PgBouncer: a transaction ends where it began, a query waits for the new primary, and
 /// no client sees an error.
 #[tokio::test]
+#[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn clients_wait_for_the_new_primary() {
     let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
     let (a, b) = (Postgres::start("a").await, Postgres::start("b").await);
@@ -200,6 +201,7 @@ fn pause_file(pgbouncer: &Pgbouncer) -> std::path::PathBuf {
 
 /// Proves CTL-545: the pause ends when the switchover takes too long, and when it is given up.
 #[tokio::test]
+#[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn a_pause_has_an_end() {
     let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
     let a = Postgres::start("a").await;
@@ -230,6 +232,7 @@ async fn a_pause_has_an_end() {
 
 /// Proves CTL-546 (the rules of the process): the router is gone, and the clients go on.
 #[tokio::test]
+#[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn a_killed_router_leaves_no_pause() {
     let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
     let a = Postgres::start("a").await;
@@ -244,6 +247,7 @@ async fn a_killed_router_leaves_no_pause() {
 
 /// Proves CTL-547: a pause that was left behind ends with the next router, and one of an operator does not.
 #[tokio::test]
+#[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn a_pause_that_was_left_is_taken_over() {
     let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
     let a = Postgres::start("a").await;
@@ -264,7 +268,7 @@ async fn a_pause_that_was_left_is_taken_over() {
             has_paused(&pgbouncer, &[]).await;
             assert_eq!(asks(&client, "SELECT").await, "a");
         } else {
-            wait::until("the file", PATIENCE, || async {
+            wait::until("the file", || async {
                 let text = std::fs::read_to_string(pgbouncer.databases_file()).unwrap();
                 if text.contains("postgres") { Ok(()) } else { Err(text) }
             })
@@ -277,6 +281,7 @@ async fn a_pause_that_was_left_is_taken_over() {
 
 /// Proves CTL-548: after a crash clients wait, and PgBouncer does not remember the connections that were refused.
 #[tokio::test]
+#[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn a_crash_costs_no_fifteen_seconds() {
     let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
     let (a, b) = (Postgres::start("a").await, Postgres::start("b").await);
@@ -291,7 +296,7 @@ async fn a_crash_costs_no_fifteen_seconds() {
     drop(a);
     // PgBouncer tries the dead server, and remembers that.
     let waits = tokio::spawn(async move { asks(&client, "SELECT").await });
-    wait::until("a refused connection", PATIENCE, || async {
+    wait::until("a refused connection", || async {
         let log = pgbouncer.log();
         if log.contains("connect failed") { Ok(()) } else { Err(log) }
     })
@@ -300,7 +305,7 @@ async fn a_crash_costs_no_fifteen_seconds() {
     router.set(status(None, None));
     has_paused(&pgbouncer, &["postgres"]).await;
     router.set(status(Some(&b), None));
-    wait::until("quick attempts", PATIENCE, || async {
+    wait::until("quick attempts", || async {
         match retry().await? {
             value if value == QUICK_LOGIN_RETRY => Ok(()),
             value => Err(value),
@@ -309,7 +314,7 @@ async fn a_crash_costs_no_fifteen_seconds() {
     .await
     .unwrap();
     assert_eq!(waits.await.unwrap(), "b");
-    wait::until("the operator's value", PATIENCE, || async {
+    wait::until("the operator's value", || async {
         match retry().await? {
             value if value == "15" => Ok(()),
             value => Err(value),
@@ -321,13 +326,14 @@ async fn a_crash_costs_no_fifteen_seconds() {
 
 /// Proves CTL-549: readers get the replicas, and the primary when there is none.
 #[tokio::test]
+#[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn readers_get_the_replicas() {
     let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
     let (a, b) = (Postgres::start("a").await, Postgres::start("b").await);
     let with_replica = ClusterStatus { replicas: vec![b.server.clone()], ..status(Some(&a), None) };
     let router = Router::start(settings(&pgbouncer, PATIENCE), with_replica);
     let leads_to = async |port: u16| {
-        wait::until("the place of the readers", PATIENCE, || async {
+        wait::until("the place of the readers", || async {
             let databases = pgbouncer.admin("SHOW DATABASES").await?;
             let row = databases.iter().find(|row| row[0] == "ro").ok_or("no database yet")?;
             if row[2] == port.to_string() { Ok(()) } else { Err(format!("{row:?}")) }
@@ -342,6 +348,7 @@ async fn readers_get_the_replicas() {
 
 /// Proves CTL-544 (`*`): databases that PgBouncer made by itself are paused like others, and those of an operator are not.
 #[tokio::test]
+#[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn databases_without_a_line_wait_too() {
     let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
     let (a, b) = (Postgres::start("a").await, Postgres::start("b").await);
@@ -362,6 +369,7 @@ async fn databases_without_a_line_wait_too() {
 
 /// Proves CTL-544 and CTL-547 for databases of `*` that PgBouncer does not list, because they have no connection.
 #[tokio::test]
+#[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn quiet_databases_are_paused_unless_an_operator_did() {
     let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
     let a = Postgres::start("a").await;
@@ -372,7 +380,7 @@ async fn quiet_databases_are_paused_unless_an_operator_did() {
     drop(session(&pgbouncer).await);
     for (command, expected) in [("RECONNECT", &["postgres"][..]), ("PAUSE postgres", &[])] {
         pgbouncer.admin(command).await.unwrap();
-        wait::until("a quiet database", PATIENCE, || async {
+        wait::until("a quiet database", || async {
             let listed = pgbouncer.admin("SHOW DATABASES").await?;
             if listed.iter().all(|row| row[0] != "postgres") {
                 return Ok(());
@@ -394,6 +402,7 @@ async fn quiet_databases_are_paused_unless_an_operator_did() {
 /// Proves CTL-547 for two routers: the second takes the pause of the first for its own, and ends it if the first stands
 /// still.
 #[tokio::test]
+#[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn two_routers_share_a_pause() {
     let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
     let (a, b) = (Postgres::start("a").await, Postgres::start("b").await);
@@ -410,6 +419,7 @@ async fn two_routers_share_a_pause() {
 
 /// Proves CTL-547: a database that an operator has paused stays so through a switchover.
 #[tokio::test]
+#[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn a_switchover_ends_no_pause_of_an_operator() {
     let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
     let (a, b) = (Postgres::start("a").await, Postgres::start("b").await);
@@ -431,6 +441,7 @@ async fn takes(driver: &mut Driver, status: &ClusterStatus) {
 
 /// Proves CTL-550: PgBouncer that is started again, or later than the router.
 #[tokio::test]
+#[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn a_restarted_pgbouncer_has_the_right_server() {
     let mut pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
     let (a, b) = (Postgres::start("a").await, Postgres::start("b").await);
@@ -441,7 +452,7 @@ async fn a_restarted_pgbouncer_has_the_right_server() {
     pgbouncer.restart().await;
     router.set(status(Some(&b), None));
     let client = session(&pgbouncer).await;
-    wait::until("the new primary", PATIENCE, || async {
+    wait::until("the new primary", || async {
         match asks(&client, "SELECT").await {
             name if name == "b" => Ok(()),
             name => Err(name),
@@ -453,6 +464,7 @@ async fn a_restarted_pgbouncer_has_the_right_server() {
 
 /// Proves CTL-541 (a file that PgBouncer does not load): PgBouncer 1.18 says nothing.
 #[tokio::test]
+#[ignore = "needs PgBouncer; scripts/test runs it"]
 async fn a_file_that_is_not_loaded_is_told() {
     let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
     let a = Postgres::start("a").await;

@@ -48,7 +48,7 @@ pub async fn compare(rounds: usize) {
             options.dcs["router_pause_timeout"] = json!(10);
         }
         let cluster = Cluster::start(options).await;
-        let leader = cluster.healthy(PATIENCE).await;
+        let leader = cluster.healthy().await;
         let place = cluster.nodes[leader].pg();
         sql::query(place, "CREATE TABLE noticed (client int)").await.expect("a table");
         if who == PGBOUNCER {
@@ -71,7 +71,7 @@ pub async fn compare(rounds: usize) {
             let router = (who == HAPROXY).then(|| Router::start(&cluster, &section));
             measure(&cluster, who, haproxy.ports[0], rounds, &mut table).await;
             if let Some(router) = router {
-                cluster.healthy(PATIENCE).await;
+                cluster.healthy().await;
                 idle_router(&router, who, &mut table).await;
                 drop((router, haproxy));
                 cost_of_checks(&cluster, who, &mut table).await;
@@ -85,7 +85,7 @@ pub async fn compare(rounds: usize) {
 async fn measure(cluster: &Cluster, who: Contender, port: u16, rounds: usize, table: &mut Table) {
     for count in [1, CLIENTS] {
         for is_planned in [true, false].repeat(rounds) {
-            let old = cluster.healthy(PATIENCE).await;
+            let old = cluster.healthy().await;
             let clients = Clients::start(port, count);
             clients.write(Instant::now()).await;
             let began = Instant::now();
@@ -94,7 +94,7 @@ async fn measure(cluster: &Cluster, who: Contender, port: u16, rounds: usize, ta
             } else {
                 cluster.kill_postmaster(old);
             }
-            cluster.another_leader(old, PATIENCE).await;
+            cluster.another_leader(old).await;
             clients.write(Instant::now()).await;
             let noticed = clients.stop(began).await;
             let fault = if is_planned { "switchover" } else { "postmaster killed" };
@@ -122,12 +122,12 @@ pub async fn switch_over(cluster: &Cluster, old: usize) {
 
 /// Many switchovers under the same clients. The worst case counts.
 async fn in_a_row(cluster: &Cluster, who: Contender, port: u16, table: &mut Table) {
-    cluster.healthy(PATIENCE).await;
+    cluster.healthy().await;
     let clients = Clients::start(port, CLIENTS);
     clients.write(Instant::now()).await;
     let began = Instant::now();
     for _ in 0..SWITCHOVERS {
-        let old = cluster.healthy(PATIENCE).await;
+        let old = cluster.healthy().await;
         let asked = Instant::now();
         switch_over(cluster, old).await;
         clients.write(Instant::now()).await;

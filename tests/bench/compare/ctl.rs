@@ -87,7 +87,7 @@ async fn percent_of_top(cluster: &Cluster) -> f64 {
         let shown = std::fs::read_to_string(&screen).map_err(|why| why.to_string())?;
         if shown.contains("streaming") { Ok(()) } else { Err(shown) }
     };
-    cluster.wait("the first picture", TOP_DURATION, is_drawn).await;
+    cluster.wait("the first picture", is_drawn).await;
     let pid = std::fs::read_to_string(pid_file).expect("the file").trim().parse().expect("a pid");
     percent_of_core(&[pid], TOP_DURATION).await
 }

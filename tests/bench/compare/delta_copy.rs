@@ -31,13 +31,13 @@ pub async fn compare(rounds: usize) {
     );
     let mut cluster = Cluster::prepare(options).await;
     cluster.start_agent(0);
-    cluster.wait("a leader", PATIENCE, || cluster.leader()).await;
+    cluster.wait("a leader", || cluster.leader()).await;
     run(&cluster, &format!(
         "CREATE TABLE t WITH (fillfactor = 10) AS SELECT n, repeat('x', 700) AS filler FROM generate_series(1, {PAGES}) n"
     )).await;
     run(&cluster, "VACUUM FREEZE t").await;
     cluster.start_agent(1);
-    cluster.healthy(PATIENCE).await;
+    cluster.healthy().await;
 
     println!("medians of {rounds} rounds; in brackets the full copy divided by the value");
     println!(
@@ -103,7 +103,7 @@ async fn come_back(cluster: &mut Cluster) -> (&'static str, [f64; 4]) {
     let (began, before) = (Instant::now(), sent());
     cluster.start_agent(1);
     let line = cluster.logged(1, " copy done in ").await;
-    cluster.healthy(PATIENCE).await;
+    cluster.healthy().await;
     let peak = |i: usize| {
         let pid = cluster.nodes[i].agent_pid().expect("it runs");
         number_after(

@@ -17,7 +17,6 @@ const CONTENDERS: [Contender; 2] = [
 ];
 /// Duration of each load in each round.
 const LOAD_DURATION: Duration = Duration::from_millis(400);
-const SETTLE_LIMIT: Duration = Duration::from_secs(120);
 
 /// The health checks, requested in turn, as load balancers and probes do.
 const CHECKS: [&str; 13] = [
@@ -77,7 +76,7 @@ pub async fn compare(rounds: usize, only: &[String], loads: bool) {
         let states = [Condition::Healthy, Condition::Frozen, Condition::Dead, Condition::NoStore];
         for state in states.into_iter().filter(|_| loads) {
             eprintln!("{}: {}", contender.name, state.name());
-            cluster.healthy(SETTLE_LIMIT).await;
+            cluster.healthy().await;
             enter(&cluster, state).await;
             for _ in 0..rounds {
                 all_loads(&cluster, at, state, &mut results).await;
@@ -86,7 +85,7 @@ pub async fn compare(rounds: usize, only: &[String], loads: bool) {
         }
         if contender.agent == Agent::Hathi {
             eprintln!("{}: many other clients", contender.name);
-            cluster.healthy(SETTLE_LIMIT).await;
+            cluster.healthy().await;
             let add = |crowd, outcome| results.add(at, Line::Crowd(crowd), outcome);
             crowd::all(&cluster, rounds, LOAD_DURATION, add).await;
         }
@@ -139,7 +138,7 @@ async fn pause(cluster: &Cluster, on: bool) {
     let answer = cluster.send(0, "PATCH", "/config", wanted).await.expect("an answer");
     assert_eq!(answer.status, 200, "{}", answer.body);
     cluster
-        .wait("pause", SETTLE_LIMIT, || async {
+        .wait("pause", || async {
             let shown = cluster.get(0, "/patroni").await?.json();
             if shown["pause"] == json!(on) || (!on && shown["pause"].is_null()) {
                 Ok(())

@@ -145,7 +145,7 @@ async fn count_stops(
 ) -> Vec<String> {
     let primaries = async |clusters: &[Cluster]| {
         let primary = clusters.iter().map(async |cluster| {
-            let leader = cluster.healthy(PATIENCE).await;
+            let leader = cluster.healthy().await;
             (leader, cluster.nodes[leader].postmaster())
         });
         join_all(primary).await

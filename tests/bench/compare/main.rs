@@ -98,10 +98,10 @@ fn options(contender: Contender, hathi: &str) -> ClusterOptions {
     options
 }
 
-/// Path of the release binary: beside this program's own directory.
+/// Path of the release binary: beside this program.
 fn hathi_binary() -> String {
     let own = std::env::current_exe().expect("our own path");
-    let beside: Option<PathBuf> = own.parent().and_then(|p| p.parent()).map(|p| p.join("hathi"));
+    let beside: Option<PathBuf> = own.parent().map(|p| p.join("hathi"));
     let path = beside.expect("a target directory");
     assert!(path.exists(), "{} is not there: scripts/bench builds it", path.display());
     path.display().to_string()

@@ -3,6 +3,7 @@
 use crate::Contender;
 use crate::table::Table;
 use hathi_test_support::process::{belonging_to, cpu_seconds, resident_kb};
+use hathi_test_support::writers::Pace;
 use hathi_test_support::{Agent, Cluster, Writers, check, sql};
 use rustix::process::Signal;
 use serde_json::json;
@@ -36,9 +37,9 @@ pub async fn all(
 
 /// Returns the leader of the healthy cluster, and clients that have written their first row.
 pub async fn writing(cluster: &Cluster) -> (usize, Writers) {
-    let leader = cluster.healthy(SETTLE_LIMIT).await;
-    let writers = Writers::start(cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLE_LIMIT).await.expect("a write");
+    let leader = cluster.healthy().await;
+    let writers = Writers::start_at(cluster, Pace::Constant(PAUSE)).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     (leader, writers)
 }
 
@@ -62,7 +63,7 @@ async fn primarys_postmaster(cluster: &mut Cluster, who: Contender, table: &mut 
     let took = first_write_elsewhere(&writers, leader, killed).await;
     table.add(who, "primary's postmaster killed: first write, s", took);
     drop(writers);
-    cluster.healthy(SETTLE_LIMIT).await;
+    cluster.healthy().await;
 }
 
 async fn switchover(cluster: &mut Cluster, who: Contender, table: &mut Table) {
@@ -76,7 +77,7 @@ async fn switchover(cluster: &mut Cluster, who: Contender, table: &mut Table) {
     first_write_elsewhere(&writers, leader, asked).await;
     let gap = check::longest_gap(&writers.stop().await.accepted, asked, Instant::now());
     table.add(who, "switchover: without writes, s", gap.as_secs_f64());
-    cluster.healthy(SETTLE_LIMIT).await;
+    cluster.healthy().await;
 }
 
 async fn planned_stop(cluster: &mut Cluster, who: Contender, table: &mut Table) {
@@ -86,9 +87,9 @@ async fn planned_stop(cluster: &mut Cluster, who: Contender, table: &mut Table) 
     first_write_elsewhere(&writers, leader, asked).await;
     let gap = check::longest_gap(&writers.stop().await.accepted, asked, Instant::now());
     table.add(who, "primary's agent stopped: without writes, s", gap.as_secs_f64());
-    cluster.await_end(leader, SETTLE_LIMIT).await;
+    cluster.await_end(leader).await;
     cluster.start_agent(leader);
-    cluster.healthy(SETTLE_LIMIT).await;
+    cluster.healthy().await;
 }
 
 async fn node_death(cluster: &mut Cluster, who: Contender, table: &mut Table) {
@@ -99,11 +100,11 @@ async fn node_death(cluster: &mut Cluster, who: Contender, table: &mut Table) {
     table.add(who, "primary's node dies (ttl 30): first write, s", took);
     drop(writers);
     cluster.start_agent(leader);
-    cluster.healthy(SETTLE_LIMIT).await;
+    cluster.healthy().await;
 }
 
 async fn replicas_postmaster(cluster: &mut Cluster, who: Contender, table: &mut Table) {
-    let leader = cluster.healthy(SETTLE_LIMIT).await;
+    let leader = cluster.healthy().await;
     let replica = (leader + 1) % cluster.nodes.len();
     let name = &cluster.nodes[replica].name;
     let walsender = format!(
@@ -129,7 +130,7 @@ async fn replicas_postmaster(cluster: &mut Cluster, who: Contender, table: &mut 
     }
     let took = killed.elapsed().as_secs_f64();
     table.add(who, "replica's postmaster killed: streams again, s", took);
-    cluster.healthy(SETTLE_LIMIT).await;
+    cluster.healthy().await;
 }
 
 /// Agent and guard: all processes of the node except PostgreSQL.
@@ -151,7 +152,7 @@ pub fn is_postgres(pid: u32) -> bool {
 }
 
 async fn idle(cluster: &Cluster, who: Contender, table: &mut Table) {
-    let leader = cluster.healthy(SETTLE_LIMIT).await;
+    let leader = cluster.healthy().await;
     tokio::time::sleep(Duration::from_secs(10)).await;
     let nodes = cluster.nodes.len() as f64;
     let cpu = |cluster: &Cluster| -> f64 {

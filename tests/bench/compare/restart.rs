@@ -94,13 +94,11 @@ async fn set_synchronous(cluster: &Cluster, is_on: bool) {
 }
 
 async fn has_synchronous_standbys(cluster: &Cluster, count: &str) {
-    let leader = cluster.healthy(PATIENCE).await;
+    let leader = cluster.healthy().await;
     let query = format!(
         "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync' HAVING count(*) = {count}"
     );
-    cluster
-        .wait("synchronous standbys", PATIENCE, || sql::value(cluster.nodes[leader].pg(), &query))
-        .await;
+    cluster.wait("synchronous standbys", || sql::value(cluster.nodes[leader].pg(), &query)).await;
 }
 
 async fn all_show(cluster: &Cluster, is_expected: impl Fn(&Value) -> bool) {
@@ -109,13 +107,13 @@ async fn all_show(cluster: &Cluster, is_expected: impl Fn(&Value) -> bool) {
             let status = cluster.get(node, "/patroni").await?.json();
             if is_expected(&status) { Ok(()) } else { Err(status.to_string()) }
         };
-        cluster.wait("the change on every member", PATIENCE, probe).await;
+        cluster.wait("the change on every member", probe).await;
     }
 }
 
 /// Returns the seconds from the request until the last server shows the new value.
 async fn reload(cluster: &Cluster, megabytes: usize) -> f64 {
-    cluster.healthy(PATIENCE).await;
+    cluster.healthy().await;
     let mut sessions = Vec::new();
     for node in &cluster.nodes {
         sessions.push(sql::connect(node.pg(), PATIENCE).await.expect("a session"));
@@ -135,7 +133,7 @@ async fn reload(cluster: &Cluster, megabytes: usize) -> f64 {
 
 /// Changes a parameter that needs a restart, and waits until every member knows that.
 async fn demand_restart(cluster: &Cluster, hundreds: usize) {
-    cluster.healthy(PATIENCE).await;
+    cluster.healthy().await;
     let (name, value) = ("max_files_per_process", (hundreds * 100).to_string());
     set_parameter(cluster, name, &value).await;
     all_show(cluster, |status| status["pending_restart_reason"][name]["new_value"] == value).await;
@@ -146,7 +144,7 @@ async fn write_gap(cluster: &Cluster, restart: impl AsyncFnOnce(usize)) -> f64 {
     let (leader, writers) = writing(cluster).await;
     let began = Instant::now();
     restart(leader).await;
-    writers.accepts_after(Instant::now(), PATIENCE).await.expect("a write");
+    writers.accepts_after(Instant::now()).await.expect("a write");
     let written = writers.stop().await;
     check::longest_gap(&written.accepted, began, written.until).as_secs_f64()
 }

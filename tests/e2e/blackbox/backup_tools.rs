@@ -3,9 +3,9 @@
 //!
 //! The backup host of Barman is this machine. So a small script stands for ssh: it runs its command here.
 
-use crate::{SETTLED, options};
+use super::options;
 use hathi_test_support::process::alive;
-use hathi_test_support::{Cluster, Store, osuser, sql, wait, yaml};
+use hathi_test_support::{Cluster, Store, osuser, sql, yaml};
 use serde_json::{Value, json};
 use std::fs::{File, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -19,7 +19,7 @@ const DATA_DIR: &str = "/var/lib/postgresql/hathi-main";
 
 /// Returns the first example in this language from a section of docs/backups.md, with other values.
 fn example(section: &str, language: &str, values: &[(&str, String)]) -> String {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/backups.md");
+    let file = crate::checkout().join("docs/backups.md");
     let page = std::fs::read_to_string(file).expect("docs/backups.md");
     let text = page.split("\n## ").find(|text| text.lines().next() == Some(section));
     let text = text.unwrap_or_else(|| panic!("docs/backups.md has no section {section:?}"));
@@ -93,7 +93,7 @@ async fn insert(cluster: &Cluster, i: usize, row: u32) {
 
 async fn has_rows(cluster: &Cluster, i: usize, rows: &str) {
     cluster
-        .wait(&format!("the rows {rows}"), SETTLED, || async {
+        .wait(&format!("the rows {rows}"), || async {
             let all = "SELECT string_agg(n::text, ' ' ORDER BY n) FROM rows";
             let found = sql::value(cluster.nodes[i].pg(), all).await?;
             if found == rows { Ok(()) } else { Err(found) }
@@ -104,7 +104,7 @@ async fn has_rows(cluster: &Cluster, i: usize, rows: &str) {
 /// Starts the first node of two, and makes a table with one row.
 async fn start_first(cluster: &mut Cluster) {
     cluster.start_agent(0);
-    cluster.wait("a leader", SETTLED, || cluster.leader()).await;
+    cluster.wait("a leader", || cluster.leader()).await;
     let table = "CREATE TABLE rows (n int)";
     sql::query(cluster.nodes[0].pg(), table).await.expect("a table");
     insert(cluster, 0, 1).await;
@@ -114,7 +114,7 @@ async fn start_first(cluster: &mut Cluster) {
 async fn label_of_copy(cluster: &Cluster, i: usize) -> String {
     let file = cluster.nodes[i].data().join("backup_label.old");
     cluster
-        .wait("the label of the backup", SETTLED, || async {
+        .wait("the label of the backup", || async {
             std::fs::read_to_string(&file).map_err(|why| why.to_string())
         })
         .await
@@ -136,10 +136,10 @@ async fn clear_away(cluster: &mut Cluster) {
 /// Starts the nodes of the restored cluster, and checks that they have the rows from before the moment.
 async fn start_restored(cluster: &mut Cluster, rows: &str) {
     cluster.start_agent(0);
-    cluster.wait("the restored leader", SETTLED, || cluster.leader()).await;
+    cluster.wait("the restored leader", || cluster.leader()).await;
     has_rows(cluster, 0, rows).await;
     cluster.start_agent(1);
-    assert_eq!(cluster.healthy(SETTLED).await, 0, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, 0, "{}", cluster.report());
     has_rows(cluster, 1, rows).await;
     insert(cluster, 0, 9).await;
     has_rows(cluster, 1, &format!("{rows} 9")).await;
@@ -185,7 +185,7 @@ async fn pgbackrest_makes_a_standby_and_restores_a_point_in_time() {
     run(&cluster, &words(&format!("{stanza} backup")), "").await;
     insert(&cluster, 0, 2).await;
     cluster.start_agent(1);
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     has_rows(&cluster, 1, "1 2").await;
     let label = label_of_copy(&cluster, 1).await;
     assert!(label.contains("pgBackRest"), "{label}");
@@ -258,7 +258,7 @@ async fn barman_makes_a_standby_and_restores_a_point_in_time() {
     run(&cluster, &barman("cron"), "").await;
     execute(&cluster, 0, "SELECT pg_switch_wal()").await;
     cluster
-        .wait("Barman is ready for a backup", wait::PATIENCE, || async {
+        .wait("Barman is ready for a backup", || async {
             attempt(&cluster, &barman("archive-wal main"), "").await?;
             attempt(&cluster, &barman("check main"), "").await
         })
@@ -266,7 +266,7 @@ async fn barman_makes_a_standby_and_restores_a_point_in_time() {
     run(&cluster, &barman("backup --wait main"), "").await;
     insert(&cluster, 0, 2).await;
     cluster.start_agent(1);
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     has_rows(&cluster, 1, "1 2").await;
     assert!(cluster.nodes[1].data().join(".barman-recover.info").exists(), "Barman made it");
 
@@ -308,18 +308,18 @@ async fn a_script_that_fails_or_hangs_is_followed_by_the_next_method() {
     });
     cluster.change_file(0, |file| yaml::merge(file, &change));
     cluster.start_agent(0);
-    let status = cluster.await_end(0, wait::PATIENCE).await;
+    let status = cluster.await_end(0).await;
     assert!(!status.success(), "{status}\n{}", cluster.report());
     cluster
         .logged(0, "failed to bootstrap the cluster: bootstrap failed: exit status: 3: no luck")
         .await;
 
     cluster.start_agent(1);
-    cluster.wait("the other member creates the cluster", SETTLED, || cluster.leader()).await;
+    cluster.wait("the other member creates the cluster", || cluster.leader()).await;
     cluster.start_agent(0);
     for expected in ["half: ", "hangs: "] {
         cluster
-            .wait(&format!("the failure of {expected}"), SETTLED, || async {
+            .wait(&format!("the failure of {expected}"), || async {
                 let status = cluster.get(0, "/patroni").await?.json();
                 let failure = status["copy_failure"].as_str().unwrap_or_default();
                 if failure.starts_with(expected) { Ok(()) } else { Err(status.to_string()) }
@@ -328,10 +328,10 @@ async fn a_script_that_fails_or_hangs_is_followed_by_the_next_method() {
     }
     let process = std::fs::read_to_string(&pid).expect("the script ran");
     assert!(!alive(process.trim().parse().expect("its pid")), "the script still hangs");
-    assert_eq!(cluster.healthy(SETTLED).await, 1, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, 1, "{}", cluster.report());
     cluster.logged(0, "hangs made no usable copy").await;
     cluster
-        .wait("no failure any more", SETTLED, || async {
+        .wait("no failure any more", || async {
             match cluster.get(0, "/patroni").await?.json()["copy_failure"].clone() {
                 Value::Null => Ok(()),
                 failure => Err(failure.to_string()),
@@ -358,7 +358,7 @@ async fn a_switchover_without_the_archive_leaves_no_gap_in_it() {
         });
         cluster.start_agent(i);
     }
-    let old = cluster.healthy(SETTLED).await;
+    let old = cluster.healthy().await;
     std::fs::write(&away, "").expect("a file");
     sql::query(cluster.nodes[old].pg(), "CREATE TABLE rows (n int)").await.expect("a table");
     let mut segments = Vec::new();
@@ -370,12 +370,12 @@ async fn a_switchover_without_the_archive_leaves_no_gap_in_it() {
     let order = json!({"leader": names.0, "candidate": names.1});
     let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
     assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
-    assert_eq!(cluster.healthy(SETTLED).await, 1 - old, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, 1 - old, "{}", cluster.report());
     let missing = |name: &&String| !archive.join(name).exists();
     assert_eq!(segments.iter().filter(missing).count(), 3, "{segments:?}");
     std::fs::remove_file(&away).expect("the file goes");
     cluster
-        .wait("the segments in the archive", SETTLED, || async {
+        .wait("the segments in the archive", || async {
             let left: Vec<_> = segments.iter().filter(missing).collect();
             if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
         })

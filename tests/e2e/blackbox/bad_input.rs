@@ -1,7 +1,7 @@
 //! Reactions to bad input: one clear line that names the problem, its place and the remedy; a non-zero exit;
 //! and nothing is changed.
 
-use crate::{PAUSE, SETTLED, options};
+use super::options;
 use hathi_test_support::process::{Process, none_belongs_to};
 use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::yaml::SCOPE;
@@ -43,7 +43,7 @@ async fn refused(cluster: &mut Cluster, words: &[&str]) {
     let command = cluster.agent_command(0);
     let log = cluster.dir().join("refused.log");
     let mut process = Process::start(command, &log);
-    let ended = tokio::task::spawn_blocking(move || process.ended(PATIENCE));
+    let ended = tokio::task::spawn_blocking(move || process.ended());
     let status = ended.await.expect("the waiting thread").unwrap_or_else(|| {
         panic!("it did not end:\n{}", std::fs::read_to_string(&log).unwrap_or_default())
     });
@@ -107,7 +107,7 @@ async fn kubernetes_cannot_be_found() {
         lines.map(str::to_owned).collect::<Vec<_>>()
     };
     cluster
-        .wait("it says what it waits for", Duration::from_secs(20), || async {
+        .wait("it says what it waits for", || async {
             if waits().is_empty() { Err("nothing yet".to_owned()) } else { Ok(()) }
         })
         .await;
@@ -176,7 +176,7 @@ async fn the_data_directory_of_another_cluster() {
 
     let mut ours = Cluster::start(options(Store::Etcd { members: 1 })).await;
     let leader = ours.leader().await.expect("the leader of a healthy cluster");
-    let writers = Writers::start(&ours, PAUSE).await;
+    let writers = Writers::start(&ours).await;
     let replica = (leader + 1) % 3;
     let _ = ours.stop_agent(replica).await;
     let file = ours.nodes[replica].yaml();
@@ -187,7 +187,7 @@ async fn the_data_directory_of_another_cluster() {
 
     let before = files(&theirs.nodes[0].data());
     ours.start_agent(replica);
-    let status = ours.await_end(replica, Duration::from_secs(30)).await;
+    let status = ours.await_end(replica).await;
     assert!(!status.success(), "{status}");
     let log = std::fs::read_to_string(ours.nodes[replica].log()).expect("the log");
     let last = log.lines().last().unwrap_or_default();
@@ -212,10 +212,10 @@ async fn the_data_directory_of_another_cluster() {
         assert_eq!(holder(&ours).as_ref(), Some(&name), "the key moved");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    assert!(!ours.await_end(replica, Duration::from_secs(1)).await.success());
+    assert!(!ours.await_end(replica).await.success());
     let log = std::fs::read_to_string(ours.nodes[replica].log()).expect("the log");
     let last = log.lines().last().unwrap_or_default();
     assert!(last.contains(&name) && last.contains("another name"), "{log}");
     assert_eq!(holder(&ours), Some(name));
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("ours serves on");
+    writers.accepts_after(Instant::now()).await.expect("ours serves on");
 }

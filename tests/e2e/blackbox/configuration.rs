@@ -1,14 +1,13 @@
 //! The configuration on a live cluster: what a member refuses, and where each value comes from.
 
-use crate::{SETTLED, options};
+use super::options;
 use hathi_test_support::{Cluster, Store, sql};
 use serde_json::{Value, json};
-use std::time::Duration;
 
 /// Waits until PostgreSQL of this node uses the value.
 async fn uses(cluster: &Cluster, node: usize, parameter: &str, expected: &str) {
     cluster
-        .wait("the new value", SETTLED, || async {
+        .wait("the new value", || async {
             let found = sql::value(cluster.nodes[node].pg(), &format!("SHOW {parameter}")).await?;
             if found == expected { Ok(()) } else { Err(format!("{parameter} is {found}")) }
         })
@@ -18,8 +17,7 @@ async fn uses(cluster: &Cluster, node: usize, parameter: &str, expected: &str) {
 /// Returns the text with which a change is refused. A member that cannot check it in time stores it, so then the change is
 /// taken back and sent again.
 async fn refusal(cluster: &Cluster, node: usize, change: &Value) -> String {
-    let before =
-        cluster.wait("the configuration", SETTLED, || cluster.get(node, "/config")).await.json();
+    let before = cluster.wait("the configuration", || cluster.get(node, "/config")).await.json();
     let is_refused = || async {
         let answer = cluster.send(node, "PATCH", "/config", change.clone()).await?;
         if answer.status == 422 {
@@ -28,13 +26,13 @@ async fn refusal(cluster: &Cluster, node: usize, change: &Value) -> String {
         cluster.send(node, "PUT", "/config?force=true", before.clone()).await?;
         Err(format!("{answer:?}"))
     };
-    cluster.wait("a refusal", SETTLED, is_refused).await
+    cluster.wait("a refusal", is_refused).await
 }
 
 /// Waits until the member has these tags.
 async fn has_tags(cluster: &Cluster, expected: &Value) {
     cluster
-        .wait("the tags", SETTLED, || async {
+        .wait("the tags", || async {
             let shown = cluster.get(0, "/patroni").await?.json();
             if shown["tags"] == *expected { Ok(()) } else { Err(shown.to_string()) }
         })
@@ -78,7 +76,7 @@ async fn a_change_that_no_member_accepts_is_refused() {
     for node in 0..2 {
         uses(&cluster, node, "work_mem", "6MB").await;
         cluster
-            .wait("the refused value in the status document", SETTLED, || async {
+            .wait("the refused value in the status document", || async {
                 let shown = cluster.get(node, "/patroni").await?.json();
                 let refused = shown["refused_settings"].as_array().cloned().unwrap_or_default();
                 match refused.as_slice() {
@@ -128,7 +126,7 @@ async fn settings_follow_the_role() {
     let answer = cluster.send(0, "PATCH", "/config", own).await.expect("an answer");
     assert_eq!((answer.status, answer.warnings.len()), (200, 0), "{}", answer.body);
     for _ in 0..2 {
-        let leader = cluster.healthy(SETTLED).await;
+        let leader = cluster.healthy().await;
         uses(&cluster, leader, "work_mem", "9MB").await;
         uses(&cluster, 1 - leader, "work_mem", "3MB").await;
         let switchover = json!({"leader": cluster.nodes[leader].name});
@@ -166,7 +164,7 @@ async fn a_changed_file_is_applied() {
     let answer = cluster.send(0, "POST", "/reload", json!({})).await.expect("an answer");
     assert_eq!(answer.status, 202, "{}", answer.body);
     cluster
-        .wait("the refused file in the log", Duration::from_secs(60), || async {
+        .wait("the refused file in the log", || async {
             let log = std::fs::read_to_string(node.log()).map_err(|why| why.to_string())?;
             let is_told = |line: &str| {
                 line.contains("configuration not reloaded") && line.contains("node.yml:")
@@ -220,15 +218,15 @@ async fn no_document_keeps_a_member_down() {
     // No check sees through a wrapper.
     let wrapped = json!({"postgresql": {"parameters": {"restore_command": "env A=b wal-gg wal-fetch %f %p"}}});
     assert_eq!(cluster.send(0, "PATCH", "/config", wrapped).await.expect("an answer").status, 200);
-    let old = cluster.healthy(SETTLED).await;
+    let old = cluster.healthy().await;
     cluster.stop_agent(1 - old).await;
     std::fs::remove_dir_all(cluster.nodes[1 - old].data()).expect("the data");
     cluster.start_agent(1 - old);
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     let switchover = json!({"leader": cluster.nodes[old].name});
     let answer = cluster.send(old, "POST", "/switchover", switchover).await.expect("an answer");
     assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
-    assert_eq!(cluster.healthy(SETTLED).await, 1 - old);
+    assert_eq!(cluster.healthy().await, 1 - old);
     for node in 0..2 {
         cluster.logged(node, "restore_command. The reason").await;
         uses(&cluster, node, "temp_buffers", "5MB").await;
@@ -236,7 +234,7 @@ async fn no_document_keeps_a_member_down() {
     let refused = cluster.get(old, "/patroni").await.expect("an answer").json()["refused_settings"]
         .to_string();
     assert!(refused.contains("restore_command") && refused.contains("postmaster9"), "{refused}");
-    crate::problems::reports(&cluster, old, "parameters", "shared_buffers").await;
+    crate::blackbox::problems::reports(&cluster, old, "parameters", "shared_buffers").await;
     let shown = cluster.get(old, "/settings").await.expect("an answer").json();
     let used = &shown["values"]["postgresql.parameters.shared_buffers"];
     assert_eq!(used["origin"], "the last successful start", "{used}");

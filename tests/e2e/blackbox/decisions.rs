@@ -1,7 +1,6 @@
 //! The decisions of an agent, as `/decisions` shows them. They tell when a member decided, however long a slow machine
 //! then needs for it.
 
-use crate::SETTLED;
 use chrono::{DateTime, Utc};
 use hathi_test_support::Cluster;
 
@@ -14,7 +13,7 @@ pub async fn started(
 ) -> DateTime<Utc> {
     let what = format!("{} starts: {task}", cluster.nodes[i].name);
     cluster
-        .wait(&what, SETTLED, || async {
+        .wait(&what, || async {
             let decisions = cluster.get(i, "/decisions?limit=200").await?.json();
             let decisions = decisions.as_array().cloned().unwrap_or_default();
             let times = decisions.iter().filter(|decision| decision["started"] == task);

@@ -1,7 +1,7 @@
 //! A planned stop of the primary while something delays its server. The other members have every row, and no
 //! member accepts writes for as long as the stop lasts. The wait is limited, and the reason is reported.
 
-use crate::{PAUSE, SETTLED, options};
+use super::options;
 use hathi_test_support::{Cluster, Store, Writers, check, sql};
 use serde_json::json;
 use std::path::Path;
@@ -38,7 +38,7 @@ async fn stuck_reader(cluster: &Cluster, i: usize) -> Frozen {
         .spawn()
         .expect("pg_recvlogical");
     cluster
-        .wait("the reader reads", SETTLED, || async {
+        .wait("the reader reads", || async {
             let reads = "SELECT count(*) FROM pg_stat_replication \
                          WHERE application_name = 'pg_recvlogical' AND state = 'streaming'";
             match sql::value(node.pg(), reads).await?.as_str() {
@@ -88,8 +88,8 @@ async fn hanging_processes_do_not_delay_a_planned_stop() {
     let cluster = Cluster::start(options).await;
     let old = cluster.leader().await.expect("a leader");
     let (new, other) = ((old + 1) % 3, (old + 2) % 3);
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
 
     let reader = stuck_reader(&cluster, old).await;
     let standby = receiver(&cluster, other).await;
@@ -104,7 +104,7 @@ async fn hanging_processes_do_not_delay_a_planned_stop() {
     let end = "SELECT pg_current_wal_flush_lsn()";
     let end = sql::value(cluster.nodes[old].pg(), end).await.expect("it leads");
     cluster
-        .wait("the candidate has the rows", SETTLED, || async {
+        .wait("the candidate has the rows", || async {
             let has = format!("SELECT pg_last_wal_receive_lsn() >= '{end}'");
             match sql::value(cluster.nodes[new].pg(), &has).await?.as_str() {
                 "t" => Ok(()),
@@ -115,14 +115,14 @@ async fn hanging_processes_do_not_delay_a_planned_stop() {
     let order = json!({"leader": cluster.nodes[old].name, "candidate": cluster.nodes[new].name});
     let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
     assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
-    let again = writers.accepts_after(Instant::now(), SETTLED).await;
+    let again = writers.accepts_after(Instant::now()).await;
     assert_eq!(again.map(|accepted| accepted.node), Ok(new), "{}", cluster.report());
     Frozen::signal(standby, "-CONT");
     drop(reader);
 
     cluster.logged(old, "\"pg_recvlogical\" (user postgres").await;
     cluster
-        .wait("the scripts hear of it, and the log of the archiver", SETTLED, || async {
+        .wait("the scripts hear of it, and the log of the archiver", || async {
             let (told, log) = (read(&told), read(&cluster.nodes[old].log()));
             match told.contains("on_role_change demoted") && log.contains("s for the archiver") {
                 true => Ok(()),
@@ -132,7 +132,7 @@ async fn hanging_processes_do_not_delay_a_planned_stop() {
         .await;
     assert!(cluster.nodes[old].postmaster().is_some(), "it still waits for its archiver");
     std::fs::remove_file(&hangs).expect("the archive is back");
-    assert_eq!(cluster.healthy(SETTLED).await, new, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
 
     // No member takes over while a primary restarts. The archiver continues after the restart.
     std::fs::write(&hangs, "").expect("a file");
@@ -140,8 +140,8 @@ async fn hanging_processes_do_not_delay_a_planned_stop() {
     let answer = cluster.send(new, "POST", "/restart", json!({})).await.expect("an answer");
     assert_eq!((answer.status, answer.body.as_str()), (200, "restarted successfully"));
     std::fs::remove_file(&hangs).expect("the archive is back");
-    assert_eq!(cluster.healthy(SETTLED).await, new, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SETTLED).await;
+    check::same_rows_everywhere(&cluster).await;
 }

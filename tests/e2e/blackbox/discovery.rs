@@ -1,7 +1,7 @@
 //! The servers of the DCS are named only in DNS. The agents query a name server of the test, on port 53: they
 //! have an /etc/resolv.conf of their own.
 
-use crate::{PAUSE, SETTLED, options};
+use super::options;
 use hathi_test_support::dns::spawn_asking;
 use hathi_test_support::{Cluster, DnsBehaviour, NameServer, Store, Writers, check, osuser, wait};
 use serde_json::json;
@@ -63,21 +63,21 @@ pub async fn etcd_is_known_to_dns_alone() {
     let logs = [cluster.nodes[0].log(), cluster.nodes[1].log()];
     for log in &logs {
         let says = || async { waits(log, 0) };
-        cluster.wait("it says what it waits for", Duration::from_secs(30), says).await;
+        cluster.wait("it says what it waits for", says).await;
     }
     let records: Vec<_> = ports.iter().map(|port| (1, 1, "localhost.", *port)).collect();
     names.srv(NAME, &records);
     names.behaviour(DnsBehaviour::Well);
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     let (code, text) = validated(&cluster, &names);
     assert_eq!(code, Some(0), "{text}");
 
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     let died = Instant::now();
     cluster.etcd.as_mut().expect("its etcd").kill_member(0);
     let long_after = died + Duration::from_secs(25);
-    let late = writers.accepts_after(long_after, Duration::from_secs(40)).await;
+    let late = writers.accepts_after(long_after).await;
     late.unwrap_or_else(|why| panic!("{why}\n{}", cluster.report()));
 
     names.behaviour(DnsBehaviour::Silent);
@@ -87,14 +87,14 @@ pub async fn etcd_is_known_to_dns_alone() {
     let before = std::fs::read_to_string(&logs[replica]).expect("its log").len();
     cluster.start_agent(replica);
     let says = || async { waits(&logs[replica], before) };
-    cluster.wait("it waits for DNS", Duration::from_secs(30), says).await;
+    cluster.wait("it waits for DNS", says).await;
     let untouched = wait::holds("PostgreSQL runs on", Duration::from_secs(8), || async {
         let now = cluster.nodes[replica].postmaster();
         if now == postmaster { Ok(()) } else { Err(format!("{now:?}, not {postmaster:?}")) }
     });
     untouched.await.unwrap_or_else(|why| panic!("{why}\n{}", cluster.report()));
     names.behaviour(DnsBehaviour::Well);
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     assert_eq!(cluster.nodes[replica].postmaster(), postmaster, "{}", cluster.report());
     let written = writers.stop().await;
     check::never_interrupted(&cluster, &written, died);

@@ -26,12 +26,12 @@ struct Example {
 
 impl Example {
     fn new(name: &str) -> Self {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("config-examples").join(name);
+        let file = crate::checkout().join("config-examples").join(name);
         let text = std::fs::read_to_string(file).expect("the example");
         leftovers::clean("hathi-example-");
         let dir = osuser::server_dir("hathi-example-");
         let owner = leftovers::Owner::of(dir.path()).expect("the lock of the run's directory");
-        let hathi = program::copy(Path::new(env!("CARGO_BIN_EXE_hathi")), dir.path());
+        let hathi = program::copy(Path::new(crate::hathi()), dir.path());
         let (rest, pg) = (ports::free_port(), ports::free_port());
         let mut example = Self { dir, _owner: owner, hathi, text, rest, processes: Vec::new() };
         let home = example.dir.path().display().to_string();
@@ -77,7 +77,7 @@ impl Example {
         let text = self.text.clone();
         self.start("agent", &[], &text);
         let rest = self.rest;
-        let leads = wait::until("it leads", START_LIMIT, || async {
+        let leads = wait::until("it leads", || async {
             let answer = rest::get(rest, "/primary").await?;
             if answer.status == 200 { Ok(()) } else { Err(answer.body) }
         });
@@ -87,7 +87,7 @@ impl Example {
         }
         let Some(mut agent) = self.processes.pop() else { panic!("it was started") };
         agent.signal(Signal::TERM);
-        let ended = tokio::task::spawn_blocking(move || agent.ended(Duration::from_secs(60))).await;
+        let ended = tokio::task::spawn_blocking(move || agent.ended()).await;
         let status = ended.expect("the waiting thread");
         assert!(status.is_some_and(|s| s.success()), "{status:?}\n{}", tail(&log, 40));
     }

@@ -1,7 +1,8 @@
 //! Failover slots of PostgreSQL 17: a consumer of changes continues on each new primary where it was.
 
-use crate::{SETTLED, TTL, options};
-use hathi_test_support::{Cluster, ClusterOptions, Store, postgresql, sql};
+use super::options;
+use hathi_test_support::wait::PATIENCE;
+use hathi_test_support::{Cluster, ClusterOptions, Store, sql};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -53,7 +54,7 @@ async fn insert(cluster: &Cluster, leader: usize, rows: Range<u32>) {
 /// Reads everything that the consumer may receive now. It may have to wait for standbys.
 async fn read(cluster: &Cluster, leader: usize, told: &mut BTreeSet<u32>) {
     let lines = cluster
-        .wait("the consumer reads", SETTLED, || async {
+        .wait("the consumer reads", || async {
             let place = cluster.nodes[leader].pg();
             let session = sql::connect(place, Duration::from_secs(3)).await?;
             session.rows("SET statement_timeout = '5s'", ANSWER).await?;
@@ -80,7 +81,7 @@ async fn until_ready(cluster: &Cluster, leader: usize, standby: usize, told: &mu
         if ready.as_deref() == Ok("t") {
             return;
         }
-        assert!(began.elapsed() < SETTLED, "not ready: {ready:?}\n{}", cluster.report());
+        assert!(began.elapsed() < PATIENCE, "not ready: {ready:?}\n{}", cluster.report());
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
@@ -95,8 +96,8 @@ async fn copy_anew(cluster: &Cluster, standby: usize) {
             .filter(|new| Some(*new) != old)
             .ok_or("no new server".to_owned())
     };
-    cluster.wait("the new copy runs", SETTLED, runs).await;
-    cluster.healthy(SETTLED).await;
+    cluster.wait("the new copy runs", runs).await;
+    cluster.healthy().await;
 }
 
 fn has_all(cluster: &Cluster, told: &BTreeSet<u32>, rows: Range<u32>, when: &str) {
@@ -107,7 +108,7 @@ fn has_all(cluster: &Cluster, told: &BTreeSet<u32>, rows: Range<u32>, when: &str
 async fn list_is(cluster: &Cluster, i: usize, expected: &str) {
     let what = format!("'{expected}' as the list of {}", cluster.nodes[i].name);
     cluster
-        .wait(&what, SETTLED, || async {
+        .wait(&what, || async {
             let list = sql::value(cluster.nodes[i].pg(), SHOW_LIST).await?;
             if list == expected { Ok(()) } else { Err(format!("'{list}'")) }
         })
@@ -120,12 +121,14 @@ async fn a_consumer_misses_nothing() {
     follow_consumer(17, 10).await;
 }
 
-/// `scripts/test` names the versions that this machine could not get.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_consumer_misses_nothing_on_later_versions() {
-    for major in [18, 19].into_iter().filter(|major| postgresql::find(*major).is_some()) {
-        follow_consumer(major, 3).await;
-    }
+async fn a_consumer_misses_nothing_on_18() {
+    follow_consumer(18, 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_consumer_misses_nothing_on_19() {
+    follow_consumer(19, 3).await;
 }
 
 /// The consumer receives every row in spite of switchovers to and fro, a new copy, the death of a primary, and a rewind.
@@ -153,7 +156,7 @@ async fn follow_consumer(major: u32, switchovers: usize) {
         let answer = cluster.send(leader, "POST", "/switchover", order).await.expect("an answer");
         assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
         assert_eq!(answer.warnings, Vec::<String>::new(), "no slot is lost");
-        leader = cluster.healthy(SETTLED).await;
+        leader = cluster.healthy().await;
         assert_eq!(leader, standby, "{}", cluster.report());
         let mut from_new_leader = BTreeSet::new();
         read(&cluster, leader, &mut from_new_leader).await;
@@ -174,9 +177,9 @@ async fn follow_consumer(major: u32, switchovers: usize) {
     insert(&cluster, old, 1_000_000..1_000_010).await;
     cluster.kill_node(old);
     cluster.start_agent(standby);
-    leader = cluster.another_leader(old, TTL + SETTLED).await;
+    leader = cluster.another_leader(old).await;
     cluster.start_agent(old);
-    assert_eq!(cluster.healthy(SETTLED).await, leader, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, leader, "{}", cluster.report());
     insert(&cluster, leader, end..end + 50).await;
     end += 50;
     read(&cluster, leader, &mut told).await;
@@ -192,7 +195,7 @@ async fn follow_consumer(major: u32, switchovers: usize) {
     let order = json!({"leader": names.0, "candidate": names.1});
     let answer = cluster.send(leader, "POST", "/switchover", order).await.expect("an answer");
     assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
-    leader = cluster.healthy(SETTLED).await;
+    leader = cluster.healthy().await;
     assert_eq!(leader, old, "{}", cluster.report());
     read(&cluster, leader, &mut told).await;
     has_all(&cluster, &told, 0..end, "on the rewound server");
@@ -207,7 +210,7 @@ async fn a_subscription_follows_the_primary() {
     subscribing.dcs["postgresql"]["parameters"]["wal_retrieve_retry_interval"] = "200ms".into();
     let (mut cluster, subscriber) =
         tokio::join!(Cluster::start(copying(2)), Cluster::start(subscribing));
-    let first = cluster.healthy(SETTLED).await;
+    let first = cluster.healthy().await;
     let second = 1 - first;
     // A row that came twice would stop the subscription.
     run(&cluster, first, "CREATE TABLE told (n int PRIMARY KEY)").await;
@@ -227,7 +230,7 @@ async fn a_subscription_follows_the_primary() {
     let has = async |rows: u32| {
         let count = format!("SELECT 1 FROM told HAVING count(*) = {rows}");
         let what = format!("{rows} rows at the subscriber");
-        subscriber.wait(&what, SETTLED, || sql::value(subscriber.nodes[0].pg(), &count)).await;
+        subscriber.wait(&what, || sql::value(subscriber.nodes[0].pg(), &count)).await;
     };
 
     insert(&cluster, first, 0..70).await;
@@ -237,13 +240,13 @@ async fn a_subscription_follows_the_primary() {
     let order = json!({"leader": cluster.nodes[first].name});
     let answer = cluster.send(first, "POST", "/switchover", order).await.expect("an answer");
     assert_eq!((answer.status, &answer.warnings), (200, &Vec::new()), "{}", cluster.report());
-    assert_eq!(cluster.healthy(SETTLED).await, second, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, second, "{}", cluster.report());
     insert(&cluster, second, 140..210).await;
     has(210).await;
 
     until_synchronized(&cluster, second, first).await;
     cluster.kill_node(second);
-    assert_eq!(cluster.another_leader(second, TTL + SETTLED).await, first);
+    assert_eq!(cluster.another_leader(second).await, first);
     insert(&cluster, first, 210..280).await;
     has(280).await;
 }
@@ -255,7 +258,7 @@ async fn until_synchronized(cluster: &Cluster, leader: usize, standby: usize) {
         let ready = sql::value(cluster.nodes[standby].pg(), IS_READY).await?;
         if ready == "t" { Ok(()) } else { Err(ready) }
     };
-    cluster.wait("a copy of the slot", SETTLED, is_ready).await;
+    cluster.wait("a copy of the slot", is_ready).await;
 }
 
 /// A dead standby holds up no consumer. An operator's own list stays as it is, without the leader's own slot.
@@ -301,11 +304,11 @@ async fn a_declared_slot_is_synchronized() {
     let declared = json!({"database": "postgres", "plugin": "test_decoding", "failover": true});
     options.dcs["slots"] = json!({"cdc": declared});
     let cluster = Cluster::start(options).await;
-    let leader = cluster.healthy(SETTLED).await;
+    let leader = cluster.healthy().await;
     let standby = 1 - leader;
     let failover = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc' AND failover";
     cluster
-        .wait("the slot is created with failover", SETTLED, || async {
+        .wait("the slot is created with failover", || async {
             match sql::value(cluster.nodes[leader].pg(), failover).await?.as_str() {
                 "1" => Ok(()),
                 other => Err(other.to_owned()),
@@ -321,7 +324,7 @@ async fn a_declared_slot_is_synchronized() {
     let order = json!({"leader": names.0, "candidate": names.1});
     let answer = cluster.send(leader, "POST", "/switchover", order).await.expect("an answer");
     assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
-    assert_eq!(cluster.healthy(SETTLED).await, standby, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, standby, "{}", cluster.report());
     read(&cluster, standby, &mut told).await;
     has_all(&cluster, &told, 0..100, "after the switchover");
     for node in &cluster.nodes {
@@ -341,7 +344,7 @@ async fn a_slot_that_is_not_copied_is_named() {
     let mut options = copying(2);
     options.dcs["postgresql"]["parameters"]["sync_replication_slots"] = "off".into();
     let cluster = Cluster::start(options).await;
-    let old = cluster.healthy(SETTLED).await;
+    let old = cluster.healthy().await;
     create_slot(&cluster, old).await;
     list_is(&cluster, old, &cluster.nodes[1 - old].name).await;
     let order = json!({"leader": cluster.nodes[old].name});
@@ -350,7 +353,7 @@ async fn a_slot_that_is_not_copied_is_named() {
     // The answer has the warning only if the new leader tells its slots within two seconds.
     let decisions = cluster.get(old, "/decisions?limit=1000").await.expect("an answer").body;
     assert!(decisions.contains("lacks the failover slots cdc"), "{answer:?}\n{decisions}");
-    crate::problems::reports(&cluster, old, "slot", "lacks them: cdc").await;
+    crate::blackbox::problems::reports(&cluster, old, "slot", "lacks them: cdc").await;
     run(&cluster, old, "SELECT pg_drop_replication_slot('cdc')").await;
     cluster.logged(old, "problem (slot) has ended").await;
 }

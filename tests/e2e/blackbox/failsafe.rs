@@ -1,7 +1,7 @@
 //! Failsafe mode: the DCS does not answer, but the members do.
 
-use crate::outage::{gives_up, serves_again};
-use crate::{PAUSE, SETTLED, TTL, options};
+use super::outage::{gives_up, serves_again};
+use super::{TTL, options};
 use hathi_test_support::{Cluster, Store, Writers, check, sql};
 use rustix::process::Signal;
 use serde_json::json;
@@ -13,7 +13,7 @@ async fn cluster(store: Store) -> Cluster {
     options.dcs = json!({"failsafe_mode": true});
     let cluster = Cluster::start(options).await;
     cluster
-        .wait("every member knows /failsafe", SETTLED, || async {
+        .wait("every member knows /failsafe", || async {
             for i in 0..cluster.nodes.len() {
                 let answer = cluster.get(i, "/failsafe").await?;
                 let known = answer.status == 200
@@ -36,15 +36,15 @@ async fn cluster(store: Store) -> Cluster {
 pub async fn the_primary_outlives_a_dcs_outage(store: Store) {
     let cluster = cluster(store).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     let postmasters: Vec<_> = cluster.nodes.iter().map(|node| node.postmaster()).collect();
 
     let map = cluster.get(leader, "/failsafe").await.expect("an answer").json();
     let (cut, wall) = (Instant::now(), unix_time());
     cluster.pause_store();
     cluster
-        .wait("failsafe mode is active everywhere", SETTLED, || async {
+        .wait("failsafe mode is active everywhere", || async {
             for i in 0..cluster.nodes.len() {
                 let status = cluster.get(i, "/patroni").await?.json();
                 if status["failsafe_mode_is_active"] != true {
@@ -54,7 +54,7 @@ pub async fn the_primary_outlives_a_dcs_outage(store: Store) {
             Ok(())
         })
         .await;
-    let long_after = writers.accepts_after(cut + 2 * TTL, SETTLED).await;
+    let long_after = writers.accepts_after(cut + 2 * TTL).await;
     let long_after = long_after.unwrap_or_else(|e| panic!("{e}\n{}", cluster.report()));
     assert_eq!(long_after.node, leader, "{}", cluster.report());
     let primary = cluster.get(leader, "/primary").await.expect("an answer");
@@ -76,12 +76,12 @@ pub async fn the_primary_outlives_a_dcs_outage(store: Store) {
     assert_eq!(kept, map, "the map that was last seen is the one that counts");
 
     cluster.resume_store();
-    let again = cluster.healthy(SETTLED).await;
+    let again = cluster.healthy().await;
     assert_eq!(again, leader, "the same leader\n{}", cluster.report());
     let after: Vec<_> = cluster.nodes.iter().map(|node| node.postmaster()).collect();
     assert_eq!(postmasters, after, "no PostgreSQL was restarted\n{}", cluster.report());
     cluster
-        .wait("the store is seen again, on the same timeline", SETTLED, || async {
+        .wait("the store is seen again, on the same timeline", || async {
             let status = cluster.get(leader, "/patroni").await?.json();
             let is_seen = status["dcs_last_seen"].as_u64() > Some(wall + TTL.as_secs());
             if is_seen && status["timeline"] == 1 { Ok(()) } else { Err(status.to_string()) }
@@ -90,7 +90,7 @@ pub async fn the_primary_outlives_a_dcs_outage(store: Store) {
     let written = writers.stop().await;
     check::never_interrupted(&cluster, &written, cut);
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SETTLED).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 fn unix_time() -> u64 {
@@ -106,8 +106,8 @@ pub async fn a_member_down_at_the_same_time(store: Store) {
     let cluster = cluster(store).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
     let others: Vec<usize> = (0..cluster.nodes.len()).filter(|i| *i != leader).collect();
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     let cut = Instant::now();
     let frozen = match &cluster.etcd {
         Some(etcd) => {

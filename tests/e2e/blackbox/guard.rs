@@ -1,7 +1,7 @@
 //! The agent itself fails while its PostgreSQL continues. Without a guard there could be two writable
 //! primaries now.
 
-use crate::{PAUSE, SETTLED, TTL, cluster, options};
+use super::{TTL, cluster, options};
 use hathi_test_support::check::{Loss, never_interrupted};
 use hathi_test_support::process::{alive, belonging_to, pause_pid, signal_pid};
 use hathi_test_support::{Cluster, Store, Writers, check, sql};
@@ -37,8 +37,8 @@ fn taken_for_the_agent(cluster: &Cluster, i: usize) -> Vec<u32> {
 pub async fn guard_stops_postgres_when_the_agent_is_killed(store: Store) {
     let mut cluster = cluster(store).await;
     let old = cluster.leader().await.expect("the leader of a healthy cluster");
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     for pid in taken_for_the_agent(&cluster, old) {
         signal_pid(pid, Signal::KILL);
     }
@@ -53,8 +53,8 @@ pub async fn guard_stops_postgres_when_the_agent_is_killed(store: Store) {
 pub async fn guard_stops_postgres_when_the_agent_is_frozen(store: Store) {
     let cluster = cluster(store).await;
     let old = cluster.leader().await.expect("the leader of a healthy cluster");
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     let frozen = taken_for_the_agent(&cluster, old);
     frozen.iter().for_each(|pid| signal_pid(*pid, Signal::STOP));
     let fenced = another_leads(&cluster, &writers, old).await;
@@ -67,7 +67,7 @@ pub async fn guard_stops_postgres_when_the_agent_is_frozen(store: Store) {
 async fn another_leads(cluster: &Cluster, writers: &Writers, old: usize) -> Loss {
     let started = Instant::now();
     let new = cluster
-        .wait("another node takes writes", TTL + Duration::from_secs(20), || async {
+        .wait("another node takes writes", || async {
             match writers.last() {
                 Some(last) if last.node != old => Ok(last),
                 other => Err(format!("the last write was {other:?}")),
@@ -79,7 +79,7 @@ async fn another_leads(cluster: &Cluster, writers: &Writers, old: usize) -> Loss
 }
 
 async fn finish(cluster: Cluster, writers: Writers, old: usize, fenced: Loss) {
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     let written = writers.stop().await;
     // The last rows before the old primary was stopped. Only its own rows count: the new primary may have accepted
     // several before the test noticed.
@@ -87,7 +87,7 @@ async fn finish(cluster: Cluster, writers: Writers, old: usize, fenced: Loss) {
     let last_of_old = of_old.map(|a| a.acked).max();
     let window = last_of_old.map_or(fenced, |at| Loss { to: fenced.to, ..Loss::just_before(at) });
     check::verify(&cluster, &written, &[window]).await;
-    check::same_rows_everywhere(&cluster, SETTLED).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 /// An agent that is started again before the lease ends finds its PostgreSQL running and remains the leader.
@@ -97,17 +97,16 @@ pub async fn agent_back_in_time_takes_over_its_postgres(store: Store) {
     let mut cluster = cluster(store).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
     let postmaster = cluster.nodes[leader].postmaster();
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     let killed = Instant::now();
     cluster.kill_agent(leader);
     cluster.start_agent(leader);
     // After the end of the lease that the killed agent held.
     let outlived = killed + TTL + Duration::from_secs(2);
-    let left = outlived.saturating_duration_since(Instant::now());
-    let again = writers.accepts_after(outlived, left + Duration::from_secs(10)).await;
+    let again = writers.accepts_after(outlived).await;
     assert_eq!(again.map(|a| a.node), Ok(leader), "{}", cluster.report());
-    assert_eq!(cluster.healthy(SETTLED).await, leader, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, leader, "{}", cluster.report());
     assert_eq!(cluster.nodes[leader].postmaster(), postmaster, "PostgreSQL was restarted");
     let written = writers.stop().await;
     never_interrupted(&cluster, &written, killed);
@@ -122,7 +121,7 @@ async fn all_but_postgres(cluster: &Cluster) -> Vec<u32> {
         program.file_name().is_some_and(|name| name == "postgres")
     };
     cluster
-        .wait("agent, guard and parent alone", SETTLED, || async {
+        .wait("agent, guard and parent alone", || async {
             let mut all = belonging_to(&cluster.nodes[0].dir);
             all.retain(|pid| !is_server(pid));
             if all.len() == 3 { Ok(all) } else { Err(format!("{all:?}")) }
@@ -146,7 +145,7 @@ async fn nothing_is_left_that_could_stop_postgres() {
     let again = async |cluster: &mut Cluster| {
         cluster.kill_agent(0);
         cluster.start_agent(0);
-        cluster.healthy(SETTLED).await;
+        cluster.healthy().await;
         cluster.nodes[0].postmaster().expect("it runs")
     };
     let fence = |cluster: &Cluster| {
@@ -160,7 +159,7 @@ async fn nothing_is_left_that_could_stop_postgres() {
     let postmaster = cluster.nodes[0].postmaster().expect("it runs");
     let all = all_but_postgres(&cluster).await;
     all.into_iter().for_each(|pid| signal_pid(pid, Signal::KILL));
-    cluster.wait("the kernel stops it", SETTLED, down(postmaster)).await;
+    cluster.wait("the kernel stops it", down(postmaster)).await;
 
     // With the guards running, an agent that comes back finds its PostgreSQL.
     let postmaster = again(&mut cluster).await;
@@ -173,7 +172,7 @@ async fn nothing_is_left_that_could_stop_postgres() {
     frozen.iter().copied().for_each(pause_pid);
     assert!(sql::value(cluster.nodes[0].pg(), "SELECT 1").await.is_ok(), "nothing stops it");
     assert!(fence(&cluster).contains("stand still"));
-    cluster.wait("it is stopped", SETTLED, down(postmaster)).await;
+    cluster.wait("it is stopped", down(postmaster)).await;
     frozen.iter().for_each(|pid| signal_pid(*pid, Signal::CONT));
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
 }

@@ -1,6 +1,5 @@
 //! `hathi init` as an ordinary user, with a home directory and a loopback address for each machine.
 
-use crate::SETTLED;
 use hathi_test_support::process::{Process, tail};
 use hathi_test_support::{Etcd, EtcdVersion, leftovers, osuser, ports, program, rest, wait, yaml};
 use std::io::Write;
@@ -24,8 +23,7 @@ impl Machines {
         leftovers::clean("hathi-init-");
         let dir = osuser::server_dir("hathi-init-");
         let owner = leftovers::Owner::of(dir.path()).unwrap();
-        let mut bin =
-            program::executable_by_servers(Path::new(env!("CARGO_BIN_EXE_hathi")), dir.path());
+        let mut bin = program::executable_by_servers(Path::new(crate::hathi()), dir.path());
         bin.pop();
         let [postgres, api_port, raft] = [(); 3].map(|()| ports::free_port());
         let init = format!(
@@ -84,7 +82,7 @@ impl Machines {
             let start = self.shell(n, line_after(said, "Start this node"));
             agents.push(Process::start(start, &self.home(n).join("log")));
         }
-        let streaming = wait::until("two standbys stream", SETTLED, || async {
+        let streaming = wait::until("two standbys stream", || async {
             let body = rest::get(self.api_port, "/cluster").await?.body;
             let list = || self.run(2, line_after(&third, "When all nodes run"), "");
             let shown = if body.matches("streaming").count() >= 2 { list()? } else { body };

@@ -48,10 +48,6 @@ use std::time::Duration;
 
 /// The lease of the harness's clusters (`yaml::default_dcs`).
 const TTL: Duration = Duration::from_secs(20);
-/// Pause between two rows of one writer.
-const PAUSE: Duration = Duration::from_millis(5);
-/// Time within which a node joins the cluster again.
-const SETTLED: Duration = Duration::from_secs(90);
 
 fn agent() -> Agent {
     match std::env::var("HATHI_TEST_AGENT").as_deref() {
@@ -62,7 +58,7 @@ fn agent() -> Agent {
 }
 
 fn options(store: Store) -> ClusterOptions {
-    ClusterOptions::new(agent(), store, env!("CARGO_BIN_EXE_hathi"))
+    ClusterOptions::new(agent(), store, crate::hathi())
 }
 
 async fn cluster(store: Store) -> Cluster {

@@ -1,17 +1,17 @@
 //! Compares the metrics reference, the alert rules and the Grafana board with what real members serve.
 //! `scripts/book --update` writes the reference.
 
-use crate::problems::set_mode;
-use crate::{SETTLED, options};
+use super::options;
+use super::problems::set_mode;
 use hathi_test_support::{Cluster, Store, etcd::cache_dir, yaml};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 fn document(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(path)
+    crate::checkout().join("docs").join(path)
 }
 
 /// Returns the metrics of node `i`, when they have this text.
@@ -20,7 +20,7 @@ async fn scrape(cluster: &Cluster, i: usize, text: &str) -> String {
         let page = cluster.get(i, "/metrics").await?.body;
         if page.contains(text) { Ok(page) } else { Err(page) }
     };
-    cluster.wait(text, SETTLED, probe).await
+    cluster.wait(text, probe).await
 }
 
 /// The last value of each series.
@@ -92,7 +92,7 @@ async fn the_book_describes_the_metrics_that_members_serve() {
     let mut options = options(Store::Etcd { members: 1 });
     options.nodes = 2;
     let mut cluster = Cluster::start(options).await;
-    let leader = cluster.healthy(SETTLED).await;
+    let leader = cluster.healthy().await;
     let standby = 1 - leader;
     let is_on = |metric: &str, i: usize| {
         format!("{metric}{{scope=\"{}\",name=\"{}\"}} 1", yaml::SCOPE, cluster.nodes[i].name)

@@ -2,7 +2,7 @@
 //! waiting for the next cycle. `loop_wait` is two minutes here, so that even the reaction of a slow machine cannot
 //! come from polling.
 
-use crate::{PAUSE, SETTLED, cluster, decisions, options};
+use super::{cluster, decisions, options};
 use chrono::{DateTime, TimeDelta, Utc};
 use hathi_test_support::check::Loss;
 use hathi_test_support::{Cluster, Store, Writers, check, sql};
@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 /// Below `loop_wait`, and enough for a slow machine.
 const REACTION_LIMIT: Duration = Duration::from_secs(90);
-const SOON: Duration = Duration::from_secs(30);
 /// Time from a request until its scheduled moment. A slow machine must have sent it by then.
 const SCHEDULED_AFTER: TimeDelta = TimeDelta::seconds(10);
 
@@ -56,15 +55,15 @@ pub async fn restarts(store: Store) {
     let cluster = slow_loop_cluster(store).await;
     let leader = cluster.leader().await.expect("a leader");
     let replica = (leader + 1) % cluster.nodes.len();
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SOON).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     for node in [replica, leader] {
         let before = cluster.nodes[node].postmaster();
         let begun = Instant::now();
         let answer = asked(&cluster, node, "POST", "/restart", json!({})).await;
         assert_eq!(answer, said(200, "restarted successfully"), "{}", cluster.report());
         assert_ne!(cluster.nodes[node].postmaster(), before, "another server answers now");
-        let again = writers.accepts_after(Instant::now(), SETTLED).await;
+        let again = writers.accepts_after(Instant::now()).await;
         assert_eq!(again.map(|a| a.node), Ok(leader), "{}", cluster.report());
         without_polling(&cluster, begun);
     }
@@ -81,10 +80,10 @@ pub async fn restarts(store: Store) {
             "{body}"
         );
     }
-    assert_eq!(cluster.healthy(SETTLED).await, leader, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, leader, "{}", cluster.report());
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SOON).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 /// A replica gets a new copy. The leader's data is never removed.
@@ -94,8 +93,8 @@ pub async fn reinitialize(store: Store) {
     let cluster = slow_loop_cluster(store).await;
     let leader = cluster.leader().await.expect("a leader");
     let replica = (leader + 1) % cluster.nodes.len();
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SOON).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     let refused = said(503, "I am the leader, can not reinitialize");
     let force = json!({"force": true});
     assert_eq!(asked(&cluster, leader, "POST", "/reinitialize", force).await, refused);
@@ -105,14 +104,14 @@ pub async fn reinitialize(store: Store) {
     let answer = asked(&cluster, replica, "POST", "/reinitialize", json!({})).await;
     assert_eq!(answer, said(200, "reinitialize started"), "{}", cluster.report());
     cluster
-        .wait("the old directory is gone", SETTLED, || async {
+        .wait("the old directory is gone", || async {
             if mark.exists() { Err("it is there".to_owned()) } else { Ok(()) }
         })
         .await;
-    assert_eq!(cluster.healthy(SETTLED).await, leader, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, leader, "{}", cluster.report());
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SOON).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 /// Schedules are shown, deleted, and carried out at their time, not in the next regular cycle.
@@ -122,8 +121,8 @@ pub async fn schedules(store: Store) {
     let cluster = slow_loop_cluster(store).await;
     let leader = cluster.leader().await.expect("a leader");
     let replica = (leader + 1) % cluster.nodes.len();
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SOON).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
 
     let later = Utc::now() + TimeDelta::hours(1);
     let schedule = json!({"schedule": later.to_rfc3339()});
@@ -142,7 +141,7 @@ pub async fn schedules(store: Store) {
     assert_eq!(asked(&cluster, replica, "POST", "/restart", soon).await.0, 202);
     is_punctual(&cluster, replica, "restart", at).await;
     let began = cluster
-        .wait("the scheduled restart", SETTLED, || async {
+        .wait("the scheduled restart", || async {
             let now = started_at(&cluster, replica).await?;
             if now == before { Err("not yet".to_owned()) } else { Ok(now) }
         })
@@ -150,20 +149,20 @@ pub async fn schedules(store: Store) {
     assert!(began >= at, "{began}, before {at}");
     planned(&cluster, leader, replica, false).await;
 
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     let at = Utc::now() + SCHEDULED_AFTER;
     let names = (&cluster.nodes[leader].name, &cluster.nodes[replica].name);
     let order = json!({"leader": names.0, "candidate": names.1, "scheduled_at": at.to_rfc3339()});
     let answer = asked(&cluster, replica, "POST", "/switchover", order).await;
     assert_eq!(answer, said(202, "Switchover scheduled"));
     is_punctual(&cluster, leader, "switchover: demote", at).await;
-    let new = cluster.another_leader(leader, SETTLED).await;
+    let new = cluster.another_leader(leader).await;
     assert_eq!(new, replica, "{}", cluster.report());
     assert!(Utc::now() >= at, "not before its moment");
-    assert_eq!(cluster.healthy(SETTLED).await, replica, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, replica, "{}", cluster.report());
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SOON).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 /// Checks that a node starts this task at its scheduled time, not in the next regular cycle.
@@ -179,7 +178,7 @@ async fn planned(cluster: &Cluster, asked: usize, of: usize, wanted: bool) {
     let begun = Instant::now();
     let name = cluster.nodes[of].name.as_str();
     cluster
-        .wait("the schedule in /cluster", SETTLED, || async {
+        .wait("the schedule in /cluster", || async {
             let view = cluster.get(asked, "/cluster").await?.json();
             let members = view["members"].as_array().cloned().unwrap_or_default();
             let member = members.into_iter().find(|member| member["name"] == name);
@@ -201,22 +200,22 @@ pub async fn events_start_a_cycle_at_once(store: Store) {
     let mut cluster = slow_loop_cluster(store).await;
     let first = cluster.leader().await.expect("a leader");
     let (second, third) = ((first + 1) % 3, (first + 2) % 3);
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SOON).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
 
     // The postmaster of a replica is killed: the replica streams again.
     let begun = Instant::now();
     cluster.kill_postmaster(second);
-    cluster.wait("the replica streams again", SETTLED, || cluster.looks_healthy(2)).await;
+    cluster.wait("the replica streams again", || cluster.looks_healthy(2)).await;
     without_polling(&cluster, begun);
 
     // The primary's postmaster is killed: the primary accepts writes again in place.
     let begun = Instant::now();
     cluster.kill_postmaster(first);
-    let again = writers.accepts_after(Instant::now(), SETTLED).await;
+    let again = writers.accepts_after(Instant::now()).await;
     assert_eq!(again.map(|a| a.node), Ok(first), "{}", cluster.report());
     without_polling(&cluster, begun);
-    cluster.wait("all stream again", SETTLED, || cluster.looks_healthy(2)).await;
+    cluster.wait("all stream again", || cluster.looks_healthy(2)).await;
 
     // A change of the configuration reaches every server.
     let begun = Instant::now();
@@ -224,7 +223,7 @@ pub async fn events_start_a_cycle_at_once(store: Store) {
     assert_eq!(asked(&cluster, third, "PATCH", "/config", patch).await.0, 200);
     for node in &cluster.nodes {
         cluster
-            .wait("the new work_mem", SETTLED, || async {
+            .wait("the new work_mem", || async {
                 match sql::value(node.pg_port, "SHOW work_mem").await?.as_str() {
                     "7MB" => Ok(()),
                     other => Err(other.to_owned()),
@@ -240,23 +239,23 @@ pub async fn events_start_a_cycle_at_once(store: Store) {
     let begun = Instant::now();
     let answer = asked(&cluster, third, "POST", "/switchover", order).await;
     assert_eq!(answer.0, 200, "{}\n{}", answer.1, cluster.report());
-    let again = writers.accepts_after(Instant::now(), SETTLED).await;
+    let again = writers.accepts_after(Instant::now()).await;
     assert_eq!(again.map(|a| a.node), Ok(second), "{}", cluster.report());
-    cluster.wait("all follow the new leader", SETTLED, || cluster.looks_healthy(2)).await;
+    cluster.wait("all follow the new leader", || cluster.looks_healthy(2)).await;
     without_polling(&cluster, begun);
 
     // The leader's agent is stopped: another member takes over.
     let stopped = Instant::now();
     let status = cluster.stop_agent(second).await;
     assert!(status.success(), "{status}");
-    cluster.another_leader(second, SETTLED).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    cluster.another_leader(second).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     without_polling(&cluster, stopped);
     cluster.start_agent(second);
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[Loss::just_before(stopped)]).await;
-    check::same_rows_everywhere(&cluster, SOON).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 /// What an answer says, the member that gave it shows at once: the new leader in `/cluster`, the new
@@ -272,7 +271,7 @@ pub async fn an_answer_is_shown_at_once(store: Store) {
         members.iter().find(leads).map(|member| member["name"].clone()).unwrap_or_default()
     };
     for through in 0..cluster.nodes.len() {
-        let old = cluster.healthy(SETTLED).await;
+        let old = cluster.healthy().await;
         let new = (old + 1) % cluster.nodes.len();
         let order =
             json!({"leader": cluster.nodes[old].name, "candidate": cluster.nodes[new].name});
@@ -285,5 +284,5 @@ pub async fn an_answer_is_shown_at_once(store: Store) {
         let shown = cluster.get(through, "/config").await.expect("an answer").json();
         assert_eq!(shown["maximum_lag_on_failover"], lag, "{shown}");
     }
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
 }

@@ -1,6 +1,6 @@
 //! DCS outages: no member may lead without the DCS, and the cluster recovers with it.
 
-use crate::{PAUSE, SETTLED, TTL, cluster, options};
+use super::{TTL, cluster, options};
 use hathi_test_support::yaml::SCOPE;
 use hathi_test_support::{Cluster, Store, Writers, check, sql, wait};
 use rustix::process::Signal;
@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 pub async fn dcs_out_of_reach(store: Store) {
     let cluster = cluster(store).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
 
     let cut = Instant::now();
     freeze(&cluster, leader, true);
@@ -30,7 +30,7 @@ pub async fn dcs_out_of_reach(store: Store) {
 /// could get the lease.
 pub async fn gives_up(cluster: &Cluster, leader: usize, writers: &Writers, cut: Instant) {
     cluster
-        .wait("the primary gives up", TTL + Duration::from_secs(15), || async {
+        .wait("the primary gives up", || async {
             let port = cluster.nodes[leader].pg_port;
             match sql::value(port, "SELECT pg_is_in_recovery()").await.as_deref() {
                 Ok("t") => Ok(()),
@@ -46,12 +46,12 @@ pub async fn gives_up(cluster: &Cluster, leader: usize, writers: &Writers, cut: 
 
 /// Checks that the whole cluster serves again, with every row that it acknowledged.
 pub async fn serves_again(cluster: &Cluster, writers: Writers) {
-    let again = writers.accepts_after(Instant::now(), SETTLED).await;
+    let again = writers.accepts_after(Instant::now()).await;
     again.unwrap_or_else(|e| panic!("{e}\n{}", cluster.report()));
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     let written = writers.stop().await;
     check::verify(cluster, &written, &[]).await;
-    check::same_rows_everywhere(cluster, SETTLED).await;
+    check::same_rows_everywhere(cluster).await;
 }
 
 fn freeze(cluster: &Cluster, leader: usize, on: bool) {
@@ -77,31 +77,31 @@ pub async fn a_full_dcs_costs_no_primary() {
     let etcd = cluster.etcd.as_ref().expect("its etcd");
     let status = || etcd.value(&format!("/service/{SCOPE}/status")).expect("written by the leader");
     let postmasters: Vec<_> = cluster.nodes.iter().map(|node| node.postmaster()).collect();
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     etcd.full(true).await;
     let full = Instant::now();
     let before = status();
     let long_after = full + TTL + Duration::from_secs(10);
-    let late = writers.accepts_after(long_after, TTL + Duration::from_secs(20)).await;
+    let late = writers.accepts_after(long_after).await;
     let late = late.unwrap_or_else(|e| panic!("{e}\n{}", cluster.report()));
     assert_eq!(late.node, leader, "{}", cluster.report());
     assert_eq!(status(), before, "it was not full");
     assert_eq!(cluster.leader().await, Ok(leader), "{}", cluster.report());
     etcd.full(false).await;
     cluster
-        .wait("the status is written again", SETTLED, || async {
+        .wait("the status is written again", || async {
             let now = status();
             if now == before { Err(now) } else { Ok(()) }
         })
         .await;
-    assert_eq!(cluster.healthy(SETTLED).await, leader, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, leader, "{}", cluster.report());
     let after: Vec<_> = cluster.nodes.iter().map(|node| node.postmaster()).collect();
     assert_eq!(postmasters, after, "no PostgreSQL was restarted\n{}", cluster.report());
     let written = writers.stop().await;
     check::never_interrupted(&cluster, &written, full);
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SETTLED).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 /// The DCS is down when an agent starts beside a running PostgreSQL. One line lists what was tried, and the
@@ -127,7 +127,7 @@ pub async fn dcs_down_at_start(store: Store) {
         lines.map(str::to_owned).collect::<Vec<_>>()
     };
     cluster
-        .wait("it says what it waits for", Duration::from_secs(30), || async {
+        .wait("it says what it waits for", || async {
             if waits().is_empty() { Err("nothing yet".to_owned()) } else { Ok(()) }
         })
         .await;
@@ -142,6 +142,6 @@ pub async fn dcs_down_at_start(store: Store) {
     assert_eq!(said.len(), 1, "one line, not {said:#?}");
     assert!(said[0].contains("127.0.0.1:"), "it does not say what it tried: {}", said[0]);
     cluster.restart_store().await;
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     assert_eq!(cluster.nodes[replica].postmaster(), postmaster, "{}", cluster.report());
 }

@@ -1,6 +1,8 @@
 //! New passwords for the agent's own users, node by node, while the cluster serves. (PG-590 … PG-593)
 
-use crate::{PAUSE, SETTLED, cluster};
+use super::cluster;
+use hathi_test_support::wait::PATIENCE;
+use hathi_test_support::writers::Pace;
 use hathi_test_support::writers::TABLE;
 use hathi_test_support::{Cluster, Store, Writers, check, rest, sql};
 use serde_json::json;
@@ -61,7 +63,7 @@ fn configure(cluster: &Cluster, node: usize, passwords: [&str; 3]) {
 /// Waits until a node shows that it awaits this number of passwords.
 async fn awaits(cluster: &Cluster, node: usize, number: usize) {
     cluster
-        .wait("the awaited passwords", SETTLED, || async {
+        .wait("the awaited passwords", || async {
             let shown = cluster.get(node, "/patroni").await?.json();
             let awaited = shown["awaited_passwords"].as_array().map_or(0, Vec::len);
             if awaited == number { Ok(()) } else { Err(shown.to_string()) }
@@ -74,15 +76,15 @@ async fn awaits(cluster: &Cluster, node: usize, number: usize) {
 async fn both_follow(cluster: &Cluster, leader: usize, password: &str) {
     const POSITION: &str = "SELECT pg_current_wal_lsn()";
     let port = cluster.nodes[leader].pg();
-    let session = sql::connect_with(port, password, SETTLED).await.expect("a login");
-    let rows = session.rows(POSITION, SETTLED).await.expect("a position");
+    let session = sql::connect_with(port, password, PATIENCE).await.expect("a login");
+    let rows = session.rows(POSITION, PATIENCE).await.expect("a position");
     let position = rows.into_iter().flatten().flatten().next().expect("a position");
     let followers = format!(
         "SELECT application_name FROM pg_stat_replication WHERE state = 'streaming' AND replay_lsn >= '{position}'"
     );
     cluster
-        .wait("both standbys follow", SETTLED, || async {
-            let rows = session.rows(&followers, SETTLED).await?;
+        .wait("both standbys follow", || async {
+            let rows = session.rows(&followers, PATIENCE).await?;
             if rows.len() == 2 { Ok(()) } else { Err(format!("{position}: {rows:?}")) }
         })
         .await;
@@ -91,7 +93,7 @@ async fn both_follow(cluster: &Cluster, leader: usize, password: &str) {
 /// Logs in to every node.
 async fn is_accepted(cluster: &Cluster, password: &str) {
     for node in &cluster.nodes {
-        let session = sql::connect_with(node.pg(), password, SETTLED).await;
+        let session = sql::connect_with(node.pg(), password, PATIENCE).await;
         assert!(session.is_ok(), "{}: {:?}", node.name, session.err());
     }
 }
@@ -113,14 +115,14 @@ async fn passwords_change_in_any_order() {
     let table = format!("CREATE TABLE {TABLE} (id bigint PRIMARY KEY, node int)");
     sql::query(cluster.nodes[leader].pg(), &table).await.expect("the writer's table");
     // One session, so it needs the password only now.
-    let writers = Writers::on_ports(&[cluster.nodes[leader].pg()], PAUSE);
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::on_ports(&[cluster.nodes[leader].pg()], Pace::Adaptive);
+    writers.accepts_after(Instant::now()).await.expect("a write");
 
     let mut in_force = FIRST;
     for order in [[leader, one, other], [one, leader, other], [one, other, leader]] {
         let new = if in_force == FIRST { SECOND } else { FIRST };
         // The status of a standby follows its restart a moment later.
-        let all_healthy = cluster.wait("every node is healthy", SETTLED, || async {
+        let all_healthy = cluster.wait("every node is healthy", || async {
             for node in 0..cluster.nodes.len() {
                 let answer = cluster.get(node, "/health").await?;
                 if answer.status != 200 {
@@ -137,7 +139,7 @@ async fn passwords_change_in_any_order() {
                 awaits(&cluster, node, USERS.len()).await;
                 is_accepted(&cluster, in_force[0]).await;
             }
-            writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+            writers.accepts_after(Instant::now()).await.expect("a write");
         }
         for node in order {
             awaits(&cluster, node, 0).await;
@@ -171,8 +173,8 @@ async fn passwords_change_in_any_order() {
         awaits(&cluster, node, 0).await;
     }
 
-    assert_eq!(cluster.healthy(SETTLED).await, leader, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, leader, "{}", cluster.report());
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SETTLED).await;
+    check::same_rows_everywhere(&cluster).await;
 }

@@ -1,6 +1,6 @@
 //! A paused cluster, in which the operator is responsible for PostgreSQL.
 
-use crate::{PAUSE, SETTLED, TTL, cluster, options};
+use super::{TTL, cluster, options};
 use hathi::postgres::process::stat;
 use hathi_test_support::process::{alive, ends_with_its_parent, signal_pid};
 use hathi_test_support::{Cluster, Store, Writers, check, sql};
@@ -13,7 +13,7 @@ async fn set_pause(cluster: &Cluster, through: usize, on: bool) {
     let answer = answer.expect("an answer");
     assert_eq!(answer.status, 200, "{}", answer.body);
     cluster
-        .wait("every agent knows", SETTLED, || async {
+        .wait("every agent knows", || async {
             let shown = cluster.get(through, "/cluster").await?.json();
             if (shown["pause"] == true) != on {
                 return Err(format!("{shown}"));
@@ -47,10 +47,10 @@ async fn stays(cluster: &Cluster, what: &str, holds: impl AsyncFn() -> Result<()
 pub async fn killed_postgres_stays_down_in_pause(store: Store) {
     let cluster = cluster(store).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     let written = writers.stop().await;
-    check::same_rows_everywhere(&cluster, SETTLED).await;
+    check::same_rows_everywhere(&cluster).await;
     set_pause(&cluster, leader, true).await;
     let killed = cluster.nodes[leader].postmaster();
     cluster.kill_postmaster(leader);
@@ -72,9 +72,9 @@ pub async fn killed_postgres_stays_down_in_pause(store: Store) {
     let status = cluster.get(leader, "/patroni").await.expect("an answer").json();
     assert_eq!(status["state"], "stopped", "{status}");
     set_pause(&cluster, leader, false).await;
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SETTLED).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 /// Every agent ends and comes back in pause. The primary's agent is killed and stays away for longer than the
@@ -85,14 +85,14 @@ pub async fn agents_come_and_go_in_pause(store: Store) {
     let mut cluster = cluster(store).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
     set_pause(&cluster, leader, true).await;
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     let before: Vec<_> = cluster.nodes.iter().map(|node| node.postmaster()).collect();
     for i in 0..cluster.nodes.len() {
         let status = cluster.stop_agent(i).await;
         assert!(status.success(), "{status}\n{}", cluster.report());
         cluster.start_agent(i);
-        cluster.healthy(SETTLED).await;
+        cluster.healthy().await;
     }
     cluster.kill_agent(leader);
     stays(&cluster, "the primary goes on", async || {
@@ -103,14 +103,14 @@ pub async fn agents_come_and_go_in_pause(store: Store) {
     })
     .await;
     cluster.start_agent(leader);
-    assert_eq!(cluster.healthy(SETTLED).await, leader, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, leader, "{}", cluster.report());
     set_pause(&cluster, leader, false).await;
-    assert_eq!(cluster.healthy(SETTLED).await, leader, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, leader, "{}", cluster.report());
     let after: Vec<_> = cluster.nodes.iter().map(|node| node.postmaster()).collect();
     assert_eq!(before, after, "no PostgreSQL was restarted\n{}", cluster.report());
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SETTLED).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 /// A switchover in pause needs a named candidate. With one it happens, and the old primary comes back as a
@@ -121,8 +121,8 @@ pub async fn only_a_named_candidate_in_pause(store: Store) {
     let cluster = cluster(store).await;
     let old = cluster.leader().await.expect("the leader of a healthy cluster");
     let new = (old + 1) % cluster.nodes.len();
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     set_pause(&cluster, old, true).await;
     let name = |i: usize| cluster.nodes[i].name.clone();
     let anyone = cluster.send(old, "POST", "/switchover", json!({"leader": name(old)})).await;
@@ -130,12 +130,12 @@ pub async fn only_a_named_candidate_in_pause(store: Store) {
     let order = json!({"leader": name(old), "candidate": name(new)});
     let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
     assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
-    assert_eq!(cluster.healthy(SETTLED).await, new, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
     set_pause(&cluster, new, false).await;
-    assert_eq!(cluster.healthy(SETTLED).await, new, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SETTLED).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 /// The postmaster's parent, which is a guard, is killed in pause. PostgreSQL goes on, and is still the same
@@ -153,18 +153,18 @@ async fn postgres_outlives_its_parent_in_pause() {
     let title = std::fs::read_to_string(format!("/proc/{parent}/cmdline")).expect("its title");
     assert!(title.starts_with("lease\0parent"), "{title:?}");
     cluster
-        .wait("the parent knows of the pause", SETTLED, || async {
+        .wait("the parent knows of the pause", || async {
             if ends_with_its_parent(postmaster) { Err("not yet".to_owned()) } else { Ok(()) }
         })
         .await;
     signal_pid(parent, Signal::KILL);
     cluster
-        .wait("the parent's end", SETTLED, || async {
+        .wait("the parent's end", || async {
             if alive(parent) { Err("it lives".to_owned()) } else { Ok(()) }
         })
         .await;
     set_pause(&cluster, 0, false).await;
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     assert!(sql::value(cluster.nodes[0].pg(), "SELECT 1").await.is_ok(), "{}", cluster.report());
     assert_eq!(cluster.nodes[0].postmaster(), Some(postmaster), "{}", cluster.report());
 }

@@ -1,10 +1,10 @@
 //! Planned changes by an operator. None of them may lose an acknowledged row.
 
-use crate::{PAUSE, SETTLED, cluster};
+use super::cluster;
 use hathi_test_support::process::{alive, belonging_to};
 use hathi_test_support::{Cluster, Store, StoreServers, Writers, check, sql};
 use serde_json::json;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// Three agents that start at once without data form one cluster. SIGTERM leaves no process behind.
 pub async fn bootstrap_of_three(store: Store) {
@@ -34,11 +34,11 @@ pub async fn bootstrap_of_three(store: Store) {
     }
     assert!(systems.windows(2).all(|w| w[0] == w[1]), "one system everywhere: {systems:?}");
 
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SETTLED).await;
+    check::same_rows_everywhere(&cluster).await;
 
     for i in (0..cluster.nodes.len()).rev() {
         let postmaster = cluster.nodes[i].postmaster().expect("a running PostgreSQL");
@@ -48,7 +48,7 @@ pub async fn bootstrap_of_three(store: Store) {
         // A guard ends a moment after its agent.
         let dir = cluster.nodes[i].dir.clone();
         cluster
-            .wait("nothing of the node runs", SETTLED, || async {
+            .wait("nothing of the node runs", || async {
                 let left = belonging_to(&dir);
                 if left.is_empty() { Ok(()) } else { Err(format!("{left:?} still run")) }
             })
@@ -63,16 +63,16 @@ pub async fn switchover_to_and_fro(store: Store) {
     let cluster = cluster(store).await;
     let first = cluster.leader().await.expect("the leader of a healthy cluster");
     let second = (first + 1) % cluster.nodes.len();
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     for (from, to) in [(first, second), (second, first)] {
         switch(&cluster, from, to).await;
-        writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
-        assert_eq!(cluster.healthy(SETTLED).await, to, "{}", cluster.report());
+        writers.accepts_after(Instant::now()).await.expect("a write");
+        assert_eq!(cluster.healthy().await, to, "{}", cluster.report());
     }
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SETTLED).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 async fn switch(cluster: &Cluster, from: usize, to: usize) {
@@ -89,27 +89,27 @@ async fn switch(cluster: &Cluster, from: usize, to: usize) {
 pub async fn sigterm_of_the_primarys_agent(store: Store) {
     let mut cluster = cluster(store).await;
     let old = cluster.leader().await.expect("the leader of a healthy cluster");
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     let status = cluster.stop_agent(old).await;
     assert!(status.success(), "{status}\n{}", cluster.report());
     assert!(cluster.nodes[old].postmaster().is_none(), "PostgreSQL outlived its agent");
-    let new = cluster.another_leader(old, Duration::from_secs(15)).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let new = cluster.another_leader(old).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     cluster.start_agent(old);
-    assert_eq!(cluster.healthy(SETTLED).await, new, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
     let written = writers.stop().await;
     check::verify(&cluster, &written, &[]).await;
-    check::same_rows_everywhere(&cluster, SETTLED).await;
+    check::same_rows_everywhere(&cluster).await;
 }
 
 /// Everything loses power, including the DCS. The cluster recovers by itself with every row.
 pub async fn restart_of_everything(store: Store) {
     let mut cluster = cluster(store).await;
-    let writers = Writers::start(&cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::start(&cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     let written = writers.stop().await;
-    check::same_rows_everywhere(&cluster, SETTLED).await;
+    check::same_rows_everywhere(&cluster).await;
     for i in 0..cluster.nodes.len() {
         cluster.kill_node(i);
     }
@@ -121,10 +121,10 @@ pub async fn restart_of_everything(store: Store) {
     for i in 0..cluster.nodes.len() {
         cluster.start_agent(i);
     }
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     check::verify(&cluster, &written, &[]).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
     let insert = "INSERT INTO hathi_rows (id, node) VALUES (0, 0)";
     sql::query(cluster.nodes[leader].pg_port, insert).await.expect("it takes writes again");
-    check::same_rows_everywhere(&cluster, SETTLED).await;
+    check::same_rows_everywhere(&cluster).await;
 }

@@ -1,8 +1,9 @@
 //! Faults around PostgreSQL that only an operator can mend. The member reports each one, its agent goes on, and the work
 //! continues when the cause is gone.
 
-use crate::{SETTLED, options};
+use super::options;
 use hathi_test_support::process::{alive, belonging_to, pause_pid, signal_pid};
+use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{Cluster, Store, osuser, rest, sql};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -22,14 +23,14 @@ pub async fn two_nodes(dcs: Value) -> Cluster {
 /// Starts all agents, makes the first node the leader, and writes a row that must survive.
 async fn start(cluster: &mut Cluster) {
     (0..cluster.nodes.len()).for_each(|i| cluster.start_agent(i));
-    let leader = cluster.healthy(SETTLED).await;
+    let leader = cluster.healthy().await;
     sql::query(cluster.nodes[leader].pg(), "CREATE TABLE kept AS SELECT 7").await.expect("a table");
     for i in 0..cluster.nodes.len() {
         shows(cluster, i, "TABLE kept", "7").await;
     }
     if leader != 0 {
         assert_eq!(switch_over(cluster, leader, 0).await, 200, "{}", cluster.report());
-        cluster.healthy(SETTLED).await;
+        cluster.healthy().await;
     }
 }
 
@@ -43,7 +44,7 @@ pub async fn shows(cluster: &Cluster, i: usize, query: &str, expected: &str) {
         let value = sql::value(cluster.nodes[i].pg(), query).await?;
         if value == expected { Ok(()) } else { Err(value) }
     };
-    cluster.wait(query, SETTLED, probe).await;
+    cluster.wait(query, probe).await;
 }
 
 async fn configure(cluster: &Cluster, postgresql: Value) {
@@ -51,7 +52,7 @@ async fn configure(cluster: &Cluster, postgresql: Value) {
         let answer = cluster.send(1, "PATCH", "/config", json!({"postgresql": postgresql})).await?;
         if answer.status == 200 { Ok(()) } else { Err(answer.body) }
     };
-    cluster.wait("a change of /config", SETTLED, probe).await;
+    cluster.wait("a change of /config", probe).await;
 }
 
 /// Waits until `/patroni`, the metrics, `explain` and the log of a node report a problem with these words.
@@ -68,7 +69,7 @@ pub async fn reports(cluster: &Cluster, i: usize, kind: &str, words: &str) {
         let is_told = text.lines().any(|line| line.contains("problem: ") && line.contains(words));
         if is_told { Ok(()) } else { Err(format!("{output:?}")) }
     };
-    cluster.wait(&format!("the problem {kind}"), SETTLED, probe).await;
+    cluster.wait(&format!("the problem {kind}"), probe).await;
     cluster.logged(i, &format!("problem ({kind}): ")).await;
 }
 
@@ -79,10 +80,10 @@ async fn recovers(cluster: &Cluster) -> usize {
             let status = cluster.get(i, "/patroni").await?.json();
             status.get("problems").map_or(Ok(()), |problems| Err(problems.to_string()))
         };
-        cluster.wait("no problems", SETTLED, probe).await;
+        cluster.wait("no problems", probe).await;
         shows(cluster, i, "TABLE kept", "7").await;
     }
-    cluster.healthy(SETTLED).await
+    cluster.healthy().await
 }
 
 fn succeeds(command: &mut Command) {
@@ -148,7 +149,7 @@ async fn the_disk_of_the_primary_is_full() {
     // The server starts again with its old files if they need no change. Otherwise the other member takes over.
     cluster.kill_postmaster(0);
     cluster.logged(0, "starting primary after failure").await;
-    cluster.wait("a primary", SETTLED, || cluster.leader()).await;
+    cluster.wait("a primary", || cluster.leader()).await;
     disk.free();
     recovers(&cluster).await;
     shows(&cluster, 0, "SHOW work_mem", "7MB").await;
@@ -235,7 +236,7 @@ async fn archive_server_and_permissions_fail_in_turn() {
 
     set_mode(&data, 0);
     reports(&cluster, 0, "data_directory", "Permission denied").await;
-    cluster.another_leader(0, SETTLED).await;
+    cluster.another_leader(0).await;
     set_mode(&data, 0o700);
     assert_eq!(recovers(&cluster).await, 1);
 }
@@ -286,7 +287,7 @@ async fn scripts_do_not_end() {
     hold(0, "pre_promote");
     let order = json!({"leader": cluster.nodes[1].name, "candidate": cluster.nodes[0].name});
     let answer =
-        rest::request("POST", cluster.nodes[1].rest(), "/switchover", Some(&order), SETTLED);
+        rest::request("POST", cluster.nodes[1].rest(), "/switchover", Some(&order), PATIENCE);
     // As with Patroni, the answer tells which member got the leader lock, not how its promotion ends. (REST-192)
     answer.await.expect("an answer");
     cluster.logged(1, "before_stop was not done within").await;
@@ -300,13 +301,11 @@ async fn scripts_do_not_end() {
 async fn the_agent_is_killed_during_a_base_backup() {
     let mut cluster = two_nodes(json!({})).await;
     cluster.start_agent(0);
-    cluster.wait("a leader", SETTLED, || cluster.looks_healthy(0)).await;
+    cluster.wait("a leader", || cluster.looks_healthy(0)).await;
     cluster.change_file(1, |file| file["postgresql"]["basebackup"] = json!({"max-rate": "32k"}));
     cluster.start_agent(1);
     let mark = cluster.nodes[1].data().join("hathi.unfinished_copy");
-    cluster
-        .wait("the mark", SETTLED, || async { mark.metadata().map_err(|why| why.to_string()) })
-        .await;
+    cluster.wait("the mark", || async { mark.metadata().map_err(|why| why.to_string()) }).await;
     cluster.kill_agent(1);
     let is_copy = |pid: &u32| {
         fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"pg_basebackup\n")
@@ -316,6 +315,6 @@ async fn the_agent_is_killed_during_a_base_backup() {
     assert!(!copies.is_empty(), "{}", cluster.report());
     cluster.change_file(1, |file| file["postgresql"]["basebackup"] = json!({}));
     cluster.start_agent(1);
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     assert!(!mark.exists() && !copies.into_iter().any(alive));
 }

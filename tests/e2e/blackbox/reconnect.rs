@@ -1,6 +1,6 @@
 //! A standby whose stream ends does not sleep for `wal_retrieve_retry_interval`.
 
-use crate::{SETTLED, options};
+use super::options;
 use hathi_test_support::{Cluster, Store, process, sql};
 use rustix::process::Signal;
 use serde_json::json;
@@ -11,7 +11,7 @@ async fn a_standby_is_back_with_its_primary() {
     let mut options = options(Store::Etcd { members: 1 }).postgresql(17);
     options.nodes = 2;
     let cluster = Cluster::start(options).await;
-    let leader = cluster.healthy(SETTLED).await;
+    let leader = cluster.healthy().await;
     let (primary, standby) = (&cluster.nodes[leader], &cluster.nodes[1 - leader]);
     for statement in
         ["ALTER SYSTEM SET wal_retrieve_retry_interval = '1h'", "SELECT pg_reload_conf()"]
@@ -28,7 +28,7 @@ async fn a_standby_is_back_with_its_primary() {
             sql::query(primary.pg(), "SELECT pg_create_restore_point('test')").await?;
             cluster.looks_healthy(1).await
         };
-        cluster.wait("the standby streams", SETTLED, streams).await;
+        cluster.wait("the standby streams", streams).await;
     }
     assert_eq!(standby.postmaster(), before);
 }
@@ -39,7 +39,7 @@ async fn a_promotion_does_not_wait_for_the_next_attempt_to_stream() {
     let mut options = options(Store::Etcd { members: 1 });
     options.nodes = 2;
     let cluster = Cluster::start(options).await;
-    let leader = cluster.healthy(SETTLED).await;
+    let leader = cluster.healthy().await;
     let (primary, standby) = (&cluster.nodes[leader], &cluster.nodes[1 - leader]);
     // PostgreSQL counts the interval from the end of the last stream.
     let receiver = "SELECT pid FROM pg_stat_wal_receiver WHERE status = 'streaming'";
@@ -50,13 +50,13 @@ async fn a_promotion_does_not_wait_for_the_next_attempt_to_stream() {
         let now = sql::value(standby.pg(), receiver).await?;
         if now == first { Err(format!("still {now}")) } else { Ok(()) }
     };
-    cluster.wait("a new stream", SETTLED, streams_again).await;
+    cluster.wait("a new stream", streams_again).await;
     for statement in
         ["ALTER SYSTEM SET wal_retrieve_retry_interval = '1h'", "SELECT pg_reload_conf()"]
     {
         sql::query(standby.pg(), statement).await.expect("a long interval");
     }
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
 
     let startup = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'startup'";
     let startup =
@@ -72,10 +72,10 @@ async fn a_promotion_does_not_wait_for_the_next_attempt_to_stream() {
         process::signal_pid(startup, Signal::CONT);
         let history = standby.data().join("pg_wal/00000002.history");
         let exists = || async { history.metadata().map(drop).map_err(|why| why.to_string()) };
-        cluster.wait("the new timeline", SETTLED, exists).await;
+        cluster.wait("the new timeline", exists).await;
         process::signal_pid(postmaster, Signal::CONT);
     };
     let (_, ()) = tokio::join!(switchover, promoted);
     let writes = || sql::query(standby.pg(), "CREATE TABLE IF NOT EXISTS promoted ()");
-    cluster.wait("a write on the new primary", SETTLED, writes).await;
+    cluster.wait("a write on the new primary", writes).await;
 }

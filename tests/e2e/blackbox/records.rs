@@ -1,10 +1,9 @@
 //! The records of a cluster in the DCS, as a Patroni member would read them.
 
-use crate::{SETTLED, TTL, options};
+use super::options;
 use hathi_test_support::yaml::SCOPE;
 use hathi_test_support::{Cluster, Store, sql};
 use serde_json::{Value, json};
-use std::time::Duration;
 
 /// Every member publishes a version of at least Patroni 4. So no member writes the old key, or takes the
 /// positions of members for those of slots. The slot of a member that died is kept, on the members and in
@@ -38,7 +37,7 @@ async fn versions_and_slots_of_members() {
     };
     cluster.kill_node(dead);
     cluster
-        .wait("its record ends with its lease", TTL + Duration::from_secs(15), || async {
+        .wait("its record ends with its lease", || async {
             match value(&cluster, &format!("members/{slot}")) {
                 None => Ok(()),
                 Some(member) => Err(member.to_string()),
@@ -50,7 +49,7 @@ async fn versions_and_slots_of_members() {
     let order = json!({"leader": names.0, "candidate": names.1});
     let answer = cluster.send(leader, "POST", "/switchover", order).await.expect("an answer");
     assert_eq!(answer.status, 200, "{}", answer.body);
-    cluster.wait("the other one leads", SETTLED, || async { cluster.looks_healthy(1).await }).await;
+    cluster.wait("the other one leads", || async { cluster.looks_healthy(1).await }).await;
     let count = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{slot}'");
     let port = cluster.nodes[next].pg_port;
     assert_eq!(sql::value(port, &count).await.as_deref(), Ok("1"), "the new leader keeps it");
@@ -59,7 +58,7 @@ async fn versions_and_slots_of_members() {
     let answer = cluster.send(next, "PATCH", "/config", json!({"member_slots_ttl": 0})).await;
     assert_eq!(answer.expect("an answer").status, 200);
     cluster
-        .wait("nobody keeps it any more", SETTLED, || async {
+        .wait("nobody keeps it any more", || async {
             match sql::value(port, &count).await?.as_str() {
                 "0" if !retained(&cluster) => Ok(()),
                 other => Err(format!("{other}, {:?}", value(&cluster, "status"))),

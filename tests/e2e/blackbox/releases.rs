@@ -1,6 +1,6 @@
 //! The most common release of PostgreSQL, with a configuration that was written for others.
 
-use crate::{SETTLED, options};
+use super::options;
 use hathi_test_support::{Cluster, Store, sql};
 use serde_json::json;
 
@@ -29,7 +29,7 @@ async fn parameters_of_other_releases_stop_no_member() {
             let now = sql::value(node.pg_port, "SHOW work_mem").await?;
             if now == "9MB" { Ok(()) } else { Err(now) }
         };
-        cluster.wait("the rest of the change arrives", SETTLED, arrived).await;
+        cluster.wait("the rest of the change arrives", arrived).await;
     }
 
     let second = 1 - first;
@@ -37,12 +37,12 @@ async fn parameters_of_other_releases_stop_no_member() {
         let answer = cluster.send(i, "POST", "/restart", json!({})).await.expect("an answer");
         assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
     }
-    assert_eq!(cluster.healthy(SETTLED).await, first, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, first, "{}", cluster.report());
     for (from, to) in [(first, second), (second, first)] {
         let names = (&cluster.nodes[from].name, &cluster.nodes[to].name);
         let order = json!({"leader": names.0, "candidate": names.1});
         let answer = cluster.send(from, "POST", "/switchover", order).await.expect("an answer");
         assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
-        assert_eq!(cluster.healthy(SETTLED).await, to, "{}", cluster.report());
+        assert_eq!(cluster.healthy().await, to, "{}", cluster.report());
     }
 }

@@ -1,11 +1,10 @@
 //! SIGHUP applies a changed file as a whole, or nothing of it.
 
-use crate::options;
+use super::options;
 use hathi_test_support::{Cluster, Store, ports, rest, sql};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::net::TcpListener;
-use std::time::Duration;
 
 /// Changes a setting in the file of the only node, and asks for a reload.
 fn change(cluster: &Cluster, section: &str, key: &str, value: &Value) {
@@ -31,7 +30,7 @@ async fn the_rest_api_moves_or_stays() {
     change(&cluster, "restapi", "listen", &json!(format!("127.0.0.1:{taken}")));
     cluster.signal_agent(0, Signal::HUP);
     cluster
-        .wait("the refused reload in the log", Duration::from_secs(20), || async {
+        .wait("the refused reload in the log", || async {
             let log = std::fs::read_to_string(cluster.nodes[0].log()).map_err(|e| e.to_string())?;
             let said = log.lines().any(|line| {
                 line.contains("configuration not reloaded") && line.contains(&taken.to_string())
@@ -47,7 +46,7 @@ async fn the_rest_api_moves_or_stays() {
     }
     cluster.signal_agent(0, Signal::HUP);
     cluster
-        .wait("the new address", Duration::from_secs(20), || async {
+        .wait("the new address", || async {
             let shown = rest::get(new, "/cluster").await?.json();
             let url = shown["members"][0]["api_url"].as_str().unwrap_or_default().to_owned();
             if url.contains(&new.to_string()) { Ok(()) } else { Err(url) }
@@ -69,7 +68,7 @@ async fn a_restart_survives_what_postgresql_refuses() {
     let patch = json!({"postgresql": {"parameters": parameters}});
     assert_eq!(cluster.send(0, "PATCH", "/config", patch).await.expect("an answer").status, 200);
     cluster
-        .wait("the reload", Duration::from_secs(20), || async {
+        .wait("the reload", || async {
             let value = sql::value(cluster.nodes[0].pg(), "SHOW work_mem").await?;
             if value == "9MB" { Ok(()) } else { Err(value) }
         })
@@ -78,10 +77,10 @@ async fn a_restart_survives_what_postgresql_refuses() {
     for _ in 0..2 {
         let answer = cluster.send(0, "POST", "/restart", json!({})).await.expect("an answer");
         assert_eq!(answer.status, 200, "{}", cluster.report());
-        cluster.healthy(Duration::from_secs(20)).await;
+        cluster.healthy().await;
     }
     cluster
-        .wait("the pending restart", Duration::from_secs(20), || async {
+        .wait("the pending restart", || async {
             let shown = cluster.get(0, "/patroni").await?.json();
             let is_shown = shown["pending_restart_reason"]["ssl"]["new_value"] == "on";
             if is_shown { Ok(()) } else { Err(shown.to_string()) }
@@ -97,7 +96,7 @@ async fn a_restart_survives_what_postgresql_refuses() {
     }
     // The next agent starts it without trying that again.
     cluster.start_agent(0);
-    cluster.healthy(Duration::from_secs(60)).await;
+    cluster.healthy().await;
     let _ = cluster.stop_agent(0).await;
     let last = log(&cluster);
     assert_eq!(

@@ -1,6 +1,6 @@
 //! SIGUSR2 replaces the agent while PostgreSQL goes on. scripts/package-smoke does the same with a package.
 
-use crate::{PAUSE, SETTLED, TTL, cluster, options};
+use super::{TTL, cluster, options};
 use hathi_test_support::{Cluster, Store, Writers, check};
 use rustix::process::Signal;
 use serde_json::json;
@@ -14,10 +14,10 @@ fn replacements(cluster: &Cluster, i: usize) -> usize {
 /// Proves PKG-020, PKG-023.
 pub async fn agents_are_replaced_under_writers(store: Store) {
     let cluster = cluster(store).await;
-    let leader = cluster.healthy(SETTLED).await;
+    let leader = cluster.healthy().await;
     let postmasters = || cluster.nodes.iter().map(|node| node.postmaster()).collect::<Vec<_>>();
     let before = postmasters();
-    let writers = Writers::start(&cluster, PAUSE).await;
+    let writers = Writers::start(&cluster).await;
     for i in 0..cluster.nodes.len() {
         cluster.signal_agent(i, Signal::USR2);
         let answers_again = || async {
@@ -29,10 +29,10 @@ pub async fn agents_are_replaced_under_writers(store: Store) {
             assert_eq!(status == 200, i == leader, "{}", cluster.report());
             if is_replaced { Ok(()) } else { Err("the old program runs".to_owned()) }
         };
-        cluster.wait("the new agent answers", SETTLED, answers_again).await;
+        cluster.wait("the new agent answers", answers_again).await;
     }
     // After the end of each lease and session of the old programs.
-    let again = writers.accepts_after(Instant::now() + TTL, TTL + SETTLED).await;
+    let again = writers.accepts_after(Instant::now() + TTL).await;
     assert_eq!(again.map(|accepted| accepted.node), Ok(leader), "{}", cluster.report());
     assert_eq!(postmasters(), before, "{}", cluster.report());
     check::verify(&cluster, &writers.stop().await, &[]).await;
@@ -58,6 +58,6 @@ async fn a_replacement_is_refused_or_waits() {
     assert_eq!(replacements(&cluster, 0), 0);
     let _ = cluster.send(0, "DELETE", "/restart", json!({})).await;
     cluster.logged(0, "replaces the previous agent").await;
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     assert_eq!(cluster.nodes[0].postmaster(), postmaster, "{}", cluster.report());
 }

@@ -1,6 +1,7 @@
 //! A router follows a cluster through a switchover. (REST-500 … REST-505)
 
-use crate::{SETTLED, options};
+use super::options;
+use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{Cluster, Store, sql};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
@@ -44,7 +45,7 @@ impl EventStream {
                 self.heard.push_str(&String::from_utf8_lossy(&part[..length]));
             }
         };
-        timeout(SETTLED, found).await.unwrap_or_else(|_| panic!("no such event {name}"))
+        timeout(PATIENCE, found).await.unwrap_or_else(|_| panic!("no such event {name}"))
     }
 }
 
@@ -96,5 +97,5 @@ pub async fn a_switchover_waits_for_a_router(store: Store) {
         let first = steps["routers_paused"].as_u64().expect("a duration");
         assert_eq!(done["without_writes_ms"], sum - first, "{done}");
     }
-    assert_eq!(cluster.healthy(SETTLED).await, new, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
 }

@@ -1,12 +1,11 @@
 //! Executes the runbooks and docs/upgrades.md: each test causes the fault, runs the `sh` blocks of the page as they are
 //! written, and checks the result. A block that no test ran is a failure.
 
-use crate::problems::{SmallDisk, shows, two_nodes};
-use crate::{SETTLED, options};
+use super::options;
+use super::problems::{SmallDisk, shows, two_nodes};
 use hathi_test_support::{Cluster, Store, osuser, postgresql, sql, yaml};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::process::{Command, Stdio};
 
 const SLOT: &str = "forgotten";
@@ -21,7 +20,7 @@ struct Runbook {
 
 impl Runbook {
     fn open(page: &str) -> Self {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(page);
+        let file = crate::checkout().join("docs").join(page);
         let text = std::fs::read_to_string(file).expect(page).replace("\\\n", "");
         let mut sections: BTreeMap<String, Vec<String>> = BTreeMap::new();
         let (mut heading, mut is_command) = ("", false);
@@ -68,7 +67,7 @@ impl Runbook {
             }
             if output.contains(words) { Ok(()) } else { Err(output) }
         };
-        cluster.wait(&format!("{words:?} in {heading:?}"), SETTLED, probe).await;
+        cluster.wait(&format!("{words:?} in {heading:?}"), probe).await;
     }
 }
 
@@ -105,15 +104,6 @@ async fn execute(cluster: &Cluster, i: usize, line: &str) -> Result<String, Stri
     let output = command.kill_on_drop(true).output().await.expect("bash starts");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     println!("{}$ {line}\n{text}", node.name);
-    // `--wait` gives the members loop_wait and a second (CTL-202), which a slow machine misses.
-    if text.contains("didn't recognized pause state") && !line.contains("# exit code ") {
-        for node in 0..cluster.nodes.len() {
-            if cluster.get(node, "/liveness").await.is_ok() {
-                cluster.decides_in_pause(node, line.contains("ctl pause")).await;
-            }
-        }
-        return Ok(text);
-    }
     let expected = line.split_once("# exit code ").map_or("0", |(_, codes)| codes);
     let mut expected = expected.split([' ', ',']).filter_map(|code| code.parse().ok());
     match expected.any(|code| output.status.code() == Some(code)) {
@@ -138,7 +128,7 @@ async fn start(cluster: &mut Cluster) {
         }
         cluster.start_agent(i);
     }
-    assert_eq!(cluster.healthy(SETTLED).await, 0);
+    assert_eq!(cluster.healthy().await, 0);
     write(cluster, 0, "CREATE TABLE kept AS SELECT 7").await;
     whole(cluster).await;
 }
@@ -154,7 +144,7 @@ async fn whole(cluster: &Cluster) -> usize {
     for i in 0..cluster.nodes.len() {
         shows(cluster, i, "TABLE kept", "7").await;
     }
-    cluster.healthy(SETTLED).await
+    cluster.healthy().await
 }
 
 async fn wait_for_text(cluster: &Cluster, i: usize, path: &str, text: &str) {
@@ -162,17 +152,17 @@ async fn wait_for_text(cluster: &Cluster, i: usize, path: &str, text: &str) {
         let body = cluster.get(i, path).await?.body;
         if body.contains(text) { Ok(()) } else { Err(body) }
     };
-    cluster.wait(&format!("{text} in {path}"), SETTLED, probe).await;
+    cluster.wait(&format!("{text} in {path}"), probe).await;
 }
 
 async fn wait_for_free_lock(cluster: &Cluster) {
     let probe = || execute(cluster, 0, "hathi ctl list | (! grep Leader)");
-    cluster.wait("a free leader lock", SETTLED, probe).await;
+    cluster.wait("a free leader lock", probe).await;
 }
 
 #[test]
 fn each_runbook_has_a_test() {
-    let pages = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/runbooks");
+    let pages = crate::checkout().join("docs/runbooks");
     for page in std::fs::read_dir(pages).expect("the runbooks").flatten() {
         let opened = format!("open(\"runbooks/{}\")", page.file_name().display());
         assert!(include_str!("runbooks.rs").contains(&opened), "no test has {opened}");

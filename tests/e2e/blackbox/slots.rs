@@ -1,8 +1,8 @@
 //! Permanent slots on real servers: the next leader has the slots of backups and of readers of changes, with
 //! everything that they have not confirmed.
 
-use crate::{SETTLED, TTL, options};
-use hathi_test_support::{Cluster, Store, postgresql, sql};
+use super::{TTL, options};
+use hathi_test_support::{Cluster, Store, sql, wait};
 use rustix::process::Signal;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ const PERMANENT_SLOTS_QUERY: &str = "SELECT coalesce(string_agg(slot_name || ' '
 async fn has(cluster: &Cluster, i: usize, expected: &str) {
     let what = format!("the slots {expected:?} on {}", cluster.nodes[i].name);
     cluster
-        .wait(&what, SETTLED, || async {
+        .wait(&what, || async {
             let found = sql::value(cluster.nodes[i].pg(), PERMANENT_SLOTS_QUERY).await?;
             if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
         })
@@ -51,7 +51,7 @@ async fn in_step(cluster: &Cluster, leader: usize, standbys: &[usize]) {
             let what = format!("{slot} at {here} on {}", cluster.nodes[standby].name);
             let compare = format!("SELECT ({question}) >= '{here}'");
             cluster
-                .wait(&what, SETTLED, || async {
+                .wait(&what, || async {
                     match sql::value(cluster.nodes[standby].pg(), &compare).await?.as_str() {
                         "t" => Ok(()),
                         _ => Err(sql::value(cluster.nodes[standby].pg(), &question).await?),
@@ -84,7 +84,7 @@ async fn a_reader_of_changes_misses_nothing() {
         let feedback = sql::value(cluster.nodes[i].pg(), "SHOW hot_standby_feedback").await;
         assert_eq!(feedback.as_deref(), Ok("on"), "PG-199");
     }
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     run(&cluster, leader, "CREATE TABLE told (n int PRIMARY KEY)").await;
     let (mut rows, mut written) = (BTreeSet::new(), 0..0);
     for round in 0..3 {
@@ -114,7 +114,7 @@ async fn a_reader_of_changes_misses_nothing() {
         for &standby in &standbys {
             let all = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
             cluster
-                .wait("the standby has all of it", SETTLED, || async {
+                .wait("the standby has all of it", || async {
                     match sql::value(cluster.nodes[standby].pg(), &all).await?.as_str() {
                         "t" => Ok(()),
                         other => Err(other.to_owned()),
@@ -131,9 +131,9 @@ async fn a_reader_of_changes_misses_nothing() {
         } else {
             cluster.kill_node(old);
         }
-        leader = cluster.another_leader(old, TTL + Duration::from_secs(15)).await;
+        leader = cluster.another_leader(old).await;
         cluster
-            .wait("the new leader takes writes", SETTLED, || async {
+            .wait("the new leader takes writes", || async {
                 let wal = "SELECT pg_is_in_recovery()";
                 match sql::value(cluster.nodes[leader].pg(), wal).await?.as_str() {
                     "f" => Ok(()),
@@ -151,11 +151,11 @@ async fn a_reader_of_changes_misses_nothing() {
         if round > 0 {
             cluster.start_agent(old);
         }
-        assert_eq!(cluster.healthy(SETTLED).await, leader);
+        assert_eq!(cluster.healthy().await, leader);
         for i in 0..3 {
             has(&cluster, i, both).await;
         }
-        cluster.healthy(SETTLED).await;
+        cluster.healthy().await;
     }
 }
 
@@ -173,13 +173,13 @@ async fn a_slot_older_than_the_standbys_is_whole() {
     for i in 0..3 {
         has(&cluster, i, "cdc logical").await;
     }
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     run(&cluster, old, "CREATE TABLE told (n int PRIMARY KEY)").await;
     run(&cluster, old, "INSERT INTO told SELECT generate_series(0, 99)").await;
     let order = json!({"leader": cluster.nodes[old].name});
     let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
     assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
-    let leader = cluster.another_leader(old, SETTLED).await;
+    let leader = cluster.another_leader(old).await;
     let mut rows = BTreeSet::new();
     read(&cluster, leader, &mut rows).await;
     assert_eq!(rows, (0..100).collect(), "{}", cluster.report());
@@ -219,7 +219,7 @@ async fn unknown_slots_are_dropped_and_ignored_ones_stay() {
     let restarted = cluster.send(leader, "POST", "/restart", json!({})).await.expect("an answer");
     assert_eq!(restarted.status, 200, "{}", restarted.body);
     cluster
-        .wait("a turn in pause after the restart", SETTLED, || async {
+        .wait("a turn in pause after the restart", || async {
             let shown = cluster.get(leader, "/patroni").await?.json();
             let role = shown["role"] == "primary" && shown["state"] == "running";
             if role && shown["pause"] == true { Ok(()) } else { Err(shown.to_string()) }
@@ -271,7 +271,7 @@ async fn lost_slots_come_back(cluster: &Cluster, leader: usize) {
     for &i in &standbys {
         let there = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
         cluster
-            .wait("the standby has all of it", SETTLED, || async {
+            .wait("the standby has all of it", || async {
                 match sql::value(cluster.nodes[i].pg(), &there).await?.as_str() {
                     "t" => Ok(()),
                     other => Err(other.to_owned()),
@@ -287,7 +287,7 @@ async fn lost_slots_come_back(cluster: &Cluster, leader: usize) {
     for i in 0..3 {
         let what = format!("new slots on {}", cluster.nodes[i].name);
         cluster
-            .wait(&what, SETTLED, || async {
+            .wait(&what, || async {
                 let found = sql::value(cluster.nodes[i].pg(), &anew).await?;
                 if found == "backup true, cdc true" { Ok(()) } else { Err(found) }
             })
@@ -313,7 +313,7 @@ async fn an_absent_member_holds_up_no_vacuum() {
     options.nodes = 2;
     options.dcs = json!({"postgresql": {"parameters": {"hot_standby_feedback": "on"}}});
     let mut cluster = Cluster::start(options).await;
-    let leader = cluster.healthy(SETTLED).await;
+    let leader = cluster.healthy().await;
     let away = 1 - leader;
     let slot = |column: &str| {
         let name = &cluster.nodes[away].name;
@@ -321,17 +321,17 @@ async fn an_absent_member_holds_up_no_vacuum() {
     };
     let (rows, active) = (slot("xmin IS NOT NULL"), slot("active"));
     let position = slot("restart_lsn");
-    let answers = async |cluster: &Cluster, question: &str, expected: &str, within: Duration| {
+    let answers = async |cluster: &Cluster, question: &str, expected: &str| {
         cluster
-            .wait(&format!("{expected}: {question}"), within, || async {
+            .wait(&format!("{expected}: {question}"), || async {
                 let found = sql::value(cluster.nodes[leader].pg(), question).await?;
                 if found == expected { Ok(()) } else { Err(found) }
             })
             .await;
     };
-    answers(&cluster, &rows, "t", SETTLED).await;
+    answers(&cluster, &rows, "t").await;
     cluster.kill_node(away);
-    answers(&cluster, &active, "f", SETTLED).await;
+    answers(&cluster, &active, "f").await;
     let kept = sql::value(cluster.nodes[leader].pg(), &position).await.expect("its slot");
     for n in 0..3 {
         run(&cluster, leader, &format!("CREATE TABLE wal_{n} ()")).await;
@@ -339,25 +339,25 @@ async fn an_absent_member_holds_up_no_vacuum() {
     }
     run(&cluster, leader, "CHECKPOINT").await;
     // The member's record expires, and the slot keeps the rows for another minute.
-    answers(&cluster, &rows, "f", TTL + Duration::from_secs(60) + SETTLED).await;
+    let released = format!("{rows} AND xmin IS NULL");
+    let released = || sql::value(cluster.nodes[leader].pg(), &released);
+    let limit = TTL + Duration::from_secs(60) + wait::PATIENCE;
+    let released = wait::until_within("the slot releases the rows", limit, released).await;
+    released.unwrap_or_else(|why| panic!("{why}\n{}", cluster.report()));
     run(&cluster, leader, "CHECKPOINT").await;
     let now = sql::value(cluster.nodes[leader].pg(), &position).await;
     assert_eq!(now.as_ref(), Ok(&kept), "the WAL stays\n{}", cluster.report());
     cluster.start_agent(away);
-    assert_eq!(cluster.healthy(SETTLED).await, leader);
+    assert_eq!(cluster.healthy().await, leader);
     let log = std::fs::read_to_string(cluster.nodes[away].log()).expect("the agent's log");
     assert!(!log.contains("HA-316"), "it found all WAL\n{}", cluster.report());
-    answers(&cluster, &rows, "t", SETTLED).await;
+    answers(&cluster, &rows, "t").await;
 }
 
 /// Proves PG-266 for the reasons `idle_timeout` (on the primary) and `rows_removed` (on a standby). The member's agent
 /// stands still meanwhile, because it would prevent both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn slots_come_back_after_other_invalidations() {
-    // `scripts/test` names the versions that this machine could not get.
-    if postgresql::find(18).is_none() {
-        return;
-    }
+async fn slots_come_back_after_other_invalidations_on_18() {
     let mut options = options(Store::Etcd { members: 1 }).postgresql(18);
     options.nodes = 2;
     options.dcs = json!({
@@ -366,7 +366,7 @@ async fn slots_come_back_after_other_invalidations() {
         "slots": {"backup": {"type": "physical"}, "cdc": {"database": "postgres", "plugin": "test_decoding"}},
     });
     let cluster = Cluster::start(options).await;
-    let leader = cluster.healthy(SETTLED).await;
+    let leader = cluster.healthy().await;
     let count_is = |count: usize, condition: &str| {
         format!(
             "SELECT 1 FROM pg_replication_slots WHERE slot_name IN ('backup', 'cdc') AND invalidation_reason {condition} HAVING count(*) = {count}"
@@ -395,8 +395,8 @@ async fn slots_come_back_after_other_invalidations() {
         ),
     ] {
         let server = cluster.nodes[node].pg();
-        cluster.wait("valid slots", SETTLED, || sql::value(server, &valid)).await;
-        cluster.healthy(SETTLED).await;
+        cluster.wait("valid slots", || sql::value(server, &valid)).await;
+        cluster.healthy().await;
         cluster.signal_agent(node, Signal::STOP);
         run(&cluster, node, &format!("ALTER SYSTEM SET {setting}")).await;
         run(&cluster, node, "SELECT pg_reload_conf()").await;
@@ -406,10 +406,10 @@ async fn slots_come_back_after_other_invalidations() {
             }
             sql::value(server, &invalid).await
         };
-        cluster.wait(&invalid, SETTLED, is_invalid).await;
+        cluster.wait(&invalid, is_invalid).await;
         run(&cluster, node, "ALTER SYSTEM RESET ALL").await;
         run(&cluster, node, "SELECT pg_reload_conf()").await;
         cluster.signal_agent(node, Signal::CONT);
-        cluster.wait("new slots", SETTLED, || sql::value(server, &valid)).await;
+        cluster.wait("new slots", || sql::value(server, &valid)).await;
     }
 }

@@ -1,6 +1,6 @@
 //! Two clusters on one machine: the second follows the first, as one site follows another.
 
-use crate::{SETTLED, options};
+use super::options;
 use hathi_test_support::{Agent, Cluster, ClusterOptions, Store, sql, wait};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -39,7 +39,7 @@ async fn run(cluster: &Cluster, i: usize, text: &str) {
 /// Waits for one standby leader from which all others stream. Returns it.
 async fn led(cluster: &Cluster, but: Option<usize>) -> usize {
     cluster
-        .wait("a standby leader, all others behind it", SETTLED, || async {
+        .wait("a standby leader, all others behind it", || async {
             let mut leaders = Vec::new();
             for i in 0..cluster.nodes.len() {
                 let answer = cluster.get(i, "/standby-leader").await;
@@ -71,7 +71,7 @@ async fn led(cluster: &Cluster, but: Option<usize>) -> usize {
 async fn has_rows(cluster: &Cluster, i: usize, count: usize) {
     let what = format!("{count} rows on {}", cluster.nodes[i].name);
     cluster
-        .wait(&what, Duration::from_secs(20), || async {
+        .wait(&what, || async {
             let found = sql::value(cluster.nodes[i].pg(), "SELECT count(*) FROM rows").await?;
             if found == count.to_string() { Ok(()) } else { Err(found) }
         })
@@ -115,7 +115,7 @@ async fn standby_cluster_follows_fails_over_and_is_promoted() {
         has_rows(&cluster, i, 1).await;
     }
     cluster
-        .wait("the roles in /cluster", SETTLED, || async {
+        .wait("the roles in /cluster", || async {
             let view = cluster.get(first, "/cluster").await?.json();
             let roles = view["members"].as_array().cloned().unwrap_or_default();
             let leaders = roles.iter().filter(|member| member["role"] == "standby_leader").count();
@@ -151,7 +151,7 @@ async fn standby_cluster_follows_fails_over_and_is_promoted() {
     });
     still.await.unwrap_or_else(|why| panic!("{why}"));
     patch(&cluster, second, json!({"standby_cluster": null})).await;
-    let leader = cluster.healthy(SETTLED).await;
+    let leader = cluster.healthy().await;
     run(&cluster, leader, "INSERT INTO rows VALUES (3)").await;
     for i in 0..cluster.nodes.len() {
         has_rows(&cluster, i, 3).await;
@@ -166,7 +166,7 @@ async fn primary_cluster_becomes_a_standby_cluster() {
     let cluster = standby_cluster(&primary, options(Store::Raft)).await;
     let leader = led(&cluster, None).await;
     patch(&cluster, leader, json!({"standby_cluster": null})).await;
-    let leader = cluster.healthy(SETTLED).await;
+    let leader = cluster.healthy().await;
     // The cluster diverges, and the rewind removes this row.
     run(&cluster, leader, "INSERT INTO rows VALUES (99)").await;
     run(&primary, 0, "INSERT INTO rows VALUES (2)").await;

@@ -1,7 +1,7 @@
 //! Synchronous replication on real servers: a commit that a client saw confirmed is there after every
 //! failover, without an exception for the last moment.
 
-use crate::{PAUSE, SETTLED, TTL, options};
+use super::options;
 use hathi_test_support::process::Process;
 use hathi_test_support::{Cluster, Store, Writers, check, osuser, sql, wait, yaml};
 use rustix::process::Signal;
@@ -49,7 +49,7 @@ async fn cluster_with(store: Store, dcs: Value) -> Cluster {
 /// health checks and `/cluster`. Returns the leader and the standbys.
 async fn synchronous(cluster: &Cluster, kind: Kind, count: usize) -> (usize, Vec<usize>) {
     let what = format!("{count} standbys in state {}", kind.state());
-    cluster.wait(&what, SETTLED, || async { synchronous_now(cluster, kind, count).await }).await
+    cluster.wait(&what, || async { synchronous_now(cluster, kind, count).await }).await
 }
 
 async fn synchronous_now(
@@ -93,13 +93,13 @@ async fn patch(cluster: &Cluster, i: usize, change: Value) {
 }
 
 async fn writers(cluster: &Cluster) -> Writers {
-    let writers = Writers::start(cluster, PAUSE).await;
-    writers.accepts_after(Instant::now(), SETTLED).await.expect("a write");
+    let writers = Writers::start(cluster).await;
+    writers.accepts_after(Instant::now()).await.expect("a write");
     writers
 }
 
 async fn accepts(cluster: &Cluster, writers: &Writers, after: Instant) -> usize {
-    let row = writers.accepts_after(after, SETTLED).await;
+    let row = writers.accepts_after(after).await;
     row.unwrap_or_else(|why| panic!("{why}\n{}", cluster.report())).node
 }
 
@@ -107,7 +107,7 @@ async fn accepts(cluster: &Cluster, writers: &Writers, after: Instant) -> usize 
 async fn whole(cluster: &Cluster, writers: Writers) {
     let written = writers.stop().await;
     check::verify(cluster, &written, &[]).await;
-    check::same_rows_everywhere(cluster, SETTLED).await;
+    check::same_rows_everywhere(cluster).await;
 }
 
 /// The primary's machine dies, twice. The synchronous standby takes over, and no row is lost.
@@ -120,11 +120,11 @@ pub async fn a_dead_primary_costs_no_row(store: Store) {
     for _ in 0..2 {
         cluster.kill_node(leader);
         let killed = Instant::now();
-        let new = cluster.another_leader(leader, TTL + Duration::from_secs(15)).await;
+        let new = cluster.another_leader(leader).await;
         assert_eq!(vec![new], standbys, "only it could\n{}", cluster.report());
         accepts(&cluster, &writers, killed + Duration::from_secs(1)).await;
         cluster.start_agent(leader);
-        cluster.healthy(SETTLED).await;
+        cluster.healthy().await;
         (leader, standbys) = synchronous(&cluster, Kind::Priority, 1).await;
         assert_eq!(leader, new);
     }
@@ -142,9 +142,9 @@ pub async fn a_crashed_primary_costs_no_row_by_quorum(store: Store) {
     for _ in 0..3 {
         cluster.kill_postmaster(leader);
         let killed = Instant::now();
-        let new = cluster.another_leader(leader, SETTLED).await;
+        let new = cluster.another_leader(leader).await;
         accepts(&cluster, &writers, killed + Duration::from_millis(500)).await;
-        cluster.healthy(SETTLED).await;
+        cluster.healthy().await;
         (leader, _) = synchronous(&cluster, Kind::Quorum, 2).await;
         assert_eq!(leader, new);
     }
@@ -167,7 +167,7 @@ pub async fn switchover_goes_to_the_synchronous_standby(store: Store) {
     assert!(refused.body.contains("sync"), "{}", refused.body);
     for (from, to) in [(leader, standby), (standby, leader)] {
         cluster
-            .wait("the former leader as synchronous standby", SETTLED, || async {
+            .wait("the former leader as synchronous standby", || async {
                 let (_, standbys) = synchronous_now(&cluster, Kind::Priority, 1).await?;
                 if standbys == [to] { Ok(()) } else { Err(format!("{standbys:?}")) }
             })
@@ -176,7 +176,7 @@ pub async fn switchover_goes_to_the_synchronous_standby(store: Store) {
         let answer = answer.expect("an answer");
         assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
         assert_eq!(accepts(&cluster, &writers, Instant::now()).await, to, "{}", cluster.report());
-        assert_eq!(cluster.healthy(SETTLED).await, to, "{}", cluster.report());
+        assert_eq!(cluster.healthy().await, to, "{}", cluster.report());
         if to == standby {
             // The new leader may have chosen the third node, but the way back needs the former leader.
             let third = &cluster.nodes[other];
@@ -223,7 +223,7 @@ pub async fn a_lost_standby_is_replaced(store: Store) {
     let borne = standbys[0];
     let stranger = namesake(&cluster, leader, &cluster.nodes[borne].name);
     let (_, standbys) = cluster
-        .wait("the other one is synchronous", SETTLED, || async {
+        .wait("the other one is synchronous", || async {
             let now = synchronous_now(&cluster, Kind::Priority, 1).await?;
             if now.1 == [borne] {
                 Err("PostgreSQL may believe the stranger".into())
@@ -253,7 +253,7 @@ pub async fn a_lost_standby_is_replaced(store: Store) {
     for i in down {
         cluster.start_agent(i);
     }
-    assert_eq!(cluster.healthy(SETTLED).await, leader);
+    assert_eq!(cluster.healthy().await, leader);
     synchronous(&cluster, Kind::Priority, 1).await;
     whole(&cluster, writers).await;
 }
@@ -273,7 +273,7 @@ pub async fn strict_waits_for_a_standby(store: Store) {
         cluster.kill_postmaster(i);
     }
     cluster
-        .wait("nobody streams", SETTLED, || async {
+        .wait("nobody streams", || async {
             let count = "SELECT count(*) FROM pg_stat_replication";
             match sql::value(cluster.nodes[leader].pg(), count).await?.as_str() {
                 "0" => Ok(()),
@@ -294,7 +294,7 @@ pub async fn strict_waits_for_a_standby(store: Store) {
         cluster.signal_agent(i, Signal::CONT);
     }
     accepts(&cluster, &writers, alone).await;
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     whole(&cluster, writers).await;
 }
 
@@ -323,7 +323,7 @@ pub async fn switched_on_and_off(store: Store) {
     }
     patch(&cluster, leader, json!({"synchronous_mode": null})).await;
     cluster
-        .wait("the user's own value again", SETTLED, || async {
+        .wait("the user's own value again", || async {
             let names = names_of(leader).await?;
             let counts = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
             let counts = sql::value(cluster.nodes[leader].pg(), counts).await?;
@@ -352,7 +352,7 @@ pub async fn a_power_cut_costs_no_row(store: Store) {
     for i in 0..cluster.nodes.len() {
         cluster.start_agent(i);
     }
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     accepts(&cluster, &writers, Instant::now()).await;
     synchronous(&cluster, Kind::Priority, 1).await;
     whole(&cluster, writers).await;

@@ -1,6 +1,6 @@
 //! What systemd learns from the agent.
 
-use crate::options;
+use super::options;
 use hathi_test_support::process::Process;
 use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{Cluster, Store, osuser};
@@ -43,5 +43,5 @@ async fn systemd_is_notified() {
     notified(&socket, "READY=1");
     agent.signal(Signal::TERM);
     notified(&socket, "STOPPING=1");
-    assert!(agent.ended(PATIENCE).is_some_and(|status| status.success()), "{}", cluster.report());
+    assert!(agent.ended().is_some_and(|status| status.success()), "{}", cluster.report());
 }

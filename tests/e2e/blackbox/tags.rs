@@ -1,10 +1,9 @@
 //! Tags of a node on real servers: which members may take over, from which member a new node is copied, and
 //! from which member a replica streams.
 
-use crate::{SETTLED, TTL, options};
+use super::options;
 use hathi_test_support::{Cluster, Store, sql};
 use serde_json::json;
-use std::time::Duration;
 
 async fn ask(cluster: &Cluster, i: usize, sql: &str) -> Result<String, String> {
     sql::value(cluster.nodes[i].pg(), sql).await
@@ -14,7 +13,7 @@ async fn ask(cluster: &Cluster, i: usize, sql: &str) -> Result<String, String> {
 async fn says(cluster: &Cluster, i: usize, sql: &str, expected: &str) {
     let what = format!("{expected:?} from {} on {sql}", cluster.nodes[i].name);
     cluster
-        .wait(&what, SETTLED, || async {
+        .wait(&what, || async {
             let said = ask(cluster, i, sql).await?;
             if said == expected { Ok(()) } else { Err(format!("{said:?}")) }
         })
@@ -33,7 +32,7 @@ const STREAMING_STANDBYS_QUERY: &str = "SELECT coalesce(string_agg(application_n
 async fn the_preferred_replica_takes_over() {
     let mut cluster = Cluster::start(options(Store::Raft)).await;
     for nobody in [0, -1] {
-        let leader = cluster.healthy(SETTLED).await;
+        let leader = cluster.healthy().await;
         let (first, second) = ((leader + 1) % 3, (leader + 2) % 3);
         // First with the lower of two priorities, then excluded.
         let low =
@@ -50,10 +49,10 @@ async fn the_preferred_replica_takes_over() {
             says(&cluster, replica, &all, "t").await;
         }
         cluster.kill_node(leader);
-        let new = cluster.another_leader(leader, TTL + Duration::from_secs(15)).await;
+        let new = cluster.another_leader(leader).await;
         assert_eq!(new, second, "{}", cluster.report());
         cluster.start_agent(leader);
-        cluster.healthy(SETTLED).await;
+        cluster.healthy().await;
         for node in [first, second] {
             cluster.tag(node, &json!({})).await;
         }
@@ -69,9 +68,9 @@ async fn the_preferred_replica_takes_over() {
 async fn replicas_stream_from_the_configured_member() {
     let mut cluster = Cluster::prepare(options(Store::Etcd { members: 1 })).await;
     cluster.start_agent(0);
-    cluster.wait("a leader", SETTLED, || cluster.looks_healthy(0)).await;
+    cluster.wait("a leader", || cluster.looks_healthy(0)).await;
     cluster.start_agent(1);
-    cluster.wait("one replica", SETTLED, || cluster.looks_healthy(1)).await;
+    cluster.wait("one replica", || cluster.looks_healthy(1)).await;
     cluster.tag(1, &json!({"clonefrom": true})).await;
     let names: Vec<String> = cluster.nodes.iter().map(|node| node.name.clone()).collect();
 
@@ -108,7 +107,7 @@ async fn replicas_stream_from_the_configured_member() {
     says(&cluster, 2, "SHOW primary_conninfo", "").await;
     says(&cluster, 0, STREAMING_STANDBYS_QUERY, &names[1]).await;
     cluster
-        .wait("all see that it does not stream", SETTLED, || async {
+        .wait("all see that it does not stream", || async {
             let shown = cluster.get(0, "/cluster").await?.json();
             let members = shown["members"].as_array().cloned().unwrap_or_default();
             let third = members.iter().find(|member| member["name"] == names[2].as_str());
@@ -119,5 +118,5 @@ async fn replicas_stream_from_the_configured_member() {
         })
         .await;
     cluster.tag(2, &json!({})).await;
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
 }

@@ -2,13 +2,12 @@
 
 use hathi_test_support::certs::Certs;
 use hathi_test_support::process::{Process, tail};
-use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{Etcd, EtcdVersion, leftovers, osuser, ports, program, wait, yaml};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-const DOCUMENT: &str = include_str!("../../docs/take-over.md");
+const DOCUMENT: &str = include_str!("../../../docs/take-over.md");
 /// Where the document keeps the files of the nodes.
 const DOCUMENTED_PLACE: &str = "/var/lib/postgresql/";
 
@@ -44,7 +43,7 @@ impl Machine {
         leftovers::clean("hathi-take-over-");
         let dir = osuser::server_dir("hathi-take-over-");
         let owner = leftovers::Owner::of(dir.path()).expect("the lock of the run's directory");
-        program::copy(Path::new(env!("CARGO_BIN_EXE_hathi")), dir.path());
+        program::copy(Path::new(crate::hathi()), dir.path());
         Self { dir, _owner: owner, agents: Vec::new() }
     }
 
@@ -146,7 +145,7 @@ impl Machine {
     /// Waits until this command prints the text.
     async fn shows(&self, line: &str, server: &Server, text: &str) -> String {
         let what = format!("{text:?} from {line}");
-        let found = wait::until(&what, PATIENCE, || async {
+        let found = wait::until(&what, || async {
             let output = self.output(line, server);
             let said = String::from_utf8_lossy(&output.stdout).into_owned();
             if said.contains(text) { Ok(said) } else { Err(said) }
@@ -216,7 +215,7 @@ async fn as_the_document_says() {
     machine.sql(&server, "ALTER ROLE postgres SET work_mem = '99MB'");
     machine.sql(&server, "SELECT pg_create_physical_replication_slot('reports', true)");
     machine.sql(&server, "SELECT pg_reload_conf()");
-    wait::until("the reload", PATIENCE, || async {
+    wait::until("the reload", || async {
         let value = machine.sql(&server, "SHOW checkpoint_timeout");
         if value == "7min" { Ok(()) } else { Err(value) }
     })
@@ -273,7 +272,7 @@ async fn as_the_document_says() {
             machine.run(&line, &server);
         }
         if documented.ends_with(" list") {
-            wait::until("the configuration of the agent", PATIENCE, || async {
+            wait::until("the configuration of the agent", || async {
                 let now = machine.sql(&server, "SELECT pg_conf_load_time()");
                 if now == loaded { Err(now) } else { Ok(()) }
             })
@@ -364,7 +363,7 @@ async fn refused(machine: &mut Machine, name: &str, server: &Server, text: &str)
     machine.start_agent(&format!("hathi {name}.yml"), server);
     let Some(mut agent) = machine.agents.pop() else { panic!("it was started") };
     let (status, log) = tokio::task::spawn_blocking(move || {
-        let status = agent.ended(PATIENCE);
+        let status = agent.ended();
         (status, tail(agent.log(), 20))
     })
     .await

@@ -1,14 +1,12 @@
 //! The same short life of a cluster on every major version of PostgreSQL. What happened there must be what the
 //! table in docs/versions.md says; `UPDATE_VERSIONS=1` writes the table.
 
-use crate::{SETTLED, options};
+use super::options;
 use hathi_test_support::process::signal_pid;
-use hathi_test_support::{Cluster, Store, postgresql, sql};
+use hathi_test_support::{Cluster, Store, sql};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::path::Path;
-use std::sync::Mutex;
 
 /// One row of the table for one version: the subject, and what this version does.
 type TableCell = (&'static str, String);
@@ -20,10 +18,7 @@ macro_rules! on_each_version {
     ($($name:ident = $major:literal),* $(,)?) => {
         $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         async fn $name() {
-            if postgresql::find($major).is_some() {
-                let cells = life_of_a_cluster($major).await;
-                compare_with_table($major, &cells);
-            }
+            compare_with_table($major, &life_of_a_cluster($major).await);
         })*
     };
 }
@@ -130,7 +125,7 @@ impl Life {
             let is_busy = answer.body.contains("already in progress");
             if is_busy { Err(answer.body) } else { Ok(answer) }
         };
-        let answer = self.cluster.wait(path, SETTLED, sent).await;
+        let answer = self.cluster.wait(path, sent).await;
         assert_eq!(answer.status, 200, "{path}: {}\n{}", answer.body, self.cluster.report());
     }
 
@@ -143,12 +138,12 @@ impl Life {
                 other => Err(other),
             }
         };
-        self.cluster.wait(&what, SETTLED, probe).await;
+        self.cluster.wait(&what, probe).await;
     }
 
     /// Waits until the cluster is whole again, still or now with this leader.
     async fn settled(&mut self, leader: usize) {
-        assert_eq!(self.cluster.healthy(SETTLED).await, leader, "{}", self.cluster.report());
+        assert_eq!(self.cluster.healthy().await, leader, "{}", self.cluster.report());
         self.leader = leader;
     }
 
@@ -159,7 +154,7 @@ impl Life {
             let answer = self.cluster.get(self.standby(), "/sync").await?;
             if answer.status == 200 { Ok(()) } else { Err(answer.body) }
         };
-        self.cluster.wait("a synchronous standby", SETTLED, listed).await;
+        self.cluster.wait("a synchronous standby", listed).await;
     }
 
     async fn write(&mut self, rows: u32) {
@@ -217,7 +212,7 @@ impl Life {
                 other => Err(format!("{other:?}")),
             }
         };
-        self.cluster.wait("another postmaster", SETTLED, another).await;
+        self.cluster.wait("another postmaster", another).await;
         self.settled(self.leader).await;
         self.same_rows().await;
     }
@@ -235,7 +230,7 @@ impl Life {
         self.cluster.kill_postmaster(old);
         // It would send the row if it continued.
         signal_pid(sender, Signal::KILL);
-        self.cluster.another_leader(old, SETTLED).await;
+        self.cluster.another_leader(old).await;
         self.settled(new).await;
         self.cluster.logged(old, "running pg_rewind").await;
         self.same_rows().await;
@@ -253,7 +248,7 @@ impl Life {
                 let is_pending = change["new_value"] == value.as_str();
                 if is_pending { Ok(()) } else { Err(status.to_string()) }
             };
-            self.cluster.wait("the change on every member", SETTLED, pending).await;
+            self.cluster.wait("the change on every member", pending).await;
         }
         for &node in restarts {
             // A standby learns the limits of the primary from the WAL.
@@ -271,7 +266,7 @@ impl Life {
         std::fs::write(&mark, "old").expect("a file in the old directory");
         self.request(self.standby(), "POST", "/reinitialize", json!({})).await;
         let gone = || async { if mark.exists() { Err("it is there".to_owned()) } else { Ok(()) } };
-        self.cluster.wait("another data directory", SETTLED, gone).await;
+        self.cluster.wait("another data directory", gone).await;
         self.settled(self.leader).await;
         self.same_rows().await;
     }
@@ -291,9 +286,10 @@ impl Life {
 
 /// Compares this version's column in docs/versions.md with what happened, or writes it.
 fn compare_with_table(major: u32, cells: &[TableCell]) {
-    static TABLE: Mutex<()> = Mutex::new(());
-    let _alone = TABLE.lock();
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/versions.md");
+    let file = crate::checkout().join("docs/versions.md");
+    // The test of each version is a process of its own.
+    let lock = std::fs::File::open(&file).expect("docs/versions.md");
+    lock.lock().expect("a lock");
     let document = std::fs::read_to_string(&file).expect("docs/versions.md");
     let right = with_column(&document, major, cells);
     if std::env::var_os("UPDATE_VERSIONS").is_some() {

@@ -2,7 +2,7 @@
 //! /dev/watchdog (`watchdog.driver: testing`). Also: decisions of a real cluster are replayed in another
 //! process.
 
-use crate::options;
+use super::options;
 use hathi_test_support::process::pause_pid;
 use hathi_test_support::{Cluster, Store, wait};
 use rustix::process::Signal;
@@ -86,11 +86,11 @@ impl Device {
         // The read that is running may have begun before this call.
         let before = self.drained.load(Ordering::SeqCst) + 1;
         let is_empty = |device: &Self| device.drained.load(Ordering::SeqCst) > before;
-        self.until("the pipe is empty", Duration::from_secs(20), is_empty).await;
+        self.until("the pipe is empty", is_empty).await;
     }
 
-    async fn until(&self, what: &str, within: Duration, is: impl Fn(&Self) -> bool) {
-        let seen = wait::until(what, within, || async {
+    async fn until(&self, what: &str, is: impl Fn(&Self) -> bool) {
+        let seen = wait::until(what, || async {
             if is(self) { Ok(()) } else { Err(format!("{:?}", self.text())) }
         });
         seen.await.unwrap_or_else(|why| panic!("{why}"));
@@ -115,7 +115,7 @@ async fn the_watchdog_is_kept_alive_by_renewals_only() {
     assert!(device.text().starts_with("Ctimeout=15\n"), "{:?}", device.text());
     let before = device.keepalives().len();
     let enough = |device: &Device| device.keepalives().len() >= before + 5;
-    device.until("five signs of life", Duration::from_secs(30), enough).await;
+    device.until("five signs of life", enough).await;
     let signs = device.keepalives();
     let longest = signs.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap();
     println!("{} signs of life, at most {longest:?} apart", signs.len());
@@ -132,12 +132,12 @@ async fn the_watchdog_is_kept_alive_by_renewals_only() {
     silent.await.unwrap_or_else(|why| panic!("{why}"));
     cluster.signal_agent(0, Signal::CONT);
     let more = |device: &Device| device.text().len() > frozen.len();
-    device.until("it goes on", Duration::from_secs(20), more).await;
+    device.until("it goes on", more).await;
 
     // In pause the device is disabled.
     let asked = cluster.send(0, "PATCH", "/config", json!({"pause": true})).await.unwrap();
     assert_eq!(asked.status, 200);
-    device.until("off in pause", Duration::from_secs(20), |d| d.text().ends_with('V')).await;
+    device.until("off in pause", |d| d.text().ends_with('V')).await;
     let paused = device.text();
     let silent = wait::holds("nothing in pause", Duration::from_secs(5), || async {
         if device.text() == paused { Ok(()) } else { Err(device.text()) }
@@ -145,7 +145,7 @@ async fn the_watchdog_is_kept_alive_by_renewals_only() {
     silent.await.unwrap_or_else(|why| panic!("{why}"));
     cluster.send(0, "PATCH", "/config", json!({"pause": null})).await.unwrap();
     let armed = |d: &Device| d.text()[paused.len()..].contains("Ctimeout=");
-    device.until("armed after pause", Duration::from_secs(20), armed).await;
+    device.until("armed after pause", armed).await;
 
     // So it is after SIGTERM.
     assert!(cluster.stop_agent(0).await.success(), "{}", cluster.report());
@@ -173,7 +173,7 @@ async fn a_cycle_of_a_real_cluster_replays() {
         if recording.status == 404 {
             continue;
         }
-        let mut replay = Command::new(env!("CARGO_BIN_EXE_hathi"))
+        let mut replay = Command::new(crate::hathi())
             .args(["replay", "--calls", "-"])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

@@ -1,7 +1,7 @@
 //! A cluster of which only the records in the DCS exist. Its members answer no request, and its records do not change
 //! between two calls.
 
-use crate::records;
+use super::records;
 use hathi_test_support::Cluster;
 use serde_json::{Value, json};
 

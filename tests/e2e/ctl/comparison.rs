@@ -1,6 +1,6 @@
 //! Compares two outputs to the letter, but for what differs between two clusters and for what is meant to differ.
 
-use crate::programs::Output;
+use super::programs::Output;
 use hathi_test_support::Cluster;
 use std::collections::BTreeSet;
 

@@ -1,14 +1,12 @@
 //! The ways to a cluster that patronictl does not have: the embedded store, and the REST API of one member.
 
-use crate::comparison::without_accidents;
-use crate::pair::at_rest;
-use crate::programs::{Output, command, ours_without_file};
+use super::comparison::without_accidents;
+use super::pair::at_rest;
+use super::programs::{Output, command, ours_without_file};
 use hathi_test_support::proxy::Proxy;
-use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{Agent, Cluster, ClusterOptions, Store};
 use serde_json::{Value, json};
 use std::process::Stdio;
-use std::time::Duration;
 
 /// One way: the arguments before the command, and a variable.
 struct Way {
@@ -49,11 +47,11 @@ async fn call(cluster: &Cluster, way: &Way, line: &str) -> Output {
 /// same cluster, for reading and for changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_ways_lead_to_the_same_cluster() {
-    let mut options = ClusterOptions::new(Agent::Hathi, Store::Raft, env!("CARGO_BIN_EXE_hathi"));
+    let mut options = ClusterOptions::new(Agent::Hathi, Store::Raft, crate::hathi());
     options.dcs = json!({"loop_wait": 1});
     let cluster = Cluster::start(options).await;
     // The first records may still tell of a replica that lags.
-    cluster.wait("a cluster at rest", Duration::from_secs(60), || at_rest(&cluster)).await;
+    cluster.wait("a cluster at rest", || at_rest(&cluster)).await;
     let ways = ways(&cluster);
     let name = hathi_test_support::yaml::SCOPE;
     for line in ["list", "list -f json", "topology", "dsn", "history", "show-config", "version"] {
@@ -63,7 +61,7 @@ async fn all_ways_lead_to_the_same_cluster() {
             // A replica may report a new position between two calls, so unequal outputs are compared again.
             let what = format!("{line} by {:?} equals that by {:?}", way.args, ways[0].args);
             cluster
-                .wait(&what, Duration::from_secs(30), || async {
+                .wait(&what, || async {
                     let expected = call(&cluster, &ways[0], &line).await;
                     let shown = call(&cluster, way, &line).await;
                     let is_equal =
@@ -91,15 +89,15 @@ async fn all_ways_lead_to_the_same_cluster() {
         let stored = cluster.get(0, "/config").await.expect("an answer").json();
         assert_eq!(stored["ttl"], ttl, "by {:?}", way.args);
     }
-    cluster.healthy(Duration::from_secs(60)).await;
+    cluster.healthy().await;
 }
 
 /// Proves CTL-406, CTL-408 and REST-531: no wrong answer with the exit code 0.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failures_are_not_taken_for_success() {
-    let options = ClusterOptions::new(Agent::Hathi, Store::Raft, env!("CARGO_BIN_EXE_hathi"));
+    let options = ClusterOptions::new(Agent::Hathi, Store::Raft, crate::hathi());
     let mut cluster = Cluster::start(options).await;
-    let leader = cluster.healthy(PATIENCE).await;
+    let leader = cluster.healthy().await;
     let (entry, gone) = ((leader + 1) % 3, (leader + 2) % 3);
     let [by_file, ..] = ways(&cluster);
     let by_url = Way {
@@ -128,13 +126,13 @@ async fn failures_are_not_taken_for_success() {
         let is_named = output.code == 1 && output.stdout.contains("has no record any more");
         if is_named { Ok(()) } else { Err(format!("{output:?}")) }
     };
-    cluster.wait("the member is missed", PATIENCE, is_missed).await;
+    cluster.wait("the member is missed", is_missed).await;
 }
 
 /// Proves CTL-406: through a tunnel, whose address no member has, the login in the URL permits a change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_login_works_through_a_tunnel() {
-    let mut options = ClusterOptions::new(Agent::Hathi, Store::Raft, env!("CARGO_BIN_EXE_hathi"));
+    let mut options = ClusterOptions::new(Agent::Hathi, Store::Raft, crate::hathi());
     options.nodes = 1;
     options.local =
         json!({"restapi": {"authentication": {"username": "ops", "password": "a@b:c"}}});

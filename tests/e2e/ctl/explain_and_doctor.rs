@@ -6,9 +6,6 @@ use std::process::Output;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// PostgreSQL may look for new failover slots only every 30 s.
-const SETTLED: Duration = Duration::from_secs(180);
-
 /// Time limit of one command.
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -35,7 +32,7 @@ async fn document(cluster: &Cluster, command: &[&str]) -> Value {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn explain_and_doctor_tell_the_present_state() {
     let store = Store::Etcd { members: 1 };
-    let hathi = env!("CARGO_BIN_EXE_hathi");
+    let hathi = crate::hathi();
     let mut options = ClusterOptions::new(Agent::Hathi, store, hathi).postgresql(17);
     options.nodes = 2;
     let parameters = json!({
@@ -55,7 +52,7 @@ async fn doctor_names_ready_failover_slots(cluster: &Cluster) {
     let create = "SELECT pg_create_logical_replication_slot('cdc', 'pgoutput', false, false, true)";
     sql::value(port, create).await.expect("a slot");
     cluster
-        .wait("a failover slot that is ready on the standby", SETTLED, || async {
+        .wait("a failover slot that is ready on the standby", || async {
             // The standby's slot is ready once the leader's has moved past its position.
             sql::value(port, "SELECT pg_log_standby_snapshot()").await?;
             let advance = "SELECT pg_replication_slot_advance('cdc', pg_current_wal_lsn())";
@@ -72,7 +69,7 @@ async fn doctor_names_ready_failover_slots(cluster: &Cluster) {
     };
     // The record of each member tells it after its next cycle.
     cluster
-        .wait("a finding about the slot", SETTLED, || async {
+        .wait("a finding about the slot", || async {
             let told = document(cluster, &["doctor"]).await;
             let findings = told["findings"].as_array().cloned().unwrap_or_default();
             if findings.iter().any(is_expected) { Ok(()) } else { Err(format!("{told:#}")) }
@@ -83,7 +80,7 @@ async fn doctor_names_ready_failover_slots(cluster: &Cluster) {
 /// Proves CTL-377: a decision from before the switchover is not told as the present one.
 async fn explain_knows_the_new_leader(cluster: &Cluster) {
     for _ in 0..3 {
-        cluster.healthy(SETTLED).await;
+        cluster.healthy().await;
         let changed = document(cluster, &["switchover", "--force"]).await;
         assert_eq!(changed["ok"], true, "{changed:#}\n{}", cluster.report());
         let told = document(cluster, &["explain"]).await;

@@ -1,18 +1,15 @@
 //! Two clusters that live the same life, one for each program.
 
-use crate::absent;
-use crate::comparison::{INTENDED, compare, without_accidents};
-use crate::programs::{self, Output, Patronictl};
-use crate::records;
-use crate::scripted_members::{Reply, ScriptedMembers};
+use super::absent;
+use super::comparison::{INTENDED, compare, without_accidents};
+use super::programs::{self, Output, Patronictl};
+use super::records;
+use super::scripted_members::{Reply, ScriptedMembers};
 use hathi_test_support::{Agent, Cluster, ClusterOptions, Store};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
-use std::time::{Duration, Instant};
-
-/// Time within which a cluster is at rest after a change.
-const SETTLED: Duration = Duration::from_secs(60);
+use std::time::Instant;
 
 /// One step in the life of both clusters. In its texts, ETCD is the address of the DCS, and DIR the directory of the
 /// cluster, which is the home directory of the programs.
@@ -163,7 +160,7 @@ impl<'a> Pair<'a> {
             };
             if is_live {
                 for cluster in self.clusters {
-                    cluster.wait("a cluster at rest", SETTLED, || at_rest(cluster)).await;
+                    cluster.wait("a cluster at rest", || at_rest(cluster)).await;
                 }
             }
             self.call(call, exactly).await;
@@ -232,7 +229,7 @@ impl<'a> Pair<'a> {
         for cluster in self.clusters {
             let what = format!("/cluster {} {text}", if is_there { "with" } else { "without" });
             cluster
-                .wait(&what, SETTLED, || async {
+                .wait(&what, || async {
                     let shown = cluster.get(0, "/cluster").await?.body;
                     if shown.contains(text) == is_there { Ok(()) } else { Err(shown) }
                 })
@@ -267,18 +264,18 @@ pub async fn start_clusters() -> [Cluster; 2] {
 
 async fn cluster() -> Cluster {
     let store = Store::Etcd { members: 1 };
-    let mut options = ClusterOptions::new(Agent::Hathi, store, env!("CARGO_BIN_EXE_hathi"));
+    let mut options = ClusterOptions::new(Agent::Hathi, store, crate::hathi());
     // Short cycles: a member's record tells of a change at its next one.
     options.dcs = json!({"loop_wait": 1});
     let mut cluster = Cluster::prepare(options).await;
     write_editor(&cluster);
     cluster.start_agent(0);
-    cluster.wait("the first leader", SETTLED, || cluster.leader()).await;
+    cluster.wait("the first leader", || cluster.leader()).await;
     cluster.nodes[2].agent = Agent::Patroni;
     for i in [1, 2] {
         cluster.start_agent(i);
     }
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     cluster
 }
 

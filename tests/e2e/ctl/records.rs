@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 /// Prepares a DCS, a directory, and the file of one node, whose agent is not started.
 pub async fn without_agents() -> Cluster {
     let store = Store::Etcd { members: 1 };
-    let mut options = ClusterOptions::new(Agent::Hathi, store, env!("CARGO_BIN_EXE_hathi"));
+    let mut options = ClusterOptions::new(Agent::Hathi, store, crate::hathi());
     options.nodes = 1;
     Cluster::prepare(options).await
 }

@@ -1,28 +1,24 @@
 //! `restart --rolling` of a cluster in which the third member runs Patroni.
 
-use crate::programs;
+use super::programs;
 use hathi_test_support::yaml::SCOPE;
 use hathi_test_support::{Agent, Cluster, ClusterOptions, Store, sql};
 use serde_json::{Value, json};
-use std::time::Duration;
-
-/// Time within which a cluster is at rest after a change.
-const SETTLED: Duration = Duration::from_secs(60);
 
 /// Starts a cluster that the first node leads.
 async fn cluster() -> Cluster {
     let store = Store::Etcd { members: 1 };
-    let mut options = ClusterOptions::new(Agent::Hathi, store, env!("CARGO_BIN_EXE_hathi"));
+    let mut options = ClusterOptions::new(Agent::Hathi, store, crate::hathi());
     // Short cycles, and records that outlive their agent for long.
     options.dcs = json!({"loop_wait": 1, "ttl": 600});
     let mut cluster = Cluster::prepare(options).await;
     cluster.start_agent(0);
-    cluster.wait("the first leader", SETTLED, || cluster.leader()).await;
+    cluster.wait("the first leader", || cluster.leader()).await;
     cluster.nodes[2].agent = Agent::Patroni;
     for i in [1, 2] {
         cluster.start_agent(i);
     }
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
     cluster
 }
 
@@ -50,7 +46,7 @@ async fn change_limit(cluster: &Cluster, value: u32) {
     let answer = cluster.send(0, "PATCH", "/config", change).await.expect("an answer");
     assert_eq!(answer.status, 200, "{answer:?}");
     cluster
-        .wait("members that wait for a restart", SETTLED, || async {
+        .wait("members that wait for a restart", || async {
             let view = cluster.get(0, "/cluster").await?.json();
             let members = view["members"].as_array().cloned().unwrap_or_default();
             let waiting = members
@@ -86,7 +82,7 @@ async fn a_rolling_restart_follows_the_parameters_and_stops_at_a_doubt() {
     assert_limit(&cluster, "50").await;
     let switched = restart(&cluster, &["--switchover"]).await;
     assert_done(&cluster, &switched, ["node2", "node3", "node1"]);
-    let leader = cluster.healthy(SETTLED).await;
+    let leader = cluster.healthy().await;
     assert_ne!(leader, 0, "{:#}", switched.1);
     cluster.kill_agent(0);
     let postmaster = cluster.nodes[leader].postmaster();
@@ -100,7 +96,7 @@ async fn a_rolling_restart_follows_the_parameters_and_stops_at_a_doubt() {
 /// Proves CTL-404, REST-522 and PG-243 (a value that is withdrawn): a script needs no pause between its commands.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pending_restart_is_known_right_after_the_change() {
-    let mut options = ClusterOptions::new(Agent::Hathi, Store::Raft, env!("CARGO_BIN_EXE_hathi"));
+    let mut options = ClusterOptions::new(Agent::Hathi, Store::Raft, crate::hathi());
     (options.nodes, options.dcs) = (1, json!({"loop_wait": 300, "ttl": 900}));
     let cluster = Cluster::start(options).await;
     for (line, code) in [
@@ -132,6 +128,6 @@ async fn a_pending_restart_is_known_right_after_the_change() {
                 Err(reasons.to_string())
             }
         };
-        cluster.wait("the new value", SETTLED, is_shown).await;
+        cluster.wait("the new value", is_shown).await;
     }
 }

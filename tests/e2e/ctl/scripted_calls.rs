@@ -1,7 +1,7 @@
 //! Calls for which no live cluster is needed: where the configuration comes from, and what both programs make of members
 //! that refuse, do not answer, or have certificates.
 
-use crate::pair::{Pair, Step};
+use super::pair::{Pair, Step};
 use hathi_test_support::Cluster;
 
 /// Proves CTL-002, CTL-010, CTL-011, CTL-012, CTL-014, CTL-015: the title of each table names the source of its scope.

@@ -1,7 +1,7 @@
 //! Members that are records in the DCS, and REST APIs that answer what a test tells them. They show what a live cluster
 //! does only by chance: refusals, silence, and requests that arrive together.
 
-use crate::records;
+use super::records;
 use bytes::Bytes;
 use hathi_test_support::Cluster;
 use hathi_test_support::certs::Certs;

@@ -1,6 +1,6 @@
 //! A terminal with one program in it: a tmux server with a socket of its own.
 
-use crate::programs;
+use super::programs;
 use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{Cluster, osuser};
 use std::process::Command;
@@ -88,7 +88,7 @@ impl<'a> Terminal<'a> {
     pub async fn waits(&self, what: &str, is_expected: impl Fn(&str) -> bool) -> String {
         let is_expected = &is_expected;
         self.cluster
-            .wait(what, PATIENCE, || async move {
+            .wait(what, || async move {
                 let screen = self.screen().await;
                 if is_expected(&screen) { Ok(screen) } else { Err(format!("\n{screen}")) }
             })

@@ -1,8 +1,8 @@
 //! What hathi ctl does only in a terminal: views that are drawn in place, questions, an editor, and colours.
 
-use crate::records;
-use crate::scripted_members::ScriptedMembers;
-use crate::terminal::Terminal;
+use super::records;
+use super::scripted_members::ScriptedMembers;
+use super::terminal::Terminal;
 use hathi_test_support::Cluster;
 use serde_json::{Value, json};
 

@@ -1,11 +1,10 @@
 //! What the real patronictl waits for without end, or does not wait for at all: a silent member, a silent DCS, and
 //! requests whose end only the DCS shows.
 
-use crate::programs::{Output, ours, ours_without_file};
-use crate::records;
-use crate::scripted_members::ScriptedMembers;
+use super::programs::{Output, ours, ours_without_file};
+use super::records;
+use super::scripted_members::ScriptedMembers;
 use hathi_test_support::Cluster;
-use hathi_test_support::wait::PATIENCE;
 use serde_json::json;
 use std::net::{TcpListener, TcpStream};
 
@@ -87,7 +86,7 @@ async fn a_pause_without_an_answer(cluster: &Cluster) {
                 Ok((output, has_change))
             }
         };
-        let (output, has_change) = cluster.wait("the step under test", PATIENCE, attempt).await;
+        let (output, has_change) = cluster.wait("the step under test", attempt).await;
         assert_eq!((output.code, has_change), (code, is_sent), "{output:?}");
     }
 }
@@ -150,7 +149,7 @@ async fn an_end_that_the_dcs_shows(cluster: &Cluster) {
     records::write(cluster, "told/failover", &json!({"leader": "a", "member": "b"})).await;
     let new_leader = async {
         cluster
-            .wait("the request", PATIENCE, || async {
+            .wait("the request", || async {
                 match members.take_requests().as_slice() {
                     [] => Err("nothing".to_owned()),
                     _ => Ok(()),
@@ -169,7 +168,7 @@ async fn a_request_that_no_member_takes(cluster: &Cluster) {
     drop(ScriptedMembers::start(cluster, "gone").await);
     let new_leader = async {
         let request = cluster
-            .wait("the request in the DCS", PATIENCE, || async {
+            .wait("the request in the DCS", || async {
                 records::read(cluster, "gone/failover").await.ok_or_else(|| "nothing".to_owned())
             })
             .await;

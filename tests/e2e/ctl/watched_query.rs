@@ -1,6 +1,6 @@
 //! A query that is repeated while another member becomes the leader.
 
-use crate::{programs, records};
+use super::{programs, records};
 use hathi_test_support::Cluster;
 use hathi_test_support::wait::PATIENCE;
 use serde_json::json;

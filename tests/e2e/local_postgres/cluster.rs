@@ -1,6 +1,6 @@
 //! Clone, follow, promote, rewind and slots, with two servers.
 
-use crate::node::{Node, eventually, physical, stop, within};
+use super::node::{Node, eventually, physical, soon, stop};
 use hathi::ha::model::effects::{CloneMethod, StartMode, StartOutcome, StopMode};
 use hathi::ha::model::observation::{ControlState, ServerStatus};
 use hathi::ha::model::slots::{RowRelease, SlotPlan};
@@ -17,9 +17,9 @@ async fn a_clone_follows_its_source() {
     let beta = Node::new("beta");
     alpha.slot("beta").await;
     beta.pg.clone_from(&alpha.upstream(), CloneMethod::ConfiguredMethods).await.unwrap();
-    assert_eq!(beta.pg.observe(within(2)).await.state, State::CreatingReplica);
+    assert_eq!(beta.pg.observe(soon()).await.state, State::CreatingReplica);
     let started =
-        beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), within(20)).await.unwrap();
+        beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
     assert_eq!(started, StartOutcome::Ready);
     beta.streams().await;
     let seen = beta.observe().await;
@@ -31,20 +31,20 @@ async fn a_clone_follows_its_source() {
     eventually("the row arrives", async || beta.try_sql("SELECT x FROM t").await == Ok("1".into()))
         .await;
     // First there is nothing to change. Then a reload ends the streaming.
-    let change = beta.pg.follow_change(Some(&alpha.upstream()), within(2)).await;
+    let change = beta.pg.follow_change(Some(&alpha.upstream()), soon()).await;
     assert_eq!(change, FollowChange::Nothing);
-    assert_eq!(beta.pg.follow_change(None, within(2)).await, FollowChange::Reload);
-    beta.pg.follow_by_reload(None, within(2)).await.unwrap();
+    assert_eq!(beta.pg.follow_change(None, soon()).await, FollowChange::Reload);
+    beta.pg.follow_by_reload(None, soon()).await.unwrap();
     eventually("the stream ends", async || {
         let seen = beta.observe().await;
         matches!(seen.server, ServerStatus::Standby(standby) if !standby.streaming)
     })
     .await;
-    beta.pg.follow_by_reload(Some(&alpha.upstream()), within(2)).await.unwrap();
+    beta.pg.follow_by_reload(Some(&alpha.upstream()), soon()).await.unwrap();
     beta.streams().await;
     std::fs::remove_file(beta.data().join("standby.signal")).unwrap();
     beta.observe().await;
-    let change = beta.pg.follow_change(Some(&alpha.upstream()), within(2)).await;
+    let change = beta.pg.follow_change(Some(&alpha.upstream()), soon()).await;
     assert_eq!(change, FollowChange::Restart, "PG-218");
 }
 
@@ -71,21 +71,21 @@ async fn promotion_ends_recovery() {
         assert_eq!(beta.sql("SELECT pg_is_in_recovery()").await, "t");
         kill(recovery, Signal::CONT);
     };
-    let (promoted, ()) = tokio::join!(beta.pg.promote(within(10)), meanwhile);
+    let (promoted, ()) = tokio::join!(beta.pg.promote(soon()), meanwhile);
     promoted.unwrap();
     beta.sql("CREATE TABLE t(x int)").await;
     let seen = beta.observe().await;
     assert_eq!(seen.role, Role::Primary);
     assert!(matches!(seen.server, ServerStatus::Primary { timeline: Timeline(2), .. }), "{seen:?}");
     assert!(!beta.data().join("standby.signal").exists());
-    let history = beta.pg.local_history(Timeline(2), within(2)).await.unwrap();
+    let history = beta.pg.local_history(Timeline(2), soon()).await.unwrap();
     assert_eq!(history.len(), 1);
     assert!(history[0].at.is_some() && history[0].timeline == Timeline(1));
-    let source = alpha.pg.source_history(&beta.upstream(), within(5)).await.unwrap();
+    let source = alpha.pg.source_history(&beta.upstream(), soon()).await.unwrap();
     assert_eq!((source.in_recovery, source.timeline), (false, Timeline(2)));
     assert_eq!(source.ends[0].switch_lsn, history[0].switch_lsn);
-    beta.pg.promote(within(10)).await.unwrap();
-    let again = alpha.pg.source_history(&alpha.upstream(), within(5)).await.unwrap();
+    beta.pg.promote(soon()).await.unwrap();
+    let again = alpha.pg.source_history(&alpha.upstream(), soon()).await.unwrap();
     assert_eq!((again.timeline, again.ends.len()), (Timeline(1), 0));
 }
 
@@ -97,27 +97,27 @@ async fn a_diverged_primary_is_rewound() {
     let (alpha, beta) = Node::pair().await;
     alpha.sql("CREATE TABLE common(x int)").await;
     eventually("beta has it", async || beta.try_sql("SELECT * FROM common").await.is_ok()).await;
-    beta.pg.promote(within(10)).await.unwrap();
+    beta.pg.promote(soon()).await.unwrap();
     beta.sql("CREATE TABLE new_way(x int)").await;
-    beta.pg.checkpoint(within(10)).await.unwrap();
+    beta.pg.checkpoint(soon()).await.unwrap();
     alpha.sql("CREATE TABLE old_way(x int)").await;
     alpha.kill_postmaster();
     alpha.exited().await;
-    assert_eq!(alpha.pg.local_end(within(2)).await, None, "not before it is recovered");
+    assert_eq!(alpha.pg.local_end(soon()).await, None, "not before it is recovered");
     alpha.pg.recover_in_single_user_mode().await.unwrap();
     let marks = std::fs::read_dir(alpha.pg.settings().data_dir.join("pg_wal/archive_status"));
     assert_eq!(marks.unwrap().count(), 0, "nothing waits for an archive that does not exist");
-    let control = alpha.pg.control(within(2)).await.unwrap();
+    let control = alpha.pg.control(soon()).await.unwrap();
     assert_eq!(control.state, ControlState::ShutDown);
-    let end = alpha.pg.local_end(within(5)).await.unwrap();
-    let source = alpha.pg.source_history(&beta.upstream(), within(5)).await.unwrap();
+    let end = alpha.pg.local_end(soon()).await.unwrap();
+    let source = alpha.pg.source_history(&beta.upstream(), soon()).await.unwrap();
     assert!(end.was_primary && end.timeline == Timeline(1), "{end:?}");
     assert!(end.lsn >= source.ends[0].switch_lsn, "diverged: {end:?} {source:?}");
     assert!(alpha.observe().await.can_rewind);
     beta.slot("alpha").await;
     beta.sql("SELECT pg_switch_wal()").await;
     alpha.pg.rewind(&beta.upstream()).await.unwrap();
-    let started = alpha.pg.start(StartMode::AsStandby(Some(beta.upstream())), within(8)).await;
+    let started = alpha.pg.start(StartMode::AsStandby(Some(beta.upstream())), soon()).await;
     assert_eq!(started, Ok(StartOutcome::Ready));
     alpha.streams().await;
     let now = alpha.observe().await;
@@ -134,11 +134,11 @@ async fn a_diverged_primary_is_rewound() {
         let text = std::fs::read_to_string(alpha.dir.path().join(file)).unwrap();
         assert!(text.lines().count() == 1 && text.contains(login), "{file}: {text}");
     }
-    let end = alpha.pg.local_end(within(5)).await.unwrap();
+    let end = alpha.pg.local_end(soon()).await.unwrap();
     assert!(!end.was_primary && end.timeline == Timeline(2), "IDENTIFY_SYSTEM: {end:?}");
     // It has its own settings, not those that were copied with the rewind.
     assert_eq!(alpha.sql("SHOW port").await, alpha.pg.settings().port.to_string());
-    let other = alpha.pg.source_history(&alpha.upstream(), within(5)).await.unwrap();
+    let other = alpha.pg.source_history(&alpha.upstream(), soon()).await.unwrap();
     assert!(other.in_recovery);
 }
 
@@ -160,23 +160,23 @@ async fn a_rewind_keeps_tablespaces_and_the_wal_directory() {
         ];
     });
     beta.pg.clone_from(&alpha.upstream(), CloneMethod::ConfiguredMethods).await.unwrap();
-    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), within(30)).await.unwrap();
+    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
     beta.streams().await;
 
     for (old, new, own, rows) in [(&alpha, &beta, "fast", "0,1"), (&beta, &alpha, "quick", "0,1,1")]
     {
-        new.pg.promote(within(30)).await.unwrap();
+        new.pg.promote(soon()).await.unwrap();
         eventually("it takes writes", async || {
             new.try_sql("INSERT INTO t VALUES (1)").await.is_ok()
         })
         .await;
-        new.pg.checkpoint(within(30)).await.unwrap();
+        new.pg.checkpoint(soon()).await.unwrap();
         new.slot(old.name).await;
         old.sql("INSERT INTO t SELECT generate_series(100, 2000)").await;
         stop(old, StopMode::Fast, true, None).await;
         old.exited().await;
         old.pg.rewind(&new.upstream()).await.unwrap();
-        old.pg.start(StartMode::AsStandby(Some(new.upstream())), within(30)).await.unwrap();
+        old.pg.start(StartMode::AsStandby(Some(new.upstream())), soon()).await.unwrap();
         old.streams().await;
         let all = "SELECT string_agg(x::text, ',' ORDER BY x) FROM t";
         eventually("the rows of the new primary", async || {
@@ -197,8 +197,7 @@ async fn a_rewind_keeps_tablespaces_and_the_wal_directory() {
 /// Proves PG-266 for the reason `wal_level_insufficient`: the primary came back without logical decoding.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standbys_slot_is_lost_with_the_primarys_wal_level() {
-    // `scripts/test` names the versions that this machine could not get.
-    let Some(programs) = hathi_test_support::postgresql::find(17) else { return };
+    let programs = hathi_test_support::postgresql::programs(17);
     let (alpha, beta) = (Node::new("alpha"), Node::new("beta"));
     let set_level = |node: &Node, level: &str| {
         node.change(|settings| {
@@ -212,7 +211,7 @@ async fn a_standbys_slot_is_lost_with_the_primarys_wal_level() {
     alpha.pg.post_bootstrap().await.unwrap();
     alpha.slot("beta").await;
     beta.pg.clone_from(&alpha.upstream(), CloneMethod::ConfiguredMethods).await.unwrap();
-    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), within(30)).await.unwrap();
+    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
     beta.streams().await;
     // A standby waits for a snapshot of its primary.
     let snapshots = eventually("the slot", async || {
@@ -227,7 +226,7 @@ async fn a_standbys_slot_is_lost_with_the_primarys_wal_level() {
     stop(&alpha, StopMode::Fast, true, None).await;
     alpha.exited().await;
     set_level(&alpha, "replica");
-    alpha.pg.start(StartMode::AsPrimary, within(30)).await.unwrap();
+    alpha.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     eventually("the agent sees the loss", is_lost).await;
     let reason = beta.sql("SELECT invalidation_reason FROM pg_replication_slots").await;
     assert_eq!(reason, "wal_level_insufficient");
@@ -243,20 +242,20 @@ async fn a_killed_standby_is_rewound() {
     });
     alpha.pg.apply_configuration().await.unwrap();
     eventually("it keeps WAL", async || alpha.sql("SHOW wal_keep_size").await == "64MB").await;
-    beta.pg.promote(within(10)).await.unwrap();
-    beta.pg.checkpoint(within(10)).await.unwrap();
+    beta.pg.promote(soon()).await.unwrap();
+    beta.pg.checkpoint(soon()).await.unwrap();
     beta.slot("alpha").await;
     alpha.sql("CREATE TABLE old_way(x int)").await;
     stop(&alpha, StopMode::Fast, true, None).await;
     alpha.exited().await;
-    alpha.pg.start(StartMode::AsStandby(None), within(20)).await.unwrap();
+    alpha.pg.start(StartMode::AsStandby(None), soon()).await.unwrap();
     alpha.kill_postmaster();
     alpha.exited().await;
     assert!(!alpha.observe().await.alive);
-    let control = alpha.pg.control(within(2)).await.unwrap();
+    let control = alpha.pg.control(soon()).await.unwrap();
     assert_eq!(control.state, ControlState::InArchiveRecovery);
     alpha.pg.rewind(&beta.upstream()).await.unwrap();
-    alpha.pg.start(StartMode::AsStandby(Some(beta.upstream())), within(20)).await.unwrap();
+    alpha.pg.start(StartMode::AsStandby(Some(beta.upstream())), soon()).await.unwrap();
     alpha.streams().await;
     assert!(alpha.try_sql("SELECT * FROM old_way").await.is_err(), "the old way is gone");
 }
@@ -266,8 +265,8 @@ async fn a_killed_standby_is_rewound() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_on_the_timeline_of_its_source_stays_there() {
     let (alpha, beta) = Node::pair().await;
-    beta.pg.promote(within(10)).await.unwrap();
-    beta.pg.checkpoint(within(10)).await.unwrap();
+    beta.pg.promote(soon()).await.unwrap();
+    beta.pg.checkpoint(soon()).await.unwrap();
     beta.slot("alpha").await;
     alpha.sql("CREATE TABLE old_way(x int)").await;
     alpha.kill_postmaster();
@@ -275,7 +274,7 @@ async fn a_standby_on_the_timeline_of_its_source_stays_there() {
     alpha.pg.recover_in_single_user_mode().await.unwrap();
     alpha.pg.rewind(&beta.upstream()).await.unwrap();
     let follows = async |table: &str| {
-        alpha.pg.start(StartMode::AsStandby(Some(beta.upstream())), within(20)).await.unwrap();
+        alpha.pg.start(StartMode::AsStandby(Some(beta.upstream())), soon()).await.unwrap();
         beta.sql(&format!("CREATE TABLE {table}(x int)")).await;
         eventually(table, async || alpha.try_sql(&format!("TABLE {table}")).await.is_ok()).await;
         alpha.kill_postmaster();
@@ -285,16 +284,18 @@ async fn a_standby_on_the_timeline_of_its_source_stays_there() {
 
     // No receiver and no replication connection tell the timeline.
     let login = alpha.pg.settings().replication.clone();
-    alpha.change(|settings| settings.replication = crate::node::login("nobody", "dummy"));
-    alpha.pg.start(StartMode::AsStandby(None), within(20)).await.unwrap();
+    alpha.change(|settings| {
+        settings.replication = crate::local_postgres::node::login("nobody", "dummy")
+    });
+    alpha.pg.start(StartMode::AsStandby(None), soon()).await.unwrap();
     assert_eq!(alpha.sql("SELECT timeline_id FROM pg_control_checkpoint()").await, "1");
-    assert_eq!(alpha.pg.local_end(within(60)).await.unwrap().timeline, Timeline(2));
+    assert_eq!(alpha.pg.local_end(soon()).await.unwrap().timeline, Timeline(2));
     alpha.kill_postmaster();
     alpha.exited().await;
     alpha.change(|settings| settings.replication = login);
 
     alpha.pg.rewind(&beta.upstream()).await.unwrap();
-    assert_eq!(alpha.pg.control(within(60)).await.unwrap().state, ControlState::InArchiveRecovery);
+    assert_eq!(alpha.pg.control(soon()).await.unwrap().state, ControlState::InArchiveRecovery);
     follows("after_the_needless_rewind").await;
 }
 
@@ -312,16 +313,16 @@ async fn slots_follow_the_plan() {
         panic!("a primary")
     };
     let wanted = physical([("beta", Some(lsn)), ("gamma", None)]);
-    node.pg.set_slots(&wanted, within(5)).await.unwrap();
+    node.pg.set_slots(&wanted, soon()).await.unwrap();
     assert_eq!(slot("beta").await.unwrap().restart_lsn, Some(lsn));
     assert!(slot("gamma").await.is_some());
     let unwanted = vec!["gamma".to_owned(), "never".to_owned()];
     let unwanted = SlotPlan { unwanted, ..SlotPlan::default() };
-    node.pg.set_slots(&unwanted, within(5)).await.unwrap();
+    node.pg.set_slots(&unwanted, soon()).await.unwrap();
     assert!(slot("gamma").await.is_none() && slot("beta").await.is_some());
     // An invalid name does not prevent the creation of the valid ones.
     let wanted = physical([("Bad Name", None), ("delta", None)]);
-    let error = node.pg.set_slots(&wanted, within(5)).await.unwrap_err();
+    let error = node.pg.set_slots(&wanted, soon()).await.unwrap_err();
     assert!(error.to_string().contains("42602"), "{error}");
     assert!(slot("delta").await.is_some());
 }
@@ -346,7 +347,7 @@ async fn an_idle_slot_stops_keeping_dead_rows() {
     alpha.sql("CHECKPOINT").await;
     let releases = [("beta".to_owned(), RowRelease::All)].into();
     let plan = SlotPlan { releases, ..SlotPlan::default() };
-    alpha.pg.set_slots(&plan, within(5)).await.unwrap();
+    alpha.pg.set_slots(&plan, soon()).await.unwrap();
     eventually("the slot keeps no rows", async || !slot().await.holds_rows).await;
     eventually("the slot is idle again", async || !slot().await.active).await;
     assert_eq!(
@@ -354,7 +355,7 @@ async fn an_idle_slot_stops_keeping_dead_rows() {
         before.restart_lsn,
         "a new slot would begin at the checkpoint"
     );
-    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), within(30)).await.unwrap();
+    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
     beta.streams().await;
 }
 
@@ -386,7 +387,7 @@ async fn tls_follows_the_configuration() {
     });
     alpha.pg.apply_configuration().await.unwrap();
     stop(&alpha, StopMode::Fast, false, None).await;
-    alpha.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+    alpha.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     let seen = alpha.observe().await;
     assert!(matches!(seen.server, ServerStatus::Primary { .. }), "prefer uses TLS: {seen:?}");
     let asked = async |mode: &str, host: &str| {
@@ -398,7 +399,7 @@ async fn tls_follows_the_configuration() {
         });
         let mut source = alpha.upstream();
         source.conn_url = source.conn_url.replace("127.0.0.1", host);
-        alpha.pg.source_history(&source, within(5)).await
+        alpha.pg.source_history(&source, soon()).await
     };
     assert!(asked("verify-full", "localhost").await.is_ok());
     assert!(asked("verify-full", "127.0.0.1").await.is_err(), "the name is another");
@@ -417,8 +418,8 @@ async fn unix_sockets_are_used_if_configured() {
     });
     beta.pg.apply_configuration().await.unwrap();
     stop(&beta, StopMode::Fast, false, None).await;
-    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), within(20)).await.unwrap();
+    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
     beta.streams().await;
-    let end = beta.pg.local_end(within(5)).await.unwrap();
+    let end = beta.pg.local_end(soon()).await.unwrap();
     assert_eq!((end.timeline, end.was_primary), (Timeline(1), false));
 }

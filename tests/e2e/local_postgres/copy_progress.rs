@@ -1,11 +1,10 @@
 //! The progress of a copy while a program makes it.
 
-use crate::node::Node;
+use super::node::Node;
 use hathi::ha::model::effects::CloneMethod;
 use hathi::ha::ports::Postgres;
 use hathi::postgres::config::ReplicaMethod;
 use hathi_test_support::wait;
-use std::time::Duration;
 
 /// Proves PG-580: an observation tells how much a program has copied and how much the source has, and nothing of a
 /// copy that has failed.
@@ -29,7 +28,7 @@ async fn a_copy_by_any_program_is_measured() {
     let (pg, source) = (beta.pg.clone(), alpha.upstream());
     let copy =
         tokio::spawn(async move { pg.clone_from(&source, CloneMethod::ConfiguredMethods).await });
-    let measured = wait::until("a measured copy", Duration::from_secs(60), || async {
+    let measured = wait::until("a measured copy", || async {
         let progress = beta.observe().await.copy_progress;
         let is_whole = progress.is_some_and(|progress| progress.copied_bytes == 5000);
         progress.filter(|_| is_whole).ok_or_else(|| format!("{progress:?}"))

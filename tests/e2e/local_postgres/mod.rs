@@ -1,7 +1,7 @@
 //! Tests of the port to PostgreSQL on a real PostgreSQL: the result of every operation is checked.
 //!
-//! PostgreSQL refuses to run as root. If this test program is started as root, it becomes the OS user
-//! `postgres` before its first test does anything.
+//! PostgreSQL refuses to run as root. Each test is a process of its own, which becomes the OS user `postgres` if
+//! it is started as root.
 
 mod cluster;
 mod copy_progress;

@@ -1,6 +1,6 @@
 //! The monitoring query against the same facts from SQL.
 
-use crate::node::{Node, eventually, within};
+use super::node::{Node, eventually, soon};
 use hathi::ha::model::observation::{ServerStatus, StandbyStatus, SynchronousCommit};
 use hathi::ha::ports::Postgres;
 use hathi_dcs::{Lsn, Timeline};
@@ -76,13 +76,13 @@ async fn an_observation_is_what_sql_says() {
     beta.sql("SELECT pg_wal_replay_resume()").await;
 
     // Without an upstream it reads the archive, if it has one.
-    beta.pg.follow_by_reload(None, within(5)).await.unwrap();
+    beta.pg.follow_by_reload(None, soon()).await.unwrap();
     eventually("the stream ends", async || !standby(&beta).await.streaming).await;
     assert!(!standby(&beta).await.from_archive);
     beta.change(|settings| {
         settings.recovery_conf.insert("restore_command".into(), "false".into());
     });
-    beta.pg.follow_by_reload(None, within(5)).await.unwrap();
+    beta.pg.follow_by_reload(None, soon()).await.unwrap();
     eventually("it reads the archive", async || standby(&beta).await.from_archive).await;
     let seen = standby(&beta).await;
     assert!(seen.received.is_some_and(|lsn| lsn >= received), "{seen:?}");

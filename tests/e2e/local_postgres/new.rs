@@ -1,6 +1,6 @@
 //! Creation and removal of data directories.
 
-use crate::node::{Node, bin_dir, eventually, stop, within};
+use super::node::{Node, bin_dir, eventually, soon, stop};
 use hathi::ha::model::effects::{CloneMethod, PgError, StartMode, StopMode};
 use hathi::ha::model::observation::{ControlState, DataDirContent, ServerStatus};
 use hathi::ha::ports::Postgres;
@@ -70,7 +70,7 @@ async fn a_new_cluster_has_its_users_and_files() {
         assert_eq!(std::fs::read(at).unwrap(), copy, "{file}");
     }
     // The built-in reader and pg_controldata agree. (PG-467)
-    let control = node.pg.control(within(2)).await.unwrap();
+    let control = node.pg.control(soon()).await.unwrap();
     assert_eq!(control.state, ControlState::InProduction);
     let tool = node.tool("pg_controldata", &[&node.data().display().to_string()]);
     assert!(tool.contains(control.system_id.as_ref().unwrap().as_str()), "{tool}");
@@ -274,6 +274,6 @@ async fn the_configuration_may_live_elsewhere() {
     beta.pg.clone_from(&node.upstream(), CloneMethod::ConfiguredMethods).await.unwrap();
     let copied = std::fs::read_to_string(beta.data().join("postgresql.base.conf")).unwrap();
     assert_eq!(copied, base);
-    beta.pg.start(StartMode::AsStandby(Some(node.upstream())), within(20)).await.unwrap();
+    beta.pg.start(StartMode::AsStandby(Some(node.upstream())), soon()).await.unwrap();
     beta.streams().await;
 }

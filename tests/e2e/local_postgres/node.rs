@@ -13,12 +13,12 @@ use hathi::postgres::process::{ProcessId, children, kill, orphans};
 use hathi::postgres::{LocalPostgres, PostmasterHooks, Settings};
 use hathi_dcs::{Deadline, Lsn, MemberName, Role, State};
 use hathi_test_support::ports::free_port;
-use hathi_test_support::wait::PATIENCE;
+use hathi_test_support::wait::{self, PATIENCE};
 use rustix::process::Signal;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tempfile::TempDir;
 
 /// A plan with these physical slots, and without slots to drop.
@@ -27,9 +27,9 @@ pub fn physical<const N: usize>(slots: [(&str, Option<Lsn>); N]) -> SlotPlan {
     SlotPlan { physical, ..SlotPlan::default() }
 }
 
-/// The deadline of an operation that should succeed: `seconds`, or one minute for a slow machine.
-pub fn within(seconds: u64) -> Deadline {
-    Deadline::in_ms(seconds.max(60) * 1000)
+/// The deadline of an operation that should succeed.
+pub fn soon() -> Deadline {
+    Deadline::in_ms(60_000)
 }
 
 /// Waits until `fact` is true.
@@ -37,7 +37,7 @@ pub async fn eventually(what: &str, mut fact: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
     while !fact().await {
         assert!(began.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        wait::pause(began).await;
     }
 }
 
@@ -63,13 +63,7 @@ fn leave_root() {
 }
 
 pub fn bin_dir() -> PathBuf {
-    let debian = Path::new("/usr/lib/postgresql");
-    let mut found: Vec<_> = std::fs::read_dir(debian)
-        .map(|entries| entries.flatten().map(|entry| entry.path().join("bin")).collect())
-        .unwrap_or_default();
-    found.retain(|path: &PathBuf| path.join("initdb").exists());
-    found.sort();
-    found.pop().expect("no PostgreSQL in /usr/lib/postgresql")
+    hathi_test_support::yaml::bin_dir().into()
 }
 
 pub struct Node {
@@ -120,18 +114,17 @@ impl Node {
         Self::with(self.name, self.dir.clone(), self.pg.settings())
     }
 
-    /// A running primary. Its data directory is a copy of one that was bootstrapped once.
+    /// A running primary, whose data directory an earlier agent has bootstrapped.
     pub async fn primary(name: &'static str) -> Self {
-        let node = Self::new(name);
-        let template = template().await;
-        let status = std::process::Command::new("cp")
-            .arg("-a")
-            .arg(template.join("."))
-            .arg(node.data())
-            .status()
-            .unwrap();
-        assert!(status.success());
-        node.pg.start(StartMode::AsPrimary, within(30)).await.unwrap();
+        let first = Self::new(name);
+        first.pg.bootstrap().await.unwrap();
+        first.pg.post_bootstrap().await.unwrap();
+        let seen = first.observe().await;
+        assert_eq!((seen.state, seen.role), (State::Running, Role::Primary));
+        let steps = stop(&first, StopMode::Fast, false, None).await;
+        assert_eq!(steps.last(), Some(&StopProgress::Stopped), "{steps:?}");
+        let node = first.another_agent();
+        node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
         node
     }
 
@@ -141,7 +134,7 @@ impl Node {
         let beta = Self::new("beta");
         alpha.slot("beta").await;
         beta.pg.clone_from(&alpha.upstream(), CloneMethod::ConfiguredMethods).await.unwrap();
-        beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), within(30)).await.unwrap();
+        beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
         beta.streams().await;
         (alpha, beta)
     }
@@ -174,12 +167,12 @@ impl Node {
     }
 
     pub async fn observe(&self) -> Observation {
-        self.pg.observe(within(5)).await
+        self.pg.observe(soon()).await
     }
 
     pub async fn slot(&self, name: &str) {
         let wanted = physical([(name, None)]);
-        self.pg.set_slots(&wanted, within(5)).await.unwrap();
+        self.pg.set_slots(&wanted, soon()).await.unwrap();
     }
 
     pub async fn streams(&self) {
@@ -302,47 +295,6 @@ fn settings(name: &str, dir: &Path, port: u16) -> Settings {
     ];
     settings.bootstrap.initdb = vec![("data-checksums".into(), None), ("no-sync".into(), None)];
     settings
-}
-
-/// A bootstrapped and cleanly stopped data directory, made once in each process.
-async fn template() -> &'static Path {
-    static TEMPLATE: tokio::sync::OnceCell<PathBuf> = tokio::sync::OnceCell::const_new();
-    let made = TEMPLATE.get_or_init(|| async {
-        let node = Node::new("alpha");
-        node.pg.bootstrap().await.unwrap();
-        node.pg.post_bootstrap().await.unwrap();
-        let seen = node.observe().await;
-        assert_eq!((seen.state, seen.role), (State::Running, Role::Primary));
-        let steps = node.pg.stop(StopRequest {
-            mode: StopMode::Fast,
-            checkpoint: false,
-            prepared: false,
-            immediate_at: None,
-            wait_for: WalReceivers::All,
-        });
-        let steps: Vec<_> = futures::StreamExt::collect(steps).await;
-        assert_eq!(steps.last(), Some(&StopProgress::Stopped), "{steps:?}");
-        keep(node)
-    });
-    made.await
-}
-
-/// Keeps the directory until the process ends, because statics are never dropped.
-fn keep(node: Node) -> PathBuf {
-    static KEPT_TEMPLATE: OnceLock<PathBuf> = OnceLock::new();
-    extern "C" fn remove() {
-        if let Some(path) = KEPT_TEMPLATE.get() {
-            let _ = std::fs::remove_dir_all(path);
-        }
-    }
-    let data = node.data();
-    let path = KEPT_TEMPLATE.get_or_init(|| node.dir.path().to_owned());
-    // SAFETY: `remove` takes no arguments, touches only the static above, and does not unwind.
-    unsafe { libc::atexit(remove) };
-    // From here on `remove` owns the directory.
-    assert_eq!(path, node.dir.path());
-    std::mem::forget(node);
-    data
 }
 
 /// Stops the server and returns the steps.

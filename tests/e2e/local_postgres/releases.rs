@@ -1,6 +1,6 @@
 //! Differences between the releases of PostgreSQL, tested with each of them.
 
-use crate::node::{Node, eventually, stop, within};
+use super::node::{Node, eventually, soon, stop};
 use hathi::ha::model::effects::{CloneMethod, StartMode, StopMode, StopProgress};
 use hathi::ha::model::observation::ControlState;
 use hathi::ha::ports::Postgres;
@@ -19,9 +19,7 @@ macro_rules! on_each_release {
     ($($name:ident = $major:literal),* $(,)?) => {
         $(#[tokio::test(flavor = "multi_thread")]
         async fn $name() {
-            if let Some(programs) = postgresql::find($major) {
-                one_release($major, &programs).await;
-            }
+            one_release($major, &postgresql::programs($major)).await;
         })*
     };
 }
@@ -98,7 +96,7 @@ async fn one_release(major: u32, programs: &Path) {
     add(&beta.data().join("postgresql.base.conf"), "newer_one = 1\nwork_mem = '5MB'\n");
     let auto_conf = beta.data().join("postgresql.auto.conf");
     add(&auto_conf, "newer_two = 'x'\nmaintenance_work_mem = '6MB'\n");
-    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), within(30)).await.unwrap();
+    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
     beta.streams().await;
     assert_eq!(beta.sql("SHOW max_connections").await, "30", "PG-190 on {major}");
     assert_eq!(beta.sql("SHOW work_mem").await, "5MB");
@@ -124,11 +122,11 @@ async fn one_release(major: u32, programs: &Path) {
     // The release after the last known one has a version number of its own.
     bytes[8..12].copy_from_slice(&4200_u32.to_ne_bytes());
     std::fs::write(&file, &bytes).unwrap();
-    let unknown = alpha.pg.control(within(10)).await.unwrap();
+    let unknown = alpha.pg.control(soon()).await.unwrap();
     assert_eq!(unknown.state, ControlState::ShutDown);
     assert_eq!(Some(unknown.system_id), tool.ok().map(|control| control.system_id));
 
-    beta.pg.promote(within(30)).await.unwrap();
+    beta.pg.promote(soon()).await.unwrap();
     eventually("it takes writes", async || beta.try_sql("CREATE TABLE t()").await.is_ok()).await;
 }
 
@@ -144,8 +142,8 @@ async fn limits_of_clients_spare_the_agent(alpha: &Node, major: u32) {
         format!("SELECT coalesce(string_agg(name, ' '), '') {limits} AND setting <> '0'");
     assert_eq!(alpha.sql(&in_force).await, names, "a client on {major}");
     let target = ConnectTarget::local(&alpha.pg.settings(), 0);
-    let session = Session::open(&target, within(60)).await.unwrap();
-    let row = session.row(&in_force, within(60)).await.unwrap();
+    let session = Session::open(&target, soon()).await.unwrap();
+    let row = session.row(&in_force, soon()).await.unwrap();
     assert_eq!(row.get(0), Some(""), "the agent on {major}");
     alpha.sql("ALTER DATABASE postgres RESET ALL").await;
 }

@@ -1,6 +1,6 @@
 //! Backups that become clusters, and copies into directories that are not empty.
 
-use crate::node::{Node, bin_dir, eventually, login, stop, within};
+use super::node::{Node, bin_dir, eventually, login, soon, stop};
 use hathi::ha::model::effects::{CloneMethod, StartMode, StopMode};
 use hathi::ha::model::observation::{DataDirContent, ServerStatus};
 use hathi::ha::ports::Postgres;
@@ -21,7 +21,7 @@ async fn far_server() -> (Node, PathBuf, PathBuf) {
                 settings.parameters.insert((*name).into(), value.clone());
             }
         });
-        far.pg.start(StartMode::AsPrimary, within(30)).await.unwrap();
+        far.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     };
     let command = format!("cp %p {}/%f", archive.display());
     restart(&[("archive_mode", "on".into()), ("archive_command", command)]).await;
@@ -160,7 +160,7 @@ async fn users_that_a_backup_locks_out_are_let_in() {
     let beta = Node::new("beta");
     node.slot("beta").await;
     beta.pg.clone_from(&node.upstream(), CloneMethod::ConfiguredMethods).await.unwrap();
-    beta.pg.start(StartMode::AsStandby(Some(node.upstream())), within(20)).await.unwrap();
+    beta.pg.start(StartMode::AsStandby(Some(node.upstream())), soon()).await.unwrap();
     beta.streams().await;
 }
 

@@ -1,6 +1,6 @@
 //! A rewind that is cut short, with each release of PostgreSQL.
 
-use crate::node::{Node, eventually, stop, within};
+use super::node::{Node, eventually, soon, stop};
 use hathi::ha::model::effects::{CloneMethod, StartMode, StopMode};
 use hathi::ha::model::observation::UnfinishedRewind;
 use hathi::ha::ports::Postgres;
@@ -13,9 +13,7 @@ macro_rules! on_each_release {
     ($($name:ident = $major:literal),* $(,)?) => {
         $(#[tokio::test(flavor = "multi_thread")]
         async fn $name() {
-            if let Some(programs) = postgresql::find($major) {
-                a_rewind_is_cut_short($major, &programs).await;
-            }
+            a_rewind_is_cut_short($major, &postgresql::programs($major)).await;
         })*
     };
 }
@@ -51,11 +49,11 @@ async fn a_rewind_is_cut_short(major: u32, programs: &Path) {
     alpha.pg.post_bootstrap().await.unwrap();
     alpha.slot("beta").await;
     beta.pg.clone_from(&alpha.upstream(), CloneMethod::ConfiguredMethods).await.unwrap();
-    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), within(30)).await.unwrap();
+    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
     beta.streams().await;
-    beta.pg.promote(within(30)).await.unwrap();
+    beta.pg.promote(soon()).await.unwrap();
     eventually("it takes writes", async || beta.try_sql("CREATE TABLE t()").await.is_ok()).await;
-    beta.pg.checkpoint(within(30)).await.unwrap();
+    beta.pg.checkpoint(soon()).await.unwrap();
     beta.slot("alpha").await;
     alpha.sql("CREATE TABLE old_way AS SELECT generate_series(1, 1000)").await;
     stop(&alpha, StopMode::Fast, true, None).await;
@@ -80,7 +78,7 @@ async fn a_rewind_is_cut_short(major: u32, programs: &Path) {
     let next = alpha.another_agent();
     for agent in [&alpha, &next] {
         for how in [StartMode::AsPrimary, StartMode::AsStandby(Some(beta.upstream()))] {
-            let refused = agent.pg.start(how, within(30)).await.unwrap_err().to_string();
+            let refused = agent.pg.start(how, soon()).await.unwrap_err().to_string();
             assert!(refused.contains("a rewind to beta did not finish"), "{refused}");
         }
         let refused = agent.pg.recover_in_single_user_mode().await.unwrap_err().to_string();
@@ -95,7 +93,7 @@ async fn a_rewind_is_cut_short(major: u32, programs: &Path) {
     next.pg.remove_data_dir().await.unwrap();
     next.pg.clone_from(&beta.upstream(), CloneMethod::ConfiguredMethods).await.unwrap();
     assert_eq!(next.observe().await.unfinished_rewind, None);
-    next.pg.start(StartMode::AsStandby(Some(beta.upstream())), within(30)).await.unwrap();
+    next.pg.start(StartMode::AsStandby(Some(beta.upstream())), soon()).await.unwrap();
     next.streams().await;
     assert!(next.try_sql("SELECT * FROM old_way").await.is_err(), "the old way is gone");
 }

@@ -1,6 +1,6 @@
 //! Settings of single roles, and changed passwords.
 
-use crate::node::{Node, eventually, login, stop, within};
+use super::node::{Node, eventually, login, soon, stop};
 use hathi::config::{RoleSettings, ServerRole};
 use hathi::ha::model::effects::{StartMode, StopMode};
 use hathi::ha::ports::Postgres;
@@ -31,7 +31,7 @@ async fn a_server_has_the_settings_of_its_role() {
 
     stop(&alpha, StopMode::Fast, true, None).await;
     let server = beta.postmaster_pid();
-    beta.pg.promote(within(10)).await.unwrap();
+    beta.pg.promote(soon()).await.unwrap();
     eventually("the primary's value", async || beta.sql("SHOW work_mem").await == "9MB").await;
     eventually("the primary's lines", async || {
         beta.sql("SELECT count(*) FROM pg_hba_file_rules").await == "4"
@@ -53,7 +53,7 @@ async fn a_server_has_the_settings_of_its_role() {
     .await;
 
     beta.slot("alpha").await;
-    alpha.pg.start(StartMode::AsStandby(Some(beta.upstream())), within(20)).await.unwrap();
+    alpha.pg.start(StartMode::AsStandby(Some(beta.upstream())), soon()).await.unwrap();
     assert_eq!(alpha.sql("SHOW work_mem").await, "3MB");
     assert_eq!(alpha.sql("SHOW shared_buffers").await, "4MB");
     alpha.streams().await;
@@ -82,10 +82,10 @@ async fn passwords_change_without_a_refused_login() {
 
     beta.change(change);
     assert_eq!((awaited(&alpha), awaited(&beta)), (0, 3));
-    beta.pg.check_passwords(within(10)).await;
+    beta.pg.check_passwords(soon()).await;
     assert_eq!(awaited(&beta), 3, "the old ones are in force");
     stop(&beta, StopMode::Fast, false, None).await;
-    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), within(20)).await.unwrap();
+    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
     beta.streams().await;
     assert!(passfile().contains("dummy-repl"));
 
@@ -93,10 +93,10 @@ async fn passwords_change_without_a_refused_login() {
     let before = receiver();
     alpha.change(change);
     let users = alpha.pg.awaited_passwords().borrow().clone();
-    alpha.pg.change_passwords(&users, within(10)).await.unwrap();
+    alpha.pg.change_passwords(&users, soon()).await.unwrap();
     assert_eq!(awaited(&alpha), 0);
     eventually("the standby has replayed the change", async || {
-        beta.pg.check_passwords(within(10)).await;
+        beta.pg.check_passwords(soon()).await;
         awaited(&beta) == 0
     })
     .await;
@@ -112,6 +112,6 @@ async fn passwords_change_without_a_refused_login() {
         assert!(!log.contains("dummy-new"), "a password in the log");
     }
     stop(&beta, StopMode::Fast, false, None).await;
-    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), within(20)).await.unwrap();
+    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
     eventually("it streams again", async || !receiver().is_empty()).await;
 }

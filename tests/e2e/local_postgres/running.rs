@@ -1,6 +1,6 @@
 //! Start, stop, crash, adoption and freezing of a server.
 
-use crate::node::{Node, eventually, stop, within};
+use super::node::{Node, eventually, soon, stop};
 use hathi::ha::model::effects::{
     CloneMethod, PgError, StartMode, StartOutcome, StopMode, StopProgress,
 };
@@ -8,6 +8,7 @@ use hathi::ha::model::observation::{ControlState, ServerStatus};
 use hathi::ha::model::upstream::FollowChange;
 use hathi::ha::ports::Postgres;
 use hathi_dcs::{Deadline, Role, State};
+use hathi_test_support::stall;
 use std::time::{Duration, Instant};
 
 /// How long the observation of a frozen server may take. A slow machine needs a part of it to find the postmaster.
@@ -45,16 +46,16 @@ async fn a_fast_stop_reports_its_steps() {
     assert!(client.is_closed());
     let seen = node.observe().await;
     assert_eq!((seen.alive, seen.state, seen.server), (false, State::Stopped, ServerStatus::Down));
-    let control = node.pg.control(within(2)).await.unwrap();
+    let control = node.pg.control(soon()).await.unwrap();
     assert_eq!(control.state, ControlState::ShutDown);
     let StopProgress::ShutDown { checkpoint, .. } = steps[1] else { unreachable!() };
     assert_eq!(checkpoint, control.checkpoint);
-    let end = node.pg.local_end(within(5)).await.unwrap();
+    let end = node.pg.local_end(soon()).await.unwrap();
     assert!(end.was_primary && end.checkpoint_end.is_some_and(|end| end > checkpoint), "{end:?}");
     assert_eq!(stop(&node, StopMode::Fast, true, None).await, [StopProgress::Stopped], "twice");
     assert_eq!(requested_checkpoints(), 1);
     let began = Instant::now();
-    node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+    node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     println!("start took {:?}", began.elapsed());
     stop(&node, StopMode::Fast, false, None).await;
     assert_eq!(requested_checkpoints(), 1, "none was wanted");
@@ -69,7 +70,7 @@ async fn with_an_archive_the_switch_is_announced() {
         settings.parameters.insert("archive_mode".into(), "on".into());
         settings.parameters.insert("archive_command".into(), "true".into());
     });
-    node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+    node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     node.sql("CREATE TABLE t(x int)").await;
     let steps = stop(&node, StopMode::Fast, false, None).await;
     assert!(
@@ -85,14 +86,14 @@ async fn a_stop_that_hangs_is_escalated() {
     let node = Node::primary("alpha").await;
     let steps = stop(&node, StopMode::Immediate, false, None).await;
     assert_eq!(steps, [StopProgress::SafePoint, StopProgress::Stopped]);
-    let control = node.pg.control(within(2)).await.unwrap();
+    let control = node.pg.control(soon()).await.unwrap();
     assert_eq!(control.state, ControlState::InProduction);
-    node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+    node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     node.freeze();
     let steps = stop(&node, StopMode::Fast, true, Some(200)).await;
     assert_eq!(steps.last(), Some(&StopProgress::Stopped), "{steps:?}");
     assert_eq!(node.server_processes(), 0);
-    node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+    node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     node.sql("SELECT 1").await;
 }
 
@@ -106,13 +107,13 @@ async fn a_killed_postmaster_is_noticed_and_started_again() {
     println!("exit noticed after {:?}", began.elapsed());
     let seen = beta.observe().await;
     assert_eq!((seen.alive, seen.state, seen.server), (false, State::Crashed, ServerStatus::Down));
-    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), within(20)).await.unwrap();
+    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
     beta.streams().await;
     println!("streams again after {:?}", began.elapsed());
     alpha.kill_postmaster();
     alpha.exited().await;
     assert_eq!(alpha.observe().await.state, State::Crashed);
-    alpha.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+    alpha.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     alpha.sql("CREATE TABLE t(x int)").await;
     assert_eq!(alpha.observe().await.state, State::Running);
 }
@@ -130,7 +131,7 @@ async fn a_running_server_is_adopted() {
     });
     let pid = node.postmaster_pid();
     let second = node.another_agent();
-    let seen = second.pg.observe(within(5)).await;
+    let seen = second.pg.observe(soon()).await;
     assert_eq!((seen.state, seen.role, seen.alive), (State::Running, Role::Primary, true));
     assert!(matches!(seen.server, ServerStatus::Primary { .. }), "{seen:?}");
     eventually("on_start is told", async || {
@@ -140,7 +141,7 @@ async fn a_running_server_is_adopted() {
     assert_eq!(node.postmaster_pid(), pid, "not restarted");
     node.kill_postmaster();
     second.exited().await;
-    assert!(!second.pg.observe(within(5)).await.alive);
+    assert!(!second.pg.observe(soon()).await.alive);
 }
 
 /// Proves HA-025, PG-311, PG-451 (an observation) and the guarantee of the port: a frozen server costs the deadline, never more.
@@ -149,10 +150,13 @@ async fn observing_a_frozen_server_keeps_the_deadline() {
     let node = Node::primary("alpha").await;
     node.observe().await;
     node.freeze_backends();
+    stall::observe();
     let began = Instant::now();
     let seen = node.pg.observe(Deadline::in_ms(FROZEN_LIMIT_MS)).await;
-    // The rest is for the machine: a wait of its own for the server would be longer.
-    assert!(began.elapsed() < Duration::from_millis(2 * FROZEN_LIMIT_MS), "{:?}", began.elapsed());
+    // A wait of its own for the server would be longer.
+    let limit =
+        Duration::from_millis(2 * FROZEN_LIMIT_MS) + stall::allowance(began, Instant::now());
+    assert!(began.elapsed() < limit, "{:?}", began.elapsed());
     assert!(matches!(seen.server, ServerStatus::Unresponsive(_)), "{seen:?}");
     assert!(seen.alive && seen.is_primary, "HA-017: what it was");
     node.freeze();
@@ -188,12 +192,12 @@ async fn a_failed_start_reports_the_reason() {
     let text = std::fs::read_to_string(&base).unwrap();
     std::fs::write(&base, text + "shared_preload_libraries = 'no_such_library'\n").unwrap();
     // A start that is still under way at its deadline is no error.
-    let error = node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap_err();
+    let error = node.pg.start(StartMode::AsPrimary, soon()).await.unwrap_err();
     assert!(error.to_string().contains("no_such_library"), "{error}");
     let seen = node.observe().await;
     assert_eq!((seen.alive, seen.state), (false, State::StartFailed));
     node.change(|settings| settings.bin_dir = Some("/no/such/place".into()));
-    let error = node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap_err();
+    let error = node.pg.start(StartMode::AsPrimary, soon()).await.unwrap_err();
     assert!(error.to_string().contains("/no/such/place/postgres"), "{error}");
 }
 
@@ -212,12 +216,12 @@ async fn stale_pid_files_of_other_processes_are_ignored() {
         format!("{}\n{rest}", other.id())
     };
     std::fs::write(&sockets, of_other(&socket_lock)).unwrap();
-    let started = node.pg.start(StartMode::AsPrimary, within(20)).await;
+    let started = node.pg.start(StartMode::AsPrimary, soon()).await;
     assert!(started.is_ok(), "the socket's lock: {started:?}");
     stop(&node, StopMode::Fast, false, None).await;
     std::fs::write(&pid_file, of_other(&lock)).unwrap();
     assert!(!node.observe().await.alive, "another process is not our postmaster");
-    let started = node.pg.start(StartMode::AsPrimary, within(20)).await;
+    let started = node.pg.start(StartMode::AsPrimary, soon()).await;
     other.kill().unwrap();
     other.wait().unwrap();
     assert!(started.is_ok(), "postmaster.pid: {started:?}");
@@ -260,11 +264,11 @@ async fn an_adopted_standby_keeps_its_upstream() {
     let file = beta.data().join("postgresql.conf");
     let before = std::fs::read_to_string(&file).unwrap();
     let second = beta.another_agent();
-    let seen = second.pg.observe(within(5)).await;
+    let seen = second.pg.observe(soon()).await;
     assert_eq!((seen.state, seen.role), (State::Running, Role::Replica));
     second.pg.apply_configuration().await.unwrap();
     assert_eq!(std::fs::read_to_string(&file).unwrap(), before);
-    let change = second.pg.follow_change(Some(&alpha.upstream()), within(5)).await;
+    let change = second.pg.follow_change(Some(&alpha.upstream()), soon()).await;
     assert_eq!(change, FollowChange::Nothing);
     let pids = second.held.lock().unwrap().iter().map(|id| id.unwrap().pid).collect::<Vec<_>>();
     assert_eq!(pids, [beta.postmaster_pid()], "the guard is told at once");
@@ -289,7 +293,7 @@ async fn a_long_start_is_reported_as_starting() {
     assert_eq!((seen.state, seen.server), (State::Starting, ServerStatus::Starting));
     assert!(seen.alive && !seen.is_primary);
     let pg = beta.pg.clone();
-    let waiting = tokio::spawn(async move { pg.start(how, within(60)).await });
+    let waiting = tokio::spawn(async move { pg.start(how, soon()).await });
     tokio::task::yield_now().await;
     beta.pg.cancel();
     assert_eq!(waiting.await.unwrap(), Err(PgError::Cancelled));
@@ -306,11 +310,11 @@ async fn a_long_start_is_reported_as_starting() {
 async fn a_standby_forgets_its_synchronous_standbys() {
     let node = Node::primary("alpha").await;
     node.change(|settings| settings.synchronous = true);
-    node.pg.set_sync_names(Some("beta"), within(10)).await.unwrap();
+    node.pg.set_sync_names(Some("beta"), soon()).await.unwrap();
     assert_eq!(node.sql("SHOW synchronous_standby_names").await, "beta");
     stop(&node, StopMode::Fast, false, None).await;
-    node.pg.start(StartMode::AsStandby(None), within(20)).await.unwrap();
-    node.pg.promote(within(20)).await.unwrap();
+    node.pg.start(StartMode::AsStandby(None), soon()).await.unwrap();
+    node.pg.promote(soon()).await.unwrap();
     assert_eq!(node.sql("SHOW synchronous_standby_names").await, "");
     node.sql("CREATE TABLE waits_for_nobody(x int)").await;
 }
@@ -319,7 +323,7 @@ async fn a_standby_forgets_its_synchronous_standbys() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_oldest_wal_and_the_time_of_a_stop_are_reported() {
     let (alpha, beta) = Node::pair().await;
-    let told = beta.pg.source_history(&alpha.upstream(), within(10)).await.unwrap();
+    let told = beta.pg.source_history(&alpha.upstream(), soon()).await.unwrap();
     let oldest = told.oldest.expect("who may rewind may list the directory");
     let name = alpha.sql("SELECT min(substr(name, 9)) FROM pg_ls_waldir()").await;
     let begins = u64::from_str_radix(&name[..8], 16).unwrap() << 32;
@@ -361,7 +365,7 @@ async fn a_promotion_ends_sessions_that_delay_the_replay() {
     .await;
     stop(&alpha, StopMode::Fast, false, None).await;
     let began = Instant::now();
-    beta.pg.promote(within(30)).await.unwrap();
+    beta.pg.promote(soon()).await.unwrap();
     println!("promotion took {:?}", began.elapsed());
     assert_eq!(beta.sql("SELECT x FROM last").await, "7");
     assert!(report.is_closed() && reader.is_closed());

@@ -1,6 +1,6 @@
 //! Changed settings, and the callbacks that report changes.
 
-use crate::node::{Node, eventually, stop, within};
+use super::node::{Node, eventually, soon, stop};
 use hathi::ha::model::effects::{CloneMethod, StartMode, StopMode};
 use hathi::ha::model::observation::ServerStatus;
 use hathi::ha::ports::Postgres;
@@ -48,7 +48,7 @@ async fn changed_settings_are_reloaded_or_pending() {
     let change = &pending["max_files_per_process"];
     assert_eq!((&*change.old_value, &*change.new_value), ("1000", "900"));
     stop(&node, StopMode::Fast, false, None).await;
-    node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+    node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     assert_eq!(node.sql("SHOW max_connections").await, "40");
     assert!(node.observe().await.pending_restart.is_empty());
     let file = |name: &str| std::fs::read_to_string(node.data().join(name)).unwrap();
@@ -89,7 +89,7 @@ async fn a_standby_does_not_start_below_its_primary() {
         settings.use_slots = false;
     });
     beta.pg.clone_from(&alpha.upstream(), CloneMethod::ConfiguredMethods).await.unwrap();
-    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), within(20)).await.unwrap();
+    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
     assert_eq!(beta.sql("SHOW max_connections").await, "30");
     let pending = beta.observe().await.pending_restart;
     let change = &pending["max_connections"];
@@ -126,16 +126,16 @@ async fn callbacks_report_a_switchover() {
     stop(&alpha, StopMode::Fast, true, None).await;
     assert_eq!(alpha.observe().await.state, State::Stopped);
     beta.pg.pre_promote().await.unwrap();
-    beta.pg.promote(within(10)).await.unwrap();
+    beta.pg.promote(soon()).await.unwrap();
     heard(&beta, &["pre_promote", "on_role_change primary test"]).await;
     beta.slot("alpha").await;
-    alpha.pg.start(StartMode::AsStandby(Some(beta.upstream())), within(20)).await.unwrap();
+    alpha.pg.start(StartMode::AsStandby(Some(beta.upstream())), soon()).await.unwrap();
     alpha.streams().await;
     heard(&alpha, &["before_stop", "on_stop demoted test", "on_role_change replica test"]).await;
     alpha.pg.set_state(State::Restarting);
     stop(&alpha, StopMode::Fast, true, None).await;
     assert_eq!(alpha.observe().await.state, State::Restarting);
-    alpha.pg.start(StartMode::AsStandby(Some(beta.upstream())), within(20)).await.unwrap();
+    alpha.pg.start(StartMode::AsStandby(Some(beta.upstream())), soon()).await.unwrap();
     let lines = [
         "before_stop",
         "on_stop demoted test",
@@ -152,7 +152,7 @@ async fn callbacks_report_a_switchover() {
     for node in [&alpha, &beta] {
         std::fs::remove_file(node.dir.path().join("told")).unwrap();
     }
-    alpha.pg.follow_by_reload(None, within(5)).await.unwrap();
+    alpha.pg.follow_by_reload(None, soon()).await.unwrap();
     heard_a_reload(&alpha, "on_reload replica test").await;
     beta.change(|settings| {
         settings.parameters.insert("work_mem".into(), "5MB".into());
@@ -160,7 +160,7 @@ async fn callbacks_report_a_switchover() {
     });
     beta.pg.apply_configuration().await.unwrap();
     heard_a_reload(&beta, "on_reload primary test").await;
-    beta.pg.set_sync_names(Some("gamma"), within(10)).await.unwrap();
+    beta.pg.set_sync_names(Some("gamma"), soon()).await.unwrap();
     heard_a_reload(&beta, "on_reload primary test").await;
     beta.change(|settings| settings.pre_promote = Some("false".into()));
     assert!(beta.pg.pre_promote().await.is_err(), "PG-081");
@@ -180,9 +180,9 @@ async fn a_paused_replay_is_resumed_only_if_it_is_stuck() {
         settings.parameters.insert("max_connections".into(), "35".into());
     });
     stop(&alpha, StopMode::Fast, true, None).await;
-    alpha.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+    alpha.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     eventually("the standby ends", async || !beta.observe().await.alive).await;
-    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), within(20)).await.unwrap();
+    beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
     beta.streams().await;
     assert_eq!(beta.sql("SHOW max_connections").await, "35");
 }
@@ -208,7 +208,7 @@ async fn a_wrong_access_line_puts_the_last_file_back() {
     node.pg.apply_configuration().await.unwrap();
     assert_eq!(file("pg_hba.conf"), good);
     stop(&node, StopMode::Fast, false, None).await;
-    node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+    node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     node.change(|settings| {
         settings.pg_hba.insert(0, "host all app 192.168.0.0/16 reject".into());
     });
@@ -228,7 +228,7 @@ async fn a_configuration_that_prevents_a_start_is_held_back() {
     let restart = async |node: &Node| {
         node.pg.set_state(State::Restarting);
         stop(node, StopMode::Fast, false, None).await;
-        node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap()
+        node.pg.start(StartMode::AsPrimary, soon()).await.unwrap()
     };
     node.change(|settings| {
         settings.parameters.insert("work_mem".into(), "6MB".into());
@@ -241,7 +241,7 @@ async fn a_configuration_that_prevents_a_start_is_held_back() {
     };
     stop(&node, StopMode::Fast, false, None).await;
     node.change(wrong);
-    node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+    node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     assert_eq!(failures(), 1);
     let shown = async |name: &str| node.sql(&format!("SHOW {name}")).await;
     assert_eq!((&*shown("ssl").await, &*shown("shared_buffers").await), ("off", "4MB"));
@@ -254,7 +254,7 @@ async fn a_configuration_that_prevents_a_start_is_held_back() {
 
     node.kill_postmaster();
     eventually("the crash is seen", async || !node.observe().await.alive).await;
-    node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+    node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     assert_eq!(failures(), 1, "a crash is no reason to try it again");
     restart(&node).await;
     assert_eq!(failures(), 2, "an operator's restart is");
@@ -264,7 +264,7 @@ async fn a_configuration_that_prevents_a_start_is_held_back() {
     stop(&node, StopMode::Fast, false, None).await;
     let second = node.another_agent();
     second.change(wrong);
-    second.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+    second.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     assert_eq!(shown("ssl").await, "off");
     second.change(|settings| {
         wrong(settings);
@@ -285,7 +285,7 @@ async fn a_missing_session_library_is_left_out() {
         settings.parameters.insert("local_preload_libraries".into(), "nor_this".into());
     });
     stop(&node, StopMode::Fast, false, None).await;
-    node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+    node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     assert_eq!(node.sql("SHOW session_preload_libraries").await, "auto_explain");
     assert_eq!(node.sql("SHOW local_preload_libraries").await, "");
 }
@@ -306,7 +306,7 @@ async fn changed_addresses_do_not_keep_the_agent_out() {
     });
     node.pg.apply_configuration().await.unwrap();
     // This needs a new connection.
-    node.pg.checkpoint(within(5)).await.unwrap();
+    node.pg.checkpoint(soon()).await.unwrap();
     let next = node.another_agent();
     eventually("the next agent logs in", async || {
         matches!(next.observe().await.server, ServerStatus::Primary { .. })
@@ -322,7 +322,7 @@ async fn changed_addresses_do_not_keep_the_agent_out() {
     let change = &pending["port"];
     assert_eq!((&*change.old_value, &*change.new_value), (&*old.to_string(), &*new.to_string()));
     stop(&node, StopMode::Fast, true, None).await;
-    node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+    node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     assert_eq!(node.pg.port_in_force(), Some(new));
     assert_eq!(node.sql("SHOW port").await, new.to_string());
     assert!(sockets.join(format!(".s.PGSQL.{new}")).exists());
@@ -335,7 +335,7 @@ async fn a_wrong_alter_system_is_set_aside() {
     let node = Node::primary("alpha").await;
     let restart = async || {
         stop(&node, StopMode::Fast, false, None).await;
-        node.pg.start(StartMode::AsPrimary, within(20)).await
+        node.pg.start(StartMode::AsPrimary, soon()).await
     };
     let read = |name: &str| std::fs::read_to_string(node.data().join(name)).unwrap();
     let shown = async |name: &str| node.sql(&format!("SHOW {name}")).await;
@@ -369,9 +369,9 @@ async fn a_wrong_alter_system_is_set_aside() {
     stop(&node, StopMode::Fast, false, None).await;
     let (log, aside) = (node.data().join("pg_wal"), node.dir.path().join("pg_wal"));
     std::fs::rename(&log, &aside).unwrap();
-    assert!(node.pg.start(StartMode::AsPrimary, within(20)).await.is_err());
+    assert!(node.pg.start(StartMode::AsPrimary, soon()).await.is_err());
     assert_eq!(read("postgresql.auto.conf"), entries);
     std::fs::rename(&aside, &log).unwrap();
-    node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+    node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     assert_eq!(shown("wal_buffers").await, "2MB");
 }

@@ -3,7 +3,7 @@
 //! wall clocks jump as well (libfaketime: agents and PostgreSQL; etcd reads its clock without libc and keeps
 //! the true one).
 
-use crate::network_test::{NetworkTest, SETTLED, TTL, options};
+use super::network_test::{NetworkTest, TTL, options};
 use hathi_test_support::{Network, Store};
 use serde_json::json;
 use std::sync::Arc;
@@ -37,14 +37,14 @@ pub async fn wall_clocks_jump(network: Arc<Network>, store: Store) {
     }
     test.cluster.machine(old).set_wall_clock(-24 * hour);
     test.keeps_writing(old, TTL + Duration::from_secs(3), Duration::from_secs(8)).await;
-    assert_eq!(test.cluster.healthy(SETTLED).await, old, "{}", test.cluster.report());
+    assert_eq!(test.cluster.healthy().await, old, "{}", test.cluster.report());
 
     let killed = Instant::now();
     test.cluster.kill_node(old);
     let (new, loss) = test.another_writes(old, killed).await;
     test.cluster.restart_members();
     test.cluster.start_agent(old);
-    assert_eq!(test.cluster.healthy(SETTLED).await, new, "{}", test.cluster.report());
+    assert_eq!(test.cluster.healthy().await, new, "{}", test.cluster.report());
     test.end(&[loss]).await;
 }
 

@@ -25,7 +25,7 @@ async fn verdict_of(network: Arc<Network>, store: Store, guard: bool) -> Verdict
         store,
         mode: Mode::Async,
         agent: Agent::Hathi,
-        hathi: env!("CARGO_BIN_EXE_hathi").to_owned(),
+        hathi: crate::hathi().to_owned(),
         guard,
         only: vec![Fault::PrimaryAgentFrozen],
         ttl: 20,

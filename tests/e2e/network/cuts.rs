@@ -1,7 +1,7 @@
 //! Cut network links. With asynchronous replication, no other node has the rows that a cut primary
 //! acknowledged before its lease ended. That is the only permitted loss.
 
-use crate::network_test::{NetworkTest, PAST_THE_LEASE, SETTLED, SOON, TAKEOVER, TTL};
+use super::network_test::{NetworkTest, PAST_THE_LEASE, TTL};
 use hathi_test_support::check::Loss;
 use hathi_test_support::network::{Traffic, pair};
 use hathi_test_support::{Network, Store};
@@ -20,7 +20,7 @@ pub async fn primary_cut_from_everything(network: Arc<Network>, store: Store) {
     let (new, loss) = test.another_writes(old, cut).await;
     test.gives_up(old).await;
     test.network.heal_all();
-    assert_eq!(test.cluster.healthy(SETTLED).await, new, "{}", test.cluster.report());
+    assert_eq!(test.cluster.healthy().await, new, "{}", test.cluster.report());
     test.end(&[loss]).await;
 }
 
@@ -46,7 +46,7 @@ pub async fn replica_cut_from_the_dcs_only(network: Arc<Network>, store: Store) 
     test.keeps_writing(test.primary, PAST_THE_LEASE, Duration::from_secs(8)).await;
     test.network.heal_all();
     test.keeps_writing(test.primary, Duration::from_secs(5), Duration::from_secs(8)).await;
-    assert_eq!(test.cluster.healthy(SETTLED).await, test.primary);
+    assert_eq!(test.cluster.healthy().await, test.primary);
     test.end(&[]).await;
 }
 
@@ -85,7 +85,7 @@ pub async fn replicas_cut_from_each_other(network: Arc<Network>, store: Store) {
     test.keeps_writing(test.primary, PAST_THE_LEASE, Duration::from_secs(8)).await;
     // After the cut, both replicas follow the same primary as before.
     test.network.heal_all();
-    assert_eq!(test.cluster.healthy(SETTLED).await, test.primary);
+    assert_eq!(test.cluster.healthy().await, test.primary);
     test.end(&[]).await;
 }
 
@@ -106,7 +106,7 @@ pub async fn dcs_without_a_majority(network: Arc<Network>, store: Store) {
     let back = pair(test.replica(), test.other_replica(), Traffic::Store);
     test.network.heal(&back);
     let healed = Instant::now();
-    let node = test.writes(healed, TAKEOVER).await;
+    let node = test.writes(healed).await;
     assert_ne!(node, old, "it has no majority\n{}", test.cluster.report());
     test.network.heal_all();
     test.end(&[Loss::just_before(last.acked)]).await;
@@ -127,9 +127,9 @@ pub async fn two_cuts_healed_in_another_order(network: Arc<Network>, store: Stor
     // The last cut is healed first. The pair is in both lists, so it is cut again.
     test.network.heal(&second);
     test.network.cut(&first);
-    test.writes(Instant::now(), SOON).await;
+    test.writes(Instant::now()).await;
     test.network.heal_all();
-    test.cluster.healthy(SETTLED).await;
+    test.cluster.healthy().await;
     assert_ne!(new, old);
     test.end(&[loss]).await;
 }
@@ -155,10 +155,10 @@ pub async fn more_wal_on_an_older_timeline_does_not_lead(network: Arc<Network>, 
     test.network.heal_all();
     let (lost, short) = (test.position(old).await, test.position(third).await);
     assert!(lost > short, "{lost} of the old primary, {short}: nothing is proved");
-    let leads = test.writes(killed + Duration::from_secs(1), TAKEOVER).await;
+    let leads = test.writes(killed + Duration::from_secs(1)).await;
     assert_eq!(leads, third, "{}", test.cluster.report());
     test.cluster.restart_members();
     test.cluster.start_agent(second);
-    assert_eq!(test.cluster.healthy(SETTLED).await, third, "{}", test.cluster.report());
+    assert_eq!(test.cluster.healthy().await, third, "{}", test.cluster.report());
     test.end(&[loss, Loss::just_before(killed)]).await;
 }

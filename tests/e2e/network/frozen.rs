@@ -1,6 +1,6 @@
 //! Processes that are frozen, and processes that die together.
 
-use crate::network_test::{NetworkTest, PAST_THE_LEASE, SETTLED, SOON};
+use super::network_test::{NetworkTest, PAST_THE_LEASE};
 use hathi_test_support::process::signal_pid;
 use hathi_test_support::{Network, Store};
 use rustix::process::Signal;
@@ -16,7 +16,7 @@ pub async fn whole_primary_frozen_past_its_lease(network: Arc<Network>, store: S
     test.cluster.freeze_node(old);
     let (new, loss) = test.another_writes(old, frozen).await;
     test.cluster.thaw_node(old);
-    assert_eq!(test.cluster.healthy(SETTLED).await, new, "{}", test.cluster.report());
+    assert_eq!(test.cluster.healthy().await, new, "{}", test.cluster.report());
     test.end(&[loss]).await;
 }
 
@@ -30,7 +30,7 @@ pub async fn agent_frozen_and_its_postmaster_killed(network: Arc<Network>, store
     test.cluster.kill_postmaster(old);
     let (new, loss) = test.another_writes(old, frozen).await;
     test.cluster.signal_agent(old, Signal::CONT);
-    assert_eq!(test.cluster.healthy(SETTLED).await, new, "{}", test.cluster.report());
+    assert_eq!(test.cluster.healthy().await, new, "{}", test.cluster.report());
     test.end(&[loss]).await;
 }
 
@@ -44,8 +44,8 @@ pub async fn postmaster_frozen(network: Arc<Network>, store: Store) {
     signal_pid(postmaster, Signal::STOP);
     tokio::time::sleep(PAST_THE_LEASE).await;
     signal_pid(postmaster, Signal::CONT);
-    test.writes(Instant::now(), SETTLED).await;
-    test.cluster.healthy(SETTLED).await;
+    test.writes(Instant::now()).await;
+    test.cluster.healthy().await;
     let last = test.writers.last_of(old).expect("a row of the old primary");
     let loss = hathi_test_support::check::Loss { to: last.acked.max(frozen), from: frozen };
     test.end(&[loss]).await;
@@ -62,7 +62,7 @@ pub async fn guard_frozen_or_killed_is_replaced(network: Arc<Network>, store: St
     test.keeps_writing(old, Duration::from_secs(3), Duration::from_secs(8)).await;
     signal_pid(guard, Signal::KILL);
     test.cluster
-        .wait("another guard", SOON, || async {
+        .wait("another guard", || async {
             match test.cluster.guard_pid(old) {
                 Some(pid) if pid != guard => Ok(()),
                 other => Err(format!("{other:?}")),
@@ -86,7 +86,7 @@ pub async fn agent_and_guard_killed_at_once(network: Arc<Network>, store: Store)
     test.keeps_writing(old, PAST_THE_LEASE, Duration::from_secs(8)).await;
     assert_eq!(test.cluster.nodes[old].postmaster(), postmaster, "PostgreSQL was restarted");
     test.cluster
-        .wait("another guard", SOON, || async {
+        .wait("another guard", || async {
             match test.cluster.guard_pid(old) {
                 Some(pid) if pid != guard => Ok(()),
                 other => Err(format!("{other:?}")),

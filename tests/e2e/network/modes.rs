@@ -2,7 +2,7 @@
 //! whole machine is frozen past the lease, it is killed, and wall clocks jump. Where a mode guarantees that
 //! no acknowledged row is lost, none may be.
 
-use crate::network_test::{NetworkTest, PAST_THE_LEASE, SETTLED, SOON, options};
+use super::network_test::{NetworkTest, PAST_THE_LEASE, options};
 use hathi_test_support::chaos::Mode;
 use hathi_test_support::check::Loss;
 use hathi_test_support::network::Traffic;
@@ -73,7 +73,7 @@ async fn faults_in_turn(network: Arc<Network>, store: Store, mode: Mode) {
         test.network.heal_all();
         test.keeps_writing(test.primary, Duration::from_secs(5), MAX_WRITE_GAP).await;
     }
-    assert_eq!(test.cluster.healthy(SETTLED).await, test.primary, "{}", test.cluster.report());
+    assert_eq!(test.cluster.healthy().await, test.primary, "{}", test.cluster.report());
     test.end(&losses).await;
 }
 
@@ -100,7 +100,7 @@ pub async fn faults_in_pause(network: Arc<Network>, store: Store) {
     test.cluster.start_agent(primary);
     clocks_jump(&test).await;
 
-    test.cluster.wait("a leader in pause", SETTLED, || test.cluster.leader()).await;
+    test.cluster.wait("a leader in pause", || test.cluster.leader()).await;
     paused(&test, false).await;
     test.led_by(primary).await;
     let killed = Instant::now();
@@ -121,7 +121,7 @@ async fn protected(test: &NetworkTest, mode: Mode) {
         _ => return,
     };
     test.cluster
-        .wait("standbys that may take over", SETTLED, || async {
+        .wait("standbys that may take over", || async {
             let view = test.cluster.get(test.primary, "/cluster").await?.json();
             let members = view["members"].as_array().cloned().unwrap_or_default();
             let found = members.iter().filter(|member| member["role"] == role).count();
@@ -160,7 +160,7 @@ async fn paused(test: &NetworkTest, pause: bool) {
     assert_eq!(answer.as_ref().map(|answer| answer.status), Ok(200), "{answer:?}");
     for node in 0..test.cluster.nodes.len() {
         test.cluster
-            .wait("every agent knows of the pause", SOON, || async {
+            .wait("every agent knows of the pause", || async {
                 let answer = test.cluster.get(node, "/patroni").await?;
                 let status: Value =
                     serde_json::from_str(&answer.body).map_err(|e| format!("{e}"))?;

@@ -7,15 +7,8 @@ use std::time::{Duration, Instant};
 
 /// The lease of the harness's clusters (`yaml::default_dcs`).
 pub const TTL: Duration = Duration::from_secs(20);
-/// Time within which a node joins the cluster again, on a busy machine.
-pub const SETTLED: Duration = Duration::from_secs(150);
-/// Time for steps that take a cycle or two.
-pub const SOON: Duration = Duration::from_secs(30);
-/// Time from a fault until another node accepts writes: the lease, the demotion, the promotion.
-pub const TAKEOVER: Duration = Duration::from_secs(60);
 /// Duration of a fault that outlasts the lease.
 pub const PAST_THE_LEASE: Duration = Duration::from_secs(26);
-const PAUSE: Duration = Duration::from_millis(10);
 
 pub struct NetworkTest {
     pub network: Arc<Network>,
@@ -30,7 +23,7 @@ pub fn options(network: &Arc<Network>, store: Store) -> ClusterOptions {
         Ok("patroni") => Agent::Patroni,
         Ok(_) | Err(_) => Agent::Hathi,
     };
-    let mut options = ClusterOptions::new(agent, store, env!("CARGO_BIN_EXE_hathi"));
+    let mut options = ClusterOptions::new(agent, store, crate::hathi());
     options.network = Some(network.clone());
     options
 }
@@ -44,9 +37,9 @@ impl NetworkTest {
     pub async fn with(network: Arc<Network>, options: ClusterOptions) -> Self {
         let cluster = Cluster::start(options).await;
         let primary = cluster.leader().await.expect("the leader of a healthy cluster");
-        let writers = Writers::start(&cluster, PAUSE).await;
+        let writers = Writers::start(&cluster).await;
         let test = Self { network, cluster, writers, primary };
-        test.writes(Instant::now(), SOON).await;
+        test.writes(Instant::now()).await;
         test
     }
 
@@ -59,8 +52,8 @@ impl NetworkTest {
     }
 
     /// Waits for a row that was sent after `after`; returns the node that accepted it.
-    pub async fn writes(&self, after: Instant, within: Duration) -> usize {
-        match self.writers.accepts_after(after, within).await {
+    pub async fn writes(&self, after: Instant) -> usize {
+        match self.writers.accepts_after(after).await {
             Ok(row) => row.node,
             Err(e) => panic!("{e}\n{}", self.cluster.report()),
         }
@@ -72,7 +65,7 @@ impl NetworkTest {
     pub async fn another_writes(&self, old: usize, fault: Instant) -> (usize, Loss) {
         let new = self
             .cluster
-            .wait("another node takes writes", TAKEOVER, || async {
+            .wait("another node takes writes", || async {
                 match self.writers.last() {
                     Some(last) if last.node != old => Ok(last),
                     other => Err(format!("the last write was {other:?}")),
@@ -84,14 +77,14 @@ impl NetworkTest {
 
     /// Waits until all members follow `new`, which is the primary from now on.
     pub async fn led_by(&mut self, new: usize) {
-        assert_eq!(self.cluster.healthy(SETTLED).await, new, "{}", self.cluster.report());
+        assert_eq!(self.cluster.healthy().await, new, "{}", self.cluster.report());
         self.primary = new;
     }
 
     /// Waits until a node accepts no writes any more (it may be down).
     pub async fn gives_up(&self, node: usize) {
         self.cluster
-            .wait("the node gives up", TTL + Duration::from_secs(20), || async {
+            .wait("the node gives up", || async {
                 let seen = sql::value(self.cluster.nodes[node].pg(), "SELECT pg_is_in_recovery()");
                 match seen.await.as_deref() {
                     Ok("f") => Err("it is a primary still".to_owned()),
@@ -109,7 +102,7 @@ impl NetworkTest {
              WHERE application_name = '{name}' AND state = 'streaming'"
         );
         self.cluster
-            .wait("the replica streams", SOON, || async {
+            .wait("the replica streams", || async {
                 let bytes = sql::value(of, &behind).await?;
                 let bytes: u64 = bytes.parse().map_err(|e| format!("{bytes}: {e}"))?;
                 if bytes < 16_384 { Ok(()) } else { Err(format!("{bytes} bytes behind")) }
@@ -122,7 +115,7 @@ impl NetworkTest {
         let ask = "SELECT pg_wal_lsn_diff(greatest(pg_last_wal_receive_lsn(), \
                    pg_last_wal_replay_lsn()), '0/0')";
         self.cluster
-            .wait("a standby's position", SOON, || async {
+            .wait("a standby's position", || async {
                 let bytes = sql::value(self.cluster.nodes[node].pg(), ask).await?;
                 bytes.parse().map_err(|e| format!("{bytes}: {e}"))
             })
@@ -143,7 +136,7 @@ impl NetworkTest {
     /// Waits until PostgreSQL on `node` shows a wall clock this far ahead.
     pub async fn shows_wall_clock(&self, node: usize, ahead_secs: i64) {
         self.cluster
-            .wait("the wall clock jumps", SOON, || async {
+            .wait("the wall clock jumps", || async {
                 let ask = "SELECT extract(epoch FROM clock_timestamp())::bigint";
                 let shown = sql::value(self.cluster.nodes[node].pg(), ask).await?;
                 let shown: i64 = shown.parse().map_err(|e| format!("{e}"))?;
@@ -159,9 +152,9 @@ impl NetworkTest {
     /// `permitted` was lost, that there never were two primaries, and that all nodes have the same rows.
     pub async fn end(self, permitted: &[Loss]) {
         let Self { cluster, writers, .. } = self;
-        cluster.healthy(SETTLED).await;
+        cluster.healthy().await;
         let written = writers.stop().await;
         check::verify(&cluster, &written, permitted).await;
-        check::same_rows_everywhere(&cluster, SOON).await;
+        check::same_rows_everywhere(&cluster).await;
     }
 }

@@ -1,6 +1,6 @@
 //! `hathi route` behind cut links.
 
-use crate::network_test::{SETTLED, options};
+use super::network_test::options;
 use hathi_test_support::haproxy::{self, WRITES};
 use hathi_test_support::network::Traffic;
 use hathi_test_support::{
@@ -41,7 +41,7 @@ pub async fn a_router_cut_from_the_cluster(network: Arc<Network>, store: Store) 
     let old = cluster.leader().await.expect("the leader of a healthy cluster");
     let knows = async |name: &str| {
         let line = format!("writes: {name} ");
-        let known = wait::until(&line, wait::PATIENCE, || async {
+        let known = wait::until(&line, || async {
             let log = router.log();
             let last =
                 log.lines().rfind(|line| line.contains("writes: ") || line.contains("not visible"));
@@ -66,7 +66,7 @@ pub async fn a_router_cut_from_the_cluster(network: Arc<Network>, store: Store) 
     network.heal_all();
     knows(candidate).await;
     let writes = || sql::query(pgbouncer.port, "CREATE TABLE IF NOT EXISTS pooled ()");
-    cluster.wait("a write through PgBouncer", SETTLED, writes).await;
+    cluster.wait("a write through PgBouncer", writes).await;
     haproxy.has_up(WRITES, &[candidate]).await;
-    assert_eq!(cluster.healthy(SETTLED).await, new, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
 }

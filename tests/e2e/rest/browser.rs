@@ -1,7 +1,7 @@
 //! The page of `/ui` in a real browser (Debian's headless Chromium), with a live cluster.
 //! `HATHI_SCREENSHOTS=docs/ui` saves the pictures there.
 
-use crate::{SETTLED, options};
+use super::options;
 use hathi_test_support::{Cluster, Store};
 use serde_json::json;
 use std::net::SocketAddr;
@@ -44,7 +44,7 @@ async fn the_page_shows_the_cluster() {
     let order = json!({"leader": names[old], "candidate": names[new]});
     let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
     assert_eq!(answer.status, 200, "{}", answer.body);
-    assert_eq!(cluster.healthy(SETTLED).await, new);
+    assert_eq!(cluster.healthy().await, new);
     let at = (chrono::Utc::now() + chrono::TimeDelta::hours(8)).to_rfc3339();
     let later = json!({"leader": names[new], "candidate": names[old], "scheduled_at": at});
     let answer = cluster.send(old, "POST", "/switchover", later).await.expect("an answer");

@@ -2,11 +2,11 @@
 //! with those of a live cluster of three on etcd, in the order of the capture. Where our answer differs on
 //! purpose, the rule is given.
 
-use crate::SETTLED;
-use crate::replay::{Replay, SOON, text};
+use super::replay::{Replay, text};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hathi_test_support::rest;
+use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::yaml::SCOPE;
 use rustix::process::Signal;
 use serde_json::json;
@@ -74,13 +74,13 @@ async fn without_the_key(replay: &mut Replay) {
     let etcd = replay.cluster.etcd.as_ref().expect("its etcd").client_ports()[0];
     let key = STANDARD.encode(format!("/service/{SCOPE}/config"));
     let delete = Some(json!({ "key": key }));
-    let gone = rest::request("POST", etcd, "/v3/kv/deleterange", delete.as_ref(), SOON).await;
+    let gone = rest::request("POST", etcd, "/v3/kv/deleterange", delete.as_ref(), PATIENCE).await;
     assert_eq!(gone.expect("etcd's answer").json()["deleted"], "1");
     let section = "PATCH /config and others while the cluster has no /config key";
     for request in replay.requests(section) {
         let reply = replay
             .cluster
-            .wait("the replica knows", SOON, || async {
+            .wait("the replica knows", || async {
                 let reply = replay.send(&request).await;
                 // The replica learns of the deletion by its watch.
                 let early = text(&request, "case") == "GET" && reply.code() == 200;
@@ -101,7 +101,7 @@ async fn restarts(replay: &mut Replay) {
             "restart_pending false, none pending (the key alone counts)" => {
                 replay.other(&request, "200 OK", "restarted successfully").await;
             }
-            // Simultaneous requests come below. tests/blackbox has schedules that are carried out.
+            // Simultaneous requests come below. tests/e2e/blackbox has schedules that are carried out.
             "second while the first runs"
             | "reinitialize while a restart runs"
             | "first of two at the same time"
@@ -168,7 +168,7 @@ async fn changes_of_the_leader(replay: &mut Replay) {
                 let reply = replay.send(&request).await;
                 assert_eq!(reply.code(), 200, "{}", reply.body);
                 // Either replica may be the new leader. From here on it has the role of beta.
-                let new = replay.cluster.healthy(SETTLED).await;
+                let new = replay.cluster.healthy().await;
                 let expected =
                     format!("Successfully switched over to \"{}\"", replay.cluster.nodes[new].name);
                 assert_eq!(reply.body, expected);
@@ -178,7 +178,7 @@ async fn changes_of_the_leader(replay: &mut Replay) {
                 }
                 replay.settled("beta").await;
             }
-            // tests/blackbox has a switchover at its scheduled time. Here two clients request one at the same
+            // tests/e2e/blackbox has a switchover at its scheduled time. Here two clients request one at the same
             // time.
             "scheduled 6 s ahead" => {
                 let mut now = request.clone();
@@ -217,7 +217,7 @@ async fn the_rest(replay: &mut Replay) {
                 let to = replay.roles["alpha"];
                 replay
                     .cluster
-                    .wait("everybody in the failsafe record", SOON, || async {
+                    .wait("everybody in the failsafe record", || async {
                         let record = replay.cluster.get(to, "/failsafe").await?.json();
                         let named =
                             replay.cluster.nodes.iter().all(|n| record[&n.name].is_string());
@@ -229,7 +229,7 @@ async fn the_rest(replay: &mut Replay) {
                 // The mode must be in force, not only stored.
                 let reply = replay
                     .cluster
-                    .wait("failsafe mode in force", SOON, || async {
+                    .wait("failsafe mode in force", || async {
                         let reply = replay.send(request).await;
                         if reply.code() == 502 { Err(reply.body) } else { Ok(reply) }
                     })

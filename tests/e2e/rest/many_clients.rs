@@ -1,7 +1,7 @@
 //! An agent with many clients keeps its lease, answers its health checks, and ends on SIGTERM.
 
-use crate::live::ask;
-use crate::{SETTLED, options};
+use super::live::ask;
+use super::options;
 use hathi_test_support::{Cluster, Store, sql, wait};
 use serde_json::json;
 use std::net::SocketAddr;
@@ -98,9 +98,9 @@ async fn many_clients_delay_neither_lease_nor_shutdown() {
     assert!(status.success(), "{status}\n{}", cluster.report());
     on.store(false, Ordering::Relaxed);
     while clients.join_next().await.is_some() {}
-    cluster.another_leader(leader, TTL).await;
+    cluster.another_leader(leader).await;
     cluster.start_agent(leader);
-    cluster.healthy(SETTLED).await;
+    cluster.healthy().await;
 }
 
 /// Proves REST-315, REST-465 and REST-363 on a live agent: the socket file, the limits and the strict

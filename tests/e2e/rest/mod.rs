@@ -10,11 +10,7 @@ mod replay;
 mod schema;
 
 use hathi_test_support::{Agent, ClusterOptions, Store};
-use std::time::Duration;
-
-/// Time within which a node joins the cluster again.
-const SETTLED: Duration = Duration::from_secs(90);
 
 fn options(store: Store) -> ClusterOptions {
-    ClusterOptions::new(Agent::Hathi, store, env!("CARGO_BIN_EXE_hathi"))
+    ClusterOptions::new(Agent::Hathi, store, crate::hathi())
 }

@@ -1,8 +1,7 @@
 //! Switchovers that are impossible, and synchronous replication: the other half of Patroni's captured
 //! answers, on a live cluster. See golden.rs.
 
-use crate::SETTLED;
-use crate::replay::{Replay, SOON, text};
+use super::replay::{Replay, text};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -25,10 +24,10 @@ async fn roles(
     standby: &'static str,
     third: &'static str,
 ) {
-    let leads = replay.cluster.healthy(SETTLED).await;
+    let leads = replay.cluster.healthy().await;
     let is_sync = replay
         .cluster
-        .wait("one synchronous standby", SETTLED, || async {
+        .wait("one synchronous standby", || async {
             let mut found = Vec::new();
             for i in (0..3).filter(|i| *i != leads) {
                 let document = replay.cluster.get(i, "/patroni").await?.json();
@@ -65,7 +64,7 @@ async fn with_synchronous_standbys(replay: &mut Replay) {
                 let leader = replay.roles["gamma"];
                 replay
                     .cluster
-                    .wait("nobody is synchronous", SOON, || async {
+                    .wait("nobody is synchronous", || async {
                         let shown = replay.cluster.get(leader, "/cluster").await?.body;
                         if shown.contains("sync_standby") { Err(shown) } else { Ok(()) }
                     })
@@ -84,7 +83,7 @@ async fn with_synchronous_standbys(replay: &mut Replay) {
 }
 
 async fn candidates_that_are_none(replay: &mut Replay) {
-    let leader = replay.cluster.healthy(SETTLED).await;
+    let leader = replay.cluster.healthy().await;
     replay.roles =
         [("beta", leader), ("alpha", (leader + 1) % 3), ("gamma", (leader + 2) % 3)].into();
     replay.tags("alpha", json!({"nofailover": true})).await;
@@ -101,7 +100,7 @@ async fn candidates_that_are_none(replay: &mut Replay) {
                 }
                 replay
                     .cluster
-                    .wait("the keys of the others are gone", SETTLED, || async {
+                    .wait("the keys of the others are gone", || async {
                         let shown = replay.cluster.get(leader, "/cluster").await?.json();
                         let members = shown["members"].as_array().map_or(0, Vec::len);
                         if members == 1 { Ok(()) } else { Err(shown.to_string()) }
@@ -120,7 +119,7 @@ async fn candidates_that_are_none(replay: &mut Replay) {
 /// The leader's agent is frozen, so the leader lock is not released. The request stays, and is carried out
 /// later.
 async fn a_leader_that_does_not_act(replay: &mut Replay) {
-    let leader = replay.cluster.healthy(SETTLED).await;
+    let leader = replay.cluster.healthy().await;
     replay.roles =
         [("alpha", leader), ("beta", (leader + 1) % 3), ("gamma", (leader + 2) % 3)].into();
     replay.tags("beta", json!({})).await;

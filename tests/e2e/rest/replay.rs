@@ -1,17 +1,14 @@
 //! Replays captured requests on a live cluster, and compares the answers.
 
-use crate::live::{Reply, ask};
-use crate::{SETTLED, options};
+use super::live::{Reply, ask};
+use super::options;
 use chrono::{DateTime, NaiveDateTime, TimeDelta, Utc};
 use hathi_test_support::{Cluster, Store};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 /// Time of the capture of the sections that contain times, accurate to a minute or two.
 const CAPTURED: &str = "2026-11-23T21:09:00Z";
-/// Far above `loop_wait`, for changes that arrive through the DCS.
-pub const SOON: Duration = Duration::from_secs(30);
 
 /// A cluster, whose nodes have the roles of the captured ones.
 pub struct Replay {
@@ -33,7 +30,7 @@ impl Replay {
         options.dcs = dcs;
         let cluster = Cluster::start(options).await;
         let leader = cluster.leader().await.expect("a leader");
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/rest/requests.json");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../golden/rest/requests.json");
         let golden = std::fs::read_to_string(path).expect("requests.json");
         let sections = serde_json::from_str(&golden).expect("JSON");
         let roles = [("alpha", leader), ("beta", (leader + 1) % 3), ("gamma", (leader + 2) % 3)];
@@ -126,14 +123,14 @@ impl Replay {
         let wanted = self.roles[leader];
         // An agent that was frozen still answers as the leader until it handles its first event.
         self.cluster
-            .wait(&format!("{leader} leads"), SETTLED, || async {
+            .wait(&format!("{leader} leads"), || async {
                 match self.cluster.leader().await? {
                     is if is == wanted => Ok(()),
                     is => Err(format!("{} leads", self.cluster.nodes[is].name)),
                 }
             })
             .await;
-        let is = self.cluster.healthy(SETTLED).await;
+        let is = self.cluster.healthy().await;
         assert_eq!(is, wanted, "{leader} leads\n{}", self.cluster.report());
     }
 
@@ -149,7 +146,7 @@ impl Replay {
     pub async fn shows_config(&self, who: &str, wanted: impl Fn(&Value) -> bool) {
         let to = self.roles[who];
         self.cluster
-            .wait("the configuration", SOON, || async {
+            .wait("the configuration", || async {
                 let config = self.cluster.get(to, "/config").await?.json();
                 if wanted(&config) { Ok(()) } else { Err(config.to_string()) }
             })
@@ -164,7 +161,7 @@ impl Replay {
 
     pub async fn is_started_anew(&self, who: &str, before: &Value) {
         self.cluster
-            .wait("another server", SETTLED, || async {
+            .wait("another server", || async {
                 let now = self.started_at(who).await;
                 if now.is_null() || now == *before { Err(now.to_string()) } else { Ok(()) }
             })

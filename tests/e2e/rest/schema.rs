@@ -1,7 +1,7 @@
 //! A live agent compared with its own description. schemathesis sends requests that the description allows
 //! and others that it forbids. Every answer must have a described status, type and form.
 
-use crate::{SETTLED, options};
+use super::options;
 use hathi_test_support::{Cluster, Store, etcd};
 use serde_json::json;
 use std::process::Stdio;
@@ -51,5 +51,5 @@ async fn the_agent_answers_as_described() {
     let said = String::from_utf8_lossy(&out.stdout);
     let more = String::from_utf8_lossy(&out.stderr);
     assert!(out.status.success(), "{said}\n{more}\n{}", cluster.report());
-    assert_eq!(cluster.healthy(SETTLED).await, 0, "it leads as before\n{}", cluster.report());
+    assert_eq!(cluster.healthy().await, 0, "it leads as before\n{}", cluster.report());
 }

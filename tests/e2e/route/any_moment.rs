@@ -1,7 +1,7 @@
 //! One router for HAProxy and PgBouncer, which fails at one moment of a switchover after the other.
 
-use crate::clients::Clients;
-use crate::{cluster, settled, switch_over, through_haproxy, through_pgbouncer};
+use super::clients::Clients;
+use super::{cluster, settled, switch_over, through_haproxy, through_pgbouncer};
 use hathi_test_support::process::{pause_pid, signal_pid};
 use hathi_test_support::{Pgbouncer, PgbouncerOptions, Router};
 use rustix::process::Signal;

@@ -46,7 +46,7 @@ impl Clients {
     /// Waits for rows that are sent from now on, on a timeline after `timeline`. Returns the timeline.
     pub async fn write_after(&self, timeline: u32) -> u32 {
         let asked = Instant::now();
-        let new = wait::until("a row on a later timeline", PATIENCE, || async {
+        let new = wait::until("a row on a later timeline", || async {
             let journal = self.journal.lock().unwrap_or_else(PoisonError::into_inner);
             match journal.rows.last() {
                 Some(row) if row.sent > asked && row.timeline > timeline => Ok(row.timeline),

@@ -54,7 +54,7 @@ fn answer(mut client: TcpStream, api: &str) {
 }
 
 fn route(arguments: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_hathi"));
+    let mut command = Command::new(crate::hathi());
     command.arg("route").args(arguments).output().unwrap()
 }
 
@@ -92,7 +92,7 @@ fn signals_and_notifications() {
         std::fs::write(&file, yaml).unwrap();
     };
     settings("");
-    let hathi = program::executable_by_servers(Path::new(env!("CARGO_BIN_EXE_hathi")), dir.path());
+    let hathi = program::executable_by_servers(Path::new(crate::hathi()), dir.path());
     let mut command = Command::new(hathi);
     command.arg("route").arg(&file).env("NOTIFY_SOCKET", &systemd);
     let mut router = Process::start(command, &log);
@@ -110,7 +110,7 @@ fn signals_and_notifications() {
 
     router.signal(Signal::TERM);
     notified(&socket, "STOPPING=1");
-    let ended = router.ended(PATIENCE);
+    let ended = router.ended();
     let log = std::fs::read_to_string(&log).unwrap();
     assert!(ended.is_some_and(|status| status.success()), "{ended:?}: {log}");
     let expected =

@@ -1,7 +1,7 @@
 //! `hathi route` as a user has it: the program, with the real HAProxy and PgBouncer in front of real clusters. Clients
 //! write through the balancer all the time, while the primary changes and the router, the balancer or a member fails.
 //!
-//! A router that is cut off from the members is in tests/network, which has machines of its own.
+//! A router that is cut off from the members is in tests/e2e/network, which has machines of its own.
 
 mod any_moment;
 mod clients;
@@ -11,14 +11,10 @@ mod through_pgbouncer;
 
 use hathi_test_support::{Agent, Cluster, ClusterOptions, Store, sql};
 use serde_json::{Value, json};
-use std::time::Duration;
-
-/// Time within which a node joins the cluster again.
-const SETTLED: Duration = Duration::from_secs(90);
 
 /// A cluster with this dynamic configuration, and the table of the clients.
 async fn cluster(dcs: Value) -> Cluster {
-    let mut options = ClusterOptions::new(Agent::Hathi, Store::Raft, env!("CARGO_BIN_EXE_hathi"));
+    let mut options = ClusterOptions::new(Agent::Hathi, Store::Raft, crate::hathi());
     options.dcs = dcs;
     let cluster = Cluster::start(options).await;
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
@@ -39,5 +35,5 @@ async fn switch_over(cluster: &Cluster) -> usize {
 
 /// Waits until every member follows the new primary, so that the next switchover is possible.
 async fn settled(cluster: &Cluster, primary: usize) {
-    assert_eq!(cluster.healthy(SETTLED).await, primary, "{}", cluster.report());
+    assert_eq!(cluster.healthy().await, primary, "{}", cluster.report());
 }

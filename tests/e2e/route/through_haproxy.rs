@@ -1,10 +1,10 @@
 //! HAProxy in front of a cluster.
 
-use crate::clients::Clients;
-use crate::{cluster, settled, switch_over, through_pgbouncer};
+use super::clients::Clients;
+use super::{cluster, settled, switch_over, through_pgbouncer};
 use hathi_test_support::haproxy::{self, WRITES};
 use hathi_test_support::process::{pause_pid, signal_pid};
-use hathi_test_support::wait::{self, PATIENCE};
+use hathi_test_support::wait::{self};
 use hathi_test_support::{Cluster, Haproxy, HaproxyOptions, Pgbouncer, PgbouncerOptions, Router};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -84,7 +84,7 @@ async fn a_crash_is_told_at_once() {
     let old = cluster.leader().await.expect("the leader of a healthy cluster");
     cluster.kill_postmaster(old);
     clients.write_after(timeline).await;
-    let new = cluster.another_leader(old, PATIENCE).await;
+    let new = cluster.another_leader(old).await;
     leads_to(&haproxy, &cluster, new).await;
     clients.stop().await;
 }
@@ -105,7 +105,7 @@ async fn the_router_fails_during_a_switchover() {
         leads_to(&haproxy, &cluster, old).await;
         let router_fails = async {
             if !is_early {
-                let stopped = wait::until("the end of the old primary", PATIENCE, || async {
+                let stopped = wait::until("the end of the old primary", || async {
                     let up = haproxy.up(WRITES)?;
                     if up.contains(name) { Err(format!("{up:?}")) } else { Ok(()) }
                 });
@@ -157,7 +157,7 @@ async fn a_member_without_its_api() {
     cluster.kill_agent(primary);
     haproxy.has_up(WRITES, &[]).await;
     // The router sees the others, and after some time that it does not see the primary.
-    wait::until("the router's own words", PATIENCE, || async {
+    wait::until("the router's own words", || async {
         let log = router.log();
         if log.contains("the cluster is not visible") { Ok(()) } else { Err(log) }
     })

@@ -1,7 +1,7 @@
 //! PgBouncer in front of a cluster.
 
-use crate::clients::Clients;
-use crate::{cluster, settled, switch_over};
+use super::clients::Clients;
+use super::{cluster, settled, switch_over};
 use hathi_test_support::process::{pause_pid, signal_pid};
 use hathi_test_support::sql::{self, SUPERUSER};
 use hathi_test_support::wait::{self, PATIENCE};
@@ -25,7 +25,7 @@ pub fn section(pgbouncer: &Pgbouncer, pause_timeout: u32) -> Value {
 
 pub async fn has_paused(pgbouncer: &Pgbouncer, router: &Router, expected: &[&str]) {
     let what = format!("{expected:?} are paused");
-    let seen = wait::until(&what, PATIENCE, || async {
+    let seen = wait::until(&what, || async {
         let paused = pgbouncer.paused().await?;
         if paused == expected { Ok(()) } else { Err(format!("{paused:?}")) }
     });
@@ -38,7 +38,7 @@ async fn switchovers_without_an_error() {
     let cluster = cluster(waits()).await;
     let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
     let router = Router::start(&cluster, &section(&pgbouncer, 30));
-    wait::until("the first session", PATIENCE, || sql::value(pgbouncer.port, "SELECT 1"))
+    wait::until("the first session", || sql::value(pgbouncer.port, "SELECT 1"))
         .await
         .unwrap_or_else(|why| panic!("{why}\n{}", router.log()));
     let clients = Clients::start(pgbouncer.port, 20);
@@ -60,7 +60,7 @@ async fn the_router_fails_during_a_pause() {
     let cluster = cluster(waits()).await;
     let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
     let mut router = Router::start(&cluster, &section(&pgbouncer, 5));
-    wait::until("the first session", PATIENCE, || sql::value(pgbouncer.port, "SELECT 1"))
+    wait::until("the first session", || sql::value(pgbouncer.port, "SELECT 1"))
         .await
         .unwrap_or_else(|why| panic!("{why}\n{}", router.log()));
     let clients = Clients::start(pgbouncer.port, 5);
@@ -97,7 +97,7 @@ async fn a_crash_of_the_primary() {
     let cluster = cluster(json!({"primary_start_timeout": 0})).await;
     let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
     let router = Router::start(&cluster, &section(&pgbouncer, 30));
-    wait::until("the first session", PATIENCE, || sql::value(pgbouncer.port, "SELECT 1"))
+    wait::until("the first session", || sql::value(pgbouncer.port, "SELECT 1"))
         .await
         .unwrap_or_else(|why| panic!("{why}\n{}", router.log()));
     let clients = Clients::start(pgbouncer.port, 5);

@@ -1,14 +1,12 @@
 //! Lets a primary remove the WAL that absent members need.
 
-use crate::wait::PATIENCE;
 use crate::{Cluster, sql};
 
 /// Writes WAL until the primary has none left from before this call.
 pub async fn remove_wal(cluster: &Cluster, primary: usize) {
     let place = cluster.nodes[primary].pg();
     let current = "SELECT substr(pg_walfile_name(pg_current_wal_lsn() + 1), 9)";
-    let current =
-        cluster.wait("the primary's position", PATIENCE, || sql::value(place, current)).await;
+    let current = cluster.wait("the primary's position", || sql::value(place, current)).await;
     let is_gone = format!(
         "SELECT min(substr(name, 9)) > '{current}' FROM pg_ls_waldir() WHERE length(name) = 24"
     );
@@ -17,7 +15,7 @@ pub async fn remove_wal(cluster: &Cluster, primary: usize) {
     let switch =
         "SELECT pg_logical_emit_message(false, '', ''), pg_switch_wal() FROM generate_series(1, 6)";
     cluster
-        .wait("the WAL is removed", PATIENCE, || async {
+        .wait("the WAL is removed", || async {
             match sql::query(place, &format!("{switch}; {advance}; CHECKPOINT; {is_gone}"))
                 .await?
                 .pop()

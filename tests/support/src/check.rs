@@ -35,7 +35,7 @@ pub async fn verify(cluster: &Cluster, written: &Written, permitted: &[Loss]) ->
     one_primary(&written.accepted).unwrap_or_else(|e| panic!("{e}\n{}", cluster.report()));
     let ask = format!("SELECT id FROM {TABLE}");
     let rows = cluster
-        .wait("the leader's rows", Duration::from_secs(30), || async {
+        .wait("the leader's rows", || async {
             let leader = cluster.leader().await?;
             sql::query(cluster.nodes[leader].pg(), &ask).await
         })
@@ -151,9 +151,9 @@ pub fn longest_gap(accepted: &[Accepted], from: Instant, to: Instant) -> Duratio
 }
 
 /// Waits until every node shows the same rows, after the replicas have caught up.
-pub async fn same_rows_everywhere(cluster: &Cluster, within: Duration) {
+pub async fn same_rows_everywhere(cluster: &Cluster) {
     let agree = || async { rows_agree(cluster).await };
-    cluster.wait("the same rows on every node", within, agree).await;
+    cluster.wait("the same rows on every node", agree).await;
 }
 
 /// Checks whether every node shows the same rows right now.

@@ -51,7 +51,7 @@ pub struct ClusterOptions {
     pub nodes: usize,
     pub agent: Agent,
     pub store: Store,
-    /// The hathi binary under test (`env!("CARGO_BIN_EXE_hathi")`).
+    /// The hathi binary under test.
     pub hathi: PathBuf,
     /// Changes to [`yaml::default_dcs`].
     pub dcs: Value,
@@ -75,7 +75,7 @@ impl ClusterOptions {
         Self { nodes: 3, agent, store, hathi, dcs, local, etcd, network, name_server, wall_clocks }
     }
 
-    /// Uses this major version of PostgreSQL instead of the machine's own.
+    /// Uses this major version of PostgreSQL instead of the usual one.
     pub fn postgresql(mut self, major: u32) -> Self {
         let programs = json!({"postgresql": {"bin_dir": postgresql::programs(major)}});
         yaml::merge(&mut self.local, &programs);
@@ -290,7 +290,7 @@ impl Cluster {
         for i in 0..cluster.nodes.len() {
             cluster.start_agent(i);
         }
-        cluster.healthy(Duration::from_secs(90)).await;
+        cluster.healthy().await;
         cluster
     }
 
@@ -360,16 +360,16 @@ impl Cluster {
         if let Some(process) = &self.nodes[i].process {
             process.signal(Signal::TERM);
         }
-        self.await_end(i, Duration::from_secs(60)).await
+        self.await_end(i).await
     }
 
     /// Waits until the agent of node `i` has ended by itself.
-    pub async fn await_end(&mut self, i: usize, within: Duration) -> ExitStatus {
+    pub async fn await_end(&mut self, i: usize) -> ExitStatus {
         let Some(mut process) = self.nodes[i].process.take() else {
             panic!("{} does not run", self.nodes[i].name)
         };
         let (process, ended) = tokio::task::spawn_blocking(move || {
-            let ended = process.ended(within);
+            let ended = process.ended();
             (process, ended)
         })
         .await
@@ -512,8 +512,7 @@ impl Cluster {
         rest::get(self.nodes[i].rest(), path).await
     }
 
-    /// Sends a request with a body to the agent of node `i`. The timeout is long, because switchovers take a
-    /// while. If the agent answers before it knows the outcome of a switchover, this waits for the outcome.
+    /// Sends a request with a body to the agent of node `i`. It is sent once, and the answer is the agent's own.
     ///
     /// # Errors
     /// No answer.
@@ -524,35 +523,14 @@ impl Cluster {
         path: &str,
         body: Value,
     ) -> Result<Answer, String> {
-        let within = wait::PATIENCE;
-        let ask = || rest::request(method, self.nodes[i].rest(), path, Some(&body), within);
-        let mut answer = ask().await?;
-        // A candidate has two seconds to answer (HA-026), which a slow machine misses. The refusal changed nothing.
-        for _ in 0..3 {
-            if answer.status == 412 && answer.warnings.concat().contains("no answer in time") {
-                answer = ask().await?;
-            }
-        }
-        // The agent waits for twenty seconds (REST-192), which is not enough for a slow machine.
-        if answer.status != 503 || !answer.body.contains("status unknown") {
-            return Ok(answer);
-        }
-        let (old, candidate) = (body["leader"].as_str(), body["candidate"].as_str());
-        let known = wait::until("the outcome of the switchover", within, || async {
-            let now = self.nodes[self.leader().await?].name.as_str();
-            let is_new = candidate.map_or(Some(now) != old, |candidate| now == candidate);
-            if is_new { Ok(now) } else { Err(format!("{now} leads")) }
-        });
-        let body = format!("Successfully switched over to \"{}\"", known.await?);
-        answer.warnings.retain(|warning| !warning.contains("not known after"));
-        Ok(Answer { status: 200, body, ..answer })
+        rest::request(method, self.nodes[i].rest(), path, Some(&body), wait::PATIENCE).await
     }
 
     /// Waits until the last decision of node `i` was made in a pause, or outside of one. `/patroni` shows a pause
     /// earlier, when the guard may still be armed.
     pub async fn decides_in_pause(&self, i: usize, paused: bool) {
         let what = format!("a decision of {} with pause={paused}", self.nodes[i].name);
-        self.wait(&what, wait::PATIENCE, || async {
+        self.wait(&what, || async {
             let last = self.get(i, "/decisions?limit=1").await?.body;
             if last.contains("PAUSE: ") == paused { Ok(()) } else { Err(last) }
         })
@@ -609,14 +587,14 @@ impl Cluster {
     }
 
     /// Waits until all members are healthy; returns the leader.
-    pub async fn healthy(&self, within: Duration) -> usize {
+    pub async fn healthy(&self) -> usize {
         let others = self.nodes.len() - 1;
-        self.wait("one leader, all others streaming", within, || self.looks_healthy(others)).await
+        self.wait("one leader, all others streaming", || self.looks_healthy(others)).await
     }
 
     /// Waits for a leader other than `old`.
-    pub async fn another_leader(&self, old: usize, within: Duration) -> usize {
-        self.wait("another leader", within, || async {
+    pub async fn another_leader(&self, old: usize) -> usize {
+        self.wait("another leader", || async {
             match self.leader().await? {
                 same if same == old => Err(format!("{} still leads", self.nodes[old].name)),
                 new => Ok(new),
@@ -646,7 +624,7 @@ impl Cluster {
         self.change_file(i, |file| file["tags"] = tags.clone());
         let name = self.nodes[i].name.as_str();
         for node in (0..self.nodes.len()).filter(|node| self.nodes[*node].process.is_some()) {
-            self.wait("the tags on every member", Duration::from_secs(15), || async {
+            self.wait("the tags on every member", || async {
                 let shown = self.get(node, "/cluster").await?.json();
                 let members = shown["members"].as_array().cloned().unwrap_or_default();
                 let mine = members.iter().find(|member| member["name"] == name);
@@ -659,12 +637,12 @@ impl Cluster {
     }
 
     /// Waits until `probe` succeeds. A timeout fails the test with the tail of every log.
-    pub async fn wait<T, F, Fut>(&self, what: &str, within: Duration, probe: F) -> T
+    pub async fn wait<T, F, Fut>(&self, what: &str, probe: F) -> T
     where
         F: FnMut() -> Fut,
         Fut: Future<Output = Result<T, String>>,
     {
-        match wait::until(what, within, probe).await {
+        match wait::until(what, probe).await {
             Ok(value) => value,
             Err(e) => panic!("{e}\n{}", self.report()),
         }
@@ -674,7 +652,7 @@ impl Cluster {
     /// log a moment after the event.
     pub async fn logged(&self, i: usize, text: &str) -> String {
         let what = format!("{text:?} in the log of {}", self.nodes[i].name);
-        self.wait(&what, wait::PATIENCE, || async {
+        self.wait(&what, || async {
             let log = std::fs::read(self.nodes[i].log()).map_err(|e| e.to_string())?;
             let log = String::from_utf8_lossy(&log);
             let line = log.lines().find(|line| line.contains(text));

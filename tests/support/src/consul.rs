@@ -171,7 +171,7 @@ impl StoreServers for Consul {
 
     async fn ready(&self) {
         for (_, m) in self.running() {
-            let serves = wait::until("consul serves", Duration::from_secs(60), || async {
+            let serves = wait::until("consul serves", || async {
                 match self.ask(m.http, "PUT", "/v1/kv/ready", Some(&json!(1))).await {
                     Ok(answer) if answer.body.trim() == "true" => Ok(()),
                     Ok(answer) => Err(format!("{} {}", answer.status, answer.body)),

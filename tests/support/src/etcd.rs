@@ -25,7 +25,11 @@ pub enum EtcdVersion {
 impl EtcdVersion {
     pub fn binary(self) -> PathBuf {
         match self {
-            Self::V34 => PathBuf::from("/usr/bin/etcd"),
+            Self::V34 => {
+                // Debian 12 has this version itself.
+                let unpacked = cache_dir().join("bookworm/usr/bin/etcd");
+                if unpacked.exists() { unpacked } else { PathBuf::from("/usr/bin/etcd") }
+            }
             Self::V35 => cache_dir().join("trixie/usr/bin/etcd"),
         }
     }
@@ -316,7 +320,7 @@ impl StoreServers for Etcd {
 
     async fn ready(&self) {
         for (_, m) in self.running() {
-            let serves = wait::until("etcd serves", Duration::from_secs(30), || async {
+            let serves = wait::until("etcd serves", || async {
                 let soon = Duration::from_secs(2);
                 let got = rest::request("GET", m.metrics(), "/health", None, soon).await?;
                 if got.status == 200 { Ok(()) } else { Err(got.body) }

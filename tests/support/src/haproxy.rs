@@ -156,7 +156,7 @@ impl Haproxy {
     /// Waits until exactly these servers of a section get clients.
     pub async fn has_up(&self, section: &str, expected: &[&str]) {
         let what = format!("HAProxy sends the clients of {section} to {expected:?}");
-        let found = wait::until(&what, PATIENCE, || async {
+        let found = wait::until(&what, || async {
             let up = self.up(section)?;
             if up == expected { Ok(()) } else { Err(format!("{up:?}")) }
         });
@@ -167,7 +167,7 @@ impl Haproxy {
 
     /// Waits until every server was checked once.
     async fn checked(&self) {
-        let done = wait::until("HAProxy's first checks", PATIENCE, || async {
+        let done = wait::until("HAProxy's first checks", || async {
             // The duration of the last check is empty before it ends.
             let open = |row: &Vec<String>| {
                 row[17] != "MAINT" && row[17] != "no check" && row[38].is_empty()
@@ -191,7 +191,7 @@ impl Haproxy {
     pub async fn reload(&self) {
         let old = self.worker().expect("HAProxy answers");
         self.process.signal(Signal::USR2);
-        let new = wait::until("a new process of HAProxy", PATIENCE, || async {
+        let new = wait::until("a new process of HAProxy", || async {
             let now = self.worker()?;
             if now == old { Err(format!("{now} still serves")) } else { Ok(()) }
         });
@@ -203,7 +203,7 @@ impl Haproxy {
         self.process.kill();
         leftovers::end_processes(self.dir.path());
         self.process = Self::spawn(self.machine.as_deref(), self.dir.path());
-        let again = wait::until("HAProxy again", PATIENCE, || async { self.worker() });
+        let again = wait::until("HAProxy again", || async { self.worker() });
         again.await.unwrap_or_else(|why| panic!("{why}"));
     }
 

@@ -225,7 +225,7 @@ impl Kubernetes {
                 return;
             }
             assert!(started.elapsed() < wait::PATIENCE, "{verb} {resource}: not {may}");
-            std::thread::sleep(wait::POLL);
+            std::thread::sleep(Duration::from_millis(50));
         }
     }
 
@@ -339,7 +339,7 @@ impl StoreServers for Kubernetes {
     async fn ready(&self) {
         self.etcd.ready().await;
         for which in (0..self.ports.len()).filter(|which| self.seats.runs(*which)) {
-            let serves = wait::until("the API server serves", Duration::from_secs(90), || async {
+            let serves = wait::until("the API server serves", || async {
                 tokio::task::block_in_place(|| {
                     // The tests bring their own Roles. The server's bootstrap of its own ones was seen to hang after
                     // a restart on a busy machine (kube-apiserver 1.20).

@@ -20,14 +20,15 @@ pub fn servers_run_as() -> Option<OsUser> {
         if !rustix::process::geteuid().is_root() {
             return None;
         }
-        let id = |flag: &str| -> u32 {
-            let out = Command::new("id").args([flag, "postgres"]).output().expect("id runs");
-            let text = String::from_utf8_lossy(&out.stdout).trim().to_owned();
-            text.parse().unwrap_or_else(|_| {
-                panic!("there is no OS user postgres (scripts/setup installs PostgreSQL)")
-            })
-        };
-        Some(OsUser { uid: id("-u"), gid: id("-g") })
+        // The unit tests also run where PostgreSQL was never installed.
+        let user = ["postgres", "nobody"].into_iter().find_map(|name| {
+            let id = |flag| {
+                let out = Command::new("id").args([flag, name]).output().expect("id runs");
+                String::from_utf8_lossy(&out.stdout).trim().parse().ok()
+            };
+            Some(OsUser { uid: id("-u")?, gid: id("-g")? })
+        });
+        Some(user.expect("there is no OS user postgres (scripts/setup installs PostgreSQL)"))
     })
 }
 

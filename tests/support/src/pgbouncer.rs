@@ -5,7 +5,7 @@ use crate::osuser;
 use crate::ports::free_port;
 use crate::process::{Process, tail};
 use crate::sql::{SUPERUSER, SUPERUSER_PASSWORD, explain};
-use crate::wait::{self, PATIENCE};
+use crate::wait::{self, };
 use rustix::process::Signal;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -70,7 +70,7 @@ impl Pgbouncer {
     }
 
     async fn ready(&self) {
-        let answers = wait::until("PgBouncer's console", PATIENCE, || self.admin("SHOW VERSION"));
+        let answers = wait::until("PgBouncer's console", || self.admin("SHOW VERSION"));
         answers.await.unwrap_or_else(|why| panic!("{why}\n{}", self.log()));
     }
 

@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 /// Directory of the programs of each major version. scripts/setup takes the newest patch release, so its
 /// directory precedes the system's own.
 fn releases() -> BTreeMap<u32, PathBuf> {
-    let cache = std::env::var("HATHI_CACHE").unwrap_or_else(|_| "/var/cache/hathi".to_owned());
-    let places = std::fs::read_dir(cache).into_iter().flatten().flatten();
+    let places = std::fs::read_dir(crate::etcd::cache_dir()).into_iter().flatten().flatten();
     let complete = places.map(|place| place.path()).filter(|path| path.join(".complete").exists());
     let of_setup = complete.map(|path| path.join("usr/lib/postgresql"));
     let system = PathBuf::from("/usr/lib/postgresql");
@@ -24,17 +23,12 @@ fn majors_in(place: &Path) -> Vec<(u32, PathBuf)> {
     majors.collect()
 }
 
-/// Directory of the programs of this major version. `None` if no package of it could be had; scripts/test
-/// names such versions at its end.
-pub fn find(major: u32) -> Option<PathBuf> {
-    let found = releases().remove(&major);
-    if found.is_none() {
-        println!("PostgreSQL {major} is not on this machine, so this test did nothing");
-    }
-    found
-}
-
-/// Directory of the programs of a major version that every machine has.
+/// Directory of the programs of this major version.
+///
+/// Panics if the machine lacks it. The name of a test that needs another version than 15 or 17 has that number (`_18`), so
+/// that `scripts/test` can count the test as skipped.
 pub fn programs(major: u32) -> PathBuf {
-    find(major).unwrap_or_else(|| panic!("PG_MAJORS={major} scripts/setup fetches it"))
+    let missing =
+        || panic!("PostgreSQL {major} is missing: PG_MAJORS={major} scripts/setup fetches it");
+    releases().remove(&major).unwrap_or_else(missing)
 }

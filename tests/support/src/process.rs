@@ -66,15 +66,14 @@ impl Process {
     }
 
     /// Waits for the end, by polling, so that it can be called from async code's blocking pool or
-    /// from a destructor alike. `None`: still running after `within` and [`PATIENCE`].
-    pub fn ended(&mut self, within: Duration) -> Option<ExitStatus> {
-        let within = within.max(PATIENCE);
+    /// from a destructor alike. `None`: still running after [`PATIENCE`].
+    pub fn ended(&mut self) -> Option<ExitStatus> {
         let started = Instant::now();
         loop {
             if let Ok(Some(status)) = self.child.try_wait() {
                 return Some(status);
             }
-            if started.elapsed() > within {
+            if started.elapsed() > PATIENCE {
                 return None;
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -125,7 +124,7 @@ pub async fn until_pending(pid: u32, signal: Signal) {
         let pending = u64::from_str_radix(pending.expect("a line"), 16).expect("a mask");
         if pending >> (signal.as_raw() - 1) & 1 == 1 { Ok(()) } else { Err(status) }
     };
-    crate::wait::until("a signal", crate::wait::PATIENCE, is_pending).await.expect("the signal");
+    crate::wait::until("a signal", is_pending).await.expect("the signal");
 }
 
 /// True if a process exists and is no zombie.
@@ -173,7 +172,7 @@ pub fn belonging_to(dir: &Path) -> Vec<u32> {
 /// # Errors
 /// The processes that go on.
 pub async fn none_belongs_to(dir: &Path) -> Result<(), String> {
-    wait::until("the end of all processes", PATIENCE, || async {
+    wait::until("the end of all processes", || async {
         let left = belonging_to(dir);
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?} still run")) }
     })

@@ -88,7 +88,7 @@ impl Redis {
             let log = self.dir.path().join(format!("s{i}.log"));
             self.sentinels[i].1 = Some(Process::start(command, &log));
         }
-        let whole = wait::until("every Sentinel knows all", Duration::from_secs(60), || async {
+        let whole = wait::until("every Sentinel knows all", || async {
             for (port, _) in &self.sentinels {
                 let said = Self::asks(*port, &["SENTINEL", "MASTER", MASTER])?;
                 let replicas = format!("num-slaves\r\n$1\r\n{}", self.options.replicas);
@@ -216,7 +216,7 @@ impl StoreServers for Redis {
     async fn ready(&self) {
         for (i, port) in self.ports.iter().enumerate().filter(|(i, _)| self.seats.runs(*i)) {
             let tls = self.options.tls;
-            let serves = wait::until("redis serves", Duration::from_secs(30), || async {
+            let serves = wait::until("redis serves", || async {
                 match tls {
                     true => TcpStream::connect(("127.0.0.1", *port))
                         .map(drop)

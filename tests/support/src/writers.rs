@@ -26,8 +26,38 @@ pub struct Accepted {
     pub acked: Instant,
 }
 
+/// How long a writer pauses between two attempts.
+#[derive(Clone, Copy, Debug)]
+pub enum Pace {
+    /// Always this long: for measurements, and for faults at random moments.
+    Constant(Duration),
+    /// Briefly after the start, and after any node began or ceased to accept rows, because rows are at risk then.
+    /// Longer otherwise: at full speed the writers cost ten times what their cluster does.
+    Adaptive,
+}
+
+impl Pace {
+    fn pause(self, since_change: Duration) -> Duration {
+        match self {
+            Self::Constant(pause) => pause,
+            Self::Adaptive if since_change < Duration::from_secs(2) => Duration::from_millis(5),
+            Self::Adaptive => Duration::from_millis(50),
+        }
+    }
+}
+
+/// What became of one attempt to write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    Accepted,
+    Refused,
+    NoSession,
+}
+
 #[derive(Default)]
 struct Journal {
+    /// When an attempt of any writer last ended otherwise than its previous one.
+    changed: Option<Instant>,
     accepted: Vec<Accepted>,
     refused: u64,
     in_doubt: u64,
@@ -58,10 +88,15 @@ pub const TABLE: &str = "hathi_rows";
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
 impl Writers {
-    /// Creates the table on the leader and starts one writer a node, each writing every `pause`.
-    pub async fn start(cluster: &Cluster, pause: Duration) -> Self {
+    /// Creates the table on the leader and starts one writer a node.
+    pub async fn start(cluster: &Cluster) -> Self {
+        Self::start_at(cluster, Pace::Adaptive).await
+    }
+
+    /// As [`Self::start`], at this pace.
+    pub async fn start_at(cluster: &Cluster, pace: Pace) -> Self {
         cluster
-            .wait("the writers' table", Duration::from_secs(20), || async {
+            .wait("the writers' table", || async {
                 let leader = cluster.leader().await?;
                 let ddl = format!(
                     "CREATE TABLE IF NOT EXISTS {TABLE} (id bigint PRIMARY KEY, node int, \
@@ -71,11 +106,11 @@ impl Writers {
             })
             .await;
         let places: Vec<SocketAddr> = cluster.nodes.iter().map(|n| n.pg()).collect();
-        Self::on_ports(&places, pause)
+        Self::on_ports(&places, pace)
     }
 
     /// Starts the writers alone. The table must exist.
-    pub fn on_ports<P: TestAddress>(places: &[P], pause: Duration) -> Self {
+    pub fn on_ports<P: TestAddress>(places: &[P], pace: Pace) -> Self {
         stall::observe();
         let stop = Arc::new(AtomicBool::new(false));
         let journal = Arc::new(Mutex::new(Journal::default()));
@@ -85,7 +120,7 @@ impl Writers {
             .enumerate()
             .map(|(node, place)| {
                 let (stop, journal, next) = (stop.clone(), journal.clone(), next.clone());
-                tokio::spawn(write_on(place.at(), node, pause, stop, journal, next))
+                tokio::spawn(write_on(place.at(), node, pace, stop, journal, next))
             })
             .collect();
         Self { stop, journal, tasks }
@@ -114,21 +149,16 @@ impl Writers {
     /// Waits until any node acknowledges a row that was sent after `after`.
     ///
     /// # Errors
-    /// None was within `within` and [`PATIENCE`].
-    pub async fn accepts_after(
-        &self,
-        after: Instant,
-        within: Duration,
-    ) -> Result<Accepted, String> {
-        let within = within.max(PATIENCE);
-        let deadline = Instant::now() + within;
+    /// None was within [`PATIENCE`] from then, or from now if that is later.
+    pub async fn accepts_after(&self, after: Instant) -> Result<Accepted, String> {
+        let deadline = after.max(Instant::now()) + PATIENCE;
         loop {
             let found = self.last().filter(|a| a.sent > after);
             if let Some(found) = found {
                 return Ok(found);
             }
             if Instant::now() > deadline {
-                return Err(format!("no write was accepted for {within:?}"));
+                return Err(format!("no write was accepted for {PATIENCE:?}"));
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -141,7 +171,7 @@ impl Writers {
     /// How long it took.
     pub async fn accepts_within(&self, limit: Duration) -> Result<Accepted, String> {
         let asked = Instant::now();
-        let row = self.accepts_after(asked, limit).await?;
+        let row = self.accepts_after(asked).await?;
         let waited = row.acked.duration_since(asked);
         if waited <= limit + stall::allowance(asked, row.acked) {
             return Ok(row);
@@ -157,7 +187,7 @@ impl Writers {
             let _ = task.await;
         }
         let mut journal = self.journal.lock().unwrap_or_else(|e| e.into_inner());
-        let Journal { accepted, refused, in_doubt } = std::mem::take(&mut *journal);
+        let Journal { accepted, refused, in_doubt, .. } = std::mem::take(&mut *journal);
         Written { accepted, until, refused, in_doubt }
     }
 }
@@ -171,67 +201,68 @@ impl Drop for Writers {
 async fn write_on(
     place: SocketAddr,
     node: usize,
-    pause: Duration,
+    pace: Pace,
     stop: Arc<AtomicBool>,
     journal: Arc<Mutex<Journal>>,
     next: Arc<AtomicU64>,
 ) {
-    let mut session: Option<Session> = None;
+    let (mut session, mut previous) = (None, None);
     while !stop.load(Ordering::Relaxed) {
-        let Some(open) = session.as_ref() else {
+        if session.is_none() {
             session = sql::connect(place, ANSWER_LIMIT).await.ok();
-            if session.is_none() {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-            continue;
+        }
+        let attempt = match &session {
+            Some(open) => insert(open, node, next.fetch_add(1, Ordering::Relaxed), &journal).await,
+            None => Attempt::NoSession,
         };
-        let id = next.fetch_add(1, Ordering::Relaxed);
-        let insert = format!(
-            "INSERT INTO {TABLE} (id, node) VALUES ({id}, {node}) \
-             RETURNING pg_walfile_name(pg_current_wal_insert_lsn())"
-        );
-        let sent = Instant::now();
-        let answer = tokio::time::timeout(ANSWER_LIMIT, open.client.simple_query(&insert)).await;
-        let acked = Instant::now();
-        let keep =
-            record(&journal, answer.ok(), open, Accepted { id, node, timeline: 0, sent, acked });
-        if !keep {
-            session = None;
+        let changed = {
+            let mut journal = journal.lock().unwrap_or_else(|e| e.into_inner());
+            if previous.replace(attempt) != Some(attempt) {
+                journal.changed = Some(Instant::now());
+            }
+            journal.changed
+        };
+        let mut pause = pace.pause(changed.map(|at| at.elapsed()).unwrap_or_default());
+        if attempt == Attempt::NoSession {
+            // Each refused login costs the server a process.
+            (session, pause) = (None, pause.max(Duration::from_millis(10)));
         }
         tokio::time::sleep(pause).await;
     }
 }
 
-/// Notes the outcome of one statement. Returns whether its session can be used again.
-fn record(
-    journal: &Mutex<Journal>,
-    answer: Option<Result<Vec<SimpleQueryMessage>, tokio_postgres::Error>>,
-    session: &Session,
-    row: Accepted,
-) -> bool {
+/// Sends one row, and notes the outcome in the journal.
+async fn insert(session: &Session, node: usize, id: u64, journal: &Mutex<Journal>) -> Attempt {
+    let insert = format!(
+        "INSERT INTO {TABLE} (id, node) VALUES ({id}, {node}) \
+         RETURNING pg_walfile_name(pg_current_wal_insert_lsn())"
+    );
+    let sent = Instant::now();
+    let answer = tokio::time::timeout(ANSWER_LIMIT, session.client.simple_query(&insert)).await;
+    let acked = Instant::now();
     let mut journal = journal.lock().unwrap_or_else(|e| e.into_inner());
     match answer {
-        Some(Ok(messages)) => {
+        Ok(Ok(messages)) => {
             let timeline = messages.iter().find_map(|m| match m {
                 SimpleQueryMessage::Row(row) => u32::from_str_radix(row.get(0)?.get(..8)?, 16).ok(),
                 _ => None,
             });
             let timeline = timeline.expect("the insert returns the WAL file's name");
-            journal.accepted.push(Accepted { timeline, ..row });
-            true
+            journal.accepted.push(Accepted { id, node, timeline, sent, acked });
+            Attempt::Accepted
         }
-        Some(Err(e)) => {
+        Ok(Err(e)) => {
             // A refusal with an SQLSTATE rolled back; but class 57 (the server goes down) may
             // arrive after the commit.
             match e.code() {
                 Some(code) if !code.code().starts_with("57") => journal.refused += 1,
                 _ => journal.in_doubt += 1,
             }
-            !session.client.is_closed()
+            if session.client.is_closed() { Attempt::NoSession } else { Attempt::Refused }
         }
-        None => {
+        Err(_) => {
             journal.in_doubt += 1;
-            false
+            Attempt::NoSession
         }
     }
 }

@@ -98,7 +98,8 @@ pub fn merge(base: &mut Value, change: &Value) {
     }
 }
 
-/// Directory of PostgreSQL's programs.
+/// Directory of PostgreSQL's programs for a test that names no version. It is the same version on every machine.
 pub fn bin_dir() -> String {
-    std::env::var("HATHI_PG_BIN").unwrap_or_else(|_| "/usr/lib/postgresql/15/bin".to_owned())
+    std::env::var("HATHI_PG_BIN")
+        .unwrap_or_else(|_| crate::postgresql::programs(15).display().to_string())
 }

@@ -224,9 +224,8 @@ impl StoreServers for ZooKeeper {
 
     async fn ready(&self) {
         for (i, m) in self.running() {
-            let serves = wait::until("zookeeper serves", Duration::from_secs(60), || async {
-                Self::mode(m.client).await.map(drop)
-            });
+            let serves =
+                wait::until("zookeeper serves", || async { Self::mode(m.client).await.map(drop) });
             if let Err(e) = serves.await {
                 panic!("{e}\n{}", tail(&self.dir.path().join(format!("z{i}.log")), 20));
             }

@@ -14,8 +14,8 @@ use std::time::Duration;
 /// Inflicts each of these faults on one member, and during each repeats renewals, reads, writes and
 /// wake-ups `rounds` times.
 ///
-/// Each call must succeed within 8 s (if the store's leader fails, the store needs an election),
-/// and the leader lock must keep its owner.
+/// Each call must succeed at its first attempt, and the leader lock must keep its owner. Only
+/// while the store replaces its own leader may it be unreachable.
 async fn one_is_hurt(case: TestStore, faults: &[Fault], rounds: u64) -> Outcome {
     if case.store.members() < 3 {
         return Err(Unsupported::SINGLE_MEMBER);
@@ -26,6 +26,9 @@ async fn one_is_hurt(case: TestStore, faults: &[Fault], rounds: u64) -> Outcome 
     standing(&*a, &mut wakes).await;
     for (nth, fault) in (0..).zip(faults) {
         case.store.inflict(fault.clone()).await?;
+        if let Fault::KillOne(FaultTarget::Leader) | Fault::PauseOne(FaultTarget::Leader) = fault {
+            outlast_election(&*a, &*b).await;
+        }
         for n in rounds * nth..rounds * (nth + 1) {
             it_goes_on(&*a, &*b, n).await;
         }
@@ -38,9 +41,27 @@ async fn one_is_hurt(case: TestStore, faults: &[Fault], rounds: u64) -> Outcome 
     Ok(())
 }
 
+/// The deadline of a call while one member is hurt. With more time a call would wait so long for
+/// that member that Consul gives up its sessions.
+fn by() -> Deadline {
+    Deadline::in_ms(8_000)
+}
+
+/// Renews and reads, as agents do, until the store has another leader. The store and the machine
+/// decide how long that takes. Meanwhile no answer may say that the lock is lost.
+async fn outlast_election(owner: &dyn Dcs, reader: &dyn Dcs) {
+    until("the store has a leader again", || async {
+        let renewed = owner.renew_leader(by()).await;
+        let read = reader.load(Freshness::Latest, by()).await;
+        let is_over = renewed.is_ok() && read.is_ok();
+        unknown_or_done("a renewal", renewed);
+        unknown_or_done("a reading", read);
+        is_over.then_some(())
+    })
+    .await;
+}
+
 async fn it_goes_on(a: &dyn Dcs, b: &dyn Dcs, n: u64) {
-    // With more time a call would wait so long for the failed member that Consul gives up that member's sessions.
-    let by = || Deadline::in_ms(8_000);
     a.renew_leader(by()).await.expect("two of three are enough to renew");
     let view = b.load(Freshness::Latest, by()).await.expect("two of three answer");
     assert_eq!(view.leader_name(), Some(&"a".into()), "the lock was lost");
@@ -102,10 +123,9 @@ pub async fn a_late_acquire_is_found_by_reading_again(harness: &dyn Harness) -> 
     case.store.inflict(Fault::HoldAnswers).await?;
     super::assert_unreachable("acquire", a.acquire_leader(Deadline::in_ms(1_200)).await);
     case.store.inflict(Fault::ReleaseAnswers).await?;
-    let found = until("the store answers again", 8_000, || async {
-        a.load(Freshness::Latest, soon()).await.ok()
-    })
-    .await;
+    let found =
+        until("the store answers again", || async { a.load(Freshness::Latest, soon()).await.ok() })
+            .await;
     match found.leader {
         // A store that needs more than one request may not have reached the key.
         None => a.acquire_leader(soon()).await.expect("nobody else wanted it"),
@@ -127,7 +147,7 @@ pub async fn a_late_compare_and_set_is_found_by_reading_again(harness: &dyn Harn
     let late = a.write_sync(&sync(2), Expect::Version(first), Deadline::in_ms(1_200)).await;
     super::assert_unreachable("compare-and-set", late);
     case.store.inflict(Fault::ReleaseAnswers).await?;
-    let found = until("the late write is found", 8_000, || async {
+    let found = until("the late write is found", || async {
         let stored = b.load(Freshness::Latest, soon()).await.ok()?.sync?;
         (stored.value == sync(2)).then_some(stored.version)
     })
@@ -153,12 +173,12 @@ pub async fn a_write_while_paused_is_found_by_reading_again(harness: &dyn Harnes
     super::assert_unreachable("status", written);
     super::assert_unreachable("renewal", renewed);
     case.store.inflict(Fault::ResumeAll).await?;
-    until("the store answers again", 15_000, || async { a.renew_leader(soon()).await.ok() }).await;
+    until("the store answers again", || async { a.renew_leader(soon()).await.ok() }).await;
     let seen = latest(&*b).await.status;
     assert!(seen == old || seen == new, "{seen:?} was never written");
     // The unknown value was not taken for written, so writing it again writes it.
     a.write_status(&new, soon()).await.expect("a healthy store");
-    until("the status is the one written", 3_000, || async {
+    until("the status is the one written", || async {
         (latest(&*b).await.status == new).then_some(())
     })
     .await;
@@ -282,7 +302,7 @@ pub async fn requests_that_do_not_arrive_change_nothing(harness: &dyn Harness) -
     super::assert_unreachable("acquire", acquired);
     super::assert_unreachable("read", read);
     case.store.inflict(Fault::ReleaseRequests).await?;
-    until("the store answers again", 15_000, || async { a.renew_leader(soon()).await.ok() }).await;
+    until("the store answers again", || async { a.renew_leader(soon()).await.ok() }).await;
     super::assert_not_owner("held", b.acquire_leader(soon()).await);
     assert_eq!(holder(&*b).await.as_deref(), Some("a"));
     Ok(())
@@ -310,7 +330,7 @@ pub async fn slow_answers_cost_time_only(harness: &dyn Harness) -> Outcome {
     super::assert_unreachable("renewal", renewed);
     super::assert_unreachable("acquire", acquired);
     case.store.inflict(Fault::SlowAnswers(0)).await?;
-    until("the store answers again", 15_000, || async { a.renew_leader(soon()).await.ok() }).await;
+    until("the store answers again", || async { a.renew_leader(soon()).await.ok() }).await;
     assert_eq!(holder(&*b).await.as_deref(), Some("a"));
     standing(&*a, &mut wakes).await;
     Ok(())
@@ -338,7 +358,7 @@ pub async fn withdrawn_rights_are_no_lost_lock(harness: &dyn Harness) -> Outcome
         silent
     }
     // Some stores cache the rights for a moment.
-    until("the rights are gone", 10_000, || async {
+    until("the rights are gone", || async {
         let written = a.write_history(&crate::History::default(), Deadline::in_ms(1_500)).await;
         says_nothing("history", written).then_some(())
     })
@@ -360,7 +380,7 @@ pub async fn withdrawn_rights_are_no_lost_lock(harness: &dyn Harness) -> Outcome
         }
     }
     case.store.inflict(Fault::Permit).await?;
-    until("the rights are back", 15_000, || async { a.renew_leader(soon()).await.ok() }).await;
+    until("the rights are back", || async { a.renew_leader(soon()).await.ok() }).await;
     super::assert_not_owner("held", b.acquire_leader(soon()).await);
     assert_eq!(holder(&*b).await.as_deref(), Some("a"));
     Ok(())

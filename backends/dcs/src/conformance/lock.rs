@@ -272,8 +272,7 @@ pub async fn a_lost_lease_loses_the_lock_to_another_member(harness: &dyn Harness
     let (a, b) = case.pair().await;
     a.acquire_leader(soon()).await.expect("a free lock");
     case.store.inflict(Fault::LoseLease("a".into())).await?;
-    until("the key goes with its lease", 5_000, || async { b.acquire_leader(soon()).await.ok() })
-        .await;
+    until("the key goes with its lease", || async { b.acquire_leader(soon()).await.ok() }).await;
     assert_eq!(
         a.renew_leader(soon()).await,
         Err(DcsError::NotOwner { holder: Some(MemberName::from("b")) })
@@ -298,10 +297,7 @@ pub async fn a_new_ttl_keeps_the_lock(harness: &dyn Harness) -> Outcome {
     }
     a.set_timing(case.timing);
     a.renew_leader(soon()).await.expect("the same lock on a shorter lease");
-    until("the shorter ttl counts", case.gone_ms() + 1_000, || async {
-        holder(&*b).await.is_none().then_some(())
-    })
-    .await;
+    until("the shorter ttl counts", || async { holder(&*b).await.is_none().then_some(()) }).await;
     Ok(())
 }
 

@@ -36,7 +36,7 @@ async fn every_call_is_unreachable(a: &dyn Dcs, b: &dyn Dcs, why: &str) {
 
 /// Checks that the owner still holds the lock, or can take it again. Nothing else is right.
 async fn the_lock_is_whole(a: &dyn Dcs, b: &dyn Dcs) {
-    until("the store answers again", 20_000, || async {
+    until("the store answers again", || async {
         match a.renew_leader(soon()).await {
             Ok(()) => Some(()),
             Err(DcsError::NotOwner { holder }) => {
@@ -116,10 +116,8 @@ pub async fn a_pause_past_the_ttl_makes_no_second_owner(harness: &dyn Harness) -
             }
         }
     };
-    let (first, second) = tokio::join!(
-        until("an answer for a", 20_000, won("a")),
-        until("an answer for b", 20_000, won("b")),
-    );
+    let (first, second) =
+        tokio::join!(until("an answer for a", won("a")), until("an answer for b", won("b")),);
     match (first, second) {
         (None, None) => panic!("the lock went to nobody"),
         (Some(_), None) | (None, Some(_)) => {}

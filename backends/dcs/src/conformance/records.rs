@@ -310,7 +310,7 @@ pub async fn a_watched_view_follows_the_others(harness: &dyn Harness) -> Outcome
     let (a, b) = case.pair().await;
     for n in 1..6_u64 {
         a.write_status(&Status { optime: Lsn(n), ..Status::default() }, soon()).await.expect("up");
-        until("the watched view has another's write", 2_000, || async {
+        until("the watched view has another's write", || async {
             let view = b.load(Freshness::Watched, soon()).await.expect("a healthy store");
             (view.status.optime == Lsn(n)).then_some(())
         })
@@ -318,7 +318,7 @@ pub async fn a_watched_view_follows_the_others(harness: &dyn Harness) -> Outcome
     }
     a.acquire_leader(soon()).await.expect("a free lock");
     a.release_leader(None, soon()).await.expect("mine");
-    until("the watched view has another's delete", 2_000, || async {
+    until("the watched view has another's delete", || async {
         let view = b.load(Freshness::Watched, soon()).await.expect("a healthy store");
         view.is_unlocked().then_some(())
     })
@@ -381,15 +381,12 @@ pub async fn a_member_record_lives_on_the_lease(harness: &dyn Harness) -> Outcom
     case.store.members_expire()?;
     let lost = case.store.inflict(Fault::LoseLease("a".into())).await;
     if lost.is_ok() {
-        until("the record is back", 3 * case.timing.loop_wait_ms() + 2_000, || async {
+        until("the record is back", || async {
             a.write_member(&data, soon()).await.expect("a healthy store");
             there().await.then_some(())
         })
         .await;
     }
-    until("a silent member's record is gone", case.gone_ms() + 1_500, || async {
-        (!there().await).then_some(())
-    })
-    .await;
+    until("a silent member's record is gone", || async { (!there().await).then_some(()) }).await;
     lost
 }

@@ -263,7 +263,7 @@ pub async fn a_watch_survives_restarts(harness: &dyn Harness) -> Outcome {
     for _ in 0..2 {
         case.store.inflict(Fault::KillAll).await?;
         case.store.inflict(Fault::StartAll).await?;
-        until("the watch says that it was interrupted", 15_000, || {
+        until("the watch says that it was interrupted", || {
             let change = wakes.next().now_or_never().flatten();
             async move { change.filter(|change| *change == Change::Everything) }
         })
@@ -297,7 +297,7 @@ pub async fn a_silent_watch_is_not_trusted(harness: &dyn Harness) -> Outcome {
     b.load(Freshness::Watched, soon()).await.expect("a healthy store");
     case.store.inflict(Fault::PauseAll).await?;
     let (paused, ttl) = (boottime(), case.timing.ttl_ms());
-    until("the watch is not believed any more", ttl, || async {
+    until("the watch is not believed any more", || async {
         let asked = boottime();
         match b.load(Freshness::Watched, Deadline::in_ms(200)).await {
             Err(crate::DcsError::Unreachable { .. }) => Some(()),
@@ -310,7 +310,7 @@ pub async fn a_silent_watch_is_not_trusted(harness: &dyn Harness) -> Outcome {
     })
     .await;
     case.store.inflict(Fault::ResumeAll).await?;
-    until("the store answers again", 15_000, || async { a.renew_leader(soon()).await.ok() }).await;
+    until("the store answers again", || async { a.renew_leader(soon()).await.ok() }).await;
     standing(&*a, &mut wakes).await;
     Ok(())
 }

@@ -57,49 +57,44 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
 
-    /// Runs attempts that each take the given time (ms) and then succeed or fail.
+    /// Runs attempts that each take the given time and then succeed or fail. The deadline is 60.
+    /// The unit is a thousand seconds of tokio's paused clock, so that real time does not count.
     async fn run(attempts: [(u64, bool); MAX_ATTEMPTS]) -> (Option<usize>, usize, u64) {
-        let (by, asked) = (Deadline::in_ms(600), AtomicUsize::new(0));
-        let began = crate::boottime();
+        let (by, asked) = (Deadline::in_ms(60_000_000), AtomicUsize::new(0));
+        let began = tokio::time::Instant::now();
         let answer = hedged(by, |number| {
             asked.fetch_add(1, Ordering::SeqCst);
-            let (ms, settles) = attempts[number];
+            let (thousands, settles) = attempts[number];
             async move {
-                tokio::time::sleep(Duration::from_millis(ms)).await;
+                tokio::time::sleep(Duration::from_secs(thousands * 1000)).await;
                 settles.then_some(())
             }
         });
         let answer = answer.await.map(|(number, ())| number);
-        (answer, asked.load(Ordering::SeqCst), crate::boottime().since(began))
+        (answer, asked.load(Ordering::SeqCst), (began.elapsed().as_secs() + 500) / 1000)
     }
 
     /// Proves DCS-302: when further servers are asked, and which answer counts.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn the_first_answer_counts() {
-        const NEVER: (u64, bool) = (60_000, true);
-        for (what, attempts, counts, asked, at_most_ms) in [
-            ("all is well", [(5, true), NEVER, NEVER], Some(0), 1, 190),
-            ("one hangs", [NEVER, (5, true), NEVER], Some(1), 2, 390),
-            ("two hang", [NEVER, NEVER, (5, true)], Some(2), 3, 590),
-            ("all are slow", [(330, true), (330, true), (330, true)], Some(0), 2, 390),
-            ("one is dead", [(5, false), (5, true), NEVER], Some(1), 2, 190),
-            ("all are dead", [(5, false); 3], None, 3, 190),
-            ("one is dead, one hangs", [(5, false), NEVER, (5, true)], Some(2), 3, 390),
-            ("all hang", [NEVER; 3], None, 3, 790),
+        const NEVER: (u64, bool) = (600, true);
+        for (what, attempts, counts, asked, took) in [
+            ("all is well", [(1, true), NEVER, NEVER], Some(0), 1, 1),
+            ("one hangs", [NEVER, (1, true), NEVER], Some(1), 2, 21),
+            ("two hang", [NEVER, NEVER, (1, true)], Some(2), 3, 41),
+            ("all are slow", [(33, true); 3], Some(0), 2, 33),
+            ("one is dead", [(1, false), (1, true), NEVER], Some(1), 2, 2),
+            ("all are dead", [(1, false); 3], None, 3, 3),
+            ("one is dead, one hangs", [(1, false), NEVER, (1, true)], Some(2), 3, 22),
         ] {
-            let is_right = |seen: &(Option<usize>, usize, u64)| {
-                (seen.0, seen.1) == (counts, asked) && seen.2 <= at_most_ms
-            };
-            // A machine that stands still for a moment changes the order, but not every time.
-            let mut seen = run(attempts).await;
-            for _ in 0..20 {
-                if is_right(&seen) {
-                    break;
-                }
-                seen = run(attempts).await;
-            }
-            let expected = (counts, asked, at_most_ms);
-            assert!(is_right(&seen), "{what}: {seen:?}, expected {expected:?}");
+            assert_eq!(run(attempts).await, (counts, asked, took), "{what}");
         }
+    }
+
+    #[tokio::test]
+    async fn the_deadline_ends_attempts_that_hang() {
+        let by = Deadline::in_ms(300);
+        assert_eq!(hedged(by, |_| std::future::pending::<Option<()>>()).await, None);
+        assert!(by.left() < Duration::from_millis(2), "it gave up early");
     }
 }

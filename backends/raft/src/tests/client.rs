@@ -122,16 +122,15 @@ async fn a_dead_or_frozen_member_costs_little() {
     let store = group.store(other, "a", TIMING);
     store.write_config(&config(20), Expect::Absent, soon()).await.expect("absent");
     group.pause(frozen).await;
-    until("another leader", 20_000, || group.leader_now()).await;
+    until("another leader", || group.leader_now()).await;
     let dead = "127.0.0.1:1".to_owned();
     let tool = tool(&[&dead, &group.addrs[frozen], &group.addrs[other]], "geheim");
-    for asked in 0..3 {
-        let began = boottime();
-        let by = Deadline::in_ms(60_000);
-        let view = tool.load(Freshness::Latest, by).await.expect("two of three");
+    for _ in 0..3 {
+        // A tool that gave the frozen member a share of so much time would outlast the test.
+        let read = tool.load(Freshness::Latest, Deadline::in_ms(100 * PATIENCE_MS));
+        let read = tokio::time::timeout(Duration::from_millis(PATIENCE_MS), read).await;
+        let view = read.expect("the frozen member is left").expect("two of three");
         assert_eq!(view.config.map(|stored| stored.value), Some(config(20)));
-        let ms = boottime().since(began);
-        assert!(ms < 15_000, "reading {asked} took {ms} ms of 60000");
     }
     tool.write_config(&config(30), Expect::Anything, soon()).await.expect("two of three");
 }

@@ -57,7 +57,7 @@ impl Running {
     async fn start(members: usize, with_tool: bool) -> Self {
         let group = Group::start(members).await;
         let home = group.follower().await;
-        until("the home is in touch", 5_000, || group.node(home).in_touch().then_some(())).await;
+        until("the home is in touch", || group.node(home).in_touch().then_some(())).await;
         Self { group, home, with_tool, struck: AtomicUsize::new(usize::MAX) }
     }
 
@@ -209,7 +209,7 @@ impl Store for Running {
                 for n in self.all() {
                     let node = self.group.node(n);
                     node.engine.trigger().snapshot().await.expect("it runs");
-                    until("a snapshot", 5_000, || {
+                    until("a snapshot", || {
                         let metrics = node.engine.metrics();
                         let snapshot = metrics.borrow().snapshot;
                         snapshot.map(|at| at.index)

@@ -142,7 +142,7 @@ async fn compaction_loses_nothing() {
         store.write_config(&config, Expect::Anything, soon()).await.expect("up");
     }
     let log = group.dir.path().join("n0/log");
-    super::until("the log is cut", 10_000, || {
+    super::until("the log is cut", || {
         let length = std::fs::metadata(&log).expect("a log").len();
         (length < 1_300 * 2_000).then_some(())
     })

@@ -23,7 +23,7 @@ fn the_lease(group: &Group, n: usize) -> (u64, u64) {
 
 /// Waits until every member has applied the whole log.
 async fn settled(group: &Group) {
-    until("all have applied the same", 10_000, || {
+    until("all have applied the same", || {
         let ends: Vec<_> = (0..group.threads.len())
             .map(|n| (last(group, n), group.node(n).state.copy().applied.map(|id| id.index)))
             .collect();
@@ -125,7 +125,7 @@ async fn a_missing_member_makes_it_an_entry() {
     node.network.cut_to(&group.addrs[away], false);
     settled(&group).await;
     let before = last(&group, leader);
-    until("no entry any more", 10_000, || node.in_touch().then_some(())).await;
+    until("no entry any more", || node.in_touch().then_some(())).await;
     store.renew_leader(soon()).await.expect("three of three");
     assert!(last(&group, leader) <= before + 1);
     renews_without_an_entry(&group, leader, &*store).await;
@@ -176,5 +176,5 @@ async fn who_proposes_the_end_remembers_it() {
     let node = group.node(leader);
     assert!(node.state.copy().may_keep(id));
     node.network.cut(true);
-    until("it has proposed it", 10_000, || (!node.state.copy().may_keep(id)).then_some(())).await;
+    until("it has proposed it", || (!node.state.copy().may_keep(id)).then_some(())).await;
 }

@@ -87,15 +87,14 @@ pub(crate) struct Group {
     pub(crate) dir: tempfile::TempDir,
 }
 
-/// Repeats `look` until it returns a value, for `ms` milliseconds or [`PATIENCE_MS`], whichever is longer.
-pub(crate) async fn until<T>(what: &str, ms: u64, mut look: impl FnMut() -> Option<T>) -> T {
-    let ms = ms.max(PATIENCE_MS);
-    let end = Deadline::in_ms(ms);
+/// Repeats `look` until it returns a value, for at most [`PATIENCE_MS`].
+pub(crate) async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+    let end = Deadline::in_ms(PATIENCE_MS);
     loop {
         if let Some(found) = look() {
             return found;
         }
-        assert!(!end.left().is_zero(), "{what}: not within {ms} ms");
+        assert!(!end.left().is_zero(), "{what}: not within {PATIENCE_MS} ms");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -154,7 +153,7 @@ impl Group {
     }
 
     pub(crate) async fn leader(&self) -> usize {
-        until("a leader", 15_000, || self.leader_now()).await
+        until("a leader", || self.leader_now()).await
     }
 
     pub(crate) async fn follower(&self) -> usize {
@@ -182,7 +181,7 @@ impl Group {
                 std::thread::sleep(Duration::from_millis(5));
             }
         });
-        until("paused", 20_000, || stopped.load(Ordering::SeqCst).then_some(())).await;
+        until("paused", || stopped.load(Ordering::SeqCst).then_some(())).await;
         lock(&self.paused).push((n, on));
     }
 

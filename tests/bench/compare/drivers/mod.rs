@@ -7,7 +7,7 @@ use crate::{CONTENDERS, hathi_binary, options};
 use hathi_test_support::network::Traffic;
 use hathi_test_support::process::Process;
 use hathi_test_support::sql::{self, SUPERUSER, SUPERUSER_PASSWORD};
-use hathi_test_support::wait::{PATIENCE, POLL};
+use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{Cluster, Network, yaml};
 use std::process::Command;
 use std::sync::Arc;
@@ -66,7 +66,7 @@ async fn measure(network: &Arc<Network>, rounds: usize) -> [String; CLIENTS.len(
     options.network = Some(network.clone());
     yaml::merge(&mut options.dcs, &yaml::timing(10));
     let cluster = Cluster::start(options).await;
-    let leader = cluster.healthy(PATIENCE).await;
+    let leader = cluster.healthy().await;
     sql::query(cluster.nodes[leader].pg(), "CREATE TABLE noticed (client int)")
         .await
         .expect("a table");
@@ -95,7 +95,7 @@ async fn measure(network: &Arc<Network>, rounds: usize) -> [String; CLIENTS.len(
 
 /// Returns for each client its longest time in seconds without a row, and the number of its errors.
 async fn round(network: &Network, cluster: &Cluster, fault: Fault) -> [(f64, f64); CLIENTS.len()] {
-    let old = cluster.healthy(PATIENCE).await;
+    let old = cluster.healthy().await;
     let clients = CLIENTS.map(|(name, driver, limits)| {
         let log = cluster.dir().join(name);
         std::fs::write(&log, "").expect("an empty log");
@@ -109,7 +109,7 @@ async fn round(network: &Network, cluster: &Cluster, fault: Fault) -> [(f64, f64
         // The pools are full after a second of rows.
         let writes =
             || async { times(client, "row").get(50).copied().ok_or_else(|| output(client)) };
-        cluster.wait("the first rows", PATIENCE, writes).await;
+        cluster.wait("the first rows", writes).await;
     }
     let (began, began_ms) = (Instant::now(), chrono::Utc::now().timestamp_millis());
     match fault {
@@ -118,11 +118,11 @@ async fn round(network: &Network, cluster: &Cluster, fault: Fault) -> [(f64, f64
         Fault::MachineLost => network.cut(&network.isolation(old, Traffic::All)),
         Fault::Frozen => cluster.freeze_node(old),
     }
-    cluster.another_leader(old, PATIENCE).await;
+    cluster.another_leader(old).await;
     let changed_ms = chrono::Utc::now().timestamp_millis();
     let is_back = |client: &Process| times(client, "row").last().is_some_and(|at| *at > changed_ms);
     while !clients.iter().all(is_back) && began.elapsed() < WATCHED {
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let noticed = clients.map(|client| {
         let rows = times(&client, "row");

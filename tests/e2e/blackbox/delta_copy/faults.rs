@@ -1,7 +1,6 @@
 //! Delta copies that meet wrong pages, bad summaries, and interruptions.
 
 use super::{DONE, DeltaCluster, STAGE, major_or};
-use crate::SETTLED;
 use hathi_test_support::{process, sql};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -10,13 +9,13 @@ use std::os::unix::fs::FileExt;
 async fn pair(major: u32, postgresql: Value) -> DeltaCluster {
     let prepared =
         DeltaCluster::prepare(major_or(major), 2, json!({ "postgresql": postgresql })).await;
-    prepared.expect("PostgreSQL").start().await
+    prepared.start().await
 }
 
 /// Proves PG-634: pages of which no summary tells are found and replaced. Proves PG-631: a reinitialize does not keep
 /// a damaged page. Proves CFG-511 (`required`) and CTL-405 (`--full`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wrong_pages_do_not_survive() {
+async fn wrong_pages_do_not_survive_on_18() {
     let mut it = pair(18, json!({"delta_copy": "required"})).await;
     let file = it.file_of(1, "kept").await;
     let outdated = std::fs::read(&file).unwrap();
@@ -55,7 +54,7 @@ async fn wrong_pages_do_not_survive() {
         .unwrap();
     let (is_done, said) = reinit("--from-leader").await;
     assert!(!is_done && said.contains("may be damaged") && said.contains("--full"), "{said}");
-    it.cluster.healthy(SETTLED).await;
+    it.cluster.healthy().await;
     assert!(reinit("--full").await.0, "{}", it.log(1));
     it.compare(1).await;
 }
@@ -63,7 +62,7 @@ async fn wrong_pages_do_not_survive() {
 /// Proves PG-631 and PG-636: each obstacle gets its line, the old data go on serving, and a full copy follows only
 /// with a permission.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn obstacles_leave_the_old_data() {
+async fn obstacles_leave_the_old_data_on_19() {
     let mut it = pair(19, json!({})).await;
     it.leave(1).await;
     let base = it.value(0, "SELECT lpad(upper(to_hex((redo_lsn - '0/0')::int8)), 16, '0') FROM pg_control_checkpoint()").await;
@@ -140,7 +139,7 @@ async fn interruptions_cost_no_data() {
     it.cluster.stop_agent(1).await;
     it.cluster.change_file(1, |file| file["postgresql"]["basebackup"] = json!({}));
     it.cluster.start_agent(0);
-    it.cluster.wait("the leader is back", SETTLED, || it.cluster.leader()).await;
+    it.cluster.wait("the leader is back", || it.cluster.leader()).await;
 
     let is_half_applied = |data: &std::path::Path| !data.join("global/pg_control").exists();
     // On a busy machine the kill may come too late.
@@ -165,7 +164,7 @@ async fn interruptions_cost_no_data() {
 /// Proves PG-634: a page that the leader changes between the fetch and the audit hides an outdated one. The member serves
 /// no reader before it has the WAL of that change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_page_that_was_not_compared_is_not_read() {
+async fn a_page_that_was_not_compared_is_not_read_on_19() {
     let mut it = pair(19, json!({})).await;
     let file = it.file_of(1, "kept").await;
     let outdated = std::fs::read(&file).unwrap();
@@ -188,7 +187,7 @@ async fn a_page_that_was_not_compared_is_not_read() {
 /// Proves PG-632 and PG-636 where a full copy is permitted: the delta copy is chosen, also for a lost slot and under load,
 /// and only an error of its own kind leads to a full copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_copy_is_the_last_choice() {
+async fn a_full_copy_is_the_last_choice_on_18() {
     let mut it = pair(
         18,
         json!({"reinitialize_without_wal": true, "parameters": {"max_slot_wal_keep_size": "8MB"}}),
@@ -208,7 +207,7 @@ async fn a_full_copy_is_the_last_choice() {
             Err("the WAL is kept".to_owned())
         }
     };
-    it.cluster.wait("the slot is lost", SETTLED, has_lost).await;
+    it.cluster.wait("the slot is lost", has_lost).await;
     it.around_fetch(1, "echo 'pg_basebackup: error: checksum error occurred' >&2; exit 1", "");
     it.cluster.start_agent(1);
     it.shows(1, "/patroni", "a full copy may fail in the same way").await;
@@ -221,7 +220,7 @@ async fn a_full_copy_is_the_last_choice() {
         it.run("UPDATE kept SET filler = random() WHERE n % 500 = 0").await;
         if it.log(1).contains(DONE) { Ok(()) } else { Err("not yet".to_owned()) }
     };
-    it.cluster.wait("the delta copy", SETTLED, load).await;
+    it.cluster.wait("the delta copy", load).await;
     it.compare(1).await;
 
     it.leave(1).await;

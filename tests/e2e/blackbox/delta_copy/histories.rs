@@ -1,14 +1,13 @@
 //! Members whose data are not an earlier state of the leader.
 
 use super::{DONE, DeltaCluster, major_or};
-use crate::SETTLED;
 use hathi_test_support::absence::remove_wal;
 use serde_json::{Value, json};
 
 /// Three members, of which each may take over however far it is behind.
 async fn trio(major: u32, local: Value) -> DeltaCluster {
     let prepared = DeltaCluster::prepare(major_or(major), 3, local).await;
-    let it = prepared.expect("PostgreSQL").start().await;
+    let it = prepared.start().await;
     let change = json!({"maximum_lag_on_failover": 1_u64 << 40});
     assert_eq!(
         it.cluster.send(0, "PATCH", "/config", change).await.expect("an answer").status,
@@ -20,7 +19,7 @@ async fn trio(major: u32, local: Value) -> DeltaCluster {
 /// Proves PG-631 and HA-360: a standby that is ahead of the promoted one, and a killed primary, return without their lost
 /// rows, although the archive has none of the WAL. Then a gap in the summaries leaves the old data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_rows_do_not_return() {
+async fn lost_rows_do_not_return_on_18() {
     let mut it =
         trio(18, json!({"postgresql": {"recovery_conf": {"restore_command": "false"}}})).await;
     it.leave(2).await;
@@ -29,7 +28,7 @@ async fn lost_rows_do_not_return() {
     it.run("DELETE FROM kept WHERE n > 19000\nVACUUM kept").await;
     it.cluster.kill_node(0);
     it.cluster.start_agent(2);
-    it.leader = it.cluster.another_leader(0, SETTLED).await;
+    it.leader = it.cluster.another_leader(0).await;
     it.run("INSERT INTO kept SELECT * FROM kept LIMIT 700").await;
     for member in [1, 0] {
         it.come_back(member).await;
@@ -48,7 +47,7 @@ async fn lost_rows_do_not_return() {
 
 /// Proves PG-641: the source goes after the copy, and the next leader is older than the copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_of_a_lost_history_is_replaced() {
+async fn a_copy_of_a_lost_history_is_replaced_on_19() {
     let mut it = trio(19, json!({})).await;
     it.leave(1).await;
     remove_wal(&it.cluster, 0).await;
@@ -60,7 +59,7 @@ async fn a_copy_of_a_lost_history_is_replaced() {
     it.cluster.logged(1, DONE).await;
     it.cluster.stop_agent(0).await;
     it.cluster.start_agent(2);
-    it.leader = it.cluster.another_leader(0, SETTLED).await;
+    it.leader = it.cluster.another_leader(0).await;
     it.cluster.logged(1, "PG-641").await;
     it.cluster.logged(1, "full copy done").await;
     it.compare(1).await;

@@ -7,8 +7,9 @@ mod histories;
 mod random;
 mod situations;
 
-use crate::{SETTLED, options};
+use crate::blackbox::options;
 use hathi_test_support::absence::remove_wal;
+use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{Cluster, ClusterOptions, Store, postgresql, sql, yaml};
 use serde_json::{Value, json};
 use std::path::PathBuf;
@@ -25,15 +26,12 @@ struct DeltaCluster {
 
 /// Returns the version for a test that runs on one. `scripts/test --long` sets `DELTA_MAJOR` to each in turn.
 fn major_or(usual: u32) -> u32 {
-    let asked =
-        std::env::var("DELTA_MAJOR").map_or(usual, |text| text.parse().expect("DELTA_MAJOR"));
-    if postgresql::find(asked).is_some() { asked } else { 17 }
+    std::env::var("DELTA_MAJOR").map_or(usual, |text| text.parse().expect("DELTA_MAJOR"))
 }
 
 impl DeltaCluster {
-    /// `local`: changes to the file of each member. `None`: this machine lacks the version.
-    async fn prepare(major: u32, nodes: usize, local: Value) -> Option<Self> {
-        postgresql::find(major)?;
+    /// `local`: changes to the file of each member.
+    async fn prepare(major: u32, nodes: usize, local: Value) -> Self {
         let mut options =
             ClusterOptions { nodes, ..options(Store::Etcd { members: 1 }).postgresql(major) };
         options.dcs = json!({"postgresql": {"parameters": {
@@ -44,31 +42,31 @@ impl DeltaCluster {
             &json!({"bootstrap": {"initdb": [{"wal-segsize": "1"}, "data-checksums"]}}),
         );
         yaml::merge(&mut options.local, &local);
-        Some(Self { cluster: Cluster::prepare(options).await, major, leader: 0 })
+        Self { cluster: Cluster::prepare(options).await, major, leader: 0 }
     }
 
     async fn start(mut self) -> Self {
         self.cluster.start_agent(0);
-        self.cluster.wait("a leader", SETTLED, || self.cluster.leader()).await;
+        self.cluster.wait("a leader", || self.cluster.leader()).await;
         self.run("CREATE TABLE kept AS SELECT n, repeat('k', 200) AS filler FROM generate_series(1, 20000) n").await;
         self.run("VACUUM FREEZE kept").await;
         (1..self.cluster.nodes.len()).for_each(|i| self.cluster.start_agent(i));
-        self.cluster.healthy(SETTLED).await;
+        self.cluster.healthy().await;
         self
     }
 
     /// Runs each line on the leader, in a transaction of its own.
     async fn run(&self, script: &str) {
         let session =
-            sql::connect(self.cluster.nodes[self.leader].pg(), SETTLED).await.expect("a session");
+            sql::connect(self.cluster.nodes[self.leader].pg(), PATIENCE).await.expect("a session");
         for line in script.lines() {
-            let done = session.rows(line, SETTLED).await;
+            let done = session.rows(line, PATIENCE).await;
             done.unwrap_or_else(|why| panic!("{line}: {why}\n{}", self.cluster.report()));
         }
     }
 
     async fn value(&self, i: usize, query: &str) -> String {
-        self.cluster.wait(query, SETTLED, || sql::value(self.cluster.nodes[i].pg(), query)).await
+        self.cluster.wait(query, || sql::value(self.cluster.nodes[i].pg(), query)).await
     }
 
     /// Waits until the standby has on its disk what the leader has now.
@@ -101,7 +99,7 @@ impl DeltaCluster {
         let nodes = &self.cluster.nodes;
         let order = json!({"leader": nodes[self.leader].name, "candidate": nodes[to].name});
         self.order(self.leader, "/switchover", order).await;
-        self.leader = self.cluster.another_leader(self.leader, SETTLED).await;
+        self.leader = self.cluster.another_leader(self.leader).await;
     }
 
     /// Repeats a command until the member accepts it.
@@ -110,7 +108,7 @@ impl DeltaCluster {
             let answer = self.cluster.send(i, "POST", path, body.clone()).await?;
             if answer.status == 200 { Ok(()) } else { Err(answer.body) }
         };
-        self.cluster.wait(path, SETTLED, accepted).await;
+        self.cluster.wait(path, accepted).await;
     }
 
     /// Waits until the member's answer contains this text.
@@ -119,7 +117,7 @@ impl DeltaCluster {
             let body = self.cluster.get(i, path).await?.body;
             if body.contains(text) { Ok(()) } else { Err(body) }
         };
-        self.cluster.wait(text, SETTLED, shown).await;
+        self.cluster.wait(text, shown).await;
     }
 
     async fn file_of(&self, i: usize, table: &str) -> PathBuf {

@@ -1,11 +1,9 @@
 //! Random statements, with stops, kills and changes of the leader at random moments.
 //!
-//! `DELTA_ROUNDS` and `DELTA_SEED` choose the run; the seed also chooses the version. `scripts/test --long` runs
+//! `DELTA_ROUNDS` and `DELTA_SEED` choose the run; `DELTA_MAJOR` chooses the version. `scripts/test --long` runs
 //! hundreds of rounds.
 
-use super::{DeltaCluster, STAGE};
-use crate::SETTLED;
-use hathi_test_support::postgresql;
+use super::{DeltaCluster, STAGE, major_or};
 use serde_json::json;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -59,15 +57,13 @@ impl Dice {
 
 /// Proves PG-630 … PG-635 together: whatever happened, the member ends equal to the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_always_ends_equal_to_the_leader() {
+async fn a_member_always_ends_equal_to_the_leader_on_18() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect(name));
     let (rounds, seed) = (number("DELTA_ROUNDS").unwrap_or(4), number("DELTA_SEED").unwrap_or(1));
-    let majors: Vec<u32> = (17..=19).filter(|major| postgresql::find(*major).is_some()).collect();
-    let major = majors[seed as usize % majors.len()];
+    let major = major_or(18);
     let mut dice = Dice(DefaultHasher::new());
     seed.hash(&mut dice.0);
-    let mut it =
-        DeltaCluster::prepare(major, 3, json!({})).await.expect("it was found").start().await;
+    let mut it = DeltaCluster::prepare(major, 3, json!({})).await.start().await;
     let impatient = json!({"primary_start_timeout": 0, "maximum_lag_on_failover": 1_u64 << 40});
     assert_eq!(
         it.cluster.send(0, "PATCH", "/config", impatient).await.expect("an answer").status,
@@ -128,7 +124,7 @@ impl DeltaCluster {
         if by_crash {
             self.catch_up(next).await;
             self.cluster.kill_postmaster(old);
-            self.leader = self.cluster.another_leader(old, SETTLED).await;
+            self.leader = self.cluster.another_leader(old).await;
         } else {
             self.switch_over(next).await;
         }

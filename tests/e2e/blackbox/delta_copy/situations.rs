@@ -1,7 +1,6 @@
 //! The situations in which a member returns, on each version.
 
 use super::{DeltaCluster, STAGE};
-use crate::SETTLED;
 use hathi_test_support::certs::Certs;
 use hathi_test_support::{osuser, yaml};
 use serde_json::json;
@@ -34,7 +33,7 @@ COPY large (n) FROM PROGRAM 'seq 9000'";
 /// Proves PG-630, PG-633, PG-635 and HA-360 with tablespaces that are new, kept and dropped, WAL in another
 /// directory, and TLS.
 async fn a_standby_returns(major: u32) {
-    let Some(it) = DeltaCluster::prepare(major, 2, json!({})).await else { return };
+    let it = DeltaCluster::prepare(major, 2, json!({})).await;
     let certs = Certs::make(it.cluster.dir());
     osuser::give(&certs.key);
     std::fs::set_permissions(&certs.key, std::os::unix::fs::PermissionsExt::from_mode(0o600))
@@ -98,7 +97,7 @@ async fn a_standby_returns(major: u32) {
 async fn the_leader_changes(major: u32) {
     let checksums = if major >= 18 { "no-data-checksums" } else { "no-instructions" };
     let local = json!({"bootstrap": {"initdb": [{"wal-segsize": "1"}, checksums]}});
-    let Some(it) = DeltaCluster::prepare(major, 3, local).await else { return };
+    let it = DeltaCluster::prepare(major, 3, local).await;
     let mut it = it.start().await;
     it.leave(2).await;
     it.run("DELETE FROM kept WHERE n > 12000\nVACUUM kept\nCHECKPOINT").await;
@@ -113,7 +112,7 @@ async fn the_leader_changes(major: u32) {
     it.run("UPDATE kept SET filler = 'lost' WHERE n % 1000 = 0").await;
     it.cluster.stop_agent(0).await;
     it.cluster.start_agent(1);
-    it.leader = it.cluster.another_leader(0, SETTLED).await;
+    it.leader = it.cluster.another_leader(0).await;
     it.run("INSERT INTO kept SELECT * FROM kept LIMIT 5000").await;
     it.come_back(2).await;
     // Rewound data that were started without their WAL would be beyond a delta copy.

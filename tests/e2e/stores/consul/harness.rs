@@ -30,7 +30,7 @@ const ANONYMOUS: &str = "/v1/acl/token/00000000-0000-0000-0000-000000000002";
 
 async fn told(consul: &Consul, path: &str, body: &Value) {
     // Shortly after its start, Consul's own access control is not ready yet.
-    until(path, 20_000, || async {
+    until(path, || async {
         let answer = consul.request("PUT", path, Some(body)).await.ok()?;
         (answer.status == 200).then_some(())
     })

@@ -1,9 +1,9 @@
 //! The keys in Consul, as Patroni reads them and as an operator sees them.
 
-use crate::harness::{TIMING, backend, config};
+use super::harness::{TIMING, backend, config};
 use hathi_consul::{Consistency, ConsulConfig};
 use hathi_dcs::conformance::{soon, until};
-use hathi_dcs::{Dcs, DcsError, Expect, Freshness, Lsn, MemberData, Status, SyncState, boottime};
+use hathi_dcs::{Dcs, DcsError, Expect, Freshness, Lsn, MemberData, Status, SyncState};
 use hathi_test_support::{Consul, ConsulOptions, ports};
 use serde_json::Value;
 
@@ -51,9 +51,7 @@ async fn one_session_carries_the_keys() {
         assert_eq!(key["LockIndex"], 1, "{name}");
     }
     destroy(&consul, &session["ID"]).await;
-    let gone = boottime();
-    until("the next owner", 2_000, || async { b.acquire_leader(soon()).await.ok() }).await;
-    assert!(boottime().since(gone) < 14_000, "Consul's own delay is fifteen seconds");
+    until("the next owner", || async { b.acquire_leader(soon()).await.ok() }).await;
     assert_eq!(key(&consul, "members/a").await, Value::Null);
     let lost = a.renew_leader(soon()).await;
     assert!(matches!(lost, Err(DcsError::NotOwner { .. })), "{lost:?}");

@@ -1,6 +1,6 @@
 //! Tokens, certificates, and a server's own minimum for sessions.
 
-use crate::harness::{TIMING, backend, config};
+use super::harness::{TIMING, backend, config};
 use hathi_consul::ConsulConfig;
 use hathi_dcs::conformance::certificates::{ClientCertificates, both_sides_verify_certificates};
 use hathi_dcs::conformance::soon;

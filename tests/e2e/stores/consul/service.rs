@@ -1,6 +1,6 @@
 //! This member as a service in the real catalogue.
 
-use crate::harness::{TIMING, config};
+use super::harness::{TIMING, config};
 use hathi_consul::{ConsulConfig, ServiceConfig, open};
 use hathi_dcs::conformance::{soon, until};
 use hathi_dcs::{Dcs, MemberData, MemberName, Role, Scope, State};
@@ -30,7 +30,7 @@ async fn told(
     record: MemberData,
     expected: impl Fn(&Value) -> bool,
 ) -> Value {
-    until("the services are as told", 0, || async {
+    until("the services are as told", || async {
         me.write_member(&record, soon()).await.expect("it may");
         let seen = services(consul).await;
         expected(&seen).then_some(seen)
@@ -74,7 +74,7 @@ async fn a_running_node_is_a_service() {
         let found = consul.request("GET", path, None).await.ok()?.json();
         (found[0]["ServicePort"] == 5433).then_some(())
     };
-    until("clients find it", 10_000, catalogue).await;
+    until("clients find it", catalogue).await;
 
     let stopped = member(Role::Primary, State::Stopped);
     told(&consul, &*me, stopped, |seen| *seen == json!({})).await;

@@ -1,6 +1,6 @@
 //! Passwords: right, wrong, switched on late, expired tokens, changed roles. (DCS-T8, DCS-036)
 
-use crate::harness::{TIMING, backend, client, config, install_tls, leader_wakes};
+use super::harness::{TIMING, backend, client, config, install_tls, leader_wakes};
 use etcd_client::{Client, PermissionType, RoleRevokePermissionOptions};
 use futures::StreamExt;
 use hathi_dcs::conformance::{PATIENCE_MS, soon, until};
@@ -117,7 +117,7 @@ async fn a_wrong_password_is_refused() {
     let a = backend(config, "a", TIMING);
     a.acquire_leader(soon()).await.expect("the right password");
     root.user_change_password("hathi", "other").await.expect("a new password");
-    let lost = until("the old token ends", 8_000, || async {
+    let lost = until("the old token ends", || async {
         let why = a.write_status(&status(1), soon()).await.err()?;
         (!matches!(why, DcsError::Unreachable { .. })).then_some(why)
     })

@@ -1,6 +1,6 @@
 //! Proves DCS-T1 … DCS-T14 as far as the suite says, on every kind of etcd that the tests can start.
 
-use crate::harness::RealEtcd;
+use super::harness::RealEtcd;
 use hathi_dcs::conformance::servers::judge;
 use hathi_dcs::conformance::table;
 use hathi_test_support::EtcdVersion;

@@ -1,6 +1,6 @@
 //! The keys in etcd, as Patroni reads them.
 
-use crate::harness::{TIMING, backend, client, config, install_tls};
+use super::harness::{TIMING, backend, client, config, install_tls};
 use base64::Engine;
 use etcd_client::KeyValue;
 use hathi_dcs::conformance::soon;

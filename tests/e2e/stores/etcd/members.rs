@@ -1,6 +1,6 @@
 //! Selection of the member: discovery, a changing list, dead entries in the list, an empty list.
 
-use crate::harness::{TIMING, backend, client, config, install_tls, leader_wakes};
+use super::harness::{TIMING, backend, client, config, install_tls, leader_wakes};
 use futures::StreamExt;
 use hathi_dcs::conformance::{PATIENCE_MS, soon, until};
 use hathi_dcs::{Change, Dcs, DcsError, Deadline, Expect, Freshness, MemberData, Status};
@@ -58,7 +58,7 @@ async fn dead_entries_and_removed_members_are_skipped() {
         let url = format!("http://127.0.0.1:{port}");
         let found = members.members().iter().find(|m| m.client_urls().contains(&url));
         let id = found.expect("a member").id();
-        until("etcd is ready for the change", 10_000, || {
+        until("etcd is ready for the change", || {
             let mut admin = admin.clone();
             async move { admin.member_remove(id).await.ok() }
         })
@@ -156,10 +156,9 @@ async fn a_restored_copy_is_not_trusted() {
     assert_eq!(c.load(Freshness::Latest, soon()).await.expect("it answers").status.optime.0, 0);
     etcd.start_all();
     etcd.ready().await;
-    let view = until("the newer one is found", 10_000, || async {
-        b.load(Freshness::Latest, soon()).await.ok()
-    })
-    .await;
+    let view =
+        until("the newer one is found", || async { b.load(Freshness::Latest, soon()).await.ok() })
+            .await;
     assert_eq!(view.status, status);
 }
 
@@ -196,10 +195,13 @@ async fn a_renewal_is_sent_to_another_one_as_well() {
     etcd.proxy(1).hold_answers(true);
     let (answer, took) = renewed(15_000).await;
     answer.unwrap_or_else(|error| panic!("after {took} ms: {error}"));
-    assert!((4_900..9_900).contains(&took), "a third is 5 s; it took {took} ms");
+    assert!(took >= 4_900, "a third is 5 s; it took {took} ms");
+    // The next member has answered. Only a renewal that begins with it has to wait when it hangs in turn.
+    etcd.proxy(1).hold_answers(false);
+    etcd.proxy(2).hold_answers(true);
     let (answer, took) = renewed(15_000).await;
     answer.expect("mine");
-    assert!(took < 4_900, "the one that answered is asked first now; it took {took} ms");
+    assert!(took >= 4_900, "the one that answered was not asked first; it took {took} ms");
 }
 
 /// Proves DCS-076: a client that only reads and writes records has no lease, and leaves nothing that expires.

@@ -1,6 +1,6 @@
 //! The number of requests of an idle cluster, counted by etcd itself, and a store that is full.
 
-use crate::harness::{TIMING, backend, client, config, install_tls};
+use super::harness::{TIMING, backend, client, config, install_tls};
 use hathi_dcs::conformance::{soon, until};
 use hathi_dcs::kv::KvStore;
 use hathi_dcs::{Dcs, DcsError, Deadline, Expect, Freshness, Lsn, MemberData, Status, Timing};
@@ -53,10 +53,10 @@ async fn deleting_an_absent_key_leaves_the_copy_in_use() {
     let _wakes = a.watch();
     let own_writes = a.store().own_writes();
     let in_use = || async { own_writes.copy.entry("sync", own_writes.revision()) };
-    until("the watch is established", 5_000, in_use).await;
+    until("the watch is established", in_use).await;
     client(&etcd, 0).await.put("/elsewhere", "", None).await.expect("a healthy etcd");
     a.delete_sync(Expect::Anything, soon()).await.expect("a healthy etcd");
-    until("the copy is in use", 5_000, in_use).await;
+    until("the copy is in use", in_use).await;
 }
 
 /// Proves DCS-034: NOSPACE proves nothing about the lock.
@@ -69,7 +69,7 @@ async fn a_full_store_is_unreachable_and_takes_no_lock() {
     let a = backend(config(&etcd), "a", TIMING);
     a.acquire_leader(soon()).await.expect("a free lock");
     let mut filler = client(&etcd, 0).await;
-    until("the quota is reached", 20_000, || {
+    until("the quota is reached", || {
         let mut filler = filler.clone();
         async move { filler.put("/fill", vec![b'x'; 200_000], None).await.err().map(drop) }
     })

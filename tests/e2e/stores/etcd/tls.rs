@@ -1,6 +1,6 @@
 //! Certificates on both sides. (CFG-307)
 
-use crate::harness::{TIMING, backend, config, install_tls};
+use super::harness::{TIMING, backend, config, install_tls};
 use futures::StreamExt;
 use hathi_dcs::conformance::certificates::{ClientCertificates, both_sides_verify_certificates};
 use hathi_dcs::conformance::soon;

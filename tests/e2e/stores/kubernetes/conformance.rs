@@ -1,7 +1,7 @@
 //! Proves DCS-T1 … DCS-T14 as far as the suite says, with Endpoints and ConfigMaps, one API server and
 //! three.
 
-use crate::harness::RealKubernetes;
+use super::harness::RealKubernetes;
 use hathi_dcs::conformance::servers::on;
 use hathi_dcs::conformance::{run_some, table};
 

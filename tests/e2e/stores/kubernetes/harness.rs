@@ -149,7 +149,7 @@ impl ServerKind for RealKubernetes {
         _namespace: &str,
         _key: &str,
     ) -> Result<Option<Vec<u8>>, Unsupported> {
-        Err(Unsupported("its records are annotations: tests/real/layout.rs compares them"))
+        Err(Unsupported("its records are annotations: layout.rs compares them"))
     }
 
     async fn put_raw(&self, kubernetes: &Kubernetes, namespace: &str, key: &str, value: &str) {

@@ -1,6 +1,6 @@
 //! The objects as Patroni 4.1.5 was recorded to create them, and the labels that follow the lock.
 
-use crate::harness::{TIMING, config, labels, member};
+use super::harness::{TIMING, config, labels, member};
 use hathi_dcs::conformance::soon;
 use hathi_dcs::{
     Dcs, Expect, Failover, Failsafe, Freshness, History, MemberData, MemberName, Role, Scope,
@@ -230,7 +230,7 @@ async fn each_observer_counts_for_itself() {
     let (alpha, beta) = (handle("alpha"), handle("beta"));
     alpha.acquire_leader(soon()).await.expect("free");
     let free = || async { beta.load(Freshness::Latest, soon()).await.expect("up").is_unlocked() };
-    hathi_dcs::conformance::until("beta counted to the end", 6_000, || async {
+    hathi_dcs::conformance::until("beta counted to the end", || async {
         free().await.then_some(())
     })
     .await;

@@ -1,7 +1,7 @@
 //! The manifests in docker/kubernetes: the real API server accepts them, and their Role is sufficient.
 
-use crate::harness::{config, member};
-use crate::rights::everything;
+use super::harness::{config, member};
+use super::rights::everything;
 use hathi_kubernetes::KubernetesConfig;
 use hathi_test_support::kubernetes::MEMBER;
 use hathi_test_support::{Kubernetes, KubernetesOptions, etcd::cache_dir};

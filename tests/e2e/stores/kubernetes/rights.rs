@@ -1,6 +1,6 @@
 //! The rights that the Role must grant, the messages when it does not, and tokens that rotate.
 
-use crate::harness::{config, member};
+use super::harness::{config, member};
 use futures::{FutureExt, StreamExt};
 use hathi_dcs::conformance::soon;
 use hathi_dcs::{

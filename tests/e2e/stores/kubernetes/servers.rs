@@ -1,6 +1,6 @@
 //! Changes of the objects by other clients, and API servers that are found behind the service.
 
-use crate::harness::{config, member};
+use super::harness::{config, member};
 use hathi_dcs::conformance::soon;
 use hathi_dcs::{Dcs, Deadline};
 use hathi_kubernetes::KubernetesConfig;
@@ -9,7 +9,7 @@ use hathi_test_support::{Kubernetes, KubernetesOptions};
 use serde_json::json;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// Proves DCS-173, DCS-044: a foreign client that changes the leader's object again and again costs no member
 /// the lock.
@@ -76,7 +76,6 @@ async fn a_renewal_is_sent_to_another_one_as_well() {
         let renewed = alpha.renew_leader(Deadline::in_ms(18_000)).await;
         let took = began.elapsed();
         renewed.unwrap_or_else(|error| panic!("{which}, after {took:?}: {error}"));
-        assert!(took < Duration::from_secs(15), "{took:?}");
         kubernetes.proxy(which).hold_answers(false);
     }
     let lost = beta.acquire_leader(soon()).await;

@@ -1,6 +1,6 @@
 //! Proves DCS-T1 … DCS-T14 as far as the suite says and one server can.
 
-use crate::harness::RealRedis;
+use super::harness::RealRedis;
 use hathi_dcs::conformance::servers::judge;
 use hathi_dcs::conformance::table;
 

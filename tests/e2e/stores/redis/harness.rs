@@ -28,7 +28,7 @@ pub async fn connection(redis: &Redis, which: usize) -> redis::aio::MultiplexedC
 /// Waits until the server has run for so long that its answers are trusted with every ttl of the suite.
 async fn trusted(redis: &Redis) {
     let mut connection = connection(redis, 0).await;
-    until("the server is old enough", 30_000, || {
+    until("the server is old enough", || {
         let mut connection = connection.clone();
         async move {
             let info: String = redis::cmd("INFO").query_async(&mut connection).await.expect("up");

@@ -1,6 +1,6 @@
 //! The keys that the calls write to Redis.
 
-use crate::harness::{TIMING, backend, config, connection};
+use super::harness::{TIMING, backend, config, connection};
 use hathi_dcs::conformance::{soon, until};
 use hathi_dcs::{Dcs, DcsError, Expect, Freshness, MemberData, SyncState};
 use hathi_redis::RedisConfig;
@@ -11,10 +11,7 @@ use hathi_test_support::{Redis, RedisOptions};
 async fn a_reader_leaves_nothing() {
     let redis = Redis::start(RedisOptions { replicas: 1, ..RedisOptions::default() }).await;
     let tool = backend(RedisConfig { replicas: 1, ..config(&redis) }, "hathi-ctl", TIMING);
-    until("a replica follows", 20_000, || async {
-        tool.load(Freshness::Latest, soon()).await.ok()
-    })
-    .await;
+    until("a replica follows", || async { tool.load(Freshness::Latest, soon()).await.ok() }).await;
     let mut beside = connection(&redis, 0).await;
     let keys: Vec<String> =
         redis::cmd("KEYS").arg("*").query_async(&mut beside).await.expect("a healthy Redis");
@@ -32,7 +29,7 @@ async fn a_record_is_a_hash_in_the_clusters_slot() {
     let redis = Redis::start(RedisOptions::default()).await;
     let mut beside = connection(&redis, 0).await;
     let a = backend(config(&redis), "a", TIMING);
-    until("it is given away", 20_000, || async { a.acquire_leader(soon()).await.ok() }).await;
+    until("it is given away", || async { a.acquire_leader(soon()).await.ok() }).await;
     a.write_member(&MemberData::default(), soon()).await.expect("a healthy Redis");
     let sync = |quorum| SyncState { leader: Some("a".into()), quorum, voters: Vec::new() };
     let first = a.write_sync(&sync(1), Expect::Absent, soon()).await.expect("absent");

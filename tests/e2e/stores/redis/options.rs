@@ -1,6 +1,6 @@
 //! Passwords and certificates.
 
-use crate::harness::{TIMING, backend, config};
+use super::harness::{TIMING, backend, config};
 use hathi_dcs::conformance::certificates::{ClientCertificates, both_sides_verify_certificates};
 use hathi_dcs::conformance::soon;
 use hathi_dcs::{Dcs, DcsError, Freshness, MemberData};

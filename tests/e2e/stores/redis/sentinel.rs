@@ -1,6 +1,6 @@
 //! Three real Sentinels for a server with two replicas.
 
-use crate::harness::backend;
+use super::harness::backend;
 use hathi_dcs::conformance::{soon, until};
 use hathi_dcs::{Dcs, DcsError, Deadline, Freshness, Lsn, Status, Timing};
 use hathi_redis::{RedisConfig, Sentinels};
@@ -33,10 +33,10 @@ fn named(redis: &Redis, sentinel: usize) -> String {
 async fn a_promoted_server_is_found() {
     let (mut redis, config) = trio().await;
     let (a, b) = (backend(config.clone(), "a", TIMING), backend(config, "b", TIMING));
-    until("it is given away", 60_000, || async { a.acquire_leader(soon()).await.ok() }).await;
+    until("it is given away", || async { a.acquire_leader(soon()).await.ok() }).await;
     let status = Status { optime: Lsn(55), ..Status::default() };
     a.write_status(&status, soon()).await.expect("a healthy store");
-    until("both replicas have it", 10_000, || async {
+    until("both replicas have it", || async {
         let offset = |which: usize, name: &str| {
             let said = Redis::asks(redis.port(which), &["INFO", "replication"]).ok()?;
             said.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok())
@@ -50,7 +50,7 @@ async fn a_promoted_server_is_found() {
     let before = named(&redis, 2);
     redis.kill_sentinel(0);
     redis.kill_member(0);
-    until("a goes on", 20_000, || async {
+    until("a goes on", || async {
         match a.renew_leader(Deadline::in_ms(2_000)).await {
             Ok(()) => Some(()),
             Err(DcsError::Unreachable { .. }) => None,
@@ -69,7 +69,7 @@ async fn a_promoted_server_is_found() {
 
     redis.start_all();
     redis.ready().await;
-    until("the old one follows", 30_000, || async {
+    until("the old one follows", || async {
         a.renew_leader(soon()).await.expect("mine still");
         let said = Redis::asks(redis.port(0), &["INFO", "replication"]).ok()?;
         said.contains("role:slave").then_some(())

@@ -1,6 +1,6 @@
 //! Writes that a restarted or promoted server may have lost. (DCS-205)
 
-use crate::harness::{TIMING, backend, config, connection};
+use super::harness::{TIMING, backend, config, connection};
 use hathi_dcs::conformance::{soon, until};
 use hathi_dcs::{Dcs, DcsError, Deadline, Expect, Freshness, boottime};
 use hathi_redis::RedisConfig;
@@ -23,7 +23,7 @@ async fn a_server_that_forgot_waits_for_the_lease_to_end() {
     // The winner of the race for the bootstrap takes the lock next.
     let begun = a.write_initialize("", Expect::Absent, soon()).await;
     assert!(matches!(begun, Err(DcsError::Unreachable { .. })), "{begun:?}");
-    until("it is given away", 8_000, || has(&*a)).await;
+    until("it is given away", || has(&*a)).await;
     let confirmed = boottime();
     a.renew_leader(soon()).await.expect("mine");
     redis.kill_all();
@@ -32,7 +32,7 @@ async fn a_server_that_forgot_waits_for_the_lease_to_end() {
     let renewed = a.renew_leader(soon()).await;
     assert!(matches!(renewed, Err(DcsError::Unreachable { .. })), "{renewed:?}");
     assert!(a.load(Freshness::Latest, soon()).await.expect("it answers").is_unlocked());
-    until("it is given away again", 8_000, || has(&*b)).await;
+    until("it is given away again", || has(&*b)).await;
     let after = boottime().since(confirmed);
     assert!(
         after >= TIMING.ttl_ms(),
@@ -51,7 +51,7 @@ async fn a_write_on_too_few_replicas_does_not_count() {
     hosts.rotate_left(1);
     let both = RedisConfig { hosts, replicas: 1, ..RedisConfig::default() };
     let a = backend(both.clone(), "a", TIMING);
-    until("it is given away", 20_000, || has(&*a)).await;
+    until("it is given away", || has(&*a)).await;
     a.renew_leader(soon()).await.expect("one replica has it");
     redis.pause_member(1);
     a.renew_leader(soon()).await.expect("the other replica has it");
@@ -62,10 +62,10 @@ async fn a_write_on_too_few_replicas_does_not_count() {
     let read = a.load(Freshness::Latest, Deadline::in_ms(2_500)).await;
     assert!(matches!(read, Err(DcsError::Unreachable { .. })), "{read:?}");
     redis.resume();
-    until("the replicas are back", 10_000, || async { a.renew_leader(soon()).await.ok() }).await;
+    until("the replicas are back", || async { a.renew_leader(soon()).await.ok() }).await;
 
     a.release_leader(None, soon()).await.expect("mine");
-    until("a holds it again", 10_000, || has(&*a)).await;
+    until("a holds it again", || has(&*a)).await;
     let b = backend(both, "b", TIMING);
     // The first server is paused. An operator promotes the second one, and the third follows it.
     redis.pause_member(0);
@@ -78,7 +78,7 @@ async fn a_write_on_too_few_replicas_does_not_count() {
         let change = redis::cmd("REPLICAOF").arg(&arguments).to_owned();
         change.query_async::<()>(&mut connection).await.expect("it obeys");
     }
-    until("b has it", 30_000, || has(&*b)).await;
+    until("b has it", || has(&*b)).await;
     let after = boottime().since(promoted);
     assert!(after >= TIMING.ttl_ms(), "given away {after} ms after the promotion");
 }

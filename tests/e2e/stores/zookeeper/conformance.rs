@@ -1,6 +1,6 @@
 //! Proves DCS-T1 … DCS-T14 as far as the suite says, with one server and with three.
 
-use crate::harness::RealZooKeeper;
+use super::harness::RealZooKeeper;
 use hathi_dcs::conformance::servers::judge;
 use hathi_dcs::conformance::table;
 

@@ -1,6 +1,6 @@
 //! The nodes that the calls write to ZooKeeper.
 
-use crate::harness::{TIMING, backend, client, config};
+use super::harness::{TIMING, backend, client, config};
 use hathi_dcs::conformance::soon;
 use hathi_dcs::{Dcs, DcsError, Expect, Freshness, Lsn, MemberData, Status, SyncState, Version};
 use hathi_test_support::{ZooKeeper, ZooKeeperOptions};

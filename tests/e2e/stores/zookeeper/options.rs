@@ -1,6 +1,6 @@
 //! Certificates, credentials and access lists.
 
-use crate::harness::{TIMING, backend, client, config};
+use super::harness::{TIMING, backend, client, config};
 use hathi_dcs::conformance::certificates::{ClientCertificates, both_sides_verify_certificates};
 use hathi_dcs::conformance::soon;
 use hathi_dcs::{Dcs, DcsError, Deadline, Freshness, MemberData};

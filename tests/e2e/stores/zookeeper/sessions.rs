@@ -1,6 +1,6 @@
 //! Tests for the lifetime of a session that carries the lock.
 
-use crate::harness::{TIMING, backend, client, config};
+use super::harness::{TIMING, backend, client, config};
 use hathi_dcs::conformance::{soon, until};
 use hathi_dcs::{Dcs, DcsError, Freshness, MemberData, Timing, boottime};
 use hathi_test_support::{StoreServers, ZooKeeper, ZooKeeperOptions, stall};
@@ -74,13 +74,13 @@ async fn a_lower_limit_shortens_no_lease() {
     let asked = boottime();
     owner.renew_leader(soon()).await.expect("mine");
     restart_with_shorter_sessions(&mut zookeeper, 2_000).await;
-    until("the owner is connected again", 5_000, || async {
+    until("the owner is connected again", || async {
         owner.load(Freshness::Latest, soon()).await.ok()
     })
     .await;
     zookeeper.0[0].proxy = None;
     let watching = client(&zookeeper).await;
-    let gone = until("the lock is free", 25_000, || async {
+    let gone = until("the lock is free", || async {
         let found = watching.check_stat(LEADER).await.expect("a healthy ZooKeeper");
         found.is_none().then(boottime)
     })
@@ -103,7 +103,7 @@ async fn an_owner_cut_off_loses_the_lock_after_its_lease() {
     let (asked, began) = (boottime(), Instant::now());
     owner.renew_leader(soon()).await.expect("mine");
     zookeeper.0[0].proxy = None;
-    let gone = until("the lock is free", 15_000, || async {
+    let gone = until("the lock is free", || async {
         let found = watching.check_stat(LEADER).await.expect("a healthy ZooKeeper");
         found.is_none().then(boottime)
     })

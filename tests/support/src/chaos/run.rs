@@ -6,7 +6,7 @@ use crate::chaos::{Evidence, Fault, Judgement, Mode, Schedule, Step, Table, Verd
 use crate::check::{Loss, longest_gap, one_primary, rows_agree};
 use crate::cluster::{Agent, Cluster, ClusterOptions, Store};
 use crate::network::Network;
-use crate::writers::{TABLE, Writers};
+use crate::writers::{Pace, TABLE, Writers};
 use crate::{sql, wait, yaml};
 use serde_json::json;
 use std::collections::HashSet;
@@ -103,7 +103,7 @@ struct Run<'a> {
 /// If the cluster does not start at all.
 pub async fn run(network: Arc<Network>, options: &Options, say: &(dyn Fn(&str) + Sync)) -> Outcome {
     let cluster = Cluster::start(options.cluster(&network)).await;
-    let writers = Writers::start(&cluster, PAUSE).await;
+    let writers = Writers::start_at(&cluster, Pace::Constant(PAUSE)).await;
     let (table, windows) = (Table::default(), Vec::new());
     let mut run = Run { network, cluster, writers, table, windows, losing: None, say };
     let end = Instant::now() + options.lasts;
@@ -227,7 +227,7 @@ impl Run<'_> {
                 Err(e) if started.elapsed() > SETTLED => {
                     return Err(format!("not within {SETTLED:?}: {e}"));
                 }
-                Err(_) => tokio::time::sleep(wait::POLL * 4).await,
+                Err(_) => wait::pause(started).await,
             }
         }
     }
@@ -250,7 +250,7 @@ impl Run<'_> {
         let Self { cluster, writers, table, windows, .. } = self;
         let written = writers.stop().await;
         let present = rows_of_the_primary(&cluster).await;
-        let agree = wait::until("all nodes agree", SETTLED, || rows_agree(&cluster)).await;
+        let agree = wait::until_within("all nodes agree", SETTLED, || rows_agree(&cluster)).await;
         why.extend(agree.err());
         let evidence = Evidence {
             mode,

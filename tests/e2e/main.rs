@@ -1,0 +1,40 @@
+//! The tests on real servers. `scripts/test NAME` builds and runs those with NAME in their name.
+//!
+//! Each test is a process of its own (cargo-nextest), because some change their user or enter namespaces. A test never
+//! looks whether it can run: it fails without what it needs, and `scripts/test` leaves it out by name.
+//! `.config/nextest.toml` says which tests belong to the default tier.
+
+mod blackbox;
+mod ctl;
+mod demo;
+mod guard_memory;
+mod interop;
+mod local_postgres;
+mod network;
+mod rest;
+mod route;
+mod scripts;
+mod stores;
+mod tiers;
+mod validate_config;
+
+use std::path::Path;
+use std::sync::LazyLock;
+
+/// The path of the program under test. Cargo does not build another package's program for this one, so a program that
+/// merely lies in the build directory may be out of date.
+fn hathi() -> &'static str {
+    static PATH: LazyLock<String> = LazyLock::new(|| {
+        std::env::var("HATHI_BINARY")
+            .expect("run this test with `scripts/test NAME`, which sets HATHI_BINARY")
+    });
+    &PATH
+}
+
+/// The root directory of the checkout.
+fn checkout() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .ancestors()
+        .nth(2)
+        .expect("tests/e2e lies in the checkout")
+}

@@ -1,0 +1,56 @@
+//! Short runs of `scripts/chaos`: some faults in each mode and on each store. The seed is fixed, so that a commit gets
+//! the same faults on every day. `CHAOS_SEED` and `CHAOS_MINUTES` choose other runs, as `scripts/test --long` does.
+
+use super::{ETCD, on_machines};
+use hathi_test_support::chaos::{Mode, Options, Verdict, run};
+use hathi_test_support::{Agent, Store};
+use std::time::Duration;
+
+fn ends_clean(usual_seed: u64, store: Store, mode: Mode) {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect(name));
+    let options = Options {
+        seed: number("CHAOS_SEED").unwrap_or(usual_seed),
+        lasts: Duration::from_secs(number("CHAOS_MINUTES").map_or(24, |minutes| minutes * 60)),
+        store,
+        mode,
+        ttl: 20,
+        agent: Agent::Hathi,
+        hathi: crate::hathi().to_owned(),
+        guard: true,
+        only: Vec::new(),
+        min_hold: Duration::ZERO,
+        wall_clocks: true,
+    };
+    on_machines(3, |network| async move {
+        let outcome = run(network, &options, &|line| println!("{line}")).await;
+        let (seed, why, table) = (options.seed, &outcome.why, &outcome.table);
+        assert_eq!(
+            outcome.verdict,
+            Verdict::Clean,
+            "seed {seed}: {why:?}\n{table}\n{}",
+            outcome.report
+        );
+    });
+}
+
+macro_rules! runs {
+    ($($name:ident: $seed:literal, $store:expr, $mode:ident;)*) => {
+        $(#[test]
+        fn $name() {
+            ends_clean($seed, $store, Mode::$mode);
+        })*
+    };
+}
+
+runs! {
+    raft_async: 1, Store::Raft, Async;
+    raft_sync: 2, Store::Raft, Sync;
+    raft_quorum: 3, Store::Raft, Quorum;
+    etcd_async: 4, ETCD, Async;
+    etcd_quorum: 5, ETCD, Quorum;
+    etcd_failsafe: 6, ETCD, Failsafe;
+    consul_quorum: 7, Store::Consul { members: 3 }, Quorum;
+    zookeeper_sync: 8, Store::ZooKeeper { members: 3 }, Sync;
+    redis_async: 9, Store::Redis, Async;
+    kubernetes_sync: 10, Store::Kubernetes { endpoints: true }, Sync;
+}

@@ -1,0 +1,8 @@
+//! Each backend on its real store, without an agent: the conformance suite, and what only that store has. The embedded
+//! store needs no server, so its tests are in backends/raft.
+
+mod consul;
+mod etcd;
+mod kubernetes;
+mod redis;
+mod zookeeper;
