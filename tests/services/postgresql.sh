@@ -18,7 +18,7 @@ case "$major" in
 esac
 packages=
 if [ -n "$suites" ]; then
-    # shellcheck source=get.sh
+    # shellcheck source=tests/services/get.sh
     . "$here/get.sh" "$suites" "$dest"
     # What an empty machine would need is the whole list; of that the libraries. Just-in-time compilation, Perl
     # and what packages run when they are installed are not missed.
@@ -31,7 +31,7 @@ if [ -n "$packages" ]; then
     # shellcheck disable=SC2086
     unpack $packages
     # Up to bullseye, packages spread their libraries over two places.
-    [ ! -d "$dest/lib" ] || { cp -a "$dest/lib/." "$dest/usr/lib/"; rm -rf "$dest/lib"; }
+    [ ! -d "$dest/lib" ] || { cp -a "$dest/lib/." "$dest/usr/lib/"; rm -rf "${dest:?}/lib"; }
     libraries=$(dirname "$(find "$dest/usr/lib" -name libc.so.6 | head -1)")
     loader=$(find "$libraries" -maxdepth 1 -name 'ld-linux*.so.*' | head -1)
     [ -x "$loader" ] || fail "libc6 brought no loader"
