@@ -1,0 +1,76 @@
+# The default tier for every change; the full tier every night, and by hand.
+name: test
+
+on:
+  push:
+  pull_request:
+  schedule:
+    - cron: '17 2 * * *'
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  test:
+    name: ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && 'full' || 'default' }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    container:
+      # The release of the containers and packages under test, which take the binary that is built here.
+      image: rust:1-bookworm
+      # The tests make network namespaces and mounts, and keep their clusters in /dev/shm. --init reaps killed servers.
+      options: --privileged --init --shm-size=10g
+    env:
+      FULL: ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '--full' || '' }}
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+
+      - name: Rust
+        run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          rustup toolchain install stable --no-self-update --profile minimal --component clippy,rustfmt
+
+      # With it, set-up gets mdBook, and need not compile kube-apiserver.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+
+      # An engine of the job's own: the runner's would see neither this container's files nor its loopback.
+      # If it does not start, scripts/test names the tests that it skips.
+      - name: Docker
+        if: env.FULL != ''
+        continue-on-error: true
+        run: |
+          export DOCKER_HOST=unix:///run/hathi-docker.sock
+          echo "DOCKER_HOST=$DOCKER_HOST" >>"$GITHUB_ENV"
+          apt-get -q update
+          apt-get -q -y --no-install-recommends install docker.io
+          # An overlay cannot lie on the container's own overlay; RUNNER_TEMP is a folder of the runner.
+          mkdir -p "$RUNNER_TEMP/docker" /var/lib/docker
+          mount --bind "$RUNNER_TEMP/docker" /var/lib/docker
+          setsid -f dockerd --host "$DOCKER_HOST" >/tmp/dockerd.log 2>&1
+          timeout 60 sh -c 'until docker info; do sleep 1; done' || { cat /tmp/dockerd.log; exit 1; }
+
+      - name: scripts/test
+        run: scripts/test ${FULL:+"$FULL"}
+
+      - name: Logs of the failed tests
+        if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs
+          path: |
+            /tmp/hathi-kept-logs
+            /var/cache/hathi/*.log
+          if-no-files-found: ignore
