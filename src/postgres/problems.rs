@@ -54,7 +54,7 @@ impl LocalPostgres {
     }
 
     /// Returns the problem of a disk that is almost full. Blocks on the disk.
-    pub(super) fn space_problem(&self) -> Option<Problem> {
+    fn space_problem(&self) -> Option<Problem> {
         disk_space::read(&self.settings().data_dir).into_iter().find_map(|(path, space)| {
             let free_mb = space.ok().filter(is_almost_full)?.free >> 20;
             let what = format!("the disk of {} has {free_mb} MB left", path.display());

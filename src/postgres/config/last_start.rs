@@ -443,6 +443,8 @@ impl LocalPostgres {
     }
 
     pub(in crate::postgres) async fn save_last_start(&self) {
+        // Otherwise an older record could overwrite a newer one, and hold back values that were released.
+        let _writing = self.files.lock().await;
         let record = lock(&self.last_start).record();
         let path = record_file(&self.settings());
         let saved = on_disk(move || {

@@ -335,7 +335,7 @@ impl LibraryPlaces {
 enum TrialResult {
     Yes,
     No(String),
-    /// The time is up, or the program cannot even read an empty file.
+    /// The time is up, the machine has failed, or the program cannot even read an empty file.
     NoAnswer,
 }
 
@@ -617,6 +617,7 @@ impl Trial<'_> {
                 }
                 TrialResult::Yes
             }
+            Ok(ended) if is_machine_failure(&ended.last_lines) => TrialResult::NoAnswer,
             Ok(ended) if ended.status.code() == Some(1) => TrialResult::No(ended.last_lines),
             Ok(_) | Err(_) => TrialResult::NoAnswer,
         }
@@ -653,6 +654,26 @@ impl Trial<'_> {
         outcome.auto_conf = Some(auto_conf).filter(|text| *text != self.question.auto_conf);
         outcome
     }
+}
+
+/// True if the program ended for a failure of the machine, which says nothing about the configuration. A lack
+/// of memory is no such failure, because the configuration determines the demand. (PG-643)
+pub(in crate::postgres) fn is_machine_failure(output: &str) -> bool {
+    const SIGNS: [&str; 9] = [
+        // The lock file is the first that PostgreSQL writes, so every failure of that disk shows there.
+        "lock file",
+        "data directory",
+        "pre-existing shared memory block",
+        // Only after the name of a file: the kernel also reports a lack of semaphores with these words.
+        "\": No space left on device",
+        "Disk quota exceeded",
+        "Read-only file system",
+        "Input/output error",
+        "Too many open files",
+        "could not fork",
+    ];
+    let mut fatal = output.lines().filter(|line| line.starts_with("FATAL:"));
+    fatal.any(|line| SIGNS.iter().any(|sign| line.contains(sign)))
 }
 
 /// Returns the program's message without the agent's own file names: `unrecognized configuration parameter
@@ -712,6 +733,27 @@ impl TrialCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Proves PG-643 (which messages are about the machine).
+    #[test]
+    fn a_failure_of_the_machine_is_no_refusal() {
+        for (message, expected) in [
+            (r#"could not write lock file "postmaster.pid": No space left on device"#, true),
+            (r#"could not create lock file "postmaster.pid": Permission denied"#, true),
+            (r#"data directory "/d" has invalid permissions"#, true),
+            ("pre-existing shared memory block (key 1, ID 2) is still in use", true),
+            (r#"could not open log file "/log/a": No space left on device"#, true),
+            (r#"could not open log file "/log/a": Disk quota exceeded"#, true),
+            (r#"could not access file "auto_explain": Input/output error"#, true),
+            (r#"could not access file "auto_explian": No such file or directory"#, false),
+            (r#"could not load server certificate file "a.crt": Permission denied"#, false),
+            ("could not map anonymous shared memory: Cannot allocate memory", false),
+            ("could not create semaphores: No space left on device", false),
+        ] {
+            assert_eq!(is_machine_failure(&format!("FATAL:  {message}")), expected, "{message}");
+        }
+        assert!(!is_machine_failure(r#"LOG:  invalid value for parameter "jit": "lock file""#));
+    }
 
     /// Proves PG-192 (the range), in the words of 13 and of later majors.
     #[test]

@@ -5,7 +5,9 @@ use crate::ha::model::problem::ProblemKind;
 use crate::postgres::config::Settings;
 use crate::postgres::config::config_files::write_signal_files;
 use crate::postgres::config::last_start::StartMemory;
-use crate::postgres::config::parameter_check::{READABLE_ERROR_OPTIONS, reason};
+use crate::postgres::config::parameter_check::{
+    READABLE_ERROR_OPTIONS, is_machine_failure, reason,
+};
 use crate::postgres::config::postgresql_conf::RecoverySettings;
 use crate::postgres::data_dir::atomic_files::ensure_writable;
 use crate::postgres::data_dir::control_file::ControlFile;
@@ -105,7 +107,7 @@ impl LocalPostgres {
             let why = match started {
                 Ok(outcome) => {
                     if let Some(failed) = failed {
-                        self.tell_attempt(failed, outcome).await;
+                        self.conclude_attempts(failed, outcome).await;
                     }
                     return Ok(outcome);
                 }
@@ -141,18 +143,12 @@ impl LocalPostgres {
         }
     }
 
-    /// Returns PostgreSQL's own message for a failed start. The agent does not have the output of that start,
-    /// so PostgreSQL starts once more without an address to listen on: then it ends before it changes the
-    /// data.
-    pub(super) async fn reason_of(
-        &self,
-        failed: &PgError,
-        tried: Arc<Settings>,
-        by: Deadline,
-    ) -> String {
-        if tried.server_output.is_some() {
-            return failed.to_string();
-        }
+    /// Returns the reason for which PostgreSQL refuses the files of a failed start. `None`: nothing shows that
+    /// the configuration was the cause. (PG-643)
+    ///
+    /// The agent does not have the output of that start, so PostgreSQL starts once more without an address to
+    /// listen on: then it ends before it changes the data.
+    pub(super) async fn find_refusal(&self, tried: Arc<Settings>, by: Deadline) -> Option<String> {
         let tried = self.fitted(tried).await;
         let mut command = std::process::Command::new(tried.binary("postgres"));
         command.args(spawn::arguments(&tried, &tried.effective_parameters()));
@@ -164,21 +160,21 @@ impl LocalPostgres {
         command.env("LC_ALL", "C");
         let by = by.earlier(Deadline::in_ms(REFUSAL_LIMIT_MS));
         let ended = SubprocessOptions::new(OPERATION).by(by).quiet().ended(command.into()).await;
-        let said = ended.map(|ended| ended.last_lines).unwrap_or_default();
+        let said = ended.ok()?.last_lines;
+        if is_machine_failure(&said) {
+            return None;
+        }
         let fatal = |line: &&str| line.starts_with("FATAL:") && !line.contains("no socket created");
         let fatal: Vec<&str> = said.lines().filter(fatal).collect();
         if !fatal.is_empty() {
-            return reason(&fatal.join("\n"));
+            return Some(reason(&fatal.join("\n")));
         }
         // PostgreSQL reads these files last.
         let parameters = tried.effective_parameters();
         let is_missing = |path: &&String| !std::path::Path::new(path).exists();
         let mut access =
             ["hba_file", "ident_file"].into_iter().filter_map(|name| parameters.get(name));
-        match access.find(is_missing) {
-            Some(path) => format!("{path} does not exist"),
-            None => format!("{failed}; PostgreSQL's log says why"),
-        }
+        access.find(is_missing).map(|path| format!("{path} does not exist"))
     }
 
     /// Writes the files and starts the postmaster; `more` are additional options for this start only.

@@ -6,6 +6,10 @@
 //!                        ▲          │
 //!                        └─ it fails┴─ nothing is left: everything as it was, and the first error
 //! ```
+//!
+//! An attempt that succeeds proves nothing against the configuration: the machine may have recovered meanwhile,
+//! or the earlier files may need no write. A change outlasts the start only if PostgreSQL has named a reason
+//! to refuse the configuration. (PG-643)
 
 use crate::ha::model::effects::{PgError, StartOutcome};
 use crate::postgres::config::Settings;
@@ -33,7 +37,18 @@ struct StartChange {
     without_restore_command: bool,
 }
 
-/// Returns the attempts in their order. The first one that succeeds shows the cause, so the small changes
+impl StartChange {
+    /// Returns the part of a successful change that outlasts the start. `restore_command` needs no refusal,
+    /// because it is left out only if the shell has shown that it cannot run it. (PG-643)
+    fn lasting(&self, is_refused: bool) -> Self {
+        if is_refused {
+            return self.clone();
+        }
+        Self { without_restore_command: self.without_restore_command, ..Self::default() }
+    }
+}
+
+/// Returns the attempts in their order. The first one that succeeds ends them, so the small changes
 /// come first. Before an operator's entry or `restore_command` is touched, the start has to fail with it twice.
 fn plan(
     has_last_values: bool,
@@ -86,10 +101,8 @@ pub(in crate::postgres) struct FailedStart {
     /// The error of the first attempt.
     pub why: PgError,
     tried: Arc<Settings>,
-    /// PostgreSQL's own message for it.
-    reason: String,
-    /// The agent could not write its files for want of space: the configured values are not to blame.
-    lacked_space: bool,
+    /// The reason for which PostgreSQL refuses the configuration. `None`: the cause may be the machine.
+    refusal: Option<String>,
     /// What was held back before, and what has to be for the values of the last start.
     held: HeldBack,
     last_values: HeldBack,
@@ -128,39 +141,26 @@ impl LocalPostgres {
             self.hold_back(HeldBack::default());
             return Err(why);
         }
-        let reason = if was_running {
-            self.reason_of(&why, tried.clone(), by).await
-        } else {
-            why.to_string()
-        };
+        let refusal = if was_running { self.find_refusal(tried.clone(), by).await } else { None };
         let (last_values, current) = (last_values.unwrap_or_default(), StartChange::default());
-        let postgres = self.clone();
-        let lacked_space =
-            !was_running && on_disk(move || postgres.space_problem()).await.flatten().is_some();
-        Ok(FailedStart {
-            why,
-            tried,
-            reason,
-            lacked_space,
-            held,
-            last_values,
-            auto_conf,
-            current,
-            left,
-        })
+        Ok(FailedStart { why, tried, refusal, held, last_values, auto_conf, current, left })
     }
 
     /// Prepares the next attempt. `false`: none is left, and everything is configured as before.
     pub(in crate::postgres) async fn next_attempt(&self, failed: &mut FailedStart) -> bool {
         let next = failed.left.pop_front();
         let is_planned = next.is_some();
-        let change = next.unwrap_or_default();
-        let held = match (is_planned, change.last_values) {
-            (true, true) => failed.last_values.clone(),
-            (true, false) => failed.held.clone(),
+        if !is_planned {
             // The next start is tried with what is configured.
-            (false, _) => HeldBack::default(),
-        };
+            failed.held = HeldBack::default();
+        }
+        self.apply_change(failed, next.unwrap_or_default()).await;
+        is_planned
+    }
+
+    /// Makes the settings and postgresql.auto.conf differ from those of the failed start by this change alone.
+    async fn apply_change(&self, failed: &mut FailedStart, change: StartChange) {
+        let held = if change.last_values { &failed.last_values } else { &failed.held }.clone();
         self.hold_back(if change.without_restore_command {
             held.and_restore_command(&failed.tried)
         } else {
@@ -174,7 +174,6 @@ impl LocalPostgres {
             }
         }
         failed.current = change;
-        is_planned
     }
 
     /// Ends the attempts, because the last one was stopped or took long. Everything is configured as before.
@@ -184,18 +183,30 @@ impl LocalPostgres {
         failed.why
     }
 
-    /// Logs what is not in force, and why, after an attempt has succeeded.
-    pub(in crate::postgres) async fn tell_attempt(
+    /// Takes back what PostgreSQL has not refused, after an attempt has succeeded. Logs what stays out of force,
+    /// and why.
+    pub(in crate::postgres) async fn conclude_attempts(
         &self,
-        failed: FailedStart,
+        mut failed: FailedStart,
         outcome: StartOutcome,
     ) {
-        let FailedStart { reason, lacked_space, held, auto_conf, current, .. } = failed;
-        if current.last_values && lacked_space {
-            // The values are put in force when there is space again. (PG-622)
-            self.hold_back(held);
-            self.settings_due.store(true, Ordering::Release);
-        } else if current.last_values || current.without_restore_command {
+        let reason = failed.refusal.clone();
+        let reason =
+            reason.unwrap_or_else(|| format!("{}; PostgreSQL's log may say more", failed.why));
+        let lasting = failed.current.lasting(failed.refusal.is_some());
+        if lasting != failed.current {
+            tracing::warn!(
+                target: "hathi::postgres",
+                "PostgreSQL did not start as configured, and has started with earlier values. The configured ones \
+                 take effect as far as a reload can, and the next start tries them again. The reason: {reason}"
+            );
+            self.apply_change(&mut failed, lasting).await;
+            self.settings_due.store(true, Ordering::Release); // PG-622
+            // The start has recorded the values of its attempt as held back.
+            self.save_last_start().await;
+        }
+        let FailedStart { auto_conf, current, .. } = failed;
+        if current.last_values || current.without_restore_command {
             self.tell_held(&reason, outcome).await;
         }
         if current.aside.is_empty() {
@@ -238,6 +249,24 @@ impl LocalPostgres {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Proves PG-643 (what outlasts a start).
+    #[test]
+    fn only_a_refusal_makes_a_change_last() {
+        let change = |last_values, lines: &[usize], without_restore_command| StartChange {
+            last_values,
+            aside: lines.iter().copied().collect(),
+            without_restore_command,
+        };
+        for (succeeded, without_refusal) in [
+            (change(true, &[], false), change(false, &[], false)),
+            (change(false, &[3], false), change(false, &[], false)),
+            (change(true, &[], true), change(false, &[], true)),
+        ] {
+            assert_eq!(succeeded.lasting(true), succeeded);
+            assert_eq!(succeeded.lasting(false), without_refusal, "{succeeded:?}");
+        }
+    }
 
     /// Proves PG-549 (the order of the attempts).
     #[test]

@@ -375,3 +375,74 @@ async fn a_wrong_alter_system_is_set_aside() {
     node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     assert_eq!(shown("wal_buffers").await, "2MB");
 }
+
+/// Proves PG-643: whatever fails on the machine during a start, the configured values and the entries of
+/// `ALTER SYSTEM` are not held back for it, neither by this agent nor by the next one.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failure_of_the_machine_holds_nothing_back() {
+    let node = Node::primary("alpha").await;
+    let programs = crate::node::bin_dir();
+    let bin = node.dir.path().join("bin");
+    std::fs::create_dir(&bin).unwrap();
+    for program in std::fs::read_dir(&programs).unwrap().flatten() {
+        if program.file_name() != "postgres" {
+            std::os::unix::fs::symlink(program.path(), bin.join(program.file_name())).unwrap();
+        }
+    }
+    // The machine fails until a start comes without the new line, so it recovers at the worst moment.
+    let set_fault = |line: &str, fault: &str| {
+        let is_new = format!("[ \"$1\" = -D ] && grep -q \"^{line}\" \"$2\"/postgresql*.conf");
+        let real = format!("exec {}/postgres \"$@\"", programs.display());
+        node.script("bin/postgres", &format!("if {is_new}; then {fault}; fi\n{real}"));
+    };
+    node.change(|settings| settings.bin_dir = Some(bin));
+
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let taken_port = &*format!("set -- \"$@\" --port={port}");
+    // The agent replaces postgresql.conf by way of this name. The earlier values need no write.
+    let temporary = node.data().join(format!(".postgresql.conf.{}.hathi", std::process::id()));
+    let mut wrong = Vec::new();
+    for (what, value, fault, alters_system) in [
+        ("postgresql.conf cannot be written", "11s", None, false),
+        ("the port is taken", "12s", Some(taken_port), false),
+        ("the lock file cannot be written", "13s", Some("trap '' XFSZ; ulimit -f 0"), false),
+        ("the port is taken after ALTER SYSTEM", "14s", Some(taken_port), true),
+    ] {
+        let line = if alters_system { "wal_buffers".into() } else { format!(".*'{value}'") };
+        set_fault(&line, fault.unwrap_or(":"));
+        if alters_system {
+            node.sql("ALTER SYSTEM SET wal_buffers = '1MB'").await;
+        }
+        stop(&node, StopMode::Fast, false, None).await;
+        node.change(|settings| {
+            settings.parameters.insert("deadlock_timeout".into(), value.into());
+        });
+        let configured = node.pg.settings();
+        if fault.is_none() {
+            std::fs::create_dir(&temporary).unwrap();
+        }
+        node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+        let _ = std::fs::remove_dir(&temporary);
+
+        let next = hathi::postgres::LocalPostgres::new(configured.clone(), Default::default());
+        let entries = std::fs::read_to_string(node.data().join("postgresql.auto.conf")).unwrap();
+        if node.pg.settings().parameters != configured.parameters
+            || next.settings().parameters != configured.parameters
+            || entries.contains("did not start")
+        {
+            wrong.push(what);
+            continue;
+        }
+        eventually(what, async || {
+            node.observe().await;
+            node.sql("SHOW deadlock_timeout").await == value
+        })
+        .await;
+    }
+    assert!(wrong.is_empty(), "the configuration was blamed when {wrong:?}");
+    set_fault("", ":");
+    stop(&node, StopMode::Fast, false, None).await;
+    node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+    assert_eq!(node.sql("SHOW wal_buffers").await, "1MB");
+}
