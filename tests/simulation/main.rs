@@ -5,7 +5,7 @@
 //! cargo test -p hathi-simulation               optimised, and nothing else of hathi is built
 //! SIM_SEED=4711                                replays one seed and prints its trace
 //! SIM_SEED=4711 SIM_KEEP=3,17                  the same with only these of its planned faults
-//! SIM_SEEDS=20000                              number of seeds (default 2,000; scripts/test: 300, --full: 10,000),
+//! SIM_SEEDS=20000                              number of seeds (default 2,000; scripts/test: 100, --full: 10,000),
 //!                                              SIM_FROM=n from n on
 //! SIM_THREADS=2                                number of threads
 //! SIM_REPLAY=1                                 records and replays every cycle of every seed

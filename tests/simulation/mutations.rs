@@ -7,57 +7,57 @@ use hathi::ha::testing::mutation::{Mutation, set_mutation};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Mutations, each with `true` if the guard runs. The guard hides two of them, because it stops PostgreSQL
-/// before the broken rule is evaluated.
+/// Mutations, each with `true` if the guard runs, and with the seed that found it last. The guard hides two of
+/// them, because it stops PostgreSQL before the broken rule is evaluated.
 ///
 /// `CountUnconfirmed` is not in the list, because 10,000 seeds do not find it: a standby that was counted too
 /// early would have to become leader in the moment before it confirms. `KeepsALateKey` is not found by the
 /// default seeds: the key is free for an instant after a release, and a renewal would have to arrive in that
 /// instant. The decision has a test of its own (HA-326).
-const MUTATIONS: &[(Mutation, bool)] = &[
-    (Mutation::PromoteWithoutLock, true),
-    (Mutation::IgnoreLeaseDeadline, true),
-    (Mutation::LeaseTooLong, true),
-    (Mutation::ReleaseBeforeStopped, true),
-    (Mutation::LagIsIgnored, true),
-    (Mutation::RaceAsksNoMember, true),
-    (Mutation::StalePrimaryRaces, false),
-    (Mutation::SkipRewind, true),
-    (Mutation::StartsHalfWritten, true),
-    (Mutation::KeepAfterLoss, false),
-    (Mutation::UnreachableIsLost, true),
-    (Mutation::NofailoverRaces, true),
-    (Mutation::IgnoreSystemId, true),
-    (Mutation::NamesShrinkFirst, true),
-    (Mutation::RecordGrowsFirst, true),
-    (Mutation::QuorumOffByOne, true),
-    (Mutation::VotesAreIgnored, true),
-    (Mutation::AnybodyIsSynchronous, true),
-    (Mutation::PromoteUnprepared, true),
-    (Mutation::HiddenInput, true),
-    (Mutation::KeepAliveWithoutLock, true),
-    (Mutation::WatchdogOffTooEarly, true),
-    (Mutation::PromoteUnwatched, true),
-    (Mutation::UnwatchedRaces, true),
-    (Mutation::ScheduleIgnoresTheClock, true),
-    (Mutation::ScheduleOutlivesItsServer, true),
-    (Mutation::RestartOutlivesTheLease, true),
-    (Mutation::LeaderReinitializes, true),
-    (Mutation::BootstrapIsTakenOver, true),
-    (Mutation::OneRefusalIsEnough, true),
-    (Mutation::FailsafeLeaseTooLong, true),
-    (Mutation::RaceOutsideFailsafe, true),
-    (Mutation::RestartIgnoresTheLoss, true),
-    (Mutation::PromiseWhileRacing, true),
-    (Mutation::RaceDespitePromise, true),
-    (Mutation::PauseDemotes, true),
-    (Mutation::PauseStarts, true),
-    (Mutation::StandbyClusterPromotes, true),
-    (Mutation::WatchdogIsLeft, true),
-    (Mutation::ActsOnOldObservations, true),
-    (Mutation::SlotGoesWithTheRecord, true),
-    (Mutation::AbsentStandbyStaysListed, true),
-    (Mutation::SlotPassesItsConsumer, true),
+const MUTATIONS: &[(Mutation, bool, u64)] = &[
+    (Mutation::PromoteWithoutLock, true, 12),
+    (Mutation::IgnoreLeaseDeadline, true, 3),
+    (Mutation::LeaseTooLong, true, 1),
+    (Mutation::ReleaseBeforeStopped, true, 1),
+    (Mutation::LagIsIgnored, true, 42),
+    (Mutation::RaceAsksNoMember, true, 19),
+    (Mutation::StalePrimaryRaces, false, 155),
+    (Mutation::SkipRewind, true, 1),
+    (Mutation::StartsHalfWritten, true, 29),
+    (Mutation::KeepAfterLoss, false, 9),
+    (Mutation::UnreachableIsLost, true, 2),
+    (Mutation::NofailoverRaces, true, 3),
+    (Mutation::IgnoreSystemId, true, 7),
+    (Mutation::NamesShrinkFirst, true, 1),
+    (Mutation::RecordGrowsFirst, true, 1),
+    (Mutation::QuorumOffByOne, true, 1),
+    (Mutation::VotesAreIgnored, true, 102),
+    (Mutation::AnybodyIsSynchronous, true, 18),
+    (Mutation::PromoteUnprepared, true, 5),
+    (Mutation::HiddenInput, true, 60),
+    (Mutation::KeepAliveWithoutLock, true, 4),
+    (Mutation::WatchdogOffTooEarly, true, 2),
+    (Mutation::PromoteUnwatched, true, 4),
+    (Mutation::UnwatchedRaces, true, 56),
+    (Mutation::ScheduleIgnoresTheClock, true, 2),
+    (Mutation::ScheduleOutlivesItsServer, true, 36),
+    (Mutation::RestartOutlivesTheLease, true, 25),
+    (Mutation::LeaderReinitializes, true, 4),
+    (Mutation::BootstrapIsTakenOver, true, 1),
+    (Mutation::OneRefusalIsEnough, true, 3),
+    (Mutation::FailsafeLeaseTooLong, true, 3),
+    (Mutation::RaceOutsideFailsafe, true, 31),
+    (Mutation::RestartIgnoresTheLoss, true, 75),
+    (Mutation::PromiseWhileRacing, true, 8),
+    (Mutation::RaceDespitePromise, true, 92),
+    (Mutation::PauseDemotes, true, 112),
+    (Mutation::PauseStarts, true, 17),
+    (Mutation::StandbyClusterPromotes, true, 6),
+    (Mutation::WatchdogIsLeft, true, 100),
+    (Mutation::ActsOnOldObservations, true, 6),
+    (Mutation::SlotGoesWithTheRecord, true, 18),
+    (Mutation::AbsentStandbyStaysListed, true, 30),
+    (Mutation::SlotPassesItsConsumer, true, 22),
 ];
 
 fn seed_fails(seed: u64, guarded: bool) -> Option<(String, String)> {
@@ -80,7 +80,7 @@ fn every_mutation_is_found() {
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
-                while let Some((mutation, guarded)) =
+                while let Some((mutation, guarded, last)) =
                     MUTATIONS.get(next.fetch_add(1, Ordering::SeqCst))
                 {
                     let only = std::env::var("SIM_MUTATION").ok();
@@ -88,7 +88,9 @@ fn every_mutation_is_found() {
                         continue;
                     }
                     set_mutation(Some(*mutation));
-                    let found = (1..=crate::number("SIM_SEEDS", 2_000))
+                    // After a change of the simulator another seed may be needed; write it into the list.
+                    let found = std::iter::once(*last)
+                        .chain(1..=2_000)
                         .find_map(|seed| Some((seed, seed_fails(seed, *guarded)?)));
                     set_mutation(None);
                     match found {

@@ -277,6 +277,13 @@ pub async fn run_all(harness: Arc<dyn Harness>) -> Summary {
     run_some(harness, |_| true).await
 }
 
+/// Runs the tests that need no servers of their own; otherwise as [`run_all`].
+pub async fn run_without_faults(harness: Arc<dyn Harness>) -> Summary {
+    const FAULTS: [&str; 4] =
+        ["outage::", "faults::", "watching::a_watch_survives", "watching::a_silent"];
+    run_some(harness, |name| !FAULTS.iter().any(|start| name.starts_with(start))).await
+}
+
 /// Runs the tests whose name fulfils `wanted`; otherwise as [`run_all`].
 pub async fn run_some(harness: Arc<dyn Harness>, wanted: fn(&str) -> bool) -> Summary {
     let label = harness.label();

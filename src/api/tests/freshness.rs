@@ -201,11 +201,14 @@ async fn only_the_first_request_waits_for_a_silent_postgresql() {
     let mut frozen = primary();
     frozen.postgres =
         observation(Role::Primary, ServerStatus::Unresponsive("no answer".to_owned()));
-    let served = Served::new(frozen).await;
+    let served = Served::new(frozen.clone()).await;
     let mut talk = served.connect().await;
     // One deadline for each would be 280 s.
     let requests = async {
         for _ in 0..400 {
+            // The agent's last observation is too old for a PostgreSQL that answers.
+            let observed_at = boottime().minus(100);
+            served.snapshots.send_replace(Arc::new(Snapshot { observed_at, ..frozen.clone() }));
             let document = talk.ask("GET", "/patroni", "", b"").await.expect("an answer").json();
             assert_eq!(document["state"], "unknown");
         }

@@ -59,6 +59,8 @@ pub struct AcceptedParameters {
     pub remarks: Vec<String>,
     /// The program's major version; 0 if unknown.
     pub major: u32,
+    /// The check of the whole server got no answer, so another trial may refuse more. (PG-643)
+    pub is_partial: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -261,6 +263,7 @@ impl TrialKey {
             by,
             trial_dir: trial_dir.path().to_owned(),
             whole: self.control.is_some(),
+            is_partial: false,
             taken: BTreeSet::new(),
             refused: BTreeMap::new(),
             remarks: Vec::new(),
@@ -346,6 +349,8 @@ struct Trial<'a> {
     trial_dir: PathBuf,
     /// True while the limits of the whole server are checked as well, not only names and values.
     whole: bool,
+    /// See [`AcceptedParameters::is_partial`].
+    is_partial: bool,
     taken: BTreeSet<usize>,
     /// Refused lines, with the values that are used instead.
     refused: BTreeMap<usize, Option<String>>,
@@ -376,10 +381,11 @@ impl Trial<'_> {
     }
 
     /// Leaves out libraries that are not installed: those of sessions, and those of the server where PostgreSQL
-    /// cannot be asked whether it would start: in 13 and 14, and without a data directory. (PG-548, PG-454)
+    /// cannot be asked whether it would start: in 13 and 14, without a data directory, and if it did not answer.
+    /// (PG-548, PG-454)
     async fn leave_out_missing_libraries(&mut self) {
         let mut checked = SESSION_LIBRARY_PARAMETERS.to_vec();
-        if self.question.control.is_none() {
+        if self.question.control.is_none() || self.is_partial {
             checked.push(PRELOAD_PARAMETER);
         }
         let valid = |at: &usize| !self.refused.contains_key(at);
@@ -442,7 +448,7 @@ impl Trial<'_> {
             let mut rest: Vec<usize> = std::mem::take(&mut self.taken).into_iter().collect();
             rest.sort_by_key(|at| self.lines.get(*at).map(TrialLine::rank));
             // Without a result of this check, the result of the first one remains valid.
-            let _ = self.sift(rest).await;
+            self.is_partial = self.sift(rest).await.is_none();
         }
         Some(())
     }
@@ -627,6 +633,7 @@ impl Trial<'_> {
         let mut outcome = AcceptedParameters {
             remarks: self.remarks,
             major: self.major,
+            is_partial: self.is_partial,
             ..AcceptedParameters::default()
         };
         let is_refused = |at: &usize| self.refused.contains_key(at);
@@ -724,7 +731,12 @@ impl TrialCache {
         self.0.retain(|(_, taken)| !taken.remarks.iter().any(is_missing));
     }
 
+    /// Keeps a complete result. A partial one tells about the machine at that moment, not about the configuration.
+    /// (PG-643)
     pub fn remember(&mut self, question: TrialKey, taken: Arc<AcceptedParameters>) {
+        if taken.is_partial {
+            return;
+        }
         self.0.truncate(MAX_KNOWN_RESULTS - 1);
         self.0.insert(0, (Arc::new(question), taken));
     }

@@ -9,10 +9,6 @@ use hathi_test_support::{
 use rustix::process::Signal;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
-
-/// Limit from the first start to a primary, with a DCS that makes the agent wait for a ttl first.
-const START_LIMIT: Duration = Duration::from_secs(120);
 
 struct Example {
     dir: tempfile::TempDir,
@@ -43,6 +39,7 @@ impl Example {
             ("/var/lib/postgresql/15/hathi", format!("{home}/data")),
             ("/var/lib/postgresql/hathi.pgpass", format!("{home}/pgpass")),
             ("/var/run/postgresql", home.clone()),
+            ("/usr/lib/postgresql/15/bin", hathi_test_support::yaml::bin_dir()),
         ] {
             example.here(there, &here);
         }

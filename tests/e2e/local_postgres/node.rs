@@ -15,7 +15,7 @@ use hathi_dcs::{Deadline, Lsn, MemberName, Role, State};
 use hathi_test_support::ports::free_port;
 use hathi_test_support::wait::{self, PATIENCE};
 use rustix::process::Signal;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
@@ -114,16 +114,10 @@ impl Node {
         Self::with(self.name, self.dir.clone(), self.pg.settings())
     }
 
-    /// A running primary, whose data directory an earlier agent has bootstrapped.
+    /// A running primary. Its data directory is a copy of one that was bootstrapped once.
     pub async fn primary(name: &'static str) -> Self {
-        let first = Self::new(name);
-        first.pg.bootstrap().await.unwrap();
-        first.pg.post_bootstrap().await.unwrap();
-        let seen = first.observe().await;
-        assert_eq!((seen.state, seen.role), (State::Running, Role::Primary));
-        let steps = stop(&first, StopMode::Fast, false, None).await;
-        assert_eq!(steps.last(), Some(&StopProgress::Stopped), "{steps:?}");
-        let node = first.another_agent();
+        let node = Self::new(name);
+        copy_directory(&template().await, &node.data());
         node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
         node
     }
@@ -164,6 +158,23 @@ impl Node {
         std::fs::write(&path, format!("#!/bin/sh\n{body}\n")).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
         path
+    }
+
+    /// Lets these commands of a shell run before each run of the program `postgres`, with its arguments.
+    pub fn wrap_postgres(&self, commands: &str) {
+        let (real, bin) = (bin_dir(), self.dir.path().join("bin"));
+        if std::fs::create_dir(&bin).is_ok() {
+            symlink(real.with_file_name("lib"), bin.with_file_name("lib")).unwrap();
+            let programs = std::fs::read_dir(&real).unwrap().flatten();
+            for program in programs.filter(|program| program.file_name() != "postgres") {
+                symlink(program.path(), bin.join(program.file_name())).unwrap();
+            }
+        }
+        self.script(
+            "bin/postgres",
+            &format!("{commands}\nexec {}/postgres \"$@\"", real.display()),
+        );
+        self.change(|settings| settings.bin_dir = Some(bin));
     }
 
     pub async fn observe(&self) -> Observation {
@@ -295,6 +306,30 @@ fn settings(name: &str, dir: &Path, port: u16) -> Settings {
     ];
     settings.bootstrap.initdb = vec![("data-checksums".into(), None), ("no-sync".into(), None)];
     settings
+}
+
+/// A bootstrapped and cleanly stopped data directory, which the first test that needs it makes for all. It lies in the
+/// temporary directory of this run of scripts/test.
+async fn template() -> PathBuf {
+    let template = std::env::temp_dir().join("hathi-template");
+    let lock = std::fs::File::create(template.with_extension("lock")).unwrap();
+    lock.lock().unwrap();
+    if !template.exists() {
+        let node = Node::new("alpha");
+        node.pg.bootstrap().await.unwrap();
+        node.pg.post_bootstrap().await.unwrap();
+        let seen = node.observe().await;
+        assert_eq!((seen.state, seen.role), (State::Running, Role::Primary));
+        let steps = stop(&node, StopMode::Fast, false, None).await;
+        assert_eq!(steps.last(), Some(&StopProgress::Stopped), "{steps:?}");
+        std::fs::rename(node.data(), &template).unwrap();
+    }
+    template
+}
+
+fn copy_directory(from: &Path, to: &Path) {
+    let copied = std::process::Command::new("cp").arg("-a").arg(from.join(".")).arg(to).status();
+    assert!(copied.unwrap().success());
 }
 
 /// Stops the server and returns the steps.

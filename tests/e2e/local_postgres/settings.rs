@@ -381,21 +381,11 @@ async fn a_wrong_alter_system_is_set_aside() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failure_of_the_machine_holds_nothing_back() {
     let node = Node::primary("alpha").await;
-    let programs = crate::node::bin_dir();
-    let bin = node.dir.path().join("bin");
-    std::fs::create_dir(&bin).unwrap();
-    for program in std::fs::read_dir(&programs).unwrap().flatten() {
-        if program.file_name() != "postgres" {
-            std::os::unix::fs::symlink(program.path(), bin.join(program.file_name())).unwrap();
-        }
-    }
     // The machine fails until a start comes without the new line, so it recovers at the worst moment.
     let set_fault = |line: &str, fault: &str| {
         let is_new = format!("[ \"$1\" = -D ] && grep -q \"^{line}\" \"$2\"/postgresql*.conf");
-        let real = format!("exec {}/postgres \"$@\"", programs.display());
-        node.script("bin/postgres", &format!("if {is_new}; then {fault}; fi\n{real}"));
+        node.wrap_postgres(&format!("if {is_new}; then {fault}; fi"));
     };
-    node.change(|settings| settings.bin_dir = Some(bin));
 
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -422,7 +412,7 @@ async fn a_failure_of_the_machine_holds_nothing_back() {
         if fault.is_none() {
             std::fs::create_dir(&temporary).unwrap();
         }
-        node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+        node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
         let _ = std::fs::remove_dir(&temporary);
 
         let next = hathi::postgres::LocalPostgres::new(configured.clone(), Default::default());
@@ -443,6 +433,34 @@ async fn a_failure_of_the_machine_holds_nothing_back() {
     assert!(wrong.is_empty(), "the configuration was blamed when {wrong:?}");
     set_fault("", ":");
     stop(&node, StopMode::Fast, false, None).await;
-    node.pg.start(StartMode::AsPrimary, within(20)).await.unwrap();
+    node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     assert_eq!(node.sql("SHOW wal_buffers").await, "1MB");
+}
+
+/// Proves PG-643 and PG-453: a dry run that the machine cuts short accepts no missing library, and its result is not
+/// taken for that of a complete one afterwards.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dry_run_that_is_cut_short_is_not_remembered() {
+    let node = Node::primary("alpha").await;
+    stop(&node, StopMode::Fast, false, None).await;
+    let failing = node.dir.path().join("failing");
+    node.wrap_postgres(&format!(
+        "[ -e {} ] && [ \"$2\" = shared_memory_size ] && exit 3",
+        failing.display()
+    ));
+    node.change(|settings| {
+        settings.parameters.insert("shared_preload_libraries".into(), "absent_library".into());
+        // Each value is possible, and only the whole server refuses their sum.
+        settings.parameters.insert("superuser_reserved_connections".into(), "30".into());
+    });
+    let objections =
+        async || node.pg.objections((*node.pg.settings()).clone(), soon()).await.join("\n");
+
+    std::fs::write(&failing, "").unwrap();
+    let partial = objections().await;
+    assert!(partial.contains("absent_library is not installed"), "{partial}");
+    assert!(!partial.contains("superuser_reserved_connections"), "{partial}");
+    std::fs::remove_file(&failing).unwrap();
+    let complete = objections().await;
+    assert!(complete.contains("superuser_reserved_connections"), "{complete}");
 }

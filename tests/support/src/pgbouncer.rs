@@ -5,7 +5,7 @@ use crate::osuser;
 use crate::ports::free_port;
 use crate::process::{Process, tail};
 use crate::sql::{SUPERUSER, SUPERUSER_PASSWORD, explain};
-use crate::wait::{self, };
+use crate::wait::{self};
 use rustix::process::Signal;
 use std::path::{Path, PathBuf};
 use std::process::Command;

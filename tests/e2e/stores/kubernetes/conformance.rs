@@ -3,7 +3,7 @@
 
 use super::harness::RealKubernetes;
 use hathi_dcs::conformance::servers::on;
-use hathi_dcs::conformance::{run_some, table};
+use hathi_dcs::conformance::{run_some, run_without_faults, table};
 
 /// Impossible here: no member record is bound to a lease, and no record is a value under a key.
 const NEVER: [&str; 2] =
@@ -36,4 +36,11 @@ async fn kubernetes_with_config_maps() {
         !faulty && !name.starts_with("outage::") && !name.starts_with("faults::")
     };
     assert_eq!(run_some(harness, healthy).await.impossible(), NEVER);
+}
+
+/// For the default tier, because each fault costs the start of a server.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kubernetes_without_faults() {
+    let harness = on(RealKubernetes { servers: 1, endpoints: true });
+    assert_eq!(run_without_faults(harness).await.impossible(), NEVER);
 }

@@ -1,8 +1,8 @@
 //! Proves DCS-T1 … DCS-T14 as far as the suite says, with one server and with three.
 
 use super::harness::RealZooKeeper;
-use hathi_dcs::conformance::servers::judge;
-use hathi_dcs::conformance::table;
+use hathi_dcs::conformance::servers::{judge, on};
+use hathi_dcs::conformance::{run_without_faults, table};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn zookeeper_with_one_server() {
@@ -12,4 +12,10 @@ async fn zookeeper_with_one_server() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn zookeeper_with_three_servers() {
     table::check("zookeeper", &judge(RealZooKeeper(3)).await);
+}
+
+/// For the default tier, because each fault costs the start of a server.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn zookeeper_without_faults() {
+    assert_eq!(run_without_faults(on(RealZooKeeper(1))).await.impossible(), [""; 0]);
 }
