@@ -11,6 +11,11 @@ fn succeeds(script: &str, arguments: &[&str]) {
 }
 
 #[test]
+fn the_reference_and_the_alert_rules_are_right() {
+    succeeds("book", &["--sources"]);
+}
+
+#[test]
 fn the_book_is_built() {
     let output = tempfile::tempdir().expect("a directory");
     succeeds("book", &[output.path().to_str().expect("a path in UTF-8")]);
@@ -19,6 +24,11 @@ fn the_book_is_built() {
 #[test]
 fn each_compose_file_makes_a_cluster() {
     succeeds("docker-smokes", &[]);
+}
+
+#[test]
+fn the_files_of_the_packages_are_right() {
+    succeeds("package-smoke", &[crate::hathi(), "--files"]);
 }
 
 #[test]

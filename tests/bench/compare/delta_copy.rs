@@ -5,11 +5,13 @@
 use crate::table::median;
 use crate::{CONTENDERS, hathi_binary, options};
 use hathi_test_support::absence::remove_wal;
-use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{Cluster, osuser, sql, yaml};
 use serde_json::json;
 use std::path::PathBuf;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// Time limit of a statement, and of a copy.
+const LIMIT: Duration = Duration::from_secs(600);
 
 /// Pages of the table, one row each: 4 GB.
 const PAGES: u32 = 524_288;
@@ -37,6 +39,7 @@ pub async fn compare(rounds: usize) {
     )).await;
     run(&cluster, "VACUUM FREEZE t").await;
     cluster.start_agent(1);
+    wait_for_copy(&cluster).await;
     cluster.healthy().await;
 
     println!("medians of {rounds} rounds; in brackets the full copy divided by the value");
@@ -85,8 +88,22 @@ fn sparse(path: PathBuf, bytes: u64) {
 }
 
 async fn run(cluster: &Cluster, statement: &str) {
-    let session = sql::connect(cluster.nodes[0].pg(), PATIENCE).await.expect("a session");
-    session.rows(statement, PATIENCE).await.expect(statement);
+    let session = sql::connect(cluster.nodes[0].pg(), LIMIT).await.expect("a session");
+    session.rows(statement, LIMIT).await.expect(statement);
+}
+
+/// Returns the line with which the standby logs the end of its copy. The log is read more often than by the waits of the
+/// tests, because the moment is measured.
+async fn wait_for_copy(cluster: &Cluster) -> String {
+    let began = Instant::now();
+    loop {
+        let log = std::fs::read_to_string(cluster.nodes[1].log()).unwrap_or_default();
+        if let Some(line) = log.lines().find(|line| line.contains(" copy done in ")) {
+            return line.to_owned();
+        }
+        assert!(began.elapsed() < LIMIT, "the copy does not end\n{}", cluster.report());
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
 }
 
 async fn leave(cluster: &mut Cluster) {
@@ -102,7 +119,7 @@ async fn come_back(cluster: &mut Cluster) -> (&'static str, [f64; 4]) {
     let sent = || number_after(&std::fs::read_to_string("/proc/net/dev").expect("counters"), "lo:");
     let (began, before) = (Instant::now(), sent());
     cluster.start_agent(1);
-    let line = cluster.logged(1, " copy done in ").await;
+    let line = wait_for_copy(cluster).await;
     cluster.healthy().await;
     let peak = |i: usize| {
         let pid = cluster.nodes[i].agent_pid().expect("it runs");

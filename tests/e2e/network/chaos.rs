@@ -1,5 +1,5 @@
 //! Short runs of `scripts/chaos`: some faults in each mode and on each store. The seed is fixed, so that a commit gets
-//! the same faults on every day. `CHAOS_SEED` and `CHAOS_MINUTES` choose other runs, as `scripts/test --long` does.
+//! the same faults on every day. `CHAOS_SEED` and `CHAOS_MINUTES` choose other runs.
 
 use super::{ETCD, on_machines};
 use hathi_test_support::chaos::{Mode, Options, Verdict, run};
@@ -37,20 +37,32 @@ macro_rules! runs {
     ($($name:ident: $seed:literal, $store:expr, $mode:ident;)*) => {
         $(#[test]
         fn $name() {
-            ends_clean($seed, $store, Mode::$mode);
+            $crate::network::chaos::ends_clean($seed, $store, Mode::$mode);
         })*
     };
 }
 
 runs! {
-    raft_async: 1, Store::Raft, Async;
-    raft_sync: 2, Store::Raft, Sync;
-    raft_quorum: 3, Store::Raft, Quorum;
-    etcd_async: 4, ETCD, Async;
-    etcd_quorum: 5, ETCD, Quorum;
-    etcd_failsafe: 6, ETCD, Failsafe;
-    consul_quorum: 7, Store::Consul { members: 3 }, Quorum;
-    zookeeper_sync: 8, Store::ZooKeeper { members: 3 }, Sync;
-    redis_async: 9, Store::Redis, Async;
-    kubernetes_sync: 10, Store::Kubernetes { endpoints: true }, Sync;
+    raft_sync: 1, Store::Raft, Sync;
+    etcd_failsafe: 2, ETCD, Failsafe;
+    etcd_quorum: 3, ETCD, Quorum;
+    consul_quorum: 4, Store::Consul { members: 3 }, Quorum;
+    zookeeper_quorum: 5, Store::ZooKeeper { members: 3 }, Quorum;
+    redis_quorum: 6, Store::Redis, Quorum;
+    kubernetes_quorum: 7, Store::Kubernetes { endpoints: true }, Quorum;
+}
+
+/// Only for `scripts/test --long`.
+mod long {
+    use super::{ETCD, Mode, Store};
+
+    runs! {
+        raft_async: 8, Store::Raft, Async;
+        raft_quorum: 9, Store::Raft, Quorum;
+        etcd_async: 10, ETCD, Async;
+        consul_sync: 11, Store::Consul { members: 3 }, Sync;
+        zookeeper_sync: 12, Store::ZooKeeper { members: 3 }, Sync;
+        redis_async: 13, Store::Redis, Async;
+        kubernetes_sync: 14, Store::Kubernetes { endpoints: true }, Sync;
+    }
 }

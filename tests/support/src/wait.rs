@@ -66,7 +66,8 @@ where
         if let Err(seen) = probe().await {
             return Err(format!("{what} held only for {:?}: {seen}", started.elapsed()));
         }
-        pause(started).await;
+        // This pause does not grow, because a short violation must not fall into it.
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
     Ok(())
 }
