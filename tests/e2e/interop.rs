@@ -361,10 +361,9 @@ async fn synchronous_mode_holds_across_both() {
     let writers = Writers::start(&cluster).await;
     writers.accepts_after(Instant::now()).await.expect("a write");
     for _ in 0..4 {
-        let killed = Instant::now();
         cluster.kill_node(leader);
         let new = cluster.another_leader(leader).await;
-        let accepted = writers.accepts_after(killed + Duration::from_secs(1)).await;
+        let accepted = writers.accepts_after(Instant::now()).await;
         assert_eq!(accepted.map(|a| a.node), Ok(new), "{}", cluster.report());
         cluster.start_agent(leader);
         cluster.healthy().await;
@@ -395,10 +394,9 @@ async fn quorum_commit_holds_across_both() {
     for victim in [1, 0, 2] {
         switchover_by_patronictl(&cluster, &writers, victim).await;
         synchronous(&cluster, "quorum", 2).await;
-        let killed = Instant::now();
         cluster.kill_postmaster(victim);
         let new = cluster.another_leader(victim).await;
-        let accepted = writers.accepts_after(killed + Duration::from_secs(1)).await;
+        let accepted = writers.accepts_after(Instant::now()).await;
         assert_eq!(accepted.map(|a| a.node), Ok(new), "{}", cluster.report());
         assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
         synchronous(&cluster, "quorum", 2).await;

@@ -37,7 +37,7 @@ pub async fn postmaster_killed_with_failover_at_once(store: Store) {
     let killed = Instant::now();
     cluster.kill_postmaster(old);
     let new = cluster.another_leader(old).await;
-    let again = writers.accepts_after(killed + Duration::from_millis(100)).await;
+    let again = writers.accepts_after(Instant::now()).await;
     assert_eq!(again.map(|a| a.node), Ok(new), "{}", cluster.report());
     assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
     let written = writers.stop().await;
@@ -55,7 +55,7 @@ pub async fn node_of_the_primary_killed(store: Store) {
     let killed = Instant::now();
     cluster.kill_node(old);
     let new = cluster.another_leader(old).await;
-    let again = writers.accepts_after(killed + Duration::from_secs(1)).await;
+    let again = writers.accepts_after(Instant::now()).await;
     assert_eq!(again.map(|a| a.node), Ok(new), "{}", cluster.report());
     cluster.start_agent(old);
     assert_eq!(cluster.healthy().await, new, "{}", cluster.report());
@@ -97,7 +97,7 @@ async fn killed_and_back(
         .await;
     let killed = Instant::now();
     cluster.kill_node(old);
-    let again = writers.accepts_after(killed + Duration::from_millis(500)).await;
+    let again = writers.accepts_after(Instant::now()).await;
     let again = again.unwrap_or_else(|e| panic!("{e}\n{}", cluster.report()));
     assert_ne!(again.node, old, "{}", cluster.report());
     println!("writes again {:?} after the kill", killed.elapsed());
@@ -128,7 +128,7 @@ pub async fn source_of_a_rewind_lost(store: Store) {
     let first = Instant::now();
     cluster.kill_node(old);
     let source = cluster.another_leader(old).await;
-    writers.accepts_after(first + Duration::from_secs(1)).await.expect("a write");
+    writers.accepts_after(Instant::now()).await.expect("a write");
     let fetch = "REVOKE EXECUTE ON FUNCTION pg_read_binary_file(text, bigint, bigint, boolean) \
                  FROM rewind_user";
     cluster.wait("the source refuses", || sql::query(cluster.nodes[source].pg(), fetch)).await;

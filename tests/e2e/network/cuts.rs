@@ -155,7 +155,7 @@ pub async fn more_wal_on_an_older_timeline_does_not_lead(network: Arc<Network>, 
     test.network.heal_all();
     let (lost, short) = (test.position(old).await, test.position(third).await);
     assert!(lost > short, "{lost} of the old primary, {short}: nothing is proved");
-    let leads = test.writes(killed + Duration::from_secs(1)).await;
+    let leads = test.writes(Instant::now()).await;
     assert_eq!(leads, third, "{}", test.cluster.report());
     test.cluster.restart_members();
     test.cluster.start_agent(second);
