@@ -5,6 +5,7 @@ use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{Cluster, Store, sql};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -66,6 +67,7 @@ pub async fn a_switchover_waits_for_a_router(store: Store) {
     new_events.wait("traffic", |event| event["reads"] == true).await;
 
     let order = json!({"leader": from, "candidate": to});
+    let sent = Instant::now();
     let switchover = cluster.send(old, "POST", "/switchover", order);
     let router = async {
         let event = old_events.wait("traffic", |event| !event["switchover"].is_null()).await;
@@ -85,7 +87,10 @@ pub async fn a_switchover_waits_for_a_router(store: Store) {
     let answer = answer.expect("an answer");
     assert_eq!(answer.status, 200, "{}\n{}", answer.body, cluster.report());
     assert_eq!(answer.body, format!("Successfully switched over to \"{to}\""));
-    assert_eq!(cluster.get(new, "/primary").await.expect("an answer").status, 200);
+    // An answer waits for three seconds at most, so a later one may precede the end of the promotion.
+    let has_waited_in_vain = sent.elapsed() >= Duration::from_secs(3);
+    let is_primary = cluster.get(new, "/primary").await.expect("an answer").status == 200;
+    assert!(is_primary || has_waited_in_vain, "{}", cluster.report());
     for events in [&mut old_events, &mut new_events] {
         let done = events.wait("switchover", |event| event["id"] == announced["id"]).await;
         assert_eq!((&done["at"], &done["reason"]), (&announced["at"], &announced["reason"]));
