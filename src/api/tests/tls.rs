@@ -251,6 +251,7 @@ async fn is_refused(config: &RestConfig, shows: Option<&Certs>) -> Option<String
 /// Proves REST-494 for the REST API: curl and the members are accepted with the certificate that most users
 /// have, with every version of TLS. The log names a refused client and the reason.
 #[tokio::test]
+#[ignore = "needs curl; scripts/test runs it"]
 async fn one_certificate_may_serve_for_everything() {
     for kind in ["ec -pkeyopt ec_paramgen_curve:secp521r1", "rsa:2048"] {
         one_certificate_serves_for_everything(kind).await;
