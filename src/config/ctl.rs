@@ -107,6 +107,7 @@ mod tests {
 
     /// Proves CTL-012, CTL-013, CTL-020.
     #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs all stores; scripts/test runs it")]
     fn a_short_file_is_enough() {
         let config = loaded(
             "scope: batman\netcd3: {host: 'h:2379'}\nrestapi: {authentication: {username: u, password: p}}\n",
@@ -120,6 +121,7 @@ mod tests {
 
     /// Proves CTL-014 (a URL replaces the sections of the file), CTL-015.
     #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs all stores; scripts/test runs it")]
     fn a_url_replaces_the_store() {
         let yaml = "consul: {host: a}\nredis: {host: b, password: old}\n";
         let config = loaded(yaml, &[], Some("redis://c/other"));

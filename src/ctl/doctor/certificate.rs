@@ -135,6 +135,7 @@ mod tests {
 
     /// Proves CTL-387 (the files, each once).
     #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs all stores; scripts/test runs it")]
     fn files_are_those_of_the_configuration() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("x.yaml");
