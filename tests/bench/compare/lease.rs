@@ -5,7 +5,6 @@ use crate::hathi_binary;
 use crate::measure::{agents_of, first_write_elsewhere, percent_of_core, writing};
 use crate::table::median;
 use futures::future::join_all;
-use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{Agent, Cluster, ClusterOptions, Store, StoreServers, yaml};
 use std::path::Path;
 use std::process::Command;

@@ -7,7 +7,6 @@ use crate::{CONTENDERS, hathi_binary, options};
 use hathi_test_support::network::Traffic;
 use hathi_test_support::process::Process;
 use hathi_test_support::sql::{self, SUPERUSER, SUPERUSER_PASSWORD};
-use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::{Cluster, Network, yaml};
 use std::process::Command;
 use std::sync::Arc;
