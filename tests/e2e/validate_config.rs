@@ -28,6 +28,8 @@ impl Node {
             "postgresql": {
                 "listen": address(2), "connect_address": address(2),
                 "data_dir": dir.path().join("data"), "bin_dir": bin_dir,
+                // The default directory exists only on a machine that was booted with PostgreSQL installed.
+                "parameters": {"unix_socket_directories": dir.path()},
                 "authentication": {
                     "superuser": {"username": "postgres", "password": "geheim"},
                     "replication": {"username": "rep", "password": "geheim"}
@@ -91,8 +93,10 @@ fn an_open_value_is_named() {
 #[test]
 fn refused_parameters_are_reported() {
     let mut node = Node::new();
-    node.yaml["postgresql"]["parameters"] =
-        json!({"wrok_mem": "9MB", "work_mem": "9MB", "wal_compression": "ziip", "my.own": 1});
+    hathi_test_support::yaml::merge(
+        &mut node.yaml["postgresql"]["parameters"],
+        &json!({"wrok_mem": "9MB", "work_mem": "9MB", "wal_compression": "ziip", "my.own": 1}),
+    );
     let shared = json!({"deadlock_timeout": "1 sec", "shared_preload_libraries": "no_such_one"});
     node.yaml["bootstrap"]["dcs"]["postgresql"] = json!({"parameters": shared});
     let output = node.validate();

@@ -9,7 +9,8 @@ use std::process::Command;
 
 /// Shell functions for the commands of those guides: `own` makes a certificate that is its own
 /// authority, `old` makes one that expired on 2021-01-01, `ask` makes a request, `sign` signs it, and
-/// `sign1` signs it as a certificate of version 1, as `openssl x509 -req` did before 3.2.
+/// `sign1` signs it as a certificate of version 1, as `openssl x509 -req` did before 3.2. Later versions
+/// must not read their configuration for that, because its extensions would make an authority of version 3.
 const SHELL: &str = r#"
 set -e
 curve=prime256v1
@@ -25,7 +26,7 @@ sign() { n=$1 by=$2; shift 2; printf '%b' "$1" > $n.ext; shift
   openssl x509 -req -days 9 -in $n.csr -CA $by.crt -CAkey $by.key -CAcreateserial -extfile $n.ext -out $n.crt "$@"; }
 sign1() { openssl x509 -req -days 9 -in $1.csr -CA $2.crt -CAkey $2.key -CAcreateserial -out $1.crt
   openssl x509 -noout -text -in $1.crt | grep -q 'Version: 1 ' ||
-  openssl req -x509 -x509v1 -days 9 -in $1.csr -CA $2.crt -CAkey $2.key -out $1.crt; }
+  openssl req -config /dev/null -x509 -x509v1 -days 9 -in $1.csr -CA $2.crt -CAkey $2.key -out $1.crt; }
 "#;
 const AUTHORITY: &str = r"basicConstraints=critical,CA:TRUE\n";
 
