@@ -190,6 +190,15 @@ impl Haproxy {
     /// Reloads HAProxy, as `systemctl reload` does, and waits for the new process. It knows nothing of earlier commands.
     pub async fn reload(&self) {
         let old = self.worker().expect("HAProxy answers");
+        // The master ignores the signal until it has started itself again, which may be after its worker serves.
+        let status = format!("/proc/{}/status", self.process.pid());
+        let listens = wait::until("HAProxy's master catches SIGUSR2", || async {
+            let status = std::fs::read_to_string(&status).map_err(|why| why.to_string())?;
+            let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:\t"));
+            let caught = caught.and_then(|mask| u64::from_str_radix(mask, 16).ok()).unwrap_or(0);
+            if caught >> (Signal::USR2.as_raw() - 1) & 1 == 1 { Ok(()) } else { Err(status) }
+        });
+        listens.await.unwrap_or_else(|why| panic!("{why}"));
         self.process.signal(Signal::USR2);
         let new = wait::until("a new process of HAProxy", || async {
             let now = self.worker()?;
