@@ -221,6 +221,7 @@ pub fn for_core(
     let database = &now.postgresql.database;
     ha::model::settings::Settings {
         me: local.name.clone(),
+        scope: local.scope.scope().to_owned(),
         timing: leases.timing(now),
         short_ttl: leases.short_is_possible(local, now),
         cluster: now.cluster.clone(),

@@ -1,6 +1,7 @@
 //! Wraps a DCS client: counts its calls, their duration and their errors, and logs what the DCS
 //! answered about the leader lock. (REST-469, DCS-300)
 
+use crate::agent::dcs_failures::DcsFailures;
 use crate::api::AgentMetrics;
 use hathi_dcs::middleware;
 use hathi_dcs::middleware::DcsMiddleware;
@@ -14,14 +15,22 @@ pub struct InstrumentedDcs {
     /// The kind of DCS, for the log.
     store: &'static str,
     agent_metrics: Arc<AgentMetrics>,
+    failures: Arc<DcsFailures>,
     /// The last call about the leader lock, and its outcome.
     said: Mutex<Option<(&'static str, &'static str)>>,
 }
 
 impl InstrumentedDcs {
-    /// Wraps `store`, and records its calls in `agent_metrics`.
-    pub fn of(store: Arc<dyn Dcs>, agent_metrics: Arc<AgentMetrics>) -> Arc<dyn Dcs> {
-        middleware::with(Self { store: store.kind(), agent_metrics, said: Mutex::default() }, store)
+    /// Wraps `store`, and records its calls in `agent_metrics` and `failures`.
+    pub fn of(
+        store: Arc<dyn Dcs>,
+        agent_metrics: Arc<AgentMetrics>,
+        failures: Arc<DcsFailures>,
+    ) -> Arc<dyn Dcs> {
+        middleware::with(
+            Self { store: store.kind(), agent_metrics, failures, said: Mutex::default() },
+            store,
+        )
     }
 }
 
@@ -35,6 +44,7 @@ impl DcsMiddleware for InstrumentedDcs {
         let began = Instant::now();
         let outcome = work.await;
         self.agent_metrics.store(operation, outcome.as_ref().err().map(kind), began.elapsed());
+        self.failures.note(operation, outcome.as_ref().err(), hathi_dcs::boottime());
         outcome
     }
 
@@ -123,7 +133,7 @@ mod tests {
         let scope = Scope::new("service", "batman");
         let (me, timing) = (MemberName::from("a"), Timing::default());
         let store = hathi_raft::RaftStore::start(config, scope, me, timing).await.unwrap();
-        let dcs = InstrumentedDcs::of(store.clone(), Arc::default());
+        let dcs = InstrumentedDcs::of(store.clone(), Arc::default(), Arc::default());
         let by = || Deadline::in_ms(20_000);
         dcs.acquire_leader(by()).await.unwrap();
         let said = lines.taken();

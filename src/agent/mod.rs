@@ -14,6 +14,7 @@ mod command_handler;
 #[cfg(all(test, feature = "raft"))]
 mod config_changes_test;
 pub mod dcs_factory;
+mod dcs_failures;
 mod event_sources;
 pub mod http;
 mod instrumented_dcs;

@@ -5,24 +5,26 @@ pub use crate::agent::http::{
     ClientSettings, HttpAnswer, HttpClient, HttpError, SettingsError, endpoint,
 };
 use crate::ha::model::peers::{FailsafeReply, FailsafeRequest};
-use crate::ha::model::peers::{PeerStatus, Probe};
+use crate::ha::model::peers::{PeerIdentity, PeerStatus, Probe};
 use crate::ha::ports::Peers;
 use crate::postgres::PageLsnClient;
 use futures::future::Either;
 use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
 use hathi_dcs::{Deadline, Lsn, MemberData, MemberName, Timeline};
-use serde_json::{Map, Value};
-use std::sync::{Arc, Mutex, PoisonError};
+use serde_json::{Map, Value, json};
+use std::sync::{Mutex, PoisonError};
 
 /// The port [`Peers`] over HTTP.
 #[derive(Debug)]
 pub struct HttpPeers {
     client: Mutex<HttpClient>,
+    /// The name of this cluster.
+    scope: String,
 }
 
 impl HttpPeers {
-    pub fn new(client: HttpClient) -> Self {
-        Self { client: Mutex::new(client) }
+    pub fn new(client: HttpClient, scope: &str) -> Self {
+        Self { client: Mutex::new(client), scope: scope.to_owned() }
     }
 
     /// Uses another client from now on, after a change of the section `ctl`. (CFG-072)
@@ -146,11 +148,12 @@ impl Peers for HttpPeers {
         call: FailsafeRequest,
         by: Deadline,
     ) -> BoxStream<'static, (MemberName, FailsafeReply)> {
-        let body = Arc::new(call.to_wire());
         members
             .into_iter()
             .map(|(name, url)| {
-                let (client, body) = (self.client(), body.clone());
+                let (client, mut body) = (self.client(), call.to_wire());
+                // The answer does not tell who gives it, so a stranger at this address has to refuse. (HA-376)
+                body["to"] = json!({"scope": self.scope, "name": name.as_str()});
                 async move { (name, ask_twice(&client, &url, &body, by).await) }
             })
             .collect::<FuturesUnordered<_>>()
@@ -202,28 +205,46 @@ pub fn read(body: &[u8]) -> Probe {
     let wal = ["wal", "xlog"].iter().find_map(|key| {
         document.get(*key).and_then(Value::as_object).filter(|wal| !wal.is_empty())
     });
-    let Some(wal) = wal else {
+    // Only hathi tells the end of the WAL of a server that does not run.
+    let stopped = document.get("wal_end").and_then(Value::as_object).filter(|_| wal.is_none());
+    let text = |value: Option<&Value>| value.and_then(Value::as_str).map(str::to_owned);
+    let ineligible = text(document.get("ineligible")).map(|why| format!("{why:.300}"));
+    let nothing = Map::new();
+    let Some(wal) = wal.or(stopped).or(ineligible.as_ref().map(|_| &nothing)) else {
         let state = document.get("state").and_then(Value::as_str).unwrap_or("unknown");
         return Probe::Unreachable(format!("its PostgreSQL has no position (state: {state})"));
     };
+    let runs = stopped.is_none() && !wal.is_empty();
     let lsn = |key: &str| wal.get(key).and_then(Value::as_u64).map_or(Lsn(0), Lsn);
     let location = lsn("location");
     let says_primary = document
         .get("role")
         .and_then(Value::as_str)
         .is_some_and(|role| role == "primary" || role == "master");
-    let in_recovery = location == Lsn(0) && !says_primary;
-    let timeline = document.get("timeline").and_then(Value::as_u64);
+    let in_recovery = match runs {
+        true => location == Lsn(0) && !says_primary,
+        false => document.get("role").is_some_and(|role| role == "replica"),
+    };
+    let timeline = stopped.unwrap_or(&document).get("timeline").and_then(Value::as_u64);
     let tags = document.get("tags").and_then(Value::as_object).cloned().unwrap_or_default();
     let tags = MemberData { tags, ..MemberData::default() };
-    Probe::Answered(PeerStatus {
+    let agent = |key: &str| text(document.get("patroni").and_then(|agent| agent.get(key)));
+    let status = PeerStatus {
         in_recovery,
         lsn: location.max(lsn("received_location")).max(lsn("replayed_location")),
         timeline: Timeline(timeline.and_then(|n| u32::try_from(n).ok()).unwrap_or(0)),
         nofailover: tags.nofailover(),
         failover_priority: tags.failover_priority(),
         watchdog_failed: document.get("watchdog_failed").and_then(Value::as_bool).unwrap_or(false),
-    })
+        ineligible,
+        is_diverged: document.get("diverged").and_then(Value::as_bool).unwrap_or(false),
+        identity: PeerIdentity {
+            scope: agent("scope"),
+            name: agent("name"),
+            system_id: text(document.get("database_system_identifier")),
+        },
+    };
+    if runs { Probe::Answered(status) } else { Probe::Stopped(status) }
 }
 
 #[cfg(test)]

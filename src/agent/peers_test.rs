@@ -43,6 +43,7 @@ fn a_status_document_is_read() {
             nofailover: true,
             failover_priority: 2,
             watchdog_failed: true,
+            ..PeerStatus::default()
         })
     );
     let old_primary = r#"{"role": "master", "wal": {"location": 5}, "timeline": null}"#;
@@ -67,7 +68,7 @@ async fn members_are_asked_concurrently() {
         credentials: Some(("admin".to_owned(), "dummy-rest".to_owned())),
         ..ClientSettings::default()
     };
-    let peers = HttpPeers::new(HttpClient::new(&settings).expect("a client"));
+    let peers = HttpPeers::new(HttpClient::new(&settings).expect("a client"), "batman");
     let document =
         r#"{"role": "replica", "xlog": {"received_location": 1, "replayed_location": 1}}"#;
     let (good, asked) = answering(http(document)).await;
@@ -134,7 +135,7 @@ async fn a_document_is_posted() {
 /// not know the question, and answers whatever the path with that document.
 #[tokio::test]
 async fn members_tell_which_new_passwords_they_have() {
-    let peers = HttpPeers::new(client());
+    let peers = HttpPeers::new(client(), "batman");
     let awaited = |users: &[&str]| {
         Some(MemberPasswords::Awaited(users.iter().map(ToString::to_string).collect()))
     };
@@ -177,7 +178,7 @@ async fn only_accepted_is_a_promise() {
         ("500 Internal Server Error\r\n\r\nRunning as a leader", Err(())),
     ] {
         let (url, server) = answering(format!("HTTP/1.0 {answer}").into_bytes()).await;
-        let peers = HttpPeers::new(client());
+        let peers = HttpPeers::new(client(), "batman");
         let call = FailsafeRequest::parse(
             &serde_json::json!({"name": "a", "conn_url": "x", "api_url": "http://x/patroni"})
                 .as_object()
@@ -250,9 +251,27 @@ async fn a_member_tells_what_it_refuses() {
         let (url, server) = answering(answer).await;
         let member = MemberData { api_url: Some(url), ..MemberData::default() };
         let document = Map::from_iter([("ttl".to_owned(), Value::from(20))]);
-        let peers = HttpPeers::new(client());
+        let peers = HttpPeers::new(client(), "batman");
         let found = peers.refusals(&member, &document, Deadline::in_ms(30_000)).await;
         assert_eq!(found, expected, "{status} {body}");
         assert!(server.await.expect("the server").starts_with("POST /settings "));
     }
+}
+
+/// Proves REST-540 (what is read).
+#[test]
+fn a_member_without_a_server_tells_its_wal_and_its_name() {
+    let stopped = r#"{"state": "stopped", "role": "replica", "wal_end": {"timeline": 4, "location": 70}, "ineligible": "why", "diverged": true, "database_system_identifier": "77", "patroni": {"scope": "s", "name": "n"}}"#;
+    let text = |text: &str| Some(text.to_owned());
+    let expected = PeerStatus {
+        in_recovery: true,
+        lsn: Lsn(70),
+        timeline: Timeline(4),
+        failover_priority: 1,
+        ineligible: text("why"),
+        is_diverged: true,
+        identity: PeerIdentity { scope: text("s"), name: text("n"), system_id: text("77") },
+        ..PeerStatus::default()
+    };
+    assert_eq!(read(stopped.as_bytes()), Probe::Stopped(expected));
 }

@@ -3,9 +3,10 @@
 //! The monitor wakes with the snapshots that the cycles publish, so it needs no timer in an idle agent. No cycle waits
 //! for the monitor.
 
+use crate::agent::dcs_failures::DcsFailures;
 use crate::agent::publisher::Publisher;
 use crate::api::Snapshot;
-use crate::ha::model::problem::Problem;
+use crate::ha::model::problem::{Problem, ProblemKind};
 use crate::postgres::LocalPostgres;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,16 +15,21 @@ use tokio::task::JoinSet;
 
 /// Shortest time between two reads of the disk. Clients of `GET /patroni` cause many snapshots.
 const DISK_INTERVAL: Duration = Duration::from_secs(3);
+/// Shortest time between two searches for PostgreSQL's reason for a wait. A search may log in to the upstream.
+const REASON_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs until the task is aborted.
 pub async fn run(
     postgres: LocalPostgres,
+    dcs: Arc<DcsFailures>,
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
     publisher: Arc<Publisher>,
 ) {
     // One read at a time: a disk that hangs holds one thread, and the other problems are still reported.
     let mut reading = JoinSet::new();
     let (mut of_disk, mut next_read) = (Vec::new(), Instant::now());
+    // The last search for a reason: the kind of the wait, when the search ended, and its result.
+    let mut searched: Option<(ProblemKind, Instant, Option<String>)> = None;
     loop {
         if reading.is_empty() && Instant::now() >= next_read {
             let postgres = postgres.clone();
@@ -39,6 +45,24 @@ pub async fn run(
         let shown = snapshots.borrow_and_update().clone();
         let mut problems = postgres.known_problems(&shown.postgres);
         problems.extend_from_slice(&of_disk);
+        problems.extend(dcs.problem(hathi_dcs::boottime(), shown.timing.ttl_ms()));
+        let lacks_tablespace = shown.postgres.storage.missing_tablespace.is_some();
+        let ineligible =
+            |why: &String| Problem::ineligible(why, lacks_tablespace, shown.is_diverged);
+        problems.extend(shown.ineligible.iter().map(ineligible));
+        if let Some(mut wait) = shown.overdue.clone() {
+            searched.take_if(|(kind, at, _)| *kind != wait.kind || at.elapsed() > REASON_INTERVAL);
+            if searched.is_none() {
+                let reason = postgres.find_reason(wait.kind).await;
+                searched = Some((wait.kind, Instant::now(), reason));
+            }
+            if let Some((_, _, Some(reason))) = &searched
+                && !wait.what.contains(reason)
+            {
+                wait.what += &format!("; PostgreSQL: {reason}");
+            }
+            problems.push(wait);
+        }
         problems.sort_by_key(|problem| problem.kind);
         if problems != shown.problems {
             log_changes(&shown.problems, &problems);

@@ -6,6 +6,7 @@ use crate::agent::active_config::{ActiveConfig, ConfigEffects, OnReload};
 use crate::agent::clock::{RealClock, TaskSpawner};
 use crate::agent::command_handler;
 use crate::agent::command_handler::CommandHandler;
+use crate::agent::dcs_failures::DcsFailures;
 use crate::agent::event_sources::{Signals, reconnect_standby, show_leaders, watch_dcs};
 use crate::agent::instrumented_dcs::InstrumentedDcs;
 use crate::agent::password_change::PasswordChange;
@@ -102,12 +103,13 @@ pub async fn run(
         settings.timing,
     )
     .await?;
-    let dcs = InstrumentedDcs::of(dcs, agent_metrics);
+    let dcs_failures = Arc::new(DcsFailures::default());
+    let dcs = InstrumentedDcs::of(dcs, agent_metrics, dcs_failures.clone());
     let for_core =
         active_config::for_core(&local, &settings, active_config::LeaseLimits::of(&*dcs));
     publisher.change(|snapshot| snapshot.set_settings(&for_core, dynamic.clone()));
     let watchdog = watchdog(&local, settings.timing);
-    let peers = Arc::new(HttpPeers::new(client.clone()));
+    let peers = Arc::new(HttpPeers::new(client.clone(), local.scope.scope()));
     postgres.set_page_lsn_client(peers.clone());
     let in_use = {
         let shown = publisher.clone();
@@ -150,8 +152,12 @@ pub async fn run(
     let began = hathi_dcs::boottime();
     let seen = ports.postgres.observe(Deadline::in_ms(2_000)).await;
     publisher.observed(&seen, began);
-    let problem_task =
-        tokio::spawn(problem_monitor::run(postgres.clone(), snapshot.clone(), publisher.clone()));
+    let problem_task = tokio::spawn(problem_monitor::run(
+        postgres.clone(),
+        dcs_failures,
+        snapshot.clone(),
+        publisher.clone(),
+    ));
 
     let (command, commands) = mpsc::channel(64);
     let (end_api, api_ends) = oneshot::channel::<()>();
@@ -368,6 +374,7 @@ pub(super) fn nothing_observed() -> Observation {
         tries_delta_copy: false,
         pending_step: None,
         is_unused_copy: false,
+        storage: Default::default(),
     }
 }
 

@@ -91,6 +91,12 @@ pub struct Snapshot {
     /// The timeline of this standby, if the cluster continued on a different timeline with the same
     /// number. (PG-147)
     pub abandoned_timeline: Option<Timeline>,
+    /// Why the data here keep this member from leading. (HA-371)
+    pub ineligible: Option<String>,
+    /// The leader lacks WAL of this member, and is on no later timeline. (HA-382)
+    pub is_diverged: bool,
+    /// What the HA loop has been waiting for too long. It becomes one of `problems`. (HA-385)
+    pub overdue: Option<Problem>,
     /// The accepted request for a scheduled restart, as the status document shows it. (REST-099)
     pub scheduled_restart: Option<Value>,
     /// The users, by their keys below `postgresql.authentication`, whose configured password is not in force yet.
@@ -151,6 +157,9 @@ impl Snapshot {
             promise_guard: Arc::default(),
             watchdog_failed: false,
             abandoned_timeline: None,
+            ineligible: None,
+            is_diverged: false,
+            overdue: None,
             scheduled_restart: None,
             awaited_passwords: Vec::new(),
             unknown_slots: Vec::new(),
@@ -210,6 +219,9 @@ impl Snapshot {
         self.task = seen.task;
         self.watchdog_failed = seen.watchdog_failed;
         self.abandoned_timeline = seen.abandoned_timeline;
+        self.ineligible.clone_from(&seen.ineligible);
+        self.is_diverged = seen.is_diverged;
+        self.overdue.clone_from(&seen.overdue);
         self.unknown_slots.clone_from(&seen.unknown_slots);
         self.scheduled_restart = seen.scheduled_restart.clone().map(without_start_time);
         // No member took over, and this one leads again.

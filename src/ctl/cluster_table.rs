@@ -34,7 +34,7 @@ pub enum Layout {
 
 impl Layout {
     /// True for tables that people read: they have a title, a footer, and no column for the cluster.
-    fn is_pretty(self) -> bool {
+    pub fn is_pretty(self) -> bool {
         matches!(self, Self::Topology | Self::Members(Format::Pretty))
     }
 }

@@ -349,6 +349,13 @@ async fn on_background_end(
         | TaskOutcome::Fatal(why) => Some(why),
     };
     let failed = why.is_some();
+    if let Some(why) = why {
+        loop_state.progress.note_failed_task(why);
+    } else if matches!(report.kind, TaskKind::Clone | TaskKind::Rewind) {
+        loop_state.progress.note_new_data();
+        loop_state.rewind_rounds = RepeatBackoff::default();
+        loop_state.gate.diverged = None;
+    }
     beside.failed = why.map(|why| {
         let times = match &beside.failed {
             Some(before) if before.kind == report.kind => before.times.saturating_add(1),
@@ -361,10 +368,12 @@ async fn on_background_end(
         TaskKind::Bootstrap => {
             loop_state.bootstrapping = false;
             loop_state.joined = !failed;
+            loop_state.gate.is_admitted = !failed;
         }
         TaskKind::Clone if matches!(report.outcome, TaskOutcome::DataKept(_)) => {}
         TaskKind::Clone => {
             loop_state.wal_is_gone = false;
+            loop_state.gate.diverged = None;
             timeline_origin::forget(loop_state);
             loop_state.slots_copied.clear();
             loop_state.rewind = RewindState::NotAsked;
@@ -383,6 +392,7 @@ async fn on_background_end(
                 (true, true) => RewindState::Needed,
                 (true, false) => {
                     loop_state.rewinds_failed = 0;
+                    loop_state.rewind_rounds.note(ports.clock.now());
                     RewindState::Failed
                 }
             };
@@ -580,6 +590,9 @@ fn publish(
             .map(crate::ha::model::command::ScheduledRestart::to_wire),
         unknown_slots: loop_state.slots_unknown.keys().cloned().collect(),
         abandoned_timeline,
+        ineligible: loop_state.gate.ineligible.clone(),
+        is_diverged: loop_state.gate.diverged.is_some(),
+        overdue: loop_state.progress.problem(),
     });
 }
 

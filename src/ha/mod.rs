@@ -62,6 +62,7 @@ pub mod failsafe;
 pub mod ha_loop;
 pub mod lease;
 pub mod model;
+pub mod peers;
 pub mod ports;
 pub mod recording;
 pub mod rules;

@@ -9,7 +9,7 @@ use crate::ha::model::effects::{
     CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
 };
 use crate::ha::model::handover::AnnouncedHandover;
-use crate::ha::model::observation::{ControlData, Observation};
+use crate::ha::model::observation::{ControlData, DivergedData, Observation};
 use crate::ha::model::peers::Probe;
 use crate::ha::model::peers::{FailsafeReply, FailsafeRequest, Promise};
 use crate::ha::model::settings::Settings;
@@ -212,6 +212,14 @@ pub trait Postgres: Send + Sync {
     /// Sets the role that member record, REST API and callbacks show.
     fn set_role(&self, role: Role);
 
+    /// Sets `recovery_target_timeline` for the next starts as a standby; `None`: `latest`. Data that are on a later
+    /// timeline already start with `latest`. (HA-380)
+    fn set_target_timeline(&self, timeline: Option<Timeline>);
+
+    /// Notes in the data directory that its data must be kept, for the next agent process; `None` removes the note. Returns
+    /// at once. The next observations show whether it was written. (HA-382)
+    fn note_kept_data(&self, data: Option<&DivergedData>);
+
     /// Sets [`Observation::state`].
     fn set_state(&self, state: State);
 
@@ -324,7 +332,7 @@ pub trait Postgres: Send + Sync {
     /// attempt. Does not start it. (PG-120 … PG-128)
     async fn clone_from(&self, source: &Upstream, by: CloneMethod) -> Result<(), PgError>;
 
-    /// Checks the conditions of a delta copy, and changes nothing. The server may run. Called only if
+    /// Checks the conditions of a delta copy, and may fetch it, but changes no data. The server may run. Called only if
     /// [`Observation::tries_delta_copy`]. (PG-631)
     async fn check_delta_copy(&self, _request: &DeltaRequest) -> Result<(), DeltaRefusal> {
         Err(DeltaRefusal::UseFullCopy("not supported".into()))

@@ -4,7 +4,7 @@ use crate::ha::model::delta_copy::{DeltaRefusal, DeltaRequest};
 use crate::ha::model::effects::{
     CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
 };
-use crate::ha::model::observation::{ControlData, Observation};
+use crate::ha::model::observation::{ControlData, DivergedData, Observation};
 use crate::ha::model::slots::{SlotFiles, SlotPlan};
 use crate::ha::model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
 use crate::ha::ports::Postgres;
@@ -28,6 +28,14 @@ impl Postgres for LocalPostgres {
     fn set_role(&self, role: Role) {
         self.become_role(role);
         self.apply_due_settings();
+    }
+
+    fn set_target_timeline(&self, timeline: Option<Timeline>) {
+        self.with_facts(|facts| facts.next_target_timeline = timeline);
+    }
+
+    fn note_kept_data(&self, data: Option<&DivergedData>) {
+        self.write_kept_data(data);
     }
 
     fn set_state(&self, state: State) {

@@ -20,6 +20,7 @@ pub mod data_dir;
 mod ha_port;
 mod problems;
 pub mod process;
+mod reasons;
 mod replication;
 mod running_server;
 mod scripts;

@@ -2,7 +2,7 @@
 
 use crate::ha::model::delta_copy::PendingStep;
 use crate::ha::model::effects::PgError;
-use crate::ha::model::observation::{DataDirContent, UnfinishedRewind};
+use crate::ha::model::observation::{DataDirContent, DivergedData, UnfinishedRewind};
 use crate::ha::model::problem::ProblemKind;
 use crate::postgres::PageLsnClient;
 use crate::postgres::callbacks::CallbackRunner;
@@ -90,6 +90,8 @@ pub(super) struct DataDirState {
     pub passfile: Option<String>,
     /// pg_rewind may have left this directory half written. (PG-610)
     pub unfinished_rewind: Option<UnfinishedRewind>,
+    pub has_tablespaces: bool,
+    pub kept_data: Option<DivergedData>,
     /// The time of this observation; `None` if the agent has changed files since.
     pub read_at: Option<Instant>,
 }
@@ -104,6 +106,9 @@ pub(super) struct LastKnown {
     pub is_primary: Option<bool>,
     /// The newest timeline that a standby reported, and the start time of that server. (PG-312)
     pub timeline: Option<(String, Timeline)>,
+    /// `recovery_target_timeline` of the last start, and below that of the next one; `None`: `latest`. (HA-380)
+    pub target_timeline: Option<Timeline>,
+    pub next_target_timeline: Option<Timeline>,
     /// Settings kept above the configured ones because the control file demands it. (PG-190)
     pub raised: BTreeMap<String, PendingChange>,
     pub pending: BTreeMap<String, PendingChange>,
@@ -184,12 +189,18 @@ pub struct LocalPostgresState {
     pub(super) copy_failure: Mutex<Option<String>>,
     /// Why the last copy over existing data was a delta copy, or a full one. (PG-636)
     pub(super) copy_choice: Mutex<Option<String>>,
+    /// A delta copy is being fetched while the server runs; below, the result. (HA-386)
+    pub(super) is_fetching: AtomicBool,
+    pub(super) fetched_delta: Mutex<Option<super::replication::delta::FetchedDelta>>,
     /// By major version. (PG-637)
     pub(super) reliable_summarizers: Mutex<BTreeMap<u32, bool>>,
     pub(super) page_lsn_client: OnceLock<Arc<dyn PageLsnClient>>,
     /// The requests of other members' audits that may wait, and the one that reads. (REST-530)
     pub(super) page_lsn_queue: tokio::sync::Semaphore,
     pub(super) page_lsn_reader: Arc<tokio::sync::Mutex<()>>,
+    /// Held while `pg_wal` is read, and below while the tablespaces are looked at. (PG-650, PG-651)
+    pub(super) wal_reader: Arc<tokio::sync::Mutex<()>>,
+    pub(super) tablespace_reader: Arc<tokio::sync::Mutex<()>>,
     /// The operations whose last attempt failed, and why. (PG-620)
     pub(super) failures: Mutex<BTreeMap<ProblemKind, String>>,
     pub(super) scripts: RunningScripts,
@@ -267,10 +278,14 @@ impl LocalPostgres {
             archiver: tokio::sync::Mutex::default(),
             copy_failure: Mutex::default(),
             copy_choice: Mutex::default(),
+            is_fetching: AtomicBool::new(false),
+            fetched_delta: Mutex::default(),
             reliable_summarizers: Mutex::default(),
             page_lsn_client: OnceLock::new(),
             page_lsn_queue: tokio::sync::Semaphore::new(8),
             page_lsn_reader: Arc::default(),
+            wal_reader: Arc::default(),
+            tablespace_reader: Arc::default(),
             failures: Mutex::default(),
             scripts: RunningScripts::default(),
         }));

@@ -17,7 +17,7 @@ use hathi::ha::lease::{self, Lease};
 use hathi::ha::model::cluster_settings::ClusterSettings;
 use hathi::ha::model::event::Event;
 use hathi::ha::model::peers::{FailsafeReply, FailsafeRequest, Promise};
-use hathi::ha::model::peers::{PeerStatus, Probe};
+use hathi::ha::model::peers::{PeerIdentity, PeerStatus, Probe};
 use hathi::ha::model::settings::{Settings, SynchronousSettings};
 use hathi::ha::model::status::LoopStatus;
 use hathi::ha::ports::{Clock, Configuration, Fence, Peers, Ports, Promises, Publish, Spawn};
@@ -37,6 +37,7 @@ pub struct AgentPorts {
 pub fn base_settings() -> Settings {
     Settings {
         me: MemberName::from(""),
+        scope: "herd".into(),
         timing: Timing::default(),
         cluster: ClusterSettings { check_timeline: true, ..ClusterSettings::default() },
         config_source: Default::default(),
@@ -200,6 +201,10 @@ impl World {
             promise_guard: Arc::default(),
             seen_as_primary: role == Role::Primary,
             abandoned_timeline: None,
+            ineligible: None,
+            is_diverged: false,
+            has_problem: false,
+            target_timeline: None,
             promised_until: None,
             stalls: Default::default(),
             observed: Default::default(),
@@ -299,22 +304,55 @@ impl World {
     fn rest_answer(&self, node: usize) -> Probe {
         let machine = &self.nodes[node];
         let server = &machine.server;
-        let Some(data) = server.data.as_ref().filter(|_| server.ready() && server.clients) else {
-            return Probe::Unreachable("its PostgreSQL does not run".into());
+        let agent = machine.agent.as_ref();
+        let status = PeerStatus {
+            in_recovery: server.data.as_ref().is_some_and(|data| data.standby_signal),
+            nofailover: machine.nofailover,
+            failover_priority: machine.priority,
+            watchdog_failed: self.watchdog_failed(node),
+            ineligible: agent.and_then(|agent| agent.ineligible.clone()),
+            is_diverged: agent.is_some_and(|agent| agent.is_diverged),
+            identity: PeerIdentity {
+                system_id: server.data.as_ref().map(|data| data.system_id.as_str().to_owned()),
+                ..PeerIdentity::default()
+            },
+            ..PeerStatus::default()
         };
-        let abandoned = machine.agent.as_ref().and_then(|agent| agent.abandoned_timeline);
+        let Some(data) = server.data.as_ref().filter(|_| server.ready() && server.clients) else {
+            return match self.storage_status(node).wal_end.filter(|_| !machine.patroni) {
+                Some(end) => {
+                    Probe::Stopped(PeerStatus { lsn: end.lsn, timeline: end.timeline, ..status })
+                }
+                None => Probe::Unreachable("its PostgreSQL does not run".into()),
+            };
+        };
+        let abandoned = agent.and_then(|agent| agent.abandoned_timeline);
+        let lsn = if server.recovering {
+            self.standby_status(node, data.tip).lsn()
+        } else {
+            Lsn(data.tip.lsn)
+        };
         Probe::Answered(PeerStatus {
             in_recovery: server.recovering,
-            lsn: Lsn(data.tip.lsn),
+            lsn,
             timeline: timeline_origin::shared_timeline(
                 Timeline(self.wal.timeline(data.tip)),
                 abandoned,
             ),
-            nofailover: machine.nofailover,
-            failover_priority: machine.priority,
-            watchdog_failed: self.watchdog_failed(node),
+            ..status
         })
     }
+}
+
+/// The answer of the primary of another cluster.
+fn stranger() -> Probe {
+    let identity = PeerIdentity { scope: Some("another".into()), ..PeerIdentity::default() };
+    Probe::Answered(PeerStatus {
+        lsn: Lsn(u64::MAX),
+        timeline: Timeline(99),
+        identity,
+        ..PeerStatus::default()
+    })
 }
 
 impl AgentPorts {
@@ -472,6 +510,9 @@ impl Publish for AgentPorts {
         let Some(agent) = world.agent_mut(self.process) else { return };
         agent.seen_as_primary = seen.postgres.is_primary;
         agent.abandoned_timeline = seen.abandoned_timeline;
+        agent.ineligible.clone_from(&seen.ineligible);
+        agent.is_diverged = seen.is_diverged;
+        agent.has_problem = seen.overdue.is_some() || seen.ineligible.is_some();
         let promised = std::mem::replace(&mut agent.promised_until, seen.failsafe_until);
         // A shorter ttl only shortens the promised time. That is not a new promise.
         if let Some(until) = seen.failsafe_until.filter(|_| seen.failsafe_until > promised) {
@@ -576,6 +617,7 @@ impl Peers for AgentPorts {
                 let answer = match &world.nodes[to].agent {
                     Some(agent) if agent.frozen => return,
                     Some(_) => world.rest_answer(to),
+                    None if world.accidents.has_strangers => stranger(),
                     None => Probe::Unreachable("connection refused".into()),
                 };
                 world.after(back, move |world| {
@@ -585,6 +627,8 @@ impl Peers for AgentPorts {
                         return;
                     }
                     if let Probe::Answered(PeerStatus { in_recovery: false, .. }) = &answer
+                        && answer != stranger()
+                        && !world.nodes[to].foreign
                         && let Some(agent) = world.agent_mut(from)
                     {
                         agent.saw_primary = Some(peer.clone());

@@ -175,12 +175,17 @@ impl World {
     /// through the DCS, nothing can keep them apart: there may be two for as long as the old one trusts its
     /// lease. All other rules hold meanwhile, and afterwards this one holds again.
     fn revoke_lease_anyhow(&mut self) {
-        let Some(session) = self.store.leader.as_ref().map(|held| held.session) else { return };
         let broke = self.watched.revoked_at.is_some_and(|at| at + 60 * SECOND > self.now_us);
-        if self.quiet || !self.store.up || broke {
+        if self.quiet || !self.store.up || broke || self.store.leader.is_none() {
             return;
         }
         self.fault("lease revoked among other faults");
+        self.break_lease();
+    }
+
+    /// Ends the leader's lease early, and excuses what no agent can prevent then.
+    pub fn break_lease(&mut self) {
+        let Some(session) = self.store.leader.as_ref().map(|held| held.session) else { return };
         self.watched.revoked_at = Some(self.now_us);
         let longest = (0..self.members()).map(|node| self.ttl_us(node)).max().unwrap_or(0);
         self.watched.apart_until = self.now_us + longest + longest / 15 + SECOND;

@@ -55,6 +55,8 @@ pub struct InvariantState {
     pub patroni_promises: crate::patroni_failsafe::PatroniPromises,
     /// Time at which an operator's request was last written.
     pub request_at: Option<u64>,
+    /// Time at which an operator's request was last removed.
+    pub request_removed_at: Option<u64>,
 }
 
 impl InvariantState {
@@ -421,11 +423,15 @@ impl World {
                     .is_some_and(|agent| agent.tasks.contains(&"bootstrap"));
                 // A primary that an operator promoted without its watchdog has to stop. (HA-100)
                 let unwatched = self.in_hands(node) && self.watchdog_failed(node);
+                // So does one that finds its lock again beside the work of an operator. (HA-372)
+                let is_newer = |other: usize| self.timeline(other) > self.timeline(node);
+                let outdated = self.any_in_operators_hands() && (0..self.members()).any(is_newer);
                 // So does a primary whose disk hangs. (HA-314)
                 let dead_disk = self.nodes[node].disk_hangs_since.is_some();
                 if self.holds_key(node)
                     && !bootstrapping
                     && !unwatched
+                    && !outdated
                     && !dead_disk
                     // The stop reserve, the part of a lease that is not trusted, and the same amount of clock
                     // error.
@@ -648,8 +654,18 @@ impl World {
         } else {
             (0..self.members()).any(later)
         };
+        // The cluster may have gone on without it. (HA-374)
+        let is_outdated = !self.is_patroni(node)
+            && (0..self.members()).any(|peer| {
+                let other = &self.nodes[peer];
+                let counts =
+                    !other.foreign && other.agent.as_ref().is_some_and(|it| !it.is_diverged);
+                counts && self.timeline(peer) > self.timeline(node)
+            });
         !machine.nofailover
             && !waits
+            && !is_outdated
+            && agent.ineligible.is_none()
             && !machine.foreign
             && !self.watchdog_failed(node)
             && machine.server.ready()
@@ -666,6 +682,7 @@ impl World {
         if self.watched.twins || self.watched.patroni_broke {
             return;
         }
+        self.check_nobody_is_silent();
         if self.follows_another_cluster() {
             return self.check_standby_end();
         }
@@ -683,10 +700,22 @@ impl World {
             return self
                 .violation("INV-33", format!("{} writes without the key", self.name(leader)));
         }
+        let keeps_data = |node: usize| {
+            self.nodes[node].server.data.as_ref().is_some_and(|data| data.kept.is_some())
+        };
+        if (0..self.members()).any(keeps_data) {
+            // Only an operator may discard them. (HA-382)
+            return self.count(crate::many_seeds::KEPT_DATA);
+        }
         self.check_synchronous_end(leader);
         self.check_copies_at_end(leader);
         let timeline = Timeline(self.timeline(leader));
-        if self.store.history.cluster_timeline() != timeline && timeline.0 > 1 {
+        // A row of the history does not say which number the next timeline got.
+        let is_known = match self.wal.is_archived {
+            true => self.store.history.cluster_timeline() <= timeline,
+            false => self.store.history.cluster_timeline() == timeline,
+        };
+        if !is_known && timeline.0 > 1 {
             let what = format!(
                 "history is at {}, the leader at {timeline}",
                 self.store.history.cluster_timeline()

@@ -16,6 +16,7 @@
 
 extern crate hathi_core as hathi;
 
+mod accidents;
 mod agent;
 mod branches;
 mod clocks;
@@ -112,6 +113,7 @@ fn root() -> PathBuf {
 /// Under random faults; each ends the run that breaks it (invariants.rs, operators.rs).
 /// Proves INV-2, INV-4, INV-5, INV-8, INV-12, INV-13, INV-17, INV-18, INV-20, INV-21, INV-22, INV-24.
 /// Proves INV-25, INV-26, INV-27, INV-29, INV-30, INV-33, INV-34, INV-36, INV-37, INV-38, INV-39, INV-40, HA-350.
+/// Proves INV-41, INV-42, HA-370, HA-372, HA-373, HA-374, HA-375, HA-376, HA-380, HA-385.
 #[test]
 fn seeds() {
     match std::env::var("SIM_SEED").ok().and_then(|text| text.parse().ok()) {

@@ -10,6 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// apart. Both leave a cluster to its operator and must stay rare.
 const NO_LEADER_PER_MILLE: u64 = 10;
 const EQUAL_TIMELINES_PER_MILLE: u64 = 10;
+/// The same for runs that end with data that only an operator may discard.
+const KEPT_DATA_PER_MILLE: u64 = 5;
+pub const KEPT_DATA: &str = "runs that end with data left to the operator";
 
 /// Sums over all seeds.
 #[derive(Default)]
@@ -100,6 +103,8 @@ pub fn run_all(from: u64, count: u64) {
         NO_LEADER_PER_MILLE,
     );
     assert_rare("twins", total.twins.len(), count, EQUAL_TIMELINES_PER_MILLE);
+    let kept = total.counted.get(KEPT_DATA).copied().unwrap_or(0);
+    assert_rare(KEPT_DATA, kept as usize, count, KEPT_DATA_PER_MILLE);
     crate::branches::assert_floor(count);
 }
 

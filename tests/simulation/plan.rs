@@ -74,32 +74,9 @@ impl Case {
         crate::synchronous::draw(&mut world, self.seed);
         crate::stores::draw(&mut world, self.seed);
         draw_short_ttl(&mut world, self.seed);
-        crate::standby::draw(&mut world, self.seed);
-        world.watchdogs.draw(self.seed, self.guarded);
-        crate::freshness::draw(&mut world, self.seed);
-        crate::routers::draw(&mut world, self.seed);
-        crate::patroni::draw(&mut world, self.seed, self.guarded);
-        crate::slots::draw(&mut world, self.seed);
-        world.planned = plan_faults(&world, &mut random);
-        for number in 0..world.planned.len() {
-            if self.keep.as_ref().is_some_and(|keep| !keep.contains(&number)) {
-                continue;
-            }
-            let at = world.planned[number].at;
-            world.at(at, move |world| world.strike(number));
+        if !crate::accidents::plan(&mut world, self.seed) {
+            self.plan_faults(&mut world, &mut random);
         }
-        crate::failsafe::plan(&mut world, self.seed);
-        if world.remote.is_some() {
-            crate::pause::plan_standby(&mut world, self.seed);
-        } else if !world.is_mixed() {
-            crate::pause::plan(&mut world, self.seed);
-        }
-        crate::standby::plan(&mut world, self.seed);
-        crate::clocks::plan(&mut world, self.seed);
-        faults::plan(&mut world, self.seed);
-        faults::plan_disks(&mut world, self.seed);
-        crate::stalls::plan(&mut world, self.seed);
-        crate::rewinds::plan(&mut world, self.seed);
         world.at(0, World::tick);
         world.at(0, World::watch_sessions);
         world.at(FAULTS_END, World::mend_everything);
@@ -117,6 +94,37 @@ impl Case {
         });
         drop(world);
         shared
+    }
+
+    /// Draws the features and the faults of a run without an accident.
+    fn plan_faults(&self, world: &mut World, random: &mut Random) {
+        crate::standby::draw(world, self.seed);
+        world.watchdogs.draw(self.seed, self.guarded);
+        crate::freshness::draw(world, self.seed);
+        crate::routers::draw(world, self.seed);
+        crate::patroni::draw(world, self.seed, self.guarded);
+        crate::slots::draw(world, self.seed);
+        crate::accidents::draw_conditions(world, self.seed);
+        world.planned = plan_faults(world, random);
+        for number in 0..world.planned.len() {
+            if self.keep.as_ref().is_some_and(|keep| !keep.contains(&number)) {
+                continue;
+            }
+            let at = world.planned[number].at;
+            world.at(at, move |world| world.strike(number));
+        }
+        crate::failsafe::plan(world, self.seed);
+        if world.remote.is_some() {
+            crate::pause::plan_standby(world, self.seed);
+        } else if !world.is_mixed() {
+            crate::pause::plan(world, self.seed);
+        }
+        crate::standby::plan(world, self.seed);
+        crate::clocks::plan(world, self.seed);
+        faults::plan(world, self.seed);
+        faults::plan_disks(world, self.seed);
+        crate::stalls::plan(world, self.seed);
+        crate::rewinds::plan(world, self.seed);
     }
 }
 

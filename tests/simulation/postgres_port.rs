@@ -13,8 +13,8 @@ use hathi::ha::model::effects::{
     WalReceivers,
 };
 use hathi::ha::model::observation::{
-    ControlData, ControlState, DataDirContent, Observation, ServerDetails, ServerStatus,
-    StandbyStatus,
+    ControlData, ControlState, DataDirContent, DivergedData, Observation, ServerDetails,
+    ServerStatus,
 };
 use hathi::ha::model::slots::{SlotFiles, SlotPlan};
 use hathi::ha::model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
@@ -130,14 +130,7 @@ impl AgentPorts {
             Some(data) => {
                 let lsn = Lsn(data.tip.lsn);
                 let seen = if server.recovering {
-                    ServerStatus::Standby(StandbyStatus {
-                        timeline,
-                        received: server.received.then_some(lsn),
-                        replayed: Some(lsn),
-                        streaming: server.streaming,
-                        from_archive: false,
-                        replay_paused: false,
-                    })
+                    ServerStatus::Standby(world.standby_status(node, data.tip))
                 } else {
                     ServerStatus::Primary { timeline, lsn }
                 };
@@ -164,6 +157,7 @@ impl AgentPorts {
         let disk_stalls_ms = if world.base.primary_disk_timeout_ms > 0 { hangs } else { 0 };
         let now = world.local(node);
         let can_rewind = world.watched.can_rewind;
+        let storage = world.storage_status(node);
         let answers = matches!(seen, ServerStatus::Primary { .. } | ServerStatus::Standby(_));
         let joins = answers && std::mem::take(&mut world.nodes[node].server.joins);
         let mut seen_role = None;
@@ -215,6 +209,7 @@ impl AgentPorts {
             tries_delta_copy: false,
             pending_step: None,
             is_unused_copy: false,
+            storage,
         }
     }
 
@@ -283,6 +278,18 @@ impl Postgres for AgentPorts {
         let mut world = self.world();
         if let Some(agent) = world.agent_mut(self.process) {
             agent.role = role;
+        }
+    }
+
+    fn set_target_timeline(&self, timeline: Option<Timeline>) {
+        if let Some(agent) = self.world().agent_mut(self.process) {
+            agent.target_timeline = timeline;
+        }
+    }
+
+    fn note_kept_data(&self, kept: Option<&DivergedData>) {
+        if let Some(data) = &mut self.world().server(self.process.node).data {
+            data.kept = kept.cloned();
         }
     }
 
@@ -485,12 +492,19 @@ impl Postgres for AgentPorts {
         let asked = self.work(WorkKind::Child, takes, Some(by), "source", move |world| {
             let source = answers(world, node, source)?;
             let tip = world.tip(source).ok_or_else(|| failed("source", "no data"))?;
+            if world.accidents.unwelcome == Some(node) {
+                return Err(failed("source", "no pg_hba.conf entry for replication"));
+            }
             Ok(SourceHistory {
                 in_recovery: world.nodes[source].server.recovering,
                 timeline: Timeline(world.wal.timeline(tip)),
                 ends: world.wal.ends(tip, &|_| "2026-01-01T00:00:00+00:00".into()),
                 checkpoint_timeline: Some(Timeline(world.nodes[source].server.checkpointed)),
                 oldest: world.nodes[source].server.data.as_ref().map(|data| data.slots.oldest()),
+                position: Some(Lsn(tip.lsn)),
+                rewind_login_error: world
+                    .is_rewind_refused()
+                    .then(|| "no pg_hba.conf entry".into()),
             })
         });
         asked.await

@@ -55,6 +55,9 @@ impl World {
         if self.nodes[source].server.recovering || self.nodes[node].server.alive() {
             return Err(failed("pg_rewind", "source in recovery, or target running"));
         }
+        if self.is_rewind_refused() {
+            return Err(failed("pg_rewind", "no pg_hba.conf entry"));
+        }
         if self.fails(node) {
             return Err(failed("pg_rewind", "could not find previous WAL record"));
         }

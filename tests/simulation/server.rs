@@ -7,7 +7,7 @@ use crate::world::{MS, World};
 use futures::channel::mpsc::UnboundedSender;
 use hathi::ha::model::effects::{StopMode, StopProgress, StopRequest};
 use hathi::ha::model::event::Event;
-use hathi::ha::model::observation::ControlState;
+use hathi::ha::model::observation::{ControlState, DivergedData};
 use hathi_dcs::{Lsn, Millis, SystemId};
 
 /// Content of the data directory.
@@ -29,6 +29,8 @@ pub struct Data {
     pub slots: crate::slots::SlotDirectory,
     /// pg_rewind was cut short here. (rewinds.rs)
     pub half_written: Option<HalfWritten>,
+    /// The agent's note that these data must be kept.
+    pub kept: Option<DivergedData>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,6 +76,11 @@ pub struct Server {
     pub waiting: Option<Tip>,
     /// Time since which its upstream has sent another history under the same timeline number.
     pub foreign_since: Option<u64>,
+    /// Bytes of its WAL that were not replayed at the start. (accidents.rs)
+    pub backlog: u64,
+    /// `recovery_target_timeline`, and below the timeline that `latest` meant at the start.
+    pub target_timeline: Option<u32>,
+    pub latest_at_start: u32,
 }
 
 impl Server {
@@ -181,8 +188,14 @@ impl World {
     /// Starts the postmaster, which is ready after a while or dies. Returns the new epoch, or 0 without a
     /// data directory.
     pub fn pg_start(&mut self, node: usize, as_primary: bool, upstream: Option<usize>) -> u64 {
+        let wanted = self.nodes[node].agent.as_ref().and_then(|agent| agent.target_timeline);
+        let target = wanted.map(|it| it.0).filter(|it| self.timeline(node) <= *it);
+        let latest = self.wal.newest_in_archive().map_or(0, |tip| self.wal.timeline(tip));
+        let backlog = self.draw_backlog();
         let dirty = {
             let server = &mut self.nodes[node].server;
+            (server.target_timeline, server.latest_at_start, server.backlog) =
+                (target, latest, backlog);
             server.epoch += 1;
             server.postmaster = Postmaster::Starting;
             server.by_hand = false;
@@ -247,7 +260,8 @@ impl World {
                 data.control = ControlState::InProduction;
             }
         }
-        if as_primary {
+        if as_primary && let Some(at) = self.tip(node) {
+            self.check_not_outdated(node, at);
             self.write_checkpoint(node);
         }
         self.say(node, 22, |world| {
@@ -404,6 +418,7 @@ impl World {
         self.say(node, 26, |world| {
             format!("postgres is promoted, timeline {} from {}", world.timeline(node), Lsn(at.lsn))
         });
+        self.check_not_outdated(node, at);
         self.check_promoted(node, at);
         self.check_writers();
     }
@@ -423,7 +438,9 @@ impl World {
         let reachable = sender.ready()
             && !sender.frozen
             && (sender.clients || drain)
-            && self.connected(standby, upstream);
+            && self.connected(standby, upstream)
+            && self.accidents.unwelcome != Some(standby)
+            && self.reaches_target(standby, upstream);
         let (Some(from), Some(to), true) = (self.tip(upstream), self.tip(standby), reachable)
         else {
             self.nodes[standby].server.streaming = false;
@@ -537,6 +554,7 @@ impl World {
             conninfo: None,
             slots: Default::default(),
             half_written: None,
+            kept: None,
         }
     }
 }

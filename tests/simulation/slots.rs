@@ -560,4 +560,9 @@ impl World {
         let listed = self.slots.waits_for.get(&node).into_iter().flatten();
         listed.map(confirmed).min().unwrap_or(data.tip.lsn).min(data.tip.lsn)
     }
+
+    /// True if the agent has set `synchronized_standby_slots` since this server became a primary.
+    pub fn has_set_synchronized_slots(&self, node: usize) -> bool {
+        self.slots.waits_for.contains_key(&node)
+    }
 }

@@ -157,9 +157,13 @@ impl World {
     fn remote_fails_over(&mut self, node: usize, back: u64) {
         self.fault("remote primary fails over");
         let Some(tip) = self.tip(node) else { return };
-        // Not before the beginning of its WAL, which all members have copied.
-        let at = Tip { lsn: tip.lsn.saturating_sub(back).max(0x300_0000), ..tip };
-        let at = if self.wal.holds(tip, at) { at } else { tip };
+        // Not before the beginning of its timeline, or of its WAL, which all members have copied.
+        let begin = self
+            .wal
+            .ends(tip, &|_| String::new())
+            .last()
+            .map_or(0x300_0000, |end| end.switch_lsn.0);
+        let at = Tip { lsn: tip.lsn.saturating_sub(back).max(begin), ..tip };
         let branch = self.wal.fork(at);
         let server = self.server(node);
         server.epoch += 1;

@@ -93,7 +93,7 @@ impl Store {
         self.revision
     }
 
-    fn keep_session(&mut self, session: u64, now_us: u64, ttl_us: u64) {
+    pub fn keep_session(&mut self, session: u64, now_us: u64, ttl_us: u64) {
         let late = self.kind.late_us(ttl_us);
         self.sessions.insert(session, Session { until: now_us + ttl_us, length: ttl_us, late });
     }
@@ -357,6 +357,8 @@ impl World {
             self.watched.requests += 1;
             self.watched.requested_at = self.now_us;
             self.watched.request_at = Some(self.now_us);
+        } else if self.store.failover.as_ref().is_some_and(|(request, _)| !request.is_empty()) {
+            self.watched.request_removed_at = Some(self.now_us);
         }
         self.say(usize::MAX, 14, |_| format!("STORE /failover := {}", value.to_wire()));
         self.store.failover = Some((value, version));

@@ -21,7 +21,7 @@ pub struct Confirmed {
     commits: BTreeMap<usize, u64>,
     /// The leader lock was given for an operator's request. Commits that this loses are the operator's
     /// decision.
-    manual: bool,
+    pub manual: bool,
     pub count: u64,
     pub waited: u64,
 }
@@ -295,7 +295,9 @@ impl World {
             self.note_led_by_hand(node);
         }
         let asked = self.store.failover.as_ref().is_some_and(|(request, _)| !request.is_empty());
-        let recent = self.watched.request_at.is_some_and(|at| at + 5 * SECOND > self.now_us);
+        // A request can be removed between the member's read of it and its write of the leader lock.
+        let recent = self.watched.request_at.is_some_and(|at| at + 5 * SECOND > self.now_us)
+            || self.watched.request_removed_at.is_some_and(|at| at + SECOND / 10 > self.now_us);
         self.watched.confirmed.manual = asked || recent || self.any_in_operators_hands();
         if (asked || recent) && !self.may_be_elected(node) {
             self.slots.consumer.note_forced_failover();

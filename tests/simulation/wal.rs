@@ -31,6 +31,8 @@ pub enum Stream {
 #[derive(Clone, Debug, Default)]
 pub struct Wal {
     branches: Vec<Branch>,
+    /// All servers share an archive, so that each promotion takes the next number that is free there.
+    pub is_archived: bool,
 }
 
 impl Wal {
@@ -42,9 +44,14 @@ impl Wal {
 
     /// Adds the branch of a promotion.
     pub fn fork(&mut self, at: Tip) -> usize {
-        let timeline = self.timeline(at) + 1;
+        let timeline = self.timeline(self.newest_in_archive().unwrap_or(at)) + 1;
         self.branches.push(Branch { timeline, parent: Some(at) });
         self.branches.len() - 1
+    }
+
+    /// The highest timeline whose history the archive has.
+    pub fn newest_in_archive(&self) -> Option<Tip> {
+        self.is_archived.then(|| Tip { branch: self.branches.len() - 1, lsn: u64::MAX })
     }
 
     pub fn timeline(&self, tip: Tip) -> u32 {

@@ -104,6 +104,12 @@ pub struct Agent {
     /// Its last cycle observed a primary.
     pub seen_as_primary: bool,
     pub abandoned_timeline: Option<Timeline>,
+    /// What its last cycle published of its own data, and whether it reports a problem.
+    pub ineligible: Option<String>,
+    pub is_diverged: bool,
+    pub has_problem: bool,
+    /// `recovery_target_timeline` of the next start.
+    pub target_timeline: Option<Timeline>,
     pub promised_until: Option<Millis>,
     pub stalls: crate::stalls::Stalls,
     pub observed: crate::freshness::ObservationTimes,
@@ -172,6 +178,7 @@ pub struct World {
     pub watchdogs: crate::watchdog::Watchdogs,
     pub late: crate::freshness::DelayedRequests,
     pub lost_sources: crate::rewinds::LostSources,
+    pub accidents: crate::accidents::Accidents,
     pub routers: crate::routers::RouterModel,
     /// The options every node starts with.
     pub base: Settings,
@@ -213,6 +220,7 @@ impl World {
                 watchdogs: Default::default(),
                 late: Default::default(),
                 lost_sources: Default::default(),
+                accidents: Default::default(),
                 routers: Default::default(),
                 base: crate::agent::base_settings(),
                 failed: None,

@@ -181,6 +181,12 @@ impl Endpoints {
                 }
                 ErrorKind::LeaseGone => return Err(CallError::LeaseGone),
                 ErrorKind::Permanent => return Err(unreachable(&endpoint, began, &why)),
+                ErrorKind::NoSpace => {
+                    let why = "it is over its quota and has the alarm NOSPACE: run etcdctl compact, defrag, and \
+                               alarm disarm";
+                    let (store, why) = (endpoint.url.clone(), why.to_owned());
+                    return Err(CallError::Failed(DcsError::NotRetriable { store, why }));
+                }
                 ErrorKind::Wrong => {
                     let store = endpoint.url.clone();
                     return Err(CallError::Failed(DcsError::NotRetriable { store, why }));
@@ -270,6 +276,7 @@ impl Endpoints {
             | ErrorKind::NoLogin
             | ErrorKind::Refused
             | ErrorKind::Permanent
+            | ErrorKind::NoSpace
             | ErrorKind::Wrong => None,
         }
     }

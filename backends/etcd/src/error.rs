@@ -20,6 +20,8 @@ pub(crate) enum ErrorKind {
     Refused,
     /// Trying again will not help soon. The error proves nothing about the lock. (DCS-034)
     Permanent,
+    /// The database is over its quota: writes fail until an operator clears the alarm. (HA-389)
+    NoSpace,
     /// The request itself is wrong.
     Wrong,
 }
@@ -82,6 +84,7 @@ pub(crate) fn by_status(status: i32, text: &str) -> ErrorKind {
         code::FAILED_PRECONDITION => ErrorKind::Later,
         code::RESOURCE_EXHAUSTED if text.contains("too many requests") => ErrorKind::Later,
         code::RESOURCE_EXHAUSTED if text.contains("too large") => ErrorKind::Wrong,
+        code::RESOURCE_EXHAUSTED if text.contains("space exceeded") => ErrorKind::NoSpace,
         _ => ErrorKind::Permanent,
     }
 }
@@ -140,7 +143,7 @@ mod tests {
                 ErrorKind::Refused,
             ),
             (3, "etcdserver: request is too large", ErrorKind::Wrong),
-            (8, "etcdserver: mvcc: database space exceeded", ErrorKind::Permanent),
+            (8, "etcdserver: mvcc: database space exceeded", ErrorKind::NoSpace),
             (8, "etcdserver: too many requests", ErrorKind::Later),
             (15, "etcdserver: corrupt cluster", ErrorKind::Permanent),
         ] {

@@ -47,6 +47,7 @@ async fn after(shared: &Shared, client: &Client, endpoint: &Arc<Endpoint>, kind:
         | ErrorKind::LeaseGone
         | ErrorKind::Refused
         | ErrorKind::Permanent
+        | ErrorKind::NoSpace
         | ErrorKind::Wrong => shared.endpoints.give_up(endpoint),
     }
 }

@@ -105,7 +105,11 @@ fn is_long_lost(snapshot: &Snapshot, now: Millis) -> bool {
 /// The WAL positions of a standby. (REST-087)
 fn positions_of(standby: &StandbyStatus) -> Positions {
     let replayed = standby.replayed.unwrap_or_default();
-    let received = standby.received.filter(|lsn| *lsn > Lsn(0)).unwrap_or(replayed);
+    let received = standby
+        .received
+        .max(standby.on_disk.map(|end| end.lsn))
+        .filter(|lsn| *lsn > Lsn(0))
+        .unwrap_or(replayed);
     Positions::Standby { received, replayed, paused: standby.replay_paused }
 }
 
@@ -234,6 +238,16 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> M
     }
     if snapshot.watchdog_failed {
         put("watchdog_failed", true.into());
+    }
+    // For the gates of the other members. (REST-540)
+    if let Some(end) = seen.storage.wal_end.filter(|_| pg_status.positions == Positions::Unknown) {
+        put("wal_end", json!({ "timeline": end.timeline.0, "location": end.lsn.0 }));
+    }
+    if let Some(why) = &snapshot.ineligible {
+        put("ineligible", why.clone().into());
+    }
+    if snapshot.is_diverged {
+        put("diverged", true.into());
     }
     if let Some(progress) = &seen.copy_progress {
         put("copy_progress", json!(progress)); // REST-478

@@ -37,6 +37,10 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
 fn promise(context: &ApiContext, document: &JsonObject, now: Millis) -> Response {
     let prepared = context.responses.at(now);
     let (snapshot, pg_status) = (&prepared.snapshot, &prepared.pg_status);
+    let me = serde_json::json!({"scope": snapshot.scope, "name": snapshot.me.as_str()});
+    if document.get("to").is_some_and(|to| *to != me) {
+        return response::text(StatusCode::INTERNAL_SERVER_ERROR, "Not the member that is meant"); // HA-376
+    }
     if snapshot.postgres.is_primary || matches!(pg_status.positions, Positions::Primary { .. }) {
         return response::text(StatusCode::INTERNAL_SERVER_ERROR, "Running as a leader");
     }

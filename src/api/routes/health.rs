@@ -217,6 +217,7 @@ fn replica_ok(input: &HealthInput<'_>) -> bool {
     pg_status.role == Role::Replica
         && pg_status.state == Some(State::Running)
         && !snapshot.tags.get("noloadbalance").is_some_and(is_truthy)
+        && !snapshot.is_diverged // HA-382
         && !is_lagging(input)
         && query
             .get("replication_state")

@@ -76,6 +76,7 @@ pub fn observation(role: Role, server: ServerStatus) -> Observation {
         tries_delta_copy: false,
         pending_step: None,
         is_unused_copy: false,
+        storage: Default::default(),
     }
 }
 

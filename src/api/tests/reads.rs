@@ -299,6 +299,9 @@ fn a_later_read_is_not_replaced_by_an_earlier_one() {
             scheduled_restart: None,
             unknown_slots: Vec::new(),
             abandoned_timeline: None,
+            ineligible: None,
+            is_diverged: false,
+            overdue: None,
         });
         let (view, _) = snapshot.view.as_ref().expect("a view");
         assert_eq!(view.leader_name().map(|name| name.as_str()), Some(expected), "{what}");

@@ -5,6 +5,7 @@ use crate::ctl::cluster_health::{
 };
 use crate::ctl::connection::Context;
 use crate::ctl::outcome::{CtlError, Outcome};
+use crate::ctl::reported_problem;
 use hathi_dcs::{ClusterView, is_on};
 use serde_json::Value;
 
@@ -59,7 +60,11 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
     };
     let (health, findings) = match read.await {
         Ok((name, view)) => {
-            let (health, findings) = judge(&view);
+            let (mut health, mut findings) = judge(&view);
+            findings.extend(reported_problem::of_cluster(context, &view).await);
+            if health == Health::Healthy && !findings.is_empty() {
+                health = Health::Degraded;
+            }
             if health == Health::Healthy {
                 console.say(format!("{name} is healthy: {}", summary(&view)));
             }

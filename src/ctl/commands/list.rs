@@ -6,6 +6,7 @@ use crate::ctl::connection::{Cluster, ClusterChanges, Context};
 use crate::ctl::console::Console;
 use crate::ctl::outcome::{CtlError, Outcome};
 use crate::ctl::output::Format;
+use crate::ctl::reported_problem;
 use chrono::Local;
 use futures::future::try_join_all;
 use hathi_dcs::ClusterView;
@@ -113,6 +114,15 @@ pub async fn show(
             console.put("clusters", documents.map(Value::Object).collect::<Value>());
         } else {
             console.say(listing.with_time(&listing.tables(&clusters, &views)));
+        }
+        // The other formats are for programs that expect patronictl's output to the letter.
+        if !console.is_json() && listing.layout.is_pretty() {
+            for view in &views {
+                reported_problem::of_cluster(context, view)
+                    .await
+                    .iter()
+                    .for_each(|line| console.say(format!(" {line}")));
+            }
         }
         return Ok(Outcome::Done);
     };

@@ -18,6 +18,7 @@ use crate::ctl::reported_problem;
 use crate::ha::model::command::SwitchoverRequest;
 use crate::ha::model::peers::{PeerStatus, Probe};
 use crate::ha::rules::eligibility;
+use crate::ha::switchover::request::overruled;
 use futures::future::{join, join_all};
 use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName, Role, State, Timeline, is_on};
 use http::Method;
@@ -150,7 +151,7 @@ fn report_of_record(member: &Member) -> MemberReport {
             timeline: data.timeline.unwrap_or(Timeline(0)),
             nofailover: data.nofailover(),
             failover_priority: data.failover_priority(),
-            watchdog_failed: false,
+            ..PeerStatus::default()
         }),
         (state, _) => {
             let state = state.map_or("unknown", State::as_str);
@@ -391,7 +392,7 @@ fn candidates(
 ) -> Vec<Candidate> {
     let lsn_of = |report: &MemberReport| match &report.probe {
         Probe::Answered(answer) => Some(answer.lsn),
-        Probe::Unreachable(_) => None,
+        Probe::Stopped(_) | Probe::Unreachable(_) => None,
     };
     let of_leader = reports.iter().find(|report| Some(&report.name) == view.leader_name());
     let head = of_leader.and_then(lsn_of).unwrap_or(view.status.optime);
@@ -414,7 +415,9 @@ fn candidates(
         } else if !is_synchronous {
             Some("not a synchronous standby".to_owned())
         } else {
-            eligibility::can_take_over(&report.probe, head, maximum_lag, timeline).err()
+            let probe =
+                if is_forced { &overruled(report.probe.clone(), view) } else { &report.probe };
+            eligibility::can_take_over(probe, head, maximum_lag, timeline).err()
         };
         let lag = lsn_of(report).map(|Lsn(lsn)| head.0.saturating_sub(lsn));
         let lacks_failover_slots = missing_failover_slots(view, name);
@@ -492,7 +495,7 @@ mod tests {
                 timeline: Timeline(1),
                 nofailover: false,
                 failover_priority: 1,
-                watchdog_failed: false,
+                ..PeerStatus::default()
             }),
             receivers: vec!["b (streaming)".into(), "audit (streaming)".into()],
             unknown_slots: Vec::new(),

@@ -2,7 +2,7 @@
 
 use crate::ha::cycle::context::Cycle;
 use crate::ha::cycle::freshness;
-use crate::ha::cycle::startup::clone_source;
+use crate::ha::cycle::startup::{clone_source, is_promotion_pending};
 use crate::ha::model::decision::Decision;
 use crate::ha::model::task::{ReinitReason, Task};
 use crate::ha::testing::mutation::{Mutation, is_mutated};
@@ -39,6 +39,11 @@ pub async fn reinitialize(
         cycle.add_reason("HA-055", format!("{} is cancelled for a forced reinitialize", task.name));
         cycle.ports.postgres.cancel();
         return ReinitDecision::AfterTheTask;
+    }
+    if is_promotion_pending(cycle) {
+        return ReinitDecision::Refused(format!(
+            "the leader {leader} is not promoted yet, can not reinitialize"
+        ));
     }
     let source = if from_leader { cycle.upstream(&leader) } else { clone_source(cycle) };
     let Some(source) = source else {

@@ -44,6 +44,13 @@ impl Cycle<'_> {
         self.reasons.push(Reason { rule, why: why.into() });
     }
 
+    /// Records a rule that keeps this member from its work. If that lasts, the reason becomes part of a problem. (HA-385)
+    #[cfg_attr(feature = "mutations", track_caller)]
+    pub fn add_failure(&mut self, rule: &'static str, why: String) {
+        self.loop_state.progress.note_failure(&why);
+        self.add_reason(rule, why);
+    }
+
     /// Starts the next cycle at this moment at the latest, whatever this cycle decides.
     pub fn wake_at(&mut self, at: Millis) {
         self.wake = Some(self.wake.map_or(at, |other| other.min(at)));

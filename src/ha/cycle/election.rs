@@ -3,13 +3,11 @@
 
 use crate::ha::cycle::config_source;
 use crate::ha::cycle::context::Cycle;
-use crate::ha::cycle::freshness;
 use crate::ha::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary, is_dead};
 use crate::ha::cycle::standby_cluster;
-use crate::ha::failsafe;
+use crate::ha::cycle::{freshness, gate};
 use crate::ha::model::decision::{Decision, Lock};
 use crate::ha::model::observation::ServerStatus;
-use crate::ha::model::peers::Probe;
 use crate::ha::model::task::{Demotion, Task};
 use crate::ha::rules::eligibility;
 use crate::ha::rules::eligibility::{Ineligible, LocalCandidate, RaceCriteria};
@@ -22,11 +20,12 @@ use crate::ha::switchover::request::PROBE_LIMIT_MS;
 use crate::ha::sync::election_votes::SyncConstraint;
 use crate::ha::sync::{self, active};
 use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::ha::{failsafe, peers};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;
-use hathi_dcs::{ClusterView, DcsError, Deadline, Expect, Failover, Lsn, MemberName, Timeline};
-use std::collections::{BTreeMap, BTreeSet};
+use hathi_dcs::{ClusterView, DcsError, Deadline, Expect, Failover, Lsn, MemberName};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Acquires the leader lock if this member is the healthiest. PostgreSQL runs here, and no member
@@ -118,6 +117,7 @@ async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
     let bound = cycle.view.sync.as_ref().filter(|_| !standby_cluster::is_in_force(cycle));
     cycle.loop_state.sync.raced = bound.map(|sync| sync.version);
     cycle.lock = cycle.confirmed();
+    cycle.loop_state.gate.is_admitted = true;
     // The answers of the members may be old, if this process or the DCS stood still.
     let waited =
         cycle.now().since(cycle.observed_at.asked) > freshness::max_age_ms(cycle.settings.timing);
@@ -231,7 +231,7 @@ async fn healthiest(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
             }
             let timeline = *timeline;
             if timeline >= cluster_timeline {
-                return check_no_other_primary(cycle, timeline).await; // HA-087
+                return gate::objection(cycle).await.map_or(Ok(()), |why| Err(("HA-087", why)));
             }
             let why =
                 format!("my timeline {timeline} is older than the cluster's {cluster_timeline}");
@@ -244,6 +244,12 @@ async fn healthiest(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
     }
     if let Some(why) = config_source::unknown(cycle) {
         return Err(("CFG-494", why.into()));
+    }
+    if let Some(why) =
+        cycle.loop_state.gate.ineligible.clone().filter(|_| !gate::is_overruled(cycle))
+    {
+        withdraw_candidacy(cycle).await;
+        return Err(("HA-371", why));
     }
     if cycle.settings.nofailover && !is_mutated(Mutation::NofailoverRaces) {
         withdraw_candidacy(cycle).await;
@@ -262,27 +268,6 @@ async fn healthiest(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
         }
         None => compare_with_peers(cycle, None).await,
     }
-}
-
-/// Asks all known members whether one is a primary, or is on a newer timeline, before a running
-/// primary takes the lock. (HA-087)
-async fn check_no_other_primary(cycle: &mut Cycle<'_>, mine: Timeline) -> Result<(), RaceRefusal> {
-    let mut members: BTreeMap<MemberName, String> = failsafe::failsafe_members(cycle);
-    let old_view = cycle.loop_state.old_view.clone();
-    for view in old_view.iter().chain(std::iter::once(&cycle.view)) {
-        for member in view.members.iter().filter(|member| member.name != *cycle.my_name()) {
-            if let Some(url) = &member.data.api_url {
-                members.insert(member.name.clone(), url.clone());
-            }
-        }
-    }
-    let by = Deadline(cycle.now().plus(PROBE_LIMIT_MS));
-    let mut answers = cycle.ports.peers.probe(members.into_iter().collect(), by);
-    while let Some((peer, probe)) = answers.next().await {
-        eligibility::check_no_newer_primary(mine, &peer, &probe)
-            .map_err(|unfit| (unfit.rule(), unfit.to_string()))?;
-    }
-    Ok(())
 }
 
 /// True if `/sync` names this member, or there is no `/sync` that binds this election.
@@ -351,6 +336,7 @@ pub async fn manual_race(cycle: &mut Cycle<'_>, request: &Failover) -> Result<()
             timeline,
             record: None,
             quorum: None,
+            overrules_gate: request.leader.is_none(),
         };
         // In a switchover the others do not wait for a candidate that `/sync` excludes. (HA-090)
         let may_race = request.leader.is_none()
@@ -425,7 +411,7 @@ async fn check_last_leader_demoted(cycle: &mut Cycle<'_>) -> Result<(), RaceRefu
         Some((name.clone(), member?.data.api_url.clone()?))
     });
     let by = Deadline(cycle.now().plus(PROBE_LIMIT_MS));
-    let mut answers = cycle.ports.peers.probe(url.into_iter().collect(), by);
+    let mut answers = peers::ask(cycle.ports, &cycle.view, url, by);
     while let Some((peer, probe)) = answers.next().await {
         eligibility::check_not_primary(&peer, &probe)
             .map_err(|unfit| (unfit.rule(), unfit.to_string()))?;
@@ -442,13 +428,12 @@ async fn check_failsafe_primaries(cycle: &mut Cycle<'_>) -> Result<(), RaceRefus
         return Ok(());
     }
     let by = Deadline(cycle.now().plus(PROBE_LIMIT_MS));
-    let of_the_map = failsafe::failsafe_members(cycle).into_iter().collect();
-    let mut answers = cycle.ports.peers.probe(of_the_map, by);
+    let mut answers = peers::ask(cycle.ports, &cycle.view, failsafe::failsafe_members(cycle), by);
     while let Some((peer, probe)) = answers.next().await {
         eligibility::check_not_primary(&peer, &probe)
             .map_err(|unfit| (unfit.rule(), unfit.to_string()))?;
-        if let Probe::Unreachable(why) = probe {
-            return Err(unreachable_failsafe_member(&peer, &why));
+        if let Err(why) = probe.running() {
+            return Err(unreachable_failsafe_member(&peer, why));
         }
     }
     Ok(())
@@ -516,32 +501,25 @@ async fn compare_with_peers(
         return Ok(());
     }
     let leaving = request.and_then(|asked| asked.leader.as_ref());
-    let mut members: BTreeMap<MemberName, String> = BTreeMap::new();
-    for view in old_view.iter().chain(std::iter::once(&cycle.view)) {
-        for member in &view.members {
-            let counts = bound.as_ref().is_none_or(|bound| bound.record.names(&member.name));
-            if member.name != *cycle.my_name()
-                && (counts || leaving == Some(&member.name))
-                && let Some(url) = &member.data.api_url
-            {
-                members.insert(member.name.clone(), url.clone());
-            }
-        }
-    }
+    let members = gate::known_members(cycle);
     // The members whose position counts. Three kinds do not count: a leader that is to be replaced,
     // members outside `/sync` (8.2), and members outside `/failsafe`, which may not win and for
-    // which the others do not wait (HA-092). A leader that is to be replaced is still asked whether
-    // it runs as a primary: the DCS may have taken the lock from it before it began to stop.
-    let may_win =
-        members.keys().filter(|name| !failsafe::is_outside(cycle, name) && leaving != Some(*name));
+    // which the others do not wait (HA-092). All are asked for their role and timeline (HA-374): the DCS may have
+    // taken the lock from a leader before it began to stop.
+    let has_record = |name: &MemberName| {
+        old_view.iter().chain([&cycle.view]).any(|view| view.member(name).is_some())
+    };
+    let may_win = members.keys().filter(|name| {
+        has_record(name)
+            && bound.as_ref().is_none_or(|bound| bound.record.names(name))
+            && !failsafe::is_outside(cycle, name)
+            && leaving != Some(*name)
+    });
     let compared: BTreeSet<MemberName> = may_win.cloned().collect();
     let of_the_map = failsafe::failsafe_members(cycle);
-    for (name, url) in &of_the_map {
-        members.entry(name.clone()).or_insert_with(|| url.clone());
-    }
     let may_have_promised = failsafe::may_have_promised(cycle);
     let by = Deadline(cycle.now().plus(PROBE_LIMIT_MS));
-    let mut answers = cycle.ports.peers.probe(members.into_iter().collect(), by);
+    let mut answers = peers::ask(cycle.ports, &cycle.view, members, by);
     let mut count = bound.as_ref().map(|bound| bound.count(cycle.my_name()));
     while let Some((peer, probe)) = answers.next().await {
         if compared.contains(&peer) {
@@ -554,19 +532,20 @@ async fn compare_with_peers(
             };
             checked.map_err(unfit)?;
         } else {
-            eligibility::check_not_primary(&peer, &probe).map_err(unfit)?;
+            eligibility::check_no_newer_leader(me.timeline, &peer, &probe).map_err(unfit)?;
         }
         // Its position counts as a vote whether or not it may win. (HA-095 g)
         if leaving != Some(&peer)
             && let (Some(bound), Some(count)) = (&bound, &mut count)
+            && (bound.record.names(&peer) || of_the_map.contains_key(&peer))
         {
             bound.add(count, &me, &peer, &probe);
         }
-        if let Probe::Unreachable(why) = probe
+        if let Err(why) = probe.running()
             && may_have_promised
             && of_the_map.contains_key(&peer)
         {
-            return Err(unreachable_failsafe_member(&peer, &why));
+            return Err(unreachable_failsafe_member(&peer, why));
         }
     }
     if let (Some(bound), Some(count)) = (&bound, &count) {

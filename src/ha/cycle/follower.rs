@@ -9,6 +9,7 @@ use crate::ha::model::loop_state::RewindState;
 use crate::ha::model::observation::ServerStatus;
 use crate::ha::model::task::{Demotion, ReinitReason, Task};
 use crate::ha::model::upstream::{FollowChange, Upstream};
+use crate::ha::rules::{cascade, target_timeline};
 use crate::ha::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{Deadline, MemberName, Role};
 
@@ -81,6 +82,12 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, place: FollowPlan) -> Deci
     standby_cluster::request_rewind_after_remote_promotion(cycle).await;
     if let Some(decision) = rewind_if_needed(cycle, &place.sources, true).await {
         return decision;
+    }
+    if cycle.loop_state.rewind == RewindState::NotNeeded && target_timeline::blocks_streaming(cycle)
+    {
+        cycle.add_reason("HA-380", "my recovery aims at another timeline than the leader's");
+        let task = Task::Follow { upstream: place.upstream, restart: true };
+        return Decision::task("restarting to follow the timeline of the leader", task);
     }
     let Some(upstream) = place.upstream else {
         return if cycle.settings.nostream {
@@ -206,18 +213,13 @@ pub async fn stop_streaming(
     }
 }
 
-/// The member that `replicatefrom` names while it exists, else the leader; never this member
-/// itself. `None`: `nostream` is set, or the address is unknown.
+/// The member that `replicatefrom` names while WAL can come from it, else the leader. `None`: `nostream` is set, or the address is unknown.
 pub fn upstream(cycle: &Cycle<'_>, leader: &MemberName) -> Option<Upstream> {
     if cycle.settings.nostream {
         return None;
     }
-    cycle
-        .settings
-        .replicatefrom
-        .as_ref()
-        .filter(|name| *name != cycle.my_name())
-        .and_then(|name| cycle.upstream(name))
+    cascade::upstream(&cycle.view, cycle.my_name(), cycle.settings.replicatefrom.as_ref())
+        .and_then(|member| cycle.upstream(&member.name))
         .or_else(|| cycle.upstream(leader))
 }
 
@@ -236,7 +238,7 @@ async fn handle_missing_wal(
         return None;
     }
     let name = upstream.name.clone();
-    cycle.add_reason("HA-316", format!("{name} no longer has all WAL that I need"));
+    cycle.add_failure("HA-316", format!("{name} no longer has all WAL that I need"));
     let source = leader.and_then(|leader| cycle.upstream(leader));
     match source {
         Some(source)
@@ -349,8 +351,12 @@ fn request_divergence_check(cycle: &mut Cycle<'_>, leader: &MemberName) {
         }
         return;
     };
-    let streams_there =
-        standby.streaming && leads_on.is_none_or(|timeline| timeline <= standby.timeline);
+    // A stream begins at the start of a segment, so a standby that is ahead of its upstream may show as streaming. (HA-382)
+    let sent = cycle.pg.details.as_ref().and_then(|details| details.latest_end_lsn);
+    let replayed = std::mem::replace(&mut cycle.loop_state.last_replayed, standby.replayed);
+    let streams_there = standby.streaming
+        && leads_on.is_none_or(|timeline| timeline <= standby.timeline)
+        && (sent.is_none() || sent >= replayed);
     if standby.streaming {
         cycle.loop_state.not_streaming_since = None;
         cycle.loop_state.wal_is_gone = false;

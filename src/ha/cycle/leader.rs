@@ -2,7 +2,7 @@
 //! docs/spec/ha-loop.md)
 
 use crate::ha::cycle::context::Cycle;
-use crate::ha::cycle::{config_source, freshness, standby_cluster};
+use crate::ha::cycle::{config_source, freshness, gate, standby_cluster};
 use crate::ha::failsafe;
 use crate::ha::lease::DemotionMargins;
 use crate::ha::model::decision::{Decision, Lock};
@@ -11,7 +11,7 @@ use crate::ha::model::loop_state::{PromotionCheckpoint, RunningTask};
 use crate::ha::model::observation::ServerStatus;
 use crate::ha::model::settings::Settings;
 use crate::ha::model::task::{Demotion, Task, TaskKind};
-use crate::ha::rules::{retained_rows, slots, timeline_history, timeline_origin};
+use crate::ha::rules::{retained_rows, slots, target_timeline, timeline_history, timeline_origin};
 use crate::ha::switchover::on_leader;
 use crate::ha::switchover::request;
 use crate::ha::sync::{self, promotion::PromotionReadiness};
@@ -36,6 +36,9 @@ pub fn lost(cycle: &mut Cycle<'_>, holder: Option<MemberName>) -> Decision {
 
 /// Runs the steps of the leader while PostgreSQL runs. (HA-062)
 pub async fn with_lock(cycle: &mut Cycle<'_>) -> Decision {
+    if let Some(decision) = gate::confirm_claim(cycle).await {
+        return decision;
+    }
     write_status(cycle).await;
     if !cycle.is_time_up() {
         failsafe::write_map(cycle).await;
@@ -235,6 +238,12 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
         return Decision::line("released leader key: the cluster went on without me")
             .again_at(cycle.now());
     }
+    if let Some(decision) = leave_dead_timeline(cycle) {
+        return decision;
+    }
+    if let Some(decision) = give_way(cycle).await {
+        return decision;
+    }
     match sync::promotion::prepare(cycle).await {
         PromotionReadiness::Ready => {}
         PromotionReadiness::Postponed => {
@@ -260,6 +269,70 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
     let me = cycle.my_name().clone();
     let line = format!("promoted self to leader by acquiring session lock; I am ({me})");
     Decision::task(line, Task::Promote)
+}
+
+/// The time that a promotion gets with a `primary_start_timeout` of 0, which only forbids a start in place, in milliseconds.
+const DEFAULT_PROMOTION_MS: u64 = 300_000;
+
+/// True if the promotion has made no progress for `primary_start_timeout`, and another member can take over. A member
+/// gives way once in an outage: if all are as slow, one of them has to finish. (HA-387)
+pub async fn is_promotion_overdue(cycle: &mut Cycle<'_>) -> bool {
+    let now = cycle.now();
+    let limit_ms = match cycle.settings.primary_start_timeout {
+        0 => DEFAULT_PROMOTION_MS,
+        seconds => u64::from(seconds) * 1000,
+    };
+    let stalls_ms = cycle.loop_state.progress.note_promotion(now);
+    if stalls_ms < limit_ms {
+        cycle.wake_at(now.plus(limit_ms - stalls_ms));
+        return false;
+    }
+    let may = !cycle.settings.pause && !cycle.loop_state.progress.has_given_way;
+    may && someone_can_take_over(cycle).await
+}
+
+/// Leaves the leader lock to another member, because this one does not become a primary. Only a stop takes the request for
+/// a promotion back. (HA-387)
+async fn give_way(cycle: &mut Cycle<'_>) -> Option<Decision> {
+    if !is_promotion_overdue(cycle).await {
+        return None;
+    }
+    if let Some(decision) = freshness::ensure_fresh(cycle).await {
+        return Some(decision);
+    }
+    cycle.add_reason("HA-387", "my promotion makes no progress, and another member can take over");
+    cycle.loop_state.released_at = Some(cycle.now());
+    cycle.loop_state.progress.has_given_way = true;
+    let line = "demoting self because the promotion takes too long";
+    Some(Decision::task(line, Task::Demote(Demotion::Immediate)))
+}
+
+/// Time without progress after which the archive is taken to have no more WAL for a promotion, in milliseconds. PostgreSQL
+/// asks the archive every five seconds by default.
+const REPLAY_REST_MS: u64 = 10_000;
+
+/// Restarts a standby that aims at a timeline whose beginning it does not reach, so that it is promoted from its own.
+/// (HA-381)
+fn leave_dead_timeline(cycle: &mut Cycle<'_>) -> Option<Decision> {
+    target_timeline::update(cycle);
+    if !target_timeline::blocks_promotion(cycle)
+        || cycle.settings.pause
+        || cycle.pg.may_become_primary()
+    {
+        return None;
+    }
+    let now = cycle.now();
+    if cycle.loop_state.progress.note_promotion(now) < REPLAY_REST_MS {
+        let line = "postponing promotion: the WAL up to a later timeline may still arrive";
+        return Some(Decision::line(line).again_at(now.plus(500)));
+    }
+    cycle.add_reason(
+        "HA-381",
+        "I have the history of a later timeline, and not the WAL that leads there",
+    );
+    cycle.loop_state.progress.restart_promotion();
+    let task = Task::Follow { upstream: None, restart: true };
+    Some(Decision::task("restarting on my own timeline before the promotion", task))
 }
 
 /// Warns of logical slots that were copied so recently that the former leader may have removed rows

@@ -10,6 +10,7 @@ pub mod dcs_outage;
 pub mod election;
 pub mod follower;
 pub mod freshness;
+pub mod gate;
 pub mod leader;
 pub mod pause;
 pub mod recovery;
@@ -35,7 +36,7 @@ use crate::ha::model::settings::ConfigSource;
 use crate::ha::model::status::Reason;
 use crate::ha::model::task::{Task, TaskKind};
 use crate::ha::ports::Ports;
-use crate::ha::rules::{member_record, slots, timeline_origin};
+use crate::ha::rules::{member_record, progress, slots, target_timeline, timeline_origin};
 use crate::ha::testing::mutation::{Mutation, hidden, is_mutated};
 use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, State};
 use std::sync::Arc;
@@ -132,8 +133,12 @@ async fn run_with_view(
     let wake = None;
     let mut cycle =
         Cycle { ports, lease, loop_state, settings, view, pg, lock, reasons, wake, observed_at };
+    cycle.loop_state.gate.is_admitted &= lease.until(cycle.now()).is_some();
     cycle.lock = cycle.resolve_lock().await;
+    gate::judge_own_data(&mut cycle);
+    target_timeline::update(&mut cycle);
     let (decision, said) = commands::with_command(&mut cycle).await;
+    progress::update(&mut cycle, &decision);
     let decision = cycle.finish(decision).await;
     cycle.update_race_claim(&decision);
     CycleResult {

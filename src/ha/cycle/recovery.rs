@@ -3,13 +3,15 @@
 use crate::ha::cycle::context::Cycle;
 use crate::ha::cycle::follower;
 use crate::ha::cycle::freshness;
-use crate::ha::cycle::leader;
 use crate::ha::cycle::standby_cluster;
 use crate::ha::cycle::unfinished_rewind;
+use crate::ha::cycle::{gate, leader};
 use crate::ha::model::decision::{Decision, Lock};
 use crate::ha::model::delta_copy::PendingStep;
 use crate::ha::model::loop_state::RewindState;
-use crate::ha::model::observation::{ControlData, ControlState, ServerStatus};
+use crate::ha::model::observation::{
+    ControlData, ControlState, DivergedData, ServerStatus, WalEnd,
+};
 use crate::ha::model::task::{ReinitReason, Task};
 use crate::ha::model::upstream::{LocalEnd, SourceHistory, TimelineEnd, Upstream};
 use crate::ha::rules::divergence::{Divergence, diverged};
@@ -84,16 +86,26 @@ async fn without_server(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(control) = &control {
         timeline_origin::record_origin_when_stopped(cycle, control).await;
     }
-    if cycle.holds_lock()
-        && let Some(decision) = crashed_primary(cycle, control.as_ref(), crashed).await
-    {
+    let first = match cycle.holds_lock() {
+        true => fail_over(cycle, crashed).await,
+        false => {
+            cycle.ports.watchdog.disable();
+            yield_to_others(cycle)
+        }
+    };
+    if let Some(decision) = first {
         return decision;
     }
-    cycle.ports.watchdog.disable(); // HA-044: it is not a primary any more
-    if let Some(decision) = yield_to_others(cycle) {
+    if let Some(decision) = gate::before_start(cycle, control.as_ref()).await {
         return decision;
     }
-    if let Some(decision) = single_user(cycle, control.as_ref()) {
+    if cycle.holds_lock() {
+        if let Some(decision) = start_in_place(cycle, control.as_ref(), crashed).await {
+            return decision;
+        }
+        cycle.ports.watchdog.disable(); // HA-044: it is not a primary any more
+    }
+    if let Some(decision) = single_user(cycle, control.as_ref()).await {
         return decision;
     }
     if let Lock::Mine { .. } = cycle.lock
@@ -108,13 +120,8 @@ async fn without_server(cycle: &mut Cycle<'_>) -> Decision {
     start_as_standby(cycle).await
 }
 
-/// Restarts a crashed primary that owns the leader lock, or releases the lock for another member.
-/// (HA-042, HA-043)
-async fn crashed_primary(
-    cycle: &mut Cycle<'_>,
-    control: Option<&ControlData>,
-    crashed: bool,
-) -> Option<Decision> {
+/// Releases the leader lock of a primary that is down, if the configuration prefers another member. (HA-042, HA-313)
+async fn fail_over(cycle: &mut Cycle<'_>, crashed: bool) -> Option<Decision> {
     let settings = cycle.settings.clone();
     // A PostgreSQL that was stopped to demote it to a standby leader did not crash.
     let may_fail_over = crashed || settings.standby_cluster.is_none();
@@ -131,7 +138,16 @@ async fn crashed_primary(
         let line = "stopped PostgreSQL to fail over after several crashes";
         return Some(give_up_the_key(cycle, line).await);
     }
-    let control = control?;
+    None
+}
+
+/// Restarts a crashed primary that owns the leader lock. (HA-043)
+async fn start_in_place(
+    cycle: &mut Cycle<'_>,
+    control: Option<&ControlData>,
+    crashed: bool,
+) -> Option<Decision> {
+    let (settings, control) = (cycle.settings.clone(), control?);
     let was_primary = matches!(cycle.pg.role, Role::Primary | Role::Promoted);
     let restartable = matches!(
         control.state,
@@ -225,7 +241,7 @@ fn yield_to_others(cycle: &mut Cycle<'_>) -> Option<Decision> {
 
 /// Starts a crash recovery in single-user mode for a server that was not shut down cleanly, once
 /// per outage. (HA-044)
-fn single_user(cycle: &mut Cycle<'_>, control: Option<&ControlData>) -> Option<Decision> {
+async fn single_user(cycle: &mut Cycle<'_>, control: Option<&ControlData>) -> Option<Decision> {
     let control = control?;
     let dirty = matches!(
         control.state,
@@ -239,9 +255,49 @@ fn single_user(cycle: &mut Cycle<'_>, control: Option<&ControlData>) -> Option<D
     {
         return None;
     }
+    match is_earlier_state_of_leader(cycle).await {
+        Some(false) => {}
+        Some(true) => return None,
+        None => {
+            let line = "waiting for the leader: my WAL may be an earlier state of its own";
+            return Some(Decision::line(line).again_at(cycle.now().plus(500)));
+        }
+    }
     cycle.add_reason("HA-044", "the server was not shut down cleanly");
     cycle.loop_state.recovered_in_single_user_mode = true;
     Some(Decision::task("doing crash recovery in a single user mode", Task::SingleUser))
+}
+
+/// True if this stopped primary has lost WAL, and the leader has all that is left. It then recovers as a standby, and
+/// streams the rest. `None`: the leader cannot tell yet. (HA-373)
+async fn is_earlier_state_of_leader(cycle: &mut Cycle<'_>) -> Option<bool> {
+    let lost = cycle.loop_state.gate.lost_wal.as_ref().map(|(end, _)| *end);
+    let leader = cycle.view.leader_name().filter(|leader| *leader != cycle.my_name());
+    let (Some(end), Some(leader)) = (lost, leader) else { return Some(false) };
+    let source = cycle.upstream(leader)?;
+    let history = ask_source(cycle, &source).await.filter(|history| !history.in_recovery)?;
+    let local = LocalEnd {
+        timeline: end.timeline,
+        lsn: end.reach,
+        was_primary: false,
+        checkpoint_end: None,
+    };
+    let is_shared = diverged(&local, &history).0 == Divergence::None
+        && !timeline_origin::has_foreign_origin(cycle, &local, &source, &history)
+        && !parted(cycle, &local, &history).await;
+    Some(is_shared)
+}
+
+/// Asks a source for its timeline and history. `None`: it does not answer.
+async fn ask_source(cycle: &mut Cycle<'_>, source: &Upstream) -> Option<SourceHistory> {
+    let by = Deadline(cycle.now().plus(3_000));
+    match cycle.ports.postgres.source_history(source, by).await {
+        Ok(history) => Some(history),
+        Err(error) => {
+            cycle.add_failure("PG-145", format!("{} does not answer: {error}", source.name));
+            None
+        }
+    }
 }
 
 /// Starts PostgreSQL as a standby, after a rewind if its data diverged. (HA-046, HA-049)
@@ -319,10 +375,17 @@ pub async fn rewind_if_needed(
         return None;
     }
     let source = sources.first()?.clone();
+    let is_resting = cycle.now() < cycle.loop_state.rewind_rounds.due(0);
+    if cycle.loop_state.rewind == RewindState::Failed && !is_resting {
+        cycle.loop_state.rewind = RewindState::Check; // HA-386
+    }
     if cycle.loop_state.rewind == RewindState::Check && !check(cycle, &source).await {
         for other in sources.iter().skip(1) {
             check(cycle, other).await;
         }
+    }
+    if let Some(why) = kept_data(cycle) {
+        return Some(keep_data(cycle, why, running).await);
     }
     match cycle.loop_state.rewind {
         RewindState::Needed
@@ -330,6 +393,7 @@ pub async fn rewind_if_needed(
         {
             return Some(replace_unused_copy(cycle, source).await);
         }
+        RewindState::Needed if is_resting => return None,
         RewindState::Needed => {}
         RewindState::Failed => return after_failed_rewind(cycle, source).await,
         RewindState::OtherHistory => return Some(another_history(cycle, source, running).await),
@@ -339,9 +403,17 @@ pub async fn rewind_if_needed(
         | RewindState::Succeeded => return None,
     }
     if cycle.pg.can_rewind {
-        let by = Deadline(cycle.now().plus(3_000));
-        let history = cycle.ports.postgres.source_history(&source, by).await;
-        let leads_on = history.ok().filter(|history| !history.in_recovery);
+        let leads_on = ask_source(cycle, &source).await.filter(|history| !history.in_recovery);
+        // No server is stopped, and no attempt is used up, for a rewind that cannot begin. (HA-375)
+        if let Some(why) = leads_on.as_ref().and_then(|it| it.rewind_login_error.as_ref()) {
+            let name = &source.name;
+            cycle.add_failure(
+                "HA-375",
+                format!("the user for pg_rewind cannot log in to {name}: {why}"),
+            );
+            let line = format!("waiting for a login to {name} before rewind");
+            return Some(Decision::line(line).again_at(cycle.now().plus(LOGIN_POLL_MS)));
+        }
         let checkpointing = match &leads_on {
             None => true,
             // It has no member record here; its control file shows it. (PG-154)
@@ -382,8 +454,30 @@ pub async fn rewind_if_needed(
             Task::Reinitialize { follow: source.clone(), source, why: ReinitReason::Diverged };
         return Some(Decision::task("reinitializing due to diverged timelines", task));
     }
-    cycle.add_reason("PG-160", "diverged, and neither rewind nor removal is allowed");
+    cycle.add_failure("PG-160", "diverged, and neither rewind nor removal is allowed".into());
     None
+}
+
+/// Time until a login that a rewind needs is tried again.
+const LOGIN_POLL_MS: u64 = 3_000;
+
+/// The reason why the data here must stay as they are, if there is one.
+fn kept_data(cycle: &Cycle<'_>) -> Option<String> {
+    let diverged = cycle.loop_state.gate.diverged.as_ref();
+    diverged.filter(|data| data.is_kept).map(|data| data.why.clone())
+}
+
+/// Leaves data alone that may be the only copy of confirmed commits, whatever the configuration allows. A stream would
+/// overwrite their WAL. (HA-382)
+async fn keep_data(cycle: &mut Cycle<'_>, why: String, running: bool) -> Decision {
+    cycle.add_reason("HA-382", why);
+    // The next leader may have that WAL.
+    cycle.loop_state.rewind = RewindState::Check;
+    let line = "not following: I have commits that the leader has lost".to_owned();
+    if running {
+        return follower::stop_streaming(cycle, ("HA-382", "my data are kept"), line).await;
+    }
+    Decision::line(line)
 }
 
 /// Copies anew if a delta copy is ahead of the leader that followed its source. It has no WAL for pg_rewind. (PG-641)
@@ -402,7 +496,7 @@ async fn replace_unused_copy(cycle: &mut Cycle<'_>, source: Upstream) -> Decisio
 async fn another_history(cycle: &mut Cycle<'_>, source: Upstream, running: bool) -> Decision {
     cycle.add_reason(
         "PG-147",
-        format!("my timeline and that of {} only share the number", source.name),
+        format!("pg_rewind cannot find where my WAL parted from that of {}", source.name),
     );
     // It may be possible to follow another leader.
     cycle.loop_state.rewind = RewindState::Check;
@@ -451,7 +545,8 @@ async fn hand_over_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
 async fn after_failed_rewind(cycle: &mut Cycle<'_>, source: Upstream) -> Option<Decision> {
     let remove = cycle.settings.remove_data_directory_on_rewind_failure
         || cycle.settings.remove_data_directory_on_diverged_timelines;
-    if !remove {
+    // The first round may have met a failure of some seconds. (HA-386)
+    if !remove || cycle.loop_state.rewind_rounds.times() < 2 {
         return None;
     }
     if let Some(decision) = freshness::ensure_fresh(cycle).await {
@@ -472,18 +567,14 @@ async fn after_failed_rewind(cycle: &mut Cycle<'_>, source: Upstream) -> Option<
 /// loop state. False: this source cannot tell, another one may. (PG-144 … PG-151)
 async fn check(cycle: &mut Cycle<'_>, source: &Upstream) -> bool {
     let by = Deadline(cycle.now().plus(3_000));
-    let Some(local) = cycle.ports.postgres.local_end(by).await else {
+    let Some(mut local) = cycle.ports.postgres.local_end(by).await else {
         cycle.add_reason("PG-144", "the end of this data directory is not known now");
         return true;
     };
-    let by = Deadline(cycle.now().plus(3_000));
-    let history = match cycle.ports.postgres.source_history(source, by).await {
-        Err(error) => {
-            cycle.add_reason("PG-145", format!("{} does not answer: {error}", source.name));
-            return false;
-        }
-        Ok(history) => history,
-    };
+    let Some(mut history) = ask_source(cycle, source).await else { return false };
+    if history.rewind_login_error.is_some() && is_mutated(Mutation::FollowingNeedsRewindLogin) {
+        return false;
+    }
     // In a standby cluster every source may be in recovery, also the server behind the remote
     // primary's address. Such a source can confirm that this member can follow it. Only a primary
     // can tell that it cannot. (PG-145)
@@ -492,13 +583,25 @@ async fn check(cycle: &mut Cycle<'_>, source: &Upstream) -> bool {
         cycle.add_reason("PG-145", format!("{} is still in recovery", source.name));
         return false;
     }
+    // The control file is behind the WAL. That of rewound data names a position that the source may not have flushed yet.
+    let on_one_timeline = |end: &WalEnd| [local.timeline, end.timeline] == [history.timeline; 2];
+    match cycle.pg.wal_end().filter(|end| !standby_cluster && on_one_timeline(end)) {
+        Some(end) => local.lsn = local.lsn.max(end.lsn),
+        None => history.position = None,
+    }
     let twin = timeline_origin::has_foreign_origin(cycle, &local, source, &history);
     let parted = twin || parted(cycle, &local, &history).await;
-    let (answer, rule) = if parted {
-        (Divergence::Diverged("we share the numbers of our timelines, not their history"), "PG-147")
+    let shares_numbers = "we share the numbers of our timelines, not their history";
+    let (answer, rule) = if twin || parted && local.timeline == history.timeline {
+        (Divergence::OtherHistory(shares_numbers), "PG-147")
+    } else if parted {
+        (Divergence::Diverged(shares_numbers), "PG-147")
     } else {
         diverged(&local, &history)
     };
+    if !standby_cluster {
+        note_divergence(cycle, answer, &local, source, &history);
+    }
     match answer {
         Divergence::None => {
             cycle.add_reason(rule, format!("no rewind needed, according to {}", source.name));
@@ -515,19 +618,57 @@ async fn check(cycle: &mut Cycle<'_>, source: &Upstream) -> bool {
             timeline_origin::expect_timeline(cycle.loop_state, &local, source, &history);
             true
         }
-        Divergence::Diverged(why) if history.in_recovery => {
+        Divergence::Diverged(why) | Divergence::OtherHistory(why) if history.in_recovery => {
             cycle.add_reason("PG-145", format!("{} is in recovery, and {why}", source.name));
             false
         }
         Divergence::Diverged(why) => {
             cycle.add_reason(rule, why);
-            cycle.loop_state.rewind = if twin || parted && local.timeline == history.timeline {
-                RewindState::OtherHistory
-            } else {
-                RewindState::Needed
-            };
+            cycle.loop_state.rewind = RewindState::Needed;
             true
         }
+        Divergence::OtherHistory(why) => {
+            cycle.add_failure(rule, why.into());
+            cycle.loop_state.rewind = RewindState::OtherHistory;
+            true
+        }
+        Divergence::Ahead => true,
+    }
+}
+
+/// Remembers data with WAL that the leader lacks although no later timeline has replaced it. Either the leader has gone
+/// back in time, or this server was promoted without the leader lock. (HA-382)
+fn note_divergence(
+    cycle: &mut Cycle<'_>,
+    answer: Divergence,
+    local: &LocalEnd,
+    source: &Upstream,
+    history: &SourceHistory,
+) {
+    let (name, mine, theirs) = (&source.name, local.timeline, history.timeline);
+    let gate = &mut cycle.loop_state.gate;
+    let has_successor = |data: &DivergedData| answer == Divergence::None && data.leader != *name;
+    if gate.diverged.as_ref().is_some_and(|data| data.is_kept && !has_successor(data)) {
+        return;
+    }
+    let leader = name.clone();
+    gate.diverged = if answer == Divergence::Ahead {
+        let position = history.position.unwrap_or_default();
+        let why = format!(
+            "I have timeline {mine} up to {}, and the leader {name} had it only up to {position}",
+            local.lsn
+        );
+        Some(DivergedData { leader, why, is_kept: true })
+    } else {
+        let why = format!("I am on timeline {mine}, and the leader {name} was on {theirs}");
+        (mine > theirs).then_some(DivergedData {
+            leader,
+            why,
+            is_kept: mine <= gate.cluster_timeline,
+        })
+    };
+    if let Some(data) = &gate.diverged {
+        gate.ineligible = Some(data.why.clone());
     }
 }
 

@@ -113,6 +113,9 @@ async fn stop_without_data(cycle: &mut Cycle<'_>) -> Decision {
 
 async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(leader) = cycle.view.leader_name().cloned() {
+        if is_promotion_pending(cycle) {
+            return Decision::line(format!("waiting for the promotion of {leader}"));
+        }
         let Some(source) = clone_source(cycle) else {
             return Decision::line(format!("waiting for {leader} to say where its PostgreSQL is"));
         };
@@ -257,6 +260,17 @@ fn is_idle(state: Option<State>) -> bool {
 fn waiting(cycle: &Cycle<'_>) -> Decision {
     let what = if cycle.settings.standby_cluster.is_some() { "standby_" } else { "" };
     Decision::line(format!("waiting for {what}leader to bootstrap"))
+}
+
+/// True if the owner of the leader lock is still a standby. PostgreSQL rejects a base backup of a server that was promoted
+/// meanwhile, and only at its end. (HA-378)
+pub fn is_promotion_pending(cycle: &Cycle<'_>) -> bool {
+    let role = cycle.view.leader_member().and_then(|leader| leader.data.role);
+    cycle.settings.standby_cluster.is_none()
+        && matches!(
+            role,
+            Some(Role::Replica | Role::Promoted | Role::Demoted | Role::StandbyLeader)
+        )
 }
 
 /// Bytes by which the source of a copy may lag. The leader may not have the WAL that an older copy needs.

@@ -110,7 +110,7 @@ async fn copy_anew(cycle: &mut Cycle<'_>, why: &'static str) -> Decision {
     let others = cycle.view.members.iter().filter(|member| member.name != me);
     let alone = !others.into_iter().any(|member| member.data.state == Some(State::Running));
     let source = match cycle.view.leader_name() {
-        Some(_) => startup::clone_source(cycle),
+        Some(_) => startup::clone_source(cycle).filter(|_| !startup::is_promotion_pending(cycle)),
         None => standby_cluster::remote(cycle).filter(|_| alone),
     };
     let Some(source) = source else {
@@ -151,7 +151,15 @@ mod tests {
         let history = |timeline, in_recovery| {
             let timeline = Timeline(timeline);
             let ends = Vec::new();
-            SourceHistory { in_recovery, timeline, ends, checkpoint_timeline: None, oldest: None }
+            SourceHistory {
+                in_recovery,
+                timeline,
+                ends,
+                checkpoint_timeline: None,
+                oldest: None,
+                position: None,
+                rewind_login_error: None,
+            }
         };
         let decide = |source: &str, history: Option<SourceHistory>, can_rewind, failed| {
             let source = Upstream {

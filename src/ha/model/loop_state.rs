@@ -1,7 +1,10 @@
 //! The loop state: what one cycle remembers for the next. (section 1.2 of docs/spec/ha-loop.md)
 
+use crate::ha::model::observation::{DivergedData, WalEnd};
 use crate::ha::model::serde_help::StaticStr;
+use crate::ha::rules::progress::ProgressWatch;
 use crate::ha::rules::repeat_backoff::RepeatBackoff;
+use crate::ha::rules::target_timeline::TargetTimeline;
 use hathi_dcs::Failsafe;
 use hathi_dcs::Lsn;
 use hathi_dcs::{ClusterView, HandoverPart, MemberData, MemberName, Millis, Timeline, Version};
@@ -116,6 +119,13 @@ pub struct LoopState {
     pub rewind: RewindState,
     /// Number of failed runs of pg_rewind in a row. (HA-315)
     pub rewinds_failed: u32,
+    /// The rounds of such runs that were given up. (HA-386)
+    pub rewind_rounds: RepeatBackoff,
+    pub gate: GateMemory,
+    pub progress: ProgressWatch,
+    pub target_timeline: TargetTimeline,
+    /// The position that this standby had replayed in the last cycle. (HA-382)
+    pub last_replayed: Option<Lsn>,
     /// Last time at which a standby that does not stream checked whether it can follow. (PG-143)
     pub rewind_asked_at: Millis,
     /// Single-user recovery was tried in this outage. (HA-044)
@@ -234,6 +244,23 @@ pub struct LoopState {
     /// The position in `/status` when this member acquired the leader lock, and when it saw that the lock was free;
     /// until its promotion is done. (REST-504)
     pub lock_taken: Option<(Lsn, Millis)>,
+}
+
+/// What a member remembers of its own right to lead. (HA-371 … HA-373)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GateMemory {
+    /// This member has passed the gate since its lease began, so no other member can have led meanwhile.
+    pub is_admitted: bool,
+    /// Why the data here keep this member from leading, as of the last cycle.
+    pub ineligible: Option<String>,
+    /// The stopped primary whose WAL has this end has lost WAL, and the evidence. The witness may go away.
+    pub lost_wal: Option<(WalEnd, String)>,
+    pub diverged: Option<DivergedData>,
+    /// The note of an earlier agent process about kept data has been read.
+    pub has_read_note: bool,
+    /// The newest timeline that this agent has known to have a leader.
+    pub cluster_timeline: Timeline,
 }
 
 /// The state of `/failsafe` that a member remembers.

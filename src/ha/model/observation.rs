@@ -2,6 +2,7 @@
 
 use crate::ha::model::delta_copy::PendingStep;
 use crate::ha::model::slots::Slot;
+use crate::ha::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{
     CopyProgress, Lsn, MemberName, Millis, PendingChange, Role, State, SystemId, Timeline,
 };
@@ -46,6 +47,9 @@ pub struct StandbyStatus {
     /// max(received, written); `None` without a WAL receiver since the start. (PG-309)
     pub received: Option<Lsn>,
     pub replayed: Option<Lsn>,
+    /// The end of the WAL in `pg_wal`, read while nothing was received since the start: the replay may be far from it. (HA-370)
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_disk: Option<WalEnd>,
     /// The WAL receiver is streaming. (PG-310)
     pub streaming: bool,
     /// It does not stream, but has a restore command. (PG-310)
@@ -54,13 +58,66 @@ pub struct StandbyStatus {
 }
 
 impl StandbyStatus {
-    /// The position that counts in an election. (PG-309)
+    /// The position that counts in an election: the end of its WAL, replayed or not. (PG-309, HA-370)
     pub fn lsn(&self) -> Lsn {
-        self.received.max(self.replayed).unwrap_or_default()
+        let on_disk =
+            self.on_disk.map(|end| end.lsn).filter(|_| !is_mutated(Mutation::PositionIsReplayed));
+        self.received.max(self.replayed).max(on_disk).unwrap_or_default()
     }
 }
 
-/// Values that REST responses show and no decision uses.
+/// The end of the WAL in a data directory. (PG-650)
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WalEnd {
+    pub timeline: Timeline,
+    /// The end of the last whole record.
+    pub lsn: Lsn,
+    /// The same, or the end of the last page of a record that is cut off. A primary sends such pages, too, so no other
+    /// server has had more than this from it.
+    pub reach: Lsn,
+}
+
+/// The newest history file in `pg_wal`, if it is of a later timeline than the data. It may have come from an archive,
+/// and its timeline need not be the cluster's. (HA-380)
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LaterTimeline {
+    pub timeline: Timeline,
+    /// The position at which it leaves the timeline of the data; `None`: it does not descend from that.
+    pub fork: Option<Lsn>,
+}
+
+/// Data with WAL that the leader lacks, although the leader is on no later timeline. (HA-382)
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DivergedData {
+    /// The leader that lacks it. That member may pass the position later, with other WAL.
+    pub leader: MemberName,
+    /// The evidence, for the operator.
+    pub why: String,
+    /// They may be the only copy of confirmed commits, so only an operator has them replaced.
+    pub is_kept: bool,
+}
+
+/// What the files of the data directory show, whatever the server answers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StorageStatus {
+    /// Only while the server is down or starting. `None` also for a copy in which no server has run yet.
+    pub wal_end: Option<WalEnd>,
+    /// A disk was too slow for `wal_end` or `missing_tablespace`; a later observation may have them.
+    pub is_unread: bool,
+    /// The note that these data must be kept. (HA-382)
+    pub kept_data: Option<DivergedData>,
+    /// The directory of a tablespace that is not there. (PG-651)
+    pub missing_tablespace: Option<String>,
+    /// Only while the server neither is a primary nor streams.
+    pub later_timeline: Option<LaterTimeline>,
+    /// `recovery_target_timeline` of the running server; `None`: `latest`.
+    pub target_timeline: Option<Timeline>,
+    /// A `restore_command` is configured.
+    pub has_archive: bool,
+}
+
+/// Values that REST responses show.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ServerDetails {
     /// As PostgreSQL prints it. (REST-005)
@@ -144,9 +201,29 @@ pub struct Observation {
     /// not starting. (PG-611)
     #[serde(default)]
     pub start_stalls_ms: u64,
+    #[serde(default)]
+    pub storage: StorageStatus,
 }
 
 impl Observation {
+    /// The timeline and the end of the WAL here, from the server or else from its files; `None`: unknown.
+    pub fn wal_end(&self) -> Option<WalEnd> {
+        match &self.server {
+            &ServerStatus::Primary { timeline, lsn } => Some(WalEnd { timeline, lsn, reach: lsn }),
+            ServerStatus::Standby(standby) => {
+                let (timeline, lsn) = (standby.timeline, standby.lsn());
+                Some(WalEnd {
+                    timeline,
+                    lsn,
+                    reach: standby.on_disk.map_or(lsn, |end| end.reach.max(lsn)),
+                })
+            }
+            ServerStatus::Down | ServerStatus::Starting | ServerStatus::Unresponsive(_) => {
+                self.storage.wal_end
+            }
+        }
+    }
+
     /// True if the server is starting and has made no progress for long: it waits for something that
     /// may never come. (HA-351)
     pub fn is_start_stuck(&self) -> bool {

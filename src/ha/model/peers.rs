@@ -7,9 +7,10 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
 /// The state of another member, as its REST API reports it. (REST-346)
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct PeerStatus {
-    /// False: it is a primary.
+    /// False: it is a primary, or was one before it stopped.
     pub in_recovery: bool,
     /// Its last WAL position: received or replayed on a standby, written on a primary.
     pub lsn: Lsn,
@@ -18,14 +19,58 @@ pub struct PeerStatus {
     pub nofailover: bool,
     pub failover_priority: i64,
     pub watchdog_failed: bool,
+    /// Why its own data keep it from leading. (HA-371)
+    pub ineligible: Option<String>,
+    /// The leader has gone on without its WAL, so its timeline says nothing about the cluster's. (HA-374, HA-382)
+    pub is_diverged: bool,
+    pub identity: PeerIdentity,
+}
+
+impl PeerStatus {
+    /// True if it takes part in no election, neither as a candidate nor with a vote.
+    pub fn abstains(&self) -> bool {
+        self.nofailover || self.watchdog_failed || self.ineligible.is_some()
+    }
+}
+
+/// Who has answered, in its own words. Older versions of Patroni leave some of it out. (HA-376)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerIdentity {
+    pub scope: Option<String>,
+    pub name: Option<String>,
+    pub system_id: Option<String>,
 }
 
 /// The result of asking one member.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Probe {
     Answered(PeerStatus),
-    /// No answer, or one without positions because its PostgreSQL does not run. (REST-080)
+    /// Its PostgreSQL is down or starting; the position is that of its files. It is neither a candidate nor a vote.
+    Stopped(PeerStatus),
+    /// No answer, or one without positions. (REST-080)
     Unreachable(String),
+}
+
+impl Probe {
+    /// What the member says of its WAL, whether its PostgreSQL runs or not.
+    pub fn status(&self) -> Option<&PeerStatus> {
+        match self {
+            Self::Answered(status) | Self::Stopped(status) => Some(status),
+            Self::Unreachable(_) => None,
+        }
+    }
+
+    /// The answer of a running PostgreSQL.
+    ///
+    /// # Errors
+    /// Why there is none.
+    pub fn running(&self) -> Result<&PeerStatus, &str> {
+        match self {
+            Self::Answered(status) => Ok(status),
+            Self::Stopped(_) => Err("its PostgreSQL does not run"),
+            Self::Unreachable(why) => Err(why),
+        }
+    }
 }
 
 /// The request of a primary that wants to go on without the DCS: the body of POST /failsafe.

@@ -24,6 +24,16 @@ pub enum ProblemKind {
     Script,
     /// A standby has a failover slot that the leader lacks.
     Slot,
+    /// The data here lack something that a leader must have.
+    Ineligible,
+    /// The cluster has had no leader for long.
+    Election,
+    /// This member has owned the leader lock for long, and accepts no writes.
+    Promotion,
+    /// This member has not streamed for long.
+    Replication,
+    /// The DCS does not answer, or refuses writes.
+    Dcs,
 }
 
 impl ProblemKind {
@@ -39,6 +49,11 @@ impl ProblemKind {
             Self::Archive => "archive",
             Self::Script => "script",
             Self::Slot => "slot",
+            Self::Ineligible => "ineligible",
+            Self::Election => "election",
+            Self::Promotion => "promotion",
+            Self::Replication => "replication",
+            Self::Dcs => "dcs",
         }
     }
 
@@ -61,6 +76,23 @@ impl ProblemKind {
             }
             Self::Script => {
                 "end its process; postgresql.script_timeout limits pre_promote and before_stop"
+            }
+            Self::Ineligible => {
+                "start a member that has the missing WAL, so that it can lead; if there is none, `hathi ctl failover \
+                 --candidate` with the name of this member accepts the loss"
+            }
+            Self::Election => {
+                "start the member that has the newest data; `hathi ctl failover --candidate NAME` overrules the \
+                 election, and may lose commits"
+            }
+            Self::Promotion => {
+                "remove the cause; after primary_start_timeout another member takes over, if one can"
+            }
+            Self::Replication => {
+                "remove the cause, the agent tries again; `hathi ctl reinit` replaces these data by a copy of the leader"
+            }
+            Self::Dcs => {
+                "repair the DCS, and restart no agent until then: a leader that cannot get a new lease stops PostgreSQL"
             }
         }
     }
@@ -86,5 +118,19 @@ impl Problem {
     pub fn new(kind: ProblemKind, what: &str) -> Self {
         let what = what.lines().next().unwrap_or_default().to_owned();
         Self { kind, what, advice: kind.advice() }
+    }
+
+    /// The problem of a member that the gate excludes for this reason. (HA-371)
+    pub fn ineligible(why: &str, lacks_tablespace: bool, is_diverged: bool) -> Self {
+        let advice = if lacks_tablespace {
+            "mount its volume; if that is lost, `hathi ctl reinit` copies the leader, and without a leader `hathi ctl \
+             failover --candidate` with the name of this member goes on without the tablespace"
+        } else if is_diverged {
+            "this may be the only copy of some commits, so save its data first; then `hathi ctl reinit` discards them, \
+             or `hathi ctl failover --candidate` with the name of this member discards those of the leader"
+        } else {
+            ProblemKind::Ineligible.advice()
+        };
+        Self { advice, ..Self::new(ProblemKind::Ineligible, why) }
     }
 }

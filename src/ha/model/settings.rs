@@ -13,6 +13,9 @@ use std::ops::{Deref, DerefMut};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Settings {
     pub me: MemberName,
+    /// The name of the cluster.
+    #[serde(default)]
+    pub scope: String,
     pub timing: Timing,
     /// The settings that need no conversion. They are read as fields of this struct:
     /// `settings.pause`.

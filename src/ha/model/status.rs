@@ -2,6 +2,7 @@
 
 use crate::ha::model::decision::DecisionEntry;
 use crate::ha::model::observation::Observation;
+use crate::ha::model::problem::Problem;
 use crate::ha::model::serde_help::StaticStr;
 use hathi_dcs::{ClusterView, Millis, Timeline};
 use serde::{Deserialize, Serialize};
@@ -45,6 +46,12 @@ pub struct LoopStatus {
     /// The timeline of this standby, if the cluster continued on a different timeline with the same
     /// number. (PG-147)
     pub abandoned_timeline: Option<Timeline>,
+    /// Why the data here keep this member from leading. (HA-371)
+    pub ineligible: Option<String>,
+    /// The leader lacks WAL of this member, and is on no later timeline. (HA-382)
+    pub is_diverged: bool,
+    /// What this member has been waiting for too long. (HA-385)
+    pub overdue: Option<Problem>,
 }
 
 /// A rule of docs/spec that contributed to a decision, and why.

@@ -58,6 +58,12 @@ pub struct SourceHistory {
     /// The start of the oldest WAL that it still has; `None`: no answer. (HA-316)
     #[serde(default)]
     pub oldest: Option<Lsn>,
+    /// The end of its flushed WAL; `None`: not to be compared. (HA-382)
+    #[serde(default)]
+    pub position: Option<Lsn>,
+    /// Why the user for pg_rewind cannot log in there. Following does not need that user. (HA-375)
+    #[serde(default)]
+    pub rewind_login_error: Option<String>,
 }
 
 /// The last position in the local data directory. (PG-144)

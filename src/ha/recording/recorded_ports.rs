@@ -383,6 +383,19 @@ impl Postgres for RecordedPorts {
         done!(self, "postgres.set_role", role, postgres.set_role(role));
     }
 
+    fn set_target_timeline(&self, timeline: Option<Timeline>) {
+        done!(
+            self,
+            "postgres.set_target_timeline",
+            timeline,
+            postgres.set_target_timeline(timeline)
+        );
+    }
+
+    fn note_kept_data(&self, data: Option<&crate::ha::model::observation::DivergedData>) {
+        done!(self, "postgres.note_kept_data", data, postgres.note_kept_data(data));
+    }
+
     fn set_state(&self, state: State) {
         done!(self, "postgres.set_state", state, postgres.set_state(state));
     }

@@ -2,7 +2,7 @@
 //! (PG-146 … PG-151)
 
 use crate::ha::model::upstream::{LocalEnd, SourceHistory};
-use hathi_dcs::Timeline;
+use hathi_dcs::Lsn;
 
 /// The relation of a data directory to a source that it should follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,6 +11,10 @@ pub enum Divergence {
     None,
     /// It has WAL that the source never had; the reason in words.
     Diverged(&'static str),
+    /// The same, and pg_rewind would not find the point at which they part.
+    OtherHistory(&'static str),
+    /// It has more WAL of the source's own timeline than the source: that has gone back in time.
+    Ahead,
 }
 
 /// Compares the end of the local data directory with the history of the source. Also returns the
@@ -20,11 +24,29 @@ pub fn diverged(local: &LocalEnd, source: &SourceHistory) -> (Divergence, &'stat
         return (Divergence::Diverged("my timeline is ahead of the leader's"), "PG-146");
     }
     if local.timeline == source.timeline {
-        return (Divergence::None, "PG-147");
+        return match source.position {
+            Some(position) if local.lsn > position => (Divergence::Ahead, "HA-382"),
+            Some(_) | None => (Divergence::None, "PG-147"),
+        };
     }
-    let Some(switch_lsn) = ended(source, local.timeline) else {
+    let Some(at) = source.ends.iter().position(|end| end.timeline == local.timeline) else {
         return (Divergence::Diverged("the leader's history does not know my timeline"), "PG-151");
     };
+    // A server that was promoted before it had reached its target timeline writes an end of that timeline which lies
+    // before its beginning. pg_rewind believes the earlier lines, and keeps rows that the source never had.
+    let switches = |from: usize| source.ends.iter().skip(from).map(|end| end.switch_lsn);
+    let switch_lsn = switches(at).min().unwrap_or_default();
+    match compare_with_switch(local, switch_lsn) {
+        (Divergence::Diverged(_), _) if !switches(at.saturating_sub(1)).is_sorted() => (
+            Divergence::OtherHistory("the positions in the leader's history do not rise"),
+            "HA-383",
+        ),
+        verdict => verdict,
+    }
+}
+
+/// Compares the local end with the position at which the source left the local timeline.
+fn compare_with_switch(local: &LocalEnd, switch_lsn: Lsn) -> (Divergence, &'static str) {
     if !local.was_primary {
         return if local.lsn > switch_lsn {
             (Divergence::Diverged("I replayed past the point where the timelines part"), "PG-148")
@@ -42,16 +64,13 @@ pub fn diverged(local: &LocalEnd, source: &SourceHistory) -> (Divergence, &'stat
     }
 }
 
-fn ended(source: &SourceHistory, timeline: Timeline) -> Option<hathi_dcs::Lsn> {
-    source.ends.iter().find(|end| end.timeline == timeline).map(|end| end.switch_lsn)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::ha::model::upstream::TimelineEnd;
-    use hathi_dcs::Lsn;
+    use hathi_dcs::Timeline;
 
+    /// Proves HA-382, HA-383.
     /// Proves PG-146, PG-147, PG-148, PG-149, PG-150, PG-151, PG-152 (the decision).
     #[test]
     fn the_table_of_divergence() {
@@ -74,6 +93,8 @@ mod tests {
             ],
             checkpoint_timeline: None,
             oldest: None,
+            position: None,
+            rewind_login_error: None,
         };
         let standby = |timeline, lsn| LocalEnd {
             timeline: Timeline(timeline),
@@ -99,6 +120,19 @@ mod tests {
         ] {
             let (answer, said) = diverged(&local, &source);
             assert_eq!((answer != Divergence::None, said), (needed, rule), "{name}");
+        }
+        let restored = SourceHistory { position: Some(Lsn(999)), ..source.clone() };
+        assert_eq!(diverged(&standby(3, 999), &restored).0, Divergence::None);
+        assert_eq!(diverged(&standby(3, 1000), &restored).0, Divergence::Ahead);
+        // Timeline 2 ends before it begins: the source has left timeline 1 at 40.
+        let mut falling = source.clone();
+        falling.ends[1].switch_lsn = Lsn(40);
+        assert_eq!(diverged(&standby(1, 40), &falling).0, Divergence::None);
+        for local in [standby(1, 41), standby(2, 150), primary(1, 60, Some(100))] {
+            assert!(
+                matches!(diverged(&local, &falling).0, Divergence::OtherHistory(_)),
+                "{local:?}"
+            );
         }
         let unknown = SourceHistory { ends: vec![], ..source };
         assert_eq!(diverged(&standby(2, 1), &unknown).1, "PG-151");

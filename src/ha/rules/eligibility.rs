@@ -95,25 +95,21 @@ pub fn check_self(me: &LocalCandidate, demands: &RaceCriteria) -> Result<(), Ine
     Ok(())
 }
 
-/// Checks only that this server is no primary, because its position does not count in this
-/// election. (HA-095 d)
+/// Checks only that this server is no primary. (HA-095 d)
 pub fn check_not_primary(peer: &MemberName, probe: &Probe) -> Result<(), Ineligible> {
-    match probe {
-        Probe::Answered(answer) => primary_alive(peer, answer),
-        Probe::Unreachable(_) => Ok(()),
-    }
+    probe.running().map_or(Ok(()), |answer| primary_alive(peer, answer))
 }
 
-/// Checks one answer for a running primary that finds no leader. Its WAL needs no comparison, but
-/// there may be another leader all the same: a DCS that stood still can end the lease of a living
-/// leader. (HA-087, INV-14)
-pub fn check_no_newer_primary(
+/// Checks that the cluster has not gone on without a member on the timeline `mine`: the other one is no primary, and on no
+/// newer timeline. That holds whether or not the other one may lead or runs, because the DCS may have forgotten a leader.
+/// (HA-087, HA-322, HA-374, INV-14)
+pub fn check_no_newer_leader(
     mine: Timeline,
     peer: &MemberName,
     probe: &Probe,
 ) -> Result<(), Ineligible> {
-    let Probe::Answered(answer) = probe else { return Ok(()) };
-    primary_alive(peer, answer)?;
+    check_not_primary(peer, probe)?;
+    let Some(answer) = probe.status().filter(|answer| !answer.is_diverged) else { return Ok(()) };
     match older_timeline(mine, answer.timeline) {
         Some(OlderTimeline::Me) => {
             let theirs = answer.timeline;
@@ -131,27 +127,25 @@ pub fn check_peer(
     peer: &MemberName,
     probe: &Probe,
 ) -> Result<(), Ineligible> {
-    let Probe::Answered(answer) = probe else { return Ok(()) };
-    if answer.nofailover || answer.watchdog_failed {
-        return primary_alive(peer, answer);
+    // The other member cannot win itself (a). If it excluded others, no member could win.
+    let lags = |answer: &PeerStatus| {
+        demands
+            .leader_lsn_and_lag
+            .is_some_and(|(at, most)| at.0.saturating_sub(answer.lsn.0) > most)
+    };
+    if probe.status().is_some_and(lags) {
+        return check_not_primary(peer, probe);
     }
-    primary_alive(peer, answer)?;
-    // The other member cannot win itself (a, b). If it excluded others, no member could win.
-    let lags = demands
-        .leader_lsn_and_lag
-        .is_some_and(|(at, most)| at.0.saturating_sub(answer.lsn.0) > most);
-    if lags || answer.timeline != Timeline(0) && answer.timeline < demands.cluster_timeline {
+    check_no_newer_leader(me.timeline, peer, probe)?;
+    let Some(answer) = probe.running().ok().filter(|answer| !answer.abstains()) else {
         return Ok(());
+    };
+    if answer.timeline != Timeline(0) && answer.timeline < demands.cluster_timeline {
+        return Ok(()); // HA-095 b
     }
-    match older_timeline(me.timeline, answer.timeline) {
-        // WAL past the fork point of an older timeline was discarded, so a larger LSN there does
-        // not count.
-        Some(OlderTimeline::Peer) => return Ok(()), // HA-322
-        Some(OlderTimeline::Me) => {
-            let (mine, theirs) = (me.timeline, answer.timeline);
-            return Err(Ineligible::NewerTimeline { peer: peer.clone(), mine, theirs }); // HA-322
-        }
-        None => {}
+    // WAL past the fork point of an older timeline was discarded, so a larger LSN there does not count. (HA-322)
+    if older_timeline(me.timeline, answer.timeline).is_some() {
+        return Ok(());
     }
     // The members that `/sync` makes electable have all confirmed commits. What the former leader
     // has beyond that was never confirmed to a client. (HA-095 e)
@@ -204,6 +198,11 @@ pub fn can_take_over(
 ) -> Result<(), String> {
     match probe {
         Probe::Unreachable(why) => Err(format!("not reachable: {why}")),
+        Probe::Stopped(PeerStatus { ineligible: Some(why), .. })
+        | Probe::Answered(PeerStatus { ineligible: Some(why), .. }) => {
+            Err(format!("it says: {why}"))
+        }
+        Probe::Stopped(_) => Err("not reachable: its PostgreSQL does not run".into()),
         Probe::Answered(answer) if answer.nofailover => Err("not allowed to promote".into()),
         Probe::Answered(answer) if answer.watchdog_failed => Err("watchdog failed".into()),
         Probe::Answered(answer) if my_lsn.0.saturating_sub(answer.lsn.0) > maximum_lag => {
@@ -227,7 +226,7 @@ mod tests {
             timeline: Timeline(1),
             nofailover: false,
             failover_priority: 1,
-            watchdog_failed: false,
+            ..PeerStatus::default()
         }
     }
 
@@ -335,8 +334,9 @@ mod tests {
                 PeerStatus { failover_priority: 9, ..on(1, 100) },
                 Ok(()),
             ),
-            ("newer and shorter", on(3, 1), Err(newer)),
-            ("newer, but never promoted", PeerStatus { nofailover: true, ..on(3, 1) }, Ok(())),
+            ("newer and shorter", on(3, 1), Err(newer.clone())),
+            ("newer, and never promoted", PeerStatus { nofailover: true, ..on(3, 1) }, Err(newer)),
+            ("newer, but diverged", PeerStatus { is_diverged: true, ..on(3, 1) }, Ok(())),
             ("unknown and longer", on(0, 900), Err(behind.clone())),
             ("the same and longer", on(2, 900), Err(behind)),
             ("the same and shorter", on(2, 1), Ok(())),

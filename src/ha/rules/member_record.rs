@@ -62,12 +62,14 @@ pub fn record(
     data
 }
 
-/// Returns what prevents PostgreSQL from starting, for operators. (HA-350, HA-351)
-fn waits_for(pg: &Observation) -> Option<&'static str> {
+/// Returns what prevents PostgreSQL from starting or from streaming. (HA-350, HA-351, HA-377)
+fn waits_for(pg: &Observation, loop_state: &LoopState) -> Option<&'static str> {
     if pg.unfinished_rewind.is_some() {
         Some("a rewind or a new copy: pg_rewind did not finish here")
     } else if pg.is_start_stuck() {
         Some("the start of PostgreSQL, which makes no progress")
+    } else if loop_state.progress.lacks_wal() || loop_state.gate.diverged.is_some() {
+        Some("WAL, which does not arrive")
     } else {
         None
     }
@@ -115,7 +117,7 @@ pub async fn publish(
     }
     data.waits_for = match loop_state.task {
         Some(_) => ports.postgres.stop_blocked_by(),
-        None => waits_for(pg).map(str::to_owned),
+        None => waits_for(pg, loop_state).map(str::to_owned),
     };
     data.copies_slots = loop_state.announces_copy
         || loop_state.task.is_some_and(|task| task.kind == TaskKind::CopySlots);

@@ -3,17 +3,20 @@
 //! Most are pure functions. Those that take a `Cycle` or the loop state apply such a function to
 //! the current cycle.
 
+pub mod cascade;
 pub mod divergence;
 pub mod eligibility;
 pub mod failover_slots;
 pub mod fencing;
 pub mod member_record;
+pub mod progress;
 pub mod race_backoff;
 pub mod repeat_backoff;
 pub mod retained_rows;
 pub mod schedule;
 pub mod slot_copies;
 pub mod slots;
+pub mod target_timeline;
 pub mod timeline_history;
 pub mod timeline_origin;
 pub mod unknown_slots;

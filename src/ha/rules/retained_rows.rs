@@ -7,6 +7,7 @@
 use crate::ha::model::observation::Observation;
 use crate::ha::model::settings::Settings;
 use crate::ha::model::slots::{RowRelease, Slot, SlotPlan};
+use crate::ha::rules::cascade;
 use crate::ha::rules::slots::{SlotLastWanted, is_ignored};
 use hathi_dcs::{ClusterView, Millis};
 use std::collections::BTreeMap;
@@ -48,12 +49,10 @@ pub fn releases(
 /// A standby that streams from another member does so through the slot of the member that is
 /// connected to the leader. (PG-274)
 pub fn slot_at_leader(settings: &Settings, view: &ClusterView) -> String {
-    let leader = view.leader_name();
     let mut connected = settings.me.clone();
     let mut upstream = settings.replicatefrom.clone();
     for _ in &view.members {
-        let next = upstream.filter(|name| *name != connected && Some(name) != leader);
-        let Some(member) = next.and_then(|name| view.member(&name)) else { break };
+        let Some(member) = cascade::upstream(view, &connected, upstream.as_ref()) else { break };
         connected = member.name.clone();
         upstream = member.data.replicatefrom();
     }

@@ -8,6 +8,7 @@ use crate::ha::model::loop_state::LoopState;
 use crate::ha::model::observation::{Observation, ServerStatus, StandbyStatus};
 use crate::ha::model::settings::{ClusterType, PermanentSlot, PermanentSlotKind, Settings};
 use crate::ha::model::slots::{Slot, SlotPlan, WantedLogicalSlot};
+use crate::ha::rules::cascade;
 use crate::ha::rules::{failover_slots, retained_rows, unknown_slots};
 use crate::ha::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Millis, Status};
@@ -112,10 +113,8 @@ fn reads(settings: &Settings, view: &ClusterView, member: &Member) -> bool {
     let reads = if settings.nofailover {
         from_me
     } else if settings.member_slots_ttl == 0 {
-        // If its `replicatefrom` names a missing member or itself, it streams from the leader.
-        let alone = |name: &MemberName| *name == member.name || view.member(name).is_none();
         let i_lead = view.leader_name() == Some(&settings.me);
-        from_me || (i_lead && upstream.as_ref().is_none_or(alone))
+        from_me || (i_lead && cascade::upstream(view, &member.name, upstream.as_ref()).is_none())
     } else {
         true
     };
@@ -260,9 +259,8 @@ fn for_members(
 /// slots only. What is replayed is on the member's disk. (PG-262, PG-264, DCS-060)
 fn published_position(view: &ClusterView, i_lead: bool, member: &Member) -> Option<Lsn> {
     let leader = view.leader_name();
-    let cascades = member.data.replicatefrom().is_some_and(|upstream| {
-        leader != Some(&upstream) && upstream != member.name && view.member(&upstream).is_some()
-    });
+    let cascades =
+        cascade::upstream(view, &member.name, member.data.replicatefrom().as_ref()).is_some();
     let version = leader.and_then(|name| view.member(name)?.data.version.clone());
     let major = version.and_then(|text| text.split('.').next()?.parse::<u32>().ok());
     let silent = !i_lead && major.is_some_and(|major| major < 4);

@@ -174,7 +174,10 @@ pub fn has_foreign_origin(
         Some((_, whose)) => Some(whose.clone()),
         None => expected_origin(cycle.loop_state, local.timeline),
     };
-    let Some(whose) = whose else { return false };
+    // A promotion skips the numbers that the archive has, and the rows of `/history` do not show that.
+    let has_number = there.timeline <= local.timeline
+        || there.ends.iter().any(|end| end.timeline == local.timeline);
+    let Some(whose) = whose.filter(|_| has_number) else { return false };
     let leads_there = !source.remote && !there.in_recovery && there.timeline == local.timeline;
     let other = if leads_there {
         (local.timeline.0 > 1).then(|| source.name.clone())

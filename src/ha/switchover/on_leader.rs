@@ -44,7 +44,7 @@ pub async fn on_owner(cycle: &mut Cycle<'_>) -> Option<Decision> {
     }
     let needs =
         request::needs(&cycle.settings, &cycle.view, request.candidate.as_ref(), my_lsn(cycle));
-    let needs = if request::is_manual_failover(&request) { needs.without_record() } else { needs };
+    let needs = if request::is_manual_failover(&request) { needs.overruling() } else { needs };
     let me = cycle.my_name().clone();
     let search = request::search(cycle.ports, &cycle.view, Some(&me), needs).await;
     if let Some(target) = &search.found {

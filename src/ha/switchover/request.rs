@@ -5,11 +5,12 @@ use crate::ha::cycle::standby_cluster;
 use crate::ha::model::command::{OperatorReply, SwitchoverRequest};
 use crate::ha::model::effects::WalReceivers;
 use crate::ha::model::handover::HandoverTimes;
+use crate::ha::model::peers::{PeerStatus, Probe};
 use crate::ha::model::settings::{Settings, SynchronousMode};
 use crate::ha::ports::Ports;
 use crate::ha::rules::eligibility;
 use crate::ha::switchover::{completed, failover_slots};
-use crate::ha::sync;
+use crate::ha::{peers, sync};
 use futures::FutureExt;
 use futures::stream::StreamExt;
 use hathi_dcs::{
@@ -31,6 +32,8 @@ pub struct CandidateCriteria<'a> {
     pub record: Option<&'a SyncState>,
     /// Number of members that must be eligible besides it, because an election has to see them.
     pub quorum: Option<u64>,
+    /// The request is a failover to a named member, which overrules what that member says against itself. (HA-371)
+    pub overrules_gate: bool,
 }
 
 /// The result of a search for a member that can take over.
@@ -80,9 +83,10 @@ pub async fn search(
         }
     }
     let by = Deadline(ports.clock.now().plus(PROBE_LIMIT_MS));
-    let mut answers = ports.peers.probe(asked, by);
+    let mut answers = peers::ask(ports, view, asked, by);
     let mut fit = 0_u64;
     while let Some((name, probe)) = answers.next().await {
+        let probe = if needs.overrules_gate { overruled(probe, view) } else { probe };
         match eligibility::can_take_over(&probe, needs.lsn, needs.maximum_lag, needs.timeline) {
             Ok(()) => {
                 fit += 1;
@@ -95,6 +99,20 @@ pub async fn search(
         }
     }
     search
+}
+
+/// Returns the answer of a member as if its gate were open. A member that the gate keeps down starts for the request, but
+/// no leader is stopped for such a member.
+pub fn overruled(probe: Probe, view: &ClusterView) -> Probe {
+    match probe {
+        Probe::Stopped(status) if status.ineligible.is_none() || view.leader.is_some() => {
+            Probe::Stopped(status)
+        }
+        Probe::Answered(status) | Probe::Stopped(status) => {
+            Probe::Answered(PeerStatus { ineligible: None, ..status })
+        }
+        unreachable @ Probe::Unreachable(_) => unreachable,
+    }
 }
 
 /// The time in which a member has to answer, in milliseconds. (HA-026)
@@ -148,7 +166,7 @@ pub async fn has_some_member(ports: &Ports, view: &ClusterView, lsn: Lsn) -> boo
     let restricted = self::needs(&settings, view, candidate, lsn);
     let needs = CandidateCriteria { maximum_lag: 0, timeline: Timeline(0), ..restricted };
     let needs = match view.pending_failover() {
-        Some(request) if is_manual_failover(&request.value) => needs.without_record(),
+        Some(request) if is_manual_failover(&request.value) => needs.overruling(),
         Some(_) | None => needs,
     };
     search(ports, view, Some(&settings.me), needs).await.found.is_some()
@@ -171,6 +189,7 @@ pub fn needs<'a>(
         timeline,
         record,
         quorum: votes.map(|record| record.quorum),
+        overrules_gate: false,
     }
 }
 
@@ -181,9 +200,9 @@ pub fn is_manual_failover(request: &Failover) -> bool {
 }
 
 impl CandidateCriteria<'_> {
-    /// Ignores `/sync`, for a failover that an operator wants regardless.
-    pub fn without_record(self) -> Self {
-        Self { record: None, quorum: None, ..self }
+    /// Ignores `/sync` and the gate, for a failover that an operator wants regardless.
+    pub fn overruling(self) -> Self {
+        Self { record: None, quorum: None, overrules_gate: true, ..self }
     }
 }
 
@@ -284,6 +303,7 @@ pub async fn request(
                 .map(|sync| &sync.value)
                 .filter(|_| settings.synchronous.mode == SynchronousMode::Priority),
             quorum: None,
+            overrules_gate: is_manual_failover(wanted),
         };
         // If the candidate is the leader itself, it is asked as well, and its HA loop deletes the
         // request. (REST-193)

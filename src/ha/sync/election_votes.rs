@@ -56,14 +56,14 @@ impl SyncConstraint {
         probe: &Probe,
     ) {
         let Probe::Answered(answer) = probe else { return };
-        let PeerStatus { lsn, timeline, nofailover, watchdog_failed, .. } = answer;
+        let PeerStatus { lsn, timeline, .. } = answer;
         let older = *timeline != Timeline(0) && *timeline < me.timeline;
         let later = me.timeline != Timeline(0) && *timeline > me.timeline;
         let ahead = *lsn > me.lsn && !older;
         if ahead || later {
             count.is_another_ahead = true;
         }
-        let counts = !nofailover && !watchdog_failed && lsn.0 > 0 && !ahead && !later;
+        let counts = !answer.abstains() && lsn.0 > 0 && !ahead && !later;
         if counts && self.record.names(peer) {
             count.votes += 1;
         }
@@ -104,7 +104,7 @@ mod tests {
             timeline: Timeline(timeline),
             nofailover: false,
             failover_priority: 1,
-            watchdog_failed: false,
+            ..PeerStatus::default()
         };
         let me = LocalCandidate { lsn: Lsn(100), timeline: Timeline(5), failover_priority: 1 };
         for (what, mine, answer, votes, ahead) in [

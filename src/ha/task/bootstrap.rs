@@ -14,6 +14,8 @@ use hathi_dcs::{DcsError, Deadline, Expect, Freshness, Role, State, SystemId};
 /// Creates the cluster, after this member won the race for `initialize`. (HA-030, HA-031)
 pub async fn bootstrap(context: &TaskContext) -> TaskOutcome {
     let ports = &context.ports;
+    // The guard may still have the deadline of a server that was here before. (HA-388)
+    ports.fence.disarm();
     if let Err(error) = ports.postgres.bootstrap().await {
         return cancel_bootstrap(context, &error.to_string(), None).await;
     }

@@ -96,6 +96,18 @@ pub enum Mutation {
     AbsentStandbyStaysListed,
     /// A standby advances its logical slots past what their consumers confirmed. (PG-273, INV-40)
     SlotPassesItsConsumer,
+    /// A standby runs and votes with the position that it has replayed. (HA-370)
+    PositionIsReplayed,
+    /// A member that finds the leader lock in its name becomes the primary without any comparison. (HA-372)
+    GateIsOpen,
+    /// Takes any answer from a member's address for that member's. (HA-376)
+    StrangerCounts,
+    /// Follows only if the user for pg_rewind can log in. (HA-375)
+    FollowingNeedsRewindLogin,
+    /// Always recovers towards the highest timeline of the archive. (HA-380)
+    ArchiveChoosesTimeline,
+    /// Reports no wait, however long it lasts. (HA-385)
+    WaitsInSilence,
 }
 
 #[cfg(feature = "mutations")]

@@ -319,6 +319,8 @@ fn diverged(scene: Scenario) -> Scenario {
             }],
             checkpoint_timeline: None,
             oldest: None,
+            position: None,
+            rewind_login_error: None,
         });
     })
 }
@@ -702,17 +704,19 @@ fn a_primary_asks_before_it_acquires_a_free_lock() {
             script.probes.insert("c", answer);
         })
     };
-    assert!(
-        answers(replica_at(2000)).cycle().did("acquire"),
-        "what was streamed since it was looked at"
-    );
+    let mut streams = answers(replica_at(2000)).meanwhile("probe", |script| {
+        script.pg.server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(2000) };
+    });
+    assert!(streams.cycle().did("acquire"), "what was streamed since it was looked at");
     let leads = PeerStatus { in_recovery: false, timeline: Timeline(2), ..replica_at(1) };
     let follows = PeerStatus { timeline: Timeline(2), ..replica_at(1) };
-    for (why, rule, answer) in
-        [("another leads", "HA-095", leads), ("others follow another", "HA-322", follows)]
-    {
+    for (why, answer) in [
+        ("another leads", leads),
+        ("others follow another", follows),
+        ("it has lost WAL", replica_at(2000)),
+    ] {
         let came = answers(answer).cycle();
-        assert!(came.fired(rule) && !came.did("acquire"), "{why}: {came:?}");
+        assert!(came.fired("HA-087") && !came.did("acquire"), "{why}: {came:?}");
         assert_eq!(came.task, Some(Task::Demote(Demotion::LostLock)), "{why}: {came:?}");
     }
 }

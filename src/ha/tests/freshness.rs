@@ -51,6 +51,8 @@ fn rewinds() -> Scenario {
                 }],
                 checkpoint_timeline: Some(Timeline(2)),
                 oldest: None,
+                position: None,
+                rewind_login_error: None,
             });
         })
         .remember(|loop_state| loop_state.rewind = RewindState::Needed)

@@ -216,9 +216,8 @@ pub fn replica_at(lsn: u64) -> PeerStatus {
         in_recovery: true,
         lsn: Lsn(lsn),
         timeline: Timeline(1),
-        nofailover: false,
         failover_priority: 1,
-        watchdog_failed: false,
+        ..PeerStatus::default()
     }
 }
 
@@ -278,9 +277,11 @@ impl Scenario {
             tries_delta_copy: false,
             pending_step: None,
             is_unused_copy: false,
+            storage: Default::default(),
         };
         let settings = Settings {
             me: ME.into(),
+            scope: "batman".into(),
             timing: Timing::default(),
             cluster: ClusterSettings { use_slots: false, ..ClusterSettings::default() },
             config_source: Default::default(),
@@ -335,6 +336,8 @@ impl Scenario {
                 ends: Vec::new(),
                 checkpoint_timeline: Some(Timeline(1)),
                 oldest: None,
+                position: None,
+                rewind_login_error: None,
             }),
             remote: None,
             next_history: false,
@@ -373,7 +376,7 @@ impl Scenario {
 
     /// The same cluster led by a, which holds the lease.
     pub fn leader() -> Self {
-        let scene = Self::replica().set(|script| {
+        let scene = Self::replica().remember(|state| state.gate.is_admitted = true).set(|script| {
             script.view.leader = Some(Leader { name: ME.into(), version: Version(1) });
             script.view.members =
                 vec![running("a", "primary"), running("b", "replica"), running("c", "replica")];
@@ -947,6 +950,14 @@ impl Postgres for TestPorts {
     fn set_role(&self, role: Role) {
         self.note(format!("role {role}"));
         self.with(|script| script.pg.role = role);
+    }
+
+    fn set_target_timeline(&self, timeline: Option<Timeline>) {
+        self.note(format!("target timeline {:?}", timeline.map(|timeline| timeline.0)));
+    }
+
+    fn note_kept_data(&self, data: Option<&crate::ha::model::observation::DivergedData>) {
+        self.with(|script| script.pg.storage.kept_data = data.cloned());
     }
 
     fn set_state(&self, state: State) {

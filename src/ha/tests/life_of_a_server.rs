@@ -218,11 +218,11 @@ fn the_states_of_a_rewind() {
     }
 }
 
-/// Proves PG-160: after a failed pg_rewind the data is copied again if that is configured, and otherwise the
-/// server starts all the same.
+/// Proves PG-160, HA-386: after two rounds of failed rewinds the data is copied again if that is configured, and otherwise
+/// the server starts all the same. After a pause the rewind is considered again.
 #[test]
 fn after_a_failed_rewind() {
-    let came = |on_failure: bool, on_divergence: bool| {
+    let came = |on_failure: bool, on_divergence: bool, rounds: u32, ago_ms: u64| {
         let scene = Scenario::replica().set(|script| {
             down(&mut script.pg);
             script.pg.state = State::Stopped;
@@ -230,15 +230,23 @@ fn after_a_failed_rewind() {
             script.settings.remove_data_directory_on_rewind_failure = on_failure;
             script.settings.remove_data_directory_on_diverged_timelines = on_divergence;
         });
-        scene.remember(|loop_state| loop_state.rewind = RewindState::Failed).cycle()
+        let failed_at = scene.now().minus(ago_ms);
+        let failed = |loop_state: &mut crate::ha::model::loop_state::LoopState| {
+            loop_state.rewind = RewindState::Failed;
+            (0..rounds).for_each(|_| loop_state.rewind_rounds.note(failed_at));
+        };
+        scene.remember(failed).cycle()
     };
     for (on_failure, on_divergence) in [(true, false), (false, true)] {
-        let came = came(on_failure, on_divergence);
+        let came = came(on_failure, on_divergence, 2, 0);
         let Some(Task::Reinitialize { why, .. }) = &came.task else { panic!("{came:?}") };
         assert_eq!(*why, ReinitReason::RewindFailed);
     }
-    let came = came(false, false);
-    assert!(matches!(came.task, Some(Task::Follow { restart: false, .. })), "{came:?}");
+    for came in [came(false, false, 2, 0), came(true, true, 1, 0)] {
+        assert!(matches!(came.task, Some(Task::Follow { restart: false, .. })), "{came:?}");
+        assert!(!came.did("asked b"), "{came:?}");
+    }
+    assert!(came(false, false, 1, 20_000).did("asked b"));
 }
 
 /// Proves PG-277 (not beside a long task, and not while the server starts).

@@ -11,6 +11,7 @@ mod delta_copy;
 mod failover_slots;
 mod failsafe;
 mod freshness;
+mod gate;
 mod ha_loop;
 mod handover;
 pub mod harness;

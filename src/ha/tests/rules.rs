@@ -201,7 +201,7 @@ fn the_race_can_be_configured_to_wait() {
     value.scheduled_at = chrono::DateTime::from_timestamp_millis(later).map(|at| at.fixed_offset());
     assert!(asked(value).cycle().fired("CFG-420"), "the switchover is not due yet");
     let primary = patient(Scenario::leaderless()).set(|script| {
-        script.pg.server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(1) };
+        script.pg.server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(1000) };
         script.pg.is_primary = true;
         script.pg.role = Role::Primary;
     });

@@ -65,6 +65,8 @@ fn history(timeline: u32, ends: &[(u32, u64)]) -> SourceHistory {
         ends: ends.iter().map(end).collect(),
         checkpoint_timeline: Some(Timeline(timeline)),
         oldest: None,
+        position: None,
+        rewind_login_error: None,
     }
 }
 

@@ -58,6 +58,8 @@ fn back(was_primary: bool, from: Option<&str>, there: u32, began: &str) -> Cycle
                 ends: ends(there),
                 checkpoint_timeline: None,
                 oldest: None,
+                position: None,
+                rewind_login_error: None,
             });
         })
         .cycle()

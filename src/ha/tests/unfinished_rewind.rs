@@ -39,6 +39,8 @@ fn on_timeline_2(scene: Scenario) -> Scenario {
             ends: vec![end],
             checkpoint_timeline: Some(Timeline(2)),
             oldest: None,
+            position: None,
+            rewind_login_error: None,
         });
     })
 }
@@ -61,6 +63,7 @@ fn a_half_written_directory_is_rewound_again_or_copied() {
     let next_leader = half_written(Scenario::replica())
         .set(|script| {
             script.view.leader = Some(Leader { name: "c".into(), version: Version(2) });
+            script.view.members = vec![crate::ha::tests::harness::running("c", "primary")];
         })
         .cycle();
     assert!(is_copied(&next_leader), "files of b may be wrong here: {next_leader:?}");
@@ -163,6 +166,7 @@ fn a_start_without_progress_leads_to_a_decision() {
     let hopeless = on_timeline_2(starting(60_000))
         .remember(|loop_state| {
             loop_state.rewind = RewindState::Failed;
+            loop_state.rewind_rounds.note(hathi_dcs::Millis(999_000));
             loop_state.leader_timeline = Timeline(2);
         })
         .cycle();

@@ -148,7 +148,8 @@ impl LocalPostgres {
         for (name, change) in self.facts().raised {
             parameters.insert(name, change.old_value);
         }
-        let work = on_disk(move || write_all(&settings, &recovery, &parameters));
+        let target = self.facts().target_timeline;
+        let work = on_disk(move || write_all(&settings, &recovery, target, &parameters));
         let result = work.await.unwrap_or_else(|| Err("the agent is ending".into()));
         match result {
             // An attempt that failed may have changed some files, which no reload has read. (PG-622)
@@ -212,6 +213,7 @@ fn given_recovery(postgresql_conf: &str, auto_conf: &str) -> BTreeMap<String, St
 fn write_all(
     settings: &Settings,
     recovery: &RecoverySettings,
+    target: Option<hathi_dcs::Timeline>,
     parameters: &BTreeMap<String, String>,
 ) -> Result<bool, String> {
     let tell = |path: &Path, why: io::Error| format!("{}: {why}", path.display());
@@ -222,7 +224,10 @@ fn write_all(
         created.map_err(|why| tell(&settings.config_dir, why))?;
     }
     ensure_base(settings).map_err(|why| tell(&settings.base_config_file(), why))?;
-    let block = recovery_parameters(settings, recovery, major_version(data_dir));
+    let mut block = recovery_parameters(settings, recovery, major_version(data_dir));
+    if let (RecoverySettings::Standby(_), Some(target)) = (recovery, target) {
+        block.insert("recovery_target_timeline".into(), target.to_string()); // HA-380
+    }
     let text = postgresql_conf(settings, parameters, &block)?;
     let mut changed = false;
     let path = settings.config_file();
@@ -469,9 +474,9 @@ mod tests {
         std::fs::write(at("postgresql.conf"), "port = 1\n").unwrap();
         std::fs::write(at("postgresql.auto.conf"), "restore_command = 'x'\na = 1\n").unwrap();
         let parameters = settings.effective_parameters();
-        assert!(write_all(&settings, &RecoverySettings::Primary, &parameters).unwrap());
+        assert!(write_all(&settings, &RecoverySettings::Primary, None, &parameters).unwrap());
         assert!(
-            !write_all(&settings, &RecoverySettings::Primary, &parameters).unwrap(),
+            !write_all(&settings, &RecoverySettings::Primary, None, &parameters).unwrap(),
             "no change"
         );
         assert_eq!(std::fs::read_to_string(at("postgresql.base.conf")).unwrap(), "port = 1\n");
@@ -480,7 +485,7 @@ mod tests {
         assert_eq!(hba, format!("{HEADER}local all all trust\n"));
         copy_files(&settings).unwrap();
         std::fs::remove_file(at("postgresql.base.conf")).unwrap();
-        assert!(!write_all(&settings, &RecoverySettings::Primary, &parameters).unwrap());
+        assert!(!write_all(&settings, &RecoverySettings::Primary, None, &parameters).unwrap());
         let base = std::fs::read_to_string(at("postgresql.base.conf")).unwrap();
         assert!(!base.contains("include"), "our own file must not include itself: {base}");
         std::fs::remove_file(at("postgresql.base.conf")).unwrap();
@@ -539,7 +544,7 @@ mod tests {
             [(RecoverySettings::Existing, true), (RecoverySettings::Primary, false)]
         {
             write_signal_files(&settings, &recovery).unwrap();
-            write_all(&settings, &recovery, &parameters).unwrap();
+            write_all(&settings, &recovery, None, &parameters).unwrap();
             let auto_conf = std::fs::read_to_string(at("postgresql.auto.conf")).unwrap();
             let found = (at("recovery.signal").exists(), auto_conf.contains("restore_command"));
             assert_eq!(found, (stay, stay), "{recovery:?}");

@@ -94,6 +94,7 @@ impl Settings {
             script_timeout: shared.script_timeout,
             use_pg_rewind: shared.use_pg_rewind,
             use_slots: now.cluster.use_slots,
+            is_cascading: local.tags.replicatefrom.is_some(),
             watch_disk: now.primary_disk_timeout > 0,
             synchronous: now.synchronous_mode != config::SynchronousMode::Off,
             bootstrap: local.bootstrap.as_ref().map(bootstrap).unwrap_or_default(),

@@ -149,6 +149,8 @@ pub struct Settings {
     pub script_timeout: u32,
     pub use_pg_rewind: bool,
     pub use_slots: bool,
+    /// This member has the tag `replicatefrom`.
+    pub is_cascading: bool,
     /// The health of the disk is monitored. (HA-314)
     pub watch_disk: bool,
     /// Synchronous mode is on: the agent sets `synchronous_standby_names`, not the user. (PG-198, PG-280)
@@ -239,6 +241,7 @@ impl Settings {
             script_timeout: 0,
             use_pg_rewind: false,
             use_slots: true,
+            is_cascading: false,
             watch_disk: false,
             synchronous: false,
             bootstrap: Bootstrap { method: "initdb".into(), ..Bootstrap::default() },

@@ -4,6 +4,7 @@
 use crate::ha::model::effects::PgError;
 use crate::postgres::config::postgresql_conf::{RecoverySettings, is_generated, written_value};
 use crate::postgres::server::{LocalPostgres, lock};
+use crate::postgres::sql::replication_protocol::ReplicationConnection;
 use crate::postgres::sql::session::{ConnectTarget, Session};
 use hathi_dcs::Deadline;
 use std::collections::BTreeMap;
@@ -39,6 +40,9 @@ impl LocalPostgres {
         if self.rewrite_configuration().await? {
             self.reload().await?;
         }
+        if !self.is_primary() && self.has_standby_names(names, by).await {
+            return Ok(());
+        }
         let target = ConnectTarget::local(&self.reachable_settings(), 2_000);
         let session = Session::open(&target, by).await.map_err(|why| failed(why.to_string()))?;
         // `None` if the user sets the value: what the user's own files contain is not known here.
@@ -65,6 +69,22 @@ impl LocalPostgres {
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+    }
+
+    /// Waits until a standby has the value, without an ordinary login, which may wait for the lock of a dead primary. False:
+    /// it is not known to be a standby with that value. (PG-652)
+    async fn has_standby_names(&self, names: Option<&str>, by: Deadline) -> bool {
+        let target = ConnectTarget::local_replication(&self.reachable_settings());
+        let wait = async {
+            let mut link = ReplicationConnection::open(&target, by).await.ok()?;
+            link.is_in_recovery(by).await.ok().filter(|is| *is)?;
+            while names.is_some() && Some(&*link.show(PARAMETER, by).await.ok()?) != names {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+            tokio::time::sleep(SENDER_RELOAD_DELAY.min(by.left())).await;
+            Some(())
+        };
+        tokio::time::timeout(by.left() / 2, wait).await.is_ok_and(|done| done.is_some())
     }
 
     /// Replaces the configured value in the parameters that are about to be written.

@@ -4,6 +4,7 @@
 //! `pg_controldata` if the layout is unknown here. Each major version may have a new layout.
 
 use crate::ha::model::observation::ControlState;
+use crc32c::crc32c;
 use hathi_dcs::{Lsn, SystemId, Timeline};
 
 /// The fields of the control file that the agent uses.
@@ -172,19 +173,6 @@ pub fn parse_tool_output(text: &str) -> Result<ControlFile, ControlFileError> {
             ("max_locks_per_transaction", number("max_locks_per_xact setting")),
         ],
     })
-}
-
-/// CRC-32C (Castagnoli), as PostgreSQL computes it; 300 bytes, so bit by bit is enough.
-fn crc32c(bytes: &[u8]) -> u32 {
-    let mut crc = u32::MAX;
-    for byte in bytes {
-        crc ^= u32::from(*byte);
-        for _ in 0..8 {
-            let carry = crc & 1;
-            crc = (crc >> 1) ^ (0x82F6_3B78 * carry);
-        }
-    }
-    !crc
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ pub mod disk_space;
 pub mod preflight;
 pub mod preserved_files;
 pub mod start_requirements;
+mod storage;
 pub mod unfinished_rewind;
 pub mod wal_dir;
 
@@ -50,6 +51,8 @@ impl LocalPostgres {
                 listens: None,
                 passfile: None,
                 unfinished_rewind: None,
+                has_tablespaces: false,
+                kept_data: None,
                 read_at: None,
             })
         };
@@ -212,6 +215,8 @@ fn read_disk(data_dir: &Path, passfile: &Path) -> (DataDirState, Option<ControlF
         data_dir: state,
         control,
         major: major_version(data_dir),
+        has_tablespaces: storage::has_tablespaces(data_dir),
+        kept_data: storage::kept_data(data_dir),
         has_standby_signal: stands_by || has("recovery.signal"),
         stands_by,
         has_backup_label,

@@ -5,7 +5,7 @@
 //! end of the source's WAL. Then the standby would wait until the source happens to write.
 
 use crate::ha::model::upstream::Upstream;
-use crate::postgres::process::{children, is_one_of, title};
+use crate::postgres::process::wal_receiver;
 use crate::postgres::server::{LocalPostgres, on_disk};
 use crate::postgres::sql::conninfo::ServerAddress;
 use crate::postgres::sql::session::{ConnectTarget, Session, SqlError};
@@ -49,11 +49,7 @@ impl LocalPostgres {
                 }
                 let Some(postmaster) = postgres.postmaster() else { continue };
                 let pid = postmaster.id.pid;
-                let streams = on_disk(move || {
-                    let receiver = ["walreceiver", "wal receiver"];
-                    children(pid).iter().any(|child| is_one_of(&title(child.pid), &receiver))
-                });
-                if streams.await == Some(true) {
+                if on_disk(move || wal_receiver(pid)).await.flatten().is_some() {
                     postgres.request_wal_record(&source, Deadline::in_ms(3000)).await;
                 }
             }

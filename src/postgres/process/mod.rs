@@ -10,6 +10,7 @@ pub mod promote;
 pub mod replay_conflicts;
 pub mod single_user;
 pub mod spawn;
+mod stale_locks;
 pub mod start;
 pub mod start_attempts;
 pub mod start_progress;
@@ -255,6 +256,11 @@ pub fn children(pid: i32) -> Vec<ProcessId> {
 /// The process that replays WAL for this postmaster, if there is one.
 pub fn startup_process(postmaster: ProcessId) -> Option<ProcessId> {
     children(postmaster.pid).into_iter().find(|child| is_one_of(&title(child.pid), &["startup"]))
+}
+
+/// The process that receives WAL for the postmaster with this pid, if there is one.
+pub fn wal_receiver(postmaster: i32) -> Option<ProcessId> {
+    children(postmaster).into_iter().find(|child| is_one_of(&title(child.pid), &["walreceiver"]))
 }
 
 /// All living descendants of a process.

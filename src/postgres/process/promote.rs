@@ -54,7 +54,7 @@ impl LocalPostgres {
         self.apply_due_settings();
         tokio::select! {
             promoted = self.wait_for_production(&postmaster, by) => promoted,
-            never = self.end_replay_conflicts() => match never {},
+            never = self.end_replay_conflicts("the promotion") => match never {},
             never = wake_sleepers(postmaster.id) => match never {},
         }
     }

@@ -1,4 +1,4 @@
-//! Ends the sessions that delay the replay of a standby which is being promoted. (PG-546)
+//! Ends the sessions that delay the replay of a standby which is being promoted, or follows a new leader. (PG-546, PG-654)
 //!
 //! PostgreSQL replays all WAL that it has before it accepts writes. If a query still sees what a record
 //! removes, the replay waits for `max_standby_streaming_delay`: for ever, with -1. Until then the cluster has
@@ -36,9 +36,8 @@ FROM startup s, client c WHERE CASE WHEN s.by_lock THEN EXISTS (
  ELSE c.snapshot = (SELECT max(snapshot) FROM client) END";
 
 impl LocalPostgres {
-    /// Names the sessions that delay the promotion, and ends them after two seconds. Continues until it is
-    /// dropped.
-    pub(in crate::postgres) async fn end_replay_conflicts(&self) -> Infallible {
+    /// Names the sessions that delay `what`, and ends them after two seconds. Continues until it is dropped.
+    pub(in crate::postgres) async fn end_replay_conflicts(&self, what: &str) -> Infallible {
         let (mut session, mut named) = (None, BTreeSet::new());
         // One limit counts for all sessions: a later one has had its two seconds while the promotion waited
         // for others. A conflict that is gone at the next check does not count.
@@ -69,7 +68,7 @@ impl LocalPostgres {
                 if named.insert(pid.to_owned()) {
                     tracing::warn!(
                         target: "hathi::postgres",
-                        "PG-546: the promotion waits for the client {} (pid {pid}), which holds back the replay: \
+                        "PG-546: {what} waits for the client {} (pid {pid}), which holds back the replay: \
                          ended", client_text(row)
                     );
                 }

@@ -13,10 +13,10 @@ use crate::postgres::data_dir::atomic_files::ensure_writable;
 use crate::postgres::data_dir::control_file::ControlFile;
 use crate::postgres::data_dir::major_version;
 use crate::postgres::data_dir::start_requirements::only_the_file;
-use crate::postgres::process::spawn;
 use crate::postgres::process::start_attempts::FailedStart;
 use crate::postgres::process::subprocess::SubprocessOptions;
 use crate::postgres::process::{self, PidFile, Postmaster};
+use crate::postgres::process::{spawn, stale_locks};
 use crate::postgres::server::{LocalPostgres, lock, on_disk};
 use crate::postgres::sql::conninfo::ServerAddress;
 use crate::postgres::sql::session::SqlError;
@@ -28,6 +28,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 const OPERATION: &str = "start";
+const ENDED_DURING_START: &str = "PostgreSQL ended during its start";
 /// Time in milliseconds within which a start ends if PostgreSQL refuses its configuration.
 const REFUSAL_LIMIT_MS: u64 = 10_000;
 
@@ -57,7 +58,13 @@ impl LocalPostgres {
         } else {
             self.callbacks.expect_start();
         }
-        let started = self.start_with(recovery, State::Starting, by).await;
+        let mut started = self.start_with(recovery, State::Starting, by).await;
+        if let Err(PgError::Failed { why, .. }) = &mut started
+            && why == ENDED_DURING_START
+            && let Some(reason) = self.reason_of_failed_start().await
+        {
+            *why = format!("{why}: {reason}");
+        }
         if let Err(why @ PgError::Failed { .. }) = &started {
             self.record_failure(ProblemKind::Start, format!("PostgreSQL does not run: {why}"));
         }
@@ -148,7 +155,11 @@ impl LocalPostgres {
     ///
     /// The agent does not have the output of that start, so PostgreSQL starts once more without an address to
     /// listen on: then it ends before it changes the data.
-    pub(super) async fn find_refusal(&self, tried: Arc<Settings>, by: Deadline) -> Option<String> {
+    pub(in crate::postgres) async fn find_refusal(
+        &self,
+        tried: Arc<Settings>,
+        by: Deadline,
+    ) -> Option<String> {
         let tried = self.fitted(tried).await;
         let mut command = std::process::Command::new(tried.binary("postgres"));
         command.args(spawn::arguments(&tried, &tried.effective_parameters()));
@@ -196,12 +207,16 @@ impl LocalPostgres {
         let given = settings.clone();
         let settings = self.fitted(settings).await;
         let mut parameters = settings.effective_parameters();
+        let control = match recovery {
+            RecoverySettings::Primary => None,
+            _ => self.control_file(by).await,
+        };
         let raised = match &recovery {
             // A restored backup demands them as well. (PG-106)
             RecoverySettings::Standby(_)
             | RecoverySettings::Given(_)
-            | RecoverySettings::Existing => match self.control_file(by).await {
-                Some(control) => raise_to_control(&control, &mut parameters),
+            | RecoverySettings::Existing => match &control {
+                Some(control) => raise_to_control(control, &mut parameters),
                 None => {
                     tracing::warn!(
                         target: "hathi::postgres",
@@ -217,6 +232,9 @@ impl LocalPostgres {
             facts.pending.clear(); // PG-246
             facts.pending_of.clear();
             facts.row = None;
+            let own = control.map(|it| it.checkpoint_timeline.max(it.min_recovery_timeline));
+            facts.target_timeline =
+                facts.next_target_timeline.filter(|it| own.is_some_and(|own| own <= *it));
         });
         let prepare = settings.clone();
         let signals = recovery.clone();
@@ -256,7 +274,7 @@ impl LocalPostgres {
     /// Records that the postmaster ended before it was ready, and returns the error with its last output.
     pub(in crate::postgres) fn ended_during_start(&self) -> PgError {
         self.enter(State::StartFailed);
-        Self::failed(OPERATION, self.last_output("PostgreSQL ended during its start"))
+        Self::failed(OPERATION, self.last_output(ENDED_DURING_START))
     }
 
     fn program(&self) -> String {
@@ -265,12 +283,13 @@ impl LocalPostgres {
 
     /// Kills server processes that have outlived their postmaster. They may still answer clients, which
     /// then believe in commits that no other node will have, and they prevent the next start. The server
-    /// does not count as down while one of them lives.
+    /// does not count as down while one of them lives. Also removes lock files without content. (PG-653)
     pub(in crate::postgres) async fn end_orphans(&self, settings: &Settings, by: Deadline) {
         let limit = by.earlier(Deadline::in_ms(2000));
         loop {
-            let data_dir = settings.data_dir.clone();
+            let (data_dir, socket_locks) = (settings.data_dir.clone(), settings.socket_locks());
             let left = on_disk(move || {
+                stale_locks::remove(&data_dir, socket_locks);
                 let found = process::orphans(&data_dir);
                 for orphan in &found {
                     process::kill(*orphan, Signal::KILL);
@@ -325,6 +344,14 @@ impl LocalPostgres {
                         self.became_running();
                         return Ok(StartOutcome::Ready);
                     }
+                    // The login may wait for a lock that the standby has replayed. (PG-652)
+                    Err(SqlError::TimedOut { .. })
+                        if status.as_deref() == Some("ready")
+                            && self.ask_server(by.earlier(Deadline::in_ms(3000))).await.is_ok() =>
+                    {
+                        self.became_running();
+                        return Ok(StartOutcome::Ready);
+                    }
                     Err(
                         SqlError::Rejecting(_)
                         | SqlError::NoResponse(_)
@@ -375,7 +402,7 @@ impl LocalPostgres {
     /// Appends the end of the server's output to `why`, if the output is kept in a file.
     pub(in crate::postgres) fn last_output(&self, why: &str) -> String {
         let settings = self.settings();
-        let output = settings.server_output.as_ref().and_then(|path| tail(path));
+        let output = settings.server_output.as_ref().and_then(|path| tail(path, 6));
         match output {
             Some(text) => format!("{why}: {text}"),
             None => why.to_owned(),
@@ -383,15 +410,16 @@ impl LocalPostgres {
     }
 }
 
-fn tail(path: &std::path::Path) -> Option<String> {
+/// Returns the last `count` lines of a file. Blocks on the disk.
+pub(in crate::postgres) fn tail(path: &std::path::Path, count: usize) -> Option<String> {
     use std::io::{Read, Seek, SeekFrom};
     let mut file = std::fs::File::open(path).ok()?;
     let size = file.metadata().ok()?.len();
-    file.seek(SeekFrom::Start(size.saturating_sub(2048))).ok()?;
+    file.seek(SeekFrom::Start(size.saturating_sub(350 * count as u64))).ok()?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes).ok()?;
     let text = String::from_utf8_lossy(&bytes);
-    let lines: Vec<_> = text.lines().rev().take(6).collect();
+    let lines: Vec<_> = text.lines().rev().take(count).collect();
     Some(lines.into_iter().rev().collect::<Vec<_>>().join("\n")).filter(|text| !text.is_empty())
 }
 

@@ -10,11 +10,14 @@ use crate::postgres::config::postgresql_conf::{
     RecoverySettings, recovery_parameters, written_recovery,
 };
 use crate::postgres::data_dir::MAX_AGE_IN_CYCLE;
+use crate::postgres::process::{self, ProcessId};
 use crate::postgres::server::{LocalPostgres, on_disk};
 use crate::postgres::sql::conninfo::{Conninfo, ServerAddress, passfile};
 use crate::postgres::sql::monitoring::MonitoringRow;
 use hathi_dcs::Deadline;
+use rustix::process::Signal;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 impl LocalPostgres {
     /// Compares the recovery settings of the server with the required ones. They come from this cycle's
@@ -103,17 +106,65 @@ impl LocalPostgres {
         if let Some(Err(why)) = written {
             return Err(Self::failed("follow", why));
         }
+        let former = self.facts().row.and_then(|row| address_in(&row.primary_conninfo));
+        let next = upstream.and_then(|at| ServerAddress::from_url(&at.conn_url));
+        // A cascading standby changes its upstream at each restart of that, and no commit waits for it.
+        let leaves = !settings.is_cascading
+            && former.zip(next).is_some_and(|(a, b)| (a.host, a.port) != (b.host, b.port));
+        let receiver = if leaves { self.wal_receiver().await } else { None };
         self.write_configuration(&recovery, None).await?;
         self.set_recovery(Some(recovery));
         self.with_facts(|facts| facts.row_at = None);
         if self.role_changed() {
             self.signal_reload().await?;
             self.fire(CallbackAction::RoleChange); // PG-067
-            Ok(())
         } else {
-            self.reload().await
+            self.reload().await?;
+        }
+        if leaves {
+            tokio::spawn(self.clone().finish_upstream_change(receiver));
+        }
+        Ok(())
+    }
+
+    /// Clears the way to a new upstream. The startup process reads `primary_conninfo` only when the replay is at rest. Until
+    /// then the receiver `former` goes on confirming commits to the former leader, and none are confirmed to the new one.
+    /// (PG-654)
+    async fn finish_upstream_change(self, former: Option<ProcessId>) {
+        if let Some(former) = former {
+            // A replay that is at rest replaces the receiver itself, and without a pause.
+            tokio::time::sleep(2 * RECEIVER_POLL).await;
+            process::kill(former, Signal::TERM);
+        }
+        let (wanted, postmaster) = (self.recovery(), self.postmaster().map(|it| it.id));
+        let changed = async {
+            let is_wanted =
+                || self.recovery() == wanted && self.postmaster().map(|it| it.id) == postmaster;
+            while is_wanted() && self.wal_receiver().await.is_none_or(|now| Some(now) == former) {
+                tokio::time::sleep(RECEIVER_POLL).await;
+            }
+        };
+        tokio::select! {
+            _ = tokio::time::timeout(UPSTREAM_CHANGE_LIMIT, changed) => {}
+            never = self.end_replay_conflicts("the change of the upstream") => match never {},
         }
     }
+
+    async fn wal_receiver(&self) -> Option<ProcessId> {
+        let postmaster = self.postmaster()?.id.pid;
+        on_disk(move || process::wal_receiver(postmaster)).await?
+    }
+}
+
+/// Time between two looks for the receiver of a new upstream, and the longest time for which sessions make way for it.
+const RECEIVER_POLL: Duration = Duration::from_millis(200);
+const UPSTREAM_CHANGE_LIMIT: Duration = Duration::from_secs(300);
+
+/// Returns the server that a `primary_conninfo` names.
+pub(in crate::postgres) fn address_in(conninfo: &str) -> Option<ServerAddress> {
+    let mut info = Conninfo::parse(conninfo)?.0;
+    let (host, port) = (info.remove("host")?, info.remove("port")?);
+    Some(ServerAddress { host, port, dbname: info.remove("dbname").unwrap_or_default() })
 }
 
 /// True if the passfile contains exactly the lines of one of the login's passwords, or none are required. (PG-219)

@@ -104,6 +104,8 @@ impl LocalPostgres {
             (14.., _) => "-c statement_timeout=0 -c idle_session_timeout=0",
             _ => "-c statement_timeout=0",
         };
+        // `target_session_attrs` would refuse a primary whose clients are read-only by default. (HA-386)
+        let options = format!("{options} -c default_transaction_read_only=off");
         let mut fetched = Vec::new();
         loop {
             let mut command = Command::new(settings.binary("pg_rewind"));
@@ -131,7 +133,7 @@ impl LocalPostgres {
                 .arg(info.to_text(major))
                 .env("LANG", "C")
                 .env("LC_ALL", "C")
-                .env("PGOPTIONS", options)
+                .env("PGOPTIONS", &options)
                 .envs(settings.kerberos_service())
                 .envs(dead_postmaster(settings));
             if settings.rewind_login().password.is_some() {

@@ -11,7 +11,7 @@ use crate::postgres::sql::conninfo::ServerAddress;
 use crate::postgres::sql::replication_protocol::ReplicationConnection;
 use crate::postgres::sql::session::{ConnectTarget, Session, SqlError};
 use chrono::{DateTime, Local};
-use hathi_dcs::{Deadline, Lsn, Timeline};
+use hathi_dcs::{Deadline, Lsn, SystemId, Timeline};
 
 const OPERATION: &str = "asking for the history";
 
@@ -60,9 +60,9 @@ impl LocalPostgres {
 
     pub(in crate::postgres) async fn end_of_local_log(&self, by: Deadline) -> Option<LocalEnd> {
         if self.postmaster().is_some()
-            && let Ok(row) = self.monitor(by).await
+            && let Ok(answer) = self.ask_server(by).await
         {
-            return match row.server {
+            return match answer.into_status() {
                 ServerStatus::Standby(standby) => {
                     let timeline = match self.replayed_timeline(by).await {
                         Some(timeline) => timeline,
@@ -115,8 +115,7 @@ impl LocalPostgres {
         link.identify(by).await.ok().map(|identity| identity.timeline)
     }
 
-    /// Queries a possible rewind source. The rewind user finds out whether it is a primary, the replication
-    /// user everything else. (PG-145)
+    /// Queries a server that this one may follow, or be rewound to. (PG-145)
     pub(in crate::postgres) async fn ask_source(
         &self,
         source: &Upstream,
@@ -126,6 +125,7 @@ impl LocalPostgres {
             Self::failed(OPERATION, format!("{} has no usable address", source.name))
         })?;
         let settings = self.settings();
+        let own = self.last_disk().and_then(|disk| disk.control?.system_id);
         let mut last = SqlError::Other("no host".into());
         let mut in_recovery = None;
         let logins = ConnectTarget::remote(&address, settings.rewind_login(), 2000);
@@ -136,7 +136,7 @@ impl LocalPostgres {
             let share = by.left() / count.saturating_sub(at).max(1);
             let share = u64::try_from(share.as_millis()).unwrap_or(u64::MAX);
             let by = by.earlier(Deadline::in_ms(share));
-            match ask(target, link, source.remote, by).await {
+            match ask(target, link, own.as_ref(), by).await {
                 Ok(answer) if answer.in_recovery => in_recovery = in_recovery.or(Some(answer)),
                 Ok(answer) => {
                     self.checkpoint_there(&settings, source, target, &answer, by).await;
@@ -169,31 +169,56 @@ impl LocalPostgres {
     }
 }
 
-/// Queries one host. A remote primary may permit streaming only, and then does not report whether it is a
-/// primary.
+/// Queries one host. All that following needs comes over a replication connection, as the WAL does. The ordinary login of
+/// the user for pg_rewind may be forbidden, or find no free connection. (HA-375)
 async fn ask(
     target: &ConnectTarget,
     link: &ConnectTarget,
-    remote: bool,
+    own: Option<&SystemId>,
     by: Deadline,
 ) -> Result<SourceHistory, SqlError> {
-    let (in_recovery, checkpoint_timeline, oldest) = match query_host(target, by).await {
-        Ok(answer) => answer,
-        Err(why) if remote && why.code().is_some() => (true, None, None),
-        Err(why) => return Err(why),
-    };
+    let for_rewind = async { Ok(query_host(target, by).await) };
+    let (history, for_rewind) = tokio::try_join!(ask_sender(link, own, by), for_rewind)?;
+    Ok(match for_rewind {
+        Ok((checkpoint_timeline, oldest)) => {
+            SourceHistory { checkpoint_timeline, oldest, ..history }
+        }
+        Err(why) => SourceHistory { rewind_login_error: Some(why.to_string()), ..history },
+    })
+}
+
+async fn ask_sender(
+    link: &ConnectTarget,
+    own: Option<&SystemId>,
+    by: Deadline,
+) -> Result<SourceHistory, SqlError> {
     let mut link = ReplicationConnection::open(link, by).await?;
-    let timeline = link.identify(by).await?.timeline;
+    // In this order: a server that is promoted in between must not pass for a primary on its old timeline.
+    let in_recovery = link.is_in_recovery(by).await?;
+    let identity = link.identify(by).await?;
+    if let (Some(own), Some(theirs)) = (own, &identity.system_id)
+        && own != theirs
+    {
+        return Err(SqlError::Other(format!("its system identifier is {theirs}, not {own}")));
+    }
     let mut ends = Vec::new();
-    if timeline.0 >= 2 {
-        match link.history(timeline, by).await {
+    if identity.timeline.0 >= 2 {
+        match link.history(identity.timeline, by).await {
             Ok(text) => ends = parse(&text),
             // A standby need not have the file.
             Err(_) if in_recovery => {}
             Err(why) => return Err(why),
         }
     }
-    Ok(SourceHistory { in_recovery, timeline, ends, checkpoint_timeline, oldest })
+    Ok(SourceHistory {
+        in_recovery,
+        timeline: identity.timeline,
+        ends,
+        checkpoint_timeline: None,
+        oldest: None,
+        position: Some(identity.position),
+        rewind_login_error: None,
+    })
 }
 
 /// Returns the oldest segment, whatever its timeline, and the size of a segment. Users for pg_rewind have
@@ -211,19 +236,17 @@ pub(super) fn begin_of_segment(name: &str, segment_size: u64) -> Option<Lsn> {
     Some(Lsn((log << 32).checked_add(segment.checked_mul(segment_size)?)?))
 }
 
+/// Returns the timeline of the last checkpoint, and the beginning of the oldest WAL.
 async fn query_host(
     target: &ConnectTarget,
     by: Deadline,
-) -> Result<(bool, Option<Timeline>, Option<Lsn>), SqlError> {
+) -> Result<(Option<Timeline>, Option<Lsn>), SqlError> {
     let session = Session::open(target, by).await?;
-    let sql = "SELECT pg_is_in_recovery(), (SELECT timeline_id FROM pg_control_checkpoint())";
-    let row = session.row(sql, by).await?;
-    let text = |at: usize| row.try_get(at).ok().flatten();
-    let timeline = text(1).and_then(|text| text.parse().ok()).map(Timeline);
-    let in_recovery = text(0) != Some("f");
+    let row = session.row("SELECT timeline_id FROM pg_control_checkpoint()", by).await?;
+    let timeline = row.try_get(0).ok().flatten().and_then(|text| text.parse().ok()).map(Timeline);
     // A user without the right to list the directory gets no answer, and the check continues without it.
     // (HA-316)
-    Ok((in_recovery, timeline, oldest_log(&session, by).await))
+    Ok((timeline, oldest_log(&session, by).await))
 }
 
 /// Returns the beginning of the oldest WAL on this server; `None` if the server did not report it.

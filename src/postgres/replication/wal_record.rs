@@ -9,15 +9,15 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// The size of a page of WAL, unless PostgreSQL was built with another one.
-const PAGE_BYTES: u64 = 8192;
+pub(super) const PAGE_BYTES: u64 = 8192;
 /// The size of a record's header.
-const HEADER_BYTES: usize = 24;
+pub(super) const HEADER_BYTES: usize = 24;
 /// More than the size of a checkpoint's record, which is 122 bytes in PostgreSQL 19.
 const MAX_CHECKPOINT_BYTES: u32 = 256;
 /// The resource manager of checkpoints and switches.
-const XLOG: u8 = 0;
+pub(super) const XLOG: u8 = 0;
 const CHECKPOINT_SHUTDOWN: u8 = 0x00;
-const SWITCH: u8 = 0x40;
+pub(super) const SWITCH: u8 = 0x40;
 
 /// The header of a record, as far as it is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,14 +67,14 @@ fn read_header(segment: &Path, at: Lsn, segment_bytes: u64) -> Option<RecordHead
     is_plausible.then_some(RecordHeader { length, prev, resource_manager, kind })
 }
 
-fn segment_name(timeline: Timeline, at: Lsn, segment_bytes: u64) -> String {
+pub(super) fn segment_name(timeline: Timeline, at: Lsn, segment_bytes: u64) -> String {
     let (number, in_a_log) = (at.0 / segment_bytes, (1_u64 << 32) / segment_bytes);
     format!("{:08X}{:08X}{:08X}", timeline.0, number / in_a_log, number % in_a_log)
 }
 
 /// Returns the size of the segments, from 1 MiB to 1 GiB. It determines the name of the segment with this position, and
 /// stands in its first page.
-fn segment_bytes(wal: &Path, timeline: Timeline, at: Lsn) -> Option<u64> {
+pub(super) fn segment_bytes(wal: &Path, timeline: Timeline, at: Lsn) -> Option<u64> {
     (20..=30).map(|bits| 1_u64 << bits).find(|size| {
         let mut header = [0_u8; 40];
         let file = File::open(wal.join(segment_name(timeline, at, *size)));

@@ -34,7 +34,8 @@ pub(in crate::postgres) use {expires, lost};
 /// Reads everything about the running server in one row: one round trip, bounded work, and no privileges
 /// beyond the superuser's. Works on 13 … 19. The statement is prepared once in a session, because planning
 /// costs PostgreSQL three times as much as execution. It does not use the view `pg_stat_replication`, which
-/// reads every backend. The settings, hundreds of them, are read only after a reload.
+/// reads every backend. The settings, hundreds of them, are read only after a reload. It reads no table and no
+/// view, so it waits for no lock. (PG-652)
 pub const PREPARE: &str = concat!(
     "\
 PREPARE hathi_observe (text) AS SELECT pg_is_in_recovery() AS in_recovery,
@@ -48,6 +49,7 @@ PREPARE hathi_observe (text) AS SELECT pg_is_in_recovery() AS in_recovery,
  CASE WHEN r.latest_end_lsn IS NULL THEN NULL ELSE r.received_tli END AS received_tli,
  c.timeline_id AS control_timeline,
  current_setting('restore_command', true) AS restore_command,
+ current_setting('recovery_target_timeline') AS target_timeline,
  current_setting('primary_conninfo', true) AS primary_conninfo,
  current_setting('primary_slot_name', true) AS primary_slot_name,
  current_setting('server_version_num') AS version,
@@ -57,7 +59,8 @@ PREPARE hathi_observe (text) AS SELECT pg_is_in_recovery() AS in_recovery,
  current_setting('synchronized_standby_slots', true) AS synchronized_slots,
  current_setting('sync_replication_slots', true) AS syncs_slots,
  (SELECT json_agg(json_build_object('name', s.slot_name, 'active', s.active, 'pid', s.active_pid, 'restart_lsn', s.restart_lsn::text,
-    'type', s.slot_type, 'plugin', s.plugin, 'database', d.datname, 'confirmed', s.confirmed_flush_lsn::text,
+    'type', s.slot_type, 'plugin', s.plugin, 'database', (pg_identify_object_as_address('pg_database'::regclass, s.datoid, 0)).object_names[1],
+    'confirmed', s.confirmed_flush_lsn::text,
     'holds_rows', s.xmin IS NOT NULL, 'holds_catalog', s.slot_type = 'physical' AND s.catalog_xmin IS NOT NULL,
     'failover', j ->> 'failover' = 'true', 'synced', j ->> 'synced' = 'true',
     'lost', ",
@@ -65,7 +68,7 @@ PREPARE hathi_observe (text) AS SELECT pg_is_in_recovery() AS in_recovery,
     ", 'expires', ",
     expires!(),
     "))
-    FROM pg_get_replication_slots() s CROSS JOIN LATERAL to_jsonb(s) j LEFT JOIN pg_database d ON d.oid = s.datoid
+    FROM pg_get_replication_slots() s CROSS JOIN LATERAL to_jsonb(s) j
     WHERE NOT s.temporary) AS slots,
  (SELECT json_agg(json_build_object('pid', w.pid, 'usename', pg_get_userbyid(a.usesysid), 'application_name', a.application_name,
     'client_addr', a.client_addr, 'state', w.state, 'sync_state', w.sync_state, 'sync_priority', w.sync_priority,
@@ -73,7 +76,7 @@ PREPARE hathi_observe (text) AS SELECT pg_is_in_recovery() AS in_recovery,
     FROM pg_stat_get_wal_senders() w CROSS JOIN LATERAL pg_stat_get_activity(w.pid) a) AS replication,
  pg_conf_load_time()::text AS loaded,
  CASE WHEN pg_conf_load_time()::text = $1 THEN NULL ELSE
-  (SELECT json_object_agg(name, current_setting(name)) FROM pg_settings WHERE pending_restart) END AS pending
+  (SELECT json_object_agg(name, current_setting(name)) FROM pg_show_all_settings() WHERE pending_restart) END AS pending
 FROM pg_control_checkpoint() c LEFT JOIN pg_stat_get_wal_receiver() r ON true"
 );
 
@@ -84,6 +87,8 @@ pub struct MonitoringRow {
     pub details: ServerDetails,
     /// The timeline that the WAL receiver of a standby streams, if there is a receiver. (PG-305)
     pub received_timeline: Option<Timeline>,
+    /// `recovery_target_timeline`, if it is a number.
+    pub target_timeline: Option<Timeline>,
     pub slots: Vec<Slot>,
     pub replication: ReplicationStatus,
     /// Parameters that wait for a restart, with their active values.
@@ -123,6 +128,7 @@ pub fn parse(row: &SimpleQueryRow, known: Option<&MonitoringRow>) -> Option<Moni
                 timeline: received_timeline.or(control).unwrap_or_default(),
                 received: lsn("received").max(lsn("written")).filter(|lsn| *lsn > Lsn(0)),
                 replayed: lsn("replayed").filter(|lsn| *lsn > Lsn(0)),
+                on_disk: None,
                 streaming,
                 from_archive: !streaming && !restore_command.is_empty(),
                 replay_paused: text("paused") == Some("t"),
@@ -172,6 +178,7 @@ pub fn parse(row: &SimpleQueryRow, known: Option<&MonitoringRow>) -> Option<Moni
         server,
         details,
         received_timeline,
+        target_timeline: text("target_timeline").and_then(|text| text.parse().ok()).map(Timeline),
         slots,
         replication: synchronous,
         pending,

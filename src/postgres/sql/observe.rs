@@ -1,11 +1,14 @@
 //! Observation of the local server. (PG-004 … PG-016, PG-300 … PG-312, PG-450)
 
-use crate::ha::model::observation::{DataDirContent, Observation, ReplicationStatus, ServerStatus};
+use crate::ha::model::observation::{
+    DataDirContent, Observation, ReplicationStatus, ServerStatus, StorageStatus,
+};
 use crate::postgres::config::Settings;
 use crate::postgres::config::known_passwords::KnownPasswords;
 use crate::postgres::config::postgresql_conf::RecoverySettings;
 use crate::postgres::process;
 use crate::postgres::replication::delta::unused_copy;
+use crate::postgres::replication::standby_status::ServerAnswer;
 use crate::postgres::server::{DataDirState, LocalPostgres, lock, on_disk};
 use crate::postgres::sql::monitoring;
 use crate::postgres::sql::monitoring::MonitoringRow;
@@ -16,6 +19,7 @@ use hathi_dcs::{Deadline, Role, State};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
+use tokio_postgres::error::SqlState;
 
 /// Time for which a server that is down needs no second search for processes that outlived it.
 const ORPHANS_KNOWN: Duration = Duration::from_secs(1);
@@ -40,8 +44,14 @@ impl LocalPostgres {
             Some(postmaster) if postmaster.is_frozen() => {
                 ServerStatus::Unresponsive("the postmaster is stopped by a signal".into())
             }
-            Some(_) => match self.monitor_timeline(by).await {
-                Ok(row) => {
+            Some(_) => match self.ask_server(by).await {
+                Ok(ServerAnswer::Standby(standby)) => {
+                    if !self.is_busy() && self.state() == State::Starting {
+                        self.became_running();
+                    }
+                    ServerStatus::Standby(standby)
+                }
+                Ok(ServerAnswer::Row(row)) => {
                     self.answered(&row);
                     self.explain_pending(&settings, &row, by).await;
                     self.resume_if_stuck(&disk, &row, by).await;
@@ -116,7 +126,8 @@ impl LocalPostgres {
             }
             Some(_) | None => 0,
         };
-        Observation { start_stalls_ms, ..self.describe(&settings, &disk, server, alive) }
+        let storage = self.storage_status(&settings, &disk, &server, by).await;
+        Observation { start_stalls_ms, storage, ..self.describe(&settings, &disk, server, alive) }
     }
 
     /// Updates the state after the server has ended although the agent did not stop it.
@@ -185,10 +196,12 @@ impl LocalPostgres {
             replication,
             fast_stop_ms: self.longest_fast_stop(),
             disk_stalls_ms: self.disk_watch.stalls_ms(),
-            copy_progress: lock(&self.copy_progress)
-                .filter(|_| tracked.state == State::CreatingReplica),
+            copy_progress: lock(&self.copy_progress).filter(|_| {
+                tracked.state == State::CreatingReplica || self.is_fetching.load(Ordering::Acquire)
+            }),
             unfinished_rewind: disk.unfinished_rewind.clone().filter(|_| !is_primary),
             start_stalls_ms: 0,
+            storage: StorageStatus::default(),
             copy_failure: lock(&self.copy_failure).clone(),
             pending_step: disk.pending_step,
             is_unused_copy: disk.is_unused_copy,
@@ -225,6 +238,10 @@ impl LocalPostgres {
                         .ok_or_else(|| SqlError::Other("the row could not be read".into()));
                 }
                 Err(why) => {
+                    // A new login may have to wait for a lock, so a session that works is kept. (PG-652)
+                    if why.code() == Some(SqlState::QUERY_CANCELED.code()) {
+                        return Err(why);
+                    }
                     // Drop the connection, because its state is unknown.
                     *held = None;
                     let again = is_old && attempts < 2 && !matches!(why, SqlError::TimedOut { .. });
@@ -273,6 +290,7 @@ impl LocalPostgres {
             facts.row = Some(row.clone());
             facts.row_at = Some(Instant::now());
             facts.is_primary = Some(is_primary);
+            facts.target_timeline = row.target_timeline;
         });
         if self.is_busy() {
             return;
@@ -412,6 +430,8 @@ mod tests {
                 listens: None,
                 passfile: None,
                 unfinished_rewind: None,
+                has_tablespaces: false,
+                kept_data: None,
                 read_at: None,
             };
             let postgres =

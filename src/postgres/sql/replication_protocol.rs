@@ -44,7 +44,12 @@ pub struct ReplicationConnection(WireConnection);
 
 impl ReplicationConnection {
     pub async fn open(target: &ConnectTarget, by: Deadline) -> Result<Self, SqlError> {
-        let parameters = [("replication", "true"), ("application_name", "hathi")];
+        let parameters = [
+            ("replication", "true"),
+            ("application_name", "hathi"),
+            ("default_transaction_read_only", "off"),
+            ("default_transaction_isolation", "read committed"),
+        ];
         within(by, WireConnection::open(target, &parameters, MAX_RESPONSE_BYTES)).await.map(Self)
     }
 
@@ -60,6 +65,44 @@ impl ReplicationConnection {
             }
             _ => Err(SqlError::Other("IDENTIFY_SYSTEM was not understood".into())),
         }
+    }
+
+    /// Returns the value of a parameter, whose name must be a plain word.
+    pub async fn show(&mut self, name: &'static str, by: Deadline) -> Result<String, SqlError> {
+        let rows = within(by, self.query(&format!("SHOW {name}"))).await?;
+        let value = rows.into_iter().next().and_then(|row| row.into_iter().next()?);
+        value.ok_or_else(|| SqlError::Other("SHOW was not understood".into()))
+    }
+
+    /// True for a standby. `in_hot_standby` would need PostgreSQL 14.
+    pub async fn is_in_recovery(&mut self, by: Deadline) -> Result<bool, SqlError> {
+        Ok(self.show("transaction_read_only", by).await? != "off")
+    }
+
+    /// Asks for WAL as a standby at this position does, and ends the connection without any feedback, so that the slot stays
+    /// where it is.
+    ///
+    /// # Errors
+    /// What the server would answer to that standby.
+    pub async fn try_streaming(
+        mut self,
+        slot: &str,
+        from: Lsn,
+        timeline: Timeline,
+        by: Deadline,
+    ) -> Result<(), SqlError> {
+        let slot =
+            if slot.is_empty() { String::new() } else { format!("SLOT {} ", identifier(slot)) };
+        let command = format!("START_REPLICATION {slot}PHYSICAL {from} TIMELINE {timeline}");
+        let work = async {
+            self.0.send(|out| frontend::query(&command, out)).await?;
+            self.0.stream_begins().await?;
+            match self.0.next().await? {
+                Message::ErrorResponse(body) => Err(ServerMessage::new(body.fields()).into()),
+                _ => Ok(()),
+            }
+        };
+        within(by, work).await
     }
 
     /// Returns the text of the history file of this timeline.

@@ -41,6 +41,7 @@ use source::DeltaSource;
 use stage::Stage;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 const OPERATION: &str = "delta copy";
 /// First major version with WAL summaries and incremental backups.
@@ -56,6 +57,12 @@ const MAX_WHOLE_FILES: usize = 20_000;
 
 /// Paths of the files that are asked for whole, relative to the data directory.
 type WholeFiles = BTreeSet<String>;
+
+/// A stage that was filled while the server ran, and is not proved yet.
+pub(in crate::postgres) struct FetchedDelta {
+    plan: DeltaPlan,
+    bytes: u64,
+}
 
 /// Why a delta copy failed.
 struct DeltaFailure {
@@ -83,15 +90,60 @@ impl Settings {
 }
 
 impl LocalPostgres {
-    /// Checks the conditions, and changes nothing. The server may run.
+    /// Checks the conditions, and changes nothing in the data. The server may run. A standby that waits for WAL changes no
+    /// file, so the fetch is made now, too: it may take hours and fail, and the standby serves meanwhile. (HA-386)
     pub(in crate::postgres) async fn check_delta(
         &self,
         request: &DeltaRequest,
     ) -> Result<(), DeltaRefusal> {
-        match self.unless_cancelled(self.plan_delta(&self.settings(), request)).await {
-            Ok(plan) => plan.map(drop).ok_or(DeltaRefusal::NotNeeded),
-            Err(why) => Err(self.refuse_delta(request, why.into()).await),
+        *lock(&self.fetched_delta) = None;
+        let prepared = self.unless_cancelled(self.prepare_delta(&self.settings(), request)).await;
+        self.is_fetching.store(false, Ordering::Release);
+        match prepared {
+            Ok(is_needed) => is_needed.then_some(()).ok_or(DeltaRefusal::NotNeeded),
+            Err(failure) => {
+                self.discard_stage().await;
+                Err(self.refuse_delta(request, failure).await)
+            }
         }
+    }
+
+    /// False: no copy is needed.
+    async fn prepare_delta(
+        &self,
+        settings: &Arc<Settings>,
+        request: &DeltaRequest,
+    ) -> Result<bool, DeltaFailure> {
+        let Some(plan) = self.plan_delta(settings, request).await? else { return Ok(false) };
+        if request.reason != DeltaReason::WalIsGone || self.state() != State::Running {
+            return Ok(true);
+        }
+        self.note_plan(request, &plan);
+        *lock(&self.copy_progress) = None;
+        self.is_fetching.store(true, Ordering::Release);
+        self.discard_stage().await;
+        let mut fetched = self.fetch_delta(settings, request, &plan).await;
+        // A broken connection must not cost a full copy.
+        if fetched.is_err() && request.has_alternative {
+            self.discard_stage().await;
+            fetched = self.fetch_delta(settings, request, &plan).await;
+        }
+        *lock(&self.fetched_delta) = Some(FetchedDelta { bytes: fetched?, plan });
+        Ok(true)
+    }
+
+    fn note_plan(&self, request: &DeltaRequest, plan: &DeltaPlan) {
+        let limit = match request.reason {
+            DeltaReason::Asked => "; the other pages stay, only --full replaces them",
+            DeltaReason::WalIsGone | DeltaReason::Rewound => "",
+        };
+        self.note_copy_choice(format!(
+            "delta copy from {}: about {} of {} changed since {}{limit}",
+            request.source.name,
+            size_text(plan.changed_bytes),
+            size_text(plan.source.total_bytes),
+            plan.local.base
+        ));
     }
 
     /// Makes the delta copy. The server must be stopped.
@@ -129,26 +181,29 @@ impl LocalPostgres {
         settings: &Arc<Settings>,
         request: &DeltaRequest,
     ) -> Result<Option<u64>, DeltaFailure> {
-        self.discard_stage().await;
-        // The stop has changed the control file since the first check.
-        let Some(mut plan) = self.plan_delta(settings, request).await? else { return Ok(None) };
-        if request.reason == DeltaReason::Asked && plan.local.data_checksums {
-            self.verify_checksums(settings).await?;
-        }
-        let limit = match request.reason {
-            DeltaReason::Asked => "; the other pages stay, only --full replaces them",
-            DeltaReason::WalIsGone | DeltaReason::Rewound => "",
+        // The stop may have changed the control file since the first check.
+        let earlier = lock(&self.fetched_delta).take();
+        let local = self.local_data(settings).await.ok();
+        let (mut plan, mut fetched) = match earlier
+            .filter(|it| Some(&it.plan.local) == local.as_ref())
+        {
+            Some(FetchedDelta { plan, bytes }) => (plan, Some(bytes)),
+            None => {
+                self.discard_stage().await;
+                let Some(plan) = self.plan_delta(settings, request).await? else { return Ok(None) };
+                if request.reason == DeltaReason::Asked && plan.local.data_checksums {
+                    self.verify_checksums(settings).await?;
+                }
+                self.note_plan(request, &plan);
+                (plan, None)
+            }
         };
-        self.note_copy_choice(format!(
-            "delta copy from {}: about {} of {} changed since {}{limit}",
-            request.source.name,
-            size_text(plan.changed_bytes),
-            size_text(plan.source.total_bytes),
-            plan.local.base
-        ));
         for fetch in 1..=MAX_FETCHES {
             let attempt = async {
-                let bytes = self.fetch_delta(settings, request, &plan).await?;
+                let bytes = match fetched.take() {
+                    Some(bytes) => bytes,
+                    None => self.fetch_delta(settings, request, &plan).await?,
+                };
                 Ok::<_, DeltaFailure>((bytes, self.prove_stage(settings, request, &plan).await?))
             };
             let why = match attempt.await {

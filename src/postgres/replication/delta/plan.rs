@@ -103,7 +103,7 @@ impl LocalPostgres {
         Ok(Some(DeltaPlan { address, local, history, source: facts, changed_bytes, whole }))
     }
 
-    async fn local_data(&self, settings: &Arc<Settings>) -> Result<LocalData, String> {
+    pub(super) async fn local_data(&self, settings: &Arc<Settings>) -> Result<LocalData, String> {
         let dir = settings.data_dir.clone();
         let (major, label, rewind) = blocking(move || {
             Ok((major_version(&dir), redo_start(&dir), unfinished_rewind::find(&dir)))

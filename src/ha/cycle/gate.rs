@@ -1,0 +1,318 @@
+//! The gate: what a member shows before it becomes a primary, on whatever way. (HA-371 … HA-374)
+//!
+//! ```text
+//!  an election ─────────────────────► own data, timelines of all members ──┐   positions and votes: election.rs
+//!  the lock is found, server runs ──► own data, answers of all members ────┼─► primary
+//!  a stopped primary starts ────────► own data, answers of all members ────┘
+//! ```
+//! A leader lock in this member's name proves nothing by itself: the disk may come from a snapshot, and the DCS from a
+//! backup. A member that fails the gate releases the lock. A failover to that member by name overrules the gate.
+
+use crate::ha::cycle::context::Cycle;
+use crate::ha::cycle::{freshness, leader};
+use crate::ha::model::decision::{Decision, Lock};
+use crate::ha::model::observation::{ControlData, DataDirContent, ServerStatus, WalEnd};
+use crate::ha::model::peers::Probe;
+use crate::ha::model::task::{Demotion, Task};
+use crate::ha::rules::eligibility;
+use crate::ha::switchover::request::{PROBE_LIMIT_MS, is_manual_failover};
+use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::ha::{failsafe, peers, sync};
+use futures::stream::StreamExt;
+use hathi_dcs::{ClusterView, MemberName, Role, Timeline};
+use std::collections::BTreeMap;
+
+/// Time until a member that the gate keeps down looks again.
+const HOLD_POLL_MS: u64 = 1_000;
+
+/// True if an operator has asked for a failover to this member, and no other member leads.
+pub fn is_overruled(cycle: &Cycle<'_>) -> bool {
+    let names_me = cycle.view.pending_failover().is_some_and(|request| {
+        is_manual_failover(&request.value)
+            && request.value.candidate.as_ref() == Some(cycle.my_name())
+    });
+    names_me && cycle.view.leader_name().is_none_or(|leader| leader == cycle.my_name())
+}
+
+/// Judges this member's own data at the beginning of a cycle. The other members learn the result with its position.
+/// (HA-371)
+pub fn judge_own_data(cycle: &mut Cycle<'_>) {
+    let end = cycle.pg.wal_end();
+    let leads = cycle.holds_lock() && matches!(cycle.pg.server, ServerStatus::Primary { .. });
+    let gate = &mut cycle.loop_state.gate;
+    let is_other = |judged: WalEnd| Some(judged) != end && !cycle.pg.storage.is_unread;
+    gate.lost_wal.take_if(|(judged, _)| cycle.pg.alive || is_other(*judged));
+    let led = end.filter(|_| leads).map(|end| end.timeline).unwrap_or_default();
+    gate.cluster_timeline =
+        gate.cluster_timeline.max(cycle.view.history.cluster_timeline()).max(led);
+    let noted = cycle.pg.storage.kept_data.as_ref();
+    if cycle.pg.data_dir == DataDirContent::Present
+        && !std::mem::replace(&mut gate.has_read_note, true)
+    {
+        gate.diverged = noted.cloned();
+    }
+    if leads {
+        gate.diverged = None;
+    }
+    let kept = gate.diverged.as_ref().filter(|data| data.is_kept);
+    // A task may be removing the data directory.
+    if kept != noted
+        && cycle.loop_state.task.is_none()
+        && cycle.pg.data_dir == DataDirContent::Present
+    {
+        cycle.ports.postgres.note_kept_data(kept);
+    }
+    cycle.loop_state.gate.ineligible = own_obstacle(cycle);
+}
+
+fn own_obstacle(cycle: &Cycle<'_>) -> Option<String> {
+    let gate = &cycle.loop_state.gate;
+    if let Some(path) = &cycle.pg.storage.missing_tablespace {
+        return Some(format!("the directory {path} of a tablespace is missing or empty"));
+    }
+    // A new leader writes `/status` before `/history`, so beside one the evidence is only a reason to ask it.
+    let known = gate.lost_wal.as_ref().filter(|_| !is_led(cycle)).map(|(_, why)| why);
+    if let Some(why) = known.or(gate.diverged.as_ref().map(|data| &data.why)) {
+        return Some(why.clone());
+    }
+    // The position of a server that writes or streams may be older than the view.
+    let is_at_rest = match &cycle.pg.server {
+        ServerStatus::Standby(standby) => !standby.streaming,
+        ServerStatus::Down | ServerStatus::Starting => true,
+        ServerStatus::Primary { .. } | ServerStatus::Unresponsive(_) => false,
+    };
+    let end = cycle.pg.wal_end().filter(|_| is_at_rest && is_in_force(cycle))?;
+    let (view, me) = (&*cycle.view, cycle.my_name());
+    let cluster = view.history.cluster_timeline();
+    if last_leader(view) == Some(me) && (Timeline(1)..cluster).contains(&end.timeline) {
+        let mine = end.timeline;
+        return Some(format!(
+            "I began timeline {cluster}, and my data are back on timeline {mine}"
+        ));
+    }
+    // The slot of a synchronous standby stands at the position that the standby has confirmed to the leader.
+    let votes = sync::active(&cycle.settings, view)
+        .is_some_and(|record| record.value.voters.iter().any(|voter| sync::same(voter, me)));
+    let confirmed =
+        view.status.slots.get(&me.slot_name()).filter(|lsn| votes && **lsn > end.reach)?;
+    Some(format!("I have confirmed WAL up to {confirmed}, and my WAL ends at {}", end.lsn))
+}
+
+fn is_led(cycle: &Cycle<'_>) -> bool {
+    matches!(cycle.lock, Lock::Other { .. } | Lock::Lost { holder: Some(_) })
+}
+
+/// False in a standby cluster, whose leader never becomes a primary.
+fn is_in_force(cycle: &Cycle<'_>) -> bool {
+    cycle.settings.standby_cluster.is_none() && !is_mutated(Mutation::GateIsOpen)
+}
+
+/// The member that began the last timeline of `/history`.
+fn last_leader(view: &ClusterView) -> Option<&MemberName> {
+    view.history.entries.last()?.new_leader.as_ref()
+}
+
+/// Returns the evidence of the DCS that the primary `me`, whose WAL has this end, once had more.
+fn loss_in_dcs(view: &ClusterView, me: &MemberName, end: WalEnd) -> Option<String> {
+    let cluster = view.history.cluster_timeline();
+    let wrote_status = match last_leader(view) {
+        Some(leader) => leader == me && end.timeline >= cluster,
+        // A cluster has no `/history` before its first promotion.
+        None => end.timeline == cluster.max(Timeline(1)),
+    };
+    let row = view.history.entries.iter().find(|row| row.timeline == end.timeline);
+    let known = if wrote_status { view.status.optime } else { row?.switch_lsn };
+    (known > end.reach).then(|| {
+        format!(
+            "the DCS knows my timeline {} up to {known}, and my WAL ends at {}",
+            end.timeline, end.lsn
+        )
+    })
+}
+
+/// What the members say against a primary here.
+#[derive(Default)]
+struct Objections {
+    /// One has more WAL of this member's timeline.
+    lost_wal: Option<String>,
+    /// One is a primary, or on a newer timeline.
+    outdated: Option<String>,
+}
+
+/// Returns the REST addresses of all other members that this one knows of.
+pub fn known_members(cycle: &Cycle<'_>) -> BTreeMap<MemberName, String> {
+    let mut members = failsafe::failsafe_members(cycle);
+    for view in cycle.loop_state.old_view.iter().chain([&cycle.view]) {
+        for member in view.members.iter().filter(|member| member.name != *cycle.my_name()) {
+            members.extend(member.data.api_url.clone().map(|url| (member.name.clone(), url)));
+        }
+    }
+    members
+}
+
+async fn ask_members(cycle: &mut Cycle<'_>) -> Objections {
+    let by = cycle.deadline(PROBE_LIMIT_MS);
+    let answers: Vec<(MemberName, Probe)> =
+        peers::ask(cycle.ports, &cycle.view, known_members(cycle), by).collect().await;
+    let is_primary = cycle.pg.is_primary;
+    let judge = |end: WalEnd| {
+        let ahead = answers.iter().find_map(|(peer, probe)| {
+            // Two members may have begun timelines of one number. A former primary is therefore no witness, and a standby that
+            // cannot tell whose timeline it has is no reason to stop a primary.
+            let status = if is_primary { probe.running().ok() } else { probe.status() };
+            let status = status.filter(|status| !status.is_diverged && status.in_recovery)?;
+            (status.timeline == end.timeline && status.lsn > end.reach).then(|| {
+                format!(
+                    "{peer} has timeline {} up to {}, and my WAL ends at {}",
+                    end.timeline, status.lsn, end.lsn
+                )
+            })
+        });
+        let outdated = answers.iter().find_map(|(peer, probe)| {
+            eligibility::check_no_newer_leader(end.timeline, peer, probe).err()
+        });
+        Objections { lost_wal: ahead, outdated: outdated.map(|why| why.to_string()) }
+    };
+    let Some(end) = cycle.pg.wal_end() else { return Objections::default() };
+    let objections = judge(end);
+    if objections.lost_wal.is_none() || !cycle.pg.alive {
+        return objections;
+    }
+    // The answers are younger than the position of a running server.
+    cycle.observe_again().await;
+    match cycle.pg.wal_end() {
+        Some(end) => judge(end),
+        None => Objections { lost_wal: None, ..objections },
+    }
+}
+
+/// Returns what speaks against this running server as the primary, if it has not been compared in an election. (HA-372)
+pub async fn objection(cycle: &mut Cycle<'_>) -> Option<String> {
+    let objections = ask_members(cycle).await;
+    // A tablespace that is missing is no reason to stop a primary that serves the others.
+    let own = match cycle.pg.is_primary {
+        true => cycle.pg.wal_end().and_then(|end| loss_in_dcs(&cycle.view, cycle.my_name(), end)),
+        false => cycle.loop_state.gate.ineligible.clone(),
+    };
+    objections.outdated.or(own.or(objections.lost_wal).filter(|_| is_in_force(cycle)))
+}
+
+/// Checks a member whose PostgreSQL runs, and that has found the leader lock in its name without an election. `None`: it
+/// may lead. (HA-372)
+pub async fn confirm_claim(cycle: &mut Cycle<'_>) -> Option<Decision> {
+    let answers =
+        matches!(cycle.pg.server, ServerStatus::Primary { .. } | ServerStatus::Standby(_));
+    if cycle.loop_state.gate.is_admitted || !answers {
+        return None;
+    }
+    // In a pause the operator chooses the primary. A promotion that was requested cannot be taken back.
+    let is_exempt = cycle.settings.pause || cycle.pg.role == Role::Promoted || is_overruled(cycle);
+    let mut why = None;
+    if is_in_force(cycle) && !is_exempt {
+        why = objection(cycle).await.or_else(|| behind_history(cycle));
+    }
+    let Some(why) = why else {
+        cycle.loop_state.gate.is_admitted = true;
+        return None;
+    };
+    if !cycle.pg.is_primary {
+        return Some(release_lock(cycle, &why).await);
+    }
+    if let Some(decision) = freshness::ensure_fresh(cycle).await {
+        return Some(decision);
+    }
+    cycle.add_reason("HA-372", format!("the leader lock has my name, but {why}"));
+    cycle.loop_state.rewind.ask();
+    Some(Decision::task(format!("demoting self: {why}"), Task::Demote(Demotion::Immediate)))
+}
+
+/// Returns the evidence that the cluster has had a later timeline than this member. An election may still choose it, if
+/// `check_timeline` is off.
+fn behind_history(cycle: &Cycle<'_>) -> Option<String> {
+    let (mine, cluster) = (cycle.pg.wal_end()?.timeline, cycle.view.history.cluster_timeline());
+    (Timeline(1)..cluster)
+        .contains(&mine)
+        .then(|| format!("my timeline {mine} is behind the cluster's {cluster}"))
+}
+
+/// Checks a member whose PostgreSQL is down, before anything writes to its data. `None`: it may go on. (HA-373)
+///
+/// A primary that has lost WAL stays down until another member leads. Its crash recovery would write new WAL at the
+/// positions of the lost one: it could win the election with that, and it could never stream the rest.
+pub async fn before_start(
+    cycle: &mut Cycle<'_>,
+    control: Option<&ControlData>,
+) -> Option<Decision> {
+    if is_overruled(cycle) {
+        return None;
+    }
+    // The replay would create the tablespace anew in the empty mount point.
+    if cycle.pg.storage.missing_tablespace.is_some() {
+        return Some(hold(cycle).await);
+    }
+    if cycle.pg.storage.is_unread {
+        if cycle.holds_lock() && leader::is_promotion_overdue(cycle).await {
+            cycle.loop_state.released_at = Some(cycle.now());
+            return Some(release_lock(cycle, "my disk does not answer").await);
+        }
+        let line =
+            "not starting PostgreSQL: the disk of its WAL or of a tablespace does not answer";
+        return Some(Decision::line(line).again_at(cycle.now().plus(HOLD_POLL_MS)));
+    }
+    let was_primary = control.is_some_and(|it| !it.has_standby_signal && !it.has_backup_label);
+    if !was_primary || !is_in_force(cycle) {
+        return None;
+    }
+    let end = cycle.pg.storage.wal_end?;
+    let mut objections = Objections::default();
+    let mut lost = cycle.loop_state.gate.lost_wal.take().map(|(_, why)| why);
+    lost = lost.or_else(|| loss_in_dcs(&cycle.view, cycle.my_name(), end));
+    // After the crash recovery the members are asked again at the promotion.
+    if lost.is_none() && !is_led(cycle) && !cycle.loop_state.recovered_in_single_user_mode {
+        objections = ask_members(cycle).await;
+        lost = objections.lost_wal;
+    }
+    if let Some(why) = lost {
+        cycle.loop_state.gate.lost_wal = Some((end, why.clone()));
+        if is_led(cycle) {
+            return None;
+        }
+        cycle.loop_state.gate.ineligible = Some(why);
+        return Some(hold(cycle).await);
+    }
+    if !cycle.holds_lock() || cycle.loop_state.gate.is_admitted {
+        return None;
+    }
+    let why = objections.outdated.or_else(|| behind_history(cycle))?;
+    Some(release_lock(cycle, &why).await)
+}
+
+/// Keeps PostgreSQL down, without the leader lock.
+async fn hold(cycle: &mut Cycle<'_>) -> Decision {
+    let why = cycle.loop_state.gate.ineligible.clone().unwrap_or_default();
+    if cycle.holds_lock() {
+        return release_lock(cycle, &why).await;
+    }
+    cycle.add_reason("HA-373", why.clone());
+    cycle.ports.watchdog.disable();
+    Decision::line(format!("not starting PostgreSQL: {why}"))
+        .again_at(cycle.now().plus(HOLD_POLL_MS))
+}
+
+/// Releases the lock of a member that accepts no writes. An election follows, in which it takes part like any other.
+async fn release_lock(cycle: &mut Cycle<'_>, why: &str) -> Decision {
+    if let Some(decision) = freshness::ensure_fresh(cycle).await {
+        return decision;
+    }
+    cycle.add_reason("HA-372", format!("the leader lock has my name, but {why}"));
+    cycle.ports.watchdog.disable();
+    if !cycle.pg.alive {
+        cycle.ports.postgres.set_role(Role::Demoted);
+        cycle.ports.postgres.report_demotion(); // PG-089
+    }
+    let by = cycle.dcs_deadline();
+    // If this fails, the lock expires: the lease is given up already.
+    let _ = cycle.lease.release(cycle.ports, None, by).await;
+    cycle.loop_state.want_latest = true;
+    Decision::line(format!("released leader key: {why}")).again_at(cycle.now())
+}

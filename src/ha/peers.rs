@@ -1,0 +1,81 @@
+//! Asks other members for their state, and checks who answers. (HA-376)
+//!
+//! Addresses outlive their members: that of a pod or of a DHCP lease goes to the next machine, which may run the primary
+//! of another cluster.
+
+use crate::ha::model::peers::{PeerIdentity, Probe};
+use crate::ha::ports::Ports;
+use crate::ha::testing::mutation::{Mutation, is_mutated};
+use futures::stream::{BoxStream, StreamExt};
+use hathi_dcs::{ClusterView, Deadline, MemberName};
+
+/// Asks these members, each at its REST address, as [`Peers::probe`](crate::ha::ports::Peers::probe) does. The answer of
+/// a stranger counts as none.
+pub fn ask(
+    ports: &Ports,
+    view: &ClusterView,
+    members: impl IntoIterator<Item = (MemberName, String)>,
+    by: Deadline,
+) -> BoxStream<'static, (MemberName, Probe)> {
+    let (settings, system_id) = (ports.configuration.settings(), view.system_id());
+    let outlived = view.status.optime.0.saturating_sub(settings.maximum_lag_on_failover);
+    let check = move |(name, mut probe): (MemberName, Probe)| {
+        // A member that the leader has left far behind may not know that it has diverged, or may not say so. (HA-374)
+        if let Probe::Answered(status) | Probe::Stopped(status) = &mut probe {
+            status.is_diverged |= status.lsn.0 < outlived;
+        }
+        let system_id = system_id.as_ref().map(|id| id.as_str());
+        let stranger = probe
+            .status()
+            .and_then(|status| difference(&status.identity, &settings.scope, &name, system_id));
+        match stranger.filter(|_| !is_mutated(Mutation::StrangerCounts)) {
+            Some(why) => (name, Probe::Unreachable(why)),
+            None => (name, probe),
+        }
+    };
+    ports.peers.probe(members.into_iter().collect(), by).map(check).boxed()
+}
+
+/// Returns what shows that another server has answered than this member of this cluster.
+fn difference(
+    said: &PeerIdentity,
+    scope: &str,
+    name: &MemberName,
+    system_id: Option<&str>,
+) -> Option<String> {
+    [
+        ("scope", &said.scope, Some(scope)),
+        ("name", &said.name, Some(name.as_str())),
+        ("system identifier", &said.system_id, system_id),
+    ]
+    .into_iter()
+    .find_map(|(what, said, expected)| {
+        let (said, expected) = (said.as_deref()?, expected?);
+        (said != expected)
+            .then(|| format!("the server at its address has the {what} {said:.64}, not {expected}"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves HA-376.
+    #[test]
+    fn each_part_of_the_identity_is_compared_if_it_is_there() {
+        let judge = |parts: [Option<&str>; 3], system_id| {
+            let [scope, name, said] = parts.map(|part| part.map(str::to_owned));
+            difference(&PeerIdentity { scope, name, system_id: said }, "s", &"b".into(), system_id)
+        };
+        assert_eq!(judge([Some("s"), Some("b"), Some("7")], Some("7")), None);
+        assert_eq!(judge([None, None, None], Some("7")), None);
+        assert_eq!(judge([Some("s"), Some("b"), Some("8")], None), None);
+        for (parts, what) in [
+            ([Some("t"), Some("b"), Some("7")], "scope t"),
+            ([Some("s"), Some("c"), Some("7")], "name c"),
+            ([Some("s"), Some("b"), Some("8")], "system identifier 8"),
+        ] {
+            assert!(judge(parts, Some("7")).is_some_and(|why| why.contains(what)), "{what}");
+        }
+    }
+}

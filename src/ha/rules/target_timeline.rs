@@ -1,0 +1,136 @@
+//! The timeline towards which a standby recovers: the leader's, never just the highest of an archive. (HA-380, HA-381)
+//!
+//! `recovery_target_timeline = latest` lets a standby follow each new leader without a restart, so it is the rule. But an
+//! archive also has the history files of standbys that were promoted by mistake, and of leaders that died at once. Then the
+//! standby is started with the number of the timeline instead.
+
+use crate::ha::cycle::context::Cycle;
+use crate::ha::model::observation::{LaterTimeline, ServerStatus, WalEnd};
+use crate::ha::testing::mutation::{Mutation, is_mutated};
+use hathi_dcs::{Role, Timeline};
+use serde::{Deserialize, Serialize};
+
+/// What a member remembers for that choice.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TargetTimeline {
+    /// The target of the next start; `None`: `latest`.
+    pub wanted: Option<Timeline>,
+    /// The highest timeline that was seen here. A rewind removes its history file, and the archive brings it back.
+    highest: Timeline,
+}
+
+/// The leadership of the cluster, as far as it decides the target.
+#[derive(Clone, Copy, Debug)]
+enum Leadership {
+    /// Another member is the primary, on this timeline.
+    Primary(Timeline),
+    /// This member is about to be promoted.
+    Mine,
+    None,
+}
+
+/// Returns the target for data that end at `end`. `highest`: the timeline that `latest` would mean.
+fn choose(
+    leadership: Leadership,
+    end: Option<WalEnd>,
+    later: Option<LaterTimeline>,
+    highest: Timeline,
+) -> Option<Timeline> {
+    let own = |is_needed: fn(WalEnd, LaterTimeline) -> bool| {
+        Some(end?.timeline)
+            .filter(|_| end.zip(later).is_some_and(|(end, later)| is_needed(end, later)))
+    };
+    match leadership {
+        Leadership::Primary(timeline) => (highest > timeline).then_some(timeline),
+        // Before the fork, PostgreSQL would name a timeline that it has never reached as the parent of the new one.
+        Leadership::Mine => own(|end, later| later.fork != Some(end.lsn)),
+        // PostgreSQL refuses to start with a target that it cannot reach any more.
+        Leadership::None => own(|end, later| later.fork.is_none_or(|fork| fork < end.lsn)),
+    }
+}
+
+/// Chooses the target of the next start. The leader of a standby cluster follows an archive, so there the archive is right.
+pub fn update(cycle: &mut Cycle<'_>) {
+    let (end, later) = (cycle.pg.wal_end(), cycle.pg.storage.later_timeline);
+    let before = cycle.loop_state.target_timeline;
+    let seen = later.map(|later| later.timeline).max(end.map(|end| end.timeline));
+    let remembered = cycle.pg.storage.has_archive.then_some(before.highest);
+    let highest = seen.max(remembered).unwrap_or_default();
+    let leader = cycle.view.leader_member().map(|leader| &leader.data);
+    let leadership = match (cycle.holds_lock(), cycle.view.leader_name()) {
+        (true, _) => Some(Leadership::Mine),
+        (false, None) => Some(Leadership::None),
+        (false, Some(_)) => leader
+            .filter(|leader| leader.role == Some(Role::Primary))
+            .and_then(|leader| leader.timeline.map(Leadership::Primary)),
+    };
+    let is_exempt =
+        cycle.settings.standby_cluster.is_some() || is_mutated(Mutation::ArchiveChoosesTimeline);
+    let wanted = match leadership {
+        _ if is_exempt => None,
+        Some(leadership) => choose(leadership, end, later, highest),
+        // The next leader is not promoted yet.
+        None => before.wanted,
+    };
+    if wanted != before.wanted {
+        cycle.ports.postgres.set_target_timeline(wanted);
+    }
+    cycle.loop_state.target_timeline = TargetTimeline { wanted, highest };
+}
+
+/// True if this follower gets no WAL until it is restarted with the wanted target.
+pub fn blocks_streaming(cycle: &Cycle<'_>) -> bool {
+    let wanted = cycle.loop_state.target_timeline.wanted;
+    let own = cycle.pg.wal_end().map(|end| end.timeline);
+    let streams = matches!(&cycle.pg.server, ServerStatus::Standby(standby) if standby.streaming);
+    let is_needed = match (wanted, cycle.pg.storage.target_timeline) {
+        // With `latest` it is on the right way until it finds the history file.
+        (Some(wanted), None) => {
+            cycle.pg.storage.later_timeline.is_some_and(|later| later.timeline > wanted)
+        }
+        (wanted, in_force) => wanted != in_force,
+    };
+    is_needed && !streams && wanted.is_none_or(|wanted| own <= Some(wanted))
+}
+
+/// True if the promotion of this standby would write a history that names a timeline which it has never reached.
+pub fn blocks_promotion(cycle: &Cycle<'_>) -> bool {
+    let (Some(end), Some(later)) = (cycle.pg.wal_end(), cycle.pg.storage.later_timeline) else {
+        return false;
+    };
+    let wanted = cycle.loop_state.target_timeline.wanted;
+    // A running server does not change to a timeline whose fork it has passed.
+    let is_before_fork = later.fork.is_some_and(|fork| end.lsn < fork);
+    wanted.is_some() && wanted != cycle.pg.storage.target_timeline && is_before_fork
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hathi_dcs::Lsn;
+
+    /// Proves HA-380, HA-381.
+    #[test]
+    fn the_target_is_named_only_where_latest_is_wrong() {
+        let end = Some(WalEnd { timeline: Timeline(4), lsn: Lsn(500), reach: Lsn(500) });
+        let forks =
+            |at: Option<u64>| Some(LaterTimeline { timeline: Timeline(6), fork: at.map(Lsn) });
+        for (leadership, later, highest, expected) in [
+            (Leadership::Primary(Timeline(4)), None, 4, None),
+            (Leadership::Primary(Timeline(6)), forks(Some(500)), 6, None),
+            (Leadership::Primary(Timeline(7)), forks(Some(100)), 6, None),
+            (Leadership::Primary(Timeline(5)), forks(Some(100)), 6, Some(5)),
+            (Leadership::Primary(Timeline(4)), None, 6, Some(4)),
+            (Leadership::Mine, None, 6, None),
+            (Leadership::Mine, forks(Some(900)), 6, Some(4)),
+            (Leadership::Mine, forks(Some(500)), 6, None),
+            (Leadership::None, forks(Some(900)), 6, None),
+            (Leadership::None, forks(Some(100)), 6, Some(4)),
+            (Leadership::None, forks(None), 6, Some(4)),
+        ] {
+            let chosen = choose(leadership, end, later, Timeline(highest));
+            assert_eq!(chosen, expected.map(Timeline), "{leadership:?}, {later:?}, {highest}");
+        }
+    }
+}

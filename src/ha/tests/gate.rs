@@ -1,0 +1,112 @@
+//! The gate before a primary, and the data that a member keeps. (HA-371 … HA-374, HA-378, HA-382)
+
+use crate::ha::model::observation::{DataDirContent, WalEnd};
+use crate::ha::model::peers::PeerStatus;
+use crate::ha::model::task::{Demotion, Task};
+use crate::ha::tests::harness::{Scenario, TestWorld, down, replica_at, running};
+use hathi_dcs::{Failover, History, Lsn, Stored, Timeline, Version};
+
+/// A crashed leader that had published the position 1000, and whose WAL now ends here.
+fn crashed_at(lsn: u64, reach: u64) -> Scenario {
+    Scenario::crashed_leader().set(|script| {
+        let end = WalEnd { timeline: Timeline(1), lsn: Lsn(lsn), reach: Lsn(reach) };
+        script.pg.storage.wal_end = Some(end);
+        script.probes.clear();
+    })
+}
+
+fn answers(status: PeerStatus) -> impl FnOnce(&mut TestWorld) {
+    |script| drop(script.probes.insert("c", status))
+}
+
+/// Proves HA-373.
+#[test]
+fn a_crashed_primary_starts_only_with_all_its_wal() {
+    let far = PeerStatus { is_diverged: true, ..replica_at(5000) };
+    for (case, mut scene, starts) in [
+        ("all there", crashed_at(1000, 1000).set(answers(replica_at(1000))), true),
+        ("a record was cut off", crashed_at(900, 1200).set(answers(replica_at(1200))), true),
+        ("a diverged standby is no witness", crashed_at(1000, 1000).set(answers(far)), true),
+        ("behind /status", crashed_at(999, 999), false),
+        ("behind a standby", crashed_at(1000, 1000).set(answers(replica_at(1001))), false),
+    ] {
+        let came = scene.cycle();
+        assert_eq!(
+            matches!(came.task, Some(Task::StartAsPrimary { .. })),
+            starts,
+            "{case}: {came:?}"
+        );
+        assert_eq!(came.did("release"), !starts, "{case}: {came:?}");
+    }
+}
+
+/// Proves HA-371, HA-373: the witness may go away, and only an operator ends the wait.
+#[test]
+fn a_primary_that_lost_wal_stays_down_until_it_is_named() {
+    let mut scene = crashed_at(1000, 1000).set(answers(replica_at(1001)));
+    assert!(scene.cycle().did("release"));
+    let mut scene = scene.set(|script| {
+        script.view.leader = None;
+        script.probes.clear();
+    });
+    let came = scene.cycle();
+    assert!(came.task.is_none() && came.line.contains("c has timeline 1 up to"), "{came:?}");
+    let mut scene = scene.set(|script| {
+        let value = Failover { candidate: Some("a".into()), ..Failover::default() };
+        script.view.failover = Some(Stored { value, version: Version(9) });
+    });
+    assert_eq!(scene.cycle().task, Some(Task::SingleUser));
+}
+
+/// Proves HA-372, HA-374.
+#[test]
+fn a_lock_that_was_found_needs_the_word_of_the_members() {
+    let found = |status| {
+        Scenario::leader()
+            .remember(|state| state.gate.is_admitted = false)
+            .set(answers(status))
+            .cycle()
+    };
+    assert_eq!(found(replica_at(1)).task, None);
+    for status in [
+        PeerStatus { in_recovery: false, ..replica_at(1) },
+        PeerStatus { timeline: Timeline(2), nofailover: true, ..replica_at(1) },
+        replica_at(1 << 40),
+    ] {
+        let came = found(status.clone());
+        assert_eq!(came.task, Some(Task::Demote(Demotion::Immediate)), "{status:?}: {came:?}");
+    }
+}
+
+/// Proves HA-371.
+#[test]
+fn a_member_that_began_a_later_timeline_does_not_run_without_it() {
+    let race = |began: &str| {
+        let history = History::parse(&format!(r#"[[1,500,"why","when","{began}"]]"#));
+        let mut scene = Scenario::leaderless().set(|script| {
+            script.view.history = history;
+            script.probes.clear();
+            if let crate::ha::model::observation::ServerStatus::Standby(it) = &mut script.pg.server
+            {
+                it.streaming = false;
+            }
+        });
+        scene.cycle()
+    };
+    assert!(race("b").did("acquire"), "check_timeline is off");
+    let came = race("a");
+    assert!(came.fired("HA-371") && !came.did("acquire"), "{came:?}");
+}
+
+/// Proves HA-378.
+#[test]
+fn a_copy_waits_for_the_promotion() {
+    for (role, copies) in [("replica", false), ("promoted", false), ("primary", true)] {
+        let mut scene = Scenario::replica().set(|script| {
+            down(&mut script.pg);
+            script.pg.data_dir = DataDirContent::Empty;
+            script.view.members = vec![running("b", role)];
+        });
+        assert_eq!(matches!(scene.cycle().task, Some(Task::Clone { .. })), copies, "{role}");
+    }
+}

@@ -1,0 +1,157 @@
+//! What the files of the data directory show about the WAL and the tablespaces. (PG-650, PG-651)
+
+use crate::ha::model::observation::{DivergedData, ServerStatus, StorageStatus};
+use crate::postgres::config::Settings;
+use crate::postgres::config::last_start::RESTORE_COMMAND;
+use crate::postgres::data_dir::atomic_files::replace_if_changed;
+use crate::postgres::data_dir::backup_label::WalPosition;
+use crate::postgres::replication::wal_end;
+use crate::postgres::server::{DataDirState, LocalPostgres, on_disk};
+use hathi_dcs::Deadline;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::sync::Mutex;
+
+/// The file in the data directory that says why its data are kept. (HA-382)
+const KEPT_DATA_FILE: &str = "hathi.kept";
+/// Time limit in milliseconds for looking at the tablespaces. One that hangs must not use up the time of an observation.
+const TABLESPACE_LIMIT_MS: u64 = 500;
+
+/// Blocks on the disk.
+pub(super) fn kept_data(data_dir: &Path) -> Option<DivergedData> {
+    serde_json::from_slice(&std::fs::read(data_dir.join(KEPT_DATA_FILE)).ok()?).ok()
+}
+
+/// Blocks on the disk of the data directory, and on no other.
+pub(super) fn has_tablespaces(data_dir: &Path) -> bool {
+    std::fs::read_dir(data_dir.join("pg_tblspc")).is_ok_and(|mut links| links.next().is_some())
+}
+
+/// Returns the first tablespace whose link leads to no directory of this major version, as after a volume was not mounted.
+/// Blocks on their disks.
+fn missing_tablespace(data_dir: &Path, major: u32) -> Option<PathBuf> {
+    let prefix = format!("PG_{major}_");
+    let is_missing = |link: &PathBuf| match std::fs::read_dir(link) {
+        Ok(entries) => {
+            !entries.flatten().any(|entry| entry.file_name().to_string_lossy().starts_with(&prefix))
+        }
+        Err(_) => true,
+    };
+    let links =
+        std::fs::read_dir(data_dir.join("pg_tblspc")).ok()?.flatten().map(|entry| entry.path());
+    // A link that is gone by now belonged to a tablespace that was dropped.
+    links.filter(is_missing).find_map(|link| std::fs::read_link(link).ok())
+}
+
+impl LocalPostgres {
+    /// Completes an observation of the server by what its files show.
+    pub(in crate::postgres) async fn storage_status(
+        &self,
+        settings: &Settings,
+        disk: &DataDirState,
+        server: &ServerStatus,
+        by: Deadline,
+    ) -> StorageStatus {
+        // The files of a copy that is being made or repaired say nothing yet.
+        let is_whole = disk.unfinished_rewind.is_none() && !self.is_busy() && disk.major > 0;
+        let missing = if disk.has_tablespaces && is_whole {
+            let (data_dir, major) = (settings.data_dir.clone(), disk.major);
+            let by = by.earlier(Deadline::in_ms(TABLESPACE_LIMIT_MS));
+            read_in_turn(&self.tablespace_reader, by, move || missing_tablespace(&data_dir, major))
+                .await
+        } else {
+            Some(None)
+        };
+        let mut status = StorageStatus {
+            is_unread: missing.is_none(),
+            missing_tablespace: missing.flatten().map(|path| path.display().to_string()),
+            kept_data: disk.kept_data.clone(),
+            target_timeline: self.facts().target_timeline,
+            has_archive: settings.recovery_conf.contains_key(RESTORE_COMMAND),
+            ..StorageStatus::default()
+        };
+        match (server, &disk.control) {
+            (ServerStatus::Standby(standby), _) if !standby.streaming => {
+                let own = standby.timeline;
+                let read = self.read_wal(by, move |wal| wal_end::later_timeline(wal, own));
+                status.later_timeline = read.await.flatten();
+            }
+            (ServerStatus::Down | ServerStatus::Starting, Some(control)) => {
+                let from =
+                    WalPosition { timeline: control.checkpoint_timeline, lsn: control.checkpoint };
+                let own = from.timeline.max(control.min_recovery_timeline);
+                let applied = if own > from.timeline {
+                    from.lsn
+                } else {
+                    from.lsn.max(control.min_recovery_end)
+                };
+                let has_own_wal = !disk.has_backup_label && disk.unfinished_rewind.is_none();
+                let read = self.read_wal(by, move |wal| {
+                    let end = has_own_wal.then(|| wal_end::find(wal, from, applied)).flatten();
+                    (end, wal_end::later_timeline(wal, end.map_or(own, |end| end.timeline)))
+                });
+                let read = read.await;
+                status.is_unread |= read.is_none();
+                (status.wal_end, status.later_timeline) = read.unwrap_or_default();
+            }
+            (_, _) => {}
+        }
+        status
+    }
+
+    /// Writes or removes the note about kept data in the background. The next cycle repeats a failure.
+    pub(in crate::postgres) fn write_kept_data(&self, data: Option<&DivergedData>) {
+        let file = self.settings().data_dir.join(KEPT_DATA_FILE);
+        let text = data.and_then(|data| serde_json::to_vec(data).ok());
+        let postgres = self.clone();
+        tokio::spawn(async move {
+            let write = move || match text {
+                Some(text) => replace_if_changed(&file, &text, 0o600).is_ok(),
+                None => std::fs::remove_file(&file).is_ok(),
+            };
+            read_in_turn(&postgres.wal_reader, Deadline::in_ms(10_000), write).await
+        });
+    }
+
+    /// Reads from `pg_wal`. `None`: not by `by`.
+    pub(in crate::postgres) async fn read_wal<T: Send + 'static>(
+        &self,
+        by: Deadline,
+        read: impl FnOnce(&Path) -> T + Send + 'static,
+    ) -> Option<T> {
+        let wal = self.settings().data_dir.join("pg_wal");
+        read_in_turn(&self.wal_reader, by, move || read(&wal)).await
+    }
+}
+
+/// Runs one read at a time under this lock, so that a disk that hangs holds one thread. `None`: not by `by`.
+async fn read_in_turn<T: Send + 'static>(
+    reader: &Arc<Mutex<()>>,
+    by: Deadline,
+    read: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let work = async {
+        let turn = reader.clone().lock_owned().await;
+        on_disk(move || (read(), turn).0).await
+    };
+    tokio::time::timeout(by.left(), work).await.ok()?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves PG-651.
+    #[test]
+    fn a_tablespace_needs_the_directory_of_its_version() {
+        let root = tempfile::tempdir().unwrap();
+        let (data, volume) = (root.path().join("data"), root.path().join("volume"));
+        std::fs::create_dir_all(data.join("pg_tblspc")).unwrap();
+        assert_eq!(missing_tablespace(&data, 17), None);
+        std::os::unix::fs::symlink(&volume, data.join("pg_tblspc/16384")).unwrap();
+        assert_eq!(missing_tablespace(&data, 17).as_ref(), Some(&volume), "no mount point");
+        std::fs::create_dir_all(volume.join("PG_16_202307071")).unwrap();
+        assert_eq!(missing_tablespace(&data, 17).as_ref(), Some(&volume), "another version");
+        assert_eq!(missing_tablespace(&data, 16), None);
+    }
+}

@@ -1,0 +1,127 @@
+//! Finds PostgreSQL's own words for why it does not start, stream or end its recovery. (PG-655)
+//!
+//! The agent does not get the output of the server, which must outlive it. So it reads the end of the log where that is a
+//! file, and otherwise repeats the step that fails.
+
+use crate::ha::model::observation::ServerStatus;
+use crate::ha::model::problem::ProblemKind;
+use crate::postgres::config::Settings;
+use crate::postgres::process::start::tail;
+use crate::postgres::process::{startup_process, title};
+use crate::postgres::replication::follow::address_in;
+use crate::postgres::server::{LocalPostgres, on_disk};
+use crate::postgres::sql::replication_protocol::ReplicationConnection;
+use crate::postgres::sql::session::{ConnectTarget, SqlError};
+use hathi_dcs::Deadline;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Time limit in milliseconds for finding one reason.
+const LIMIT_MS: u64 = 3_000;
+/// A log that has not been written for longer than this is not about the present failure.
+const LOG_AGE_LIMIT: Duration = Duration::from_secs(30);
+
+impl LocalPostgres {
+    /// Returns what PostgreSQL says about a wait of this kind; `None`: nothing was found within three seconds.
+    pub async fn find_reason(&self, kind: ProblemKind) -> Option<String> {
+        let by = Deadline::in_ms(LIMIT_MS);
+        let find = async {
+            let refusal = match kind {
+                // The log of a server that is down is about its last start, which is a problem of its own.
+                ProblemKind::Replication if self.postmaster().is_none() => return None,
+                ProblemKind::Replication => self.refusal_of_upstream(by).await,
+                ProblemKind::Promotion => None,
+                _ => return None,
+            };
+            let (settings, postmaster) = (self.settings(), self.postmaster().map(|it| it.id));
+            let shown = on_disk(move || {
+                let startup = || Some(title(startup_process(postmaster?)?.pid));
+                let works_on = || {
+                    Some(format!(
+                        "its replay is at \"{}\"",
+                        startup()?.rsplit_once("startup ")?.1.trim()
+                    ))
+                };
+                last_error(&settings).or_else(works_on)
+            });
+            refusal.or(shown.await?)
+        };
+        tokio::time::timeout(by.left(), find).await.ok()?
+    }
+
+    /// Asks the upstream for WAL as the WAL receiver does, and returns the error.
+    async fn refusal_of_upstream(&self, by: Deadline) -> Option<String> {
+        let row = self.facts().row.filter(|_| self.postmaster().is_some())?;
+        let ServerStatus::Standby(standby) = &row.server else { return None };
+        if standby.replay_paused {
+            return Some("its replay is paused, until pg_wal_replay_resume() is called".into());
+        }
+        let address = address_in(&row.primary_conninfo)?;
+        let target =
+            ConnectTarget::remote(&address, &self.settings().replication, 0).into_iter().next()?;
+        let link =
+            match ReplicationConnection::open(&target, by.earlier(Deadline::in_ms(LIMIT_MS / 2)))
+                .await
+            {
+                Ok(link) => link,
+                Err(why) => return Some(format!("{}:{}: {why}", target.host, target.port)),
+            };
+        let by = by.earlier(Deadline::in_ms(LIMIT_MS / 4));
+        match link.try_streaming(&row.primary_slot_name, standby.lsn(), standby.timeline, by).await
+        {
+            Err(SqlError::Server { message, .. }) => Some(message),
+            Ok(()) | Err(_) => None,
+        }
+    }
+
+    /// Returns the reason for which the postmaster has just ended during its start.
+    pub(super) async fn reason_of_failed_start(&self) -> Option<String> {
+        let (settings, by) = (self.settings(), Deadline::in_ms(LIMIT_MS));
+        let logged = settings.clone();
+        match tokio::time::timeout(by.left(), on_disk(move || last_error(&logged))).await.ok()?? {
+            Some(reason) => Some(reason),
+            None => self.find_refusal(settings, by).await,
+        }
+    }
+}
+
+/// Returns the last error that has ended a process of the server, from the log that was written last. Blocks on the disk.
+fn last_error(settings: &Settings) -> Option<String> {
+    let collected =
+        std::fs::read_to_string(settings.data_dir.join("current_logfiles")).unwrap_or_default();
+    let collected = collected.lines().find_map(|line| line.strip_prefix("stderr "));
+    let output = settings.server_output.clone().unwrap_or_else(|| PathBuf::from("/proc/self/fd/2"));
+    let is_recent = |path: &PathBuf| {
+        let file = std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file);
+        file.and_then(|it| it.modified().ok()?.elapsed().ok())
+            .is_some_and(|age| age < LOG_AGE_LIMIT)
+    };
+    let logs = collected.map(|path| settings.data_dir.join(path)).into_iter().chain([output]);
+    logs.filter(is_recent).find_map(|path| error_in(&tail(&path, 40)?))
+}
+
+/// Returns the last such error in these lines. Those about a client's session are left out.
+fn error_in(log: &str) -> Option<String> {
+    const OF_CLIENTS: [&str; 4] =
+        ["the database system is", "terminating ", "for user", "connection to client"];
+    let errors =
+        log.lines().filter_map(|line| line.split_once("FATAL:  ").or(line.split_once("PANIC:  ")));
+    let mut errors = errors.filter(|(before, _)| !before.contains("connection to server"));
+    let (_, text) =
+        errors.rfind(|(_, text)| !OF_CLIENTS.iter().any(|words| text.contains(words)))?;
+    Some(text.replace("FATAL:  ", ""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves PG-655.
+    #[test]
+    fn the_last_error_of_the_server_itself_is_the_reason() {
+        let log = "12:00 [7] FATAL:  an earlier one\n12:01 [8] FATAL:  requested timeline 2 is not a child\n\
+                   12:01 [8] DETAIL:  more\n12:01 [9] FATAL:  the database system is starting up\n";
+        assert_eq!(error_in(log).as_deref(), Some("requested timeline 2 is not a child"));
+        assert_eq!(error_in("12:01 [9] LOG:  ready"), None);
+    }
+}
