@@ -14,3 +14,4 @@ mod rewinds;
 mod roles;
 mod running;
 mod settings;
+mod wal_end;

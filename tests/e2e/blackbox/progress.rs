@@ -1,0 +1,185 @@
+//! Everything that waits has a limit and says what it waits for, and the remains of a crash need no operator.
+
+use super::faults::{
+    admit, assert_never_logged, delete_keys, etcd, execute, forbid_failover, has_marks,
+    has_no_problem, key, key_has, leads, leave_witness, lose, mark, pause_backend, power_off,
+    prepare, reject, start, start_leader,
+};
+use super::problems::{reports, shows};
+use hathi_test_support::{Cluster, yaml};
+use serde_json::{Value, json};
+use std::fs::{self, File};
+use std::time::{Duration, SystemTime};
+
+/// Waits until a command of `hathi ctl` prints these words, and returns its exit code.
+async fn ctl_prints(cluster: &Cluster, command: &str, words: &str) -> Option<i32> {
+    let probe = || async {
+        let mut ctl = tokio::process::Command::new(cluster.hathi());
+        ctl.args(["ctl", "-c"]).arg(cluster.nodes[0].yaml()).arg(command);
+        let output = ctl.output().await.expect("hathi ctl");
+        let is_printed = String::from_utf8_lossy(&output.stdout).contains(words);
+        if is_printed { Ok(output.status.code()) } else { Err(format!("{output:?}")) }
+    };
+    cluster.wait(&format!("{words:?} from ctl {command}"), probe).await
+}
+
+/// Proves HA-385, PG-655 and CTL-560 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_cannot_stream_says_why() {
+    let mut cluster = prepare(2, json!({})).await;
+    start(&mut cluster).await;
+    reject(&cluster, 0, "replication replicator");
+    let rules = "SELECT count(*) FROM pg_hba_file_rules WHERE auth_method = 'reject'";
+    shows(&cluster, 0, rules, "1").await;
+    // The view shows the file, which the agent may not have had reloaded yet.
+    execute(&cluster, 0, "SELECT pg_reload_conf()").await;
+    execute(&cluster, 0, "SELECT pg_terminate_backend(pid) FROM pg_stat_replication").await;
+
+    let reason = "pg_hba.conf rejects replication connection";
+    reports(&cluster, 1, "replication", reason).await;
+    assert_eq!(ctl_prints(&cluster, "list", reason).await, Some(0));
+    assert_eq!(ctl_prints(&cluster, "health", reason).await, Some(1));
+    assert_ne!(ctl_prints(&cluster, "doctor", reason).await, Some(0));
+
+    mark(&cluster, 0, "later").await;
+    admit(&cluster, 0);
+    has_marks(&cluster, 1, "first later").await;
+    has_no_problem(&cluster, 1).await;
+    assert_eq!(ctl_prints(&cluster, "health", "is healthy").await, Some(0));
+    let metrics = cluster.get(1, "/metrics").await.expect("the metrics").body;
+    assert!(!metrics.contains("hathi_problem{"), "{metrics}");
+}
+
+/// Returns a cluster that the second node leads. The first node is down, and has a commit that only a rewind removes.
+async fn with_diverged_primary(dcs: Value, rejected: Option<&str>) -> Cluster {
+    let mut cluster = prepare(2, dcs).await;
+    if let Some(database_and_user) = rejected {
+        reject(&cluster, 1, database_and_user);
+    }
+    start(&mut cluster).await;
+    lose(&mut cluster, &[1]).await;
+    mark(&cluster, 0, "stray").await;
+    lose(&mut cluster, &[0]).await;
+    cluster.start_agent(1);
+    leads(&cluster, 1).await;
+    mark(&cluster, 1, "later").await;
+    cluster
+}
+
+/// The login fails for a while, and its sessions are read-only by default. Neither is a reason to remove the data.
+///
+/// Proves HA-375 and HA-386 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rewind_waits_for_its_login() {
+    let dcs = json!({"postgresql": {"remove_data_directory_on_rewind_failure": true}});
+    let mut cluster = with_diverged_primary(dcs, Some("all rewind_user")).await;
+    execute(&cluster, 1, "ALTER ROLE rewind_user SET default_transaction_read_only = on").await;
+    let witness = leave_witness(&cluster, 0);
+    cluster.start_agent(0);
+    cluster.logged(0, "waiting for a login to node2 before rewind").await;
+    assert!(witness.exists(), "its data were replaced\n{}", cluster.report());
+
+    admit(&cluster, 1);
+    has_marks(&cluster, 0, "first later").await;
+    cluster.logged(0, "running pg_rewind from node2").await;
+    assert_never_logged(&cluster, 0, "reinitializing");
+}
+
+/// All attempts of a round fail before they change anything.
+///
+/// Proves HA-386 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_rewind_is_repeated_after_a_pause() {
+    let mut cluster = with_diverged_primary(json!({}), None).await;
+    let right = "EXECUTE ON FUNCTION pg_read_binary_file(text)";
+    execute(&cluster, 1, &format!("REVOKE {right} FROM rewind_user")).await;
+    cluster.start_agent(0);
+    // The watch reports only after the first round is long over.
+    reports(&cluster, 0, "replication", "this member has not streamed").await;
+    cluster.logged(0, "permission denied for function pg_read_binary_file").await;
+
+    execute(&cluster, 1, &format!("GRANT {right} TO rewind_user")).await;
+    has_marks(&cluster, 0, "first later").await;
+    has_no_problem(&cluster, 0).await;
+    assert_never_logged(&cluster, 0, "reinitializing");
+}
+
+/// The startup process of the winner stands still, as on a disk that hangs.
+///
+/// Proves HA-387 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promotion_that_never_ends_gives_way() {
+    let mut cluster = prepare(3, json!({"primary_start_timeout": 12})).await;
+    forbid_failover(&cluster, 2);
+    start(&mut cluster).await;
+    pause_backend(&cluster, 1, "startup").await;
+    lose(&mut cluster, &[0]).await;
+    key_has(&cluster, "leader", "node2").await;
+    cluster.tag(2, &json!({})).await;
+
+    cluster.logged(1, "demoting self because the promotion takes too long").await;
+    leads(&cluster, 2).await;
+    mark(&cluster, 2, "later").await;
+    has_marks(&cluster, 1, "first later").await;
+}
+
+/// The page of the guard outlives the processes, as `/dev/shm` of a pod outlives its container.
+///
+/// Proves HA-388 on a real server.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deadline_of_an_earlier_life_stops_no_bootstrap() {
+    let mut cluster = prepare(2, yaml::timing(8)).await;
+    start_leader(&mut cluster).await;
+    power_off(&mut cluster, 0).await;
+    // The deadline has passed only if the lease ends by itself.
+    let probe = || async { key(&cluster, "leader").map_or(Ok(()), Err) };
+    cluster.wait("the end of the lease", probe).await;
+    delete_keys(&cluster).await;
+    fs::remove_dir_all(cluster.nodes[0].data()).expect("the data");
+
+    cluster.start_agent(0);
+    leads(&cluster, 0).await;
+    shows(&cluster, 0, "SELECT to_regclass('marks') IS NULL", "t").await;
+    assert_never_logged(&cluster, 0, "failed to bootstrap");
+}
+
+/// Proves HA-389 on a real store.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_over_its_quota_is_named() {
+    let mut cluster = prepare(2, json!({})).await;
+    start_leader(&mut cluster).await;
+    let postmaster = cluster.nodes[0].postmaster();
+    etcd(&cluster).full(true).await;
+    // The new position gives the leader something to write.
+    mark(&cluster, 0, "meanwhile").await;
+    reports(&cluster, 0, "dcs", "NOSPACE").await;
+
+    etcd(&cluster).full(false).await;
+    has_no_problem(&cluster, 0).await;
+    leads(&cluster, 0).await;
+    assert_eq!(cluster.nodes[0].postmaster(), postmaster, "{}", cluster.report());
+}
+
+/// A power cut leaves one lock file with its length and without its content, and the other one empty.
+///
+/// Proves PG-653 on a real server.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blank_lock_files_keep_no_member_down() {
+    let mut cluster = prepare(2, json!({})).await;
+    start_leader(&mut cluster).await;
+    power_off(&mut cluster, 0).await;
+    let node = &cluster.nodes[0];
+    let of_socket = node.dir.join(format!(".s.PGSQL.{}.lock", node.pg_port));
+    for (path, length) in [(node.data().join("postmaster.pid"), 90), (of_socket, 0)] {
+        let file = File::options().write(true).truncate(true).open(path).expect("a lock file");
+        file.set_len(length).expect("its length");
+        // A younger file may belong to a server that is starting.
+        file.set_modified(SystemTime::now() - Duration::from_secs(240)).expect("its age");
+    }
+
+    cluster.start_agent(0);
+    leads(&cluster, 0).await;
+    mark(&cluster, 0, "later").await;
+    has_marks(&cluster, 0, "first later").await;
+    has_no_problem(&cluster, 0).await;
+}

@@ -1,0 +1,173 @@
+//! The timeline of the cluster is the leader's, whatever an archive holds, and a standby's position counts beside it.
+
+use super::faults::{
+    LONG_TTL, Snapshot, execute, forbid_failover, has_marks, has_no_problem, kill_postgres, leads,
+    leave_witness, lose, make_directory, mark, pause_agent, prepare, start,
+};
+use super::gate::overrule;
+use super::problems::{reports, shows};
+use hathi_test_support::Cluster;
+use rustix::process::Signal;
+use serde_json::json;
+use std::fs;
+
+/// Prepares three nodes that write to one archive and read from it.
+async fn with_shared_archive() -> Cluster {
+    let cluster = prepare(3, json!({})).await;
+    let archive = cluster.dir().join("archive");
+    make_directory(&archive);
+    let file_name = format!("{}/%f", archive.display());
+    for i in 0..3 {
+        cluster.change_file(i, |file| {
+            let postgresql = &mut file["postgresql"];
+            postgresql["parameters"]["archive_mode"] = json!("on");
+            // A reader must not find half a file.
+            postgresql["parameters"]["archive_command"] =
+                json!(format!("cp %p {file_name}.{i} && mv {file_name}.{i} {file_name}"));
+            postgresql["recovery_conf"] =
+                json!({"restore_command": format!("test -e {file_name} && cp {file_name} %p")});
+        });
+    }
+    cluster
+}
+
+async fn second_timeline_is_archived(cluster: &Cluster) {
+    let history = cluster.dir().join("archive/00000002.history");
+    let probe = || async { history.metadata().map_err(|why| why.to_string()) };
+    cluster.wait("the history of timeline 2 in the archive", probe).await;
+}
+
+/// Asserts that node `i` has begun timeline 3, and that its history names timeline 1 alone.
+fn assert_second_timeline_is_skipped(cluster: &Cluster, i: usize) {
+    let history = fs::read_to_string(cluster.nodes[i].data().join("pg_wal/00000003.history"));
+    let history = history.unwrap_or_else(|why| panic!("{why}\n{}", cluster.report()));
+    let parents: Vec<&str> =
+        history.lines().filter_map(|line| line.split_whitespace().next()).collect();
+    assert_eq!(parents, ["1"], "{history}\n{}", cluster.report());
+}
+
+/// The archive keeps the history file of the mistake. The standby follows the leader all the same, and the next one, too.
+///
+/// Proves HA-380 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_was_promoted_by_mistake_follows_again() {
+    let mut cluster = with_shared_archive().await;
+    forbid_failover(&cluster, 2);
+    start(&mut cluster).await;
+    pause_agent(&cluster, 2);
+    execute(&cluster, 2, "SELECT pg_promote()").await;
+    mark(&cluster, 2, "mistake").await;
+    second_timeline_is_archived(&cluster).await;
+    mark(&cluster, 0, "right").await;
+    cluster.signal_agent(2, Signal::CONT);
+    for i in [1, 2] {
+        has_marks(&cluster, i, "first right").await;
+    }
+    assert_eq!(cluster.healthy().await, 0, "{}", cluster.report());
+
+    lose(&mut cluster, &[0]).await;
+    leads(&cluster, 1).await;
+    assert_second_timeline_is_skipped(&cluster, 1);
+    mark(&cluster, 1, "later").await;
+    has_marks(&cluster, 2, "first right later").await;
+    has_no_problem(&cluster, 2).await;
+}
+
+/// The last member has the history file of a leader that died at once, and not the WAL that leads there. Both former
+/// leaders come back, and end with the rows of the new one.
+///
+/// Proves HA-381 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promotion_names_no_timeline_that_was_never_reached() {
+    let mut cluster = with_shared_archive().await;
+    start(&mut cluster).await;
+    lose(&mut cluster, &[1]).await;
+    mark(&cluster, 0, "missed").await;
+    has_marks(&cluster, 2, "first missed").await;
+    lose(&mut cluster, &[0]).await;
+    leads(&cluster, 2).await;
+    second_timeline_is_archived(&cluster).await;
+    lose(&mut cluster, &[2]).await;
+
+    cluster.start_agent(1);
+    leads(&cluster, 1).await;
+    assert_second_timeline_is_skipped(&cluster, 1);
+    mark(&cluster, 1, "later").await;
+    cluster.start_agent(0);
+    cluster.start_agent(2);
+    for i in 0..3 {
+        has_marks(&cluster, i, "first later").await;
+    }
+    assert_eq!(cluster.healthy().await, 1, "{}", cluster.report());
+}
+
+/// The leader's disk goes back while the standby is away, so nothing keeps it from a start in place on the same timeline.
+///
+/// Proves HA-382 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_ahead_of_its_leader_keeps_its_data() {
+    let removal = json!({
+        "remove_data_directory_on_diverged_timelines": true,
+        "remove_data_directory_on_rewind_failure": true,
+    });
+    let mut cluster = prepare(2, json!({"ttl": LONG_TTL, "postgresql": removal})).await;
+    start(&mut cluster).await;
+    let snapshot = Snapshot::with_paused_agent(&cluster, 0);
+    // This is more WAL than the crash recovery of the leader will write.
+    execute(&cluster, 0, "CREATE TABLE filler AS SELECT generate_series(1, 9000)").await;
+    mark(&cluster, 0, "unique").await;
+    has_marks(&cluster, 1, "first unique").await;
+    lose(&mut cluster, &[1]).await;
+    kill_postgres(&cluster, 0).await;
+    snapshot.restore();
+    cluster.signal_agent(0, Signal::CONT);
+    has_marks(&cluster, 0, "first").await;
+    leads(&cluster, 0).await;
+
+    let witness = leave_witness(&cluster, 1);
+    cluster.start_agent(1);
+    reports(&cluster, 1, "ineligible", "the leader node1 had it only up to").await;
+    assert_eq!(cluster.nodes[1].postmaster(), None, "a stream would overwrite its WAL");
+
+    // The next agent knows it, too, although the leader has passed that position meanwhile.
+    execute(&cluster, 0, "CREATE TABLE more AS SELECT generate_series(1, 50000)").await;
+    let note = cluster.nodes[1].data().join("hathi.kept");
+    cluster
+        .wait("the note", || async { note.exists().then_some(()).ok_or_else(|| "none".to_owned()) })
+        .await;
+    lose(&mut cluster, &[1]).await;
+    cluster.start_agent(1);
+    reports(&cluster, 1, "ineligible", "the leader node1 had it only up to").await;
+    assert!(witness.exists(), "its data were replaced\n{}", cluster.report());
+    assert_eq!(cluster.leader().await, Ok(0), "{}", cluster.report());
+
+    lose(&mut cluster, &[0]).await;
+    shows(&cluster, 1, "SELECT pg_is_in_recovery()", "t").await;
+    overrule(&cluster, 1).await;
+    has_marks(&cluster, 1, "first unique").await;
+}
+
+/// The standby runs all the time, and its receiver streams from the restored leader without an error.
+///
+/// Proves HA-382 on real servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_standby_finds_that_its_leader_went_back() {
+    let mut cluster = prepare(2, json!({"ttl": LONG_TTL})).await;
+    start(&mut cluster).await;
+    let snapshot = Snapshot::with_paused_agent(&cluster, 0);
+    execute(&cluster, 0, "CREATE TABLE filler AS SELECT generate_series(1, 9000)").await;
+    mark(&cluster, 0, "unique").await;
+    has_marks(&cluster, 1, "first unique").await;
+    pause_agent(&cluster, 1);
+    kill_postgres(&cluster, 0).await;
+    snapshot.restore();
+    cluster.signal_agent(0, Signal::CONT);
+    has_marks(&cluster, 0, "first").await;
+    shows(&cluster, 1, "SELECT status FROM pg_stat_wal_receiver", "streaming").await;
+
+    cluster.signal_agent(1, Signal::CONT);
+    reports(&cluster, 1, "ineligible", "the leader node1 had it only up to").await;
+    shows(&cluster, 1, "SHOW primary_conninfo", "").await;
+    assert_eq!(cluster.get(1, "/replica").await.map(|answer| answer.status), Ok(503));
+    has_marks(&cluster, 1, "first unique").await;
+}
