@@ -36,6 +36,7 @@ fn primary() -> Snapshot {
         tries_delta_copy: false,
         pending_step: None,
         is_unused_copy: false,
+        storage: Default::default(),
         pending_restart: BTreeMap::new(),
         details: Some(ServerDetails {
             postmaster_start_time: "2026-11-23 20:35:41.444611+00".to_owned(),

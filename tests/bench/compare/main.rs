@@ -1,7 +1,7 @@
 //! Measures hathi beside real Patroni, on this machine, in one run, and prints a table of medians.
 //! Nothing here is a test: a slow machine gives slow numbers, and the ratio is what counts.
 //!
-//! `scripts/bench [--rounds N] [--only hathi-raft|hathi-etcd|patroni-etcd]... [--part idle|failover|http|crowd|ctl|restart|balancers|drivers|delta|lease|stalls]...`
+//! `scripts/bench [--rounds N] [--baseline PROGRAM] [--only hathi-raft|hathi-etcd|patroni-etcd]... [--part idle|failover|switchover|http|crowd|ctl|restart|balancers|drivers|delta|lease|stalls]...`
 
 mod balancers;
 mod crowd;
@@ -33,34 +33,40 @@ const CONTENDERS: [Contender; 3] = [
     Contender { name: "hathi-etcd", agent: Agent::Hathi, store: Store::Etcd { members: 1 } },
     Contender { name: "patroni-etcd", agent: Agent::Patroni, store: Store::Etcd { members: 1 } },
 ];
+/// Another build of hathi, for the parts `idle`, `failover` and `switchover`.
+const BASELINE: Contender = Contender { name: "baseline-etcd", ..CONTENDERS[1] };
 
 #[tokio::main]
 async fn main() {
     let mut rounds = 3_usize;
     let mut only: Vec<String> = Vec::new();
     let mut parts: Vec<String> = Vec::new();
+    let mut baseline = None;
     let mut args = std::env::args().skip(1);
     while let Some(arg) = args.next() {
         match (arg.as_str(), args.next()) {
             ("--rounds", Some(n)) => rounds = n.parse().expect("--rounds wants a number"),
+            ("--baseline", Some(program)) => baseline = Some(program),
             ("--only", Some(name)) => only.push(name),
             ("--part", Some(part)) => parts.push(part),
-            _ => panic!("usage: compare [--rounds N] [--only NAME]... [--part PART]..."),
+            _ => panic!(
+                "usage: compare [--rounds N] [--baseline PROGRAM] [--only NAME]... [--part PART]..."
+            ),
         }
     }
     let wanted = |part: &str| parts.is_empty() || parts.iter().any(|p| p == part);
     let hathi = hathi_binary();
     let mut table = table::Table::new(rounds);
-    for contender in CONTENDERS {
-        let left_out = !only.is_empty() && !only.iter().any(|o| o == contender.name);
-        if left_out || !(wanted("idle") || wanted("failover")) {
-            continue;
+    if ["idle", "failover", "switchover"].into_iter().any(wanted) {
+        let chosen = CONTENDERS
+            .into_iter()
+            .filter(|it| only.is_empty() || only.iter().any(|name| name == it.name));
+        let builds = baseline.iter().map(|program| (BASELINE, program));
+        for (contender, program) in builds.chain(chosen.map(|it| (it, &hathi))) {
+            eprintln!("{}: bootstrap", contender.name);
+            let mut cluster = Cluster::start(options(contender, program)).await;
+            measure::all(&mut cluster, contender, rounds, &parts, &mut table).await;
         }
-        eprintln!("{}: bootstrap", contender.name);
-        let mut cluster = Cluster::start(options(contender, &hathi)).await;
-        measure::all(&mut cluster, contender, rounds, &parts, &mut table).await;
-    }
-    if wanted("idle") || wanted("failover") {
         table.print();
     }
     if wanted("http") || wanted("crowd") {

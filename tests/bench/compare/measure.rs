@@ -26,9 +26,12 @@ pub async fn all(
     if wanted("idle") {
         idle(cluster, who, table).await;
     }
-    for _ in 0..if wanted("failover") { rounds } else { 0 } {
+    for _ in 0..if wanted("failover") || wanted("switchover") { rounds } else { 0 } {
         primarys_postmaster(cluster, who, table).await;
         switchover(cluster, who, table).await;
+        if !wanted("failover") {
+            continue;
+        }
         planned_stop(cluster, who, table).await;
         replicas_postmaster(cluster, who, table).await;
         node_death(cluster, who, table).await;
