@@ -170,7 +170,7 @@ const CONFIGURATION: &[Step] = &[
 const RESTARTS_AND_SCHEDULES: &[Step] = &[
     Step::Call("reload hathi-test --force"),
     Step::Call("edit-config -q --force -p max_connections=70"),
-    Step::Until("pending_restart"),
+    Step::Until("pending_restart_reason", 3),
     Step::Call("list"),
     Step::Call("topology"),
     Step::Call("restart hathi-test --force --pending"),
@@ -178,7 +178,7 @@ const RESTARTS_AND_SCHEDULES: &[Step] = &[
     Step::Answered("restart hathi-test node2", "\ny\n\n"),
     Step::Call("restart hathi-test --any -r leader --force --timeout 30"),
     Step::Call("restart hathi-test node2 --force --scheduled 2131-01-01T10:00+00:00"),
-    Step::Until("scheduled_restart"),
+    Step::Until("scheduled_restart", 1),
     Step::Call("list"),
     Step::Call("list -f json"),
     Step::Answered("restart hathi-test node2 --scheduled 2131-01-01T10:00+00:00", "y\n\n"),

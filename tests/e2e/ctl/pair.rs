@@ -27,8 +27,8 @@ pub enum Step {
     Record(&'static str, &'static str),
     /// Tells the scripted members what they answer, each reply once.
     Replies(&'static [Reply]),
-    /// Waits until `GET /cluster` has this text.
-    Until(&'static str),
+    /// Waits until `GET /cluster` has this text so many times. Each member publishes in its own cycle.
+    Until(&'static str, usize),
     /// Waits until `GET /cluster` has this text no longer.
     Gone(&'static str),
 }
@@ -149,12 +149,12 @@ impl<'a> Pair<'a> {
                     self.scripted.iter().flatten().for_each(|members| members.reply(replies));
                     continue;
                 }
-                Step::Until(text) => {
-                    self.await_text(text, true).await;
+                Step::Until(text, times) => {
+                    self.await_text(text, times).await;
                     continue;
                 }
                 Step::Gone(text) => {
-                    self.await_text(text, false).await;
+                    self.await_text(text, 0).await;
                     continue;
                 }
             };
@@ -225,13 +225,13 @@ impl<'a> Pair<'a> {
         }
     }
 
-    async fn await_text(&self, text: &str, is_there: bool) {
+    async fn await_text(&self, text: &str, times: usize) {
         for cluster in self.clusters {
-            let what = format!("/cluster {} {text}", if is_there { "with" } else { "without" });
+            let what = format!("/cluster with {text} {times} times");
             cluster
                 .wait(&what, || async {
                     let shown = cluster.get(0, "/cluster").await?.body;
-                    if shown.contains(text) == is_there { Ok(()) } else { Err(shown) }
+                    if shown.matches(text).count() == times { Ok(()) } else { Err(shown) }
                 })
                 .await;
         }
