@@ -1,8 +1,8 @@
 //! `hathi`: the command line.
 
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 use hathi::cli::{self, CliCommand, Hathi};
-use hathi::route::pgbouncer;
+use hathi_route::pgbouncer;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
@@ -10,20 +10,20 @@ fn main() -> ExitCode {
     // the argument parser alone would make a quarter of the program resident in it. Clients wait for the other one.
     let mut args = std::env::args_os().skip(1);
     match args.next() {
-        Some(first) if first == "guard" => return hathi::guard::main(args),
+        Some(first) if first == "guard" => return hathi_guard::main(args),
         Some(first) if first == pgbouncer::END_PAUSE_COMMAND => return pgbouncer::end_pause(),
         Some(_) | None => {}
     }
-    let is_linked = std::env::args_os().next().is_some_and(|name| hathi::ctl::is_called_by(&name));
+    let is_linked = std::env::args_os().next().is_some_and(|name| hathi_ctl::is_called_by(&name));
     let parsed = if is_linked { None } else { Some(Hathi::parse()) };
     // One crypto provider for all TLS libraries in this process, installed before the first of them
     // needs it. An error would mean that one is installed already.
     let _ = hathi_keyfile::provider().install_default();
-    let Some(parsed) = parsed else { return hathi::ctl::run_linked() };
+    let Some(parsed) = parsed else { return hathi_ctl::run_linked(Hathi::command) };
     let config = parsed.config.clone();
     let done = match &parsed.into_command() {
         None => cli::agent::run(config.as_deref()),
-        Some(CliCommand::Ctl(arguments)) => return hathi::ctl::run((**arguments).clone()),
+        Some(CliCommand::Ctl(arguments)) => return hathi_ctl::run((**arguments).clone(), Hathi::command),
         Some(CliCommand::ValidateConfig(args)) => return cli::validate_config::run(args),
         Some(CliCommand::Replay(args)) => return cli::replay::run(args),
         Some(CliCommand::GenerateConfig(args)) => cli::generate_config::run(args),

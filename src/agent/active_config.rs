@@ -1,13 +1,13 @@
 //! The active configuration: the local file under the dynamic document, and the effects of a
 //! change. (HA-002, HA-019, CFG-007, CFG-038, CFG-039)
 
-use crate::api::{self, RestConfig};
-use crate::config::{self, Local};
-use crate::ha;
-use crate::ha::model::settings::ConfigSource;
-use crate::ha::ports::Configuration;
-use crate::postgres::{self, LocalPostgres};
-use crate::watchdog::{self, KernelWatchdog};
+use hathi_api::{self as api, RestConfig};
+use hathi_config::{self as config, Local};
+use hathi_ha as ha;
+use hathi_model::settings::ConfigSource;
+use hathi_model::ports::Configuration;
+use hathi_postgres::{self as postgres, LocalPostgres};
+use hathi_watchdog::{self as watchdog, KernelWatchdog};
 use async_trait::async_trait;
 use hathi_dcs::{Dcs, Deadline, Timing};
 use serde_json::{Map, Value};
@@ -24,7 +24,7 @@ const DYNAMIC_CONFIG_FILE: &str = "patroni.dynamic.json";
 const REST_RELOAD_LIMIT: Duration = Duration::from_secs(10);
 
 /// Called with the settings and the dynamic document that have just come into force.
-type OnConfigChange = Box<dyn Fn(&ha::model::settings::Settings, Map<String, Value>) + Send + Sync>;
+type OnConfigChange = Box<dyn Fn(&hathi_model::settings::Settings, Map<String, Value>) + Send + Sync>;
 
 /// Applies the sections `log` and `ctl` of a file that was read again. On an error nothing changes.
 pub type OnReload = Box<dyn Fn(&Local) -> Result<(), String> + Send + Sync>;
@@ -45,7 +45,7 @@ struct ActiveState {
     /// The settings that the document asks for. The `ttl` in force can differ: the members have to
     /// agree on it, and the DCS has to support it.
     asked: config::Settings,
-    settings: Arc<ha::model::settings::Settings>,
+    settings: Arc<hathi_model::settings::Settings>,
     /// The content of the cache file.
     cached: Option<Map<String, Value>>,
 }
@@ -107,10 +107,10 @@ fn left_out(settings: &config::Settings) -> Vec<String> {
 /// Returns the permanent slots, and what is wrong with the invalid ones. (PG-269)
 fn permanent_slots(
     settings: &config::Settings,
-) -> (BTreeMap<String, ha::model::settings::PermanentSlot>, Vec<String>) {
+) -> (BTreeMap<String, hathi_model::settings::PermanentSlot>, Vec<String>) {
     let (mut slots, mut wrong) = (BTreeMap::new(), Vec::new());
     for (name, value) in &settings.slots {
-        match ha::model::settings::PermanentSlot::parse(name, value) {
+        match hathi_model::settings::PermanentSlot::parse(name, value) {
             Ok(slot) => drop(slots.insert(name.clone(), slot)),
             Err(why) => wrong.push(why),
         }
@@ -217,9 +217,9 @@ pub fn for_core(
     local: &Local,
     now: &config::Settings,
     leases: LeaseLimits,
-) -> ha::model::settings::Settings {
+) -> hathi_model::settings::Settings {
     let database = &now.postgresql.database;
-    ha::model::settings::Settings {
+    hathi_model::settings::Settings {
         me: local.name.clone(),
         scope: local.scope.scope().to_owned(),
         timing: leases.timing(now),
@@ -266,14 +266,14 @@ pub fn for_core(
 /// Returns the slots that must be left alone: those of `ignore_slots`, and those whose declaration
 /// cannot be read, because it is unknown whether the existing slot matches the declaration.
 /// (CFG-494)
-fn ignored_slots(settings: &config::Settings) -> Vec<ha::model::settings::IgnoredSlot> {
+fn ignored_slots(settings: &config::Settings) -> Vec<hathi_model::settings::IgnoredSlot> {
     let declared = permanent_slots(settings).0;
     let unreadable = settings.slots.keys().filter(|name| !declared.contains_key(*name));
-    let unreadable = unreadable.map(|name| ha::model::settings::IgnoredSlot {
+    let unreadable = unreadable.map(|name| hathi_model::settings::IgnoredSlot {
         name: Some(name.clone()),
-        ..ha::model::settings::IgnoredSlot::default()
+        ..hathi_model::settings::IgnoredSlot::default()
     });
-    let ignored = settings.ignore_slots.iter().map(ha::model::settings::IgnoredSlot::parse);
+    let ignored = settings.ignore_slots.iter().map(hathi_model::settings::IgnoredSlot::parse);
     ignored.chain(unreadable).collect()
 }
 
@@ -296,9 +296,9 @@ pub fn for_watchdog(local: &Local, timing: Timing) -> watchdog::WatchdogSettings
     }
 }
 
-fn synchronous(now: &config::Settings) -> ha::model::settings::SynchronousSettings {
-    use ha::model::settings::SynchronousMode as Mode;
-    ha::model::settings::SynchronousSettings {
+fn synchronous(now: &config::Settings) -> hathi_model::settings::SynchronousSettings {
+    use hathi_model::settings::SynchronousMode as Mode;
+    hathi_model::settings::SynchronousSettings {
         mode: match now.synchronous_mode {
             config::SynchronousMode::Off => Mode::Off,
             config::SynchronousMode::On => Mode::Priority,
@@ -313,14 +313,14 @@ fn synchronous(now: &config::Settings) -> ha::model::settings::SynchronousSettin
 fn standby_cluster(
     remote: &config::StandbyCluster,
     database: &str,
-) -> ha::model::settings::StandbyCluster {
+) -> hathi_model::settings::StandbyCluster {
     let port = remote.port.unwrap_or(5432);
     let conn_url = remote.host.as_ref().map(|hosts| {
         let each = hosts.split(',').map(str::trim).filter(|host| !host.is_empty());
         let each: Vec<_> = each.map(|host| format!("{}:{port}", in_url(host))).collect();
         format!("postgres://{}/{database}", each.join(","))
     });
-    ha::model::settings::StandbyCluster { conn_url }
+    hathi_model::settings::StandbyCluster { conn_url }
 }
 
 /// Escapes a host for a URL: an IPv6 address in brackets, a socket directory without slashes.
@@ -368,7 +368,7 @@ impl ActiveConfig {
             tracing::warn!("{what}");
         }
         let leases = LeaseLimits::of(&*dcs);
-        let core = ha::model::settings::Settings {
+        let core = hathi_model::settings::Settings {
             config_source: basis,
             ..for_core(&local, settings, leases)
         };
@@ -449,7 +449,7 @@ impl ActiveConfig {
             // After a change of `ttl`, the DCS reports again what it supports.
             leases.longest = None;
         }
-        let core = ha::model::settings::Settings {
+        let core = hathi_model::settings::Settings {
             config_source: basis,
             ..for_core(&local, settings, leases)
         };
@@ -495,7 +495,7 @@ impl ActiveConfig {
             change(&mut state.leases);
             let core = for_core(&state.local, &state.asked, state.leases);
             let core =
-                Arc::new(ha::model::settings::Settings { config_source: state.basis, ..core });
+                Arc::new(hathi_model::settings::Settings { config_source: state.basis, ..core });
             if core.timing == state.settings.timing {
                 return;
             }
@@ -597,7 +597,7 @@ fn replace(path: &Path, text: &str) -> std::io::Result<()> {
 
 #[async_trait]
 impl Configuration for ActiveConfig {
-    fn settings(&self) -> Arc<ha::model::settings::Settings> {
+    fn settings(&self) -> Arc<hathi_model::settings::Settings> {
         let longest = self.dcs.longest_ttl();
         if self.state().leases.longest != longest {
             self.agree_on(|leases| leases.longest = longest);
@@ -608,7 +608,7 @@ impl Configuration for ActiveConfig {
         if conn_url == state.settings.conn_url {
             return state.settings.clone();
         }
-        Arc::new(ha::model::settings::Settings { conn_url, ..(*state.settings).clone() })
+        Arc::new(hathi_model::settings::Settings { conn_url, ..(*state.settings).clone() })
     }
 
     fn dynamic(&self) -> Map<String, Value> {
@@ -624,7 +624,7 @@ impl Configuration for ActiveConfig {
             if state.dynamic == *dynamic {
                 // The assumed document is confirmed; only its source changes.
                 state.basis = ConfigSource::Read;
-                let known = ha::model::settings::Settings {
+                let known = hathi_model::settings::Settings {
                     config_source: ConfigSource::Read,
                     ..(*state.settings).clone()
                 };

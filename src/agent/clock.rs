@@ -1,6 +1,6 @@
 //! The system's clock, random numbers and tasks, behind the ports of the HA loop.
 
-use crate::ha::ports::{Clock, Spawn};
+use hathi_model::ports::{Clock, Spawn};
 use async_trait::async_trait;
 use chrono::{DateTime, Utc};
 use futures::future::BoxFuture;

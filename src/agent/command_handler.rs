@@ -1,20 +1,18 @@
 //! Executes the commands of the REST API, each under its own deadline. (docs/design.md section 6)
 
-use crate::agent::active_config::{ActiveConfig, Objections};
-use crate::agent::event_sources::reload;
-use crate::agent::peers::HttpPeers;
-use crate::agent::publisher::Publisher;
-use crate::agent::refused_change::{
-    is_refused_whole, path_of, refused_paths, replaced_by_defaults,
-};
-use crate::api::routes::config_patch::merged;
-use crate::api::{AgentCommand, ConfigOutcome};
-use crate::ha::events::Events;
-use crate::ha::model::command::OperatorReply;
-use crate::ha::model::event::Event;
-use crate::ha::ports::{Configuration, Ports};
-use crate::ha::switchover::request;
-use crate::postgres::LocalPostgres;
+use crate::active_config::{ActiveConfig, Objections};
+use crate::event_sources::reload;
+use crate::peers::HttpPeers;
+use crate::publisher::Publisher;
+use crate::refused_change::{is_refused_whole, path_of, refused_paths, replaced_by_defaults};
+use hathi_rest::config_patch::merged;
+use hathi_api::{AgentCommand, ConfigOutcome};
+use hathi_ha::events::Events;
+use hathi_model::command::OperatorReply;
+use hathi_model::event::Event;
+use hathi_model::ports::{Configuration, Ports};
+use hathi_ha::switchover::request;
+use hathi_postgres::LocalPostgres;
 use hathi_dcs::{ClusterView, DcsError, Deadline, Expect, Failover, Freshness, boottime};
 use serde_json::{Map, Value};
 use std::sync::Arc;
@@ -255,7 +253,7 @@ impl CommandHandler {
     /// Executes a switchover or failover, and waits for its outcome. (REST-190 … REST-192)
     async fn change_leader(
         &self,
-        request: &crate::ha::model::command::SwitchoverRequest,
+        request: &hathi_model::command::SwitchoverRequest,
     ) -> OperatorReply {
         match request::request(&self.ports, request, self.deadline()).await {
             Err(answer) => answer,

@@ -2,13 +2,12 @@
 //! again, change.
 
 use super::active_config::{ActiveConfig, ConfigEffects, for_api, for_watchdog};
-use super::dcs_factory;
-use crate::api::ApiServer;
-use crate::config;
-use crate::ha::model::settings::ConfigSource;
-use crate::ha::ports::Configuration;
-use crate::postgres::{self, LocalPostgres, PostmasterHooks};
-use crate::watchdog::{KernelWatchdog, LinuxDriver};
+use hathi_api::ApiServer;
+use hathi_config as config;
+use hathi_model::settings::ConfigSource;
+use hathi_model::ports::Configuration;
+use hathi_postgres::{self as postgres, LocalPostgres, PostmasterHooks};
+use hathi_watchdog::{KernelWatchdog, LinuxDriver};
 use hathi_dcs::Timing;
 use serde_json::{Map, Value, json};
 use std::sync::{Arc, Mutex};
@@ -55,7 +54,7 @@ async fn scene() -> Scene {
     let dynamic = map(json!({"ttl": 30}));
     let (settings, _) = config::effective(&local, &dynamic);
     let api = ApiServer::bind(for_api(&local)).await.unwrap();
-    let dcs = dcs_factory::client(&local.dcs, local.scope.clone(), Timing::default()).unwrap();
+    let dcs = hathi_stores::client(&local.dcs, local.scope.clone(), Timing::default()).unwrap();
     let of_postgres = Arc::new(postgres::Settings::from_config(&local, &settings));
     let postgres = LocalPostgres::new(of_postgres, PostmasterHooks::default());
     let watchdog = for_watchdog(&local, settings.timing);

@@ -2,7 +2,7 @@
 //!
 //! A DCS that is full or read-only answers reads and renews leases, so each kind of call is watched on its own.
 
-use crate::ha::model::problem::{Problem, ProblemKind};
+use hathi_model::problem::{Problem, ProblemKind};
 use hathi_dcs::{DcsError, Millis};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};

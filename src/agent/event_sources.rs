@@ -1,11 +1,11 @@
 //! Sources of events that start a cycle: the DCS's watch and the signals. (HA-300)
 
-use crate::agent::active_config::ActiveConfig;
-use crate::agent::publisher::Publisher;
-use crate::agent::systemd_watchdog::notify;
-use crate::ha::events::Events;
-use crate::ha::model::event::Event;
-use crate::postgres::LocalPostgres;
+use crate::active_config::ActiveConfig;
+use crate::publisher::Publisher;
+use hathi_process::systemd::notify;
+use hathi_ha::events::Events;
+use hathi_model::event::Event;
+use hathi_postgres::LocalPostgres;
 use futures::StreamExt;
 use hathi_dcs::{Change, Dcs, MemberName};
 use sd_notify::NotifyState;

@@ -1,8 +1,8 @@
 //! Wraps a DCS client: counts its calls, their duration and their errors, and logs what the DCS
 //! answered about the leader lock. (REST-469, DCS-300)
 
-use crate::agent::dcs_failures::DcsFailures;
-use crate::api::AgentMetrics;
+use crate::dcs_failures::DcsFailures;
+use hathi_api::AgentMetrics;
 use hathi_dcs::middleware;
 use hathi_dcs::middleware::DcsMiddleware;
 use hathi_dcs::{Dcs, DcsError, Deadline};
@@ -87,7 +87,7 @@ fn kind(error: &DcsError) -> &'static str {
     }
 }
 
-#[cfg(all(test, feature = "raft"))]
+#[cfg(test)]
 mod tests {
     use super::*;
     use hathi_dcs::{MemberName, Scope, Status, Timing};

@@ -8,18 +8,16 @@
 //! ```
 //! Wiring only: nothing in here decides about leadership.
 
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
 mod active_config;
 mod clock;
 mod command_handler;
-#[cfg(all(test, feature = "raft"))]
+#[cfg(test)]
 mod config_changes_test;
-pub mod dcs_factory;
 mod dcs_failures;
 mod event_sources;
-pub mod http;
 mod instrumented_dcs;
-mod log_control;
-pub(crate) mod memory_trim;
 mod password_change;
 pub mod peers;
 mod problem_monitor;
@@ -32,6 +30,5 @@ mod startup_checks;
 pub(crate) mod systemd_watchdog;
 
 pub use active_config::document_at_start;
-pub use log_control::LogControl;
 pub use replacement::is_replacement;
 pub use run::{AgentError, run};

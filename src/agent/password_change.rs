@@ -4,9 +4,9 @@
 //! has only one password, so it keeps the old one until no member needs it any more. The work is done beside the HA
 //! loop, which it never delays.
 
-use crate::agent::peers::{HttpPeers, MemberPasswords};
-use crate::agent::publisher::Publisher;
-use crate::postgres::{AgentUser, LocalPostgres};
+use crate::peers::{HttpPeers, MemberPasswords};
+use crate::publisher::Publisher;
+use hathi_postgres::{AgentUser, LocalPostgres};
 use hathi_dcs::{Dcs, Deadline, Freshness, Member, MemberName};
 use std::collections::BTreeSet;
 use std::sync::Arc;

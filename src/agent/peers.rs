@@ -1,16 +1,15 @@
 //! Requests to the other members: for the leader race and for failsafe mode. A refused connection
 //! is an answer, too: that member is down. Nothing here decides. (REST-346)
 
-pub use crate::agent::http::{
-    ClientSettings, HttpAnswer, HttpClient, HttpError, SettingsError, endpoint,
-};
-use crate::ha::model::peers::{FailsafeReply, FailsafeRequest};
-use crate::ha::model::peers::{PeerIdentity, PeerStatus, Probe};
-use crate::ha::ports::Peers;
-use crate::postgres::PageLsnClient;
+use hathi_rest::client::{HttpAnswer, HttpClient, endpoint};
+use hathi_rest::status::read;
+use hathi_model::peers::{FailsafeReply, FailsafeRequest};
+use hathi_model::peers::Probe;
+use hathi_model::ports::Peers;
+use hathi_postgres::PageLsnClient;
 use futures::future::Either;
 use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
-use hathi_dcs::{Deadline, Lsn, MemberData, MemberName, Timeline};
+use hathi_dcs::{Deadline, Lsn, MemberData, MemberName};
 use serde_json::{Map, Value, json};
 use std::sync::{Mutex, PoisonError};
 
@@ -194,57 +193,6 @@ fn failsafe_reply(answer: &HttpAnswer) -> FailsafeReply {
     }
     let said: String = String::from_utf8_lossy(&answer.body).chars().take(80).collect();
     FailsafeReply::Refused(format!("{} {said}", answer.status.as_u16()))
-}
-
-/// Reads a status document; the status code does not matter. A member without WAL positions cannot
-/// take part in the race. (REST-346)
-pub fn read(body: &[u8]) -> Probe {
-    let Ok(Value::Object(document)) = serde_json::from_slice(body) else {
-        return Probe::Unreachable("the answer is no status document".to_owned());
-    };
-    let wal = ["wal", "xlog"].iter().find_map(|key| {
-        document.get(*key).and_then(Value::as_object).filter(|wal| !wal.is_empty())
-    });
-    // Only hathi tells the end of the WAL of a server that does not run.
-    let stopped = document.get("wal_end").and_then(Value::as_object).filter(|_| wal.is_none());
-    let text = |value: Option<&Value>| value.and_then(Value::as_str).map(str::to_owned);
-    let ineligible = text(document.get("ineligible")).map(|why| format!("{why:.300}"));
-    let nothing = Map::new();
-    let Some(wal) = wal.or(stopped).or(ineligible.as_ref().map(|_| &nothing)) else {
-        let state = document.get("state").and_then(Value::as_str).unwrap_or("unknown");
-        return Probe::Unreachable(format!("its PostgreSQL has no position (state: {state})"));
-    };
-    let runs = stopped.is_none() && !wal.is_empty();
-    let lsn = |key: &str| wal.get(key).and_then(Value::as_u64).map_or(Lsn(0), Lsn);
-    let location = lsn("location");
-    let says_primary = document
-        .get("role")
-        .and_then(Value::as_str)
-        .is_some_and(|role| role == "primary" || role == "master");
-    let in_recovery = match runs {
-        true => location == Lsn(0) && !says_primary,
-        false => document.get("role").is_some_and(|role| role == "replica"),
-    };
-    let timeline = stopped.unwrap_or(&document).get("timeline").and_then(Value::as_u64);
-    let tags = document.get("tags").and_then(Value::as_object).cloned().unwrap_or_default();
-    let tags = MemberData { tags, ..MemberData::default() };
-    let agent = |key: &str| text(document.get("patroni").and_then(|agent| agent.get(key)));
-    let status = PeerStatus {
-        in_recovery,
-        lsn: location.max(lsn("received_location")).max(lsn("replayed_location")),
-        timeline: Timeline(timeline.and_then(|n| u32::try_from(n).ok()).unwrap_or(0)),
-        nofailover: tags.nofailover(),
-        failover_priority: tags.failover_priority(),
-        watchdog_failed: document.get("watchdog_failed").and_then(Value::as_bool).unwrap_or(false),
-        ineligible,
-        is_diverged: document.get("diverged").and_then(Value::as_bool).unwrap_or(false),
-        identity: PeerIdentity {
-            scope: agent("scope"),
-            name: agent("name"),
-            system_id: text(document.get("database_system_identifier")),
-        },
-    };
-    if runs { Probe::Answered(status) } else { Probe::Stopped(status) }
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
 use super::*;
-use crate::agent::http::BODY_LIMIT;
+use hathi_dcs::Timeline;
+use hathi_model::peers::{PeerIdentity, PeerStatus};
+use hathi_rest::client::{ClientSettings, HttpError};
+use hathi_rest::client::BODY_LIMIT;
 use http::{HeaderValue, StatusCode};
 use proptest::prelude::*;
 use std::time::{Duration, Instant};

@@ -3,11 +3,11 @@
 //! The monitor wakes with the snapshots that the cycles publish, so it needs no timer in an idle agent. No cycle waits
 //! for the monitor.
 
-use crate::agent::dcs_failures::DcsFailures;
-use crate::agent::publisher::Publisher;
-use crate::api::Snapshot;
-use crate::ha::model::problem::{Problem, ProblemKind};
-use crate::postgres::LocalPostgres;
+use crate::dcs_failures::DcsFailures;
+use crate::publisher::Publisher;
+use hathi_api::Snapshot;
+use hathi_model::problem::{Problem, ProblemKind};
+use hathi_postgres::LocalPostgres;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;

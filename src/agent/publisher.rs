@@ -1,15 +1,16 @@
 //! Publishes the status of each cycle to the REST API and to the log. (docs/design.md section 2)
 
-use crate::agent::LogControl;
-use crate::agent::active_config::ActiveConfig;
-use crate::api::{AgentMetrics, Snapshot, config_hash};
-use crate::ha::events::Events;
-use crate::ha::model::decision::DecisionEntry;
-use crate::ha::model::event::Event;
-use crate::ha::model::observation::{Observation, ServerStatus};
-use crate::ha::model::status::{LoopStatus, Reason};
-use crate::ha::ports::Publish;
-use crate::ha::recording::decision_log::DecisionLog;
+use hathi_config::LogControl;
+use crate::active_config::ActiveConfig;
+use hathi_api::{AgentMetrics, Snapshot};
+use hathi_rest::config_hash;
+use hathi_ha::events::Events;
+use hathi_model::decision::DecisionEntry;
+use hathi_model::event::Event;
+use hathi_model::observation::{Observation, ServerStatus};
+use hathi_model::status::{LoopStatus, Reason};
+use hathi_model::ports::Publish;
+use hathi_ha::recording::decision_log::DecisionLog;
 use chrono::Utc;
 use hathi_dcs::{ClusterView, Dcs, Deadline, Freshness, Millis, Version, boottime};
 use serde_json::Value;

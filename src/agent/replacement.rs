@@ -6,12 +6,12 @@
 //! For the cluster this is an agent that was killed and is back in time. The guard stays armed throughout, so a new
 //! program that fails costs a failover and never makes two primaries. The pid stays, so no supervisor has to help.
 
-use crate::agent::systemd_watchdog::notify;
-use crate::api::{Snapshot, inherited};
-use crate::ha::events::Events;
-use crate::ha::lease::Lease;
-use crate::ha::ports::Ports;
-use crate::postgres::LocalPostgres;
+use hathi_process::systemd::notify;
+use hathi_api::{Snapshot, inherited};
+use hathi_ha::events::Events;
+use hathi_ha::lease::Lease;
+use hathi_model::ports::Ports;
+use hathi_postgres::LocalPostgres;
 use hathi_dcs::{Deadline, Freshness, Millis, boottime};
 use nix::sys::signal::{self, SaFlags, SigAction, SigHandler, SigSet, sigaction};
 use sd_notify::NotifyState;
@@ -109,7 +109,7 @@ impl Replacement {
     /// Waits until the keeper's last renewal is recent. A renewal from here could follow a release, and bring the lock back.
     async fn await_renewal(&self) -> Result<(), String> {
         let timing = self.ports.configuration.settings().timing;
-        let fresh_ms = crate::ha::lease::worth_ms(timing) * 4 / 5;
+        let fresh_ms = hathi_ha::lease::worth_ms(timing) * 4 / 5;
         loop {
             let now = boottime();
             let until = self.lease.confirmed_until(now).ok_or("the lease is not renewed")?;

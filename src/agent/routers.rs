@@ -1,10 +1,10 @@
 //! Tells the routers that follow this member what happens to the leader. (REST-500 … REST-503)
 
-use crate::agent::publisher::Publisher;
-use crate::api::PausingRouters;
-use crate::ha::model::handover::AnnouncedHandover;
-use crate::ha::ports::{Postgres, Routers};
-use crate::postgres::LocalPostgres;
+use crate::publisher::Publisher;
+use hathi_api::PausingRouters;
+use hathi_model::handover::AnnouncedHandover;
+use hathi_model::ports::{Postgres, Routers};
+use hathi_postgres::LocalPostgres;
 use async_trait::async_trait;
 use hathi_dcs::{Deadline, boottime};
 use std::sync::Arc;

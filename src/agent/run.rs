@@ -1,32 +1,34 @@
 //! Starts the agent from its configuration, and runs it to its end.
 
-use crate::agent::LogControl;
-use crate::agent::active_config;
-use crate::agent::active_config::{ActiveConfig, ConfigEffects, OnReload};
-use crate::agent::clock::{RealClock, TaskSpawner};
-use crate::agent::command_handler;
-use crate::agent::command_handler::CommandHandler;
-use crate::agent::dcs_failures::DcsFailures;
-use crate::agent::event_sources::{Signals, reconnect_standby, show_leaders, watch_dcs};
-use crate::agent::instrumented_dcs::InstrumentedDcs;
-use crate::agent::password_change::PasswordChange;
-use crate::agent::peers::{ClientSettings, HttpClient, HttpPeers};
-use crate::agent::publisher::Publisher;
-use crate::agent::replacement::{self, Replacement};
-use crate::agent::routers::FollowingRouters;
-use crate::agent::systemd_watchdog;
-use crate::agent::systemd_watchdog::notify;
-use crate::agent::{dcs_factory, memory_trim, problem_monitor, startup_checks};
-use crate::api::{self, Snapshot};
-use crate::config::{self, GuardMode, Local};
-use crate::guard::{GuardClient, NoGuard};
-use crate::ha::events::Events;
-use crate::ha::lease::{self, Lease};
-use crate::ha::model::event::{Event, LoopExit};
-use crate::ha::model::observation::{DataDirContent, Observation, ServerStatus};
-use crate::ha::ports::{Fence, Ports};
-use crate::postgres::{self, LocalPostgres, PostmasterHooks};
-use crate::watchdog::{KernelWatchdog, LinuxDriver};
+use hathi_config::LogControl;
+use crate::active_config;
+use crate::active_config::{ActiveConfig, ConfigEffects, OnReload};
+use crate::clock::{RealClock, TaskSpawner};
+use crate::command_handler;
+use crate::command_handler::CommandHandler;
+use crate::dcs_failures::DcsFailures;
+use crate::event_sources::{Signals, reconnect_standby, show_leaders, watch_dcs};
+use crate::instrumented_dcs::InstrumentedDcs;
+use crate::password_change::PasswordChange;
+use hathi_rest::client::{ClientSettings, HttpClient};
+use crate::peers::HttpPeers;
+use crate::publisher::Publisher;
+use crate::replacement::{self, Replacement};
+use crate::routers::FollowingRouters;
+use crate::systemd_watchdog;
+use hathi_process::systemd::notify;
+use hathi_process::memory_trim;
+use crate::{problem_monitor, startup_checks};
+use hathi_api::{self as api, Snapshot};
+use hathi_config::{self as config, GuardMode, Local};
+use hathi_guard::{GuardClient, NoGuard};
+use hathi_ha::events::Events;
+use hathi_ha::lease::{self, Lease};
+use hathi_model::event::{Event, LoopExit};
+use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
+use hathi_model::ports::{Fence, Ports};
+use hathi_postgres::{self as postgres, LocalPostgres, PostmasterHooks};
+use hathi_watchdog::{KernelWatchdog, LinuxDriver};
 use hathi_dcs::{Deadline, Scope, Timing};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -41,13 +43,13 @@ pub enum AgentError {
     #[error(transparent)]
     Configuration(#[from] config::ConfigError),
     #[error(transparent)]
-    Store(#[from] dcs_factory::DcsFactoryError),
+    Store(#[from] hathi_stores::DcsFactoryError),
     #[error(transparent)]
     Api(#[from] api::ApiError),
     #[error(transparent)]
-    Client(#[from] crate::agent::peers::SettingsError),
+    Client(#[from] hathi_rest::client::SettingsError),
     #[error(transparent)]
-    Guard(#[from] crate::guard::GuardError),
+    Guard(#[from] hathi_guard::GuardError),
     #[error("{what}: {why}")]
     System { what: &'static str, why: String },
     /// The HA loop ended. The line names the state in which it left PostgreSQL.
@@ -96,7 +98,7 @@ pub async fn run(
         Arc::new(postgres::Settings::from_config(&local, &settings)),
         hooks(guard, watched.clone(), publisher.clone(), events.clone()),
     );
-    let dcs = dcs_factory::open(
+    let dcs = hathi_stores::open(
         &local.dcs,
         Scope::clone(&local.scope),
         local.name.clone(),
@@ -226,7 +228,7 @@ pub async fn run(
     });
     tracing::info!("{} of cluster {} begins", local.name, local.scope.scope());
 
-    let exit = crate::ha::ha_loop::run_loop(ports, lease.clone(), events, queue).await;
+    let exit = hathi_ha::ha_loop::run_loop(ports, lease.clone(), events, queue).await;
 
     replacement_task.abort();
     notify(&[sd_notify::NotifyState::Stopping]);
@@ -294,7 +296,7 @@ fn reloaded(
 
 /// Creates the watchdog. (section 17 of docs/spec/ha-loop.md)
 fn watchdog(local: &Local, timing: Timing) -> Arc<KernelWatchdog> {
-    use crate::ha::ports::Watchdog as _;
+    use hathi_model::ports::Watchdog as _;
     let settings = active_config::for_watchdog(local, timing);
     let watchdog = KernelWatchdog::new(settings, Arc::new(LinuxDriver), hathi_dcs::boottime);
     if let Some(why) = watchdog.unhealthy() {

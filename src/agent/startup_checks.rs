@@ -1,10 +1,10 @@
 //! Checks before the HA loop begins: the DCS must answer, the member's name must be free, and a server that is
 //! taken over must belong to the cluster. After the loop's end the agent waits for another leader. (DCS-077, HA-141)
 
-use crate::agent::peers::{HttpClient, endpoint};
-use crate::config::{self, Local};
-use crate::ha::model::observation::Observation;
-use crate::ha::model::settings::ConfigSource;
+use hathi_rest::client::{HttpClient, endpoint};
+use hathi_config::{self as config, Local};
+use hathi_model::observation::Observation;
+use hathi_model::settings::ConfigSource;
 use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Freshness};
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,7 +130,7 @@ pub async fn wait_for_successor(dcs: &Arc<dyn Dcs>, local: &Local) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::peers::ClientSettings;
+    use hathi_rest::client::ClientSettings;
     use hathi_dcs::{SystemId, Version, ViewBuilder};
     use hathi_test_support::ports::free_port;
     use serde_json::json;
@@ -208,7 +208,7 @@ mod tests {
         let running = |id: &str| Observation {
             alive: true,
             system_id: SystemId::parse(id),
-            ..crate::agent::run::nothing_observed()
+            ..crate::run::nothing_observed()
         };
         let (foreign, own) = (running("7711467298858911111"), running("7711467298858918990"));
         let stopped = Observation { alive: false, ..foreign.clone() };

@@ -5,18 +5,14 @@
 //! time until which the next notification is due. An agent that does not lead sends notifications
 //! as long as its HA loop makes progress.
 
-use crate::ha::lease::Lease;
-use crate::ha::ports::Fence;
+use hathi_ha::lease::Lease;
+use hathi_model::ports::Fence;
 use hathi_dcs::{Millis, Timing, boottime};
+use hathi_process::systemd::notify;
 use sd_notify::NotifyState;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-
-/// Sends a notification to systemd. Without systemd it does nothing.
-pub fn notify(states: &[NotifyState<'_>]) {
-    let _ = sd_notify::notify(states);
-}
 
 /// A fence that also notifies systemd's watchdog.
 pub struct SystemdFence {

@@ -4,9 +4,9 @@
 //! dropped if its client disconnects before the command is queued. The API decides nothing: the
 //! agent executes.
 
-use crate::ha::model::command::MemberCommand;
-use crate::ha::model::command::{OperatorReply, SwitchoverRequest};
-use crate::ha::model::observation::Observation;
+use hathi_model::command::MemberCommand;
+use hathi_model::command::{OperatorReply, SwitchoverRequest};
+use hathi_model::observation::Observation;
 use serde_json::{Map, Value};
 use tokio::sync::oneshot;
 
@@ -30,8 +30,8 @@ pub enum AgentCommand {
     /// List the values in force on this member, with their origins. (REST-476)
     ShowSettings { reply: oneshot::Sender<Value> },
     /// Switchover or failover: checks 2 and 10 … 20 of REST-190
-    /// ([`request`](crate::ha::switchover::request::request)), then the waiting of REST-192
-    /// ([`outcome`](crate::ha::switchover::request::outcome)). The agent answers within 2 × max(10,
+    /// ([`request`](hathi_ha::switchover::request::request)), then the waiting of REST-192
+    /// ([`outcome`](hathi_ha::switchover::request::outcome)). The agent answers within 2 × max(10,
     /// `loop_wait`) seconds plus one `retry_timeout`; the API gives up five seconds after that.
     Manual { request: SwitchoverRequest, reply: oneshot::Sender<OperatorReply> },
     /// Restart, scheduled restart or reinitialize of this member. The member's HA loop answers; a
@@ -41,7 +41,7 @@ pub enum AgentCommand {
     DeleteSchedule { reply: oneshot::Sender<OperatorReply> },
     /// Observe PostgreSQL now, within 500 ms. If PostgreSQL does not answer in time, the
     /// observation says so
-    /// ([`ServerStatus::Unresponsive`](crate::ha::model::observation::ServerStatus::Unresponsive)). The agent
+    /// ([`ServerStatus::Unresponsive`](hathi_model::observation::ServerStatus::Unresponsive)). The agent
     /// should publish the observation, too. At most one such command is in progress at any time.
     /// (REST-452)
     FreshStatus { reply: oneshot::Sender<Observation> },

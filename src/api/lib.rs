@@ -20,6 +20,8 @@
 //!   from, what it asks for, and how it is configured.
 //! * `pausing_routers`: the routers for which a switchover waits.
 
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
 pub mod command;
 mod metrics;
 mod pausing_routers;
@@ -32,13 +34,10 @@ pub mod snapshot;
 #[cfg(test)]
 mod tests;
 
-pub use crate::api::command::{AgentCommand, ConfigOutcome};
-pub use crate::api::metrics::agent_metrics::AgentMetrics;
-pub use crate::api::pausing_routers::PausingRouters;
-pub use crate::api::render::python_json;
-pub use crate::api::render::response::SERVER_TIMING;
-pub use crate::api::server::listen::ListenError;
-pub use crate::api::server::{ApiError, ApiHandle, ApiServer, inherited, serve};
-pub(crate) use metrics::config_hash;
+pub use crate::command::{AgentCommand, ConfigOutcome};
+pub use crate::metrics::agent_metrics::AgentMetrics;
+pub use crate::pausing_routers::PausingRouters;
+pub use crate::server::listen::ListenError;
+pub use crate::server::{ApiError, ApiHandle, ApiServer, inherited, serve};
 pub use settings::{Credentials, RestConfig, ServerTokens, VerifyClient};
 pub use snapshot::{ShownSyncMode, Snapshot};

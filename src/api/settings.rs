@@ -106,7 +106,7 @@ impl ServerTokens {
         match self {
             Self::Original => concat!("hathi/", env!("CARGO_PKG_VERSION")).to_owned(),
             Self::ProductOnly => "Patroni".to_owned(),
-            Self::Minimal => format!("Patroni/{}", crate::ha::model::settings::EMULATED_VERSION),
+            Self::Minimal => format!("Patroni/{}", hathi_model::settings::EMULATED_VERSION),
         }
     }
 }

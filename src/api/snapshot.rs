@@ -5,17 +5,17 @@
 //! Between two snapshots only the clock moves, and every method that depends on the clock takes
 //! `now`.
 
-use crate::api::metrics::agent_metrics::AgentMetrics;
-use crate::api::pausing_routers::PausingRouters;
-use crate::ha::failsafe::promise::PromiseGuard;
-use crate::ha::model::handover::AnnouncedHandover;
-use crate::ha::model::observation::Observation;
-use crate::ha::model::problem::Problem;
-use crate::ha::model::settings::Settings;
-use crate::ha::model::status::LoopStatus;
-use crate::ha::model::task::PLANNED_DEMOTION;
-use crate::ha::recording::decision_log::DecisionLog;
-use crate::ha::switchover::completed::{CompletedHandover, completed};
+use crate::metrics::agent_metrics::AgentMetrics;
+use crate::pausing_routers::PausingRouters;
+use hathi_ha::failsafe::promise::PromiseGuard;
+use hathi_model::handover::AnnouncedHandover;
+use hathi_model::observation::Observation;
+use hathi_model::problem::Problem;
+use hathi_model::settings::Settings;
+use hathi_model::status::LoopStatus;
+use hathi_model::task::PLANNED_DEMOTION;
+use hathi_ha::recording::decision_log::DecisionLog;
+use hathi_ha::switchover::completed::{CompletedHandover, completed};
 use hathi_dcs::{
     ClusterView, Failsafe, Lsn, MemberName, Millis, Timeline, Timing, boottime, is_on,
 };

@@ -1,7 +1,7 @@
 //! `hathi FILE.yml`: runs the agent, as `patroni FILE.yml` does.
 
 use super::{checks, environment, logging};
-use crate::config;
+use hathi_config as config;
 use anyhow::Context;
 use std::path::Path;
 
@@ -15,11 +15,11 @@ pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
     let loaded = config::load(path, &environment);
     let (local, warnings) = loaded.inspect_err(|error| checks::show(&error.warnings))?;
     let (settings, _) = config::effective(&local, &local.first_dynamic());
-    let is_replacement = crate::agent::is_replacement();
+    let is_replacement = hathi_agent::is_replacement();
     if is_replacement {
         // This program has checked the configuration a moment ago, and health checks are waiting. (PKG-021)
         // SAFETY: nothing has opened a socket yet.
-        unsafe { crate::api::inherited::adopt(local.restapi.listen.port) };
+        unsafe { hathi_api::inherited::adopt(local.restapi.listen.port) };
     } else {
         checks::before_start(&local, &settings)?;
     }
@@ -52,7 +52,7 @@ pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
         .context("the runtime cannot be started")?;
     let source = (path.map(Path::to_path_buf), environment);
     let control = std::sync::Arc::new(control);
-    let ended = core.block_on(crate::agent::run(local, source, api.handle().clone(), control));
+    let ended = core.block_on(hathi_agent::run(local, source, api.handle().clone(), control));
     api.shutdown_timeout(std::time::Duration::from_secs(1));
     ended.map_err(Into::into)
 }

@@ -1,7 +1,7 @@
 //! Checks for problems that can be found before anything is touched. Each problem is one line:
 //! what, where, what to do.
 
-use crate::config::{self, DcsSection, Listen, Local, Warning};
+use hathi_config::{self as config, DcsSection, Listen, Local, Warning};
 use std::io::ErrorKind;
 use std::net::{TcpListener, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -18,8 +18,8 @@ pub fn show(warnings: &[Warning]) {
 /// # Errors
 /// The first problem, in one line.
 pub fn before_start(local: &Local, settings: &config::Settings) -> anyhow::Result<()> {
-    let postgres = crate::postgres::Settings::from_config(local, settings);
-    crate::postgres::preflight(&postgres).map_err(anyhow::Error::msg)?;
+    let postgres = hathi_postgres::Settings::from_config(local, settings);
+    hathi_postgres::preflight(&postgres).map_err(anyhow::Error::msg)?;
     match own_ports(local).into_iter().next() {
         Some(problem) => Err(anyhow::Error::msg(problem)),
         None => Ok(()),
@@ -29,71 +29,12 @@ pub fn before_start(local: &Local, settings: &config::Settings) -> anyhow::Resul
 /// Detects a `postgresql.pg_hba` that locks out the agent itself. This is certain only for a new
 /// cluster: an existing server may have been set up differently.
 pub fn own_login(local: &Local, settings: &config::Settings) -> Option<String> {
-    crate::postgres::own_login(&crate::postgres::Settings::from_config(local, settings))
+    hathi_postgres::own_login(&hathi_postgres::Settings::from_config(local, settings))
 }
 
 /// Lists places outside of the data directory that a start needs and this user cannot use.
 pub fn obstacles(local: &Local, settings: &config::Settings) -> Vec<String> {
-    crate::postgres::obstacles(&crate::postgres::Settings::from_config(local, settings))
-}
-
-/// Checks that this user can write to the data directory, or to the nearest directory in which it
-/// would be created.
-pub fn data_dir(path: &Path) -> Option<String> {
-    let shown = path.display();
-    let nearest = path.ancestors().find(|p| !p.as_os_str().is_empty() && p.exists());
-    let nearest = nearest.unwrap_or_else(|| Path::new("."));
-    if !nearest.is_dir() {
-        let place = nearest.display();
-        return Some(format!("postgresql.data_dir {shown}: {place} is not a directory"));
-    }
-    use rustix::fs::Access;
-    match rustix::fs::access(nearest, Access::WRITE_OK | Access::EXEC_OK) {
-        Ok(()) => None,
-        Err(error) => Some(format!(
-            "postgresql.data_dir {shown}: {} cannot be written by this user ({error}); change its \
-             owner or postgresql.data_dir",
-            nearest.display()
-        )),
-    }
-}
-
-/// Checks that the programs which hathi needs are installed.
-pub fn binaries(local: &Local, settings: &config::Settings) -> Vec<String> {
-    let mut needed = vec!["postgres", "initdb", "pg_controldata", "pg_basebackup"];
-    if settings.postgresql.use_pg_rewind {
-        needed.push("pg_rewind");
-    }
-    let advice = "install PostgreSQL or correct postgresql.bin_dir";
-    let missing = |program: &str| {
-        let name = settings.postgresql.bin_name.get(program).map_or(program, String::as_str);
-        match find(local.postgresql.bin_dir.as_deref(), name) {
-            Some(_) => None,
-            None => Some(match &local.postgresql.bin_dir {
-                Some(dir) => format!(
-                    "postgresql.bin_dir {}: there is no program {name}; {advice}",
-                    dir.display()
-                ),
-                None => format!("the PATH has no program {name}; {advice}"),
-            }),
-        }
-    };
-    // One line for a wrong directory, not one for each missing program.
-    needed.into_iter().find_map(missing).into_iter().collect()
-}
-
-/// Returns the path of a program, if it exists and this user may run it.
-fn find(bin_dir: Option<&Path>, name: &str) -> Option<PathBuf> {
-    let runnable = |path: &PathBuf| {
-        path.is_file() && rustix::fs::access(path, rustix::fs::Access::EXEC_OK).is_ok()
-    };
-    match bin_dir {
-        Some(dir) => Some(dir.join(name)).filter(runnable),
-        None => {
-            let path = std::env::var_os("PATH")?;
-            std::env::split_paths(&path).map(|dir| dir.join(name)).find(runnable)
-        }
-    }
+    hathi_postgres::obstacles(&hathi_postgres::Settings::from_config(local, settings))
 }
 
 /// Checks every port of this node. The port of a PostgreSQL that already runs in the data directory
@@ -109,9 +50,9 @@ pub fn ports(local: &Local) -> Vec<String> {
 /// Checks that no other PostgreSQL has the Unix socket of this one. Debian's own has, after a plain installation.
 /// (CFG-513)
 pub fn sockets(local: &Local, settings: &config::Settings) -> Option<String> {
-    let postgres = crate::postgres::Settings::from_config(local, settings);
+    let postgres = hathi_postgres::Settings::from_config(local, settings);
     postgres.socket_locks().iter().find_map(|lock| {
-        let other = crate::postgres::process::other_socket_owner(&postgres.data_dir, lock)?;
+        let other = hathi_process::other_socket_owner(&postgres.data_dir, lock)?;
         Some(format!(
             "postgresql.listen: the PostgreSQL in {} has the socket {}; choose another port, or stop and disable that \
              server, or take it over with `hathi generate-config`",

@@ -1,7 +1,7 @@
 //! A new configuration file of a node: the sections that do not depend on its PostgreSQL, the comments, and how the
 //! file is written. (CFG-138, CFG-468)
 
-use crate::config::{self, Address};
+use hathi_config::{self as config, Address};
 use anyhow::{Context, bail};
 use serde_json::{Map, Value, json};
 use std::fs::Permissions;

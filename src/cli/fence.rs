@@ -1,8 +1,8 @@
 //! `hathi fence FILE`: what a service manager runs after the agent has ended, however it ended.
 
 use super::environment;
-use crate::config;
-use crate::guard::{self, FenceOutcome};
+use hathi_config as config;
+use hathi_guard::{self as guard, FenceOutcome};
 use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]

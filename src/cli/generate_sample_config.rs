@@ -3,7 +3,7 @@
 
 use super::configuration_file::{self, PostgresqlSections, ThisNode, UNKNOWN, without_secrets};
 use super::environment;
-use crate::config;
+use hathi_config as config;
 use serde_json::{Map, Value, json};
 use std::path::{Path, PathBuf};
 

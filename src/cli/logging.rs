@@ -4,8 +4,8 @@
 use super::log_format::{FormatTemplate, LogLine};
 use super::log_queue::LogQueue;
 pub use super::log_queue::LogThread;
-use crate::agent::LogControl;
-use crate::config::{LogSection, LogType};
+use hathi_config::LogControl;
+use hathi_config::{LogSection, LogType};
 use serde_json::{Map, Value};
 use std::fmt::{self, Write as _};
 use std::fs::File;

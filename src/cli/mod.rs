@@ -87,7 +87,7 @@ impl Hathi {
 #[derive(Debug, clap::Subcommand)]
 pub enum CliCommand {
     /// Show and control a cluster: patronictl's commands, and more.
-    Ctl(Box<crate::ctl::CtlArguments>),
+    Ctl(Box<hathi_ctl::CtlArguments>),
     /// Set up this machine as a node of a new cluster, and print the commands for the others.
     Init(Box<init::InitArgs>),
     /// Check a configuration without starting anything.
@@ -110,7 +110,7 @@ pub enum CliCommand {
 }
 
 /// Returns the current environment. Names and values that are not UTF-8 are left out.
-fn environment() -> crate::config::Environment {
+fn environment() -> hathi_config::Environment {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect()
@@ -144,3 +144,48 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::Hathi;
+    use clap::CommandFactory;
+    use hathi_ctl::LinkedProgram;
+
+    /// Every command has one line of help, so that completions and man pages say something about it, and clap
+    /// finds no two options of one name.
+    #[test]
+    fn the_definitions_are_complete() {
+        Hathi::command().debug_assert();
+        LinkedProgram::command().debug_assert();
+        let definition = LinkedProgram::command();
+        for command in definition.get_subcommands() {
+            assert!(command.get_about().is_some(), "{}", command.get_name());
+            for argument in command.get_arguments() {
+                assert!(
+                    argument.get_help().is_some(),
+                    "{}: {}",
+                    command.get_name(),
+                    argument.get_id()
+                );
+            }
+        }
+    }
+
+    /// The completions of each shell name the commands, and each command has a page.
+    #[test]
+    fn completions_and_pages_name_the_commands() {
+        for shell in
+            [clap_complete::Shell::Bash, clap_complete::Shell::Zsh, clap_complete::Shell::Fish]
+        {
+            let mut text = Vec::new();
+            clap_complete::generate(shell, &mut Hathi::command(), "hathi", &mut text);
+            let text = String::from_utf8(text).unwrap();
+            assert!(text.contains("edit-config") && text.contains("switchover"), "{shell}");
+        }
+        let directory = tempfile::tempdir().unwrap();
+        clap_mangen::generate_to(Hathi::command(), directory.path()).unwrap();
+        let page = std::fs::read_to_string(directory.path().join("hathi-ctl-list.1")).unwrap();
+        assert!(page.contains("Show the members of a cluster"), "{page}");
+    }
+}
+

@@ -2,8 +2,8 @@
 //! `hathi route --config BALANCER SOURCE`: prints a configuration for one of them.
 
 use super::{checks, environment, logging};
-use crate::route::configuration::{self, Balancer};
-use crate::route::{self, Source};
+use hathi_route::configuration::{self, Balancer};
+use hathi_route::{self as route, Source};
 use anyhow::Context;
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -2,8 +2,8 @@
 //! understood. (CFG-121 … CFG-126)
 
 use super::{checks, configuration_file, environment};
-use crate::agent;
-use crate::config::{self, Address, DcsSection, Etcd3Section, Local};
+use hathi_agent as agent;
+use hathi_config::{self as config, Address, DcsSection, Etcd3Section, Local};
 use hathi_dcs::Deadline;
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -71,7 +71,7 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
     if args.effective {
         let (dynamic, copy) = agent::document_at_start(&local);
         let values = local.values_at_start(&dynamic, copy.as_deref());
-        let overrides = crate::postgres::of_alter_system(&local.postgresql.data_dir);
+        let overrides = hathi_postgres::of_alter_system(&local.postgresql.data_dir);
         for value in config::with_overrides(values, overrides) {
             println!("{value}");
         }
@@ -92,9 +92,9 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
 fn parameters(local: &Local, settings: &config::Settings) -> Vec<String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let Ok(runtime) = runtime else { return Vec::new() };
-    let settings = crate::postgres::Settings::from_config(local, settings);
+    let settings = hathi_postgres::Settings::from_config(local, settings);
     runtime
-        .block_on(crate::postgres::objections(settings, Deadline::in_ms(PARAMETER_CHECK_LIMIT_MS)))
+        .block_on(hathi_postgres::objections(settings, Deadline::in_ms(PARAMETER_CHECK_LIMIT_MS)))
 }
 
 /// Lists addresses that other machines cannot use. They are no errors, because a test set-up may
@@ -120,11 +120,11 @@ fn loopbacks(local: &Local) -> Vec<(&'static str, Address)> {
 }
 
 fn problems(local: &Local, settings: &config::Settings, args: &ValidateConfigArgs) -> Vec<String> {
-    let mut problems = checks::binaries(local, settings);
+    let mut problems = hathi_postgres::installation::check_binaries(local, settings);
     let mut installed = None;
     if problems.is_empty() {
-        let of_postgres = crate::postgres::Settings::from_config(local, settings);
-        match crate::postgres::release(&of_postgres) {
+        let of_postgres = hathi_postgres::Settings::from_config(local, settings);
+        match hathi_postgres::release(&of_postgres) {
             Ok(major) => installed = Some(major),
             Err(problem) => problems.push(problem),
         }
@@ -153,7 +153,7 @@ fn problems(local: &Local, settings: &config::Settings, args: &ValidateConfigArg
 fn data_dir(dir: &Path, installed: Option<u32>) -> Option<String> {
     let shown = format!("postgresql.data_dir {}", dir.display());
     let Ok(mut entries) = std::fs::read_dir(dir) else {
-        return checks::data_dir(dir);
+        return hathi_postgres::installation::check_data_dir(dir);
     };
     entries.next()?.ok()?;
     let Ok(version) = std::fs::read_to_string(dir.join("PG_VERSION")) else {

@@ -2,7 +2,7 @@
 //! PostgreSQL.
 
 use super::{environment, logging};
-use crate::config;
+use hathi_config as config;
 use anyhow::Context;
 use std::path::PathBuf;
 use tokio::signal::unix::{SignalKind, signal};
@@ -37,6 +37,6 @@ pub fn run(args: &WitnessArgs) -> anyhow::Result<()> {
             }
         };
         tracing::info!("a witness of {}, at {}", witness.scope.prefix(), witness.raft.self_addr);
-        Ok(crate::agent::dcs_factory::witness(&witness.raft, witness.scope, end).await?)
+        Ok(hathi_stores::witness(&witness.raft, witness.scope, end).await?)
     })
 }

@@ -10,7 +10,7 @@ use super::{
     BaseUnit, Local, Origin, Settings, StandbyCluster, SynchronousMode, Warning, boolean, integer,
     keys,
 };
-use crate::ha::model::cluster_settings::ClusterSettings;
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_dcs::Timing;
 use serde_json::{Map, Value};
 

@@ -116,7 +116,7 @@ fn code(dir: &Path, found: &mut Vec<String>) {
         let path = entry.path();
         let name = entry.file_name().into_string().expect("UTF-8");
         if path.is_dir() {
-            let is_config = path == Path::new(env!("CARGO_MANIFEST_DIR")).join("src/config");
+            let is_config = path == Path::new(env!("CARGO_MANIFEST_DIR"));
             if !is_config && name != "tests" {
                 code(&path, found);
             }
@@ -138,11 +138,11 @@ fn code(dir: &Path, found: &mut Vec<String>) {
 fn every_field_of_the_configuration_is_used() {
     let sections: Vec<Section> = ["local.rs", "sections.rs", "settings.rs"]
         .iter()
-        .map(|file| Path::new(env!("CARGO_MANIFEST_DIR")).join("src/config").join(file))
+        .map(|file| Path::new(env!("CARGO_MANIFEST_DIR")).join(file))
         .flat_map(|path| sections(&std::fs::read_to_string(path).expect("a source file")))
         .collect();
     let mut files = Vec::new();
-    code(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut files);
+    code(Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("src"), &mut files);
     let mut unused = BTreeSet::new();
     for Section { name, fields } in &sections {
         let all = sections.iter().flat_map(|section| &section.fields);

@@ -11,6 +11,8 @@
 //! in here: a DCS client, a socket, PostgreSQL, a decision. Other modules use [`Local`], [`Settings`] and
 //! their parts, not the YAML or JSON behind them.
 
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
 mod address;
 mod ctl;
 mod dcs_url;
@@ -26,6 +28,7 @@ mod keys;
 mod keys_test;
 mod load;
 mod local;
+mod log_control;
 mod masking;
 mod numbers;
 mod odd_numbers;
@@ -53,26 +56,27 @@ pub use effective_values::{EffectiveValue, effective_values, with_overrides};
 pub use emit::to_yaml;
 pub use environment::{Environment, is_ours};
 pub use error::{ConfigError, Origin, Problem, Warning};
-pub(crate) use load::load_program;
+pub use load::load_program;
 pub use load::{WitnessConfig, load, load_witness, merged};
 pub use local::{
     Authentication, BasicAuth, BootstrapMethod, BootstrapSection, Credentials, Ctl,
     CustomBootstrap, Guard, GuardMode, InitdbOption, Local, LogSection, LogType, PostgresqlLocal,
     RestApi, ServerTokens, Tags, VerifyClient, WatchdogDriver, WatchdogMode, WatchdogSection,
 };
+pub use log_control::LogControl;
 pub use masking::MASK;
 pub use masking::masked;
 pub use numbers::{BaseUnit, boolean, integer, python_text, size_text};
 pub use parameters::{AGENT_PARAMETERS, RECOVERY_PARAMETERS, shared_value};
 pub use postgresql::LOGIN_OPTIONS;
-pub(crate) use reader::Reader;
+pub use reader::Reader;
 pub use secret::Secret;
 pub use sections::{
     ConsulConsistency, ConsulSection, ConsulService, DcsSection, Etcd3Section, EtcdSrv,
     KubernetesPort, KubernetesSection, RaftSection, RedisSection, RedisSentinels, RedisTlsSection,
     ZooKeeperRight, ZooKeeperSection, ZooKeeperTlsSection,
 };
-pub(crate) use services::{ctl as read_ctl, log as read_log};
+pub use services::{ctl as read_ctl, log as read_log};
 pub use settings::{
     Callbacks, DeltaCopyMode, Parameters, Postgresql, ReplicaMethod, RoleSettings, ServerRole,
     Settings, StandbyCluster, SynchronousMode,

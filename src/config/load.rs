@@ -122,7 +122,7 @@ pub fn load_witness(
 ///
 /// # Errors
 /// As for [`load`].
-pub(crate) fn load_program<T>(
+pub fn load_program<T>(
     path: &Path,
     environment: &Environment,
     own_keys: &'static str,

@@ -1,6 +1,6 @@
 //! What the running agent changes in its log. The command line starts the log, and implements this.
 
-use crate::config::LogSection;
+use crate::LogSection;
 use serde_json::{Map, Value};
 
 /// The log of this process.

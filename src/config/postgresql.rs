@@ -6,7 +6,7 @@ use super::{
     Address, Authentication, BaseUnit, Callbacks, Credentials, Environment, Listen, Postgresql,
     PostgresqlLocal, ReplicaMethod, RoleSettings, ServerRole,
 };
-use crate::config::DeltaCopyMode;
+use crate::DeltaCopyMode;
 use serde_json::{Map, Value, json};
 use std::path::PathBuf;
 

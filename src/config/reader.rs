@@ -9,7 +9,7 @@ use std::cell::RefCell;
 use std::path::PathBuf;
 
 /// Problems and warnings found while reading one document.
-pub(crate) struct ReadFindings<'a> {
+pub struct ReadFindings<'a> {
     origins: &'a Origins,
     problems: RefCell<Vec<Problem>>,
     warnings: RefCell<Vec<Warning>>,
@@ -75,7 +75,7 @@ impl<'a> ReadFindings<'a> {
 
 /// A place in the document, there or not. Null counts as not there.
 #[derive(Clone)]
-pub(crate) struct Reader<'a> {
+pub struct Reader<'a> {
     findings: &'a ReadFindings<'a>,
     value: Option<&'a Value>,
     path: String,

@@ -75,7 +75,7 @@ pub(super) fn restapi(section: &Reader<'_>) -> Option<RestApi> {
 }
 
 /// Reads the section `ctl`. What it lacks is taken from `restapi`, if there is one.
-pub(crate) fn ctl(section: &Reader<'_>, restapi: Option<&RestApi>) -> Ctl {
+pub fn ctl(section: &Reader<'_>, restapi: Option<&RestApi>) -> Ctl {
     let own = basic_auth(&section.get("authentication"));
     let cacert = section.get("cacert").file();
     let (insecure, certfile) = (section.get("insecure").boolean(), section.get("certfile").file());
@@ -271,7 +271,7 @@ fn dateformat(reader: &Reader<'_>) -> Option<String> {
 }
 
 /// Reads the section `log`.
-pub(crate) fn log(section: &Reader<'_>) -> LogSection {
+pub fn log(section: &Reader<'_>) -> LogSection {
     section.map();
     let default = LogSection::default();
     let kinds = [("plain", LogType::Plain), ("json", LogType::Json)];

@@ -2,7 +2,7 @@
 //! precedence.
 
 use super::InitdbOption;
-use crate::ha::model::cluster_settings::ClusterSettings;
+use hathi_model::cluster_settings::ClusterSettings;
 use hathi_dcs::Timing;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;

@@ -2,10 +2,10 @@
 //!
 //! A script that changes a parameter asks for pending restarts milliseconds later, when no record shows one yet.
 
-use crate::api::config_hash;
-use crate::ctl::connection::{Cluster, Context};
-use crate::ctl::member_metrics::Metrics;
-use crate::ctl::outcome::CtlError;
+use hathi_rest::config_hash;
+use crate::connection::{Cluster, Context};
+use crate::member_metrics::Metrics;
+use crate::outcome::CtlError;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Deadline, Member};
 use http::Method;

@@ -1,6 +1,6 @@
 //! A cluster as one JSON object: `-f json-full`, and the field `cluster` of `--json`. (CTL-304, CTL-355)
 
-use crate::api::routes::cluster;
+use hathi_rest::cluster;
 use hathi_dcs::ClusterView;
 use serde_json::{Map, Value};
 

@@ -1,8 +1,8 @@
 //! The table of a cluster's members: `list`, `topology`, and what other commands show first. (CTL-040 … CTL-057)
 
-use crate::ctl::cluster_document::{api_document, cluster_document};
-use crate::ctl::console::Console;
-use crate::ctl::output::{Column, Format, Table, python_json, python_yaml, python_yaml_flow};
+use crate::cluster_document::{api_document, cluster_document};
+use crate::console::Console;
+use crate::output::{Column, Format, Table, python_json, python_yaml, python_yaml_flow};
 use hathi_dcs::ClusterView;
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, HashSet};

@@ -1,6 +1,6 @@
 //! What a command says and asks: results on stdout, everything else on stderr. (CTL-004, CTL-005)
 
-use crate::ctl::outcome::{CtlError, Outcome};
+use crate::outcome::{CtlError, Outcome};
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use serde_json::{Map, Value, json};
 use std::cell::{Cell, RefCell};

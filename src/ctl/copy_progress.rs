@@ -1,6 +1,6 @@
 //! The progress of a member's copy in words. (CTL-367)
 
-use crate::config::size_text;
+use hathi_config::size_text;
 use hathi_dcs::{CopyProgress, CopyStep};
 
 /// Returns `37 % of 12 GB copied, about 4 min left`, or as much of it as the member knows.

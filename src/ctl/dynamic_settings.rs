@@ -1,6 +1,6 @@
 //! What commands read from the dynamic configuration in the DCS.
 
-use crate::config::{BaseUnit, boolean, integer};
+use hathi_config::{BaseUnit, boolean, integer};
 use hathi_dcs::{ClusterView, Timing, is_on};
 
 /// Returns `loop_wait` in seconds.

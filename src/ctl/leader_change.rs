@@ -5,11 +5,11 @@
 //!          └─► the member's answer                        └─► the DCS shows the new leader
 //! ```
 
-use crate::ctl::connection::{Cluster, Context, MemberError, unreachable};
-use crate::ctl::outcome::CtlError;
-use crate::ctl::replies::{body, reasons, steps_ms};
-use crate::ctl::{dynamic_settings, schedule};
-use crate::ha::model::command::{OperatorReply, SwitchoverRequest};
+use crate::connection::{Cluster, Context, MemberError, unreachable};
+use crate::outcome::CtlError;
+use crate::replies::{body, reasons, steps_ms};
+use crate::{dynamic_settings, schedule};
+use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use futures::StreamExt;
 use hathi_dcs::{ClusterView, Expect, Member, timestamp};
 use http::{Method, StatusCode};

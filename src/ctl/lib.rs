@@ -9,14 +9,16 @@
 //! What never enters: a decision about leadership, a second client for a DCS or for HTTP. The commands use
 //! those of the agent. Requirements: docs/spec/ctl.md.
 
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
 mod applied_config;
 mod cluster_document;
 mod cluster_health;
 mod cluster_table;
 mod commands;
 mod connection;
-pub(crate) mod console;
-pub(crate) mod copy_progress;
+pub mod console;
+pub mod copy_progress;
 mod doctor;
 mod dynamic_settings;
 mod leader_change;
@@ -37,7 +39,7 @@ mod status_line;
 use clap::Parser;
 use commands::CtlCommand;
 use connection::Context;
-pub(crate) use console::Console;
+pub use console::Console;
 use outcome::{CtlError, Outcome};
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -100,7 +102,7 @@ pub struct CtlArguments {
 /// The command line of a link called `patronictl` or `hathictl`. (CTL-391)
 #[derive(Clone, Debug, clap::Parser)]
 #[command(name = "patronictl", version, about = "Shows and controls a PostgreSQL cluster")]
-pub(crate) struct LinkedProgram {
+pub struct LinkedProgram {
     #[command(flatten)]
     pub arguments: CtlArguments,
 }
@@ -112,12 +114,14 @@ pub fn is_called_by(program: &std::ffi::OsStr) -> bool {
 }
 
 /// Runs the program as `patronictl`: parses the whole command line. A usage error ends the process with 2.
-pub fn run_linked() -> ExitCode {
-    run(LinkedProgram::parse().arguments)
+pub fn run_linked(program: fn() -> clap::Command) -> ExitCode {
+    run(LinkedProgram::parse().arguments, program)
 }
 
 /// Runs one command. Everything that goes wrong is one line on stderr. (CTL-003, CTL-352)
-pub fn run(arguments: CtlArguments) -> ExitCode {
+///
+/// `program` returns the definition of the command line of `hathi`, of which this crate knows only its own part.
+pub fn run(arguments: CtlArguments, program: fn() -> clap::Command) -> ExitCode {
     let console = Console::new(arguments.global.json);
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -130,7 +134,7 @@ pub fn run(arguments: CtlArguments) -> ExitCode {
     let ended = runtime.block_on(async {
         tokio::select! {
             biased;
-            ended = command(&console, arguments) => ended,
+            ended = command(&console, arguments, program) => ended,
             () = console.unwritable(), if may_repeat => Ok(Outcome::Done),
             () = interrupted(&console) => Err(CtlError::Aborted),
         }
@@ -145,13 +149,13 @@ async fn interrupted(console: &Console) {
     while tokio::signal::ctrl_c().await.is_ok() && console.is_lent() {}
 }
 
-async fn command(console: &Console, arguments: CtlArguments) -> Result<Outcome, CtlError> {
+async fn command(console: &Console, arguments: CtlArguments, program: fn() -> clap::Command) -> Result<Outcome, CtlError> {
     // Log lines would destroy what `top` draws. It shows the errors itself.
     let draws = matches!(arguments.command, CtlCommand::Top(_)) && std::io::stderr().is_terminal();
     if !draws {
         logging::start();
     }
-    let context = match (Context::new(console, &arguments.global), &arguments.command) {
+    let context = match (Context::new(console, &arguments.global, program), &arguments.command) {
         (Ok(context), _) => context,
         // For monitoring, 1 would mean that the cluster was examined.
         (Err(error), CtlCommand::Health(_) | CtlCommand::Doctor(_)) => {

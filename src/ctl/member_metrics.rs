@@ -1,6 +1,6 @@
 //! The metrics of a member.
 
-use crate::ctl::connection::Context;
+use crate::connection::Context;
 use hathi_dcs::Member;
 use http::Method;
 

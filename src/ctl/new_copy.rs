@@ -3,11 +3,11 @@
 //! A member says `running` also before it begins and while it stops. The copy is there when a server runs that was
 //! started later than the one before, and streams. Members that run Patroni do not tell how much is copied.
 
-use crate::ctl::connection::{Context, MemberError};
-use crate::ctl::copy_progress;
-use crate::ctl::ongoing_operation::OngoingOperation;
-use crate::ctl::outcome::Outcome;
-use crate::ctl::status_line::StatusLine;
+use crate::connection::{Context, MemberError};
+use crate::copy_progress;
+use crate::ongoing_operation::OngoingOperation;
+use crate::outcome::Outcome;
+use crate::status_line::StatusLine;
 use futures::future::{join, join_all};
 use hathi_dcs::{CopyProgress, Member};
 use http::Method;

@@ -1,12 +1,12 @@
 //! What members answered to a command: a line each for people, `members` of `--json`, and the exit code of all.
 //! (CTL-141, CTL-151, CTL-161, CTL-350, CTL-352, CTL-353)
 
-use crate::agent::http::HttpAnswer;
-use crate::api::SERVER_TIMING;
-use crate::ctl::connection::MemberError;
-use crate::ctl::console::Console;
-use crate::ctl::outcome::Outcome;
-use crate::ha::model::handover::{HandoverStep, HandoverTimes};
+use hathi_rest::client::HttpAnswer;
+use hathi_rest::SERVER_TIMING;
+use crate::connection::MemberError;
+use crate::console::Console;
+use crate::outcome::Outcome;
+use hathi_model::handover::{HandoverStep, HandoverTimes};
 use hathi_dcs::{Member, MemberName};
 use http::header::WARNING;
 use serde_json::{Value, json};

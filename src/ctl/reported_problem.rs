@@ -1,6 +1,6 @@
 //! The problems that a member reports in its status document. (REST-521)
 
-use crate::ctl::connection::Context;
+use crate::connection::Context;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Member};
 use http::Method;

@@ -4,7 +4,7 @@
 //! A text with two readings is refused, because a switchover at a wrong time is worse than a second question. The
 //! crates for free forms guess: they read `20261223T2100` in another time zone, or 30 February as the 28th.
 
-use crate::ctl::outcome::CtlError;
+use crate::outcome::CtlError;
 use chrono::{
     DateTime, Datelike, Days, FixedOffset, Local, Month, NaiveDate, NaiveDateTime, NaiveTime,
     TimeDelta, TimeZone, Timelike, Weekday,

@@ -1,6 +1,6 @@
 //! A line below all others that changes in place, while a command waits. Only people see it: it needs a terminal.
 
-use crate::ctl::console::Console;
+use crate::console::Console;
 use rustix::termios::tcgetwinsize;
 use std::io::{IsTerminal, Write, stderr};
 use unicode_width::UnicodeWidthChar;

@@ -1,13 +1,13 @@
 //! The agent's side of the guard: keeps the guard process alive, and writes the time until which PostgreSQL
 //! may accept writes.
 
-use crate::guard::process_title;
-use crate::guard::shared_state::{SharedState, SharedStateError};
-use crate::guard::wakeup;
-use crate::ha::ports::Fence;
-use crate::postgres::ProcessId;
-use crate::postgres::process::spawn;
-use crate::postgres::process::{self, Postmaster};
+use crate::process_title;
+use crate::shared_state::{SharedState, SharedStateError};
+use crate::wakeup;
+use hathi_model::ports::Fence;
+use hathi_process::ProcessId;
+use hathi_process::spawn;
+use hathi_process::{Postmaster};
 use hathi_dcs::{Millis, boottime};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::Signal;
@@ -182,7 +182,7 @@ impl GuardClient {
                 }
             }
             if boottime().since(asked) > READY_LIMIT_MS {
-                process::kill(id, Signal::KILL);
+                hathi_process::kill(id, Signal::KILL);
                 return Err(format!("it did not answer within {READY_LIMIT_MS} ms"));
             }
             std::thread::sleep(Duration::from_millis(2));

@@ -1,8 +1,8 @@
 //! Fencing without an agent: run by a service manager after the agent has ended.
 
-use crate::guard::guard_process::{fence, is_working};
-use crate::guard::shared_state::{SharedState, SharedStateError, path_for};
-use crate::postgres::process::Postmaster;
+use crate::guard_process::{fence, is_working};
+use crate::shared_state::{SharedState, SharedStateError, path_for};
+use hathi_process::Postmaster;
 use hathi_dcs::boottime;
 use std::path::Path;
 

@@ -1,14 +1,14 @@
 //! The guard process: waits for the deadline, then stops PostgreSQL.
 
-use crate::guard::death_signal::DeathSignal;
-use crate::guard::mlock;
-use crate::guard::process_title;
-use crate::guard::process_title::GuardRole;
-use crate::guard::shared_state::SharedState;
-use crate::guard::wakeup::Wakeup;
-use crate::postgres::ProcessId;
-use crate::postgres::process::spawn;
-use crate::postgres::process::{Postmaster, stat};
+use crate::death_signal::DeathSignal;
+use crate::mlock;
+use crate::process_title;
+use crate::process_title::GuardRole;
+use crate::shared_state::SharedState;
+use crate::wakeup::Wakeup;
+use hathi_process::ProcessId;
+use hathi_process::spawn;
+use hathi_process::{Postmaster, stat};
 use hathi_dcs::boottime;
 use nix::sys::signal::{SigHandler, signal};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -100,7 +100,7 @@ fn parent(path: PathBuf, program: &OsString, arguments: &[OsString]) -> Result<(
     let me = ProcessId::of(std::process::id().cast_signed()).ok_or("no /proc")?;
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null());
-    spawn::withhold(&mut command);
+    spawn::scrub_environment(&mut command);
     let death = DeathSignal::new().map_err(|why| why.to_string())?;
     let follow = death.in_child();
     let step = move || {

@@ -14,6 +14,8 @@
 //! killed during a lease, the kernel stops PostgreSQL. [`after_agent`] is for a service manager, in case
 //! all of them are frozen.
 
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
 mod client;
 mod death_signal;
 mod fence;
@@ -23,7 +25,7 @@ mod process_title;
 mod shared_state;
 mod wakeup;
 
-pub use crate::guard::fence::{FenceOutcome, after_agent};
-pub use crate::guard::guard_process::main;
-pub use crate::guard::shared_state::SharedStateError;
+pub use crate::fence::{FenceOutcome, after_agent};
+pub use crate::guard_process::main;
+pub use crate::shared_state::SharedStateError;
 pub use client::{GuardClient, GuardError, NoGuard};

@@ -1,6 +1,6 @@
 //! The page of memory that the agent and its guard processes share, and the two lock files beside it.
 
-use crate::postgres::ProcessId;
+use hathi_process::ProcessId;
 use hathi_dcs::Millis;
 use rustix::fs::{FlockOperation, flock};
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};

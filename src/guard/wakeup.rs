@@ -3,7 +3,7 @@
 //! Polling once a second would cost a fifth of what an idle agent costs. So the guard process sleeps until
 //! the deadline that it knows. The agent signals it after writing an earlier deadline or another process.
 
-use crate::postgres::process::Postmaster;
+use hathi_process::Postmaster;
 use hathi_dcs::{Millis, boottime};
 use nix::sys::signal::{SigSet, Signal as NixSignal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};

@@ -1,7 +1,7 @@
 //! The bounded queue of events and commands that leads into the HA loop.
 
-use crate::ha::model::command::{MemberCommand, OperatorReply, PendingCommand};
-use crate::ha::model::event::Event;
+use hathi_model::command::{MemberCommand, OperatorReply, PendingCommand};
+use hathi_model::event::Event;
 use futures::channel::{mpsc, oneshot};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,32 +1,32 @@
 //! The HA loop: waits for an event or the time, runs one cycle, and starts the task that the cycle
 //! asks for. (section 2 of docs/design.md, section 19 of docs/spec/ha-loop.md)
 
-use crate::ha::commands::restart;
-use crate::ha::events::Events;
-use crate::ha::lease::Lease;
-use crate::ha::model::command::OperatorReply;
-use crate::ha::model::command::{CommandReply, PendingCommand};
-use crate::ha::model::decision::DecisionEntry;
-use crate::ha::model::decision::{CycleResult, Decision};
-use crate::ha::model::effects::StartMode;
-use crate::ha::model::event::{Event, LoopExit};
-use crate::ha::model::loop_state::{LoopState, PromotionCheckpoint, RewindState, RunningTask};
-use crate::ha::model::observation::Observation;
-use crate::ha::model::status::{LoopStatus, Reason};
-use crate::ha::model::task::{Demotion, Task, TaskKind, TaskOutcome, TaskReport};
-use crate::ha::ports::Ports;
-use crate::ha::recording::decision_log::{CycleStart, WakeReasons, entry};
-use crate::ha::recording::recorded_cycle;
-use crate::ha::rules::fencing;
-use crate::ha::rules::fencing::can_disarm_fence;
-use crate::ha::rules::repeat_backoff::RepeatBackoff;
-use crate::ha::rules::slots;
-use crate::ha::rules::timeline_origin;
-use crate::ha::shutdown;
-use crate::ha::switchover::handover_progress::HandoverProgress;
-use crate::ha::switchover::takeover;
-use crate::ha::task;
-use crate::ha::task::context::TaskContext;
+use crate::commands::restart;
+use crate::events::Events;
+use crate::lease::Lease;
+use hathi_model::command::OperatorReply;
+use hathi_model::command::{CommandReply, PendingCommand};
+use hathi_model::decision::DecisionEntry;
+use hathi_model::decision::{CycleResult, Decision};
+use hathi_model::effects::StartMode;
+use hathi_model::event::{Event, LoopExit};
+use crate::loop_state::{LoopState, PromotionCheckpoint, RewindState, RunningTask};
+use hathi_model::observation::Observation;
+use hathi_model::status::{LoopStatus, Reason};
+use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome, TaskReport};
+use hathi_model::ports::Ports;
+use crate::recording::decision_log::{CycleStart, WakeReasons, entry};
+use crate::recording::recorded_cycle;
+use crate::rules::fencing;
+use crate::rules::fencing::can_disarm_fence;
+use crate::rules::repeat_backoff::RepeatBackoff;
+use crate::rules::slots;
+use crate::rules::timeline_origin;
+use crate::shutdown;
+use crate::switchover::handover_progress::HandoverProgress;
+use crate::switchover::takeover;
+use crate::task;
+use crate::task::context::TaskContext;
 use futures::FutureExt;
 use futures::channel::{mpsc, oneshot};
 use futures::stream::{FusedStream, StreamExt};
@@ -78,7 +78,7 @@ pub(super) struct BackgroundWork {
     handover: HandoverProgress,
 }
 
-/// Runs the HA loop until it ends. The agent runs [`crate::ha::lease::keep`] beside it with the
+/// Runs the HA loop until it ends. The agent runs [`crate::lease::keep`] beside it with the
 /// same `lease`. `events` is the reading end of the queue that all sources post to.
 pub async fn run_loop(
     ports: Ports,
@@ -565,7 +565,7 @@ fn publish(
     let serves = postgres.state == State::Running;
     let demoting = loop_state.task.is_some_and(|task| {
         task.kind == TaskKind::Demote
-            && !(serves && task.name == crate::ha::model::task::PLANNED_DEMOTION)
+            && !(serves && task.name == hathi_model::task::PLANNED_DEMOTION)
     });
     let view = loop_state.view.as_ref().map(|(view, _)| view);
     let abandoned_timeline =
@@ -587,7 +587,7 @@ fn publish(
         scheduled_restart: loop_state
             .scheduled_restart
             .as_ref()
-            .map(crate::ha::model::command::ScheduledRestart::to_wire),
+            .map(hathi_model::command::ScheduledRestart::to_wire),
         unknown_slots: loop_state.slots_unknown.keys().cloned().collect(),
         abandoned_timeline,
         ineligible: loop_state.gate.ineligible.clone(),
@@ -599,9 +599,9 @@ fn publish(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ha::events::MAX_WAITING_COMMANDS;
-    use crate::ha::model::command::MemberCommand;
-    use crate::ha::model::observation::ServerStatus;
+    use crate::events::MAX_WAITING_COMMANDS;
+    use hathi_model::command::MemberCommand;
+    use hathi_model::observation::ServerStatus;
 
     /// Proves HA-180, HA-300 and HA-302 (the urgency of events), HA-317 (this member's own record
     /// needs no cycle).
@@ -634,7 +634,7 @@ mod tests {
     #[test]
     fn a_standby_that_a_task_promotes_stays_fenced() {
         let standby =
-            || ServerStatus::Standby(crate::ha::model::observation::StandbyStatus::default());
+            || ServerStatus::Standby(hathi_model::observation::StandbyStatus::default());
         assert!(can_disarm_fence(&standby(), None));
         for (task, put_down) in [
             (TaskKind::Promote, false),
@@ -660,7 +660,7 @@ mod tests {
     /// Proves PG-159 and HA-315 (three failures in a row).
     #[test]
     fn the_result_of_a_rewind() {
-        let scene = crate::ha::tests::harness::Scenario::replica();
+        let scene = crate::tests::harness::Scenario::replica();
         let (ports, lease) = (scene.ports(), scene.shared_lease());
         let (mut loop_state, mut beside) = (LoopState::default(), BackgroundWork::default());
         let mut after = |outcome: TaskOutcome| {

@@ -6,10 +6,10 @@
 //! cannot bring back a lock that was just released. Nothing here decides: the HA loop reads the
 //! status.
 
-use crate::ha::events::Events;
-use crate::ha::model::event::Event;
-use crate::ha::ports::Ports;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::events::Events;
+use hathi_model::event::Event;
+use hathi_model::ports::Ports;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use futures::FutureExt;
 use futures::channel::mpsc;
 use futures::future::BoxFuture;

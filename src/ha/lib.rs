@@ -2,7 +2,7 @@
 //!
 //! Nothing here names a runtime, a clock, a file, a socket or a log macro. Everything outside is
 //! behind the traits in [`ports`], so the simulator runs this very code. The core logs nothing: it
-//! returns its reasons ([`crate::ha::model::status::Reason`]), and the agent logs them.
+//! returns its reasons ([`hathi_model::status::Reason`]), and the agent logs them.
 //!
 //! ```text
 //!  DCS changes, commands,
@@ -53,7 +53,7 @@
 //!
 //! The rules (`HA-063`, `PG-147`, ...) are those of docs/spec, the terms those of docs/glossary.md.
 
-#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+#![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::disallowed_methods))]
 
 pub mod commands;
 pub mod cycle;
@@ -61,16 +61,14 @@ pub mod events;
 pub mod failsafe;
 pub mod ha_loop;
 pub mod lease;
-pub mod model;
+pub mod loop_state;
 pub mod peers;
-pub mod ports;
 pub mod recording;
 pub mod rules;
 mod shutdown;
 pub mod switchover;
 pub mod sync;
 mod task;
-pub mod testing;
 
 #[cfg(test)]
 mod tests;

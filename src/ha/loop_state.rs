@@ -1,10 +1,10 @@
 //! The loop state: what one cycle remembers for the next. (section 1.2 of docs/spec/ha-loop.md)
 
-use crate::ha::model::observation::{DivergedData, WalEnd};
-use crate::ha::model::serde_help::StaticStr;
-use crate::ha::rules::progress::ProgressWatch;
-use crate::ha::rules::repeat_backoff::RepeatBackoff;
-use crate::ha::rules::target_timeline::TargetTimeline;
+use hathi_model::observation::{DivergedData, WalEnd};
+use hathi_model::serde_help::StaticStr;
+use crate::rules::progress::ProgressWatch;
+use crate::rules::repeat_backoff::RepeatBackoff;
+use crate::rules::target_timeline::TargetTimeline;
 use hathi_dcs::Failsafe;
 use hathi_dcs::Lsn;
 use hathi_dcs::{ClusterView, HandoverPart, MemberData, MemberName, Millis, Timeline, Version};
@@ -90,9 +90,9 @@ pub struct LeaderlessSince {
 /// The running task. (section 16 of docs/spec/ha-loop.md)
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningTask {
-    #[serde(deserialize_with = "crate::ha::model::serde_help::word")]
+    #[serde(deserialize_with = "hathi_model::serde_help::word")]
     pub name: StaticStr,
-    pub kind: crate::ha::model::task::TaskKind,
+    pub kind: hathi_model::task::TaskKind,
     pub since: Millis,
 }
 
@@ -101,15 +101,15 @@ pub struct RunningTask {
 #[serde(default)]
 pub struct LoopState {
     /// The last view of the DCS, and when it was read.
-    #[serde(with = "crate::ha::model::serde_help::stamped_view")]
+    #[serde(with = "hathi_model::serde_help::stamped_view")]
     pub view: Option<(Arc<ClusterView>, Millis)>,
     /// The last view with a leader, or else the first view: members and leader for the next
     /// election. Never modified. (HA-001, HA-318)
-    #[serde(with = "crate::ha::model::serde_help::shared_view")]
+    #[serde(with = "hathi_model::serde_help::shared_view")]
     pub old_view: Option<Arc<ClusterView>>,
     /// The cluster as it was when this member was found eligible, until it is a primary. Whatever
     /// was written since was written by another leader. (INV-8, INV-17)
-    #[serde(with = "crate::ha::model::serde_help::shared_view")]
+    #[serde(with = "hathi_model::serde_help::shared_view")]
     pub raced: Option<Arc<ClusterView>>,
     /// The next cycle must read the DCS itself, not a cached copy, because the next step depends on
     /// something just written.
@@ -183,7 +183,7 @@ pub struct LoopState {
     /// The member record says that this standby is about to copy logical slots. (PG-458)
     pub announces_copy: bool,
     /// The member that copies first, and since when this standby waits for it. (PG-458)
-    pub copy_awaits: crate::ha::rules::slot_copies::AwaitedMember,
+    pub copy_awaits: crate::rules::slot_copies::AwaitedMember,
     /// Restarts of the server to copy each logical slot. (PG-273)
     pub slots_copied: BTreeMap<String, RepeatBackoff>,
     /// The start time of the postmaster whose unknown slots were judged last. (PG-267)
@@ -221,7 +221,7 @@ pub struct LoopState {
     /// The version of the request for which this primary was demoted, so that no request demotes it
     /// twice. (INV-24)
     pub demoted_for: Option<Version>,
-    pub failsafe: crate::ha::model::loop_state::FailsafeState,
+    pub failsafe: crate::loop_state::FailsafeState,
     /// The running demotion releases the leader lock, so the lock must not be requested again.
     pub giving_up: bool,
     /// The running task was cancelled, and has not ended yet. (HA-160, HA-162, HA-163)
@@ -232,11 +232,11 @@ pub struct LoopState {
     /// has started. (HA-058)
     pub start_timeout: Option<u64>,
     /// The operator's command for the cycle that begins, which takes it.
-    pub command: Option<crate::ha::model::command::MemberCommand>,
+    pub command: Option<hathi_model::command::MemberCommand>,
     /// A restart that an operator scheduled. (HA-078)
-    pub scheduled_restart: Option<crate::ha::model::command::ScheduledRestart>,
+    pub scheduled_restart: Option<hathi_model::command::ScheduledRestart>,
     /// Synchronous standbys. (section 12)
-    pub sync: crate::ha::model::loop_state::SyncMemory,
+    pub sync: crate::loop_state::SyncMemory,
     /// This standby is stopping or restarting: commits must not wait for it. (HA-197)
     pub withdrawn_from_sync: bool,
     /// This member's part in the last planned change of the leader, for its member record. (REST-504)

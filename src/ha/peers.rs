@@ -3,13 +3,13 @@
 //! Addresses outlive their members: that of a pod or of a DHCP lease goes to the next machine, which may run the primary
 //! of another cluster.
 
-use crate::ha::model::peers::{PeerIdentity, Probe};
-use crate::ha::ports::Ports;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use hathi_model::peers::{PeerIdentity, Probe};
+use hathi_model::ports::Ports;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use futures::stream::{BoxStream, StreamExt};
 use hathi_dcs::{ClusterView, Deadline, MemberName};
 
-/// Asks these members, each at its REST address, as [`Peers::probe`](crate::ha::ports::Peers::probe) does. The answer of
+/// Asks these members, each at its REST address, as [`Peers::probe`](hathi_model::ports::Peers::probe) does. The answer of
 /// a stranger counts as none.
 pub fn ask(
     ports: &Ports,

@@ -3,19 +3,19 @@
 //! The keeper continues to renew the lease while PostgreSQL shuts down, so a slow shutdown does not
 //! lose the lock. The lock is released only when nothing can be written here any more.
 
-use crate::ha::lease::Lease;
-use crate::ha::model::effects::StopProgress;
-use crate::ha::model::event::LoopExit;
-use crate::ha::model::loop_state::LoopState;
-use crate::ha::model::task::TaskReport;
-use crate::ha::ports::Ports;
-use crate::ha::rules::member_record;
-use crate::ha::switchover::announcement;
-use crate::ha::switchover::announcement::HandoverReason;
-use crate::ha::switchover::handover_progress::HandoverProgress;
-use crate::ha::task::context::TaskContext;
-use crate::ha::task::demotion::stop_and_release;
-use crate::ha::task::stop::{disarm_watchdog, stop_limit, without_successors};
+use crate::lease::Lease;
+use hathi_model::effects::StopProgress;
+use hathi_model::event::LoopExit;
+use crate::loop_state::LoopState;
+use hathi_model::task::TaskReport;
+use hathi_model::ports::Ports;
+use crate::rules::member_record;
+use crate::switchover::announcement;
+use crate::switchover::announcement::HandoverReason;
+use crate::switchover::handover_progress::HandoverProgress;
+use crate::task::context::TaskContext;
+use crate::task::demotion::stop_and_release;
+use crate::task::stop::{disarm_watchdog, stop_limit, without_successors};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::stream::StreamExt;

@@ -1,6 +1,6 @@
 //! Commands of operators for this member or the cluster, and the replies.
 
-use crate::ha::model::handover::HandoverTimes;
+use crate::handover::HandoverTimes;
 use hathi_dcs::Failover;
 
 use chrono::{DateTime, FixedOffset};

@@ -1,11 +1,11 @@
 //! The conclusions of a cycle: the state of the leader lock, the decision, and its entry in the decision log.
 
-use crate::ha::model::command::CommandReply;
-use crate::ha::model::event::LoopExit;
-use crate::ha::model::observation::Observation;
-use crate::ha::model::status::Reason;
-use crate::ha::model::task::Task;
-use crate::ha::testing::branch_coverage;
+use crate::command::CommandReply;
+use crate::event::LoopExit;
+use crate::observation::Observation;
+use crate::status::Reason;
+use crate::task::Task;
+use crate::testing::branch_coverage;
 use chrono::{DateTime, Utc};
 use hathi_dcs::{ClusterView, MemberName, Millis};
 use hathi_dcs::{Role, State};
@@ -94,7 +94,7 @@ pub struct ObservedAt {
 
 /// A recorded cycle: one JSON document.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Recording(pub(in crate::ha) Arc<[u8]>);
+pub struct Recording(pub Arc<[u8]>);
 
 impl Recording {
     /// The document, as it goes into a file.

@@ -1,6 +1,6 @@
 //! A delta copy as the core sees it: the request, and why it may not be carried out. (HA-360)
 
-use crate::ha::model::upstream::Upstream;
+use crate::upstream::Upstream;
 use serde::{Deserialize, Serialize};
 
 /// The request to bring the data directory up to date by the pages that changed on another member.

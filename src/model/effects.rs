@@ -1,7 +1,7 @@
 //! The parameters and results of effects on PostgreSQL.
 
-use crate::ha::model::serde_help::StaticStr;
-use crate::ha::model::upstream::Upstream;
+use crate::serde_help::StaticStr;
+use crate::upstream::Upstream;
 use hathi_dcs::{Lsn, MemberName, Millis};
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +33,7 @@ pub struct StopRequest {
     pub checkpoint: bool,
     /// The checkpoint and the script `before_stop` are done: [`Postgres::prepare_stop`] ran with this request.
     ///
-    /// [`Postgres::prepare_stop`]: crate::ha::ports::Postgres::prepare_stop
+    /// [`Postgres::prepare_stop`]: crate::ports::Postgres::prepare_stop
     #[serde(default)]
     pub prepared: bool,
     /// Time at which the stop becomes immediate; later it kills. `None`: it takes as long as it
@@ -89,20 +89,20 @@ pub enum StartOutcome {
 /// A failed operation on PostgreSQL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum PgError {
-    /// [`Postgres::cancel`](crate::ha::ports::Postgres::cancel) was called; the child process is gone.
+    /// [`Postgres::cancel`](crate::ports::Postgres::cancel) was called; the child process is gone.
     #[error("cancelled")]
     Cancelled,
     /// Not done by the deadline. The next observation shows the state.
     #[error("{what} was not done within {waited_ms} ms")]
     TimedOut {
-        #[serde(deserialize_with = "crate::ha::model::serde_help::word")]
+        #[serde(deserialize_with = "crate::serde_help::word")]
         what: StaticStr,
         waited_ms: u64,
     },
     /// It ran and failed; `why` has the last lines of its output.
     #[error("{what} failed: {why}")]
     Failed {
-        #[serde(deserialize_with = "crate::ha::model::serde_help::word")]
+        #[serde(deserialize_with = "crate::serde_help::word")]
         what: StaticStr,
         why: String,
     },

@@ -1,4 +1,9 @@
-//! Plain data of the core: the state that one cycle leaves to the next, and the settings.
+//! The words that the decision core shares with the rest of hathi: observations, settings, commands, decisions,
+//! and the traits in [`ports`] through which the core reaches the outside.
+//!
+//! This crate holds data and traits only. It never reads a clock, a file or a socket.
+
+#![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::disallowed_methods))]
 
 pub mod cluster_settings;
 pub mod command;
@@ -7,13 +12,14 @@ pub mod delta_copy;
 pub mod effects;
 pub mod event;
 pub mod handover;
-pub mod loop_state;
 pub mod observation;
 pub mod peers;
+pub mod ports;
 pub mod problem;
 pub mod serde_help;
 pub mod settings;
 pub mod slots;
 pub mod status;
 pub mod task;
+pub mod testing;
 pub mod upstream;

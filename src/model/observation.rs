@@ -1,8 +1,8 @@
 //! The result of one observation of the local PostgreSQL. It contains no decisions.
 
-use crate::ha::model::delta_copy::PendingStep;
-use crate::ha::model::slots::Slot;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::delta_copy::PendingStep;
+use crate::slots::Slot;
+use crate::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{
     CopyProgress, Lsn, MemberName, Millis, PendingChange, Role, State, SystemId, Timeline,
 };

@@ -4,18 +4,16 @@
 //! Nothing here names a runtime, a socket, a file or a clock. Every call with a deadline returns by
 //! then; a call without one returns at once.
 
-use crate::ha::model::delta_copy::{DeltaRefusal, DeltaRequest};
-use crate::ha::model::effects::{
-    CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
-};
-use crate::ha::model::handover::AnnouncedHandover;
-use crate::ha::model::observation::{ControlData, DivergedData, Observation};
-use crate::ha::model::peers::Probe;
-use crate::ha::model::peers::{FailsafeReply, FailsafeRequest, Promise};
-use crate::ha::model::settings::Settings;
-use crate::ha::model::slots::{SlotFiles, SlotPlan};
-use crate::ha::model::status::LoopStatus;
-use crate::ha::model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
+use crate::delta_copy::{DeltaRefusal, DeltaRequest};
+use crate::effects::{CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest};
+use crate::handover::AnnouncedHandover;
+use crate::observation::{ControlData, DivergedData, Observation};
+use crate::peers::Probe;
+use crate::peers::{FailsafeReply, FailsafeRequest, Promise};
+use crate::settings::Settings;
+use crate::slots::{SlotFiles, SlotPlan};
+use crate::status::LoopStatus;
+use crate::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
 
 use async_trait::async_trait;
 use chrono::{DateTime, Utc};
@@ -202,7 +200,7 @@ pub trait Promises: Send + Sync {
 pub trait Postgres: Send + Sync {
     /// Observes the process, the data directory, and the answer to one monitoring query. If the
     /// query is not answered by `by`, the result is
-    /// [`ServerStatus::Unresponsive`](crate::ha::model::observation::ServerStatus::Unresponsive). Also adopts a
+    /// [`ServerStatus::Unresponsive`](crate::observation::ServerStatus::Unresponsive). Also adopts a
     /// server that runs already. (PG-014)
     async fn observe(&self, by: Deadline) -> Observation;
 

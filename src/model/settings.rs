@@ -1,8 +1,8 @@
 //! The part of the configuration that the core needs, as plain and validated values.
 
-use crate::ha::model::cluster_settings::ClusterSettings;
-use crate::ha::model::slots::Slot;
-use crate::ha::model::upstream::Upstream;
+use crate::cluster_settings::ClusterSettings;
+use crate::slots::Slot;
+use crate::upstream::Upstream;
 use hathi_dcs::{MemberName, Timing};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};

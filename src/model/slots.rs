@@ -1,6 +1,6 @@
 //! Replication slots: what a server has, and what it should have.
 
-use crate::ha::model::upstream::Upstream;
+use crate::upstream::Upstream;
 use hathi_dcs::{Lsn, MemberName};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

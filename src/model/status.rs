@@ -1,9 +1,9 @@
 //! The status that the HA loop publishes after each cycle.
 
-use crate::ha::model::decision::DecisionEntry;
-use crate::ha::model::observation::Observation;
-use crate::ha::model::problem::Problem;
-use crate::ha::model::serde_help::StaticStr;
+use crate::decision::DecisionEntry;
+use crate::observation::Observation;
+use crate::problem::Problem;
+use crate::serde_help::StaticStr;
 use hathi_dcs::{ClusterView, Millis, Timeline};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -35,7 +35,7 @@ pub struct LoopStatus {
     /// End of the members' failsafe promises, by which this primary goes on without the DCS.
     /// (REST-093)
     pub failsafe_until: Option<Millis>,
-    /// The entry for the decision log, if [`Publish::keeps_decisions`](crate::ha::ports::Publish::keeps_decisions). (HA-320)
+    /// The entry for the decision log, if [`Publish::keeps_decisions`](crate::ports::Publish::keeps_decisions). (HA-320)
     pub decision: Option<DecisionEntry>,
     /// The watchdog is required and does not work. (REST-100)
     pub watchdog_failed: bool,
@@ -57,7 +57,7 @@ pub struct LoopStatus {
 /// A rule of docs/spec that contributed to a decision, and why.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reason {
-    #[serde(deserialize_with = "crate::ha::model::serde_help::word")]
+    #[serde(deserialize_with = "crate::serde_help::word")]
     pub rule: StaticStr,
     pub why: String,
 }

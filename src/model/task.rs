@@ -1,7 +1,7 @@
 //! Long work that runs beside the cycles, as data: what to do, and how it ended.
 
-use crate::ha::model::effects::StartMode;
-use crate::ha::model::upstream::Upstream;
+use crate::effects::StartMode;
+use crate::upstream::Upstream;
 use hathi_dcs::Millis;
 use serde::{Deserialize, Serialize};
 

@@ -1,10 +1,10 @@
 //! The connection parameters of an operator, from where libpq takes them: what is given, then a service, then the
 //! `PG*` variables, then the defaults; and passwords from the password file. (CTL-071)
 
-use crate::config::Environment;
-use crate::postgres::config::Login;
-use crate::postgres::sql::conninfo::{Conninfo, ServerAddress};
-use crate::postgres::sql::session::{ConnectTarget, operating_system_user};
+use hathi_config::Environment;
+use crate::Login;
+use crate::conninfo::{Conninfo, ServerAddress};
+use crate::session::{ConnectTarget, operating_system_user};
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -252,7 +252,7 @@ fn split_fields(line: &str) -> Vec<PassfileField> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::sql::conninfo::passfile;
+    use crate::conninfo::passfile;
 
     fn address() -> ServerAddress {
         ServerAddress { host: "10.0.0.1".into(), port: "5433".into(), dbname: "postgres".into() }

@@ -4,9 +4,9 @@
 //! dropped. So each wait has an outer limit. After a timeout the query is cancelled, and the caller must
 //! drop the session.
 
-use crate::postgres::config::{Login, Settings};
-use crate::postgres::sql::conninfo::ServerAddress;
-use crate::postgres::sql::tls::{Connector, TlsOptions};
+use crate::Login;
+use crate::conninfo::ServerAddress;
+use crate::tls::{Connector, TlsOptions};
 use hathi_dcs::Deadline;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -102,7 +102,7 @@ pub struct ConnectTarget {
 /// A cluster may have `serializable` as its default isolation level. A standby refuses that level, so each
 /// session sets another one. The time limits that a cluster has for its clients are not meant for the agent,
 /// which has a deadline for each statement. (PG-642)
-const SESSION_OPTIONS: &str = "-c search_path=pg_catalog -c synchronous_commit=local \
+pub const SESSION_OPTIONS: &str = "-c search_path=pg_catalog -c synchronous_commit=local \
                        -c lock_timeout=0 -c idle_in_transaction_session_timeout=0 \
                        -c default_transaction_isolation=read\\ committed";
 
@@ -112,36 +112,6 @@ const NEWER_TIME_LIMITS: [(&str, u32); 2] =
     [("idle_session_timeout", 14), ("transaction_timeout", 17)];
 
 impl ConnectTarget {
-    /// The local server as superuser. `statement_timeout_ms` 0: none.
-    pub fn local(settings: &Settings, statement_timeout_ms: u64) -> Self {
-        Self {
-            host: settings.local_host(settings.use_unix_socket),
-            port: settings.port,
-            dbname: settings.database.clone(),
-            login: settings.superuser.clone(),
-            options: format!("-c statement_timeout={statement_timeout_ms} {SESSION_OPTIONS}"),
-        }
-    }
-
-    /// The local server for the monitoring query. This session writes nothing, has the clients' value of
-    /// `synchronous_commit`, and leaves the operator's statement statistics alone. (PG-323)
-    pub fn watching(settings: &Settings) -> Self {
-        let options = "-c statement_timeout=2000 -c search_path=pg_catalog -c lock_timeout=0 \
-                       -c pg_stat_statements.track=none \
-                       -c default_transaction_isolation=read\\ committed"
-            .to_owned();
-        Self { options, ..Self::local(settings, 0) }
-    }
-
-    /// The local server for replication commands. (PG-320, PG-321)
-    pub fn local_replication(settings: &Settings) -> Self {
-        Self {
-            host: settings.local_host(settings.use_unix_socket_repl),
-            login: settings.replication.clone(),
-            ..Self::local(settings, 0)
-        }
-    }
-
     /// Returns a target for each host of another server.
     pub fn remote(address: &ServerAddress, login: &Login, statement_timeout_ms: u64) -> Vec<Self> {
         let mut ports = address.port.split(',').cycle();
@@ -282,7 +252,7 @@ fn timed_out(waited: Duration) -> SqlError {
 }
 
 /// Returns the user that libpq would log in as. (PG-324)
-pub(in crate::postgres) fn operating_system_user() -> String {
+pub fn operating_system_user() -> String {
     let uid = rustix::process::geteuid().as_raw().to_string();
     let passwd = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
     let own = passwd.lines().find_map(|line| {
@@ -308,11 +278,10 @@ pub fn identifier(text: &str) -> String {
     format!("\"{}\"", text.replace('"', "\"\""))
 }
 
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpListener;
 
     #[test]
     fn text_is_quoted_for_sql() {
@@ -321,79 +290,4 @@ mod tests {
         assert_eq!(identifier("a\"b"), "\"a\"\"b\"");
     }
 
-    #[tokio::test]
-    async fn a_closed_port_is_not_a_silent_server() {
-        let port = hathi_test_support::ports::free_port();
-        let listener = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
-        let settings = Settings::new("a", "s", "/d", port);
-        // Accepts in the backlog and never answers: like a frozen postmaster.
-        let silent = Session::open(&ConnectTarget::local(&settings, 0), Deadline::in_ms(50)).await;
-        assert!(matches!(silent.err(), Some(SqlError::TimedOut { .. })));
-        drop(listener);
-        let refused =
-            Session::open(&ConnectTarget::local(&settings, 0), Deadline::in_ms(30_000)).await;
-        assert!(matches!(refused.err(), Some(SqlError::NoResponse(_))));
-    }
-
-    /// Answers each login with the next of these messages. Returns the start-up messages of the clients.
-    async fn answer_logins(listener: TcpListener, answers: [Vec<u8>; 4]) -> [String; 4] {
-        let mut startups: [String; 4] = Default::default();
-        for (answer, startup) in answers.iter().zip(&mut startups) {
-            let (mut client, _) = listener.accept().await.unwrap();
-            loop {
-                let length = client.read_u32().await.unwrap();
-                let mut message = vec![0; usize::try_from(length).unwrap() - 4];
-                client.read_exact(&mut message).await.unwrap();
-                if message.len() > 4 {
-                    *startup = String::from_utf8(message).unwrap();
-                    break;
-                }
-                // The client asked for TLS.
-                client.write_all(b"N").await.unwrap();
-            }
-            client.write_all(answer).await.unwrap();
-        }
-        startups
-    }
-
-    /// Proves PG-031 (a server that does not accept connections yet), PG-322 and PG-523.
-    /// Proves PG-323 (the options of the monitoring session).
-    #[tokio::test]
-    async fn logins_and_their_refusals() {
-        let refusal = |code: &str| {
-            let fields = format!("SFATAL\0C{code}\0Mno\0\0");
-            let length = u32::try_from(fields.len() + 4).unwrap();
-            [&b"E"[..], &length.to_be_bytes()[..], fields.as_bytes()].concat()
-        };
-        // The login succeeded, and the server waits for a query.
-        let welcome = b"R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I".to_vec();
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut settings = Settings::new("a", "s", "/d", listener.local_addr().unwrap().port());
-        settings.database = "app".into();
-        settings.superuser.username = Some("boss".into());
-        let answers = [refusal("57P03"), refusal("28000"), refusal("P0001"), welcome];
-        let server = tokio::spawn(answer_logins(listener, answers));
-        let target =
-            ConnectTarget { host: "127.0.0.1".into(), ..ConnectTarget::watching(&settings) };
-        let by = Deadline::in_ms(60_000);
-        let starting = Session::open(&target, by).await.err().unwrap();
-        assert!(matches!(starting, SqlError::Rejecting(_)), "{starting}");
-        let refused = Session::open(&target, by).await.err().unwrap();
-        assert_eq!(refused.code(), Some("28000"));
-        let past_the_trigger = Session::open(&target, by).await;
-        assert!(past_the_trigger.is_ok(), "{:?}", past_the_trigger.err());
-        let startups = server.await.unwrap();
-        let without_triggers = startups.each_ref().map(|it| it.contains("event_triggers=off"));
-        assert_eq!(without_triggers, [false, false, false, true]);
-        for part in [
-            "user\0boss\0",
-            "database\0app\0",
-            "application_name\0hathi\0",
-            "-c statement_timeout=2000 ",
-            "-c search_path=pg_catalog ",
-            "-c pg_stat_statements.track=none ",
-        ] {
-            assert!(startups.iter().all(|it| it.contains(part)), "{part:?}: {startups:?}");
-        }
-    }
 }

@@ -3,11 +3,9 @@
 //! A statement may run for hours, so only the login has a deadline. The connection notices a server that is gone,
 //! and a session that is dropped while it works cancels its statement.
 
-use crate::postgres::sql::client_parameters::ClientTarget;
-use crate::postgres::sql::session::SqlError;
-use crate::postgres::sql::wire::{
-    PeerAddress, ServerMessage, WireConnection, broken, cells, unexpected, within,
-};
+use crate::client_parameters::ClientTarget;
+use crate::session::SqlError;
+use crate::wire::{PeerAddress, ServerMessage, WireConnection, broken, cells, unexpected, within};
 use bytes::BytesMut;
 use fallible_iterator::FallibleIterator;
 use hathi_dcs::Deadline;
@@ -201,8 +199,8 @@ impl Drop for CancelOnDrop {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::config::Login;
-    use crate::postgres::sql::session::ConnectTarget;
+    use crate::Login;
+    use crate::session::ConnectTarget;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
 

@@ -4,7 +4,7 @@
 //! This module only maps the options. The rules for trust are the same for all connections, in
 //! `hathi_keyfile`. (REST-494)
 
-use crate::postgres::config::Login;
+use crate::Login;
 use hathi_keyfile::{ClientFile, ClientFiles, Verify};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;

@@ -3,8 +3,8 @@
 //!
 //! It logs in, and then sends and reads single messages. The caller limits the time.
 
-use crate::postgres::sql::session::{ConnectTarget, SqlError};
-use crate::postgres::sql::tls::TlsOptions;
+use crate::session::{ConnectTarget, SqlError};
+use crate::tls::TlsOptions;
 use bytes::{Buf, BytesMut};
 use fallible_iterator::FallibleIterator;
 use hathi_dcs::Deadline;

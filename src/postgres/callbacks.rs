@@ -4,10 +4,10 @@
 //! queue of its own. The agent does not wait for scripts. With `callback_timeout` they queue up instead, at
 //! most one of each kind, and each may run for that time. (HA-319)
 
-use crate::postgres::process::subprocess::command_line;
-use crate::postgres::process::{ProcessId, descendants, kill};
-use crate::postgres::scripts::RunningScripts;
-use crate::postgres::server::{LocalPostgres, lock};
+use crate::process::subprocess::command_line;
+use hathi_process::{ProcessId, descendants, kill};
+use crate::scripts::RunningScripts;
+use crate::server::{LocalPostgres, lock};
 use hathi_dcs::{Deadline, Role};
 use rustix::process::Signal;
 use std::collections::VecDeque;
@@ -357,7 +357,7 @@ mod tests {
     async fn a_new_callback_ends_the_running_one() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
-        let mut settings = crate::postgres::Settings::new("a", "demo", folder.path(), 1);
+        let mut settings = crate::Settings::new("a", "demo", folder.path(), 1);
         let tells = |name: &str| format!("sh -c 'echo \"$@\" > {}' x", at(name).display());
         let slow = format!("sh -c 'sleep 600 & echo $$ $! > {}; wait' x", at("begun").display());
         settings.callbacks = BTreeMap::from([
@@ -366,7 +366,7 @@ mod tests {
             ("on_stop".into(), tells("stopped")),
         ]);
         let postgres =
-            LocalPostgres::new(Arc::new(settings), crate::postgres::PostmasterHooks::default());
+            LocalPostgres::new(Arc::new(settings), crate::PostmasterHooks::default());
         postgres.become_role(Role::Replica);
         let by = Deadline::in_ms(60_000);
         let told = async |name: &str| loop {
@@ -400,13 +400,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let told = folder.path().join("told");
         let pg = |keys: &[&str]| {
-            let mut settings = crate::postgres::Settings::new("a", "demo", folder.path(), 1);
+            let mut settings = crate::Settings::new("a", "demo", folder.path(), 1);
             // Queued, so that none of them ends another.
             settings.callback_timeout = 20;
             let script = format!("sh -c 'echo \"$@\" >> {}' x", told.display());
             let scripts = keys.iter().map(|key| ((*key).to_owned(), script.clone()));
             settings.callbacks = scripts.collect();
-            LocalPostgres::new(Arc::new(settings), crate::postgres::PostmasterHooks::default())
+            LocalPostgres::new(Arc::new(settings), crate::PostmasterHooks::default())
         };
         let heard = async |lines: &[&str]| {
             let began = std::time::Instant::now();

@@ -1,16 +1,14 @@
 //! Implements the HA core's port [`Postgres`] for [`LocalPostgres`].
 
-use crate::ha::model::delta_copy::{DeltaRefusal, DeltaRequest};
-use crate::ha::model::effects::{
-    CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
-};
-use crate::ha::model::observation::{ControlData, DivergedData, Observation};
-use crate::ha::model::slots::{SlotFiles, SlotPlan};
-use crate::ha::model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
-use crate::ha::ports::Postgres;
-use crate::postgres::LocalPostgres;
-use crate::postgres::callbacks::CallbackAction;
-use crate::postgres::server::lock;
+use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
+use hathi_model::effects::{CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest};
+use hathi_model::observation::{ControlData, DivergedData, Observation};
+use hathi_model::slots::{SlotFiles, SlotPlan};
+use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
+use hathi_model::ports::Postgres;
+use crate::LocalPostgres;
+use crate::callbacks::CallbackAction;
+use crate::server::lock;
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 use hathi_dcs::{Deadline, Role, State, Timeline};

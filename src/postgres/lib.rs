@@ -14,10 +14,13 @@
 //! This module knows PostgreSQL's files, programs and queries. Never in here: the DCS, other members except
 //! as a source of data, and decisions about leadership.
 
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
 mod callbacks;
 pub mod config;
 pub mod data_dir;
 mod ha_port;
+pub mod installation;
 mod problems;
 pub mod process;
 mod reasons;
@@ -27,24 +30,12 @@ mod scripts;
 mod server;
 mod sql;
 
-pub use crate::postgres::config::accepted_settings::objections;
-pub use crate::postgres::config::known_passwords::AgentUser;
-pub use crate::postgres::config::overridden_values::of_alter_system;
-pub use crate::postgres::config::{Login, Settings, default_socket_directory};
-pub use crate::postgres::data_dir::preflight::{own_login, preflight, release};
-pub use crate::postgres::data_dir::start_requirements::obstacles;
-pub use crate::postgres::replication::delta::page_lsns::PageLsnClient;
-pub use crate::postgres::running_server::RunningServer;
-pub use crate::postgres::server::{LocalPostgres, PostmasterHooks};
-pub use crate::postgres::sql::client_parameters::{ClientParameters, ClientTarget, GivenLogin};
-pub use crate::postgres::sql::conninfo::{Conninfo, ServerAddress};
-pub(crate) use crate::postgres::sql::session::identifier;
-pub use crate::postgres::sql::session::{ConnectTarget, Session, SqlError};
-pub use crate::postgres::sql::statements::{
-    ResultColumn, StatementResult, StatementSession, StatementsAnswer,
-};
-pub use crate::postgres::sql::wire::ServerMessage;
-pub(crate) use crate::postgres::sql::wire::{
-    WireConnection, cells, unexpected as unexpected_message, within,
-};
-pub use process::ProcessId;
+pub use crate::config::accepted_settings::objections;
+pub use crate::config::known_passwords::AgentUser;
+pub use crate::config::overridden_values::of_alter_system;
+pub use crate::config::{Settings, default_socket_directory};
+pub use crate::data_dir::preflight::{own_login, preflight, release};
+pub use crate::data_dir::start_requirements::obstacles;
+pub use crate::replication::delta::page_lsns::PageLsnClient;
+pub use crate::running_server::RunningServer;
+pub use crate::server::{LocalPostgres, PostmasterHooks};

@@ -1,10 +1,10 @@
 //! Finds the problems of the local server that need an operator. (PG-620)
 
-use crate::ha::model::observation::{DataDirContent, Observation, ServerStatus};
-use crate::ha::model::problem::{Problem, ProblemKind};
-use crate::postgres::data_dir::archive_backlog;
-use crate::postgres::data_dir::disk_space::{self, DiskSpace};
-use crate::postgres::server::{LocalPostgres, lock};
+use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
+use hathi_model::problem::{Problem, ProblemKind};
+use crate::data_dir::archive_backlog;
+use crate::data_dir::disk_space::{self, DiskSpace};
+use crate::server::{LocalPostgres, lock};
 use hathi_dcs::State;
 use std::time::{Duration, SystemTime};
 

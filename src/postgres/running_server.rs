@@ -4,11 +4,12 @@
 //! configuration needs the server's. So they come from the settings, the configuration files and the command line
 //! together.
 
-use crate::postgres::config::{FORCED_PARAMETERS, Login};
-use crate::postgres::process::PidFile;
-use crate::postgres::process::single_user::parse_options;
-use crate::postgres::sql::conninfo::Conninfo;
-use crate::postgres::sql::session::{Session, SqlError};
+use crate::config::FORCED_PARAMETERS;
+use hathi_pgclient::Login;
+use hathi_process::PidFile;
+use crate::process::single_user::parse_options;
+use hathi_pgclient::conninfo::Conninfo;
+use hathi_pgclient::session::{Session, SqlError};
 use hathi_dcs::Deadline;
 use std::collections::BTreeMap;
 use std::path::PathBuf;

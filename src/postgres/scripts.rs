@@ -1,8 +1,8 @@
 //! The user's scripts that run now, and the time limit of those that the agent waits for. (PG-620, PG-621)
 
-use crate::ha::model::effects::PgError;
-use crate::postgres::process::subprocess::{SubprocessOptions, command_line};
-use crate::postgres::server::{LocalPostgres, lock};
+use hathi_model::effects::PgError;
+use crate::process::subprocess::{SubprocessOptions, command_line};
+use crate::server::{LocalPostgres, lock};
 use hathi_dcs::{Deadline, Millis, boottime};
 use std::sync::{Arc, Mutex, Weak};
 

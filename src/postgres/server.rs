@@ -1,25 +1,25 @@
 //! The state that [`LocalPostgres`] keeps between calls, and its settings.
 
-use crate::ha::model::delta_copy::PendingStep;
-use crate::ha::model::effects::PgError;
-use crate::ha::model::observation::{DataDirContent, DivergedData, UnfinishedRewind};
-use crate::ha::model::problem::ProblemKind;
-use crate::postgres::PageLsnClient;
-use crate::postgres::callbacks::CallbackRunner;
-use crate::postgres::config::known_passwords::{AgentUser, KnownPasswords};
-use crate::postgres::config::last_start::StartMemory;
-use crate::postgres::config::postgresql_conf::RecoverySettings;
-use crate::postgres::config::{Settings, role_of_settings};
-use crate::postgres::data_dir::control_file::ControlFile;
-use crate::postgres::data_dir::preserved_files::PreservedFiles;
-use crate::postgres::process::listen_addresses::ListenAddresses;
-use crate::postgres::process::start_progress::StartProgress;
-use crate::postgres::process::subprocess::CancelSwitch;
-use crate::postgres::process::{self, Postmaster, ProcessId};
-use crate::postgres::replication::restore::RestoreStep;
-use crate::postgres::scripts::RunningScripts;
-use crate::postgres::sql::monitoring::MonitoringRow;
-use crate::postgres::sql::session::Session;
+use hathi_model::delta_copy::PendingStep;
+use hathi_model::effects::PgError;
+use hathi_model::observation::{DataDirContent, DivergedData, UnfinishedRewind};
+use hathi_model::problem::ProblemKind;
+use crate::PageLsnClient;
+use crate::callbacks::CallbackRunner;
+use crate::config::known_passwords::{AgentUser, KnownPasswords};
+use crate::config::last_start::StartMemory;
+use crate::config::postgresql_conf::RecoverySettings;
+use crate::config::{Settings, role_of_settings};
+use crate::data_dir::control_file::ControlFile;
+use crate::data_dir::preserved_files::PreservedFiles;
+use crate::process::listen_addresses::ListenAddresses;
+use crate::process::start_progress::StartProgress;
+use crate::process::subprocess::CancelSwitch;
+use hathi_process::{Postmaster, ProcessId};
+use crate::replication::restore::RestoreStep;
+use crate::scripts::RunningScripts;
+use crate::sql::monitoring::MonitoringRow;
+use hathi_pgclient::session::Session;
 use hathi_dcs::{CopyProgress, Deadline, Millis, PendingChange, Role, State, Timeline, boottime};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
@@ -406,7 +406,7 @@ impl LocalPostgres {
             return Some(postmaster);
         }
         let data_dir = self.settings().data_dir.clone();
-        let found = on_disk(move || process::find(&data_dir)).await.flatten()?;
+        let found = on_disk(move || hathi_process::find(&data_dir)).await.flatten()?;
         self.hold(found)
     }
 

@@ -1,23 +1,16 @@
-//! Finds the postmaster of a data directory and its child processes. (PG-010, PG-450, PG-480)
+//! Processes on Linux: finds the postmaster of a data directory and its child processes, signals them, and starts
+//! programs that outlive their parent. (PG-010, PG-450, PG-480)
+//!
+//! This crate never reads the configuration and has no runtime, so the guard process can use all of it.
 //!
 //! A process is identified by its pid and its start time, so that a process with a reused pid is never
 //! mistaken for it. Signals go through a pidfd if there is one. A zombie counts as dead.
 
-pub mod consistency;
-pub mod left_behind;
-pub mod listen_addresses;
-pub mod promote;
-pub mod replay_conflicts;
-pub mod single_user;
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
+pub mod memory_trim;
 pub mod spawn;
-mod stale_locks;
-pub mod start;
-pub mod start_attempts;
-pub mod start_progress;
-pub mod stop;
-pub mod stop_watcher;
-pub mod subprocess;
-pub mod unarchived_wal;
+pub mod systemd;
 
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
@@ -211,6 +204,11 @@ pub fn other_socket_owner(data_dir: &Path, socket_lock: &Path) -> Option<PathBuf
     let (pid, owner) = (PidFile::parse(&text)?.pid, Path::new(text.lines().nth(1)?.trim()));
     let runs_in = |dir| works_in(pid, dir) == Some(true);
     (runs_in(owner) && !runs_in(data_dir)).then(|| owner.to_owned())
+}
+
+/// True if any `postgres` process works in this data directory, whatever `postmaster.pid` says.
+pub fn is_data_dir_in_use(data_dir: &Path) -> bool {
+    all().iter().any(|(pid, _)| works_in(*pid, data_dir) == Some(true))
 }
 
 /// True if this is a `postgres` whose working directory is `data_dir`. `None`: no permission to find out.

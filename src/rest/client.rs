@@ -3,7 +3,7 @@
 //! Connections are not reused: requests to members are rare, and an old connection does not tell
 //! whether a member is alive now.
 
-use crate::config::Ctl;
+use hathi_config::Ctl;
 use ::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, USER_AGENT};
 use ::http::{Method, Request, StatusCode, Uri};
 use base64::Engine;

@@ -14,7 +14,7 @@ pub fn of(config: &Map<String, Value>) -> u32 {
     digest.first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes))
 }
 
-pub(super) fn render(hash: u32, labels: &str, page: &mut String) {
+pub fn render(hash: u32, labels: &str, page: &mut String) {
     let help =
         "Hash of the dynamic configuration that this member has applied; 0 before the first.";
     let _ = writeln!(page, "# HELP {NAME} {help}\n# TYPE {NAME} gauge\n{NAME}{{{labels}}} {hash}");

@@ -1,7 +1,7 @@
 //! JSON in the format that clients of this API know from Patroni: one line, `", "` and `": "`,
 //! ASCII only. (REST-005)
 
-use crate::config::python_text;
+use hathi_config::python_text;
 use hathi_dcs::json::{write_ascii, written};
 use serde::Serialize;
 use serde_json::ser::Formatter;

@@ -1,7 +1,7 @@
 //! The address of a member's REST API.
 
-use crate::agent::http::endpoint;
-use crate::config::Address;
+use hathi_rest::client::endpoint;
+use hathi_config::Address;
 use std::fmt;
 
 /// The port of the REST API in most files.

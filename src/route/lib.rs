@@ -8,6 +8,8 @@
 //! The router is no part of the cluster. It needs no access to the DCS, and it carries no data of clients. The
 //! balancer's own checks remain in force, and remain alone when the router ends. (docs/spec/router.md)
 
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
 pub mod api_url;
 mod choice;
 pub mod cluster_status;

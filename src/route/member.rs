@@ -4,7 +4,7 @@
 use super::api_url::ApiUrl;
 use super::event_stream::{EventReader, StreamMessage};
 use super::report::Report;
-use crate::agent::http::{HttpAnswer, HttpClient, HttpError, HttpStream};
+use hathi_rest::client::{HttpAnswer, HttpClient, HttpError, HttpStream};
 use bytes::Bytes;
 use hathi_dcs::{Deadline, Millis, boottime};
 use http::header::{CONTENT_TYPE, WARNING};

@@ -1,6 +1,6 @@
 use super::*;
-use crate::route::event_stream::EVENT_LIMIT;
-use crate::route::settings;
+use crate::event_stream::EVENT_LIMIT;
+use crate::settings;
 use hathi_test_support::wait::PATIENCE;
 use serde_json::Value;
 use std::sync::Mutex;

@@ -2,7 +2,7 @@
 
 use super::api_url::ApiUrl;
 use super::cluster_status::{Server, Switchover};
-use crate::config::Address;
+use hathi_config::Address;
 use hathi_dcs::{MemberName, Timeline};
 use serde::Deserialize;
 use serde_json::Value;

@@ -4,11 +4,11 @@ use super::cluster_status::{ClusterStatus, Paused};
 use super::members::Members;
 use super::settings::{HaproxySettings, PgbouncerSettings, RouterSettings};
 use super::{haproxy, pgbouncer, settings};
-use crate::agent::LogControl;
-use crate::agent::http::SettingsError;
-use crate::agent::memory_trim;
-use crate::agent::systemd_watchdog::notify;
-use crate::config::{ConfigError, Environment};
+use hathi_config::LogControl;
+use hathi_rest::client::SettingsError;
+use hathi_process::memory_trim;
+use hathi_process::systemd::notify;
+use hathi_config::{ConfigError, Environment};
 use sd_notify::NotifyState;
 use std::future::pending;
 use std::path::PathBuf;
@@ -54,7 +54,7 @@ impl Source {
     ///
     /// # Errors
     /// The operator has to correct the file.
-    pub fn read(&self) -> Result<(RouterSettings, Vec<crate::config::Warning>), RouterError> {
+    pub fn read(&self) -> Result<(RouterSettings, Vec<hathi_config::Warning>), RouterError> {
         let (settings, warnings) = settings::load(&self.file, &self.environment)?;
         match settings.haproxy.is_none() && settings.pgbouncer.is_none() {
             true => Err(RouterError::NoBalancer(self.file.clone())),

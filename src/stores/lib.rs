@@ -1,6 +1,8 @@
 //! Creates the DCS client for a section of the configuration. This is the only place that does so.
 
-use crate::config::{Address, DcsSection, RaftSection};
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
+use hathi_config::{Address, DcsSection, RaftSection};
 use hathi_dcs::{Dcs, MemberName, Scope, Timing};
 use std::sync::Arc;
 
@@ -8,7 +10,7 @@ use std::sync::Arc;
 #[derive(Debug, thiserror::Error)]
 pub enum DcsFactoryError {
     /// The backend was not compiled in. Only possible for a section built by hand:
-    /// [`crate::config::load`] refuses these.
+    /// [`hathi_config::load`] refuses these.
     #[error(
         "{section}: this hathi was built without it; build with: cargo build --features {feature}"
     )]
@@ -182,8 +184,8 @@ fn raft_client_config(raft: &RaftSection) -> hathi_raft::ClientConfig {
 }
 
 #[cfg(feature = "consul")]
-fn consul_config(consul: &crate::config::ConsulSection) -> hathi_consul::ConsulConfig {
-    use crate::config::ConsulConsistency as Level;
+fn consul_config(consul: &hathi_config::ConsulSection) -> hathi_consul::ConsulConfig {
+    use hathi_config::ConsulConsistency as Level;
     hathi_consul::ConsulConfig {
         hosts: consul.hosts.iter().map(ToString::to_string).collect(),
         https: consul.https,
@@ -208,7 +210,7 @@ fn consul_config(consul: &crate::config::ConsulSection) -> hathi_consul::ConsulC
 }
 
 #[cfg(feature = "etcd")]
-fn etcd_config(etcd: &crate::config::Etcd3Section) -> hathi_etcd::EtcdConfig {
+fn etcd_config(etcd: &hathi_config::Etcd3Section) -> hathi_etcd::EtcdConfig {
     let file = |path: &Option<std::path::PathBuf>| {
         path.as_ref().map(|path| path.to_string_lossy().into_owned())
     };
@@ -232,7 +234,7 @@ fn etcd_config(etcd: &crate::config::Etcd3Section) -> hathi_etcd::EtcdConfig {
 /// # Errors
 /// One line: the name servers, the names asked for, and the answers.
 pub async fn named_by_dns(
-    etcd: &crate::config::Etcd3Section,
+    etcd: &hathi_config::Etcd3Section,
     within: std::time::Duration,
 ) -> Result<Vec<String>, String> {
     #[cfg(feature = "etcd")]
@@ -249,9 +251,9 @@ pub async fn named_by_dns(
 
 #[cfg(feature = "zookeeper")]
 fn zookeeper_config(
-    zookeeper: &crate::config::ZooKeeperSection,
+    zookeeper: &hathi_config::ZooKeeperSection,
 ) -> hathi_zookeeper::ZooKeeperConfig {
-    use crate::config::ZooKeeperRight as Right;
+    use hathi_config::ZooKeeperRight as Right;
     use hathi_zookeeper::AccessRight as Backend;
     let right = |right: &Right| match right {
         Right::Create => Backend::Create,
@@ -280,7 +282,7 @@ fn zookeeper_config(
 }
 
 #[cfg(feature = "redis")]
-fn redis_config(redis: &crate::config::RedisSection) -> hathi_redis::RedisConfig {
+fn redis_config(redis: &hathi_config::RedisSection) -> hathi_redis::RedisConfig {
     let hosts = redis.hosts.iter().map(|address| (address.host.clone(), address.port));
     hathi_redis::RedisConfig {
         hosts: hosts.collect(),
@@ -298,7 +300,7 @@ fn redis_config(redis: &crate::config::RedisSection) -> hathi_redis::RedisConfig
 }
 
 #[cfg(feature = "redis")]
-fn sentinels(sentinels: &crate::config::RedisSentinels) -> hathi_redis::Sentinels {
+fn sentinels(sentinels: &hathi_config::RedisSentinels) -> hathi_redis::Sentinels {
     let hosts = sentinels.hosts.iter().map(|address| (address.host.clone(), address.port));
     hathi_redis::Sentinels {
         hosts: hosts.collect(),
@@ -310,7 +312,7 @@ fn sentinels(sentinels: &crate::config::RedisSentinels) -> hathi_redis::Sentinel
 
 #[cfg(feature = "kubernetes")]
 fn kubernetes_config(
-    kubernetes: &crate::config::KubernetesSection,
+    kubernetes: &hathi_config::KubernetesSection,
 ) -> hathi_kubernetes::KubernetesConfig {
     let ports = kubernetes.ports.iter().map(|port| hathi_kubernetes::Port {
         name: port.name.clone(),
@@ -344,7 +346,7 @@ fn kubernetes_config(
 #[cfg(all(test, feature = "raft"))]
 mod tests {
     use super::*;
-    use crate::config::Address;
+    use hathi_config::Address;
     use hathi_dcs::{Deadline, Expect, Freshness};
 
     /// Proves DCS-314: a tool with the section of a node reaches the agent's store beside that agent, and

@@ -8,14 +8,16 @@
 //! the machine later than that. If the device accepts only whole seconds or only a timeout of its own, a
 //! confirmation that arrived too late keeps nothing alive. Never in here: a decision about leadership.
 
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
 mod linux;
 #[cfg(test)]
 mod tests;
 
 pub use linux::LinuxDriver;
 
-use crate::ha::ports;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use hathi_model::ports;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{Millis, Timing};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,6 +1,6 @@
 //! The kernel's watchdog device, and the file or pipe that replaces it in tests. (CFG-146, CFG-148)
 
-use crate::watchdog::{Device, Driver, DriverKind, WatchdogSettings};
+use crate::{Device, Driver, DriverKind, WatchdogSettings};
 use rustix::fs::{Access, access};
 use rustix::ioctl::{Getter, Updater, ioctl, opcode};
 use std::ffi::c_int;

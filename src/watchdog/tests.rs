@@ -1,5 +1,5 @@
 use super::*;
-use crate::ha::ports::Watchdog as _;
+use hathi_model::ports::Watchdog as _;
 use std::io::Read;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};

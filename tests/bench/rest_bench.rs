@@ -1,10 +1,8 @@
 //! Serves one snapshot without a cluster behind it, to measure the speed of the API itself: `cargo run
 //! --release -p hathi-bench --bin rest_bench [SECONDS] [PATH] [CONNECTIONS]`
 
-use hathi::api::{AgentCommand, ApiServer, RestConfig, Snapshot};
-use hathi::ha::model::observation::{
-    DataDirContent, Observation, ServerDetails, ServerStatus as Postgres,
-};
+use hathi_api::{AgentCommand, ApiServer, RestConfig, Snapshot};
+use hathi_model::observation::{DataDirContent, Observation, ServerDetails, ServerStatus as Postgres};
 use hathi_dcs::{Lsn, Millis, Role, State, Timeline, Version, ViewBuilder, boottime};
 use std::collections::BTreeMap;
 use std::sync::Arc;

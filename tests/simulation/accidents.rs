@@ -10,7 +10,7 @@ use crate::server::Data;
 use crate::store::Store;
 use crate::wal::Tip;
 use crate::world::{MS, SECOND, World};
-use hathi::ha::model::observation::{LaterTimeline, StandbyStatus, StorageStatus, WalEnd};
+use hathi_model::observation::{LaterTimeline, StandbyStatus, StorageStatus, WalEnd};
 use hathi_dcs::{Change, Lsn, Timeline};
 
 /// Bytes of the last WAL of a primary that may not have reached any standby.

@@ -10,19 +10,19 @@ use futures::channel::mpsc;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
-use hathi::ha::events::Events;
-use hathi::ha::failsafe::promise::PromiseGuard;
-use hathi::ha::ha_loop;
-use hathi::ha::lease::{self, Lease};
-use hathi::ha::model::cluster_settings::ClusterSettings;
-use hathi::ha::model::event::Event;
-use hathi::ha::model::peers::{FailsafeReply, FailsafeRequest, Promise};
-use hathi::ha::model::peers::{PeerIdentity, PeerStatus, Probe};
-use hathi::ha::model::settings::{Settings, SynchronousSettings};
-use hathi::ha::model::status::LoopStatus;
-use hathi::ha::ports::{Clock, Configuration, Fence, Peers, Ports, Promises, Publish, Spawn};
-use hathi::ha::rules::timeline_origin;
-use hathi::watchdog::KernelWatchdog;
+use hathi_ha::events::Events;
+use hathi_ha::failsafe::promise::PromiseGuard;
+use hathi_ha::ha_loop;
+use hathi_ha::lease::{self, Lease};
+use hathi_model::cluster_settings::ClusterSettings;
+use hathi_model::event::Event;
+use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
+use hathi_model::peers::{PeerIdentity, PeerStatus, Probe};
+use hathi_model::settings::{Settings, SynchronousSettings};
+use hathi_model::status::LoopStatus;
+use hathi_model::ports::{Clock, Configuration, Fence, Peers, Ports, Promises, Publish, Spawn};
+use hathi_ha::rules::timeline_origin;
+use hathi_watchdog::KernelWatchdog;
 use hathi_dcs::{Deadline, Lsn, MemberName, Millis, Role, State, Timeline, Timing};
 use serde_json::{Map, Value};
 use std::sync::{Arc, MutexGuard};
@@ -70,7 +70,7 @@ fn configured(
     settings: &Settings,
     dynamic: &Map<String, Value>,
     short: bool,
-    watchdog: &hathi::watchdog::WatchdogSettings,
+    watchdog: &hathi_watchdog::WatchdogSettings,
 ) -> Settings {
     let number = |key: &str, old: u64| dynamic.get(key).and_then(Value::as_u64).unwrap_or(old);
     let seconds = |key: &str, old: u32| u32::try_from(number(key, old.into())).unwrap_or(old);
@@ -233,7 +233,7 @@ impl World {
         self.spawned.push((process, cycles.boxed()));
     }
 
-    fn agent_exited(&mut self, process: Process, exit: &hathi::ha::model::event::LoopExit) {
+    fn agent_exited(&mut self, process: Process, exit: &hathi_model::event::LoopExit) {
         let node = process.node;
         if self.agent(process).is_none() {
             return;
@@ -246,12 +246,12 @@ impl World {
         // by the fault that stopped it.
         match exit {
             // The stop took longer than the fault, whose start found the agent still running.
-            hathi::ha::model::event::LoopExit::Stopped if self.quiet => {
+            hathi_model::event::LoopExit::Stopped if self.quiet => {
                 self.after(6_000 * MS, move |world| world.start_agent(node));
             }
-            hathi::ha::model::event::LoopExit::Stopped => {}
-            hathi::ha::model::event::LoopExit::Fatal(_)
-            | hathi::ha::model::event::LoopExit::Left(_) => {
+            hathi_model::event::LoopExit::Stopped => {}
+            hathi_model::event::LoopExit::Fatal(_)
+            | hathi_model::event::LoopExit::Left(_) => {
                 self.after(5_000 * MS, move |world| world.start_agent(node));
             }
         }

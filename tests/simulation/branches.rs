@@ -2,7 +2,7 @@
 //! gives a reason, ends a cycle with a status line, or marks itself as reached.
 
 use crate::root;
-use hathi::ha::testing::branch_coverage;
+use hathi_model::testing::branch_coverage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Mutex;

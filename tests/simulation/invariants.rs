@@ -3,8 +3,8 @@
 
 use crate::wal::Tip;
 use crate::world::{MS, Process, SECOND, World};
-use hathi::ha::model::effects::{StopMode, StopRequest};
-use hathi::ha::model::event::LoopExit;
+use hathi_model::effects::{StopMode, StopRequest};
+use hathi_model::event::LoopExit;
 use hathi_dcs::{Lsn, Timeline};
 use std::collections::BTreeMap;
 

@@ -14,8 +14,6 @@
 //! UPDATE_TRANSCRIPTS=1                         rewrites tests/simulation/transcripts
 //! ```
 
-extern crate hathi_core as hathi;
-
 mod accidents;
 mod agent;
 mod branches;

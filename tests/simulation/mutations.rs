@@ -3,7 +3,7 @@
 
 use crate::plan::Case;
 use crate::run;
-use hathi::ha::testing::mutation::{Mutation, set_mutation};
+use hathi_model::testing::mutation::{Mutation, set_mutation};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 

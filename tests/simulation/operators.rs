@@ -8,8 +8,8 @@ use crate::random::Random;
 use crate::world::{MS, Process, SECOND, World};
 use chrono::{DateTime, FixedOffset};
 use futures::FutureExt;
-use hathi::ha::model::command::MemberCommand;
-use hathi::ha::model::command::RestartConditions;
+use hathi_model::command::MemberCommand;
+use hathi_model::command::RestartConditions;
 use hathi_dcs::{Failover, Role};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -139,7 +139,7 @@ impl World {
                 let failover = Failover { leader, candidate, scheduled_at };
                 self.request(
                     node,
-                    hathi::ha::model::command::SwitchoverRequest { switchover: true, failover },
+                    hathi_model::command::SwitchoverRequest { switchover: true, failover },
                 );
             }
         }

@@ -8,9 +8,9 @@ use crate::random::Random;
 use crate::wal::Tip;
 use crate::world::{MS, SECOND, World};
 use futures::channel::mpsc;
-use hathi::ha::model::command::MemberCommand;
-use hathi::ha::model::command::RestartConditions;
-use hathi::ha::model::effects::{StopMode, StopRequest, WalReceivers};
+use hathi_model::command::MemberCommand;
+use hathi_model::command::RestartConditions;
+use hathi_model::effects::{StopMode, StopRequest, WalReceivers};
 use hathi_dcs::{Expect, Failover};
 use std::collections::BTreeSet;
 
@@ -160,7 +160,7 @@ impl World {
                 let failover = Failover { leader, candidate: Some(other), scheduled_at: None };
                 self.request(
                     node,
-                    hathi::ha::model::command::SwitchoverRequest { switchover, failover },
+                    hathi_model::command::SwitchoverRequest { switchover, failover },
                 );
             }
             8 => {

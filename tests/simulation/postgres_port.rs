@@ -8,17 +8,11 @@ use async_trait::async_trait;
 use futures::channel::{mpsc, oneshot};
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
-use hathi::ha::model::effects::{
-    CloneMethod, PgError, StartMode, StartOutcome, StopMode, StopProgress, StopRequest,
-    WalReceivers,
-};
-use hathi::ha::model::observation::{
-    ControlData, ControlState, DataDirContent, DivergedData, Observation, ServerDetails,
-    ServerStatus,
-};
-use hathi::ha::model::slots::{SlotFiles, SlotPlan};
-use hathi::ha::model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
-use hathi::ha::ports::Postgres;
+use hathi_model::effects::{CloneMethod, PgError, StartMode, StartOutcome, StopMode, StopProgress, StopRequest, WalReceivers};
+use hathi_model::observation::{ControlData, ControlState, DataDirContent, DivergedData, Observation, ServerDetails, ServerStatus};
+use hathi_model::slots::{SlotFiles, SlotPlan};
+use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
+use hathi_model::ports::Postgres;
 use hathi_dcs::{Deadline, Lsn, Millis, Role, State, Timeline};
 use std::collections::BTreeMap;
 

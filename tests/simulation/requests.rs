@@ -6,7 +6,7 @@ use crate::plan::{FaultKind, FaultParameters};
 use crate::random::Random;
 use crate::world::{Process, World};
 use futures::FutureExt;
-use hathi::ha::switchover::request;
+use hathi_ha::switchover::request;
 use hathi_dcs::{Expect, Failover, MemberName};
 
 pub const FAULTS: &[FaultKind] = &[
@@ -19,7 +19,7 @@ pub const FAULTS: &[FaultKind] = &[
             let failover = Failover { leader, candidate, scheduled_at: None };
             world.request(
                 through,
-                hathi::ha::model::command::SwitchoverRequest { switchover: true, failover },
+                hathi_model::command::SwitchoverRequest { switchover: true, failover },
             );
         },
     },
@@ -32,7 +32,7 @@ pub const FAULTS: &[FaultKind] = &[
             let failover = Failover { leader: None, candidate: Some(other), scheduled_at: None };
             world.request(
                 through,
-                hathi::ha::model::command::SwitchoverRequest { switchover: false, failover },
+                hathi_model::command::SwitchoverRequest { switchover: false, failover },
             );
         },
     },
@@ -92,7 +92,7 @@ impl World {
     pub fn request(
         &mut self,
         through: usize,
-        request: hathi::ha::model::command::SwitchoverRequest,
+        request: hathi_model::command::SwitchoverRequest,
     ) {
         let Some(agent) = &self.nodes[through].agent else { return };
         let process = Process { node: through, life: agent.life };

@@ -4,8 +4,8 @@
 use crate::postgres_port::{answers, failed};
 use crate::random::Random;
 use crate::world::{MS, SECOND, World};
-use hathi::ha::model::effects::PgError;
-use hathi::ha::model::observation::{ControlState, UnfinishedRewind};
+use hathi_model::effects::PgError;
+use hathi_model::observation::{ControlState, UnfinishedRewind};
 use hathi_dcs::Timeline;
 
 /// The data directory after a rewind that was cut short.

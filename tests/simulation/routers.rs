@@ -4,8 +4,8 @@ use crate::agent::AgentPorts;
 use crate::random::Random;
 use crate::world::{MS, World};
 use async_trait::async_trait;
-use hathi::ha::model::handover::AnnouncedHandover;
-use hathi::ha::ports::Routers;
+use hathi_model::handover::AnnouncedHandover;
+use hathi_model::ports::Routers;
 use hathi_dcs::Deadline;
 
 /// The routers of a run. They have a random stream of their own.

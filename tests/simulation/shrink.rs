@@ -74,10 +74,10 @@ pub fn explain(case: &Case, rule: &str) -> String {
     )
 }
 
-#[cfg(all(test, feature = "mutations"))]
+#[cfg(test)]
 mod tests {
     use super::*;
-    use hathi::ha::testing::mutation::{Mutation, set_mutation};
+    use hathi_model::testing::mutation::{Mutation, set_mutation};
 
     /// A run full of faults that finds a mutation is reduced to a few of them. Without any one of these the
     /// rule holds, and the short run replays.

@@ -6,10 +6,10 @@
 use crate::random::Random;
 use crate::wal::Tip;
 use crate::world::{MS, SECOND, World};
-use hathi::ha::model::effects::PgError;
-use hathi::ha::model::observation::FailoverSlots;
-use hathi::ha::model::settings::{PermanentSlot, PermanentSlotKind};
-use hathi::ha::model::slots::{LogicalSlot, Slot, SlotFiles, SlotPlan};
+use hathi_model::effects::PgError;
+use hathi_model::observation::FailoverSlots;
+use hathi_model::settings::{PermanentSlot, PermanentSlotKind};
+use hathi_model::slots::{LogicalSlot, Slot, SlotFiles, SlotPlan};
 use hathi_dcs::{Lsn, MemberName};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -6,7 +6,7 @@ use crate::random::Random;
 use crate::server::Postmaster;
 use crate::wal::Tip;
 use crate::world::{MS, SECOND, World};
-use hathi::ha::model::settings::StandbyCluster;
+use hathi_model::settings::StandbyCluster;
 use hathi_dcs::{Expect, MemberName, Timeline};
 use serde_json::{Map, Value, json};
 

@@ -2,7 +2,7 @@
 //! demands it.
 
 use crate::world::{MS, SECOND, World};
-use hathi::ha::model::event::Event;
+use hathi_model::event::Event;
 use hathi_dcs::{
     Change, ClusterView, DcsError, Expect, Failover, Failsafe, History, Leader, Member, MemberData,
     MemberName, Status, Stored, SyncState, Version,

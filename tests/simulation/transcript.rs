@@ -133,7 +133,7 @@ fn command(world: &mut World, words: &[&str]) -> Result<(), String> {
             let through = node(candidate, world)?;
             world.request(
                 through,
-                hathi::ha::model::command::SwitchoverRequest { switchover: true, failover },
+                hathi_model::command::SwitchoverRequest { switchover: true, failover },
             );
         }
         other => return Err(format!("unknown command {other:?}")),

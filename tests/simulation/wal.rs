@@ -1,7 +1,7 @@
 //! The true history of all WAL that was ever written: a tree of branches. A position in it says exactly which
 //! commits a data directory holds.
 
-use hathi::ha::model::upstream::TimelineEnd;
+use hathi_model::upstream::TimelineEnd;
 use hathi_dcs::{Lsn, Timeline};
 
 /// A place in the tree: the branch, and the WAL position on it.

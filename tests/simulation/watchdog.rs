@@ -4,7 +4,7 @@
 
 use crate::random::Random;
 use crate::world::{MS, SECOND, World};
-use hathi::watchdog::{Device, Driver, KernelWatchdog, WatchdogMode, WatchdogSettings};
+use hathi_watchdog::{Device, Driver, KernelWatchdog, WatchdogMode, WatchdogSettings};
 use hathi_dcs::Timing;
 use std::sync::{Arc, Mutex, Weak};
 

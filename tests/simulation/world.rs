@@ -12,11 +12,11 @@ use crate::store::Store;
 use crate::wal::Wal;
 use futures::channel::{mpsc, oneshot};
 use futures::future::BoxFuture;
-use hathi::ha::events::Events;
-use hathi::ha::failsafe::promise::PromiseGuard;
-use hathi::ha::lease::Lease;
-use hathi::ha::model::event::Event;
-use hathi::ha::model::settings::Settings;
+use hathi_ha::events::Events;
+use hathi_ha::failsafe::promise::PromiseGuard;
+use hathi_ha::lease::Lease;
+use hathi_model::event::Event;
+use hathi_model::settings::Settings;
 use hathi_dcs::{Change, ClusterView, MemberName, Millis, Role, State, Timeline};
 use serde_json::{Map, Value};
 use std::cmp::Reverse;
@@ -77,7 +77,7 @@ pub struct Agent {
     pub unfrozen_at: u64,
     pub started_at: u64,
     pub lease: Arc<Lease>,
-    pub watchdog: Arc<hathi::watchdog::KernelWatchdog>,
+    pub watchdog: Arc<hathi_watchdog::KernelWatchdog>,
     pub events: Events,
     pub watchers: Vec<mpsc::UnboundedSender<Change>>,
     /// The copy of the DCS that its watch updates, with the revision; `None` while the watch is broken.

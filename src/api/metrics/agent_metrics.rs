@@ -1,8 +1,8 @@
 //! Metrics of the agent's own work: cycles, DCS requests, and tasks with the rule that started
 //! them. The agent records them, and only `/metrics` reads them. (REST-469)
 
-use crate::api::metrics::http_metrics::seconds;
-use crate::ha::model::handover::{HandoverStep, HandoverTimes};
+use crate::metrics::http_metrics::seconds;
+use hathi_model::handover::{HandoverStep, HandoverTimes};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::sync::{Mutex, MutexGuard, PoisonError};

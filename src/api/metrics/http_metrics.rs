@@ -1,6 +1,6 @@
 //! Metrics of the REST API itself, for `/metrics`. (REST-469)
 
-use crate::api::routes::{is_readable, segments};
+use crate::routes::{is_readable, segments};
 use http::StatusCode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;

@@ -2,16 +2,16 @@
 //! metrics. (REST-120, REST-361, REST-469)
 
 pub mod agent_metrics;
-pub mod config_hash;
 pub mod http_metrics;
 
-use crate::api::render::response;
-use crate::api::render::response_cache::RenderedResponses;
-use crate::api::render::status_document::{Positions, is_unlocked};
-use crate::api::routes::ApiContext;
-use crate::api::routes::read_request::{ReadRequest, readable_under};
-use crate::ha::model::problem::Problem;
-use crate::ha::model::settings::EMULATED_VERSION;
+use hathi_rest::config_hash;
+use crate::render::response;
+use crate::render::response_cache::RenderedResponses;
+use crate::render::status_document::{Positions, is_unlocked};
+use crate::routes::ApiContext;
+use crate::routes::read_request::{ReadRequest, readable_under};
+use hathi_model::problem::Problem;
+use hathi_model::settings::EMULATED_VERSION;
 use bytes::Bytes;
 use hathi_dcs::{Millis, Role, State, boottime, timestamp};
 use http::StatusCode;

@@ -1,8 +1,8 @@
 //! Planned changes of the leader as JSON: the announced one, and the one that has ended. (REST-500, REST-504)
 
-use crate::api::routes::cluster::host_and_port;
-use crate::ha::model::handover::{AnnouncedHandover, HandoverTimes};
-use crate::ha::switchover::completed::{CompletedHandover, HandoverMember};
+use hathi_rest::cluster::host_and_port;
+use hathi_model::handover::{AnnouncedHandover, HandoverTimes};
+use hathi_ha::switchover::completed::{CompletedHandover, HandoverMember};
 use serde_json::{Map, Value, json};
 
 /// `switchover` of the event `traffic` and of `/cluster`.

@@ -3,7 +3,6 @@
 
 pub mod byte_size;
 pub mod handover;
-pub mod python_json;
 pub mod response;
 pub mod response_cache;
 pub mod status_document;

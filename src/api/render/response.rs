@@ -1,18 +1,17 @@
 //! Constructors for all kinds of responses. (REST-002, REST-003)
 
 use bytes::Bytes;
-use http::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, WARNING};
+use hathi_rest::SERVER_TIMING;
+use http::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HeaderMap, HeaderValue, WARNING};
 use http::{Method, StatusCode};
 use hyper::ext::ReasonPhrase;
 use serde::Serialize;
 use warp::reply::Response;
 
-use crate::api::render::{handover, python_json};
-use crate::ha::model::command::OperatorReply;
-use crate::ha::model::handover::HandoverTimes;
-
-/// The header with the durations of a command's steps.
-pub const SERVER_TIMING: HeaderName = HeaderName::from_static("server-timing");
+use crate::render::handover;
+use hathi_rest::python_json;
+use hathi_model::command::OperatorReply;
+use hathi_model::handover::HandoverTimes;
 
 /// Marks an answer that carries the extra headers of the configuration. (REST-302)
 #[derive(Clone, Copy, Debug)]

@@ -1,13 +1,13 @@
 //! Cache of rendered responses. The status document and the values that the health checks use are
 //! computed once per change, so that a response costs only a lookup. (REST-452)
 
-use crate::api::command::AgentCommand;
-use crate::api::render::python_json;
-use crate::api::render::status_document;
-use crate::api::render::status_document::PostgresStatus;
-use crate::api::routes::cluster;
-use crate::api::snapshot::Snapshot;
-use crate::ha::model::observation::{Observation, ServerStatus};
+use crate::command::AgentCommand;
+use hathi_rest::python_json;
+use crate::render::status_document;
+use crate::render::status_document::PostgresStatus;
+use crate::routes::cluster;
+use crate::snapshot::Snapshot;
+use hathi_model::observation::{Observation, ServerStatus};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};

@@ -1,11 +1,11 @@
 //! The status document: what every health check and `/patroni` show of this node. (section 4 of
 //! docs/spec/rest-api.md)
 
-use crate::api::routes::probes;
-use crate::api::snapshot::{ShownSyncMode, Snapshot};
-use crate::ha::model::observation::{ServerDetails, ServerStatus, StandbyStatus};
-use crate::ha::model::settings::EMULATED_VERSION;
-use crate::ha::rules::timeline_origin;
+use crate::routes::probes;
+use crate::snapshot::{ShownSyncMode, Snapshot};
+use hathi_model::observation::{ServerDetails, ServerStatus, StandbyStatus};
+use hathi_model::settings::EMULATED_VERSION;
+use hathi_ha::rules::timeline_origin;
 use hathi_dcs::{Lsn, Millis, Role, State, Timeline, timestamp};
 use serde_json::{Map, Value, json};
 

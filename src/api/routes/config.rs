@@ -1,12 +1,12 @@
 //! `/config`: shows the dynamic configuration of the last view, and changes it by commands to the
 //! agent. (REST-162 … REST-165, REST-465, REST-477)
 
-use crate::api::command::{AgentCommand, ConfigOutcome};
-use crate::api::render::response;
-use crate::api::routes::ApiContext;
-use crate::api::routes::cluster::NO_VIEW;
-use crate::api::routes::read_request::{Query, ReadRequest, readable_under};
-use crate::api::routes::write_request::{BodyPolicy, route, send_command};
+use crate::command::{AgentCommand, ConfigOutcome};
+use crate::render::response;
+use crate::routes::ApiContext;
+use crate::routes::cluster::NO_VIEW;
+use crate::routes::read_request::{Query, ReadRequest, readable_under};
+use crate::routes::write_request::{BodyPolicy, route, send_command};
 use hathi_dcs::boottime;
 use http::{Method, StatusCode};
 use serde_json::Value;

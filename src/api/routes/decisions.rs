@@ -2,10 +2,10 @@
 //! `GET /decisions/<number>/recording`: the recording of one cycle, for `hathi replay`. (REST-471,
 //! HA-320)
 
-use crate::api::render::response;
-use crate::api::routes::ApiContext;
-use crate::api::routes::read_request::{ReadRequest, readable_under};
-use crate::ha::recording::decision_log::DecisionLog;
+use crate::render::response;
+use crate::routes::ApiContext;
+use crate::routes::read_request::{ReadRequest, readable_under};
+use hathi_ha::recording::decision_log::DecisionLog;
 use bytes::Bytes;
 use hathi_dcs::boottime;
 use http::StatusCode;

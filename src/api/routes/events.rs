@@ -8,19 +8,20 @@
 //! ```
 //! `cluster` and `status` are sent at once and whenever they change. While nothing changes, a
 //! comment is sent as a keep-alive. `?select=traffic` asks for the events of
-//! [`traffic`](crate::api::routes::traffic) instead.
+//! [`traffic`](crate::routes::traffic) instead.
 
-use crate::api::pausing_routers::Registration;
-use crate::api::render::response_cache::{RenderedResponses, ResponseCache};
-use crate::api::render::{python_json, response};
-use crate::api::routes::ApiContext;
-use crate::api::routes::read_request::{ReadRequest, readable_under};
-use crate::api::routes::traffic;
-use crate::api::routes::traffic::TrafficListener;
-use crate::api::server::access::RequestOrigin;
-use crate::api::snapshot::Snapshot;
-use crate::ha::model::decision::DecisionEntry;
-use crate::ha::switchover::completed::CompletedHandover;
+use crate::pausing_routers::Registration;
+use crate::render::response_cache::{RenderedResponses, ResponseCache};
+use hathi_rest::python_json;
+use crate::render::response;
+use crate::routes::ApiContext;
+use crate::routes::read_request::{ReadRequest, readable_under};
+use crate::routes::traffic;
+use crate::routes::traffic::TrafficListener;
+use crate::server::access::RequestOrigin;
+use crate::snapshot::Snapshot;
+use hathi_model::decision::DecisionEntry;
+use hathi_ha::switchover::completed::CompletedHandover;
 use bytes::Bytes;
 use futures::Stream;
 use futures::stream;

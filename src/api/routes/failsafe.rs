@@ -1,13 +1,13 @@
 //! `/failsafe`: shows the record of the DCS, and answers a primary that lost the DCS and asks for a
-//! promise. [`crate::ha::failsafe::promise`] decides whether the promise is given and what it binds
+//! promise. [`hathi_ha::failsafe::promise`] decides whether the promise is given and what it binds
 //! this member to. (REST-250 … REST-252)
 
-use crate::api::render::response;
-use crate::api::render::status_document::Positions;
-use crate::api::routes::ApiContext;
-use crate::api::routes::read_request::{ReadRequest, readable_under};
-use crate::api::routes::write_request::{BodyPolicy, JsonObject, route};
-use crate::ha::model::peers::FailsafeRequest;
+use crate::render::response;
+use crate::render::status_document::Positions;
+use crate::routes::ApiContext;
+use crate::routes::read_request::{ReadRequest, readable_under};
+use crate::routes::write_request::{BodyPolicy, JsonObject, route};
+use hathi_model::peers::FailsafeRequest;
 use hathi_dcs::{Lsn, Millis, boottime};
 use http::header::HeaderValue;
 use http::{Method, StatusCode};

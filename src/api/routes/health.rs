@@ -1,14 +1,14 @@
 //! The health checks: one rule per path, answered from memory. (section 3 of docs/spec/rest-api.md)
 
-use crate::api::metrics::http_metrics::HttpMetrics;
-use crate::api::render::byte_size;
-use crate::api::render::response;
-use crate::api::render::response_cache::RenderedResponses;
-use crate::api::render::status_document::{Positions, PostgresStatus};
-use crate::api::routes::read_request::{Query, ReadRequest, readable};
-use crate::api::routes::{ApiContext, is_readable};
-use crate::api::snapshot::Snapshot;
-use crate::ha::model::observation::ServerStatus;
+use crate::metrics::http_metrics::HttpMetrics;
+use crate::render::byte_size;
+use crate::render::response;
+use crate::render::response_cache::RenderedResponses;
+use crate::render::status_document::{Positions, PostgresStatus};
+use crate::routes::read_request::{Query, ReadRequest, readable};
+use crate::routes::{ApiContext, is_readable};
+use crate::snapshot::Snapshot;
+use hathi_model::observation::ServerStatus;
 use hathi_dcs::{Millis, Role, State, boottime, is_truthy};
 use http::{Method, StatusCode};
 use serde_json::Value;
@@ -247,7 +247,7 @@ fn tags_match(query: &Query, snapshot: &Snapshot) -> bool {
         Some(name) => match snapshot.tags.get(name) {
             None | Some(Value::Null) => false,
             Some(Value::String(text)) => text == wanted,
-            Some(other) => crate::api::render::python_json::text(other).to_lowercase() == wanted,
+            Some(other) => hathi_rest::python_json::text(other).to_lowercase() == wanted,
         },
     })
 }

@@ -1,9 +1,9 @@
 //! `GET /history`: the end of each timeline, from the last view. (REST-161)
 
-use crate::api::render::response;
-use crate::api::routes::ApiContext;
-use crate::api::routes::cluster::NO_VIEW;
-use crate::api::routes::read_request::{ReadRequest, readable_under};
+use crate::render::response;
+use crate::routes::ApiContext;
+use crate::routes::cluster::NO_VIEW;
+use crate::routes::read_request::{ReadRequest, readable_under};
 use hathi_dcs::boottime;
 use http::StatusCode;
 use warp::Filter;

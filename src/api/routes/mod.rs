@@ -3,7 +3,6 @@
 
 pub mod cluster;
 pub mod config;
-pub mod config_patch;
 pub mod decisions;
 pub mod events;
 pub mod failsafe;
@@ -22,11 +21,11 @@ pub mod traffic;
 pub mod ui;
 pub mod write_request;
 
-use crate::api::metrics;
-use crate::api::metrics::http_metrics::HttpMetrics;
-use crate::api::render::response;
-use crate::api::render::response_cache::ResponseCache;
-use crate::api::server::ReloadableConfig;
+use crate::metrics;
+use crate::metrics::http_metrics::HttpMetrics;
+use crate::render::response;
+use crate::render::response_cache::ResponseCache;
+use crate::server::ReloadableConfig;
 use std::sync::Arc;
 use tokio::sync::watch;
 use warp::Filter;

@@ -3,9 +3,9 @@
 //! and ignored, as by Patroni where no groups are configured. The access checks are those of every
 //! other change. (REST-255, REST-459)
 
-use crate::api::render::response;
-use crate::api::routes::ApiContext;
-use crate::api::routes::write_request::{BodyPolicy, route};
+use crate::render::response;
+use crate::routes::ApiContext;
+use crate::routes::write_request::{BodyPolicy, route};
 use http::{Method, StatusCode};
 use warp::Filter;
 use warp::filters::BoxedFilter;

@@ -1,9 +1,9 @@
 //! `GET /openapi.json`: the description of this API. src/api/tests/openapi.rs compares it with the
 //! routes, and tests/e2e/rest/schema.rs with a live agent.
 
-use crate::api::render::response;
-use crate::api::routes::ApiContext;
-use crate::api::routes::read_request::{ReadRequest, readable_under};
+use crate::render::response;
+use crate::routes::ApiContext;
+use crate::routes::read_request::{ReadRequest, readable_under};
 use bytes::Bytes;
 use http::StatusCode;
 use warp::Filter;

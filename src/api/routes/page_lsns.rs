@@ -1,9 +1,9 @@
 //! `POST /page_lsns`: the LSNs of pages on this member, for the audit of another member's delta copy. (REST-530)
 
-use crate::api::command::AgentCommand;
-use crate::api::render::response;
-use crate::api::routes::ApiContext;
-use crate::api::routes::write_request::{BodyPolicy, route, send_command};
+use crate::command::AgentCommand;
+use crate::render::response;
+use crate::routes::ApiContext;
+use crate::routes::write_request::{BodyPolicy, route, send_command};
 use http::{Method, StatusCode};
 use warp::filters::BoxedFilter;
 use warp::reply::Response;

@@ -1,12 +1,12 @@
 //! `/liveness` and `/readiness`: whether the HA loop makes progress, and whether traffic may be
 //! sent to this node.
 
-use crate::api::render::status_document::Positions;
-use crate::api::render::{byte_size, response};
-use crate::api::routes::ApiContext;
-use crate::api::routes::health::{HealthInput, NodeRoles};
-use crate::api::routes::read_request::{ReadRequest, readable_under};
-use crate::api::snapshot::Snapshot;
+use crate::render::status_document::Positions;
+use crate::render::{byte_size, response};
+use crate::routes::ApiContext;
+use crate::routes::health::{HealthInput, NodeRoles};
+use crate::routes::read_request::{ReadRequest, readable_under};
+use crate::snapshot::Snapshot;
 use hathi_dcs::{Millis, Role, State, boottime};
 use http::StatusCode;
 use warp::Filter;

@@ -5,10 +5,10 @@
 //! The local file contains more than `/config` shows, so these requests pass the access checks of those that
 //! change something.
 
-use crate::api::command::AgentCommand;
-use crate::api::render::response;
-use crate::api::routes::ApiContext;
-use crate::api::routes::write_request::{BodyPolicy, route, send_command};
+use crate::command::AgentCommand;
+use crate::render::response;
+use crate::routes::ApiContext;
+use crate::routes::write_request::{BodyPolicy, route, send_command};
 use http::{Method, StatusCode};
 use serde_json::json;
 use warp::Filter;

@@ -2,9 +2,9 @@
 //! new observation. All other clients get one from a moment ago, which costs PostgreSQL nothing.
 //! (REST-346, REST-452)
 
-use crate::api::render::response;
-use crate::api::routes::ApiContext;
-use crate::api::routes::read_request::{ReadRequest, readable_under};
+use crate::render::response;
+use crate::routes::ApiContext;
+use crate::routes::read_request::{ReadRequest, readable_under};
 use http::{HeaderValue, StatusCode};
 use warp::Filter;
 use warp::filters::BoxedFilter;

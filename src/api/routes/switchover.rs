@@ -1,13 +1,13 @@
 //! Commands of operators: switchover, failover, reload. The body is checked here; everything that
 //! needs the DCS is up to the agent. (REST-190, REST-194, REST-240)
 
-use crate::api::command::AgentCommand;
-use crate::api::pausing_routers::Acknowledgement;
-use crate::api::render::response;
-use crate::api::routes::ApiContext;
-use crate::api::routes::read_request::PAUSED;
-use crate::api::routes::write_request::{BodyPolicy, JsonObject, route, send_command};
-use crate::ha::model::command::{OperatorReply, SwitchoverRequest};
+use crate::command::AgentCommand;
+use crate::pausing_routers::Acknowledgement;
+use crate::render::response;
+use crate::routes::ApiContext;
+use crate::routes::read_request::PAUSED;
+use crate::routes::write_request::{BodyPolicy, JsonObject, route, send_command};
+use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use chrono::{DateTime, FixedOffset, Utc};
 use hathi_dcs::timestamp;
 use hathi_dcs::timestamp::ParsedTimestamp;
@@ -138,7 +138,7 @@ pub fn parse(
 ///
 /// # Errors
 /// The refusal for the client.
-pub(in crate::api) fn schedule(
+pub(crate) fn schedule(
     action: &str,
     value: &Value,
     now: DateTime<Utc>,

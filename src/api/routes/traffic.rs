@@ -7,18 +7,19 @@
 //! The document is made once for each change, whatever the number of listeners. A listener wakes when the agent
 //! publishes something, and when the next deadline of the snapshot passes.
 
-use crate::api::pausing_routers::Registration;
-use crate::api::render::response_cache::RenderedResponses;
-use crate::api::render::status_document::Positions;
-use crate::api::render::{handover, python_json};
-use crate::api::routes::ApiContext;
-use crate::api::routes::cluster::host_and_port;
-use crate::api::routes::events::{KEEP_ALIVE_INTERVAL, event};
-use crate::api::routes::health::{HealthCheck, HealthInput, check};
-use crate::api::routes::read_request::Query;
-use crate::api::snapshot::Snapshot;
-use crate::ha::rules::timeline_origin;
-use crate::ha::switchover::completed::CompletedHandover;
+use crate::pausing_routers::Registration;
+use crate::render::response_cache::RenderedResponses;
+use crate::render::status_document::Positions;
+use crate::render::handover;
+use hathi_rest::python_json;
+use crate::routes::ApiContext;
+use hathi_rest::cluster::host_and_port;
+use crate::routes::events::{KEEP_ALIVE_INTERVAL, event};
+use crate::routes::health::{HealthCheck, HealthInput, check};
+use crate::routes::read_request::Query;
+use crate::snapshot::Snapshot;
+use hathi_ha::rules::timeline_origin;
+use hathi_ha::switchover::completed::CompletedHandover;
 use bytes::Bytes;
 use futures::{Stream, stream};
 use hathi_dcs::{ClusterView, Lsn, Millis, Timeline, boottime};

@@ -1,9 +1,9 @@
 //! `GET /ui`: one page that shows the cluster to people, on a telephone, too. The page only reads,
 //! and needs nothing from other hosts. (REST-474)
 
-use crate::api::render::response;
-use crate::api::routes::ApiContext;
-use crate::api::routes::read_request::{ReadRequest, readable_under};
+use crate::render::response;
+use crate::routes::ApiContext;
+use crate::routes::read_request::{ReadRequest, readable_under};
 use bytes::Bytes;
 use http::StatusCode;
 use http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS};

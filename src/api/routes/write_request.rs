@@ -2,16 +2,16 @@
 //! body of a refused request is drained, so that the client sees the answer. (REST-020 … REST-026,
 //! REST-270, REST-468)
 
-use crate::api::command::AgentCommand;
-use crate::api::render::response;
-use crate::api::routes::ApiContext;
-use crate::api::routes::events::MAX_LISTENERS;
-use crate::api::routes::read_request::writes;
-use crate::api::routes::traffic::MAX_ROUTERS;
-use crate::api::server::ReloadableConfig;
-use crate::api::server::access::{AccessDenied, RequestOrigin};
-use crate::api::server::connection_limit::ConnectionState;
-use crate::api::snapshot::Snapshot;
+use crate::command::AgentCommand;
+use crate::render::response;
+use crate::routes::ApiContext;
+use crate::routes::events::MAX_LISTENERS;
+use crate::routes::read_request::writes;
+use crate::routes::traffic::MAX_ROUTERS;
+use crate::server::ReloadableConfig;
+use crate::server::access::{AccessDenied, RequestOrigin};
+use crate::server::connection_limit::ConnectionState;
+use crate::snapshot::Snapshot;
 use bytes::{Buf, Bytes, BytesMut};
 use futures::{Stream, StreamExt};
 use hathi_dcs::boottime;

@@ -1,8 +1,8 @@
 //! Access checks for requests that change something: address, then certificate, then password.
 //! (section 10 of docs/spec/rest-api.md)
 
-use crate::api::settings::{RestConfig, VerifyClient};
-use crate::api::snapshot::Snapshot;
+use crate::settings::{RestConfig, VerifyClient};
+use crate::snapshot::Snapshot;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hathi_dcs::{Millis, boottime};

@@ -1,15 +1,15 @@
 //! Accepts connections, serves their requests, and closes them in time. (REST-450, REST-451)
 
-use crate::api::metrics::http_metrics;
-use crate::api::metrics::http_metrics::HttpMetrics;
-use crate::api::render::response;
-use crate::api::routes::read_request::is_readable;
-use crate::api::server::ReloadableConfig;
-use crate::api::server::access::RequestOrigin;
-use crate::api::server::connection_limit::{ConnectionLimit, ConnectionSlot};
-use crate::api::server::tls;
-use crate::api::server::unix_socket::LocalSocket;
-use crate::api::server::write_timeout::{Transport, WriteTimeout};
+use crate::metrics::http_metrics;
+use crate::metrics::http_metrics::HttpMetrics;
+use crate::render::response;
+use crate::routes::read_request::is_readable;
+use crate::server::ReloadableConfig;
+use crate::server::access::RequestOrigin;
+use crate::server::connection_limit::{ConnectionLimit, ConnectionSlot};
+use crate::server::tls;
+use crate::server::unix_socket::LocalSocket;
+use crate::server::write_timeout::{Transport, WriteTimeout};
 use futures::FutureExt;
 use hathi_keyfile::is_news;
 use http::{StatusCode, Uri};
@@ -339,7 +339,7 @@ async fn serve_connection<S, IO>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::settings::RestConfig;
+    use crate::settings::RestConfig;
     use std::future::Ready;
     use std::task::{Context, Poll};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -382,7 +382,7 @@ mod tests {
             alive: weak,
         };
         let listeners =
-            crate::api::server::listen::bind(&config.listen, 64).await.expect("a free port");
+            crate::server::listen::bind(&config.listen, 64).await.expect("a free port");
         let address = listeners[0].local_addr().expect("bound");
         (address, (open(&Arc::new(context), listeners), put, closing, alive, all_gone))
     }

@@ -3,7 +3,7 @@
 //! is limited. So clients that send nothing, half a request, or very many requests never keep a
 //! load balancer out. (REST-320, REST-451)
 
-use crate::api::metrics::http_metrics::HttpMetrics;
+use crate::metrics::http_metrics::HttpMetrics;
 use hathi_dcs::boottime;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};

@@ -1,7 +1,7 @@
 //! The headers that every normal response carries. (REST-002, REST-302, REST-303)
 
-use crate::api::render::response::WithConfiguredHeaders;
-use crate::api::settings::RestConfig;
+use crate::render::response::WithConfiguredHeaders;
+use crate::settings::RestConfig;
 use http::header::{CONTENT_TYPE, HeaderName, HeaderValue, SERVER};
 use warp::reply::Response;
 

@@ -2,7 +2,7 @@
 //!
 //! No ALPN: a client that offers only `http/1.0` would be refused at the handshake.
 
-use crate::api::settings::{RestConfig, VerifyClient};
+use crate::settings::{RestConfig, VerifyClient};
 use hathi_keyfile::trust::Authorities;
 use hathi_keyfile::verifier::{self, ClientVerifier};
 use hathi_keyfile::{Identity, KeyError};

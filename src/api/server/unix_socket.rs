@@ -1,7 +1,7 @@
 //! Unix socket for programs on this machine. Its file permissions replace the checks of address and
 //! certificate. (REST-315)
 
-use crate::api::server::listen::ListenError;
+use crate::server::listen::ListenError;
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};

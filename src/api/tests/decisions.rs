@@ -1,9 +1,9 @@
 //! `/decisions`. (REST-471)
 
 use super::{Served, primary};
-use crate::ha::model::decision::DecisionEntry;
-use crate::ha::model::status::Reason;
-use crate::ha::recording::decision_log::DecisionLog;
+use hathi_model::decision::DecisionEntry;
+use hathi_model::status::Reason;
+use hathi_ha::recording::decision_log::DecisionLog;
 use chrono::Utc;
 use hathi_dcs::{Role, State};
 

@@ -2,9 +2,9 @@
 
 use super::decisions::add;
 use super::{Served, WAIT_LIMIT, observation, primary, standby, view};
-use crate::api::Snapshot;
-use crate::api::routes::events::MAX_LISTENERS;
-use crate::ha::model::observation::ServerStatus;
+use crate::Snapshot;
+use crate::routes::events::MAX_LISTENERS;
+use hathi_model::observation::ServerStatus;
 use hathi_dcs::{Role, boottime};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

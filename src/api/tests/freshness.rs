@@ -1,9 +1,9 @@
 //! Age of the answers about PostgreSQL, and the requests that wait for a new observation.
 
 use super::{Served, observation, primary, replica, standby};
-use crate::api::{AgentCommand, Snapshot};
-use crate::ha::model::command::OperatorReply;
-use crate::ha::model::observation::{Observation, ServerStatus};
+use crate::{AgentCommand, Snapshot};
+use hathi_model::command::OperatorReply;
+use hathi_model::observation::{Observation, ServerStatus};
 use hathi_dcs::{Lsn, Role, Timeline, boottime};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -4,14 +4,14 @@
 
 use super::openapi::obedient;
 use super::{map, primary, replica};
-use crate::api::metrics::http_metrics::HttpMetrics;
-use crate::api::render::byte_size;
-use crate::api::render::status_document::PostgresStatus;
-use crate::api::routes::health::{HealthCheck, HealthInput, check};
-use crate::api::routes::probes::is_ready;
-use crate::api::routes::read_request::Query;
-use crate::api::routes::restart::read_restart;
-use crate::api::routes::{switchover, write_request};
+use crate::metrics::http_metrics::HttpMetrics;
+use crate::render::byte_size;
+use crate::render::status_document::PostgresStatus;
+use crate::routes::health::{HealthCheck, HealthInput, check};
+use crate::routes::probes::is_ready;
+use crate::routes::read_request::Query;
+use crate::routes::restart::read_restart;
+use crate::routes::{switchover, write_request};
 use chrono::Utc;
 use hathi_dcs::{boottime, timestamp};
 use proptest::prelude::*;
@@ -303,13 +303,13 @@ fn bodies() {
             let in_pause = other && body.contains_key("schedule");
             assert!((400..500).contains(&refusal.status) || in_pause, "{text}: {refusal:?}");
         }
-        let _ = crate::ha::model::peers::FailsafeRequest::parse(&body);
+        let _ = hathi_model::peers::FailsafeRequest::parse(&body);
         let config = map(r#"{"ttl": 20, "postgresql": {"parameters": {"work_mem": "1MB"}}}"#);
         // serde_json parses the last digit of a fraction inexactly (no `float_roundtrip`).
         if let Some(merged) =
-            crate::api::routes::config_patch::merged(&config, &body).filter(is_exact)
+            hathi_rest::config_patch::merged(&config, &body).filter(is_exact)
         {
-            let text = crate::api::render::python_json::text(&merged);
+            let text = hathi_rest::python_json::text(&merged);
             let again: Value = serde_json::from_str(&text).expect("what we write can be read");
             assert_eq!(again, Value::Object(merged));
         }
@@ -366,7 +366,7 @@ async fn requests() {
     ];
     let inputs = changed(known, pieces);
     let mut runner = TestRunner::new(Config { failure_persistence: None, ..Config::default() });
-    let mut config = crate::api::RestConfig::on("127.0.0.1:0");
+    let mut config = crate::RestConfig::on("127.0.0.1:0");
     config.request_timeout = Duration::from_millis(200);
     let served = obedient(config, primary()).await;
     let (began, many) = (Instant::now(), (cases() / 40).max(200));

@@ -1,8 +1,8 @@
 //! Patroni's real answers, member by member, compared with ours for the same state. (tests/golden/rest)
 
 use super::{KeptConnection, Served, map, observation};
-use crate::api::{AgentCommand, Snapshot};
-use crate::ha::model::observation::{DataDirContent, ServerDetails, ServerStatus, StandbyStatus};
+use crate::{AgentCommand, Snapshot};
+use hathi_model::observation::{DataDirContent, ServerDetails, ServerStatus, StandbyStatus};
 use hathi_dcs::{
     Failsafe, Lsn, PendingChange, Role, State, SystemId, Timeline, Version, ViewBuilder, boottime,
 };
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tokio::net::TcpStream;
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/rest")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/rest")
 }
 
 fn json(path: &Path) -> Option<Value> {
@@ -123,7 +123,7 @@ impl GoldenCapture {
     }
 }
 
-fn observed(document: &Map<String, Value>) -> crate::ha::model::observation::Observation {
+fn observed(document: &Map<String, Value>) -> hathi_model::observation::Observation {
     let text = |key: &str| document.get(key).and_then(Value::as_str);
     let role = Role::from_wire(text("role").expect("a role")).expect("a known role");
     let xlog = document.get("xlog").and_then(Value::as_object);

@@ -1,13 +1,13 @@
 //! Answers of the health checks in each situation. (REST-070, REST-050)
 
 use super::{observation, primary, replica, standby, view};
-use crate::api::Snapshot;
-use crate::api::metrics::http_metrics::HttpMetrics;
-use crate::api::render::status_document::{Positions, PostgresStatus};
-use crate::api::routes::health::{HealthCheck, HealthInput, check};
-use crate::api::routes::probes::{is_alive, is_ready};
-use crate::api::routes::read_request::Query;
-use crate::ha::model::observation::{ServerStatus, StandbyStatus};
+use crate::Snapshot;
+use crate::metrics::http_metrics::HttpMetrics;
+use crate::render::status_document::{Positions, PostgresStatus};
+use crate::routes::health::{HealthCheck, HealthInput, check};
+use crate::routes::probes::{is_alive, is_ready};
+use crate::routes::read_request::Query;
+use hathi_model::observation::{ServerStatus, StandbyStatus};
 use hathi_dcs::{Lsn, Role, State, Timeline, boottime};
 use serde_json::{Value, json};
 
@@ -409,7 +409,7 @@ fn the_words_of_the_document() {
     let mut no_receiver = replica();
     let standby = StandbyStatus { received: Some(Lsn(0)), replayed: Some(Lsn(7)), ..standby() };
     no_receiver.postgres = observation(Role::Replica, ServerStatus::Standby(standby));
-    let crate::api::render::status_document::Positions::Standby { received, .. } =
+    let crate::render::status_document::Positions::Standby { received, .. } =
         PostgresStatus::of(&no_receiver, now).positions
     else {
         panic!("it is in recovery")
@@ -419,6 +419,6 @@ fn the_words_of_the_document() {
     stopped.postgres.state = State::Stopped;
     stopped.postgres.server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(1) };
     let pg_status = PostgresStatus::of(&stopped, now);
-    assert_eq!(pg_status.positions, crate::api::render::status_document::Positions::Unknown);
+    assert_eq!(pg_status.positions, crate::render::status_document::Positions::Unknown);
     assert_eq!(pg_status.state_text(), "stopped");
 }

@@ -19,10 +19,8 @@ mod transport;
 mod ui;
 mod writes;
 
-use crate::api::{AgentCommand, ApiServer, RestConfig, Snapshot};
-use crate::ha::model::observation::{
-    DataDirContent, Observation, ServerDetails, ServerStatus, StandbyStatus,
-};
+use crate::{AgentCommand, ApiServer, RestConfig, Snapshot};
+use hathi_model::observation::{DataDirContent, Observation, ServerDetails, ServerStatus, StandbyStatus};
 use hathi_dcs::{
     ClusterView, Lsn, Millis, Role, State, SystemId, Timeline, Version, ViewBuilder, boottime,
 };
@@ -149,7 +147,7 @@ pub struct Served {
     pub address: SocketAddr,
     pub snapshots: watch::Sender<Arc<Snapshot>>,
     pub commands: mpsc::Receiver<AgentCommand>,
-    pub handle: crate::api::ApiHandle,
+    pub handle: crate::ApiHandle,
     stop: Option<oneshot::Sender<()>>,
     pub running: JoinHandle<()>,
 }

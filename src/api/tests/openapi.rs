@@ -1,10 +1,10 @@
 //! Compares the description of the API with what is served. (src/api/openapi.json)
 
 use super::{Served, primary};
-use crate::api::routes::openapi::DESCRIPTION;
-use crate::api::routes::segments;
-use crate::api::{AgentCommand, ConfigOutcome, RestConfig, Snapshot};
-use crate::ha::model::command::OperatorReply;
+use crate::routes::openapi::DESCRIPTION;
+use crate::routes::segments;
+use crate::{AgentCommand, ConfigOutcome, RestConfig, Snapshot};
+use hathi_model::command::OperatorReply;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 

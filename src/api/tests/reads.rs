@@ -1,9 +1,9 @@
 //! Answers to readers over the wire, and how fast they follow a change of state.
 
 use super::{Served, observation, primary, replica};
-use crate::api::{RestConfig, ServerTokens, Snapshot};
-use crate::ha::model::observation::ServerStatus;
-use crate::ha::model::status::LoopStatus;
+use crate::{RestConfig, ServerTokens, Snapshot};
+use hathi_model::observation::ServerStatus;
+use hathi_model::status::LoopStatus;
 use hathi_dcs::{Millis, Role, Timeline, boottime};
 use std::sync::Arc;
 use std::time::Instant;

@@ -2,8 +2,8 @@
 //! ours: everything that the REST API decides before a command reaches the agent.
 
 use super::{KeptConnection, Served, map, primary, replica};
-use crate::api::{AgentCommand, ConfigOutcome, Credentials, RestConfig, ServerTokens, Snapshot};
-use crate::ha::model::command::OperatorReply;
+use crate::{AgentCommand, ConfigOutcome, Credentials, RestConfig, ServerTokens, Snapshot};
+use hathi_model::command::OperatorReply;
 use chrono::{DateTime, TimeDelta, Utc};
 use serde_json::Value;
 use std::net::Ipv4Addr;
@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 const CAPTURED: &str = "2026-11-23T21:09:00Z";
 
 fn sections() -> Vec<Value> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/rest/requests.json");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/rest/requests.json");
     let text = std::fs::read_to_string(path).expect("requests.json");
     serde_json::from_str(&text).expect("JSON")
 }

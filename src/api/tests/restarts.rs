@@ -1,11 +1,11 @@
 //! POST and DELETE /restart, POST /reinitialize: bodies, texts, and the resulting commands. (sections 8, 9)
 
 use super::{Served, map, replica};
-use crate::api::AgentCommand;
-use crate::api::routes::restart::read_restart;
-use crate::ha::model::command::MemberCommand;
-use crate::ha::model::command::OperatorReply;
-use crate::ha::model::command::RestartConditions;
+use crate::AgentCommand;
+use crate::routes::restart::read_restart;
+use hathi_model::command::MemberCommand;
+use hathi_model::command::OperatorReply;
+use hathi_model::command::RestartConditions;
 use hathi_dcs::Role;
 use proptest::prelude::*;
 use serde_json::{Value, json};

@@ -2,7 +2,7 @@
 
 use super::openapi::obedient;
 use super::{Served, map, primary};
-use crate::api::{AgentCommand, ConfigOutcome, Credentials, RestConfig, Snapshot};
+use crate::{AgentCommand, ConfigOutcome, Credentials, RestConfig, Snapshot};
 use serde_json::json;
 
 /// Proves REST-476 (access): the answer shows the local file, so reading it needs the login that writes need.

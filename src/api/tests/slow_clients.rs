@@ -3,8 +3,8 @@
 //! they cost in milliseconds.
 
 use super::{KeptConnection, Served, WAIT_LIMIT, primary, replica};
-use crate::api::{AgentCommand, RestConfig, Snapshot};
-use crate::ha::model::command::OperatorReply;
+use crate::{AgentCommand, RestConfig, Snapshot};
+use hathi_model::command::OperatorReply;
 use hathi_test_support::certs::Certs;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -108,8 +108,8 @@ async fn stalled_handshakes_do_not_exclude_others() {
     hello.extend([7; 100]);
     let crowds = [crowd(served.address, b"").await, crowd(served.address, &hello).await];
     let url = format!("https://127.0.0.1:{}/primary", served.address.port());
-    let settings = crate::agent::peers::ClientSettings::default();
-    let client = crate::agent::peers::HttpClient::new(&settings).expect("a client");
+    let settings = hathi_rest::client::ClientSettings::default();
+    let client = hathi_rest::client::HttpClient::new(&settings).expect("a client");
     for _ in 0..20 {
         let answer = client.get(&url, hathi_dcs::Deadline::in_ms(20_000)).await;
         assert_eq!(answer.expect("an answer").status, 200);

@@ -1,7 +1,7 @@
 //! Addresses of the server: families, several addresses, a socket file, and moving between them.
 
 use super::{KeptConnection, Served, WAIT_LIMIT, primary};
-use crate::api::{ApiServer, Credentials, RestConfig, VerifyClient};
+use crate::{ApiServer, Credentials, RestConfig, VerifyClient};
 use hathi_test_support::certs::Certs;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};

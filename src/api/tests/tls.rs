@@ -1,8 +1,8 @@
 //! https: which clients are accepted with which certificate. (REST-293 … REST-310)
 
 use super::{KeptConnection, Reply, Served, WAIT_LIMIT, primary};
-use crate::agent::peers::{ClientSettings, HttpClient};
-use crate::api::{ApiServer, RestConfig, VerifyClient};
+use hathi_rest::client::{ClientSettings, HttpClient};
+use crate::{ApiServer, RestConfig, VerifyClient};
 use hathi_dcs::Deadline;
 use hathi_keyfile::{ClientFiles, Verify};
 use hathi_test_support::certs::Certs;
@@ -222,7 +222,7 @@ async fn a_key_that_is_too_short_is_said_at_the_start() {
 
 /// Result of a handshake with a client that presents this certificate: the log line if it was refused.
 async fn is_refused(config: &RestConfig, shows: Option<&Certs>) -> Option<String> {
-    let tls = crate::api::server::tls::load(config).expect("good files").expect("https");
+    let tls = crate::server::tls::load(config).expect("good files").expect("https");
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound");
     let client = ClientFiles {
@@ -243,7 +243,7 @@ async fn is_refused(config: &RestConfig, shows: Option<&Certs>) -> Option<String
     let (stream, _) = listener.accept().await.expect("a client");
     let outcome = TlsAcceptor::from(tls).accept(stream).await;
     let why =
-        outcome.err().map(|why| crate::api::server::tls::refusal(&why).expect("for the operator"));
+        outcome.err().map(|why| crate::server::tls::refusal(&why).expect("for the operator"));
     asking.await.expect("the client");
     why
 }

@@ -2,15 +2,15 @@
 
 use super::events::EventClient;
 use super::{Served, WAIT_LIMIT, observation, primary, replica, standby, view};
-use crate::api::metrics::http_metrics::HttpMetrics;
-use crate::api::render::status_document::PostgresStatus;
-use crate::api::routes::health::{HealthCheck, HealthInput, check};
-use crate::api::routes::read_request::Query;
-use crate::api::routes::traffic::MAX_ROUTERS;
-use crate::api::{AgentCommand, Credentials, RestConfig, Snapshot};
-use crate::ha::model::command::OperatorReply;
-use crate::ha::model::handover::{AnnouncedHandover, HandoverTimes};
-use crate::ha::model::observation::ServerStatus;
+use crate::metrics::http_metrics::HttpMetrics;
+use crate::render::status_document::PostgresStatus;
+use crate::routes::health::{HealthCheck, HealthInput, check};
+use crate::routes::read_request::Query;
+use crate::routes::traffic::MAX_ROUTERS;
+use crate::{AgentCommand, Credentials, RestConfig, Snapshot};
+use hathi_model::command::OperatorReply;
+use hathi_model::handover::{AnnouncedHandover, HandoverTimes};
+use hathi_model::observation::ServerStatus;
 use hathi_dcs::{Lsn, Millis, Role, boottime};
 use proptest::prelude::*;
 use serde_json::{Value, json};

@@ -1,7 +1,7 @@
 //! Misbehaving clients, and the shutdown of the server.
 
 use super::{KeptConnection, Served, WAIT_LIMIT, primary};
-use crate::api::RestConfig;
+use crate::RestConfig;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -156,10 +156,10 @@ async fn a_running_request_is_answered() {
         .expect("sent");
     let command = served.commands.recv().await.expect("the order");
     served.stop();
-    let crate::api::AgentCommand::PatchConfig { reply, .. } = command else {
+    let crate::AgentCommand::PatchConfig { reply, .. } = command else {
         panic!("{command:?}")
     };
-    reply.send(crate::api::ConfigOutcome::Conflict).expect("it waits");
+    reply.send(crate::ConfigOutcome::Conflict).expect("it waits");
     assert_eq!(talk.read("PATCH").await.expect("an answer").status, 409);
     (&mut served.running).await.expect("cleanly");
 }
@@ -168,11 +168,11 @@ async fn a_running_request_is_answered() {
 async fn startup_errors_are_reported_before_serving() {
     let mut config = RestConfig::on("127.0.0.1:0");
     config.http_extra_headers = vec![("bad name".into(), "x".into())];
-    let why = crate::api::ApiServer::bind(config).await.expect_err("a bad header").to_string();
+    let why = crate::ApiServer::bind(config).await.expect_err("a bad header").to_string();
     assert!(why.contains("bad name"), "{why}");
     let mut config = RestConfig::on("127.0.0.1:0");
     config.certfile = Some("/nowhere/server.pem".into());
-    let why = crate::api::ApiServer::bind(config).await.expect_err("no certificate").to_string();
+    let why = crate::ApiServer::bind(config).await.expect_err("no certificate").to_string();
     assert!(why.contains("restapi.certfile") && why.contains("/nowhere/server.pem"), "{why}");
 }
 
@@ -189,7 +189,7 @@ async fn a_reload_is_all_or_nothing() {
     let taken = tokio::net::TcpListener::bind(&busy).await.expect("a free port");
     let mut secured = RestConfig::on(busy.clone());
     secured.credentials =
-        Some(crate::api::Credentials { username: "u".into(), password: "p".into() });
+        Some(crate::Credentials { username: "u".into(), password: "p".into() });
     let why = served.handle.reconfigure(secured.clone()).await.expect_err("the port is taken");
     assert!(why.to_string().contains("in use"), "{why}");
     assert_eq!(served.ask("POST", "/sigterm", "", b"").await.status, 202, "as it was");
@@ -208,7 +208,7 @@ async fn a_reload_is_all_or_nothing() {
     served.stop();
     tokio::time::timeout(WAIT_LIMIT, &mut served.running).await.expect("ends").expect("cleanly");
     let ended = served.handle.reconfigure(RestConfig::on("127.0.0.1:0")).await;
-    assert!(matches!(ended, Err(crate::api::ApiError::Ended)), "{ended:?}");
+    assert!(matches!(ended, Err(crate::ApiError::Ended)), "{ended:?}");
 }
 
 /// Collects the log of this thread, with levels.

@@ -1,8 +1,8 @@
 //! `/ui`. (REST-474)
 
 use super::{Served, primary};
-use crate::api::routes::openapi::DESCRIPTION;
-use crate::api::routes::ui::PAGE;
+use crate::routes::openapi::DESCRIPTION;
+use crate::routes::ui::PAGE;
 use serde_json::Value;
 
 /// Proves REST-474: one complete page that only reads, and only what is described. It loads

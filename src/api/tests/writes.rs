@@ -1,10 +1,10 @@
 //! Requests that change something: which clients may send them, and the answers. (sections 6, 7, 9, 10)
 
 use super::{Served, map, primary, replica};
-use crate::api::routes::switchover::parse;
-use crate::api::{AgentCommand, ConfigOutcome, Credentials, RestConfig, Snapshot};
-use crate::ha::model::command::{OperatorReply, SwitchoverRequest};
-use crate::ha::ports::Promises;
+use crate::routes::switchover::parse;
+use crate::{AgentCommand, ConfigOutcome, Credentials, RestConfig, Snapshot};
+use hathi_model::command::{OperatorReply, SwitchoverRequest};
+use hathi_model::ports::Promises;
 use chrono::{DateTime, Utc};
 use hathi_dcs::{Failover, MemberName};
 use proptest::prelude::*;
@@ -459,7 +459,7 @@ async fn refusals_have_a_reason() {
 proptest! {
     #[test]
     fn no_body_panics(bytes in prop::collection::vec(any::<u8>(), 0..120)) {
-        let _ = crate::api::routes::write_request::parse(&bytes);
+        let _ = crate::routes::write_request::parse(&bytes);
     }
 
     #[test]
@@ -471,7 +471,7 @@ proptest! {
         at in r#"(".{0,12}"|"20[0-9]{2}-[0-9]{2}-[0-9]{2}[ T][0-9:]{4,8}[Z+0-9:]{0,6}"|null|7)"#,
     ) {
         let text = format!(r#"{{"leader": {leader}, "candidate": {candidate}, "scheduled_at": {at}}}"#);
-        if let Ok(body) = crate::api::routes::write_request::parse(text.as_bytes()) {
+        if let Ok(body) = crate::routes::write_request::parse(text.as_bytes()) {
             let _ = parse(switchover, &body, paused, now());
         }
     }

@@ -1,6 +1,6 @@
 //! State of the cluster as seen from outside, and what changed between two observations.
 
-use crate::ctl::copy_progress;
+use hathi_ctl::copy_progress;
 use hathi_dcs::CopyProgress;
 use serde::Deserialize;
 use serde_json::Value;

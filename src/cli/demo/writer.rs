@@ -1,7 +1,8 @@
 //! A client that writes through HAProxy all the time, and tells what it notices of each change in the cluster.
 
 use crate::cli::demo::layout::{ClusterLayout, NodePlan, SUPERUSER};
-use crate::postgres::{ConnectTarget, Login, Session, SqlError};
+use hathi_pgclient::session::{ConnectTarget, Session, SqlError};
+use hathi_pgclient::Login;
 use hathi_dcs::Deadline;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;

@@ -10,7 +10,7 @@ mod taken_over;
 
 use super::configuration_file::{self, ThisNode};
 use super::environment;
-use crate::config;
+use hathi_config as config;
 use anyhow::{Context, bail};
 use hathi_dcs::Deadline;
 use std::os::unix::fs::MetadataExt;
@@ -44,7 +44,7 @@ pub fn run(args: &GenerateConfigArgs) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (server, login, by_socket) = runtime.block_on(async {
         let connection = connection::open(args.dsn.as_deref(), &environment).await?;
-        let read = crate::postgres::RunningServer::read(
+        let read = hathi_postgres::RunningServer::read(
             &connection.session,
             Deadline::in_ms(READ_LIMIT_MS),
         );
@@ -77,7 +77,7 @@ pub fn run(args: &GenerateConfigArgs) -> anyhow::Result<()> {
 fn runs_here(data_dir: &Path, pid: i32) -> bool {
     let is_missing = std::fs::metadata(data_dir)
         .is_err_and(|why| why.kind() != std::io::ErrorKind::PermissionDenied);
-    !is_missing && crate::postgres::ProcessId::of(pid).is_some()
+    !is_missing && hathi_process::ProcessId::of(pid).is_some()
 }
 
 /// Returns the systemd service that started this server, if a package of PostgreSQL brought it.

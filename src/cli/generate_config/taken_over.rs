@@ -1,11 +1,10 @@
 //! Turns what a running server is into the configuration that keeps it so, and into notes for the operator.
 //! (CFG-142, CFG-143)
 
-use crate::cli::configuration_file::{
-    self, PostgresqlSections, ThisNode, UNKNOWN, without_secrets,
-};
-use crate::config::{self, Address, RECOVERY_PARAMETERS};
-use crate::postgres::{Login, RunningServer};
+use crate::cli::configuration_file::{self, PostgresqlSections, ThisNode, UNKNOWN, without_secrets};
+use hathi_config::{self as config, Address, RECOVERY_PARAMETERS};
+use hathi_pgclient::Login;
+use hathi_postgres::RunningServer;
 use serde_json::{Map, Value, json};
 use std::path::{Path, PathBuf};
 

@@ -7,7 +7,7 @@ mod secret;
 
 use super::configuration_file;
 use super::demo::program::{self, RunAs};
-use crate::ctl::console::Console;
+use hathi_ctl::console::Console;
 use anyhow::{Context, bail, ensure};
 use plan::NodePlan;
 use secret::ClusterSecret;

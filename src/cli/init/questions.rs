@@ -5,7 +5,7 @@ use super::secret::ClusterSecret;
 use super::{InitArgs, can_start};
 use crate::cli::configuration_file::ThisNode;
 use crate::cli::demo::program;
-use crate::ctl::console::Console;
+use hathi_ctl::console::Console;
 use anyhow::{Context, ensure};
 use std::io::IsTerminal;
 use std::net::IpAddr;
@@ -115,7 +115,7 @@ pub async fn secret(cluster: &str) -> anyhow::Result<ClusterSecret> {
     let text = if std::io::stdin().is_terminal() {
         Console::default().ask_hidden("Secret of the cluster").await?
     } else {
-        crate::ctl::console::read_line(std::io::stdin()).await.unwrap_or_default()
+        hathi_ctl::console::read_line(std::io::stdin()).await.unwrap_or_default()
     };
     ClusterSecret::parse(&text, cluster)
 }

@@ -1,7 +1,7 @@
 //! Reads the section `kubernetes`. (CFG-330 … CFG-338)
 
-use crate::config::reader::Reader;
-use crate::config::{BaseUnit, KubernetesPort, KubernetesSection};
+use crate::reader::Reader;
+use crate::{BaseUnit, KubernetesPort, KubernetesSection};
 use std::collections::BTreeMap;
 
 const DEFAULT_NAMESPACE: &str = "default";

@@ -1,7 +1,7 @@
 //! Reads the section `redis`, which Patroni does not have. (CFG-410)
 
-use crate::config::reader::Reader;
-use crate::config::{Address, BaseUnit, RedisSection, RedisSentinels, RedisTlsSection};
+use crate::reader::Reader;
+use crate::{Address, BaseUnit, RedisSection, RedisSentinels, RedisTlsSection};
 
 const DEFAULT_PORT: u16 = 6379;
 const DEFAULT_SENTINEL_PORT: u16 = 26379;

@@ -1,7 +1,7 @@
 //! Reads the section `zookeeper`. (CFG-320 … CFG-323, CFG-424)
 
-use crate::config::reader::Reader;
-use crate::config::{Address, Secret, ZooKeeperRight, ZooKeeperSection, ZooKeeperTlsSection};
+use crate::reader::Reader;
+use crate::{Address, Secret, ZooKeeperRight, ZooKeeperSection, ZooKeeperTlsSection};
 
 const DEFAULT_PORT: u16 = 2181;
 

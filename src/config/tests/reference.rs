@@ -123,7 +123,7 @@ impl Reference {
 
 #[test]
 fn the_book_describes_every_key() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let (local, dynamic) = (keys_of(&keys::local()), keys_of(&keys::dynamic()));
     let mut reference = Reference { local, dynamic, described: BTreeSet::new() };
     for name in PAGES {

@@ -14,7 +14,7 @@ const MAX_NODES: usize = 200_000;
 const MAX_CORRECTIONS: usize = 200;
 
 /// Parses one document. Empty text is null.
-pub(in crate::config) fn parse(text: &str) -> Result<YamlNode, YamlError> {
+pub fn parse(text: &str) -> Result<YamlNode, YamlError> {
     let mut text = Cow::Borrowed(text.strip_prefix('\u{feff}').unwrap_or(text));
     for _ in 0..MAX_CORRECTIONS {
         match tree(&text) {

@@ -3,7 +3,7 @@
 use super::YamlValue;
 
 /// The value of a plain (unquoted) scalar. Dates stay text.
-pub(in crate::config) fn plain(text: &str) -> YamlValue {
+pub fn plain(text: &str) -> YamlValue {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => return YamlValue::Null,
         "yes" | "Yes" | "YES" | "true" | "True" | "TRUE" | "on" | "On" | "ON" => {

@@ -1,8 +1,8 @@
 //! Finds what is wrong, or will be, with a cluster and this node. (CTL-382)
 
-use crate::ctl::connection::Context;
-use crate::ctl::doctor::{Severity, examine};
-use crate::ctl::outcome::{CtlError, Outcome};
+use crate::connection::Context;
+use crate::doctor::{Severity, examine};
+use crate::outcome::{CtlError, Outcome};
 
 /// `doctor`
 #[derive(Clone, Debug, clap::Args)]

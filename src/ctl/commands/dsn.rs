@@ -1,9 +1,9 @@
 //! Prints how to connect to a member. (CTL-063)
 
-use crate::api::routes::cluster::host_and_port;
-use crate::ctl::connection::Context;
-use crate::ctl::outcome::{CtlError, Outcome};
-use crate::ctl::selection::RoleFilter;
+use hathi_rest::cluster::host_and_port;
+use crate::connection::Context;
+use crate::outcome::{CtlError, Outcome};
+use crate::selection::RoleFilter;
 use hathi_dcs::{ClusterView, Member};
 
 /// `dsn`

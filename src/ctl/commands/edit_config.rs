@@ -12,9 +12,9 @@ mod difference;
 mod editor;
 mod programs;
 
-use crate::api::routes::config_patch::merged;
-use crate::ctl::connection::{Cluster, Context, unreachable};
-use crate::ctl::outcome::{CtlError, Outcome};
+use hathi_rest::config_patch::merged;
+use crate::connection::{Cluster, Context, unreachable};
+use crate::outcome::{CtlError, Outcome};
 use check::ConfigCheck;
 use hathi_dcs::{ClusterView, DcsError, Expect, Stored};
 use serde_json::{Map, Value};

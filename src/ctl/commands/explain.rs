@@ -9,10 +9,10 @@
 mod decisions;
 mod records;
 
-use crate::ctl::connection::{Cluster, Context};
-use crate::ctl::logged_decision::{self, LoggedDecision, LoggedReason};
-use crate::ctl::outcome::{CtlError, Outcome};
-use crate::ctl::{dynamic_settings, reported_problem, schedule, selection};
+use crate::connection::{Cluster, Context};
+use crate::logged_decision::{self, LoggedDecision, LoggedReason};
+use crate::outcome::{CtlError, Outcome};
+use crate::{dynamic_settings, reported_problem, schedule, selection};
 use chrono::{DateTime, Local, Utc};
 use futures::future::{join, join_all};
 use hathi_dcs::{ClusterView, Member, MemberName};
@@ -243,7 +243,7 @@ fn local_time(at: DateTime<Utc>) -> String {
 mod tests {
     use super::decisions::tests::entry;
     use super::*;
-    use crate::ctl::cluster_health::tests::cluster;
+    use crate::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Proves CTL-380 (members of ours): the decision in force, its reasons, and whether the member could take over.

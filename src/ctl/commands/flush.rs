@@ -1,10 +1,10 @@
 //! Discards what is scheduled. (CTL-170, CTL-171)
 
-use crate::ctl::connection::{Cluster, Context, unreachable};
-use crate::ctl::outcome::{CtlError, Outcome};
-use crate::ctl::replies::{self, Replies};
-use crate::ctl::schedule;
-use crate::ctl::selection::{self, RoleFilter};
+use crate::connection::{Cluster, Context, unreachable};
+use crate::outcome::{CtlError, Outcome};
+use crate::replies::{self, Replies};
+use crate::schedule;
+use crate::selection::{self, RoleFilter};
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, DcsError, Expect, Failover, Version};
 use http::{Method, StatusCode};

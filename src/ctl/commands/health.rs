@@ -1,11 +1,9 @@
 //! Tells whether a cluster is healthy, for monitoring. (CTL-363)
 
-use crate::ctl::cluster_health::{
-    is_synchronous, no_candidate, not_streaming, synchronous_standbys, vanished, working_leader,
-};
-use crate::ctl::connection::Context;
-use crate::ctl::outcome::{CtlError, Outcome};
-use crate::ctl::reported_problem;
+use crate::cluster_health::{is_synchronous, no_candidate, not_streaming, synchronous_standbys, vanished, working_leader};
+use crate::connection::Context;
+use crate::outcome::{CtlError, Outcome};
+use crate::reported_problem;
 use hathi_dcs::{ClusterView, is_on};
 use serde_json::Value;
 
@@ -119,7 +117,7 @@ pub(super) fn summary(view: &ClusterView) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::cluster_health::tests::cluster;
+    use crate::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Proves CTL-363.

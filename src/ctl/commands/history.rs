@@ -1,8 +1,8 @@
 //! Shows the end of each timeline. (CTL-064)
 
-use crate::ctl::connection::Context;
-use crate::ctl::outcome::{CtlError, Outcome};
-use crate::ctl::output::{Column, Format, Table};
+use crate::connection::Context;
+use crate::outcome::{CtlError, Outcome};
+use crate::output::{Column, Format, Table};
 use hathi_dcs::{History, HistoryEntry};
 use serde_json::{Value, json};
 

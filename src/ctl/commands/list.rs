@@ -1,12 +1,12 @@
 //! Shows the members of a cluster. (CTL-060, CTL-061)
 
-use crate::ctl::cluster_document::cluster_document;
-use crate::ctl::cluster_table::{self, Layout};
-use crate::ctl::connection::{Cluster, ClusterChanges, Context};
-use crate::ctl::console::Console;
-use crate::ctl::outcome::{CtlError, Outcome};
-use crate::ctl::output::Format;
-use crate::ctl::reported_problem;
+use crate::cluster_document::cluster_document;
+use crate::cluster_table::{self, Layout};
+use crate::connection::{Cluster, ClusterChanges, Context};
+use crate::console::Console;
+use crate::outcome::{CtlError, Outcome};
+use crate::output::Format;
+use crate::reported_problem;
 use chrono::Local;
 use futures::future::try_join_all;
 use hathi_dcs::ClusterView;

@@ -23,8 +23,8 @@ mod topology;
 mod version;
 mod wait;
 
-use crate::ctl::connection::Context;
-use crate::ctl::outcome::{CtlError, Outcome};
+use crate::connection::Context;
+use crate::outcome::{CtlError, Outcome};
 
 /// Every command of `hathi ctl`.
 #[derive(Clone, Debug, clap::Subcommand)]

@@ -1,8 +1,8 @@
 //! Pauses and resumes the management of a cluster. (CTL-200 … CTL-203, CTL-358)
 
-use crate::ctl::connection::{Cluster, Context, MemberError};
-use crate::ctl::outcome::{CtlError, Outcome};
-use crate::ctl::{dynamic_settings, replies, selection};
+use crate::connection::{Cluster, Context, MemberError};
+use crate::outcome::{CtlError, Outcome};
+use crate::{dynamic_settings, replies, selection};
 use futures::StreamExt;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Member, MemberName};

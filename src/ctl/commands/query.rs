@@ -8,14 +8,14 @@ mod array_text;
 mod json_values;
 mod python_values;
 
-use crate::ctl::connection::{Cluster, Context};
-use crate::ctl::outcome::{CtlError, Outcome};
-use crate::ctl::output::{Column, Format, Table};
-use crate::ctl::selection::RoleFilter;
-use crate::postgres::{
-    ClientParameters, ClientTarget, GivenLogin, ServerAddress, SqlError, StatementResult,
-    StatementSession, StatementsAnswer,
-};
+use crate::connection::{Cluster, Context};
+use crate::outcome::{CtlError, Outcome};
+use crate::output::{Column, Format, Table};
+use crate::selection::RoleFilter;
+use hathi_pgclient::client_parameters::{ClientParameters, ClientTarget, GivenLogin};
+use hathi_pgclient::conninfo::ServerAddress;
+use hathi_pgclient::session::SqlError;
+use hathi_pgclient::statements::{StatementResult, StatementSession, StatementsAnswer};
 use hathi_dcs::{ClusterView, Deadline, Member};
 use serde_json::{Value, json};
 use std::path::Path;

@@ -1,10 +1,10 @@
 //! Makes members copy the leader's data anew. (CTL-160 … CTL-162, CTL-359)
 
-use crate::ctl::connection::Context;
-use crate::ctl::new_copy::{self, NewCopy};
-use crate::ctl::outcome::{CtlError, Outcome};
-use crate::ctl::replies::{self, Replies};
-use crate::ctl::selection;
+use crate::connection::Context;
+use crate::new_copy::{self, NewCopy};
+use crate::outcome::{CtlError, Outcome};
+use crate::replies::{self, Replies};
+use crate::selection;
 use hathi_dcs::Member;
 use http::Method;
 use serde_json::json;

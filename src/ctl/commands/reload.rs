@@ -1,10 +1,10 @@
 //! Reloads the configuration of members. (CTL-140, CTL-141)
 
-use crate::ctl::connection::Context;
-use crate::ctl::dynamic_settings;
-use crate::ctl::outcome::{CtlError, Outcome};
-use crate::ctl::replies::Replies;
-use crate::ctl::selection::{self, MemberArguments};
+use crate::connection::Context;
+use crate::dynamic_settings;
+use crate::outcome::{CtlError, Outcome};
+use crate::replies::Replies;
+use crate::selection::{self, MemberArguments};
 use futures::future::join_all;
 use http::{Method, StatusCode};
 

@@ -1,10 +1,10 @@
 //! Removes a cluster from the DCS. (CTL-220, CTL-364)
 
-use crate::ctl::cluster_table;
-use crate::ctl::connection::{Context, unreachable};
-use crate::ctl::console::Console;
-use crate::ctl::outcome::{CtlError, Outcome};
-use crate::ctl::output::Format;
+use crate::cluster_table;
+use crate::connection::{Context, unreachable};
+use crate::console::Console;
+use crate::outcome::{CtlError, Outcome};
+use crate::output::Format;
 use hathi_dcs::{DcsError, MemberName};
 
 /// What the operator has to type. (CTL-220)

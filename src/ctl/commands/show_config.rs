@@ -1,8 +1,8 @@
 //! Prints the dynamic configuration. (CTL-065)
 
-use crate::ctl::connection::Context;
-use crate::ctl::outcome::{CtlError, Outcome};
-use crate::ctl::output::python_yaml;
+use crate::connection::Context;
+use crate::outcome::{CtlError, Outcome};
+use crate::output::python_yaml;
 use serde_json::Value;
 
 /// `show-config`

@@ -1,11 +1,11 @@
 //! Makes a cluster follow another one, and ends that. (CTL-230 … CTL-233, CTL-361)
 
-use crate::ctl::connection::{Cluster, Context};
-use crate::ctl::console::Console;
-use crate::ctl::ongoing_operation::OngoingOperation;
-use crate::ctl::outcome::{CtlError, Outcome};
-use crate::ctl::plan::{self, PlannedOperation};
-use crate::ctl::{cluster_table, replies};
+use crate::connection::{Cluster, Context};
+use crate::console::Console;
+use crate::ongoing_operation::OngoingOperation;
+use crate::outcome::{CtlError, Outcome};
+use crate::plan::{self, PlannedOperation};
+use crate::{cluster_table, replies};
 use chrono::Local;
 use futures::StreamExt;
 use hathi_dcs::{ClusterView, Member, MemberName, Role, State};

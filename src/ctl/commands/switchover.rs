@@ -1,13 +1,13 @@
 //! Changes the leader: switchover and failover. (CTL-180 … CTL-193)
 
-use crate::ctl::connection::{Cluster, Context};
-use crate::ctl::console::Console;
-use crate::ctl::ongoing_operation::OngoingOperation;
-use crate::ctl::outcome::{CtlError, Outcome};
-use crate::ctl::plan::{self, PlannedOperation};
-use crate::ctl::{cluster_table, dynamic_settings, leader_change, replies, schedule};
-use crate::ha::model::command::{OperatorReply, SwitchoverRequest};
-use crate::ha::model::handover::HandoverTimes;
+use crate::connection::{Cluster, Context};
+use crate::console::Console;
+use crate::ongoing_operation::OngoingOperation;
+use crate::outcome::{CtlError, Outcome};
+use crate::plan::{self, PlannedOperation};
+use crate::{cluster_table, dynamic_settings, leader_change, replies, schedule};
+use hathi_model::command::{OperatorReply, SwitchoverRequest};
+use hathi_model::handover::HandoverTimes;
 use chrono::{DateTime, FixedOffset};
 use hathi_dcs::{ClusterView, Failover, Member, MemberName, timestamp};
 use serde_json::{Map, Value};

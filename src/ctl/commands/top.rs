@@ -12,8 +12,8 @@ mod picture;
 mod screen;
 mod state;
 
-use crate::ctl::connection::{Cluster, ClusterChanges, Context};
-use crate::ctl::outcome::{CtlError, Outcome};
+use crate::connection::{Cluster, ClusterChanges, Context};
+use crate::outcome::{CtlError, Outcome};
 use futures::future::{Fuse, LocalBoxFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt, stream};

@@ -1,9 +1,9 @@
 //! Shows which member streams from which. (CTL-062)
 
 use super::list::{self, Listing};
-use crate::ctl::cluster_table::Layout;
-use crate::ctl::connection::Context;
-use crate::ctl::outcome::{CtlError, Outcome};
+use crate::cluster_table::Layout;
+use crate::connection::Context;
+use crate::outcome::{CtlError, Outcome};
 
 /// `topology`
 #[derive(Clone, Debug, clap::Args)]

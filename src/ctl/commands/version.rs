@@ -1,8 +1,8 @@
 //! Prints the version of this program and of members. (CTL-066)
 
-use crate::ctl::connection::{Context, MemberClient};
-use crate::ctl::outcome::{CtlError, Outcome};
-use crate::ha::model::settings::EMULATED_VERSION;
+use crate::connection::{Context, MemberClient};
+use crate::outcome::{CtlError, Outcome};
+use hathi_model::settings::EMULATED_VERSION;
 use futures::future::join_all;
 use hathi_dcs::Member;
 use http::Method;

@@ -1,11 +1,9 @@
 //! Waits until a cluster is as a script needs it.
 
-use crate::ctl::applied_config;
-use crate::ctl::cluster_health::{
-    not_streaming, pending_restarts, synchronous_standbys, vanished, working_leader,
-};
-use crate::ctl::connection::{ClusterChanges, Context, unreachable};
-use crate::ctl::outcome::{CtlError, Outcome};
+use crate::applied_config;
+use crate::cluster_health::{not_streaming, pending_restarts, synchronous_standbys, vanished, working_leader};
+use crate::connection::{ClusterChanges, Context, unreachable};
+use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::{ClusterView, Deadline, Freshness};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -115,7 +113,7 @@ impl Condition {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::cluster_health::tests::cluster;
+    use crate::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Proves CTL-375: each condition, met and not met.

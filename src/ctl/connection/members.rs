@@ -1,9 +1,7 @@
 //! Requests to the members' REST APIs. (CTL-020 … CTL-024, CTL-351, CTL-352)
 
-use crate::agent::http::{
-    ClientSettings, HttpAnswer, HttpClient, HttpError, SettingsError, endpoint,
-};
-use crate::config::Ctl;
+use hathi_rest::client::{ClientSettings, HttpAnswer, HttpClient, HttpError, SettingsError, endpoint};
+use hathi_config::Ctl;
 use hathi_dcs::{Deadline, Member, MemberName};
 use http::Method;
 use serde_json::Value;

@@ -9,11 +9,10 @@ mod server_probe;
 pub use changes::ClusterChanges;
 pub use members::{MemberClient, MemberError};
 
-use crate::agent::dcs_factory;
-use crate::config::{self, CtlConfig, DcsSection, DcsUrl, Environment};
-use crate::ctl::GlobalOptions;
-use crate::ctl::console::Console;
-use crate::ctl::outcome::CtlError;
+use hathi_config::{self as config, CtlConfig, DcsSection, DcsUrl, Environment};
+use crate::GlobalOptions;
+use crate::console::Console;
+use crate::outcome::CtlError;
 use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Freshness, Scope, Timing};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -31,6 +30,8 @@ const CHECK_DCS: &str = "check that the DCS runs and that its address is right";
 pub struct Context<'a> {
     pub console: &'a Console,
     pub config: CtlConfig,
+    /// Returns the definition of the whole command line, for completions and man pages.
+    pub program: fn() -> clap::Command,
     /// The file that was read. It may be that of a node.
     pub config_file: Option<PathBuf>,
     /// The variables at the start.
@@ -48,7 +49,7 @@ impl<'a> Context<'a> {
     ///
     /// # Errors
     /// A named file that is missing, a wrong URL, a wrong section of the DCS.
-    pub fn new(console: &'a Console, options: &GlobalOptions) -> Result<Self, CtlError> {
+    pub fn new(console: &'a Console, options: &GlobalOptions, program: fn() -> clap::Command) -> Result<Self, CtlError> {
         let environment: Environment = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
             .collect();
@@ -64,13 +65,14 @@ impl<'a> Context<'a> {
         config.ctl.authentication = login.flatten().or(config.ctl.authentication);
         let members = MemberClient::new(&config.ctl, options.insecure, limit, api_url.clone())
             .map_err(|error| CtlError::refused(error.to_string()))?;
-        Ok(Self { console, config, config_file: file, environment, members, api_url, limit })
+        Ok(Self { console, program, config, config_file: file, environment, members, api_url, limit })
     }
 
     /// Returns the same context with another console, for a command whose lines are not printed.
     pub fn with_console<'b>(&self, console: &'b Console) -> Context<'b> {
         Context {
             console,
+            program: self.program,
             config: self.config.clone(),
             config_file: self.config_file.clone(),
             environment: self.environment.clone(),
@@ -139,7 +141,7 @@ impl<'a> Context<'a> {
             )));
         };
         let scope = Scope::new(&self.config.namespace, name);
-        let dcs = dcs_factory::client(section, scope, timing);
+        let dcs = hathi_stores::client(section, scope, timing);
         let dcs = dcs.map_err(|error| CtlError::refused(error.to_string()))?;
         Ok(Cluster::new(name.to_owned(), dcs, Some(section.clone()), self.limit))
     }

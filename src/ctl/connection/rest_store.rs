@@ -4,7 +4,7 @@
 //! with one line.
 
 use super::members::{MemberClient, text};
-use crate::ctl::outcome::CtlError;
+use crate::outcome::CtlError;
 use async_trait::async_trait;
 use futures::StreamExt;
 use futures::stream::BoxStream;

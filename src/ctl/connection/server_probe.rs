@@ -3,8 +3,7 @@
 //! The clients of the agent repeat a request until its time limit, because a DCS may come back meanwhile. An operator
 //! who named a wrong port learns it within two seconds. A server that is only slow gets the whole time limit.
 
-use crate::agent::dcs_factory;
-use crate::config::{Address, DcsSection};
+use hathi_config::{Address, DcsSection};
 use futures::future::join_all;
 use hathi_dcs::{DcsError, boottime};
 use std::time::Duration;
@@ -23,7 +22,7 @@ const SLOW: Duration = Duration::from_secs(1);
 pub async fn all_refuse(section: &DcsSection) -> DcsError {
     let began = boottime();
     sleep(FIRST).await;
-    let servers = dcs_factory::servers(section).await;
+    let servers = hathi_stores::servers(section).await;
     let mut had_refused = false;
     loop {
         match refusals(&servers).await {
@@ -54,7 +53,7 @@ async fn refusal(server: &Address) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{DcsUrl, Environment, load_ctl};
+    use hathi_config::{DcsUrl, Environment, load_ctl};
     use hathi_test_support::ports::free_port;
 
     fn store(ports: [u16; 2]) -> DcsSection {

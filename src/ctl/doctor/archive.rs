@@ -3,8 +3,8 @@
 //! Only a leader is judged: a former one may keep files that wait, which it archives when it leads again.
 
 use super::finding::{Check, Finding};
-use crate::ha::model::problem::ProblemKind;
-use crate::postgres::data_dir::archive_backlog::{self, ArchiveBacklog};
+use hathi_model::problem::ProblemKind;
+use hathi_postgres::data_dir::archive_backlog::{self, ArchiveBacklog};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 

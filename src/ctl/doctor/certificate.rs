@@ -1,7 +1,7 @@
 //! Certificates in the files that the configuration names, and when they end. (CTL-387)
 
 use super::finding::{Check, Finding};
-use crate::config::{CtlConfig, Local};
+use hathi_config::{CtlConfig, Local};
 use chrono::{DateTime, TimeDelta, Utc};
 use std::io::ErrorKind;
 use std::ops::RangeInclusive;
@@ -135,14 +135,13 @@ mod tests {
 
     /// Proves CTL-387 (the files, each once).
     #[test]
-    #[cfg_attr(not(feature = "full"), ignore = "needs all stores; scripts/test runs it")]
     fn files_are_those_of_the_configuration() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("x.yaml");
         let yaml = "etcd3: {host: 'h:2379', protocol: https, cacert: /ca, cert: /own}\n\
                     ctl: {cacert: /ca, certfile: /mine}\n";
         std::fs::write(&file, yaml).unwrap();
-        let config = crate::config::load_ctl(Some(&file), &Default::default(), None).unwrap();
+        let config = hathi_config::load_ctl(Some(&file), &Default::default(), None).unwrap();
         let files = files(&config, None);
         let named: Vec<_> =
             files.iter().map(|file| (file.setting.as_str(), file.path.to_str().unwrap())).collect();

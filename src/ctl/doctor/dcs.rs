@@ -1,10 +1,10 @@
 //! The DCS: whether it answers, how quickly, and whether it has this cluster. (CTL-383)
 
 use super::finding::{Check, Finding};
-use crate::config::check_dynamic;
-use crate::ctl::connection::Context;
-use crate::ctl::dynamic_settings;
-use crate::ctl::outcome::CtlError;
+use hathi_config::check_dynamic;
+use crate::connection::Context;
+use crate::dynamic_settings;
+use crate::outcome::CtlError;
 use hathi_dcs::ClusterView;
 use std::time::{Duration, Instant};
 
@@ -73,7 +73,7 @@ mod tests {
     use super::super::finding::Severity;
     use super::super::finding::tests::assert_told;
     use super::*;
-    use crate::ctl::cluster_health::tests::cluster;
+    use crate::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Proves CTL-383.

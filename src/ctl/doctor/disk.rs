@@ -1,9 +1,9 @@
 //! The space that is left for the data directory and its WAL on this node. (CTL-387)
 
 use super::finding::{Check, Finding};
-use crate::config::size_text;
-use crate::ha::model::problem::ProblemKind;
-use crate::postgres::data_dir::disk_space;
+use hathi_config::size_text;
+use hathi_model::problem::ProblemKind;
+use hathi_postgres::data_dir::disk_space;
 use std::path::Path;
 
 /// Percent of free space below which there is a finding.

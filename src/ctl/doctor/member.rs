@@ -3,10 +3,10 @@
 use super::clock::ClockReading;
 use super::dcs::is_slow;
 use super::finding::{Check, Finding};
-use crate::ctl::connection::Context;
-use crate::ctl::dynamic_settings;
-pub use crate::ctl::member_metrics::Metrics;
-use crate::ctl::reported_problem;
+use crate::connection::Context;
+use crate::dynamic_settings;
+pub use crate::member_metrics::Metrics;
+use crate::reported_problem;
 use futures::future::join3;
 use hathi_dcs::{ClusterView, Member, MemberName};
 use http::{Method, StatusCode};
@@ -131,7 +131,7 @@ pub(super) mod tests {
     use super::super::finding::Severity;
     use super::super::finding::tests::assert_told;
     use super::*;
-    use crate::ctl::cluster_health::tests::cluster;
+    use crate::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Makes a member that answered this document, on a clock that is right.

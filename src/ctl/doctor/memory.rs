@@ -2,8 +2,7 @@
 //! control group. (CTL-378)
 
 use super::finding::{Check, Finding};
-use crate::config::size_text;
-use crate::postgres::process;
+use hathi_config::size_text;
 use std::fs::read_to_string;
 use std::path::Path;
 
@@ -16,9 +15,9 @@ const GUARD: &str = "lease-parent";
 
 /// Checks the running PostgreSQL of this data directory. Blocks on the disk.
 pub fn check(data_dir: &Path) -> Vec<Finding> {
-    let Some(postmaster) = process::find(data_dir) else { return Vec::new() };
+    let Some(postmaster) = hathi_process::find(data_dir) else { return Vec::new() };
     let of_process = |pid: i32, file: &str| read_to_string(format!("/proc/{pid}/{file}")).ok();
-    let guard = process::stat(postmaster.pid).and_then(|stat| of_process(stat.parent, "status"));
+    let guard = hathi_process::stat(postmaster.pid).and_then(|stat| of_process(stat.parent, "status"));
     let swap = read_to_string("/proc/meminfo").ok().and_then(|text| number(&text, "SwapTotal:"));
     let guard = guard.filter(|_| swap > Some(0)).and_then(|status| judge_guard(&status));
     let group = of_process(postmaster.pid, "cgroup").and_then(|text| tightest(&text));

@@ -24,7 +24,7 @@ mod replication;
 
 pub use finding::Severity;
 
-use crate::ctl::connection::Context;
+use crate::connection::Context;
 use finding::{Check, Finding};
 use futures::future::join_all;
 use hathi_dcs::ClusterView;

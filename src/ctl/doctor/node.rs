@@ -3,10 +3,9 @@
 
 use super::finding::{Check, Finding};
 use super::on_disk;
-use crate::cli::checks;
-use crate::config::{self, Local, Settings, Warning};
-use crate::ctl::connection::Context;
-use crate::postgres;
+use hathi_config::{self as config, Local, Settings, Warning};
+use crate::connection::Context;
+use hathi_postgres as postgres;
 use hathi_dcs::{ClusterView, Deadline};
 use std::os::unix::fs::MetadataExt;
 
@@ -92,7 +91,7 @@ fn requirements(local: &Local, settings: &Settings) -> Vec<Finding> {
     let error = |what: String| Finding::error(Check::Postgresql, "this node", what, advice);
     let of_postgres = postgres::Settings::from_config(local, settings);
     let mut findings: Vec<Finding> =
-        checks::binaries(local, settings).into_iter().map(error).collect();
+        hathi_postgres::installation::check_binaries(local, settings).into_iter().map(error).collect();
     if findings.is_empty() {
         findings.extend(postgres::release(&of_postgres).err().map(error));
     }
@@ -100,8 +99,8 @@ fn requirements(local: &Local, settings: &Settings) -> Vec<Finding> {
     let owner = std::fs::metadata(data_dir).ok().map(|found| found.uid());
     // What another user may do says nothing about the agent.
     if owner == Some(rustix::process::geteuid().as_raw()) {
-        findings.extend(checks::data_dir(data_dir).map(error));
-        findings.extend(checks::obstacles(local, settings).into_iter().map(error));
+        findings.extend(hathi_postgres::installation::check_data_dir(data_dir).map(error));
+        findings.extend(postgres::obstacles(&of_postgres).into_iter().map(error));
     } else {
         let what = match owner {
             Some(_) => {
@@ -119,7 +118,7 @@ mod tests {
     use super::super::finding::Severity;
     use super::super::finding::tests::assert_told;
     use super::*;
-    use crate::config::Problem;
+    use hathi_config::Problem;
 
     /// Proves CTL-383 (the file of a node).
     #[test]

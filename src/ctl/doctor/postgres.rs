@@ -2,9 +2,9 @@
 
 use super::finding::{Check, Finding};
 use super::member::MemberFacts;
-use crate::ctl::cluster_health::pending_restarts;
-use crate::ctl::reported_problem;
-use crate::ha::model::problem::ProblemKind;
+use crate::cluster_health::pending_restarts;
+use crate::reported_problem;
+use hathi_model::problem::ProblemKind;
 use hathi_dcs::{ClusterView, MemberName};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -84,7 +84,7 @@ mod tests {
     use super::super::finding::tests::assert_told;
     use super::super::member::tests::answered;
     use super::*;
-    use crate::ctl::cluster_health::tests::cluster;
+    use crate::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Proves CTL-386.

@@ -1,11 +1,9 @@
 //! Leader, replicas and slots, as the records in the DCS tell. (CTL-386)
 
 use super::finding::{Check, Finding};
-use crate::config::size_text;
-use crate::ctl::cluster_health::{
-    is_synchronous, no_candidate, not_streaming, synchronous_standbys, vanished, working_leader,
-};
-use crate::ctl::{dynamic_settings, plan};
+use hathi_config::size_text;
+use crate::cluster_health::{is_synchronous, no_candidate, not_streaming, synchronous_standbys, vanished, working_leader};
+use crate::{dynamic_settings, plan};
 use hathi_dcs::ClusterView;
 
 /// Bytes of WAL that a slot may lack. More than that fills a disk sooner or later.
@@ -95,7 +93,7 @@ mod tests {
     use super::super::finding::Severity;
     use super::super::finding::tests::assert_told;
     use super::*;
-    use crate::ctl::cluster_health::tests::cluster;
+    use crate::cluster_health::tests::cluster;
     use serde_json::{Value, json};
 
     /// Proves CTL-386 (leader, replicas, pause).

@@ -4,7 +4,7 @@
 mod python_yaml;
 mod table;
 
-pub use crate::api::python_json::text as python_json;
+pub use hathi_rest::python_json::text as python_json;
 pub use python_yaml::{python_yaml, python_yaml_flow};
 pub use table::{Column, Table};
 

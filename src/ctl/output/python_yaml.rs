@@ -2,7 +2,7 @@
 //!
 //! Operators compare and edit this text, and scripts read it, so that each quote and each fold counts.
 
-use crate::config::{is_plain_text, python_text};
+use hathi_config::{is_plain_text, python_text};
 use serde_json::{Map, Value};
 
 /// Length of a line after which text is folded at its next space.

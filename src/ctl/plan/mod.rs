@@ -8,17 +8,16 @@
 pub mod restart_order;
 mod write_stop;
 
-use crate::agent::http::HttpAnswer;
-use crate::agent::peers;
-use crate::config::size_text;
-use crate::ctl::connection::Context;
-use crate::ctl::dynamic_settings;
-use crate::ctl::logged_decision::{self, LoggedDecision};
-use crate::ctl::reported_problem;
-use crate::ha::model::command::SwitchoverRequest;
-use crate::ha::model::peers::{PeerStatus, Probe};
-use crate::ha::rules::eligibility;
-use crate::ha::switchover::request::overruled;
+use hathi_rest::client::HttpAnswer;
+use hathi_config::size_text;
+use crate::connection::Context;
+use crate::dynamic_settings;
+use crate::logged_decision::{self, LoggedDecision};
+use crate::reported_problem;
+use hathi_model::command::SwitchoverRequest;
+use hathi_model::peers::{PeerStatus, Probe};
+use hathi_ha::rules::eligibility;
+use hathi_ha::switchover::request::overruled;
 use futures::future::{join, join_all};
 use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName, Role, State, Timeline, is_on};
 use http::Method;
@@ -132,7 +131,7 @@ async fn report(context: &Context<'_>, member: &Member) -> MemberReport {
     let decisions = decisions.ok().filter(|answer| answer.status.is_success());
     MemberReport {
         name: member.name.clone(),
-        probe: status.map_or_else(Probe::Unreachable, |answer| peers::read(&answer.body)),
+        probe: status.map_or_else(Probe::Unreachable, |answer| hathi_rest::status::read(&answer.body)),
         receivers: receivers(&document),
         unknown_slots: reported_problem::unknown_slots(&document),
         decisions: decisions

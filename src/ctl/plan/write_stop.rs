@@ -3,8 +3,8 @@
 //! The history in the DCS has only the moment of each promotion, and a member of Patroni keeps nothing: without
 //! decisions the time is unknown.
 
-use crate::ctl::logged_decision::LoggedDecision;
-use crate::ha::model::task::PLANNED_DEMOTION;
+use crate::logged_decision::LoggedDecision;
+use hathi_model::task::PLANNED_DEMOTION;
 use chrono::{DateTime, TimeDelta, Utc};
 
 /// Longest time that is taken for one operation. What lies further apart does not belong together.

@@ -8,12 +8,12 @@
 mod reinitialize;
 pub mod restart;
 
-use crate::ha::commands::reinitialize::{ReinitDecision, reinitialize};
-use crate::ha::cycle::context::Cycle;
-use crate::ha::model::command::OperatorReply;
-use crate::ha::model::command::{CommandReply, MemberCommand};
-use crate::ha::model::command::{RestartConditions, ScheduledRestart};
-use crate::ha::model::decision::Decision;
+use crate::commands::reinitialize::{ReinitDecision, reinitialize};
+use crate::cycle::context::Cycle;
+use hathi_model::command::OperatorReply;
+use hathi_model::command::{CommandReply, MemberCommand};
+use hathi_model::command::{RestartConditions, ScheduledRestart};
+use hathi_model::decision::Decision;
 use chrono::{DateTime, FixedOffset};
 use serde_json::{Map, Value};
 

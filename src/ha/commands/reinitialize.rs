@@ -1,11 +1,11 @@
 //! Reinitialize: an operator asks for a new copy of this member's data. (HA-055)
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::cycle::freshness;
-use crate::ha::cycle::startup::{clone_source, is_promotion_pending};
-use crate::ha::model::decision::Decision;
-use crate::ha::model::task::{ReinitReason, Task};
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::cycle::context::Cycle;
+use crate::cycle::freshness;
+use crate::cycle::startup::{clone_source, is_promotion_pending};
+use hathi_model::decision::Decision;
+use hathi_model::task::{ReinitReason, Task};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// The answer to the command.
 pub enum ReinitDecision {

@@ -1,22 +1,22 @@
 //! Restarts that an operator asked for, now or at a scheduled time. (HA-078, HA-160 … HA-163,
 //! REST-220)
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::cycle::follower;
-use crate::ha::cycle::freshness;
-use crate::ha::cycle::standby_cluster;
-use crate::ha::model::command::OperatorReply;
-use crate::ha::model::command::RestartConditions;
-use crate::ha::model::decision::{Decision, Lock};
-use crate::ha::model::effects::{StartMode, StartOutcome, StopRequest};
-use crate::ha::model::loop_state::RewindState;
-use crate::ha::model::observation::ControlState;
-use crate::ha::model::task::{Task, TaskOutcome};
-use crate::ha::rules::schedule;
-use crate::ha::rules::schedule::ScheduleState;
-use crate::ha::task::context::TaskContext;
-use crate::ha::task::stop::{stopped, without_successors};
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::cycle::context::Cycle;
+use crate::cycle::follower;
+use crate::cycle::freshness;
+use crate::cycle::standby_cluster;
+use hathi_model::command::OperatorReply;
+use hathi_model::command::RestartConditions;
+use hathi_model::decision::{Decision, Lock};
+use hathi_model::effects::{StartMode, StartOutcome, StopRequest};
+use crate::loop_state::RewindState;
+use hathi_model::observation::ControlState;
+use hathi_model::task::{Task, TaskOutcome};
+use crate::rules::schedule;
+use crate::rules::schedule::ScheduleState;
+use crate::task::context::TaskContext;
+use crate::task::stop::{stopped, without_successors};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 use hathi_dcs::{Deadline, State};
 
@@ -302,7 +302,7 @@ fn ensure_may_write(context: &TaskContext) -> Result<(), String> {
 
 /// Withdraws a synchronous standby before it stops, so that no commit waits for it. (HA-197)
 async fn leave_synchronous_duty(context: &TaskContext) {
-    crate::ha::rules::member_record::withdraw_from_sync(&context.ports).await;
+    crate::rules::member_record::withdraw_from_sync(&context.ports).await;
 }
 
 fn failed(why: impl Into<String>) -> OperatorReply {

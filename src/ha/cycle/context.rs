@@ -2,21 +2,21 @@
 //!
 //! The steps are in the files beside this one. None of them is called from here.
 
-use crate::ha::failsafe::promise;
-use crate::ha::rules::fencing;
+use crate::failsafe::promise;
+use crate::rules::fencing;
 
-use crate::ha::lease::{DemotionMargins, Lease, LockStatus, least_ms};
-use crate::ha::model::decision::Lock;
-use crate::ha::model::decision::ObservedAt;
-use crate::ha::model::loop_state::LoopState;
-use crate::ha::model::observation::{Observation, ServerStatus};
-use crate::ha::model::settings::Settings;
-use crate::ha::model::status::Reason;
-use crate::ha::model::upstream::Upstream;
-use crate::ha::ports::Ports;
-use crate::ha::sync::same;
-use crate::ha::testing::branch_coverage;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::lease::{DemotionMargins, Lease, LockStatus, least_ms};
+use hathi_model::decision::Lock;
+use hathi_model::decision::ObservedAt;
+use crate::loop_state::LoopState;
+use hathi_model::observation::{Observation, ServerStatus};
+use hathi_model::settings::Settings;
+use hathi_model::status::Reason;
+use hathi_model::upstream::Upstream;
+use hathi_model::ports::Ports;
+use crate::sync::same;
+use hathi_model::testing::branch_coverage;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, MemberName, Millis};
 use std::sync::Arc;
 

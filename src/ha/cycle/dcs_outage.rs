@@ -1,13 +1,13 @@
 //! DCS outage: what a primary and a standby do while the DCS does not answer. (section 13 of
 //! docs/spec/ha-loop.md)
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::cycle::leader;
-use crate::ha::failsafe;
-use crate::ha::lease::DemotionMargins;
-use crate::ha::model::decision::{Decision, Lock};
-use crate::ha::model::task::{Demotion, Task, TaskKind};
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::cycle::context::Cycle;
+use crate::cycle::leader;
+use crate::failsafe;
+use crate::lease::DemotionMargins;
+use hathi_model::decision::{Decision, Lock};
+use hathi_model::task::{Demotion, Task, TaskKind};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Time until members that did not agree are asked again, while the lease lasts.
 const FAILSAFE_RETRY_MS: u64 = 1_000;

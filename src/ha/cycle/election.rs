@@ -1,26 +1,26 @@
 //! Election: no member owns the leader lock, and this member decides whether to acquire it.
 //! (section 8 of docs/spec/ha-loop.md)
 
-use crate::ha::cycle::config_source;
-use crate::ha::cycle::context::Cycle;
-use crate::ha::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary, is_dead};
-use crate::ha::cycle::standby_cluster;
-use crate::ha::cycle::{freshness, gate};
-use crate::ha::model::decision::{Decision, Lock};
-use crate::ha::model::observation::ServerStatus;
-use crate::ha::model::task::{Demotion, Task};
-use crate::ha::rules::eligibility;
-use crate::ha::rules::eligibility::{Ineligible, LocalCandidate, RaceCriteria};
-use crate::ha::rules::race_backoff;
-use crate::ha::rules::schedule;
-use crate::ha::rules::schedule::ScheduleState;
-use crate::ha::rules::timeline_origin;
-use crate::ha::switchover::request;
-use crate::ha::switchover::request::PROBE_LIMIT_MS;
-use crate::ha::sync::election_votes::SyncConstraint;
-use crate::ha::sync::{self, active};
-use crate::ha::testing::mutation::{Mutation, is_mutated};
-use crate::ha::{failsafe, peers};
+use crate::cycle::config_source;
+use crate::cycle::context::Cycle;
+use crate::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary, is_dead};
+use crate::cycle::standby_cluster;
+use crate::cycle::{freshness, gate};
+use hathi_model::decision::{Decision, Lock};
+use hathi_model::observation::ServerStatus;
+use hathi_model::task::{Demotion, Task};
+use crate::rules::eligibility;
+use crate::rules::eligibility::{Ineligible, LocalCandidate, RaceCriteria};
+use crate::rules::race_backoff;
+use crate::rules::schedule;
+use crate::rules::schedule::ScheduleState;
+use crate::rules::timeline_origin;
+use crate::switchover::request;
+use crate::switchover::request::PROBE_LIMIT_MS;
+use crate::sync::election_votes::SyncConstraint;
+use crate::sync::{self, active};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
+use crate::{failsafe, peers};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;

@@ -1,16 +1,16 @@
 //! Another member is the leader, and this one follows it. (HA-065, HA-125)
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::cycle::freshness;
-use crate::ha::cycle::recovery::rewind_if_needed;
-use crate::ha::cycle::standby_cluster;
-use crate::ha::model::decision::Decision;
-use crate::ha::model::loop_state::RewindState;
-use crate::ha::model::observation::ServerStatus;
-use crate::ha::model::task::{Demotion, ReinitReason, Task};
-use crate::ha::model::upstream::{FollowChange, Upstream};
-use crate::ha::rules::{cascade, target_timeline};
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::cycle::context::Cycle;
+use crate::cycle::freshness;
+use crate::cycle::recovery::rewind_if_needed;
+use crate::cycle::standby_cluster;
+use hathi_model::decision::Decision;
+use crate::loop_state::RewindState;
+use hathi_model::observation::ServerStatus;
+use hathi_model::task::{Demotion, ReinitReason, Task};
+use hathi_model::upstream::{FollowChange, Upstream};
+use crate::rules::{cascade, target_timeline};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{Deadline, MemberName, Role};
 
 /// Interval at which a standby that still does not stream checks again whether it can follow.

@@ -6,10 +6,10 @@
 //! repeated once and must be unchanged. Otherwise the cycle ends here, and the next one decides
 //! anew. So a slow DCS delays such a step by one read, and never prevents it for good.
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::model::decision::Decision;
-use crate::ha::model::observation::{Observation, ServerStatus};
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::cycle::context::Cycle;
+use hathi_model::decision::Decision;
+use hathi_model::observation::{Observation, ServerStatus};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{ClusterView, Millis, Timeline, Timing};
 
 /// The greatest age of an observation, in milliseconds.
@@ -117,8 +117,8 @@ fn shape(server: &ServerStatus) -> (u8, Timeline) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ha::model::observation::StandbyStatus;
-    use crate::ha::tests::harness::Scenario;
+    use hathi_model::observation::StandbyStatus;
+    use crate::tests::harness::Scenario;
     use hathi_dcs::{Failover, History, Leader, Lsn, Status, Stored, Version};
 
     /// Proves HA-325 (the greatest age of an observation).

@@ -8,16 +8,16 @@
 //! A leader lock in this member's name proves nothing by itself: the disk may come from a snapshot, and the DCS from a
 //! backup. A member that fails the gate releases the lock. A failover to that member by name overrules the gate.
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::cycle::{freshness, leader};
-use crate::ha::model::decision::{Decision, Lock};
-use crate::ha::model::observation::{ControlData, DataDirContent, ServerStatus, WalEnd};
-use crate::ha::model::peers::Probe;
-use crate::ha::model::task::{Demotion, Task};
-use crate::ha::rules::eligibility;
-use crate::ha::switchover::request::{PROBE_LIMIT_MS, is_manual_failover};
-use crate::ha::testing::mutation::{Mutation, is_mutated};
-use crate::ha::{failsafe, peers, sync};
+use crate::cycle::context::Cycle;
+use crate::cycle::{freshness, leader};
+use hathi_model::decision::{Decision, Lock};
+use hathi_model::observation::{ControlData, DataDirContent, ServerStatus, WalEnd};
+use hathi_model::peers::Probe;
+use hathi_model::task::{Demotion, Task};
+use crate::rules::eligibility;
+use crate::switchover::request::{PROBE_LIMIT_MS, is_manual_failover};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
+use crate::{failsafe, peers, sync};
 use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, MemberName, Role, Timeline};
 use std::collections::BTreeMap;

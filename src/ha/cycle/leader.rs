@@ -1,22 +1,23 @@
 //! This member owns the leader lock, or just lost it. (sections 7, 9 and 10 of
 //! docs/spec/ha-loop.md)
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::cycle::{config_source, freshness, gate, standby_cluster};
-use crate::ha::failsafe;
-use crate::ha::lease::DemotionMargins;
-use crate::ha::model::decision::{Decision, Lock};
-use crate::ha::model::effects::StopRequest;
-use crate::ha::model::loop_state::{PromotionCheckpoint, RunningTask};
-use crate::ha::model::observation::ServerStatus;
-use crate::ha::model::settings::Settings;
-use crate::ha::model::task::{Demotion, Task, TaskKind};
-use crate::ha::rules::{retained_rows, slots, target_timeline, timeline_history, timeline_origin};
-use crate::ha::switchover::on_leader;
-use crate::ha::switchover::request;
-use crate::ha::sync::{self, promotion::PromotionReadiness};
-use crate::ha::task::stop::{immediate, within};
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::cycle::context::Cycle;
+use crate::cycle::{config_source, freshness, gate, standby_cluster};
+use crate::failsafe;
+use crate::lease::DemotionMargins;
+use hathi_model::decision::{Decision, Lock};
+use hathi_model::effects::StopRequest;
+use crate::loop_state::{PromotionCheckpoint, RunningTask};
+use hathi_model::observation::ServerStatus;
+use hathi_model::settings::Settings;
+use hathi_model::task::{Demotion, Task, TaskKind};
+use crate::rules::{retained_rows, slots, target_timeline, timeline_history, timeline_origin};
+use crate::switchover::on_leader;
+use crate::switchover::request;
+use crate::sync;
+use crate::sync::promotion::PromotionReadiness;
+use crate::task::stop::{immediate, within};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{Deadline, Lsn, MemberName, Role, Timeline};
 
 /// Demotes a primary whose leader lock is gone according to the DCS, with or without a new owner.

@@ -19,25 +19,25 @@ pub mod standby_cluster;
 pub mod startup;
 pub mod unfinished_rewind;
 
-use crate::ha::commands;
-use crate::ha::cycle::context::{Cycle, bounded};
-use crate::ha::cycle::context::{OBSERVATION_LIMIT_MS, apply_failsafe_promise, remember};
-use crate::ha::model::decision::{CycleResult, Decision, Lock};
-use crate::ha::rules::fencing;
+use crate::commands;
+use crate::cycle::context::{Cycle, bounded};
+use crate::cycle::context::{OBSERVATION_LIMIT_MS, apply_failsafe_promise, remember};
+use hathi_model::decision::{CycleResult, Decision, Lock};
+use crate::rules::fencing;
 
-use crate::ha::commands::restart;
-use crate::ha::failsafe;
-use crate::ha::model::decision::ObservedAt;
+use crate::commands::restart;
+use crate::failsafe;
+use hathi_model::decision::ObservedAt;
 
-use crate::ha::lease::Lease;
-use crate::ha::model::loop_state::LoopState;
-use crate::ha::model::observation::Observation;
-use crate::ha::model::settings::ConfigSource;
-use crate::ha::model::status::Reason;
-use crate::ha::model::task::{Task, TaskKind};
-use crate::ha::ports::Ports;
-use crate::ha::rules::{member_record, progress, slots, target_timeline, timeline_origin};
-use crate::ha::testing::mutation::{Mutation, hidden, is_mutated};
+use crate::lease::Lease;
+use crate::loop_state::LoopState;
+use hathi_model::observation::Observation;
+use hathi_model::settings::ConfigSource;
+use hathi_model::status::Reason;
+use hathi_model::task::{Task, TaskKind};
+use hathi_model::ports::Ports;
+use crate::rules::{member_record, progress, slots, target_timeline, timeline_origin};
+use hathi_model::testing::mutation::{Mutation, hidden, is_mutated};
 use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, State};
 use std::sync::Arc;
 
@@ -408,7 +408,7 @@ impl Cycle<'_> {
         let with_positions = self
             .loop_state
             .task
-            .is_none_or(|task| matches!(task.kind, crate::ha::model::task::TaskKind::Promote));
+            .is_none_or(|task| matches!(task.kind, hathi_model::task::TaskKind::Promote));
         let settings = self.settings.clone();
         let by = self.dcs_deadline();
         member_record::publish(

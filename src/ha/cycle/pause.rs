@@ -5,17 +5,15 @@
 //! is started, stopped, demoted or promoted, except for a failover to a candidate that an operator
 //! named. (INV-27)
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::cycle::{
-    dcs_outage, election, follower, freshness, leader, recovery, standby_cluster,
-};
-use crate::ha::failsafe;
-use crate::ha::model::decision::{Decision, Lock};
-use crate::ha::model::loop_state::RewindState;
-use crate::ha::model::observation::{ControlState, DataDirContent, ServerStatus};
-use crate::ha::model::task::{Demotion, Task};
-use crate::ha::switchover::request;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::cycle::context::Cycle;
+use crate::cycle::{dcs_outage, election, follower, freshness, leader, recovery, standby_cluster};
+use crate::failsafe;
+use hathi_model::decision::{Decision, Lock};
+use crate::loop_state::RewindState;
+use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
+use hathi_model::task::{Demotion, Task};
+use crate::switchover::request;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{Role, State, Timeline};
 
 /// Runs one cycle in a pause.

@@ -1,23 +1,21 @@
 //! Recovery: PostgreSQL is down, or its data diverged from the leader's history. (section 5)
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::cycle::follower;
-use crate::ha::cycle::freshness;
-use crate::ha::cycle::standby_cluster;
-use crate::ha::cycle::unfinished_rewind;
-use crate::ha::cycle::{gate, leader};
-use crate::ha::model::decision::{Decision, Lock};
-use crate::ha::model::delta_copy::PendingStep;
-use crate::ha::model::loop_state::RewindState;
-use crate::ha::model::observation::{
-    ControlData, ControlState, DivergedData, ServerStatus, WalEnd,
-};
-use crate::ha::model::task::{ReinitReason, Task};
-use crate::ha::model::upstream::{LocalEnd, SourceHistory, TimelineEnd, Upstream};
-use crate::ha::rules::divergence::{Divergence, diverged};
-use crate::ha::rules::timeline_origin;
-use crate::ha::switchover::on_leader;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::cycle::context::Cycle;
+use crate::cycle::follower;
+use crate::cycle::freshness;
+use crate::cycle::standby_cluster;
+use crate::cycle::unfinished_rewind;
+use crate::cycle::{gate, leader};
+use hathi_model::decision::{Decision, Lock};
+use hathi_model::delta_copy::PendingStep;
+use crate::loop_state::RewindState;
+use hathi_model::observation::{ControlData, ControlState, DivergedData, ServerStatus, WalEnd};
+use hathi_model::task::{ReinitReason, Task};
+use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd, Upstream};
+use crate::rules::divergence::{Divergence, diverged};
+use crate::rules::timeline_origin;
+use crate::switchover::on_leader;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{Deadline, Role, State};
 
 /// Judges a start in the first cycle after it. `None`: PostgreSQL runs, or there was no start to

@@ -1,11 +1,11 @@
 //! The end of a cycle: the replication slots of this server. (HA-016)
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::model::slots::{UnprovenSlots, UnsyncedSlots};
-use crate::ha::model::task::Task;
-use crate::ha::rules::slot_copies::{self, CopyTurn};
-use crate::ha::rules::{retained_rows, slots};
-use crate::ha::switchover::failover_slots;
+use crate::cycle::context::Cycle;
+use hathi_model::slots::{UnprovenSlots, UnsyncedSlots};
+use hathi_model::task::Task;
+use crate::rules::slot_copies::{self, CopyTurn};
+use crate::rules::{retained_rows, slots};
+use crate::switchover::failover_slots;
 use hathi_dcs::State;
 
 /// Time until a standby checks again whether it may copy logical slots.
@@ -53,7 +53,7 @@ impl Cycle<'_> {
             }
         }
         plan.slots.copies_failover_slots = failover_slots::copies_at_once(self);
-        if !plan.slots.is_done(&self.pg) {
+        if !slots::is_plan_done(&plan.slots, &self.pg) {
             // A server that does not answer must not use up the time that the members' failsafe
             // promises give. (HA-154)
             let by = self.deadline(1_000);

@@ -1,22 +1,22 @@
 //! Standby cluster: its leader streams from the remote primary and is never promoted, and the other
 //! members cascade behind it. (section 15 of docs/spec/ha-loop.md)
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::cycle::follower;
-use crate::ha::cycle::follower::FollowPlan;
-use crate::ha::cycle::freshness;
-use crate::ha::model::decision::{Decision, Lock};
-use crate::ha::model::effects::{StopMode, StopProgress, StopRequest, WalReceivers};
-use crate::ha::model::loop_state::RewindState;
-use crate::ha::model::observation::ServerStatus;
-use crate::ha::model::settings::Settings;
-use crate::ha::model::task::{Demotion, Task, TaskOutcome};
-use crate::ha::model::upstream::{FollowChange, Upstream};
-use crate::ha::rules::timeline_history;
-use crate::ha::switchover::request;
-use crate::ha::task::context::TaskContext;
-use crate::ha::task::stop::disarm_watchdog;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::cycle::context::Cycle;
+use crate::cycle::follower;
+use crate::cycle::follower::FollowPlan;
+use crate::cycle::freshness;
+use hathi_model::decision::{Decision, Lock};
+use hathi_model::effects::{StopMode, StopProgress, StopRequest, WalReceivers};
+use crate::loop_state::RewindState;
+use hathi_model::observation::ServerStatus;
+use hathi_model::settings::Settings;
+use hathi_model::task::{Demotion, Task, TaskOutcome};
+use hathi_model::upstream::{FollowChange, Upstream};
+use crate::rules::timeline_history;
+use crate::switchover::request;
+use crate::task::context::TaskContext;
+use crate::task::stop::disarm_watchdog;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;
@@ -177,7 +177,7 @@ fn place(cycle: &Cycle<'_>, role: Role, line: String) -> FollowPlan {
 
 /// The remote primary that `standby_cluster` names.
 pub fn remote(cycle: &Cycle<'_>) -> Option<Upstream> {
-    cycle.settings.standby_cluster.as_ref().map(crate::ha::model::settings::StandbyCluster::remote)
+    cycle.settings.standby_cluster.as_ref().map(hathi_model::settings::StandbyCluster::remote)
 }
 
 /// The servers that can tell whether this member's WAL is part of the leader's history, and to

@@ -1,15 +1,15 @@
 //! Startup: a server that starts, an empty data directory, and the check that the data belongs to
 //! this cluster. (sections 4 and 6 of docs/spec/ha-loop.md)
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::cycle::{config_source, freshness, leader, standby_cluster};
-use crate::ha::model::decision::{Decision, Lock};
-use crate::ha::model::delta_copy::PendingStep;
-use crate::ha::model::observation::{DataDirContent, ServerStatus};
-use crate::ha::model::task::{Demotion, Task};
-use crate::ha::model::upstream::Upstream;
-use crate::ha::switchover::on_leader;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::cycle::context::Cycle;
+use crate::cycle::{config_source, freshness, leader, standby_cluster};
+use hathi_model::decision::{Decision, Lock};
+use hathi_model::delta_copy::PendingStep;
+use hathi_model::observation::{DataDirContent, ServerStatus};
+use hathi_model::task::{Demotion, Task};
+use hathi_model::upstream::Upstream;
+use crate::switchover::on_leader;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{DcsError, Expect, Millis, Role, State, Version};
 
 /// Time until a starting server is observed again.
@@ -334,7 +334,7 @@ async fn claim_system_identifier(cycle: &mut Cycle<'_>, mine: &str) -> Option<De
     {
         cycle.add_reason("HA-038", "a standby cannot give the cluster its identifier");
         return Some(Decision {
-            exit: Some(crate::ha::model::event::LoopExit::Left(
+            exit: Some(hathi_model::event::LoopExit::Left(
                 "the cluster has no system identifier yet and PostgreSQL runs here as a standby; \
                  start the agent of its primary first"
                     .into(),

@@ -3,14 +3,14 @@
 //! No server may start in it, whatever its control file says. It is rewound again or copied anew, also if
 //! the options that protect diverged data are off: it does not hold the member's own data any more.
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::cycle::{freshness, recovery, standby_cluster, startup};
-use crate::ha::model::decision::{Decision, Lock};
-use crate::ha::model::loop_state::RewindState;
-use crate::ha::model::observation::UnfinishedRewind;
-use crate::ha::model::task::{ReinitReason, Task};
-use crate::ha::model::upstream::{SourceHistory, Upstream};
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::cycle::context::Cycle;
+use crate::cycle::{freshness, recovery, standby_cluster, startup};
+use hathi_model::decision::{Decision, Lock};
+use crate::loop_state::RewindState;
+use hathi_model::observation::UnfinishedRewind;
+use hathi_model::task::{ReinitReason, Task};
+use hathi_model::upstream::{SourceHistory, Upstream};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{Deadline, State};
 
 /// Time until the next cycle while the server to which this member was rewound does not answer.

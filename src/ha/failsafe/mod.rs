@@ -13,16 +13,16 @@
 
 pub mod promise;
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::lease::DemotionMargins;
-use crate::ha::model::loop_state::FailsafeState;
-use crate::ha::model::loop_state::LoopState;
-use crate::ha::model::observation::ServerStatus;
-use crate::ha::model::peers::{FailsafeReply, FailsafeRequest};
-use crate::ha::model::settings::Settings;
-use crate::ha::rules::fencing::asking_ms;
-use crate::ha::rules::slots;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::cycle::context::Cycle;
+use crate::lease::DemotionMargins;
+use crate::loop_state::FailsafeState;
+use crate::loop_state::LoopState;
+use hathi_model::observation::ServerStatus;
+use hathi_model::peers::{FailsafeReply, FailsafeRequest};
+use hathi_model::settings::Settings;
+use crate::rules::fencing::asking_ms;
+use crate::rules::slots;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use futures::stream::StreamExt;
 use hathi_dcs::Millis;
 use hathi_dcs::{ClusterView, Deadline, Failsafe, Lsn, MemberName};

@@ -4,9 +4,9 @@
 //! A promise and a candidacy exclude each other, and the first one wins. The REST API gives
 //! promises, the election runs in a cycle, and both take the same lock.
 
-use crate::ha::model::peers::{FailsafeRequest, Promise};
-use crate::ha::ports::Promises;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use hathi_model::peers::{FailsafeRequest, Promise};
+use hathi_model::ports::Promises;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{ClusterView, Leader, Member, MemberData, MemberName, Version};
 use hathi_dcs::{Millis, Timing};
 use std::sync::Arc;

@@ -4,7 +4,7 @@
 //! answer. A call whose answer came later waits until all earlier lines were taken, so that
 //! concurrent calls go on in the recorded order.
 
-use crate::ha::model::settings::Settings;
+use hathi_model::settings::Settings;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

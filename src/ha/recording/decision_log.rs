@@ -4,12 +4,12 @@
 //! Limited in number and in bytes. Equal cycles in a row are one entry, so that a quiet night does
 //! not push out the failover before it.
 
-use crate::ha::model::decision::DecisionEntry;
-use crate::ha::model::decision::Recording;
-use crate::ha::model::decision::{CycleResult, Lock};
-use crate::ha::model::event::Event;
-use crate::ha::model::observation::Observation;
-use crate::ha::model::task::{TaskOutcome, TaskReport};
+use hathi_model::decision::DecisionEntry;
+use hathi_model::decision::Recording;
+use hathi_model::decision::{CycleResult, Lock};
+use hathi_model::event::Event;
+use hathi_model::observation::Observation;
+use hathi_model::task::{TaskOutcome, TaskReport};
 use chrono::{DateTime, Utc};
 use hathi_dcs::{Change, Millis};
 

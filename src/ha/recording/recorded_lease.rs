@@ -1,9 +1,9 @@
 //! The lease of a recorded cycle. The keeper may renew the real lease during the cycle, so each
 //! read of it is recorded like the answer of a port.
 
-use crate::ha::lease::{Lease, LeaseAnswers, LockStatus};
-use crate::ha::ports::Ports;
-use crate::ha::recording::call_log::CallLog;
+use crate::lease::{Lease, LeaseAnswers, LockStatus};
+use hathi_model::ports::Ports;
+use crate::recording::call_log::CallLog;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hathi_dcs::{DcsError, Deadline, Millis, Status};
@@ -24,7 +24,7 @@ impl std::fmt::Debug for RecordedLease {
 }
 
 impl RecordedLease {
-    pub(in crate::ha::recording) fn new(
+    pub(in crate::recording) fn new(
         call_log: Arc<CallLog>,
         real: Option<(Arc<Lease>, Ports)>,
     ) -> Self {

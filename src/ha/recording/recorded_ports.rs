@@ -1,28 +1,28 @@
 //! Ports that record or replay every call. A new method of a port needs one line here.
 
-use crate::ha::model::delta_copy::{DeltaRefusal, DeltaRequest};
-use crate::ha::model::effects::CloneMethod;
-use crate::ha::model::effects::PgError;
-use crate::ha::model::effects::StartMode;
-use crate::ha::model::effects::StartOutcome;
-use crate::ha::model::effects::StopProgress;
-use crate::ha::model::effects::StopRequest;
-use crate::ha::model::handover::AnnouncedHandover;
-use crate::ha::model::observation::ControlData;
-use crate::ha::model::observation::Observation;
-use crate::ha::model::peers::Probe;
-use crate::ha::model::peers::{FailsafeReply, FailsafeRequest, Promise};
-use crate::ha::model::settings::Settings;
-use crate::ha::model::slots::SlotFiles;
-use crate::ha::model::slots::SlotPlan;
-use crate::ha::model::status::LoopStatus;
-use crate::ha::model::upstream::FollowChange;
-use crate::ha::model::upstream::LocalEnd;
-use crate::ha::model::upstream::SourceHistory;
-use crate::ha::model::upstream::TimelineEnd;
-use crate::ha::model::upstream::Upstream;
-use crate::ha::ports::*;
-use crate::ha::recording::call_log::CallLog;
+use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
+use hathi_model::effects::CloneMethod;
+use hathi_model::effects::PgError;
+use hathi_model::effects::StartMode;
+use hathi_model::effects::StartOutcome;
+use hathi_model::effects::StopProgress;
+use hathi_model::effects::StopRequest;
+use hathi_model::handover::AnnouncedHandover;
+use hathi_model::observation::ControlData;
+use hathi_model::observation::Observation;
+use hathi_model::peers::Probe;
+use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
+use hathi_model::settings::Settings;
+use hathi_model::slots::SlotFiles;
+use hathi_model::slots::SlotPlan;
+use hathi_model::status::LoopStatus;
+use hathi_model::upstream::FollowChange;
+use hathi_model::upstream::LocalEnd;
+use hathi_model::upstream::SourceHistory;
+use hathi_model::upstream::TimelineEnd;
+use hathi_model::upstream::Upstream;
+use hathi_model::ports::*;
+use crate::recording::call_log::CallLog;
 use async_trait::async_trait;
 use chrono::{DateTime, Utc};
 use futures::future::BoxFuture;
@@ -392,7 +392,7 @@ impl Postgres for RecordedPorts {
         );
     }
 
-    fn note_kept_data(&self, data: Option<&crate::ha::model::observation::DivergedData>) {
+    fn note_kept_data(&self, data: Option<&hathi_model::observation::DivergedData>) {
         done!(self, "postgres.note_kept_data", data, postgres.note_kept_data(data));
     }
 

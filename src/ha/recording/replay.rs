@@ -1,11 +1,11 @@
 //! Runs a recorded cycle again. (INV-32)
 
-use crate::ha::cycle::run_cycle;
-use crate::ha::lease::Lease;
-use crate::ha::model::loop_state::LoopState;
-use crate::ha::model::settings::Settings;
-use crate::ha::recording::call_log::{CallEntry, CallLog};
-use crate::ha::recording::{FORMAT, RecordedLease, RecordedResult, recorded_ports};
+use crate::cycle::run_cycle;
+use crate::lease::Lease;
+use crate::loop_state::LoopState;
+use hathi_model::settings::Settings;
+use crate::recording::call_log::{CallEntry, CallLog};
+use crate::recording::{FORMAT, RecordedLease, RecordedResult, recorded_ports};
 use futures::FutureExt;
 use futures::task::noop_waker;
 use serde::Deserialize;

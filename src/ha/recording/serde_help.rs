@@ -1,6 +1,6 @@
 //! Helpers for serialization.
 
-use crate::ha::model::loop_state::LoopState;
+use crate::loop_state::LoopState;
 
 /// FNV-1a over the loop state as it is recorded; 0 if it cannot be serialized.
 pub fn digest(loop_state: &LoopState) -> u64 {

@@ -1,7 +1,7 @@
 //! Divergence: whether a data directory can follow the leader, from timelines and positions.
 //! (PG-146 … PG-151)
 
-use crate::ha::model::upstream::{LocalEnd, SourceHistory};
+use hathi_model::upstream::{LocalEnd, SourceHistory};
 use hathi_dcs::Lsn;
 
 /// The relation of a data directory to a source that it should follow.
@@ -67,7 +67,7 @@ fn compare_with_switch(local: &LocalEnd, switch_lsn: Lsn) -> (Divergence, &'stat
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ha::model::upstream::TimelineEnd;
+    use hathi_model::upstream::TimelineEnd;
     use hathi_dcs::Timeline;
 
     /// Proves HA-382, HA-383.

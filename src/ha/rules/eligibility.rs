@@ -1,9 +1,9 @@
 //! Eligibility: whether this member may lead, judged by the other members' answers. Pure functions.
 //! (section 8 of ha-loop.md)
 
-use crate::ha::model::peers::{PeerStatus, Probe};
-use crate::ha::sync::election_votes::SyncConstraint;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use hathi_model::peers::{PeerStatus, Probe};
+use crate::sync::election_votes::SyncConstraint;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{Lsn, MemberName, Timeline};
 
 /// This member in an election.

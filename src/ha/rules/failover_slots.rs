@@ -6,10 +6,10 @@
 //! the standbys that `synchronized_standby_slots` lists have them. A listed standby that is gone
 //! holds up every consumer.
 
-use crate::ha::model::observation::{Observation, ServerStatus};
-use crate::ha::model::settings::Settings;
-use crate::ha::sync;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use hathi_model::observation::{Observation, ServerStatus};
+use hathi_model::settings::Settings;
+use crate::sync;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{ClusterView, Member};
 use std::collections::BTreeSet;
 

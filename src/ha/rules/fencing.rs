@@ -1,9 +1,9 @@
 //! Rules for fencing: when it must act, and when it may be disarmed. (HA-304, INV-26)
 
-use crate::ha::lease::DemotionMargins;
-use crate::ha::model::observation::ServerStatus;
-use crate::ha::model::settings::Settings;
-use crate::ha::model::task::TaskKind;
+use crate::lease::DemotionMargins;
+use hathi_model::observation::ServerStatus;
+use hathi_model::settings::Settings;
+use hathi_model::task::TaskKind;
 use hathi_dcs::Millis;
 
 /// The most time that asking the members may take, in milliseconds. (HA-306)

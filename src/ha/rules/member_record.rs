@@ -1,12 +1,12 @@
 //! The member record: what this member publishes about itself in the DCS. (HA-121)
 
-use crate::ha::model::command::ScheduledRestart;
-use crate::ha::model::loop_state::{LoopState, PromotionCheckpoint};
-use crate::ha::model::observation::{Observation, ServerStatus};
-use crate::ha::model::settings::{EMULATED_VERSION, Settings};
-use crate::ha::model::task::TaskKind;
-use crate::ha::ports::Ports;
-use crate::ha::sync::withdraw;
+use hathi_model::command::ScheduledRestart;
+use crate::loop_state::{LoopState, PromotionCheckpoint};
+use hathi_model::observation::{Observation, ServerStatus};
+use hathi_model::settings::{EMULATED_VERSION, Settings};
+use hathi_model::task::TaskKind;
+use hathi_model::ports::Ports;
+use crate::sync::withdraw;
 use hathi_dcs::{Deadline, MemberData, Millis, Role};
 
 /// Builds the record from an observation. `with_positions`: no task controls PostgreSQL, or only a
@@ -122,7 +122,7 @@ pub async fn publish(
     data.copies_slots = loop_state.announces_copy
         || loop_state.task.is_some_and(|task| task.kind == TaskKind::CopySlots);
     data.handover.clone_from(&loop_state.handover);
-    if loop_state.withdrawn_from_sync && crate::ha::sync::is_requested(settings) {
+    if loop_state.withdrawn_from_sync && crate::sync::is_requested(settings) {
         data = withdraw::exclude_from_sync(data);
     }
     if !worth_writing(loop_state.published.as_ref(), &data, now, settings.timing.loop_wait_ms()) {
@@ -158,7 +158,7 @@ pub async fn withdraw_to_copy_slots(ports: &Ports) {
 
 async fn publish_withdrawal(ports: &Ports, complete: fn(MemberData) -> MemberData) {
     let settings = ports.configuration.settings();
-    if !crate::ha::sync::is_requested(&settings) || settings.nosync {
+    if !crate::sync::is_requested(&settings) || settings.nosync {
         return;
     }
     let now = ports.clock.now();

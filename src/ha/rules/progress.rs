@@ -3,13 +3,13 @@
 //! The watch knows no single cause. It sees only that the member does not do its work and gets no closer to it, so it also
 //! covers the causes that are not known yet.
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::model::decision::{Decision, Lock};
-use crate::ha::model::observation::{Observation, ServerStatus};
-use crate::ha::model::problem::{Problem, ProblemKind};
-use crate::ha::model::settings::Settings;
-use crate::ha::model::task::TaskKind;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::cycle::context::Cycle;
+use hathi_model::decision::{Decision, Lock};
+use hathi_model::observation::{Observation, ServerStatus};
+use hathi_model::problem::{Problem, ProblemKind};
+use hathi_model::settings::Settings;
+use hathi_model::task::TaskKind;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{Lsn, Millis};
 use serde::{Deserialize, Serialize};
 

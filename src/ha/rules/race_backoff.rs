@@ -1,12 +1,12 @@
 //! Backoff before an election, because the primary may only have lost its connection to the DCS.
 //! (CFG-420)
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::model::decision::Decision;
-use crate::ha::model::loop_state::LeaderlessSince;
-use crate::ha::model::observation::{ServerStatus, StandbyStatus};
-use crate::ha::rules::schedule;
-use crate::ha::rules::schedule::ScheduleState;
+use crate::cycle::context::Cycle;
+use hathi_model::decision::Decision;
+use crate::loop_state::LeaderlessSince;
+use hathi_model::observation::{ServerStatus, StandbyStatus};
+use crate::rules::schedule;
+use crate::rules::schedule::ScheduleState;
 use hathi_dcs::Millis;
 
 /// A cluster without a leader, as a standby observes it.

@@ -4,11 +4,11 @@
 //! that. Its queries need rows of all tables (`xmin`), its logical slots only rows of the system
 //! catalogs (`catalog_xmin`).
 
-use crate::ha::model::observation::Observation;
-use crate::ha::model::settings::Settings;
-use crate::ha::model::slots::{RowRelease, Slot, SlotPlan};
-use crate::ha::rules::cascade;
-use crate::ha::rules::slots::{SlotLastWanted, is_ignored};
+use hathi_model::observation::Observation;
+use hathi_model::settings::Settings;
+use hathi_model::slots::{RowRelease, Slot, SlotPlan};
+use crate::rules::cascade;
+use crate::rules::slots::{SlotLastWanted, is_ignored};
 use hathi_dcs::{ClusterView, Millis};
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Schedules: whether a command for a later time is due. (HA-074)
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::cycle::context::Cycle;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use chrono::{DateTime, FixedOffset};
 
 /// The state of a schedule.

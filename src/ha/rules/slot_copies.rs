@@ -8,8 +8,8 @@
 //! A member copies only after it has read the DCS with its own record in it. So of two members at
 //! least one sees the other.
 
-use crate::ha::model::settings::Settings;
-use crate::ha::sync;
+use hathi_model::settings::Settings;
+use crate::sync;
 use hathi_dcs::{ClusterView, Member, MemberName, Millis, State};
 
 /// Longest time in milliseconds for which a standby waits for one other member. That member may have
@@ -82,8 +82,8 @@ fn successor_in_sync<'a>(settings: &Settings, view: &'a ClusterView) -> Option<&
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ha::model::settings::{SynchronousMode, SynchronousSettings};
-    use crate::ha::tests::harness::{Scenario, member, running};
+    use hathi_model::settings::{SynchronousMode, SynchronousSettings};
+    use crate::tests::harness::{Scenario, member, running};
     use hathi_dcs::{Stored, SyncState, Version};
 
     fn turn_of(

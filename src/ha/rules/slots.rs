@@ -4,13 +4,13 @@
 //! [`note`] records which members slots are kept for, [`plan`] returns what this server needs for
 //! that, and [`status`] what the leader publishes about it.
 
-use crate::ha::model::loop_state::LoopState;
-use crate::ha::model::observation::{Observation, ServerStatus, StandbyStatus};
-use crate::ha::model::settings::{ClusterType, PermanentSlot, PermanentSlotKind, Settings};
-use crate::ha::model::slots::{Slot, SlotPlan, WantedLogicalSlot};
-use crate::ha::rules::cascade;
-use crate::ha::rules::{failover_slots, retained_rows, unknown_slots};
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::loop_state::LoopState;
+use hathi_model::observation::{Observation, ServerStatus, StandbyStatus};
+use hathi_model::settings::{ClusterType, PermanentSlot, PermanentSlotKind, Settings};
+use hathi_model::slots::{Slot, SlotPlan, WantedLogicalSlot};
+use crate::rules::cascade;
+use crate::rules::{failover_slots, retained_rows, unknown_slots};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Millis, Status};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,31 +28,29 @@ pub struct SlotPlanner {
     pub remarks: Vec<(&'static str, String)>,
 }
 
-impl SlotPlan {
-    /// True if nothing has to be done. A slot that is only a little behind waits for the next
-    /// cycle.
-    pub fn is_done(&self, pg: &Observation) -> bool {
-        let slot = |name: &str| pg.slots.iter().find(|slot| slot.name == name);
-        let physical_done = self.physical.iter().all(|(name, position)| {
-            slot(name).is_some_and(|slot| slot.active || is_in_place(slot, *position))
-        });
-        let logical_done = self.logical.iter().all(|(name, wanted)| {
-            slot(name).is_some_and(|slot| match (&slot.logical, wanted.position) {
-                (Some(has), Some(lsn)) => slot.active || has.confirmed >= lsn && !slot.expires,
-                (Some(_), None) => slot.active || !slot.lost,
-                (None, _) => false,
-            })
-        });
-        physical_done
-            && logical_done
-            && self.releases.is_empty()
-            && self.unwanted.iter().all(|name| slot(name).is_none_or(|slot| slot.active))
-            && !self.unwanted.iter().any(|name| pg.replication.failover.ready.contains(name))
-            && self.unsynced.is_none()
-            && self.unproven.is_none()
-            && self.synchronized.is_none()
-            && !self.copies_failover_slots
-    }
+/// True if nothing has to be done. A slot that is only a little behind waits for the next
+/// cycle.
+pub fn is_plan_done(plan: &SlotPlan, pg: &Observation) -> bool {
+    let slot = |name: &str| pg.slots.iter().find(|slot| slot.name == name);
+    let physical_done = plan.physical.iter().all(|(name, position)| {
+        slot(name).is_some_and(|slot| slot.active || is_in_place(slot, *position))
+    });
+    let logical_done = plan.logical.iter().all(|(name, wanted)| {
+        slot(name).is_some_and(|slot| match (&slot.logical, wanted.position) {
+            (Some(has), Some(lsn)) => slot.active || has.confirmed >= lsn && !slot.expires,
+            (Some(_), None) => slot.active || !slot.lost,
+            (None, _) => false,
+        })
+    });
+    physical_done
+        && logical_done
+        && plan.releases.is_empty()
+        && plan.unwanted.iter().all(|name| slot(name).is_none_or(|slot| slot.active))
+        && !plan.unwanted.iter().any(|name| pg.replication.failover.ready.contains(name))
+        && plan.unsynced.is_none()
+        && plan.unproven.is_none()
+        && plan.synchronized.is_none()
+        && !plan.copies_failover_slots
 }
 
 /// True if this physical slot keeps the WAL from this position on, and, if it is idle, not more.
@@ -100,7 +98,7 @@ pub fn note(settings: &Settings, view: &ClusterView, seen: &mut SlotLastWanted, 
         // The leader's own earlier list must not restart the time.
         let listed = published.contains(name);
         wanted
-            && !settings.declares_physical(name)
+            && !declares_physical(settings, name)
             && (read.contains(name) || listed || !lists && is_kept(settings, *at, now))
     });
 }
@@ -239,7 +237,7 @@ fn for_members(
             published_by_member.insert(slot.clone(), lsn);
         }
         // Even if the slot is declared, the member of that name reads it.
-        if settings.declares_physical(&slot) && reads(settings, view, member) {
+        if declares_physical(settings, &slot) && reads(settings, view, member) {
             wanted.insert(slot);
         }
     }
@@ -282,7 +280,7 @@ fn permanent(
     let i_lead = view.leader_name() == Some(&settings.me);
     let mine = settings.me.slot_name();
     for (name, slot) in settings.slots.iter().filter(|(name, _)| **name != mine) {
-        if !slot.belongs_here(settings) {
+        if !belongs_here(slot, settings) {
             continue;
         }
         let published = view.status.slots.get(name).copied();
@@ -427,28 +425,24 @@ pub(super) fn is_ignored(settings: &Settings, slot: &Slot) -> bool {
     settings.ignore_slots.iter().any(|ignored| ignored.matches(slot))
 }
 
-impl Settings {
-    /// True if a physical slot of this name is declared for this kind of cluster. Then it is not a
-    /// member's slot, whichever server reads it, and it is dropped with its declaration. (PG-263)
-    fn declares_physical(&self, name: &str) -> bool {
-        let declared = self.slots.get(name).filter(|slot| slot.belongs_here(self));
-        declared.is_some_and(|slot| slot.kind == PermanentSlotKind::Physical)
-    }
+/// True if a physical slot of this name is declared for this kind of cluster. Then it is not a
+/// member's slot, whichever server reads it, and it is dropped with its declaration. (PG-263)
+fn declares_physical(settings: &Settings, name: &str) -> bool {
+    let declared = settings.slots.get(name).filter(|slot| belongs_here(slot, settings));
+    declared.is_some_and(|slot| slot.kind == PermanentSlotKind::Physical)
 }
 
-impl PermanentSlot {
-    /// True if the slot belongs to this kind of cluster. A standby cluster has physical slots only.
-    /// (PG-270, PG-275, PG-459)
-    fn belongs_here(&self, settings: &Settings) -> bool {
-        let standby = settings.standby_cluster.is_some();
-        let logical = matches!(self.kind, PermanentSlotKind::Logical { .. });
-        match (self.cluster_type, standby) {
-            (_, true) if logical => false,
-            (None, _)
-            | (Some(ClusterType::Primary), false)
-            | (Some(ClusterType::Standby), true) => true,
-            (Some(ClusterType::Primary), true) | (Some(ClusterType::Standby), false) => false,
-        }
+/// True if the slot belongs to this kind of cluster. A standby cluster has physical slots only.
+/// (PG-270, PG-275, PG-459)
+fn belongs_here(slot: &PermanentSlot, settings: &Settings) -> bool {
+    let standby = settings.standby_cluster.is_some();
+    let logical = matches!(slot.kind, PermanentSlotKind::Logical { .. });
+    match (slot.cluster_type, standby) {
+        (_, true) if logical => false,
+        (None, _)
+        | (Some(ClusterType::Primary), false)
+        | (Some(ClusterType::Standby), true) => true,
+        (Some(ClusterType::Primary), true) | (Some(ClusterType::Standby), false) => false,
     }
 }
 
@@ -497,7 +491,7 @@ pub fn status(
     }
     let permanent = |slot: &Slot| {
         let declared = settings.slots.get(&slot.name);
-        declared.is_some_and(|declared| declared.belongs_here(settings) && declared.is(slot))
+        declared.is_some_and(|declared| belongs_here(declared, settings) && declared.is(slot))
     };
     let retained = settings.member_slots_ttl > 0;
     let is_member =
@@ -527,6 +521,6 @@ pub fn status(
     let mut retain_slots: BTreeSet<String> =
         seen.keys().filter(|name| is_member(name)).cloned().collect();
     retain_slots.insert(mine);
-    let retain_slots = retain_slots.into_iter().filter(|name| !settings.declares_physical(name));
+    let retain_slots = retain_slots.into_iter().filter(|name| !declares_physical(settings, name));
     Some(Status { optime: lsn, slots, retain_slots: retain_slots.collect() })
 }

@@ -4,9 +4,9 @@
 //! archive also has the history files of standbys that were promoted by mistake, and of leaders that died at once. Then the
 //! standby is started with the number of the timeline instead.
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::model::observation::{LaterTimeline, ServerStatus, WalEnd};
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::cycle::context::Cycle;
+use hathi_model::observation::{LaterTimeline, ServerStatus, WalEnd};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{Role, Timeline};
 use serde::{Deserialize, Serialize};
 

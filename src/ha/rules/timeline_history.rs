@@ -1,6 +1,6 @@
 //! The content of `/history`: how each timeline ended. The leader writes it. (HA-120)
 
-use crate::ha::model::upstream::TimelineEnd;
+use hathi_model::upstream::TimelineEnd;
 use hathi_dcs::{History, HistoryEntry, MemberName, Timeline};
 
 /// True if `/history` does not end with the promotion to this primary's timeline.

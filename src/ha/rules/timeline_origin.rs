@@ -8,11 +8,11 @@
 //! It is therefore enough to remember from which primary a timeline was received, and to compare
 //! that with the next leader.
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::model::loop_state::LoopState;
-use crate::ha::model::observation::{ControlData, ControlState, Observation, ServerStatus};
-use crate::ha::model::upstream::{LocalEnd, SourceHistory, Upstream};
-use crate::ha::rules::timeline_history;
+use crate::cycle::context::Cycle;
+use crate::loop_state::LoopState;
+use hathi_model::observation::{ControlData, ControlState, Observation, ServerStatus};
+use hathi_model::upstream::{LocalEnd, SourceHistory, Upstream};
+use crate::rules::timeline_history;
 use hathi_dcs::{ClusterView, Deadline, History, Member, MemberName, Role, Timeline};
 
 /// Notes which member began the timeline of this server, when the timeline is first observed: this

@@ -1,8 +1,8 @@
 //! Slots that no member needs, that are not declared, and that this agent never kept: another tool or an operator
 //! created them. (PG-267, PG-456)
 
-use crate::ha::model::settings::Settings;
-use crate::ha::model::slots::Slot;
+use hathi_model::settings::Settings;
+use hathi_model::slots::Slot;
 use hathi_dcs::Millis;
 use std::collections::BTreeMap;
 

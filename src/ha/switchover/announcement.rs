@@ -1,11 +1,11 @@
 //! The part of a handover during which PostgreSQL still serves its clients: the checkpoint, the announcement, and
 //! the wait for the routers that pause their clients. (REST-500, REST-503)
 
-use crate::ha::lease::DemotionMargins;
-use crate::ha::model::effects::{StopMode, StopRequest, WalReceivers};
-use crate::ha::model::handover::{AnnouncedHandover, HandoverStep};
-use crate::ha::switchover::request;
-use crate::ha::task::context::TaskContext;
+use crate::lease::DemotionMargins;
+use hathi_model::effects::{StopMode, StopRequest, WalReceivers};
+use hathi_model::handover::{AnnouncedHandover, HandoverStep};
+use crate::switchover::request;
+use crate::task::context::TaskContext;
 use futures::FutureExt;
 use hathi_dcs::{Deadline, HandoverAnnouncement, Lsn, Millis, timestamp};
 

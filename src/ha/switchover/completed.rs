@@ -1,6 +1,6 @@
 //! Puts the two parts of a handover together, as the members of both leaders published them. (REST-504)
 
-use crate::ha::model::handover::{HandoverStep, HandoverTimes};
+use hathi_model::handover::{HandoverStep, HandoverTimes};
 use hathi_dcs::{ClusterView, HandoverPart, Member, MemberName, Role};
 
 /// A planned change of the leader that has come to its end.

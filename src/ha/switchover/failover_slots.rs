@@ -5,13 +5,13 @@
 //! when the copy began, which can take minutes. So the leader waits for a while, and goes on
 //! leading meanwhile, and the standbys copy the slots at once.
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::cycle::leader::my_lsn;
-use crate::ha::model::upstream::Upstream;
-use crate::ha::ports::Ports;
-use crate::ha::rules::failover_slots::{lacks_slots_of_leader, with_consumers};
-use crate::ha::rules::schedule::{self, ScheduleState};
-use crate::ha::switchover::request;
+use crate::cycle::context::Cycle;
+use crate::cycle::leader::my_lsn;
+use hathi_model::upstream::Upstream;
+use hathi_model::ports::Ports;
+use crate::rules::failover_slots::{lacks_slots_of_leader, with_consumers};
+use crate::rules::schedule::{self, ScheduleState};
+use crate::switchover::request;
 use hathi_dcs::{ClusterView, Deadline, Expect, Failover, MemberName, Millis, State, Stored};
 
 /// Longest delay of a switchover for the sake of its slots, in milliseconds. The operator who asked

@@ -1,6 +1,6 @@
 //! Measures the old leader's part of a handover. (REST-504)
 
-use crate::ha::model::handover::HandoverStep;
+use hathi_model::handover::HandoverStep;
 use hathi_dcs::{HandoverAnnouncement, HandoverPart, Lsn, Millis};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

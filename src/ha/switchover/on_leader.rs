@@ -1,14 +1,14 @@
 //! Switchover and failover on the leader: checks the operator's request, and starts the demotion.
 //! (section 11.1 of docs/spec/ha-loop.md)
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::cycle::freshness;
-use crate::ha::cycle::leader::my_lsn;
-use crate::ha::model::decision::Decision;
-use crate::ha::model::task::{Demotion, Task};
-use crate::ha::rules::schedule;
-use crate::ha::rules::schedule::ScheduleState;
-use crate::ha::switchover::{failover_slots, request};
+use crate::cycle::context::Cycle;
+use crate::cycle::freshness;
+use crate::cycle::leader::my_lsn;
+use hathi_model::decision::Decision;
+use hathi_model::task::{Demotion, Task};
+use crate::rules::schedule;
+use crate::rules::schedule::ScheduleState;
+use crate::switchover::{failover_slots, request};
 
 /// Handles an operator's request on the owner of the leader lock. `None`: there is nothing to do.
 /// (HA-070)

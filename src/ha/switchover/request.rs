@@ -1,16 +1,16 @@
 //! The operator's request for another leader: the checks before it is written, the choice of a
 //! candidate, and the reply. (REST-190, HA-070, HA-076)
 
-use crate::ha::cycle::standby_cluster;
-use crate::ha::model::command::{OperatorReply, SwitchoverRequest};
-use crate::ha::model::effects::WalReceivers;
-use crate::ha::model::handover::HandoverTimes;
-use crate::ha::model::peers::{PeerStatus, Probe};
-use crate::ha::model::settings::{Settings, SynchronousMode};
-use crate::ha::ports::Ports;
-use crate::ha::rules::eligibility;
-use crate::ha::switchover::{completed, failover_slots};
-use crate::ha::{peers, sync};
+use crate::cycle::standby_cluster;
+use hathi_model::command::{OperatorReply, SwitchoverRequest};
+use hathi_model::effects::WalReceivers;
+use hathi_model::handover::HandoverTimes;
+use hathi_model::peers::{PeerStatus, Probe};
+use hathi_model::settings::{Settings, SynchronousMode};
+use hathi_model::ports::Ports;
+use crate::rules::eligibility;
+use crate::switchover::{completed, failover_slots};
+use crate::{peers, sync};
 use futures::FutureExt;
 use futures::stream::StreamExt;
 use hathi_dcs::{

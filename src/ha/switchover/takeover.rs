@@ -1,9 +1,9 @@
 //! The next leader's part of a handover: shows clients that this member accepts writes, and measures it. (REST-504,
 //! REST-508)
 
-use crate::ha::model::handover::HandoverStep;
-use crate::ha::model::loop_state::LoopState;
-use crate::ha::ports::Ports;
+use hathi_model::handover::HandoverStep;
+use crate::loop_state::LoopState;
+use hathi_model::ports::Ports;
 use hathi_dcs::HandoverPart;
 
 /// Shows that this server is a primary, before the next cycle writes anything to the DCS.

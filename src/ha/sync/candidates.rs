@@ -1,8 +1,8 @@
 //! The choice of synchronous standbys. (HA-097, PG-283 … PG-285)
 
-use crate::ha::model::observation::{Observation, ServerStatus, WalSender};
-use crate::ha::model::settings::{Settings, SynchronousMode};
-use crate::ha::sync::{same, unknown_standbys};
+use hathi_model::observation::{Observation, ServerStatus, WalSender};
+use hathi_model::settings::{Settings, SynchronousMode};
+use crate::sync::{same, unknown_standbys};
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, State};
 
 /// A member that could be a synchronous standby.

@@ -1,9 +1,9 @@
 //! The requirements of `/sync` for a candidate in an election. (HA-090, HA-094, HA-095 e … g)
 
-use crate::ha::model::peers::{PeerStatus, Probe};
-use crate::ha::rules::eligibility::LocalCandidate;
-use crate::ha::sync::same;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use hathi_model::peers::{PeerStatus, Probe};
+use crate::rules::eligibility::LocalCandidate;
+use crate::sync::same;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{MemberName, SyncState, Timeline};
 
 /// The `/sync` that binds this election.

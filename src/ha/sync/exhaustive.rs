@@ -3,9 +3,9 @@
 //! The check does not use the formula of the code. For each set of members that may have a
 //! confirmed commit it tests whether an election could miss that commit.
 
-use crate::ha::sync::member_set::MemberSet;
-use crate::ha::sync::quorum::{QuorumFacts, QuorumState, QuorumStep, is_safe};
-use crate::ha::sync::{priority, quorum};
+use crate::sync::member_set::MemberSet;
+use crate::sync::quorum::{QuorumFacts, QuorumState, QuorumStep, is_safe};
+use crate::sync::{priority, quorum};
 
 /// The sets of standbys that may have some confirmed commit; one bit for each set.
 type Holders = u32;

@@ -1,6 +1,6 @@
 //! Sets of members as bits, so that tests can try the order of changes for every possible state.
 
-use crate::ha::sync::same;
+use crate::sync::same;
 use hathi_dcs::MemberName;
 
 /// A set of the members of one [`MemberIndex`].

@@ -18,7 +18,7 @@
 //! withdraw          takes a standby out of all this before it stops or restarts
 //! ```
 
-pub(in crate::ha) mod candidates;
+pub(crate) mod candidates;
 pub mod election_votes;
 mod member_set;
 mod priority;
@@ -33,7 +33,7 @@ pub mod withdraw;
 #[cfg(test)]
 mod exhaustive;
 
-use crate::ha::model::settings::{Settings, SynchronousMode};
+use hathi_model::settings::{Settings, SynchronousMode};
 use hathi_dcs::{ClusterView, MemberName, Stored, SyncState, is_on};
 
 /// True if synchronous replication is on for this cluster.

@@ -1,9 +1,9 @@
 //! Priority mode: every voter has every confirmed commit. So `/sync` shrinks before
 //! `synchronous_standby_names` does, and grows after it. (HA-098)
 
-use crate::ha::sync::member_set::MemberSet;
-use crate::ha::sync::quorum::{QuorumFacts, QuorumState, QuorumStep, is_safe};
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::sync::member_set::MemberSet;
+use crate::sync::quorum::{QuorumFacts, QuorumState, QuorumStep, is_safe};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Returns the next change towards `voters = sync = active`, where each commit waits for all of
 /// them.

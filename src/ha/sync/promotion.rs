@@ -1,13 +1,13 @@
 //! Preparation of synchronous replication just before a promotion, with the leader lock. (HA-099)
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::model::settings::SynchronousMode;
-use crate::ha::sync::member_set::MemberSet;
-use crate::ha::sync::quorum::{QuorumStep, handover};
-use crate::ha::sync::reconcile::{disable_synchronous_mode, first_names, put_in_force, write};
-use crate::ha::sync::snapshot::{SyncChange, SyncSnapshot};
-use crate::ha::sync::{active, is_requested, same};
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::cycle::context::Cycle;
+use hathi_model::settings::SynchronousMode;
+use crate::sync::member_set::MemberSet;
+use crate::sync::quorum::{QuorumStep, handover};
+use crate::sync::reconcile::{disable_synchronous_mode, first_names, put_in_force, write};
+use crate::sync::snapshot::{SyncChange, SyncSnapshot};
+use crate::sync::{active, is_requested, same};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{Lsn, SyncState};
 
 /// The result of the preparation.

@@ -12,8 +12,8 @@
 //!
 //! Without voters only the leader itself can be elected, and it has everything.
 
-use crate::ha::sync::member_set::MemberSet;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::sync::member_set::MemberSet;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Both settings as they are now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,15 +2,15 @@
 //! state. It makes one change after the other, and each leaves a safe state. (HA-098, HA-196,
 //! HA-201 … HA-214)
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::model::loop_state::SyncMemory;
-use crate::ha::model::observation::ServerStatus;
-use crate::ha::model::settings::{Settings, SynchronousMode};
-use crate::ha::sync::quorum::QuorumState;
-use crate::ha::sync::snapshot::{SyncChange, SyncSnapshot};
-use crate::ha::sync::standby_names::PLACEHOLDER;
-use crate::ha::sync::standby_names::StandbyNames;
-use crate::ha::sync::{is_configured, is_requested, unknown_standbys};
+use crate::cycle::context::Cycle;
+use crate::loop_state::SyncMemory;
+use hathi_model::observation::ServerStatus;
+use hathi_model::settings::{Settings, SynchronousMode};
+use crate::sync::quorum::QuorumState;
+use crate::sync::snapshot::{SyncChange, SyncSnapshot};
+use crate::sync::standby_names::PLACEHOLDER;
+use crate::sync::standby_names::StandbyNames;
+use crate::sync::{is_configured, is_requested, unknown_standbys};
 use hathi_dcs::{DcsError, Expect, Lsn, Millis, SyncState};
 
 /// Time limit for one change of the names to be in force.

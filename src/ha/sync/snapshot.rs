@@ -1,11 +1,11 @@
 //! Both settings and the standbys, as sets of members.
 
-use crate::ha::model::observation::{ALIAS_PREFIX, Observation};
-use crate::ha::model::settings::{Settings, SynchronousMode};
-use crate::ha::sync::member_set::{MemberIndex, MemberSet, TooManyMembers};
-use crate::ha::sync::quorum::{QuorumFacts, QuorumState, QuorumStep};
-use crate::ha::sync::standby_names::StandbyNames;
-use crate::ha::sync::{candidates, priority, quorum, same};
+use hathi_model::observation::{ALIAS_PREFIX, Observation};
+use hathi_model::settings::{Settings, SynchronousMode};
+use crate::sync::member_set::{MemberIndex, MemberSet, TooManyMembers};
+use crate::sync::quorum::{QuorumFacts, QuorumState, QuorumStep};
+use crate::sync::standby_names::StandbyNames;
+use crate::sync::{candidates, priority, quorum, same};
 use hathi_dcs::{ClusterView, Lsn, MemberName, SyncState};
 
 /// The state from which the next change is derived.

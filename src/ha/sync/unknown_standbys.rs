@@ -9,9 +9,9 @@
 //! the alias in its own member record, and commits then wait for the alias. Patroni members do not
 //! know aliases.
 
-use crate::ha::cycle::context::Cycle;
-use crate::ha::model::observation::{Observation, WalSender};
-use crate::ha::sync::same;
+use crate::cycle::context::Cycle;
+use hathi_model::observation::{Observation, WalSender};
+use crate::sync::same;
 use hathi_dcs::MemberName;
 
 /// The connections that PostgreSQL may take for this member's, but that are, or may be, another

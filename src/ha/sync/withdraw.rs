@@ -1,8 +1,8 @@
 //! Withdrawal of a standby from synchronous replication before it stops or restarts, so that no
 //! commit waits for it. (HA-197, PG-060)
 
-use crate::ha::ports::Ports;
-use crate::ha::sync::active;
+use hathi_model::ports::Ports;
+use crate::sync::active;
 use futures::FutureExt;
 use futures::stream::StreamExt;
 use hathi_dcs::{Change, Deadline, Freshness, MemberData};

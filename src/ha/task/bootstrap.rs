@@ -1,14 +1,14 @@
 //! Creates the cluster, or the first member of a standby cluster. (HA-030 … HA-032)
 
-use crate::ha::lease::worth_ms;
-use crate::ha::model::effects::{CloneMethod, StartMode, StopRequest};
-use crate::ha::model::task::TaskOutcome;
-use crate::ha::model::upstream::Upstream;
-use crate::ha::ports::Postgres;
-use crate::ha::rules::member_record;
-use crate::ha::sync;
-use crate::ha::task::context::{TaskContext, dcs_deadline, start_deadline};
-use crate::ha::task::stop::{immediate, stopped};
+use crate::lease::worth_ms;
+use hathi_model::effects::{CloneMethod, StartMode, StopRequest};
+use hathi_model::task::TaskOutcome;
+use hathi_model::upstream::Upstream;
+use hathi_model::ports::Postgres;
+use crate::rules::member_record;
+use crate::sync;
+use crate::task::context::{TaskContext, dcs_deadline, start_deadline};
+use crate::task::stop::{immediate, stopped};
 use hathi_dcs::{DcsError, Deadline, Expect, Freshness, Role, State, SystemId};
 
 /// Creates the cluster, after this member won the race for `initialize`. (HA-030, HA-031)

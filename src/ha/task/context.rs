@@ -1,10 +1,10 @@
 //! The environment of a task, and what several tasks need.
 
-use crate::ha::lease::Lease;
-use crate::ha::model::effects::{PgError, StartMode, StartOutcome};
-use crate::ha::model::task::TaskOutcome;
-use crate::ha::ports::Ports;
-use crate::ha::switchover::handover_progress::HandoverProgress;
+use crate::lease::Lease;
+use hathi_model::effects::{PgError, StartMode, StartOutcome};
+use hathi_model::task::TaskOutcome;
+use hathi_model::ports::Ports;
+use crate::switchover::handover_progress::HandoverProgress;
 use hathi_dcs::{ClusterView, Deadline};
 use std::sync::Arc;
 

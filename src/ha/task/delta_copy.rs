@@ -1,13 +1,13 @@
 //! Tries a delta copy, and falls back to a full copy where that is permitted. (HA-360)
 
-use crate::ha::model::delta_copy::{DeltaReason, DeltaRefusal, DeltaRequest, PendingStep};
-use crate::ha::model::effects::{StartMode, StopRequest};
-use crate::ha::model::task::{ReinitReason, TaskOutcome};
-use crate::ha::model::upstream::Upstream;
-use crate::ha::rules::member_record;
-use crate::ha::task::context::{TaskContext, start, start_deadline};
-use crate::ha::task::reinitialize::reinitialize;
-use crate::ha::task::stop::{immediate, stopped, without_successors};
+use hathi_model::delta_copy::{DeltaReason, DeltaRefusal, DeltaRequest, PendingStep};
+use hathi_model::effects::{StartMode, StopRequest};
+use hathi_model::task::{ReinitReason, TaskOutcome};
+use hathi_model::upstream::Upstream;
+use crate::rules::member_record;
+use crate::task::context::{TaskContext, start, start_deadline};
+use crate::task::reinitialize::reinitialize;
+use crate::task::stop::{immediate, stopped, without_successors};
 use hathi_dcs::{Deadline, Role, State};
 
 /// Time limit in milliseconds for a clean stop. Only after that can checksums be verified.

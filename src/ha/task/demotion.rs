@@ -1,18 +1,16 @@
 //! Demotes the primary: stops PostgreSQL, and releases the leader lock when nothing can be written
 //! here any more. (HA-105, HA-140)
 
-use crate::ha::cycle::standby_cluster;
-use crate::ha::model::effects::{StartMode, StopMode, StopProgress, StopRequest};
-use crate::ha::model::handover::HandoverStep;
-use crate::ha::model::observation::ControlState;
-use crate::ha::model::task::{Demotion, TaskOutcome};
-use crate::ha::switchover::announcement::HandoverReason;
-use crate::ha::switchover::{announcement, request};
-use crate::ha::task::context::{TaskContext, dcs_deadline, start, start_deadline};
-use crate::ha::task::stop::{
-    ON_STOP_DELAY_MS, disarm_watchdog, immediate, stop_limit, stop_or_report, within,
-};
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::cycle::standby_cluster;
+use hathi_model::effects::{StartMode, StopMode, StopProgress, StopRequest};
+use hathi_model::handover::HandoverStep;
+use hathi_model::observation::ControlState;
+use hathi_model::task::{Demotion, TaskOutcome};
+use crate::switchover::announcement::HandoverReason;
+use crate::switchover::{announcement, request};
+use crate::task::context::{TaskContext, dcs_deadline, start, start_deadline};
+use crate::task::stop::{ON_STOP_DELAY_MS, disarm_watchdog, immediate, stop_limit, stop_or_report, within};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;

@@ -2,7 +2,7 @@
 //!
 //! A cycle asks for a task and never waits for it. A task works through the ports, as a cycle does,
 //! and hands a report to the next cycle. Only the HA loop and its cycles write
-//! [`crate::ha::model::loop_state::LoopState`].
+//! [`crate::loop_state::LoopState`].
 
 mod bootstrap;
 pub mod context;
@@ -12,14 +12,14 @@ mod reinitialize;
 mod rewind;
 pub mod stop;
 
-use crate::ha::commands::restart;
-use crate::ha::model::effects::{CloneMethod, StartMode, StopRequest};
-use crate::ha::model::task::{Task, TaskOutcome, TaskReport};
-use crate::ha::model::upstream::Upstream;
-use crate::ha::rules::member_record;
-use crate::ha::task::context::{TaskContext, done, start, start_deadline};
-use crate::ha::task::stop::{stopped, without_successors};
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::commands::restart;
+use hathi_model::effects::{CloneMethod, StartMode, StopRequest};
+use hathi_model::task::{Task, TaskOutcome, TaskReport};
+use hathi_model::upstream::Upstream;
+use crate::rules::member_record;
+use crate::task::context::{TaskContext, done, start, start_deadline};
+use crate::task::stop::{stopped, without_successors};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{Deadline, Role, State};
 
 /// Runs one task to its end.

@@ -1,12 +1,12 @@
 //! Copies the data of another member: into an empty data directory, or in place of the existing data.
 
-use crate::ha::model::effects::{CloneMethod, StartMode, StopRequest};
-use crate::ha::model::task::{ReinitReason, TaskOutcome};
-use crate::ha::model::upstream::Upstream;
-use crate::ha::ports::Postgres;
-use crate::ha::rules::member_record;
-use crate::ha::task::context::{TaskContext, start, start_deadline};
-use crate::ha::task::stop::{immediate, stopped};
+use hathi_model::effects::{CloneMethod, StartMode, StopRequest};
+use hathi_model::task::{ReinitReason, TaskOutcome};
+use hathi_model::upstream::Upstream;
+use hathi_model::ports::Postgres;
+use crate::rules::member_record;
+use crate::task::context::{TaskContext, start, start_deadline};
+use crate::task::stop::{immediate, stopped};
 use hathi_dcs::{Role, State};
 
 pub async fn clone(

@@ -1,12 +1,12 @@
 //! Rewinds diverged data to the history of another member. (PG-154)
 
-use crate::ha::model::effects::StartMode;
-use crate::ha::model::task::TaskOutcome;
-use crate::ha::model::upstream::Upstream;
-use crate::ha::ports::Ports;
-use crate::ha::task::context::{TaskContext, start, start_deadline};
-use crate::ha::task::delta_copy;
-use crate::ha::task::stop::{stopped, without_successors};
+use hathi_model::effects::StartMode;
+use hathi_model::task::TaskOutcome;
+use hathi_model::upstream::Upstream;
+use hathi_model::ports::Ports;
+use crate::task::context::{TaskContext, start, start_deadline};
+use crate::task::delta_copy;
+use crate::task::stop::{stopped, without_successors};
 use hathi_dcs::{Deadline, Role};
 
 /// Time limit for the checkpoint of a remote primary that was promoted meanwhile, before a rewind.

@@ -1,10 +1,10 @@
 //! Stops PostgreSQL for a task: the ways to stop, and the watchdog meanwhile.
 
-use crate::ha::lease::DemotionMargins;
-use crate::ha::model::effects::{StopMode, StopProgress, StopRequest, WalReceivers};
-use crate::ha::model::settings::SynchronousMode;
-use crate::ha::ports::Ports;
-use crate::ha::testing::mutation::{Mutation, is_mutated};
+use crate::lease::DemotionMargins;
+use hathi_model::effects::{StopMode, StopProgress, StopRequest, WalReceivers};
+use hathi_model::settings::SynchronousMode;
+use hathi_model::ports::Ports;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use futures::FutureExt;
 use futures::stream::StreamExt;
 use hathi_dcs::{Millis, Timing};

@@ -1,10 +1,10 @@
 //! The standbys that a primary chooses as synchronous, and the ones whose confirmation counts.
 
-use crate::ha::model::observation::{Observation, ServerStatus, SynchronousCommit, WalSender};
-use crate::ha::model::settings::{Settings, SynchronousMode};
-use crate::ha::model::slots::Slot;
-use crate::ha::sync::candidates::{choose, confirmed};
-use crate::ha::tests::harness::{Scenario, member};
+use hathi_model::observation::{Observation, ServerStatus, SynchronousCommit, WalSender};
+use hathi_model::settings::{Settings, SynchronousMode};
+use hathi_model::slots::Slot;
+use crate::sync::candidates::{choose, confirmed};
+use crate::tests::harness::{Scenario, member};
 use hathi_dcs::{ClusterView, Lsn, Timeline};
 
 /// A primary at 1000 with these members: name, tags, and the position up to which each has flushed (`None`:

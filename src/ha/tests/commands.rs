@@ -1,12 +1,12 @@
 //! Commands of an operator to one member, immediate and scheduled.
 
-use crate::ha::model::command::{CommandReply, MemberCommand};
-use crate::ha::model::command::{RestartConditions, ScheduledRestart};
-use crate::ha::model::effects::StartMode;
-use crate::ha::model::loop_state::{RewindState, RunningTask};
-use crate::ha::model::observation::{ControlState, DataDirContent, ServerDetails, ServerStatus};
-use crate::ha::model::task::{Demotion, ReinitReason, Task, TaskKind};
-use crate::ha::tests::harness::{CycleOutcome, ME, Scenario, WALL, control, down, replica_at};
+use hathi_model::command::{CommandReply, MemberCommand};
+use hathi_model::command::{RestartConditions, ScheduledRestart};
+use hathi_model::effects::StartMode;
+use crate::loop_state::{RewindState, RunningTask};
+use hathi_model::observation::{ControlState, DataDirContent, ServerDetails, ServerStatus};
+use hathi_model::task::{Demotion, ReinitReason, Task, TaskKind};
+use crate::tests::harness::{CycleOutcome, ME, Scenario, WALL, control, down, replica_at};
 use chrono::{DateTime, FixedOffset};
 use hathi_dcs::{
     Failover, History, MemberName, Millis, PendingChange, Role, Stored, Timeline, Version,
@@ -14,7 +14,7 @@ use hathi_dcs::{
 use serde_json::Map;
 
 fn said(status: u16, text: &str) -> Option<CommandReply> {
-    Some(CommandReply::Now(crate::ha::model::command::OperatorReply::new(status, text)))
+    Some(CommandReply::Now(hathi_model::command::OperatorReply::new(status, text)))
 }
 
 fn at(ms: i64) -> DateTime<FixedOffset> {
@@ -89,7 +89,7 @@ fn a_restart_at_once() {
     assert_eq!(answer, said(503, "demote already in progress"));
 
     let silent = Scenario::leader()
-        .set(|script| script.load = Err(crate::ha::tests::harness::unreachable()));
+        .set(|script| script.load = Err(crate::tests::harness::unreachable()));
     let (came, answer) = { silent }.asked(Some(&restart()));
     assert!(came.task.is_none());
     assert_eq!(answer, said(503, "the DCS does not answer"));
@@ -178,7 +178,7 @@ fn a_restart_in_pause() {
 /// orders its restart. (seed 3811 of the simulator)
 #[test]
 fn another_clusters_server_is_not_restarted() {
-    let foreign = |script: &mut crate::ha::tests::harness::TestWorld| {
+    let foreign = |script: &mut crate::tests::harness::TestWorld| {
         script.settings.pause = true;
         script.pg.system_id = hathi_dcs::SystemId::parse("7711467298858918991");
     };
@@ -203,7 +203,7 @@ fn reinitialize_at_once() {
         assert!(came.task.is_none());
         assert_eq!(answer, said(503, "I am the leader, can not reinitialize"));
     }
-    let offers = |script: &mut crate::ha::tests::harness::TestWorld| {
+    let offers = |script: &mut crate::tests::harness::TestWorld| {
         script.view.members[2].data.tags =
             Map::from_iter([("clonefrom".to_owned(), serde_json::Value::Bool(true))]);
     };
@@ -283,7 +283,7 @@ fn a_scheduled_restart() {
         scene(0).set(|script| script.settings.pause = true),
         scene(0).set(|script| script.view.leader = None),
         busy(scene(0), "restart", TaskKind::Restart { primary: false }),
-        scene(0).set(|script| script.load = Err(crate::ha::tests::harness::unreachable())),
+        scene(0).set(|script| script.load = Err(crate::tests::harness::unreachable())),
     ] {
         let mut scene = scene;
         let came = scene.cycle();

@@ -1,8 +1,8 @@
 //! A member that does not know how its cluster is configured.
 
-use crate::ha::model::settings::ConfigSource;
-use crate::ha::model::task::{Task, TaskKind};
-use crate::ha::tests::harness::{Scenario, TestWorld, down, standby};
+use hathi_model::settings::ConfigSource;
+use hathi_model::task::{Task, TaskKind};
+use crate::tests::harness::{Scenario, TestWorld, down, standby};
 use hathi_dcs::{Failover, MemberName, Role, State, Stored, SyncState, Version};
 use serde_json::{Map, json};
 
@@ -29,7 +29,7 @@ fn a_member_without_the_configuration_does_not_lead() {
         let came = Scenario::replica()
             .set(|script| {
                 down(&mut script.pg);
-                script.pg.data_dir = crate::ha::model::observation::DataDirContent::Empty;
+                script.pg.data_dir = hathi_model::observation::DataDirContent::Empty;
                 script.pg.system_id = None;
                 script.pg.role = Role::Uninitialized;
                 script.view.leader = None;

@@ -1,13 +1,11 @@
 //! Decisions of one cycle, in the order of the sections of docs/spec/ha-loop.md.
 
-use crate::ha::model::loop_state::{RewindState, RunningTask};
-use crate::ha::model::observation::{ControlState, DataDirContent, ServerStatus};
-use crate::ha::model::peers::PeerStatus;
-use crate::ha::model::task::{Demotion, Task, TaskKind, TaskOutcome};
-use crate::ha::model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
-use crate::ha::tests::harness::{
-    CycleOutcome, Scenario, TestWorld, control, down, member, replica_at, standby, unreachable,
-};
+use crate::loop_state::{RewindState, RunningTask};
+use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
+use hathi_model::peers::PeerStatus;
+use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome};
+use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
+use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, control, down, member, replica_at, standby, unreachable};
 use hathi_dcs::{
     DcsError, Failover, History, Leader, Lsn, MemberName, Millis, Role, State, Stored, SyncState,
     SystemId, Timeline, Version,
@@ -195,7 +193,7 @@ fn a_crashed_primary_starts_in_place() {
         (
             "a standby",
             Scenario::crashed_leader().set(|s| {
-                s.control = Some(crate::ha::model::observation::ControlData {
+                s.control = Some(hathi_model::observation::ControlData {
                     has_standby_signal: true,
                     ..control(ControlState::InProduction)
                 });
@@ -262,7 +260,7 @@ fn crash_recovery_without_clients_once() {
     let restored = crashed()
         .set(|script| {
             let backup = control(ControlState::InProduction);
-            script.control = Some(crate::ha::model::observation::ControlData {
+            script.control = Some(hathi_model::observation::ControlData {
                 has_backup_label: true,
                 ..backup
             });
@@ -609,7 +607,7 @@ fn a_less_healthy_member_leaves_the_lock() {
                 };
                 script.view.sync = Some(Stored { value, version: Version(1) });
                 script.settings.synchronous.mode =
-                    crate::ha::model::settings::SynchronousMode::Priority;
+                    hathi_model::settings::SynchronousMode::Priority;
             }),
         ),
         (
@@ -678,7 +676,7 @@ fn positions_are_compared_at_the_same_moment() {
         let voters = vec!["a".into(), "c".into()];
         let value = SyncState { leader: Some("b".into()), voters, ..SyncState::default() };
         script.view.sync = Some(Stored { value, version: Version(1) });
-        script.settings.synchronous.mode = crate::ha::model::settings::SynchronousMode::Priority;
+        script.settings.synchronous.mode = hathi_model::settings::SynchronousMode::Priority;
     };
     let synchronous = race(|script| script.pg.server = standby(9_000), synchronous);
     assert!(!synchronous.did("acquire"), "{synchronous:?}");
@@ -766,7 +764,7 @@ fn an_ineligible_candidate_deletes_the_request() {
             script.view.failover = Some(asks(Some("b"), Some("a")));
         })
     };
-    let unfit = |change: fn(&mut crate::ha::tests::harness::TestWorld)| {
+    let unfit = |change: fn(&mut crate::tests::harness::TestWorld)| {
         Scenario::leaderless().set(change).set(|script| {
             script.view.failover = Some(asks(Some("b"), Some("a")));
         })
@@ -792,7 +790,7 @@ fn an_ineligible_candidate_deletes_the_request() {
     let later = || {
         outside().set(|script| {
             let at =
-                chrono::DateTime::from_timestamp_millis(crate::ha::tests::harness::WALL + 60_000);
+                chrono::DateTime::from_timestamp_millis(crate::tests::harness::WALL + 60_000);
             let request = &mut script.view.failover.as_mut().unwrap().value;
             request.scheduled_at = at.map(|at| at.fixed_offset());
         })
@@ -939,7 +937,7 @@ fn an_ineligible_candidate_is_not_awaited() {
             SyncState::parse(&format!(r#"{{"leader":"a","quorum":0,"sync_standby":{names}}}"#));
         Scenario::leaderless().set(|script| {
             script.settings.synchronous.mode =
-                crate::ha::model::settings::SynchronousMode::Priority;
+                hathi_model::settings::SynchronousMode::Priority;
             script.view.sync = Some(Stored { value: record, version: Version(3) });
             script.view.failover = Some(asks(Some("a"), Some("c")));
             script.probes.insert("c", replica_at(1000));

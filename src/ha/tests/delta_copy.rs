@@ -1,13 +1,13 @@
 //! When a delta copy is tried, and what follows a refusal.
 
-use crate::ha::model::command::MemberCommand;
-use crate::ha::model::delta_copy::{DeltaRefusal, PendingStep};
-use crate::ha::model::loop_state::RewindState;
-use crate::ha::model::observation::{DataDirContent, ServerStatus, StandbyStatus};
-use crate::ha::model::task::{ReinitReason, Task, TaskOutcome};
-use crate::ha::model::upstream::Upstream;
-use crate::ha::tests::harness::Scenario;
-use crate::ha::tests::rules::at;
+use hathi_model::command::MemberCommand;
+use hathi_model::delta_copy::{DeltaRefusal, PendingStep};
+use crate::loop_state::RewindState;
+use hathi_model::observation::{DataDirContent, ServerStatus, StandbyStatus};
+use hathi_model::task::{ReinitReason, Task, TaskOutcome};
+use hathi_model::upstream::Upstream;
+use crate::tests::harness::Scenario;
+use crate::tests::rules::at;
 use hathi_dcs::{Lsn, Millis};
 
 /// Proves HA-360 (a standby whose WAL is gone). The leader has WAL from position 2000 on.

@@ -1,12 +1,12 @@
 //! Failover slots, which PostgreSQL itself copies to the standbys. (PG-570 … PG-574)
 
-use crate::ha::model::observation::WalSender;
-use crate::ha::model::settings::SynchronousMode;
-use crate::ha::model::slots::Slot;
-use crate::ha::model::task::{Demotion, Task};
-use crate::ha::rules::failover_slots::list_to_set;
-use crate::ha::switchover::request::outcome;
-use crate::ha::tests::harness::{Scenario, TestWorld, WALL};
+use hathi_model::observation::WalSender;
+use hathi_model::settings::SynchronousMode;
+use hathi_model::slots::Slot;
+use hathi_model::task::{Demotion, Task};
+use crate::rules::failover_slots::list_to_set;
+use crate::switchover::request::outcome;
+use crate::tests::harness::{Scenario, TestWorld, WALL};
 use hathi_dcs::{Deadline, Failover, Leader, Lsn, MemberName, Stored, SyncState, Version};
 
 /// b and c stream from the primary, each by its slot. A consumer reads from the failover slot cdc.
@@ -220,7 +220,7 @@ fn the_operator_learns_which_slots_are_lost() {
         script.view.members[1].data.failover_slots = strings(&["audit", "cdc"]);
         script.failover_slots = [("c", strings(&["audit"]))].into();
     });
-    let request = crate::ha::model::command::SwitchoverRequest {
+    let request = hathi_model::command::SwitchoverRequest {
         switchover: true,
         failover: asked(Some("b"), None, 7).value,
     };

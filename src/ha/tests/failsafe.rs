@@ -1,14 +1,14 @@
 //! Failsafe mode, decision by decision. (section 13 of docs/spec/ha-loop.md)
 
-use crate::ha::failsafe::promise::PromiseGuard;
-use crate::ha::lease::worth_ms;
-use crate::ha::model::loop_state::RunningTask;
-use crate::ha::model::observation::ServerStatus;
-use crate::ha::model::peers::PeerStatus;
-use crate::ha::model::peers::{FailsafeReply, FailsafeRequest};
-use crate::ha::model::task::{Demotion, Task, TaskKind};
-use crate::ha::ports::Promises;
-use crate::ha::tests::harness::{CycleOutcome, Scenario, replica_at, running, unreachable};
+use crate::failsafe::promise::PromiseGuard;
+use crate::lease::worth_ms;
+use crate::loop_state::RunningTask;
+use hathi_model::observation::ServerStatus;
+use hathi_model::peers::PeerStatus;
+use hathi_model::peers::{FailsafeReply, FailsafeRequest};
+use hathi_model::task::{Demotion, Task, TaskKind};
+use hathi_model::ports::Promises;
+use crate::tests::harness::{CycleOutcome, Scenario, replica_at, running, unreachable};
 use hathi_dcs::{
     DcsError, Failover, Failsafe, Leader, Lsn, MemberName, Millis, Stored, Timeline, Timing,
     Version,
@@ -70,7 +70,7 @@ fn every_member_must_accept() {
         assert!(call.contains(part), "{part}: {call}");
     }
     // The demotion is due 23.5 s after the renewal.
-    type Change = fn(&mut crate::ha::tests::harness::TestWorld);
+    type Change = fn(&mut crate::tests::harness::TestWorld);
     let refusals: Vec<(&str, Change)> = vec![
         ("one does not answer", |script| {
             script.failsafe_replies.remove("c");
@@ -283,10 +283,10 @@ fn the_caller_is_followed_by_the_address_in_its_call() {
     let mut scene = promised(in_failsafe_mode(Scenario::leaderless()))
         .set(|script| {
             script.view.members.retain(|member| member.name.as_str() != "b");
-            script.follow = crate::ha::model::upstream::FollowChange::Reload;
+            script.follow = hathi_model::upstream::FollowChange::Reload;
         })
         .remember(|loop_state| {
-            loop_state.rewind = crate::ha::model::loop_state::RewindState::NotNeeded
+            loop_state.rewind = crate::loop_state::RewindState::NotNeeded
         });
     let came = scene.cycle();
     assert!(came.did("follow b"), "{came:?}");
@@ -499,7 +499,7 @@ fn a_short_outage_costs_nothing_within_the_lease() {
 #[test]
 fn a_restart_continues_by_the_members_promises() {
     let restarting = |ms: u64, primary: bool| {
-        let mut scene = cut_off(ms).set(|script| crate::ha::tests::harness::down(&mut script.pg));
+        let mut scene = cut_off(ms).set(|script| crate::tests::harness::down(&mut script.pg));
         scene.loop_state.task = Some(RunningTask {
             name: "restart",
             kind: TaskKind::Restart { primary },
@@ -511,7 +511,7 @@ fn a_restart_continues_by_the_members_promises() {
     let came = scene.cycle();
     assert!(came.fired("HA-154") && came.did("fence") && !came.did("cancel"), "{came:?}");
     assert!(scene.lease_left().is_some_and(|left| left > 28_000), "{:?}", scene.lease_left());
-    let refuses = |script: &mut crate::ha::tests::harness::TestWorld| {
+    let refuses = |script: &mut crate::tests::harness::TestWorld| {
         drop(script.failsafe_replies.remove("c"))
     };
     let mut scene = restarting(20_000, true).set(refuses);
@@ -536,7 +536,7 @@ fn slots_move_with_the_answers() {
     scene = scene.remember(|loop_state| {
         let (view, at) = loop_state.view.take().expect("seen before");
         let mut view = (*view).clone();
-        view.members[2] = crate::ha::tests::harness::member("c", behind_b);
+        view.members[2] = crate::tests::harness::member("c", behind_b);
         loop_state.view = Some((Arc::new(view), at));
     });
     let came = scene.cycle();

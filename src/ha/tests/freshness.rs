@@ -1,13 +1,13 @@
 //! The world may change while a cycle waits for an answer, so no irreversible step is taken on an old
 //! observation. (HA-325) A leader lock that is not wanted any more is released. (HA-326)
 
-use crate::ha::model::command::MemberCommand;
-use crate::ha::model::command::RestartConditions;
-use crate::ha::model::loop_state::RewindState;
-use crate::ha::model::observation::{ControlState, DataDirContent, ServerStatus};
-use crate::ha::model::task::{ReinitReason, Task, TaskKind};
-use crate::ha::model::upstream::{LocalEnd, SourceHistory, TimelineEnd};
-use crate::ha::tests::harness::{CycleOutcome, Scenario, TestWorld, control, down, standby};
+use hathi_model::command::MemberCommand;
+use hathi_model::command::RestartConditions;
+use crate::loop_state::RewindState;
+use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
+use hathi_model::task::{ReinitReason, Task, TaskKind};
+use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd};
+use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, control, down, standby};
 use hathi_dcs::{DcsError, Failover, Leader, Lsn, MemberName, Role, Stored, Timeline, Version};
 
 /// Age at which an observation is old: more than 5 s, which is a sixth of the ttl of 30 s.
@@ -206,7 +206,7 @@ fn acquiring_the_lock_needs_a_recent_observation() {
     assert!(paused(|_| ()).did("acquire"));
     let came = paused(is_silent);
     assert!(!came.did("acquire") && came.fired("HA-325"), "{came:?}");
-    let came = paused(|script| script.load = Err(crate::ha::tests::harness::unreachable()));
+    let came = paused(|script| script.load = Err(crate::tests::harness::unreachable()));
     assert!(!came.did("acquire") && came.fired("HA-325"), "{came:?}");
 }
 
@@ -287,7 +287,7 @@ fn a_lock_that_comes_back_late_is_released() {
 
     // A lock that this member requested may be its own; after a refusal it is not.
     for (answer, refused) in [
-        (Err(crate::ha::tests::harness::unreachable()), false),
+        (Err(crate::tests::harness::unreachable()), false),
         (Err(DcsError::NotOwner { holder: Some("c".into()) }), true),
         (Err(DcsError::NotOwner { holder: Some("a".into()) }), false),
         (Ok(()), false),

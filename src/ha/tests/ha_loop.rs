@@ -1,12 +1,12 @@
 //! The HA loop around a cycle, and the time limit of a cycle. (sections 2, 3 and 13 of docs/spec/ha-loop.md)
 
-use crate::ha::events::Events;
-use crate::ha::ha_loop;
-use crate::ha::model::decision::Decision;
-use crate::ha::model::event::{Event, LoopExit};
-use crate::ha::model::observation::ServerStatus;
-use crate::ha::model::peers::PeerStatus;
-use crate::ha::tests::harness::{Scenario, TestWorld, replica_at, running, standby, unreachable};
+use crate::events::Events;
+use crate::ha_loop;
+use hathi_model::decision::Decision;
+use hathi_model::event::{Event, LoopExit};
+use hathi_model::observation::ServerStatus;
+use hathi_model::peers::PeerStatus;
+use crate::tests::harness::{Scenario, TestWorld, replica_at, running, standby, unreachable};
 use futures::FutureExt;
 use hathi_dcs::{Lsn, Millis, Role, SystemId, Timeline};
 
@@ -76,7 +76,7 @@ fn the_start_of_the_next_cycle() {
 fn what_ends_the_loop() {
     let bad_day = |script: &mut TestWorld| {
         script.pg.server = ServerStatus::Unresponsive("internal error".into());
-        script.names = Err(crate::ha::model::effects::PgError::Cancelled);
+        script.names = Err(hathi_model::effects::PgError::Cancelled);
         script.sync = Err(unreachable());
     };
     let mut scene = Scenario::leader().set(bad_day);
@@ -113,10 +113,10 @@ fn the_record_of_a_promotion() {
             script.pg.is_primary = role == Role::Primary;
         });
         scene.loop_state.after_promotion =
-            crate::ha::model::loop_state::PromotionCheckpoint::CheckpointDue;
-        scene.loop_state.task = Some(crate::ha::model::loop_state::RunningTask {
+            crate::loop_state::PromotionCheckpoint::CheckpointDue;
+        scene.loop_state.task = Some(crate::loop_state::RunningTask {
             name: "promote",
-            kind: crate::ha::model::task::TaskKind::Promote,
+            kind: hathi_model::task::TaskKind::Promote,
             since: Millis(999_000),
         });
         let came = scene.cycle();
@@ -161,7 +161,7 @@ fn the_race_ends_with_the_first_answer_that_decides() {
 fn every_cycle_observes_again() {
     let mut scene = Scenario::replica();
     assert!(scene.cycle().line.contains("a secondary"));
-    let mut scene = scene.set(|script| crate::ha::tests::harness::down(&mut script.pg));
+    let mut scene = scene.set(|script| crate::tests::harness::down(&mut script.pg));
     assert!(scene.cycle().fired("HA-041"), "nobody told it that the server died");
     let mut scene = scene.set(|script| {
         script.pg = Scenario::leader().facts().1;
@@ -174,8 +174,8 @@ fn every_cycle_observes_again() {
 /// for a copy whose WAL is gone again before it is complete. An operator's command does not wait.
 #[test]
 fn useless_repetitions_become_rare() {
-    use crate::ha::model::task::{ReinitReason, Task};
-    let source = || crate::ha::model::upstream::Upstream {
+    use hathi_model::task::{ReinitReason, Task};
+    let source = || hathi_model::upstream::Upstream {
         name: "b".into(),
         conn_url: "postgres://b:5432/postgres".into(),
         remote: false,
@@ -190,7 +190,7 @@ fn useless_repetitions_become_rare() {
         let (mut beside, mut begun) = (ha_loop::BackgroundWork::default(), Vec::new());
         for second in 0..300 {
             let scene = Scenario::replica().later(second * 1000);
-            let mut loop_state = crate::ha::model::loop_state::LoopState::default();
+            let mut loop_state = crate::loop_state::LoopState::default();
             let (ports, lease, mut came) =
                 (scene.ports(), scene.shared_lease(), Decision::line("x"));
             ha_loop::start(

@@ -1,17 +1,17 @@
 //! Handovers: what routers and operators are told before, during and after a planned change of the leader.
 //! (REST-500 … REST-508, CFG-499)
 
-use crate::ha::model::command::{OperatorReply, SwitchoverRequest};
-use crate::ha::model::effects::{StopMode, StopProgress};
-use crate::ha::model::event::LoopExit;
-use crate::ha::model::handover::{HandoverStep, HandoverTimes};
-use crate::ha::model::loop_state::LoopState;
-use crate::ha::model::task::{Demotion, Task, TaskKind, TaskOutcome};
-use crate::ha::shutdown;
-use crate::ha::switchover::completed::completed;
-use crate::ha::switchover::request::outcome;
-use crate::ha::switchover::takeover;
-use crate::ha::tests::harness::{Scenario, TestWorld, member, running};
+use hathi_model::command::{OperatorReply, SwitchoverRequest};
+use hathi_model::effects::{StopMode, StopProgress};
+use hathi_model::event::LoopExit;
+use hathi_model::handover::{HandoverStep, HandoverTimes};
+use crate::loop_state::LoopState;
+use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome};
+use crate::shutdown;
+use crate::switchover::completed::completed;
+use crate::switchover::request::outcome;
+use crate::switchover::takeover;
+use crate::tests::harness::{Scenario, TestWorld, member, running};
 use hathi_dcs::{
     ClusterView, Deadline, Failover, HandoverAnnouncement, HandoverPart, Leader, Lsn, MemberName,
     Millis, Stored, Version,
@@ -85,7 +85,7 @@ fn when_a_handover_waits() {
     let follows = |script: &mut TestWorld| {
         let conn_url = Some("postgres://far:5432/postgres".to_owned());
         script.settings.standby_cluster =
-            Some(crate::ha::model::settings::StandbyCluster { conn_url });
+            Some(hathi_model::settings::StandbyCluster { conn_url });
     };
     assert_eq!(waits(follows), None);
     for how in [Demotion::Immediate, Demotion::LostLock, Demotion::Offline { until: None }] {

@@ -1,45 +1,45 @@
 //! Ports that answer what a test defines, and record the calls.
 
-use crate::ha::failsafe::promise::PromiseGuard;
-use crate::ha::lease::Lease;
-use crate::ha::model::cluster_settings::ClusterSettings;
-use crate::ha::model::command::{CommandReply, MemberCommand};
-use crate::ha::model::decision::Recording;
-use crate::ha::model::delta_copy::{DeltaRefusal, DeltaRequest};
-use crate::ha::model::effects::CloneMethod;
-use crate::ha::model::effects::PgError;
-use crate::ha::model::effects::StartMode;
-use crate::ha::model::effects::StartOutcome;
-use crate::ha::model::effects::StopMode;
-use crate::ha::model::effects::StopProgress;
-use crate::ha::model::effects::StopRequest;
-use crate::ha::model::handover::AnnouncedHandover;
-use crate::ha::model::loop_state::LoopState;
-use crate::ha::model::observation::ControlData;
-use crate::ha::model::observation::ControlState;
-use crate::ha::model::observation::DataDirContent;
-use crate::ha::model::observation::Observation;
-use crate::ha::model::observation::ReplicationStatus;
-use crate::ha::model::observation::ServerStatus;
-use crate::ha::model::observation::StandbyStatus;
-use crate::ha::model::peers::PeerStatus;
-use crate::ha::model::peers::Probe;
-use crate::ha::model::peers::{FailsafeReply, FailsafeRequest, Promise};
-use crate::ha::model::settings::{Settings, SynchronousSettings};
-use crate::ha::model::slots::SlotFiles;
-use crate::ha::model::slots::{SlotPlan, UnprovenSlots};
-use crate::ha::model::status::LoopStatus;
-use crate::ha::model::task::{Task, TaskOutcome};
-use crate::ha::model::upstream::FollowChange;
-use crate::ha::model::upstream::LocalEnd;
-use crate::ha::model::upstream::SourceHistory;
-use crate::ha::model::upstream::TimelineEnd;
-use crate::ha::model::upstream::Upstream;
-use crate::ha::ports::*;
-use crate::ha::recording::{recorded_cycle, replay};
-use crate::ha::switchover::handover_progress::HandoverProgress;
-use crate::ha::task;
-use crate::ha::task::context::TaskContext;
+use crate::failsafe::promise::PromiseGuard;
+use crate::lease::Lease;
+use hathi_model::cluster_settings::ClusterSettings;
+use hathi_model::command::{CommandReply, MemberCommand};
+use hathi_model::decision::Recording;
+use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
+use hathi_model::effects::CloneMethod;
+use hathi_model::effects::PgError;
+use hathi_model::effects::StartMode;
+use hathi_model::effects::StartOutcome;
+use hathi_model::effects::StopMode;
+use hathi_model::effects::StopProgress;
+use hathi_model::effects::StopRequest;
+use hathi_model::handover::AnnouncedHandover;
+use crate::loop_state::LoopState;
+use hathi_model::observation::ControlData;
+use hathi_model::observation::ControlState;
+use hathi_model::observation::DataDirContent;
+use hathi_model::observation::Observation;
+use hathi_model::observation::ReplicationStatus;
+use hathi_model::observation::ServerStatus;
+use hathi_model::observation::StandbyStatus;
+use hathi_model::peers::PeerStatus;
+use hathi_model::peers::Probe;
+use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
+use hathi_model::settings::{Settings, SynchronousSettings};
+use hathi_model::slots::SlotFiles;
+use hathi_model::slots::{SlotPlan, UnprovenSlots};
+use hathi_model::status::LoopStatus;
+use hathi_model::task::{Task, TaskOutcome};
+use hathi_model::upstream::FollowChange;
+use hathi_model::upstream::LocalEnd;
+use hathi_model::upstream::SourceHistory;
+use hathi_model::upstream::TimelineEnd;
+use hathi_model::upstream::Upstream;
+use hathi_model::ports::*;
+use crate::recording::{recorded_cycle, replay};
+use crate::switchover::handover_progress::HandoverProgress;
+use crate::task;
+use crate::task::context::TaskContext;
 use async_trait::async_trait;
 use chrono::{DateTime, Utc};
 use futures::future::BoxFuture;
@@ -542,7 +542,7 @@ impl Scenario {
         let (lease, handover) = (self.lease.clone(), HandoverProgress::default());
         let context = TaskContext { ports: self.ports(), lease, view, handover };
         self.test_ports.with(|script| script.done.clear());
-        futures::executor::block_on(crate::ha::task::run(task, context));
+        futures::executor::block_on(crate::task::run(task, context));
         self.test_ports.with(|script| script.done.clone())
     }
 
@@ -551,7 +551,7 @@ impl Scenario {
         let view = Arc::new(self.test_ports.with(|script| script.view.clone()));
         let (lease, handover) = (self.lease.clone(), HandoverProgress::default());
         let context = TaskContext { ports: self.ports(), lease, view, handover: handover.clone() };
-        let task = Task::Demote(crate::ha::model::task::Demotion::Graceful);
+        let task = Task::Demote(hathi_model::task::Demotion::Graceful);
         futures::executor::block_on(task::run(task, context));
         handover.news().expect("a handover")
     }
@@ -595,7 +595,7 @@ impl Scenario {
 
     fn came(
         &self,
-        result: crate::ha::model::decision::CycleResult,
+        result: hathi_model::decision::CycleResult,
     ) -> (CycleOutcome, Option<CommandReply>) {
         let came = CycleOutcome {
             line: result.decision.line,
@@ -956,7 +956,7 @@ impl Postgres for TestPorts {
         self.note(format!("target timeline {:?}", timeline.map(|timeline| timeline.0)));
     }
 
-    fn note_kept_data(&self, data: Option<&crate::ha::model::observation::DivergedData>) {
+    fn note_kept_data(&self, data: Option<&hathi_model::observation::DivergedData>) {
         self.with(|script| script.pg.storage.kept_data = data.cloned());
     }
 
@@ -1006,12 +1006,12 @@ impl Postgres for TestPorts {
             script.names.clone()?;
             if let ServerStatus::Primary { .. } = script.pg.server {
                 script.pg.replication.names = names.unwrap_or_default().to_owned();
-                let listed = crate::ha::sync::standby_names::StandbyNames::parse(
+                let listed = crate::sync::standby_names::StandbyNames::parse(
                     &script.pg.replication.names,
                 );
                 for sender in &mut script.pg.replication.senders {
                     sender.sync_state = match &listed {
-                        crate::ha::sync::standby_names::StandbyNames::List {
+                        crate::sync::standby_names::StandbyNames::List {
                             any, names, ..
                         } if names.contains(&sender.name) => {
                             if *any {

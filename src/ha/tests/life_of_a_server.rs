@@ -1,15 +1,15 @@
 //! What the HA loop asks of one PostgreSQL server: start, stop, promotion, bootstrap and rewind, as
 //! docs/spec/postgres.md has it.
 
-use crate::ha::model::command::{MemberCommand, RestartConditions};
-use crate::ha::model::effects::{StartMode, StopMode};
-use crate::ha::model::event::LoopExit;
-use crate::ha::model::loop_state::{LoopState, RewindState, RunningTask};
-use crate::ha::model::observation::{ControlData, ControlState, DataDirContent, ServerStatus};
-use crate::ha::model::task::{Demotion, ReinitReason, Task, TaskKind, TaskOutcome, TaskReport};
-use crate::ha::model::upstream::Upstream;
-use crate::ha::shutdown;
-use crate::ha::tests::harness::{CycleOutcome, Scenario, control, down};
+use hathi_model::command::{MemberCommand, RestartConditions};
+use hathi_model::effects::{StartMode, StopMode};
+use hathi_model::event::LoopExit;
+use crate::loop_state::{LoopState, RewindState, RunningTask};
+use hathi_model::observation::{ControlData, ControlState, DataDirContent, ServerStatus};
+use hathi_model::task::{Demotion, ReinitReason, Task, TaskKind, TaskOutcome, TaskReport};
+use hathi_model::upstream::Upstream;
+use crate::shutdown;
+use crate::tests::harness::{CycleOutcome, Scenario, control, down};
 use futures::channel::oneshot;
 use hathi_dcs::{Lsn, Millis, State, Timeline, Version};
 
@@ -231,7 +231,7 @@ fn after_a_failed_rewind() {
             script.settings.remove_data_directory_on_diverged_timelines = on_divergence;
         });
         let failed_at = scene.now().minus(ago_ms);
-        let failed = |loop_state: &mut crate::ha::model::loop_state::LoopState| {
+        let failed = |loop_state: &mut crate::loop_state::LoopState| {
             loop_state.rewind = RewindState::Failed;
             (0..rounds).for_each(|_| loop_state.rewind_rounds.note(failed_at));
         };

@@ -1,10 +1,10 @@
 //! A paused cluster, decision by decision. (section 14 of docs/spec/ha-loop.md)
 
-use crate::ha::model::loop_state::{RewindState, RunningTask};
-use crate::ha::model::observation::{ControlState, DataDirContent, ServerStatus};
-use crate::ha::model::task::{Demotion, Task, TaskKind};
-use crate::ha::model::upstream::FollowChange;
-use crate::ha::tests::harness::{CycleOutcome, Scenario, control, down, unreachable};
+use crate::loop_state::{RewindState, RunningTask};
+use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
+use hathi_model::task::{Demotion, Task, TaskKind};
+use hathi_model::upstream::FollowChange;
+use crate::tests::harness::{CycleOutcome, Scenario, control, down, unreachable};
 use hathi_dcs::{
     DcsError, Failover, Leader, Lsn, MemberName, Millis, Role, State, Stored, SystemId, Timeline,
     Version,
@@ -42,7 +42,7 @@ fn a_silent_server_keeps_its_lock() {
 #[test]
 fn a_silent_candidate_acquires_no_lock() {
     let asked = || {
-        let asked = |script: &mut crate::ha::tests::harness::TestWorld| {
+        let asked = |script: &mut crate::tests::harness::TestWorld| {
             script.view.failover = Some(asks(None, Some("a")));
         };
         paused(Scenario::leaderless()).set(asked)
@@ -115,7 +115,7 @@ fn postgres_is_left_alone_in_every_state_of_the_lock() {
 fn the_owner_of_the_lock_in_pause() {
     assert!(!paused(Scenario::leader()).cycle().did("release"));
     let demoted_by_hand = paused(Scenario::leader()).set(|script| {
-        script.pg.server = crate::ha::tests::harness::standby(1000);
+        script.pg.server = crate::tests::harness::standby(1000);
         script.pg.is_primary = false;
     });
     let mut demoted_by_hand = demoted_by_hand;
@@ -155,10 +155,10 @@ fn deleted_records_are_written_again() {
 /// Proves HA-131 (standby cluster).
 #[test]
 fn a_standby_leader_in_pause() {
-    let remote = |script: &mut crate::ha::tests::harness::TestWorld| {
+    let remote = |script: &mut crate::tests::harness::TestWorld| {
         script.settings.standby_cluster =
-            Some(crate::ha::model::settings::StandbyCluster { conn_url: None });
-        script.pg.server = crate::ha::tests::harness::standby(1000);
+            Some(hathi_model::settings::StandbyCluster { conn_url: None });
+        script.pg.server = crate::tests::harness::standby(1000);
         script.pg.is_primary = false;
         script.pg.role = Role::StandbyLeader;
     };
@@ -212,7 +212,7 @@ fn a_server_that_hangs_and_is_killed() {
 /// Proves HA-013, HA-037 and PG-114 in pause, HA-135.
 #[test]
 fn data_of_another_cluster() {
-    let empty = |script: &mut crate::ha::tests::harness::TestWorld| {
+    let empty = |script: &mut crate::tests::harness::TestWorld| {
         down(&mut script.pg);
         script.pg.data_dir = DataDirContent::Empty;
         script.pg.system_id = None;
@@ -220,7 +220,7 @@ fn data_of_another_cluster() {
     let came = paused(Scenario::replica()).set(empty).cycle();
     assert!(left_alone(&came), "no clone: {came:?}");
     assert!(paused(Scenario::leader()).set(empty).cycle().did("release"));
-    let foreign = |script: &mut crate::ha::tests::harness::TestWorld| {
+    let foreign = |script: &mut crate::tests::harness::TestWorld| {
         script.pg.system_id = SystemId::parse("1234567890123");
     };
     let came = paused(Scenario::leader()).set(foreign).cycle();
@@ -276,7 +276,7 @@ fn the_named_candidate_is_promoted_in_pause() {
 fn an_unfinished_promotion_goes_on_in_pause() {
     let scene = || {
         paused(Scenario::leader()).set(|script| {
-            script.pg.server = crate::ha::tests::harness::standby(1000);
+            script.pg.server = crate::tests::harness::standby(1000);
             script.pg.is_primary = false;
             script.pg.role = Role::Replica;
             script.view.failover = Some(asks(None, Some("a")));
@@ -316,9 +316,9 @@ fn slots_in_pause() {
             .set(|script| {
                 script.settings.pause = pause;
                 script.settings.use_slots = true;
-                script.pg.slots = vec![crate::ha::model::slots::Slot {
+                script.pg.slots = vec![hathi_model::slots::Slot {
                     name: "gone".into(),
-                    ..crate::ha::model::slots::Slot::default()
+                    ..hathi_model::slots::Slot::default()
                 }];
             })
             .remember(|loop_state| {

@@ -3,11 +3,11 @@
 //! The harness asserts that every cycle of every decision test replays. The tests here are about recordings
 //! that do not fit, and about how many recordings are kept.
 
-use crate::ha::model::decision::DecisionEntry;
-use crate::ha::model::status::Reason;
-use crate::ha::recording::decision_log::DecisionLog;
-use crate::ha::recording::{ReplayError, replay};
-use crate::ha::tests::harness::*;
+use hathi_model::decision::DecisionEntry;
+use hathi_model::status::Reason;
+use crate::recording::decision_log::DecisionLog;
+use crate::recording::{ReplayError, replay};
+use crate::tests::harness::*;
 use chrono::DateTime;
 use hathi_dcs::{DcsError, Role, State};
 

@@ -1,11 +1,11 @@
 //! Rules of the HA loop about the order of steps, about time, and about what is given up.
 
-use crate::ha::model::loop_state::{RewindState, RunningTask};
-use crate::ha::model::observation::{ControlState, DataDirContent, ServerStatus, StandbyStatus};
-use crate::ha::model::settings::SynchronousMode;
-use crate::ha::model::task::{Demotion, Task, TaskKind, TaskOutcome};
-use crate::ha::model::upstream::FollowChange;
-use crate::ha::tests::harness::{Scenario, control, down, member, standby, unreachable};
+use crate::loop_state::{RewindState, RunningTask};
+use hathi_model::observation::{ControlState, DataDirContent, ServerStatus, StandbyStatus};
+use hathi_model::settings::SynchronousMode;
+use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome};
+use hathi_model::upstream::FollowChange;
+use crate::tests::harness::{Scenario, control, down, member, standby, unreachable};
 use hathi_dcs::{DcsError, Expect, Failover, Lsn, Millis, Role, State, Stored, Timeline, Version};
 
 fn busy(scene: Scenario) -> Scenario {
@@ -197,7 +197,7 @@ fn the_race_can_be_configured_to_wait() {
     };
     let came = asked(value.clone()).cycle();
     assert!(came.did("acquire") && !came.fired("CFG-420"), "{came:?}");
-    let later = crate::ha::tests::harness::WALL + 60_000;
+    let later = crate::tests::harness::WALL + 60_000;
     value.scheduled_at = chrono::DateTime::from_timestamp_millis(later).map(|at| at.fixed_offset());
     assert!(asked(value).cycle().fired("CFG-420"), "the switchover is not due yet");
     let primary = patient(Scenario::leaderless()).set(|script| {
@@ -313,9 +313,9 @@ fn an_abandoned_initialize_is_taken_over() {
         assert_eq!(scene.loop_state.abandoned, None);
     }
     for forbid in [
-        |script: &mut crate::ha::tests::harness::TestWorld| script.settings.nofailover = true,
-        |script: &mut crate::ha::tests::harness::TestWorld| script.settings.may_bootstrap = false,
-        |script: &mut crate::ha::tests::harness::TestWorld| script.view.initialize_version = None,
+        |script: &mut crate::tests::harness::TestWorld| script.settings.nofailover = true,
+        |script: &mut crate::tests::harness::TestWorld| script.settings.may_bootstrap = false,
+        |script: &mut crate::tests::harness::TestWorld| script.view.initialize_version = None,
     ] {
         let mut scene = created("stopped").set(forbid);
         scene.cycle();
@@ -353,7 +353,7 @@ fn a_bootstrap_that_was_taken_over_ends() {
 /// Proves HA-324: a short ttl is in force while every member reports that it supports one.
 #[test]
 fn a_short_ttl_is_agreed_on() {
-    let short = |script: &mut crate::ha::tests::harness::TestWorld| {
+    let short = |script: &mut crate::tests::harness::TestWorld| {
         script.settings.short_ttl = true;
         for member in &mut script.view.members {
             member.data.short_ttl = true;
@@ -465,7 +465,7 @@ pub(super) fn at(lsn: u64) -> StandbyStatus {
 fn a_stream_of_another_history_ends() {
     let mut scene = Scenario::replica()
         .remember(|loop_state| {
-            loop_state.rewind = crate::ha::model::loop_state::RewindState::OtherHistory
+            loop_state.rewind = crate::loop_state::RewindState::OtherHistory
         })
         .set(|script| script.follow = FollowChange::Reload);
     let came = scene.cycle();
@@ -473,7 +473,7 @@ fn a_stream_of_another_history_ends() {
     assert!(came.line.contains("reinitialize me") && came.task.is_none(), "{came:?}");
     let mut scene = scene
         .remember(|loop_state| {
-            loop_state.rewind = crate::ha::model::loop_state::RewindState::OtherHistory
+            loop_state.rewind = crate::loop_state::RewindState::OtherHistory
         })
         .set(|script| script.follow = FollowChange::Nothing);
     assert!(!scene.cycle().did("follow nobody"), "it is left alone once it follows nobody");

@@ -1,10 +1,10 @@
 //! The replication slots that a server has. (PG-261 … PG-277, HA-016)
 
-use crate::ha::model::settings::{IgnoredSlot, PermanentSlot};
-use crate::ha::model::slots::{LogicalSlot, Slot};
-use crate::ha::model::task::Task;
-use crate::ha::rules::slots;
-use crate::ha::tests::harness::{CycleOutcome, Scenario, TestWorld, running, standby};
+use hathi_model::settings::{IgnoredSlot, PermanentSlot};
+use hathi_model::slots::{LogicalSlot, Slot};
+use hathi_model::task::Task;
+use crate::rules::slots;
+use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, running, standby};
 use hathi_dcs::{Lsn, Timeline};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -43,7 +43,7 @@ fn with_slots(scene: Scenario, entries: serde_json::Value) -> Scenario {
         script.settings.use_slots = true;
         script.settings.slots = declared(entries);
         script.pg.slots = vec![physical("b", 1000), physical("c", 1000)];
-        script.pg.details = Some(crate::ha::model::observation::ServerDetails {
+        script.pg.details = Some(hathi_model::observation::ServerDetails {
             postmaster_start_time: "today".into(),
             ..Default::default()
         });
@@ -155,7 +155,7 @@ fn a_replica_follows_and_copies() {
     }
     let (mut scene, task) = (known(with_slots(Scenario::replica(), both())), came_task());
     let (outcome, done) = scene.perform(task);
-    assert_eq!(outcome, crate::ha::model::task::TaskOutcome::Done);
+    assert_eq!(outcome, hathi_model::task::TaskOutcome::Done);
     assert_eq!(done, [r#"read ["cdc"] at b"#, r#"restart with ["cdc"]"#]);
 }
 
@@ -166,8 +166,8 @@ fn came_task() -> Task {
     turn(&mut scene).task.expect("to copy")
 }
 
-fn far() -> crate::ha::model::settings::StandbyCluster {
-    crate::ha::model::settings::StandbyCluster {
+fn far() -> hathi_model::settings::StandbyCluster {
+    hathi_model::settings::StandbyCluster {
         conn_url: Some("postgres://far:5432/postgres".into()),
     }
 }
@@ -280,7 +280,7 @@ fn slots_of_cascading_members_move_with_them() {
         (settings.use_slots, settings.me) = (true, me.into());
         let mut view = scene.view();
         view.members.retain(|one| one.name.as_str() != "c");
-        view.members.push(crate::ha::tests::harness::member("c", behind_b));
+        view.members.push(crate::tests::harness::member("c", behind_b));
         view.status.slots = leader_says.map(|lsn| ("c".to_owned(), Lsn(lsn))).into_iter().collect();
         let now = hathi_dcs::Millis(1_000_000);
         let plan = slots::plan(&settings, &view, &pg, &mut Default::default(), true, now);
@@ -401,10 +401,10 @@ fn useless_copies_become_rare() {
     let mut scene = scene.set(|script| {
         let why = "cdc is lost there".to_owned();
         script.slot_files =
-            Err(crate::ha::model::effects::PgError::Failed { what: "logical slots", why });
+            Err(hathi_model::effects::PgError::Failed { what: "logical slots", why });
     });
     let (outcome, done) = scene.perform(came_task());
-    assert!(matches!(outcome, crate::ha::model::task::TaskOutcome::Failed(_)), "{outcome:?}");
+    assert!(matches!(outcome, hathi_model::task::TaskOutcome::Failed(_)), "{outcome:?}");
     assert_eq!(done, [r#"read ["cdc"] at b"#], "neither a restart nor a word to the others");
 }
 
@@ -464,7 +464,7 @@ fn a_member_that_never_leads_keeps_only_its_readers() {
         script
             .view
             .members
-            .push(crate::ha::tests::harness::member("d", r#"{"tags":{"replicatefrom":"a"}}"#));
+            .push(crate::tests::harness::member("d", r#"{"tags":{"replicatefrom":"a"}}"#));
         script.pg.slots.clear();
     });
     assert!(scene.cycle().did(r#"slots ["d"]"#));
@@ -540,7 +540,7 @@ fn without_retention_a_member_whose_upstream_is_gone_has_a_slot() {
             script.settings.member_slots_ttl = 0;
             script.pg.slots.clear();
             let tags = format!(r#"{{"tags":{{"replicatefrom":"{upstream}"}}}}"#);
-            script.view.members[2] = crate::ha::tests::harness::member("c", &tags);
+            script.view.members[2] = crate::tests::harness::member("c", &tags);
         });
         let came = scene.cycle();
         assert!(came.did(expected), "{upstream}: {came:?}");

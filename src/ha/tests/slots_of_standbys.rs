@@ -1,10 +1,10 @@
 //! Dead rows that slots keep for standbys, and the turns of standbys that copy logical slots. (PG-265, PG-274,
 //! PG-457, PG-458)
 
-use crate::ha::model::settings::PermanentSlot;
-use crate::ha::model::slots::{LogicalSlot, Slot};
-use crate::ha::model::task::Task;
-use crate::ha::tests::harness::{CycleOutcome, Scenario, TestWorld};
+use hathi_model::settings::PermanentSlot;
+use hathi_model::slots::{LogicalSlot, Slot};
+use hathi_model::task::Task;
+use crate::tests::harness::{CycleOutcome, Scenario, TestWorld};
 use hathi_dcs::Lsn;
 use serde_json::json;
 
@@ -115,7 +115,7 @@ fn a_promotion_warns_of_a_slot_that_is_not_safe() {
 
     let promoted = |safe_with: Option<&str>| {
         let mut scene = with_consumer(Scenario::leader()).set(|script| {
-            script.pg.server = crate::ha::tests::harness::standby(1000);
+            script.pg.server = crate::tests::harness::standby(1000);
             script.pg.is_primary = false;
             script.pg.slots = vec![copied_from(safe_with)];
         });

@@ -1,18 +1,14 @@
 //! A cluster that follows another one. (section 15 of docs/spec/ha-loop.md)
 
-use crate::ha::model::effects::{PgError, StopProgress};
-use crate::ha::model::loop_state::RewindState;
-use crate::ha::model::observation::{
-    ControlState, DataDirContent, Observation, ServerStatus, StandbyStatus,
-};
-use crate::ha::model::peers::PeerStatus;
-use crate::ha::model::settings::{Settings, StandbyCluster};
-use crate::ha::model::task::{Demotion, Task, TaskKind};
-use crate::ha::model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
-use crate::ha::rules::slots;
-use crate::ha::tests::harness::{
-    Scenario, control, down, replica_at, running, standby, unreachable,
-};
+use hathi_model::effects::{PgError, StopProgress};
+use crate::loop_state::RewindState;
+use hathi_model::observation::{ControlState, DataDirContent, Observation, ServerStatus, StandbyStatus};
+use hathi_model::peers::PeerStatus;
+use hathi_model::settings::{Settings, StandbyCluster};
+use hathi_model::task::{Demotion, Task, TaskKind};
+use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
+use crate::rules::slots;
+use crate::tests::harness::{Scenario, control, down, replica_at, running, standby, unreachable};
 use hathi_dcs::{
     DcsError, History, Leader, Lsn, MemberName, Role, State, Stored, SyncState, Timeline, Version,
 };
@@ -132,7 +128,7 @@ fn the_others_cascade() {
     assert!(!came.did("follow") && came.fired("HA-111"), "{came:?}");
 
     let nofailover =
-        |script: &mut crate::ha::tests::harness::TestWorld| script.settings.nofailover = true;
+        |script: &mut crate::tests::harness::TestWorld| script.settings.nofailover = true;
     let came = leaderless().set(nofailover).set(|s| s.follow = FollowChange::Reload).cycle();
     assert!(came.did("follow remote_member") && !came.did("acquire"), "{came:?}");
     let came = leaderless().set(nofailover).set(|s| s.settings.pause = true).cycle();
@@ -192,7 +188,7 @@ fn without_the_section_it_is_promoted() {
     scene.cycle();
     let mut scene = scene.set(|script| {
         script.settings.standby_cluster = None;
-        script.settings.synchronous.mode = crate::ha::model::settings::SynchronousMode::Priority;
+        script.settings.synchronous.mode = hathi_model::settings::SynchronousMode::Priority;
         let value = SyncState::parse(r#"{"leader":"b","sync_standby":"c"}"#);
         script.view.sync = Some(Stored { value, version: Version(7) });
     });
@@ -334,11 +330,11 @@ fn the_section_appears_under_a_primary() {
 /// at all with an archive. The segment with that checkpoint is archived.
 #[test]
 fn demoting_a_cluster() {
-    let tells = |script: &mut crate::ha::tests::harness::TestWorld| {
+    let tells = |script: &mut crate::tests::harness::TestWorld| {
         let written = StopProgress::ShutDown { checkpoint: Lsn(5_000), previous: Lsn(4_900) };
         script.stop = vec![written, StopProgress::Stopped];
     };
-    let has_it = |script: &mut crate::ha::tests::harness::TestWorld| {
+    let has_it = |script: &mut crate::tests::harness::TestWorld| {
         tells(script);
         script.probes.extend([("b", replica_at(5_000))]);
     };
@@ -399,7 +395,7 @@ fn a_stopped_server_is_started() {
 /// whatever the request still contains. (the simulator, seeds 637, 1051, 4277)
 #[test]
 fn a_named_standby_leader_in_pause() {
-    let asked = |script: &mut crate::ha::tests::harness::TestWorld| {
+    let asked = |script: &mut crate::tests::harness::TestWorld| {
         script.settings.pause = true;
         let value =
             hathi_dcs::Failover { candidate: Some("a".into()), ..hathi_dcs::Failover::default() };
@@ -528,7 +524,7 @@ fn fed_by_an_archive() {
 /// streams an older timeline, and not before. A cluster that never was a primary cluster writes none.
 #[test]
 fn the_history_of_the_primary_cluster_is_removed() {
-    let former = |script: &mut crate::ha::tests::harness::TestWorld| {
+    let former = |script: &mut crate::tests::harness::TestWorld| {
         script.view.history = History::parse(r#"[[1,100,"r","t","a"],[2,200,"r","t","a"]]"#);
     };
     let came = leader().set(former).cycle();
@@ -546,7 +542,7 @@ fn the_history_of_the_primary_cluster_is_removed() {
     assert!(!replica().set(former).cycle().did("history"), "only the leader");
     // The commits that were confirmed under /sync have been handed over. The record would restrict the next
     // promotion.
-    let confirmed = |script: &mut crate::ha::tests::harness::TestWorld| {
+    let confirmed = |script: &mut crate::tests::harness::TestWorld| {
         let value = hathi_dcs::SyncState::parse(r#"{"leader":"b","sync_standby":"c"}"#);
         script.view.sync = Some(hathi_dcs::Stored { value, version: Version(7) });
     };

@@ -3,11 +3,11 @@
 //! `sync/exhaustive.rs` tests which change comes next. The tests here are about when a cycle makes it, when
 //! it stops, and what a refused write means.
 
-use crate::ha::model::observation::WalSender;
-use crate::ha::model::settings::SynchronousMode;
-use crate::ha::model::settings::SynchronousMode::{Priority, Quorum};
-use crate::ha::sync::standby_names::PLACEHOLDER;
-use crate::ha::tests::harness::{CycleOutcome, Scenario, replica_at};
+use hathi_model::observation::WalSender;
+use hathi_model::settings::SynchronousMode;
+use hathi_model::settings::SynchronousMode::{Priority, Quorum};
+use crate::sync::standby_names::PLACEHOLDER;
+use crate::tests::harness::{CycleOutcome, Scenario, replica_at};
 use hathi_dcs::{Failover, Leader, Lsn, Stored, SyncState, Version};
 
 /// A leader in this mode, with these standbys streaming at these positions. Its own WAL ends at 1000.
@@ -170,7 +170,7 @@ fn a_pass_ends_in_time_and_is_found_again() {
     let mut scene = leader(Priority, &[]).set(|script| {
         script.view.sync = Some(recorded("a", &["b"], 0, 7));
         script.pg.replication.names = "b".into();
-        script.sync = Err(crate::ha::tests::harness::unreachable());
+        script.sync = Err(crate::tests::harness::unreachable());
     });
     let came = scene.cycle();
     assert!(written(&came).len() == 1 && came.fired("HA-213"), "no names after it: {came:?}");

@@ -1,11 +1,11 @@
 //! Cycles while a task runs, and the steps of each task. (sections 9, 10 and 16 of docs/spec/ha-loop.md)
 
-use crate::ha::model::effects::{PgError, StartMode, StartOutcome, StopProgress};
-use crate::ha::model::loop_state::RunningTask;
-use crate::ha::model::observation::ControlState;
-use crate::ha::model::task::{Demotion, ReinitReason, Task, TaskKind, TaskOutcome};
-use crate::ha::model::upstream::Upstream;
-use crate::ha::tests::harness::{Scenario, control, down, replica_at};
+use hathi_model::effects::{PgError, StartMode, StartOutcome, StopProgress};
+use crate::loop_state::RunningTask;
+use hathi_model::observation::ControlState;
+use hathi_model::task::{Demotion, ReinitReason, Task, TaskKind, TaskOutcome};
+use hathi_model::upstream::Upstream;
+use crate::tests::harness::{Scenario, control, down, replica_at};
 use hathi_dcs::{DcsError, Leader, Lsn, Millis, Version};
 
 fn during(scene: Scenario, kind: TaskKind, name: &'static str) -> Scenario {

@@ -1,11 +1,11 @@
 //! The origin of a server's timeline, if two members began timelines of the same number. (PG-147)
 
-use crate::ha::model::loop_state::{LoopState, RewindState};
-use crate::ha::model::observation::{ControlState, Observation, ServerStatus, StandbyStatus};
-use crate::ha::model::task::Task;
-use crate::ha::model::upstream::{LocalEnd, SourceHistory, TimelineEnd};
-use crate::ha::rules::timeline_origin;
-use crate::ha::tests::harness::{CycleOutcome, Scenario, control, down, standby};
+use crate::loop_state::{LoopState, RewindState};
+use hathi_model::observation::{ControlState, Observation, ServerStatus, StandbyStatus};
+use hathi_model::task::Task;
+use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd};
+use crate::rules::timeline_origin;
+use crate::tests::harness::{CycleOutcome, Scenario, control, down, standby};
 use hathi_dcs::{ClusterView, History, Lsn, MemberName, Role, Timeline};
 
 const ROW_2: &str = r#"[1,100,"no recovery target specified","t","WHO"]"#;
@@ -143,7 +143,7 @@ fn whose_timeline_a_standby_streams() {
     // The same during a DCS outage: the leader's row may never arrive in `/history`.
     let silent = Scenario::leader().set(|script| {
         script.pg.server = ServerStatus::Primary { timeline: Timeline(2), lsn: Lsn(1000) };
-        script.load = Err(crate::ha::tests::harness::unreachable());
+        script.load = Err(crate::tests::harness::unreachable());
     });
     assert_eq!(noted(silent).timeline_origin, of(2, "a"));
 }
@@ -184,7 +184,7 @@ fn whose_timeline_an_agent_finds() {
             down(&mut script.pg);
             script.settings.nofailover = true;
             let control = control(state);
-            script.control = Some(crate::ha::model::observation::ControlData {
+            script.control = Some(hathi_model::observation::ControlData {
                 checkpoint_timeline: Timeline(2),
                 ..control
             });

@@ -1,12 +1,12 @@
 //! A data directory that pg_rewind left half written, and a start that makes no progress.
 
-use crate::ha::model::effects::PgError;
-use crate::ha::model::loop_state::RewindState;
-use crate::ha::model::observation::{ControlState, ServerStatus, UnfinishedRewind};
-use crate::ha::model::settings::StandbyCluster;
-use crate::ha::model::task::{ReinitReason, Task};
-use crate::ha::model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
-use crate::ha::tests::harness::{CycleOutcome, Scenario, control, down, unreachable};
+use hathi_model::effects::PgError;
+use crate::loop_state::RewindState;
+use hathi_model::observation::{ControlState, ServerStatus, UnfinishedRewind};
+use hathi_model::settings::StandbyCluster;
+use hathi_model::task::{ReinitReason, Task};
+use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
+use crate::tests::harness::{CycleOutcome, Scenario, control, down, unreachable};
 use hathi_dcs::{Leader, Lsn, Millis, State, Timeline, Version};
 
 /// The member was down and being rewound to b, on timeline 2, when that failed.
@@ -63,7 +63,7 @@ fn a_half_written_directory_is_rewound_again_or_copied() {
     let next_leader = half_written(Scenario::replica())
         .set(|script| {
             script.view.leader = Some(Leader { name: "c".into(), version: Version(2) });
-            script.view.members = vec![crate::ha::tests::harness::running("c", "primary")];
+            script.view.members = vec![crate::tests::harness::running("c", "primary")];
         })
         .cycle();
     assert!(is_copied(&next_leader), "files of b may be wrong here: {next_leader:?}");

@@ -1,8 +1,8 @@
 //! Tests of the watchdog: when it is armed, kept alive and disabled. (section 17 of docs/spec/ha-loop.md)
 
-use crate::ha::model::observation::{ControlState, DataDirContent};
-use crate::ha::model::task::{Demotion, Task};
-use crate::ha::tests::harness::*;
+use hathi_model::observation::{ControlState, DataDirContent};
+use hathi_model::task::{Demotion, Task};
+use crate::tests::harness::*;
 
 fn bad() -> Option<String> {
     Some("/dev/watchdog: no such file".into())
@@ -101,7 +101,7 @@ fn a_primary_that_starts_in_place_stays_watched() {
 #[test]
 fn a_watchdog_left_armed_does_not_wait_for_the_dcs() {
     let silent = |script: &mut TestWorld| script.load = Err(unreachable());
-    let first = |loop_state: &mut crate::ha::model::loop_state::LoopState| loop_state.view = None;
+    let first = |loop_state: &mut crate::loop_state::LoopState| loop_state.view = None;
     assert!(Scenario::replica().remember(first).set(silent).cycle().did("watchdog off"));
     assert!(
         !Scenario::leader().remember(first).set(silent).cycle().did("watchdog off"),

@@ -1,14 +1,14 @@
 //! Adapts the settings to this PostgreSQL: leaves out what it refuses, with a warning. (PG-192)
 
-use crate::postgres::config::Settings;
-use crate::postgres::config::auto_conf;
-use crate::postgres::config::config_files::ensure_base;
-use crate::postgres::config::parameter_check::{AcceptedParameters, TrialKey};
-use crate::postgres::config::postgresql_conf::HEADER;
-use crate::postgres::data_dir::atomic_files::{mode_for, replace_if_changed};
-use crate::postgres::process::ProcessId;
-use crate::postgres::replication::delta;
-use crate::postgres::server::{LocalPostgres, lock, on_disk};
+use crate::config::Settings;
+use crate::config::auto_conf;
+use crate::config::config_files::ensure_base;
+use crate::config::parameter_check::{AcceptedParameters, TrialKey};
+use crate::config::postgresql_conf::HEADER;
+use crate::data_dir::atomic_files::{mode_for, replace_if_changed};
+use hathi_process::ProcessId;
+use crate::replication::delta;
+use crate::server::{LocalPostgres, lock, on_disk};
 use hathi_dcs::Deadline;
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ impl LocalPostgres {
     /// Returns the settings for the files that are written now, and writes the user's own files without the
     /// lines that PostgreSQL refuses. Never an error: if the check fails, the settings are used as they
     /// are.
-    pub(in crate::postgres) async fn fitted(&self, settings: Arc<Settings>) -> Arc<Settings> {
+    pub(crate) async fn fitted(&self, settings: Arc<Settings>) -> Arc<Settings> {
         let (prepare, running) = (settings.clone(), self.running());
         let question = on_disk(move || {
             // The write that follows reports the same errors.

@@ -5,12 +5,12 @@
 //! own log; the next start fails. So the server is asked, and the last accepted file is restored as a whole:
 //! without one of its lines, a user might be locked out.
 
-use crate::postgres::config::Settings;
-use crate::postgres::config::last_start::AccessFile;
-use crate::postgres::config::postgresql_conf::access_file;
-use crate::postgres::data_dir::major_version;
-use crate::postgres::server::{LocalPostgres, lock, on_disk};
-use crate::postgres::sql::session::{ConnectTarget, Session};
+use crate::config::Settings;
+use crate::config::last_start::AccessFile;
+use crate::config::postgresql_conf::access_file;
+use crate::data_dir::major_version;
+use crate::server::{LocalPostgres, lock, on_disk};
+use hathi_pgclient::session::Session;
 use hathi_dcs::Deadline;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,7 +21,7 @@ const FIRST_MAJOR_WITH_IDENT_VIEW: u32 = 15;
 
 /// The server's verdict on the files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::postgres) enum AccessVerdict {
+pub(crate) enum AccessVerdict {
     Accepted,
     /// The server refused a file. The settings now contain other lines, and the files have to be written
     /// again.
@@ -31,9 +31,9 @@ pub(in crate::postgres) enum AccessVerdict {
 }
 
 /// The lines of both files.
-pub(in crate::postgres) type AccessLines = BTreeMap<AccessFile, Vec<String>>;
+pub(crate) type AccessLines = BTreeMap<AccessFile, Vec<String>>;
 
-pub(in crate::postgres) async fn lines_on_disk(settings: Arc<Settings>) -> AccessLines {
+pub(crate) async fn lines_on_disk(settings: Arc<Settings>) -> AccessLines {
     let read = move || AccessFile::ALL.map(|file| (file, file.on_disk(&settings)));
     on_disk(read).await.map(AccessLines::from).unwrap_or_default()
 }
@@ -41,7 +41,7 @@ pub(in crate::postgres) async fn lines_on_disk(settings: Arc<Settings>) -> Acces
 impl LocalPostgres {
     /// Asks the server about the files that were written. If it refuses one, the settings get the lines of
     /// `before` instead, or those that the server accepted last.
-    pub(in crate::postgres) async fn hold_refused_lines(
+    pub(crate) async fn hold_refused_lines(
         &self,
         before: &AccessLines,
         by: Deadline,
@@ -55,7 +55,7 @@ impl LocalPostgres {
             return AccessVerdict::Accepted;
         }
         // A server that does not answer yet is asked after the next change.
-        let target = ConnectTarget::local(&self.reachable_settings(), 2_000);
+        let target = self.reachable_settings().local_target(2_000);
         let Ok(session) = Session::open(&target, by).await else {
             return AccessVerdict::Unknown;
         };

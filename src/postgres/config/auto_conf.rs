@@ -4,10 +4,10 @@
 //! The file overrides everything that the agent writes, so no other configuration of the agent helps against
 //! it.
 
-use crate::postgres::config::included_files::{REFUSED_LINE_PREFIX, name};
-use crate::postgres::config::last_start::is_proved_by_reload;
-use crate::postgres::config::{FORCED_PARAMETERS, Settings};
-use crate::postgres::data_dir::atomic_files::{mode_for, replace, replace_if_changed};
+use crate::config::included_files::{REFUSED_LINE_PREFIX, name};
+use crate::config::last_start::is_proved_by_reload;
+use crate::config::{FORCED_PARAMETERS, Settings};
+use crate::data_dir::atomic_files::{mode_for, replace, replace_if_changed};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,17 +1,14 @@
 //! Writes the configuration files, and puts changed settings in force. (PG-170 … PG-177, PG-240 …)
 
-use crate::ha::model::effects::PgError;
-use crate::ha::model::problem::ProblemKind;
-use crate::postgres::config::Settings;
-use crate::postgres::config::access_check::{AccessVerdict, lines_on_disk};
-use crate::postgres::config::postgresql_conf::{
-    HEADER, RecoverySettings, access_file, cleaned_auto_conf, is_generated, postgresql_conf,
-    recovery_parameters, written_recovery,
-};
-use crate::postgres::data_dir::atomic_files::{mode_for, remove, replace, replace_if_changed};
-use crate::postgres::data_dir::major_version;
-use crate::postgres::server::{LocalPostgres, lock, on_disk};
-use crate::postgres::sql::conninfo::{ServerAddress, passfile};
+use hathi_model::effects::PgError;
+use hathi_model::problem::ProblemKind;
+use crate::config::Settings;
+use crate::config::access_check::{AccessVerdict, lines_on_disk};
+use crate::config::postgresql_conf::{HEADER, RecoverySettings, access_file, cleaned_auto_conf, is_generated, postgresql_conf, recovery_parameters, written_recovery};
+use crate::data_dir::atomic_files::{mode_for, remove, replace, replace_if_changed};
+use crate::data_dir::major_version;
+use crate::server::{LocalPostgres, lock, on_disk};
+use hathi_pgclient::conninfo::{ServerAddress, passfile};
 use hathi_dcs::{Deadline, State};
 use rustix::process::Signal;
 use std::collections::BTreeMap;
@@ -46,7 +43,7 @@ impl LocalPostgres {
     }
 
     /// Writes the files, asks the running server about those that control logins, and reloads. (PG-545)
-    pub(in crate::postgres) async fn put_in_force(&self) -> Result<(), PgError> {
+    pub(crate) async fn put_in_force(&self) -> Result<(), PgError> {
         let settings = self.settings();
         // A library that was installed since needs no restart.
         lock(&self.dry_runs).forget_missing();
@@ -70,7 +67,7 @@ impl LocalPostgres {
     /// Puts settings that are due in force, as far as a reload can, if the server runs; otherwise its start
     /// does. Works beside the caller, because the check of the settings must delay neither a cycle nor a promotion.
     /// (PG-392)
-    pub(in crate::postgres) fn apply_due_settings(&self) {
+    pub(crate) fn apply_due_settings(&self) {
         let may = self.state() == State::Running && !self.is_busy();
         if !may || !self.settings_due.swap(false, Ordering::AcqRel) {
             return;
@@ -86,7 +83,7 @@ impl LocalPostgres {
     }
 
     /// Returns the recovery settings of a server that ran before this agent started; they stay as they are.
-    pub(in crate::postgres) fn recovery_on_disk(&self, settings: &Settings) -> RecoverySettings {
+    pub(crate) fn recovery_on_disk(&self, settings: &Settings) -> RecoverySettings {
         if self.facts().is_primary != Some(false) {
             return RecoverySettings::Primary;
         }
@@ -96,13 +93,13 @@ impl LocalPostgres {
     }
 
     /// Sends SIGHUP and runs the callback. (PG-062)
-    pub(in crate::postgres) async fn reload(&self) -> Result<(), PgError> {
+    pub(crate) async fn reload(&self) -> Result<(), PgError> {
         self.signal_reload().await?;
         self.fire_reload();
         Ok(())
     }
 
-    pub(in crate::postgres) async fn signal_reload(&self) -> Result<(), PgError> {
+    pub(crate) async fn signal_reload(&self) -> Result<(), PgError> {
         let failed = |why: String| Self::failed("reload", why);
         let Some(postmaster) = self.find_postmaster().await else {
             return Err(failed("PostgreSQL does not run".into()));
@@ -115,7 +112,7 @@ impl LocalPostgres {
 
     /// Writes all files. Returns whether a file that a reload reads has changed. `parameters` are those of
     /// this start if they differ from the configured ones. (PG-190)
-    pub(in crate::postgres) async fn write_configuration(
+    pub(crate) async fn write_configuration(
         &self,
         recovery: &RecoverySettings,
         parameters: Option<BTreeMap<String, String>>,
@@ -126,7 +123,7 @@ impl LocalPostgres {
 
     /// Writes all files with the recovery settings that the server has. They are read under the lock, because the
     /// writer before may have changed the upstream.
-    pub(in crate::postgres) async fn rewrite_configuration(&self) -> Result<bool, PgError> {
+    pub(crate) async fn rewrite_configuration(&self) -> Result<bool, PgError> {
         let _writing = self.files.lock().await;
         let recovery = self.recovery().unwrap_or_else(|| self.recovery_on_disk(&self.settings()));
         self.write_locked(&recovery, None).await
@@ -166,11 +163,11 @@ impl LocalPostgres {
 
     /// Writes the passfile of this login at this address, with the password that the server there accepts. Does not
     /// touch the file if there is no password. (PG-331, PG-332, PG-592)
-    pub(in crate::postgres) async fn write_passfile(
+    pub(crate) async fn write_passfile(
         &self,
         path: &Path,
         address: &ServerAddress,
-        login: &crate::postgres::config::Login,
+        login: &hathi_pgclient::Login,
     ) -> Result<(), PgError> {
         let login = self.accepted_login(address, login, Deadline::in_ms(LOGIN_LIMIT_MS)).await;
         let Some(text) = passfile(address, &login) else { return Ok(()) };
@@ -191,7 +188,7 @@ impl LocalPostgres {
     }
 
     /// Saves copies of the configuration files, in case an original is missing after a clone. (PG-176)
-    pub(in crate::postgres) async fn save_copies(&self, settings: Arc<Settings>) {
+    pub(crate) async fn save_copies(&self, settings: Arc<Settings>) {
         let saved = on_disk(move || copy_files(&settings)).await;
         if let Some(Err(why)) = saved {
             tracing::warn!(target: "hathi::postgres", "copies of the configuration files: {why}");
@@ -278,7 +275,7 @@ fn rewrite(settings: &Settings, path: &Path, text: &str) -> io::Result<bool> {
 
 /// Writes pg_hba.conf and pg_ident.conf if they are configured; returns whether one has changed. `keep`:
 /// files that the agent has not written stay under another name. (PG-174)
-pub(in crate::postgres) fn write_access_files(settings: &Settings, keep: bool) -> io::Result<bool> {
+pub(crate) fn write_access_files(settings: &Settings, keep: bool) -> io::Result<bool> {
     let mut changed = false;
     for (parameter, file, lines) in [
         ("hba_file", "pg_hba.conf", &settings.pg_hba),
@@ -298,7 +295,7 @@ pub(in crate::postgres) fn write_access_files(settings: &Settings, keep: bool) -
 /// is the case if the configuration of the old server was elsewhere, as on Debian. Unless
 /// `bootstrap.pg_hba` is set, the new file admits only this machine, and no connection without
 /// authentication.
-pub(in crate::postgres) fn ensure_access_file(settings: &Settings) -> io::Result<()> {
+pub(crate) fn ensure_access_file(settings: &Settings) -> io::Result<()> {
     let path = settings.config_dir.join("pg_hba.conf");
     let elsewhere = access_file(settings, "hba_file", &["".into()]).is_none();
     if path.exists() || elsewhere || !settings.pg_hba.is_empty() {
@@ -322,7 +319,7 @@ pub(in crate::postgres) fn ensure_access_file(settings: &Settings) -> io::Result
 
 /// Removes a generated postgresql.conf that came with a backup, because it names the synchronous standbys
 /// of the old cluster. (PG-288)
-pub(in crate::postgres) fn remove_generated(settings: &Settings) -> io::Result<()> {
+pub(crate) fn remove_generated(settings: &Settings) -> io::Result<()> {
     let path = settings.config_file();
     let text = std::fs::read_to_string(&path).unwrap_or_default();
     if is_generated(&text) { remove(&path) } else { Ok(()) }
@@ -330,7 +327,7 @@ pub(in crate::postgres) fn remove_generated(settings: &Settings) -> io::Result<(
 
 /// Ensures that the included file exists: the original one under a new name, never a generated one.
 /// (PG-171, PG-452) With a `config_dir` elsewhere the missing files are copied from those of initdb.
-pub(in crate::postgres) fn ensure_base(settings: &Settings) -> io::Result<()> {
+pub(crate) fn ensure_base(settings: &Settings) -> io::Result<()> {
     let in_data_dir = |name: &str| std::fs::read(settings.data_dir.join(name));
     for name in ["pg_hba.conf", "pg_ident.conf"] {
         let path = settings.config_dir.join(name);
@@ -384,7 +381,7 @@ fn copy_of(settings: &Settings, file: &Path) -> std::path::PathBuf {
 
 fn copy_files(settings: &Settings) -> io::Result<()> {
     // An agent that died at the very end of a bootstrap may have left this record. (PG-541)
-    crate::postgres::replication::restore::forget(&settings.data_dir)?;
+    crate::replication::restore::forget(&settings.data_dir)?;
     for file in copied_files(settings) {
         let Ok(content) = std::fs::read(&file) else { continue };
         let copy = copy_of(settings, &file);
@@ -395,7 +392,7 @@ fn copy_files(settings: &Settings) -> io::Result<()> {
 
 /// Restores missing originals from their copies after a clone or a custom bootstrap, and creates an empty
 /// pg_ident.conf if there is none. (PG-104, PG-128)
-pub(in crate::postgres) fn restore_copies(settings: &Settings) -> io::Result<()> {
+pub(crate) fn restore_copies(settings: &Settings) -> io::Result<()> {
     for file in copied_files(settings) {
         if file.exists() {
             continue;
@@ -411,7 +408,7 @@ pub(in crate::postgres) fn restore_copies(settings: &Settings) -> io::Result<()>
 }
 
 /// Creates or removes the signal files according to `recovery`. (PG-003, PG-210, INV-19)
-pub(in crate::postgres) fn write_signal_files(
+pub(crate) fn write_signal_files(
     settings: &Settings,
     recovery: &RecoverySettings,
 ) -> io::Result<()> {
@@ -445,7 +442,7 @@ pub(in crate::postgres) fn write_signal_files(
 }
 
 /// Removes a promote request that came with a copy. (PG-104, PG-128)
-pub(in crate::postgres) fn remove_triggers(settings: &Settings) -> io::Result<()> {
+pub(crate) fn remove_triggers(settings: &Settings) -> io::Result<()> {
     remove(&settings.data_dir.join("promote"))?;
     match settings.recovery_conf.get("promote_trigger_file") {
         Some(file) => remove(&settings.data_dir.join(file)),

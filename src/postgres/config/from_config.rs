@@ -1,11 +1,9 @@
 //! Maps the typed configuration to [`Settings`]: names change, nothing is decided.
 
-use crate::config;
-use crate::ha::model::settings::{PermanentSlot, PermanentSlotKind};
-use crate::postgres::config::{
-    Bootstrap, CustomBootstrap, Login, RemoteRecovery, ReplicaMethod, Settings, ToolOption,
-    synchronized_standby_slots,
-};
+use hathi_config as config;
+use hathi_model::settings::{PermanentSlot, PermanentSlotKind};
+use crate::config::{Bootstrap, CustomBootstrap, RemoteRecovery, ReplicaMethod, Settings, ToolOption, synchronized_standby_slots};
+use hathi_pgclient::Login;
 use std::collections::BTreeMap;
 
 /// The default of this parameter depends on the major version. (PG-189)

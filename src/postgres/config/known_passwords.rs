@@ -8,9 +8,10 @@
 //! ```
 //! Pure, except for the file from which the next agent learns the old passwords. (PG-593)
 
-use crate::postgres::config::{Login, Settings};
-use crate::postgres::data_dir::start_requirements::may_write;
-use crate::postgres::sql::session::operating_system_user;
+use hathi_pgclient::Login;
+use crate::config::Settings;
+use crate::data_dir::start_requirements::may_write;
+use hathi_pgclient::session::operating_system_user;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -4,16 +4,16 @@
 //! `postgres -C` reads a configuration, but applies none of it: only a real start checks certificates,
 //! memory, directories and access files. By then the old server has been stopped, on every member.
 
-use crate::config::ServerRole;
-use crate::ha::model::effects::StartOutcome;
-use crate::postgres::config::Settings;
-use crate::postgres::config::auto_conf;
-use crate::postgres::config::auto_conf::AutoConfEntries;
-use crate::postgres::config::missing_resources;
-use crate::postgres::config::postgresql_conf::{HEADER, is_generated, is_recovery, written_line};
-use crate::postgres::data_dir::atomic_files::replace_if_changed;
-use crate::postgres::server::{LocalPostgres, lock, on_disk};
-use crate::postgres::sql::session::{ConnectTarget, Session, literal};
+use hathi_config::ServerRole;
+use hathi_model::effects::StartOutcome;
+use crate::config::Settings;
+use crate::config::auto_conf;
+use crate::config::auto_conf::AutoConfEntries;
+use crate::config::missing_resources;
+use crate::config::postgresql_conf::{HEADER, is_generated, is_recovery, written_line};
+use crate::data_dir::atomic_files::replace_if_changed;
+use crate::server::{LocalPostgres, lock, on_disk};
+use hathi_pgclient::session::{Session, literal};
 use hathi_dcs::Deadline;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ use std::sync::Arc;
 /// names that begin like this, so no other member gets it.
 const RECORD_FILE: &str = "pgsql_tmp.hathi.last_start";
 
-pub(in crate::postgres) const RESTORE_COMMAND: &str = "restore_command";
+pub(crate) const RESTORE_COMMAND: &str = "restore_command";
 
 /// Parameters that always have the configured value: the agent manages them, or needs them to find the
 /// server.
@@ -32,7 +32,7 @@ const NEVER_HELD_BACK: [&str; 4] =
     ["synchronous_standby_names", "listen_addresses", "port", "cluster_name"];
 
 /// Returns the path of this member's record.
-pub(in crate::postgres) fn record_file(settings: &Settings) -> PathBuf {
+pub(crate) fn record_file(settings: &Settings) -> PathBuf {
     settings.data_dir.join(RECORD_FILE)
 }
 
@@ -417,13 +417,13 @@ pub(super) fn is_proved_by_reload(name: &str, context: Option<&str>) -> bool {
 
 impl LocalPostgres {
     /// Records the configuration of this attempt. [`LocalPostgres::note_start`] confirms it.
-    pub(in crate::postgres) async fn note_attempt(&self, settings: Arc<Settings>) {
+    pub(crate) async fn note_attempt(&self, settings: Arc<Settings>) {
         let tried = on_disk(move || StartedConfiguration::of(&settings)).await;
         lock(&self.last_start).tried = tried;
     }
 
     /// Records that PostgreSQL started with this configuration.
-    pub(in crate::postgres) fn note_start(&self) {
+    pub(crate) fn note_start(&self) {
         let mut memory = lock(&self.last_start);
         let Some(tried) = memory.tried.take() else { return };
         memory.started = Some(tried);
@@ -434,7 +434,7 @@ impl LocalPostgres {
 
     /// Reads the configuration from the existing files, if there is no record. They are about to be
     /// overwritten.
-    pub(in crate::postgres) async fn know_last_start(&self, settings: Arc<Settings>) {
+    pub(crate) async fn know_last_start(&self, settings: Arc<Settings>) {
         if lock(&self.last_start).started.is_some() {
             return;
         }
@@ -442,7 +442,7 @@ impl LocalPostgres {
         lock(&self.last_start).started = found.flatten();
     }
 
-    pub(in crate::postgres) async fn save_last_start(&self) {
+    pub(crate) async fn save_last_start(&self) {
         // Otherwise an older record could overwrite a newer one, and hold back values that were released.
         let _writing = self.files.lock().await;
         let record = lock(&self.last_start).record();
@@ -458,7 +458,7 @@ impl LocalPostgres {
 
     /// Logs the values that are not in force, and why, after the server has started with those of its last
     /// start. Asks the server about the access files, which may not have been the cause.
-    pub(in crate::postgres) async fn tell_held(&self, why: &str, outcome: StartOutcome) {
+    pub(crate) async fn tell_held(&self, why: &str, outcome: StartOutcome) {
         let text = {
             let memory = lock(&self.last_start);
             memory.held.text(&memory.configured)
@@ -484,7 +484,7 @@ impl LocalPostgres {
     /// Adds the values that a reload put in force to the configuration of the last start, unless they can
     /// prevent a start. Otherwise a failed start would undo all changes since the last one. `access`: the
     /// server was asked about the access files, too.
-    pub(in crate::postgres) async fn note_reload(
+    pub(crate) async fn note_reload(
         &self,
         settings: &Settings,
         access: bool,
@@ -498,7 +498,7 @@ impl LocalPostgres {
         let names: Vec<String> = held.parameters.keys().map(|name| literal(name)).collect();
         let mut contexts = BTreeMap::new();
         if !names.is_empty() {
-            let target = ConnectTarget::local(&self.reachable_settings(), 2_000);
+            let target = self.reachable_settings().local_target(2_000);
             let Ok(session) = Session::open(&target, by).await else { return };
             let sql = format!(
                 "SELECT lower(name), context FROM pg_settings WHERE lower(name) IN ({})",

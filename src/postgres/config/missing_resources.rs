@@ -2,7 +2,7 @@
 //!
 //! Only certain causes count. A trial start cannot tell more: it would compete with the running server for memory.
 
-use crate::config::{BaseUnit, integer};
+use hathi_config::{BaseUnit, integer};
 use hathi_dcs::is_on;
 use serde_json::Value;
 use std::path::Path;

@@ -19,40 +19,12 @@ mod summarize_wal;
 pub mod synchronized_standby_slots;
 pub mod synchronous_standby_names;
 
-use crate::config::{DeltaCopyMode, RoleSettings, ServerRole};
+use hathi_config::{DeltaCopyMode, RoleSettings, ServerRole};
 use hathi_dcs::{MemberName, Role};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use hathi_pgclient::Login;
 use std::sync::Arc;
-
-/// One database user of the agent. Its `Debug` shows no secrets. (PG-320)
-#[derive(Clone, Default, PartialEq, Eq)]
-pub struct Login {
-    /// `None`: the name of the operating system user, as in libpq. (PG-324)
-    pub username: Option<String>,
-    pub password: Option<String>,
-    /// The passwords that a server may demand instead, while a new one is not in force on all servers; in the
-    /// order in which they are tried. (PG-591)
-    pub other_passwords: Vec<String>,
-    /// `sslmode`, `sslcert` and similar options, by libpq's names. (PG-320)
-    pub options: BTreeMap<String, String>,
-}
-
-impl std::fmt::Debug for Login {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut shown = f.debug_struct("Login");
-        shown.field("username", &self.username).field("has_password", &self.password.is_some());
-        shown.field("options", &self.options.keys()).finish()
-    }
-}
-
-impl Login {
-    /// Returns this login with this password alone.
-    pub fn with_password(&self, password: &str) -> Self {
-        let password = Some(password.to_owned());
-        Self { password, other_passwords: Vec::new(), ..self.clone() }
-    }
-}
 
 /// An option on the command line of initdb or pg_basebackup: `--name` or `--name=value`. (PG-102)
 pub type ToolOption = (String, Option<String>);
@@ -315,7 +287,7 @@ impl Settings {
     }
 
     /// Returns one sentence for each entry of `bin_name` that names no program here. (REST-477)
-    pub(in crate::postgres) fn missing_programs(&self) -> Vec<String> {
+    pub(crate) fn missing_programs(&self) -> Vec<String> {
         let missing = self.bin_name.iter().filter(|(_, file)| !self.has_program(file));
         missing
             .map(|(name, file)| format!("postgresql.bin_name.{name}: {file:?} names no program"))

@@ -1,10 +1,10 @@
 //! Parameters that have another value in PostgreSQL than the agent's configuration gives them. (CFG-460)
 
-use crate::config::{EffectiveValue, MASK, Origin};
-use crate::postgres::config::FORCED_PARAMETERS;
-use crate::postgres::config::auto_conf::AUTO_CONF_FILE;
-use crate::postgres::config::postgresql_conf::{is_recovery, written_line};
-use crate::postgres::server::{LocalPostgres, lock, on_disk};
+use hathi_config::{EffectiveValue, MASK, Origin};
+use crate::config::FORCED_PARAMETERS;
+use crate::config::auto_conf::AUTO_CONF_FILE;
+use crate::config::postgresql_conf::{is_recovery, written_line};
+use crate::server::{LocalPostgres, lock, on_disk};
 use std::path::Path;
 use std::time::Duration;
 

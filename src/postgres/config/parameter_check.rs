@@ -7,16 +7,16 @@
 //! refused ones are known. That needs no table of names, and also finds values that are possible alone but
 //! not together.
 
-use crate::config::RECOVERY_PARAMETERS;
-use crate::postgres::config::included_files;
-use crate::postgres::config::included_files::REFUSED_LINE_PREFIX;
-use crate::postgres::config::missing_resources;
-use crate::postgres::config::postgresql_conf::{is_generated, quote, written_value};
-use crate::postgres::config::{FORCED_PARAMETERS, Settings};
-use crate::postgres::data_dir::major_version;
-use crate::postgres::process::ProcessId;
-use crate::postgres::process::subprocess::SubprocessOptions;
-use crate::postgres::server::on_disk;
+use hathi_config::RECOVERY_PARAMETERS;
+use crate::config::included_files;
+use crate::config::included_files::REFUSED_LINE_PREFIX;
+use crate::config::missing_resources;
+use crate::config::postgresql_conf::{is_generated, quote, written_value};
+use crate::config::{FORCED_PARAMETERS, Settings};
+use crate::data_dir::major_version;
+use hathi_process::ProcessId;
+use crate::process::subprocess::SubprocessOptions;
+use crate::server::on_disk;
 use hathi_dcs::Deadline;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -26,7 +26,7 @@ use tokio::process::Command;
 
 /// Options with which PostgreSQL prints its errors to the agent, in English, whatever the tested file
 /// contains.
-pub(in crate::postgres) const READABLE_ERROR_OPTIONS: [&str; 5] = [
+pub(crate) const READABLE_ERROR_OPTIONS: [&str; 5] = [
     "log_min_messages=warning",
     "log_destination=stderr",
     "log_line_prefix=",
@@ -113,7 +113,7 @@ impl TrialLine {
 
     /// Returns place, name and value for the log and for `/patroni`, which need no login: secrets are masked.
     fn shown(&self) -> String {
-        let value = crate::config::masked(&self.name, &self.value.as_str().into());
+        let value = hathi_config::masked(&self.name, &self.value.as_str().into());
         let value = value.as_str().unwrap_or_default();
         match &self.place {
             SettingSource::Ours(section) => {
@@ -665,7 +665,7 @@ impl Trial<'_> {
 
 /// True if the program ended for a failure of the machine, which says nothing about the configuration. A lack
 /// of memory is no such failure, because the configuration determines the demand. (PG-643)
-pub(in crate::postgres) fn is_machine_failure(output: &str) -> bool {
+pub(crate) fn is_machine_failure(output: &str) -> bool {
     const SIGNS: [&str; 9] = [
         // The lock file is the first that PostgreSQL writes, so every failure of that disk shows there.
         "lock file",
@@ -685,7 +685,7 @@ pub(in crate::postgres) fn is_machine_failure(output: &str) -> bool {
 
 /// Returns the program's message without the agent's own file names: `unrecognized configuration parameter
 /// "wrok_mem"`.
-pub(in crate::postgres) fn reason(why: &str) -> String {
+pub(crate) fn reason(why: &str) -> String {
     let lines = why.lines().filter(|line| !line.ends_with("contains errors"));
     let plain = lines.map(|line| {
         let levels = ["LOG:", "FATAL:", "ERROR:", "HINT:", "DETAIL:", "WARNING:", "postgres:"];

@@ -1,9 +1,9 @@
 //! Finds the parameters that wait for a restart, with their old and new values. (PG-243 … PG-247, PG-455)
 
-use crate::postgres::config::postgresql_conf::is_recovery;
-use crate::postgres::config::{FORCED_PARAMETERS, Settings};
-use crate::postgres::server::{LocalPostgres, lock};
-use crate::postgres::sql::monitoring::MonitoringRow;
+use crate::config::postgresql_conf::is_recovery;
+use crate::config::{FORCED_PARAMETERS, Settings};
+use crate::server::{LocalPostgres, lock};
+use crate::sql::monitoring::MonitoringRow;
 use hathi_dcs::{Deadline, PendingChange};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 impl LocalPostgres {
     /// Updates the reasons for a pending restart. Queries the server only if the set of parameters has
     /// changed.
-    pub(in crate::postgres) async fn explain_pending(
+    pub(crate) async fn explain_pending(
         &self,
         settings: &Settings,
         row: &MonitoringRow,
@@ -91,7 +91,7 @@ impl LocalPostgres {
     /// Queries these parameters.
     async fn ask_files(&self, names: &BTreeSet<String>, by: Deadline) -> ParameterValues {
         let list: Vec<_> =
-            names.iter().map(|name| crate::postgres::sql::session::literal(name)).collect();
+            names.iter().map(|name| hathi_pgclient::session::literal(name)).collect();
         let list = list.join(", ");
         let sql = format!(
             "SELECT 'u', name, unit FROM pg_settings WHERE name IN ({list}); \

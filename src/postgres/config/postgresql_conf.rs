@@ -2,11 +2,11 @@
 //!
 //! Pure functions: settings in, text out. The module `config_files` writes the files.
 
-use crate::config::RECOVERY_PARAMETERS;
-use crate::ha::model::observation::ALIAS_PREFIX;
-use crate::ha::model::upstream::Upstream;
-use crate::postgres::config::Settings;
-use crate::postgres::sql::conninfo::{Conninfo, ServerAddress};
+use hathi_config::RECOVERY_PARAMETERS;
+use hathi_model::observation::ALIAS_PREFIX;
+use hathi_model::upstream::Upstream;
+use crate::config::Settings;
+use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
 use std::collections::BTreeMap;
 
 pub const HEADER: &str =
@@ -159,7 +159,7 @@ pub fn postgresql_conf(
 
 /// Escapes a value for single quotes. PostgreSQL refuses a line break there, but accepts its escape
 /// sequence. (PG-178)
-pub(in crate::postgres) fn quote(value: &str) -> String {
+pub(crate) fn quote(value: &str) -> String {
     let value = value.replace('\\', "\\\\").replace('\'', "''");
     value.replace('\n', "\\n").replace('\r', "\\r").replace('\0', "")
 }
@@ -232,7 +232,7 @@ pub fn written_value(text: &str, parameter: &str) -> Option<String> {
 }
 
 /// One `name = 'value'` line as we write them.
-pub(in crate::postgres) fn written_line(line: &str) -> Option<(&str, String)> {
+pub(crate) fn written_line(line: &str) -> Option<(&str, String)> {
     let (name, rest) = line.split_once(" = '")?;
     let value = rest.strip_suffix('\'')?;
     Some((name, unquote(value)))
@@ -246,7 +246,8 @@ pub fn is_generated(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::config::{Login, RemoteRecovery};
+    use hathi_pgclient::Login;
+    use crate::config::RemoteRecovery;
     use hathi_dcs::MemberName;
 
     fn golden(member: &str, port: u16) -> Settings {

@@ -1,7 +1,7 @@
 //! Decides whether `summarize_wal` is on by default. (PG-637)
 
-use crate::postgres::config::Settings;
-use crate::postgres::server::{LocalPostgres, lock, on_disk};
+use crate::config::Settings;
+use crate::server::{LocalPostgres, lock, on_disk};
 
 impl LocalPostgres {
     /// True if the installed release of this major version may summarize its WAL unasked. The answer stays for the life

@@ -4,23 +4,23 @@
 //! Only a primary has the parameter in its file. It is in force there before the agent drops a slot, because
 //! consumers wait without end for a slot that does not exist.
 
-use crate::ha::model::effects::PgError;
-use crate::postgres::config::Settings;
-use crate::postgres::config::postgresql_conf::{RecoverySettings, is_generated, written_value};
-use crate::postgres::server::{LocalPostgres, lock, on_disk};
-use crate::postgres::sql::session::Session;
+use hathi_model::effects::PgError;
+use crate::config::Settings;
+use crate::config::postgresql_conf::{RecoverySettings, is_generated, written_value};
+use crate::server::{LocalPostgres, lock, on_disk};
+use hathi_pgclient::session::Session;
 use hathi_dcs::Deadline;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 const OPERATION: &str = "synchronized_standby_slots";
-pub(in crate::postgres) const PARAMETER: &str = "synchronized_standby_slots";
+pub(crate) const PARAMETER: &str = "synchronized_standby_slots";
 /// Interval at which the server is asked for the new value.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The component that sets the parameter, as far as this agent knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::postgres) struct SynchronizedSlots {
+pub(crate) struct SynchronizedSlots {
     /// The agent's list. `None`: not decided since the agent started, so the written file keeps its value.
     agents: Option<String>,
     /// A value from another source, such as `ALTER SYSTEM`, with which the agent does not interfere.
@@ -28,14 +28,14 @@ pub(in crate::postgres) struct SynchronizedSlots {
 }
 
 /// Returns the names in the value of the parameter.
-pub(in crate::postgres) fn slot_names(value: &str) -> Vec<String> {
+pub(crate) fn slot_names(value: &str) -> Vec<String> {
     let names = value.split(',').map(|name| name.trim().trim_matches('"').to_lowercase());
     names.filter(|name| !name.is_empty()).collect()
 }
 
 /// Returns an operator's list without the slot of this member, which does not exist on it. The same
 /// configuration applies to all members, and each of them may lead. (PG-571)
-pub(in crate::postgres) fn without_own_slot(value: &str, own: &str) -> String {
+pub(crate) fn without_own_slot(value: &str, own: &str) -> String {
     let names = slot_names(value);
     if !names.iter().any(|name| name == own) {
         return value.to_owned();
@@ -48,7 +48,7 @@ impl LocalPostgres {
     ///
     /// # Errors
     /// The old list may still be in force, so no slot that it names may be dropped.
-    pub(in crate::postgres) async fn change_synchronized_slots(
+    pub(crate) async fn change_synchronized_slots(
         &self,
         session: &Session,
         slots: &BTreeSet<String>,
@@ -101,7 +101,7 @@ impl LocalPostgres {
     }
 
     /// True if an operator set the value that is in force.
-    pub(in crate::postgres) fn is_users_list(
+    pub(crate) fn is_users_list(
         &self,
         settings: &Settings,
         in_force: &[String],
@@ -111,7 +111,7 @@ impl LocalPostgres {
     }
 
     /// Adds the agent's list to the parameters that are about to be written.
-    pub(in crate::postgres) fn manage_synchronized_slots(
+    pub(crate) fn manage_synchronized_slots(
         &self,
         recovery: &RecoverySettings,
         written: &str,
@@ -131,7 +131,7 @@ impl LocalPostgres {
 
     /// Forgets the list, because the server becomes a standby. Its next time as a primary begins without
     /// one.
-    pub(in crate::postgres) fn forget_synchronized_slots(&self) {
+    pub(crate) fn forget_synchronized_slots(&self) {
         *lock(&self.synchronized) = SynchronizedSlots::default();
     }
 }
@@ -170,8 +170,8 @@ mod tests {
     /// Proves PG-570 (only a primary has a list) and PG-571 (an operator's value stays).
     #[test]
     fn what_the_file_contains() {
-        use crate::postgres::PostmasterHooks;
-        use crate::postgres::config::postgresql_conf::HEADER;
+        use crate::PostmasterHooks;
+        use crate::config::postgresql_conf::HEADER;
         let dir = tempfile::tempdir().unwrap();
         let settings = Settings::new("a", "s", dir.path(), 5432);
         let postgres = LocalPostgres::new(Arc::new(settings), PostmasterHooks::default());

@@ -1,23 +1,23 @@
 //! Sets `synchronous_standby_names`: writes it, reloads, and waits until every WAL sender uses the new
 //! value. (PG-280, PG-282, PG-288)
 
-use crate::ha::model::effects::PgError;
-use crate::postgres::config::postgresql_conf::{RecoverySettings, is_generated, written_value};
-use crate::postgres::server::{LocalPostgres, lock};
-use crate::postgres::sql::replication_protocol::ReplicationConnection;
-use crate::postgres::sql::session::{ConnectTarget, Session};
+use hathi_model::effects::PgError;
+use crate::config::postgresql_conf::{RecoverySettings, is_generated, written_value};
+use crate::server::{LocalPostgres, lock};
+use crate::sql::replication_protocol::ReplicationConnection;
+use hathi_pgclient::session::Session;
 use hathi_dcs::Deadline;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 const OPERATION: &str = "synchronous_standby_names";
-pub(in crate::postgres) const PARAMETER: &str = "synchronous_standby_names";
+pub(crate) const PARAMETER: &str = "synchronous_standby_names";
 /// A WAL sender that was busy during the reload reads its settings within this time.
 const SENDER_RELOAD_DELAY: Duration = Duration::from_millis(100);
 
 /// The component that sets the parameter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::postgres) enum ManagedBy {
+pub(crate) enum ManagedBy {
     /// Not decided since the agent started. A primary keeps the value of the written file, so that no
     /// commit is confirmed with fewer standbys than before. A standby needs no value.
     #[default]
@@ -29,7 +29,7 @@ pub(in crate::postgres) enum ManagedBy {
 }
 
 impl LocalPostgres {
-    pub(in crate::postgres) async fn change_sync_names(
+    pub(crate) async fn change_sync_names(
         &self,
         names: Option<&str>,
         by: Deadline,
@@ -43,7 +43,7 @@ impl LocalPostgres {
         if !self.is_primary() && self.has_standby_names(names, by).await {
             return Ok(());
         }
-        let target = ConnectTarget::local(&self.reachable_settings(), 2_000);
+        let target = self.reachable_settings().local_target(2_000);
         let session = Session::open(&target, by).await.map_err(|why| failed(why.to_string()))?;
         // `None` if the user sets the value: what the user's own files contain is not known here.
         let expected = names.map(str::to_owned);
@@ -74,7 +74,7 @@ impl LocalPostgres {
     /// Waits until a standby has the value, without an ordinary login, which may wait for the lock of a dead primary. False:
     /// it is not known to be a standby with that value. (PG-652)
     async fn has_standby_names(&self, names: Option<&str>, by: Deadline) -> bool {
-        let target = ConnectTarget::local_replication(&self.reachable_settings());
+        let target = self.reachable_settings().replication_target();
         let wait = async {
             let mut link = ReplicationConnection::open(&target, by).await.ok()?;
             link.is_in_recovery(by).await.ok().filter(|is| *is)?;
@@ -88,7 +88,7 @@ impl LocalPostgres {
     }
 
     /// Replaces the configured value in the parameters that are about to be written.
-    pub(in crate::postgres) fn manage_names(
+    pub(crate) fn manage_names(
         &self,
         recovery: &RecoverySettings,
         synchronous: bool,
@@ -127,7 +127,7 @@ impl LocalPostgres {
 
     /// Forgets the HA core's value, because commits do not wait for standbys of a standby, and consumers do
     /// not either. (PG-288, PG-570)
-    pub(in crate::postgres) fn forget_sync_names(&self) {
+    pub(crate) fn forget_sync_names(&self) {
         let mut managed = lock(&self.managed);
         if let ManagedBy::Core(_) = *managed {
             *managed = ManagedBy::Kept;

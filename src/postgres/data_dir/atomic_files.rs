@@ -1,6 +1,6 @@
 //! Writes files atomically, with the modes of PostgreSQL's own files. (PG-355, PG-356, PG-452)
 
-use crate::postgres::data_dir::start_requirements::only_the_file;
+use crate::data_dir::start_requirements::only_the_file;
 use rustix::fs::Mode;
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};

@@ -3,7 +3,7 @@
 //! This module does not read the file. `LocalPostgres::control_file` reads it for all callers, and runs
 //! `pg_controldata` if the layout is unknown here. Each major version may have a new layout.
 
-use crate::ha::model::observation::ControlState;
+use hathi_model::observation::ControlState;
 use crc32c::crc32c;
 use hathi_dcs::{Lsn, SystemId, Timeline};
 

@@ -3,7 +3,7 @@
 //! A thread of its own writes once a second. If the disk hangs, only this thread hangs with it. The other
 //! threads can read for how long.
 
-use crate::postgres::server::lock;
+use crate::server::lock;
 use hathi_dcs::boottime;
 use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};

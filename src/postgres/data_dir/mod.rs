@@ -13,17 +13,16 @@ mod storage;
 pub mod unfinished_rewind;
 pub mod wal_dir;
 
-use crate::ha::model::delta_copy::PendingStep;
-use crate::ha::model::observation::{ControlData, DataDirContent};
-use crate::postgres::config::Settings;
-use crate::postgres::data_dir::control_file::{ControlFile, ControlFileError};
-use crate::postgres::process;
-use crate::postgres::process::listen_addresses::ListenAddresses;
-use crate::postgres::process::subprocess::SubprocessOptions;
-use crate::postgres::replication::delta::stage::Stage;
-use crate::postgres::replication::delta::unused_copy;
-use crate::postgres::replication::{restore, unfinished_copy};
-use crate::postgres::server::{DataDirState, LocalPostgres, lock, on_disk};
+use hathi_model::delta_copy::PendingStep;
+use hathi_model::observation::{ControlData, DataDirContent};
+use crate::config::Settings;
+use crate::data_dir::control_file::{ControlFile, ControlFileError};
+use crate::process::listen_addresses::ListenAddresses;
+use crate::process::subprocess::SubprocessOptions;
+use crate::replication::delta::stage::Stage;
+use crate::replication::delta::unused_copy;
+use crate::replication::{restore, unfinished_copy};
+use crate::server::{DataDirState, LocalPostgres, lock, on_disk};
 use hathi_dcs::{Deadline, State};
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -204,7 +203,7 @@ fn read_disk(data_dir: &Path, passfile: &Path) -> (DataDirState, Option<ControlF
     };
     let has = |name: &str| data_dir.join(name).exists();
     let stands_by = has("standby.signal");
-    let postmaster = process::find(data_dir);
+    let postmaster = hathi_process::find(data_dir);
     let has_backup_label = has("backup_label");
     let pending_step = if !present && Stage::of(data_dir).is_half_applied() {
         Some(PendingStep::ApplyDelta)

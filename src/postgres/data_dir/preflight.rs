@@ -2,13 +2,12 @@
 //!
 //! Each error is one line: what is wrong, where, and what to do. The agent ends with the first one.
 
-use crate::postgres::config::Settings;
-use crate::postgres::config::hba;
-use crate::postgres::config::hba::{HbaClient, HbaVerdict};
-use crate::postgres::config::last_start::AccessFile;
-use crate::postgres::data_dir::major_version;
-use crate::postgres::data_dir::start_requirements;
-use crate::postgres::process;
+use crate::config::Settings;
+use crate::config::hba;
+use crate::config::hba::{HbaClient, HbaVerdict};
+use crate::config::last_start::AccessFile;
+use crate::data_dir::major_version;
+use crate::data_dir::start_requirements;
 use rustix::fs::{Access, access};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::os::unix::fs::MetadataExt;
@@ -196,7 +195,7 @@ fn writable(key: &str, path: &Path) -> Result<(), String> {
 
 /// Fails if another program uses the port. A running PostgreSQL of this data directory is no obstacle.
 fn port(settings: &Settings) -> Result<(), String> {
-    if process::find(&settings.data_dir).is_some() {
+    if hathi_process::find(&settings.data_dir).is_some() {
         return Ok(());
     }
     for host in settings.listen_addresses.split(',').map(str::trim) {

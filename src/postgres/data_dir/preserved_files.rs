@@ -3,18 +3,18 @@
 //! pg_basebackup and pg_rewind also copy the files that a user maintains by hand on the source. Without the
 //! own ones a member would lose the addresses that only it admits, or the memory settings for its machine.
 
-use crate::postgres::config::Settings;
-use crate::postgres::config::last_start::record_file;
-use crate::postgres::config::postgresql_conf::is_generated;
-use crate::postgres::data_dir::atomic_files::{mode_for, replace_if_changed};
-use crate::postgres::data_dir::major_version;
-use crate::postgres::replication::{restore, unfinished_copy};
+use crate::config::Settings;
+use crate::config::last_start::record_file;
+use crate::config::postgresql_conf::is_generated;
+use crate::data_dir::atomic_files::{mode_for, replace_if_changed};
+use crate::data_dir::major_version;
+use crate::replication::{restore, unfinished_copy};
 use std::io;
 use std::path::PathBuf;
 
 /// Files with their content, as they were before the copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::postgres) struct PreservedFiles {
+pub(crate) struct PreservedFiles {
     /// The major version of the files. Another one has other parameters, so it does not get them back.
     major: u32,
     files: Vec<(PathBuf, String)>,
@@ -92,7 +92,7 @@ mod tests {
         write("pg_ident.conf", "mine\n");
         write(
             "postgresql.base.conf",
-            &format!("{}x = 1\n", crate::postgres::config::postgresql_conf::HEADER),
+            &format!("{}x = 1\n", crate::config::postgresql_conf::HEADER),
         );
         let own = PreservedFiles::read(&settings);
         for name in ["pg_hba.conf", "pg_ident.conf", "postgresql.base.conf"] {

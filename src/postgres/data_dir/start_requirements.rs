@@ -2,8 +2,8 @@
 //! This happens before anything is created, so that a wrong setting does not waste an initdb.
 //! (PG-021, PG-486)
 
-use crate::postgres::config::Settings;
-use crate::postgres::data_dir::major_version;
+use crate::config::Settings;
+use crate::data_dir::major_version;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use std::os::unix::fs::MetadataExt;

@@ -1,12 +1,12 @@
 //! What the files of the data directory show about the WAL and the tablespaces. (PG-650, PG-651)
 
-use crate::ha::model::observation::{DivergedData, ServerStatus, StorageStatus};
-use crate::postgres::config::Settings;
-use crate::postgres::config::last_start::RESTORE_COMMAND;
-use crate::postgres::data_dir::atomic_files::replace_if_changed;
-use crate::postgres::data_dir::backup_label::WalPosition;
-use crate::postgres::replication::wal_end;
-use crate::postgres::server::{DataDirState, LocalPostgres, on_disk};
+use hathi_model::observation::{DivergedData, ServerStatus, StorageStatus};
+use crate::config::Settings;
+use crate::config::last_start::RESTORE_COMMAND;
+use crate::data_dir::atomic_files::replace_if_changed;
+use crate::data_dir::backup_label::WalPosition;
+use crate::replication::wal_end;
+use crate::server::{DataDirState, LocalPostgres, on_disk};
 use hathi_dcs::Deadline;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -45,7 +45,7 @@ fn missing_tablespace(data_dir: &Path, major: u32) -> Option<PathBuf> {
 
 impl LocalPostgres {
     /// Completes an observation of the server by what its files show.
-    pub(in crate::postgres) async fn storage_status(
+    pub(crate) async fn storage_status(
         &self,
         settings: &Settings,
         disk: &DataDirState,
@@ -100,7 +100,7 @@ impl LocalPostgres {
     }
 
     /// Writes or removes the note about kept data in the background. The next cycle repeats a failure.
-    pub(in crate::postgres) fn write_kept_data(&self, data: Option<&DivergedData>) {
+    pub(crate) fn write_kept_data(&self, data: Option<&DivergedData>) {
         let file = self.settings().data_dir.join(KEPT_DATA_FILE);
         let text = data.and_then(|data| serde_json::to_vec(data).ok());
         let postgres = self.clone();
@@ -114,7 +114,7 @@ impl LocalPostgres {
     }
 
     /// Reads from `pg_wal`. `None`: not by `by`.
-    pub(in crate::postgres) async fn read_wal<T: Send + 'static>(
+    pub(crate) async fn read_wal<T: Send + 'static>(
         &self,
         by: Deadline,
         read: impl FnOnce(&Path) -> T + Send + 'static,

@@ -4,13 +4,13 @@
 //! ever, because the WAL directory is not empty. The agent empties it only if its content is certainly left
 //! over from a copy of this cluster. Otherwise the error names the content.
 
-use crate::postgres::config::ToolOption;
+use crate::config::ToolOption;
 use hathi_dcs::SystemId;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
 /// Returns the directory that these options of pg_basebackup name for the WAL.
-pub(in crate::postgres) fn wal_directory(options: &[ToolOption]) -> Option<PathBuf> {
+pub(crate) fn wal_directory(options: &[ToolOption]) -> Option<PathBuf> {
     options.iter().find_map(|(name, value)| {
         // For pg_basebackup `- waldir: /x` and `- waldir=/x` are the same option.
         let (name, value) = match value {
@@ -22,7 +22,7 @@ pub(in crate::postgres) fn wal_directory(options: &[ToolOption]) -> Option<PathB
 }
 
 /// True if the directory is not empty. Blocks on the disk.
-pub(in crate::postgres) fn is_used(directory: &Path) -> bool {
+pub(crate) fn is_used(directory: &Path) -> bool {
     std::fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some())
 }
 
@@ -31,7 +31,7 @@ pub(in crate::postgres) fn is_used(directory: &Path) -> bool {
 /// # Errors
 /// The directory contains something else, or WAL that may still be needed; then nothing was removed. Or a
 /// removal failed.
-pub(in crate::postgres) fn clear_wal(
+pub(crate) fn clear_wal(
     directory: &Path,
     data_dir: &Path,
     cluster: &SystemId,

@@ -4,11 +4,11 @@
 //! pg_rewind, or after a restart behind a primary that has just switched segments, that point is the very
 //! end of the source's WAL. Then the standby would wait until the source happens to write.
 
-use crate::ha::model::upstream::Upstream;
-use crate::postgres::process::wal_receiver;
-use crate::postgres::server::{LocalPostgres, on_disk};
-use crate::postgres::sql::conninfo::ServerAddress;
-use crate::postgres::sql::session::{ConnectTarget, Session, SqlError};
+use hathi_model::upstream::Upstream;
+use hathi_process::wal_receiver;
+use crate::server::{LocalPostgres, on_disk};
+use hathi_pgclient::conninfo::ServerAddress;
+use hathi_pgclient::session::{ConnectTarget, Session, SqlError};
 use hathi_dcs::{Deadline, State};
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const LONGEST_WAIT: Duration = Duration::from_secs(30);
 impl LocalPostgres {
     /// Makes the source write one small record. Errors are ignored: if the source is in recovery or rejects
     /// the login, the standby opens with the next record that the source writes by itself.
-    pub(in crate::postgres) async fn request_wal_record(&self, source: &Upstream, by: Deadline) {
+    pub(crate) async fn request_wal_record(&self, source: &Upstream, by: Deadline) {
         let Some(address) = ServerAddress::from_url(&source.conn_url) else { return };
         let settings = self.settings();
         for target in ConnectTarget::remote(&address, settings.rewind_login(), 2000) {
@@ -37,7 +37,7 @@ impl LocalPostgres {
     }
 
     /// Runs beside a start until the server is open or has ended.
-    pub(in crate::postgres) fn help_to_open(&self, source: Upstream) {
+    pub(crate) fn help_to_open(&self, source: Upstream) {
         let postgres = self.clone();
         tokio::spawn(async move {
             let mut wait = FIRST_WAIT;

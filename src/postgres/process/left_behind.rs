@@ -1,7 +1,6 @@
 //! Ends a tool that has outlived its agent, and would write into the next data directory. (PG-610, PG-623)
 
-use crate::postgres::process;
-use crate::postgres::server::on_disk;
+use crate::server::on_disk;
 use hathi_dcs::Deadline;
 use rustix::process::Signal;
 use std::ffi::OsString;
@@ -20,8 +19,8 @@ pub async fn end(tool: &str, words: Vec<OsString>) -> Result<(), String> {
         let words = words.clone();
         let running = on_disk(move || {
             let found =
-                process::with_words(&words.iter().map(OsString::as_os_str).collect::<Vec<_>>());
-            found.iter().for_each(|left| process::kill(*left, Signal::KILL));
+                hathi_process::with_words(&words.iter().map(OsString::as_os_str).collect::<Vec<_>>());
+            found.iter().for_each(|left| hathi_process::kill(*left, Signal::KILL));
             found.first().copied()
         });
         let Some(left) = running.await.flatten() else { return Ok(()) };

@@ -1,16 +1,16 @@
 //! The addresses on which the running server listens. It keeps them until its next start, even if others are
 //! configured. So the agent connects to these, and not to the configured ones. (PG-248)
 
-use crate::postgres::config::Settings;
-use crate::postgres::process::single_user::parse_options;
-use crate::postgres::process::{PidFile, ProcessId};
-use crate::postgres::server::{LocalPostgres, lock};
+use crate::config::Settings;
+use crate::process::single_user::parse_options;
+use hathi_process::{PidFile, ProcessId};
+use crate::server::{LocalPostgres, lock};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::postgres) struct ListenAddresses {
+pub(crate) struct ListenAddresses {
     /// The postmaster that they belong to.
     of: ProcessId,
     port: u16,
@@ -48,7 +48,7 @@ impl ListenAddresses {
 impl LocalPostgres {
     /// Returns the settings for a connection to the running server: the configured ones, with the addresses
     /// at which it listens.
-    pub(in crate::postgres) fn reachable_settings(&self) -> Arc<Settings> {
+    pub(crate) fn reachable_settings(&self) -> Arc<Settings> {
         let configured = self.settings();
         // During a bootstrap the server listens on a socket that only the bootstrap uses. (PG-540)
         if self.bootstrapping.load(Ordering::Acquire) {

@@ -1,13 +1,13 @@
 //! Promotes a standby to primary. (PG-063, PG-064, PG-081)
 
-use crate::ha::model::effects::PgError;
-use crate::ha::model::observation::ControlState;
-use crate::postgres::callbacks::CallbackAction;
-use crate::postgres::config::postgresql_conf::RecoverySettings;
-use crate::postgres::data_dir::atomic_files::create_signal_file;
-use crate::postgres::process::subprocess::SubprocessOptions;
-use crate::postgres::process::{self, Postmaster, ProcessId};
-use crate::postgres::server::{LocalPostgres, on_disk};
+use hathi_model::effects::PgError;
+use hathi_model::observation::ControlState;
+use crate::callbacks::CallbackAction;
+use crate::config::postgresql_conf::RecoverySettings;
+use crate::data_dir::atomic_files::create_signal_file;
+use crate::process::subprocess::SubprocessOptions;
+use hathi_process::{Postmaster, ProcessId};
+use crate::server::{LocalPostgres, on_disk};
 use hathi_dcs::{Deadline, Role, boottime};
 use rustix::process::Signal;
 use std::convert::Infallible;
@@ -17,7 +17,7 @@ use std::time::Duration;
 const OPERATION: &str = "promote";
 
 impl LocalPostgres {
-    pub(in crate::postgres) async fn run_pre_promote(&self) -> Result<(), PgError> {
+    pub(crate) async fn run_pre_promote(&self) -> Result<(), PgError> {
         let Some(text) = self.settings().pre_promote.clone() else { return Ok(()) };
         self.run_script(&text, SubprocessOptions::new("pre_promote").cancel(&self.cancel)).await
     }
@@ -25,7 +25,7 @@ impl LocalPostgres {
     /// Requests the promotion as `pg_ctl promote` does (a file and a signal), and waits until the control
     /// file shows that production has begun. Only the request can be cancelled: once requested, a promotion
     /// cannot be taken back.
-    pub(in crate::postgres) async fn promote_server(&self, by: Deadline) -> Result<(), PgError> {
+    pub(crate) async fn promote_server(&self, by: Deadline) -> Result<(), PgError> {
         self.cancel.check()?;
         let Some(postmaster) = self.find_postmaster().await else {
             return Err(Self::failed(OPERATION, "PostgreSQL does not run"));
@@ -109,18 +109,18 @@ async fn wake_sleepers(postmaster: ProcessId) -> Infallible {
     const SIGNALS: [(&str, Signal); 2] =
         [("startup", Signal::USR2), ("walsummarizer", Signal::USR1)];
     let with_signal = |child: ProcessId| {
-        let title = process::title(child.pid);
+        let title = hathi_process::title(child.pid);
         let (_, signal) =
-            SIGNALS.into_iter().find(|(kind, _)| process::is_one_of(&title, &[kind]))?;
+            SIGNALS.into_iter().find(|(kind, _)| hathi_process::is_one_of(&title, &[kind]))?;
         Some((child, signal))
     };
     let found = on_disk(move || {
-        process::children(postmaster.pid).into_iter().filter_map(with_signal).collect()
+        hathi_process::children(postmaster.pid).into_iter().filter_map(with_signal).collect()
     });
     let sleepers: Vec<_> = found.await.unwrap_or_default();
     loop {
         for &(sleeper, signal) in &sleepers {
-            process::kill(sleeper, signal);
+            hathi_process::kill(sleeper, signal);
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

@@ -4,9 +4,9 @@
 //! removes, the replay waits for `max_standby_streaming_delay`: for ever, with -1. Until then the cluster has
 //! no primary.
 
-use crate::postgres::process::stop_watcher::{TOLERATED_DELAY_MS, client_text};
-use crate::postgres::server::LocalPostgres;
-use crate::postgres::sql::session::{ConnectTarget, Session};
+use crate::process::stop_watcher::{TOLERATED_DELAY_MS, client_text};
+use crate::server::LocalPostgres;
+use hathi_pgclient::session::Session;
 use hathi_dcs::{Deadline, boottime};
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -37,7 +37,7 @@ FROM startup s, client c WHERE CASE WHEN s.by_lock THEN EXISTS (
 
 impl LocalPostgres {
     /// Names the sessions that delay `what`, and ends them after two seconds. Continues until it is dropped.
-    pub(in crate::postgres) async fn end_replay_conflicts(&self, what: &str) -> Infallible {
+    pub(crate) async fn end_replay_conflicts(&self, what: &str) -> Infallible {
         let (mut session, mut named) = (None, BTreeSet::new());
         // One limit counts for all sessions: a later one has had its two seconds while the promotion waited
         // for others. A conflict that is gone at the next check does not count.
@@ -46,7 +46,7 @@ impl LocalPostgres {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let by = Deadline::in_ms(QUERY_LIMIT_MS);
             if session.is_none() {
-                let target = ConnectTarget::local(&self.reachable_settings(), QUERY_LIMIT_MS);
+                let target = self.reachable_settings().local_target(QUERY_LIMIT_MS);
                 session = Session::open(&target, by).await.ok();
             }
             let Some(open) = &session else { continue };

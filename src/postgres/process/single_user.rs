@@ -1,14 +1,14 @@
 //! Single-user mode: crash recovery without clients, and a superuser for a backup that has none. Also
 //! archives the WAL that a crash left behind. (PG-130 … PG-133, PG-141, PG-550)
 
-use crate::ha::model::effects::PgError;
-use crate::postgres::config::Settings;
-use crate::postgres::config::config_files::write_signal_files;
-use crate::postgres::config::postgresql_conf::RecoverySettings;
-use crate::postgres::process::spawn::dead_postmaster;
-use crate::postgres::process::subprocess::{SubprocessOptions, command_line};
-use crate::postgres::server::{LocalPostgres, on_disk};
-use crate::postgres::sql::session::{identifier, operating_system_user};
+use hathi_model::effects::PgError;
+use crate::config::Settings;
+use crate::config::config_files::write_signal_files;
+use crate::config::postgresql_conf::RecoverySettings;
+use crate::process::spawn::dead_postmaster;
+use crate::process::subprocess::{SubprocessOptions, command_line};
+use crate::server::{LocalPostgres, on_disk};
+use hathi_pgclient::session::{identifier, operating_system_user};
 use hathi_dcs::{Deadline, Lsn, Timeline};
 use std::path::Path;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ const OPERATION: &str = "crash recovery in single-user mode";
 const ARCHIVER_LIMIT: Duration = Duration::from_secs(30);
 
 impl LocalPostgres {
-    pub(in crate::postgres) async fn recover_alone(&self) -> Result<(), PgError> {
+    pub(crate) async fn recover_alone(&self) -> Result<(), PgError> {
         let _busy = self.busy();
         self.cancel.check()?;
         self.refuse_while_running(OPERATION).await?;
@@ -47,7 +47,7 @@ impl LocalPostgres {
 
     /// Lets the configured superuser log in, if no superuser of a restored backup may. The server must be
     /// down. (PG-550)
-    pub(in crate::postgres) async fn unlock_superuser(
+    pub(crate) async fn unlock_superuser(
         &self,
         settings: &Arc<Settings>,
     ) -> Result<(), PgError> {
@@ -95,7 +95,7 @@ impl LocalPostgres {
 
     /// Archives finished segments that are not archived yet, because a rewind would lose them. A segment
     /// that cannot be archived stays as it is. (PG-141)
-    pub(in crate::postgres) async fn archive_pending(
+    pub(crate) async fn archive_pending(
         &self,
         settings: &Arc<Settings>,
     ) -> Result<(), PgError> {
@@ -133,7 +133,7 @@ impl LocalPostgres {
     }
 
     /// Returns the command with which this server archives its WAL; `None` if it does not archive.
-    pub(in crate::postgres) async fn archive_command(&self) -> Option<String> {
+    pub(crate) async fn archive_command(&self) -> Option<String> {
         let settings = self.settings();
         let mode = self.read_parameter(&settings, "archive_mode").await.ok()?;
         let text = self.read_parameter(&settings, "archive_command").await.ok()?;
@@ -143,7 +143,7 @@ impl LocalPostgres {
 
     /// Archives the segment with the shutdown checkpoint. It may be a segment of its own, and a stopped
     /// server archives nothing. Segments that are ready are archived before it. (HA-116)
-    pub(in crate::postgres) async fn archive_last_segment(
+    pub(crate) async fn archive_last_segment(
         &self,
         by: Deadline,
     ) -> Result<(), PgError> {
@@ -167,7 +167,7 @@ impl LocalPostgres {
     }
 
     /// Reads a parameter of the stopped server from its files. Empty if `postgres` cannot print it.
-    pub(in crate::postgres) async fn read_parameter(
+    pub(crate) async fn read_parameter(
         &self,
         settings: &Settings,
         name: &str,
@@ -196,7 +196,7 @@ fn segment_name(timeline: Timeline, at: Lsn, size: u64) -> String {
 }
 
 /// Replaces `%p`, `%f`, `%r` and `%%`.
-pub(in crate::postgres) fn expand(command: &str, segment: &str) -> String {
+pub(crate) fn expand(command: &str, segment: &str) -> String {
     let mut out = String::new();
     let mut chars = command.chars();
     while let Some(c) = chars.next() {
@@ -242,7 +242,7 @@ fn empty_directory(directory: &Path) -> std::io::Result<()> {
 
 /// Returns the `name=value` options of postmaster.opts: `--name=value` of an agent, and `-c name=value`, with which
 /// Debian names the configuration file. (PG-132)
-pub(in crate::postgres) fn parse_options(text: &str) -> Vec<String> {
+pub(crate) fn parse_options(text: &str) -> Vec<String> {
     let words = shell_words::split(text.trim()).unwrap_or_default();
     let mut words = words.iter();
     let mut options = Vec::new();
@@ -260,7 +260,7 @@ pub(in crate::postgres) fn parse_options(text: &str) -> Vec<String> {
 }
 
 /// Splits and expands a restore command for one segment. (PG-157)
-pub(in crate::postgres) fn restore_command(text: &str, segment: &str) -> Result<Command, PgError> {
+pub(crate) fn restore_command(text: &str, segment: &str) -> Result<Command, PgError> {
     command_line("restore_command", &expand(text, segment))
 }
 

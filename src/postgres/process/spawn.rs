@@ -1,15 +1,15 @@
 //! Starts the postmaster so that it survives the agent. Its parent is a guard process, or init.
 //! (PG-022 … PG-025, PG-495)
 
-use crate::postgres::config::{FORCED_PARAMETERS, Settings};
-use crate::postgres::process::{self, ProcessId};
+use crate::config::{FORCED_PARAMETERS, Settings};
+use hathi_process::ProcessId;
+use hathi_process::spawn::{detached, ended_at_once, scrub_environment};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::io::{self, Read};
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::process::CommandExt;
+use std::io::{self};
+use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
 
 /// Time that a parent process has to report the pid of the postmaster.
@@ -28,27 +28,12 @@ pub fn arguments(settings: &Settings, parameters: &BTreeMap<String, String>) -> 
     all
 }
 
-/// True for the agent's own variables, and for those that would confuse the server. (PG-024)
-fn is_withheld(name: &str) -> bool {
-    name == "NOTIFY_SOCKET"
-        || ["PATRONI_", "KUBERNETES_", "HATHI_"].iter().any(|prefix| name.starts_with(prefix))
-}
-
 /// Returns the variables that the server gets besides those of the agent: the limit of memory arenas applies to
 /// the server alone. `own` reads the agent's variables. (PG-024, CFG-408)
 fn for_the_server(
     own: impl Fn(&'static str) -> Option<OsString>,
 ) -> Option<(&'static str, OsString)> {
     own("PG_MALLOC_ARENA_MAX").map(|count| ("MALLOC_ARENA_MAX", count))
-}
-
-/// Removes the variables that the server must not see. (PG-024)
-pub fn withhold(command: &mut Command) {
-    for (name, _) in std::env::vars_os() {
-        if is_withheld(&name.to_string_lossy()) {
-            command.env_remove(&name);
-        }
-    }
 }
 
 /// Starts the postmaster and returns its process. Blocks until the program runs (not until it is ready).
@@ -80,7 +65,7 @@ pub fn postmaster(
     }
     let mut command = Command::new(settings.binary("postgres"));
     prepare(&mut command, settings, parameters, more)?;
-    withhold(&mut command);
+    scrub_environment(&mut command);
     command.stdin(Stdio::null());
     detached(command)
 }
@@ -120,7 +105,7 @@ fn child_of_parent(mut command: Command) -> Result<io::Result<ProcessId>, String
     };
     if length == 0 {
         // If it has already started a child, the kernel ends the child.
-        process::kill(parent, Signal::KILL);
+        hathi_process::kill(parent, Signal::KILL);
         return Err("it did not say that it runs".to_owned());
     }
     let text = String::from_utf8_lossy(text.get(..length).unwrap_or_default());
@@ -130,60 +115,11 @@ fn child_of_parent(mut command: Command) -> Result<io::Result<ProcessId>, String
     })
 }
 
-/// The cause of an [`io::Error`] if the program ran, and had ended before the agent looked for it.
-#[derive(Debug, thiserror::Error)]
-#[error("it ended at once; its output says why")]
-struct EndedAtOnce;
-
-fn ended_at_once() -> io::Error {
-    io::Error::other(EndedAtOnce)
-}
-
-/// True if the program of this error did run.
-pub fn has_ended_at_once(error: &io::Error) -> bool {
-    error.get_ref().is_some_and(|cause| cause.is::<EndedAtOnce>())
-}
-
 /// Returns the variable that shows PostgreSQL's programs that the pid in `postmaster.pid` is not a
 /// postmaster; `None` if there is no such pid. (PG-025)
 pub fn dead_postmaster(settings: &Settings) -> Option<(&'static str, String)> {
-    let pid = process::stale_pid(&settings.data_dir, &settings.socket_locks())?;
+    let pid = hathi_process::stale_pid(&settings.data_dir, &settings.socket_locks())?;
     Some(("PG_GRANDPARENT_PID", pid.to_string()))
-}
-
-/// Runs a program as a grandchild in a session of its own; its parent ends at once.
-///
-/// # Errors
-/// The program cannot be run, or ended at once.
-pub fn detached(mut command: Command) -> io::Result<ProcessId> {
-    let (read, write) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
-    let pipe = write.as_raw_fd();
-    let step = move || {
-        rustix::process::setsid()?;
-        // SAFETY: fork, write and _exit are async-signal-safe, and nothing else runs in between;
-        // the child goes on to exec as the child of any `Command` does.
-        unsafe {
-            match libc::fork() {
-                -1 => Err(io::Error::last_os_error()),
-                0 => Ok(()),
-                pid => {
-                    let bytes = pid.to_ne_bytes();
-                    libc::write(pipe, bytes.as_ptr().cast(), bytes.len());
-                    libc::_exit(0)
-                }
-            }
-        }
-    };
-    // SAFETY: `step` calls only async-signal-safe functions and does not allocate.
-    unsafe { command.pre_exec(step) };
-    // Returns when the program runs, or with the error of exec.
-    let mut child = command.spawn()?;
-    child.wait()?;
-    drop(write);
-    let mut bytes = [0_u8; 4];
-    std::fs::File::from(read).read_exact(&mut bytes)?;
-    let pid = i32::from_ne_bytes(bytes);
-    ProcessId::of(pid).ok_or_else(ended_at_once)
 }
 
 #[cfg(test)]
@@ -210,25 +146,9 @@ mod tests {
         );
     }
 
-    /// Proves PG-023: a session of its own, and not our child.
+    /// Proves PG-024, CFG-408.
     #[test]
-    fn a_detached_program_is_not_our_child() {
-        let mut command = Command::new("sleep");
-        command.arg("600");
-        let id = detached(command).unwrap();
-        let stat = id.alive().unwrap();
-        process::kill(id, rustix::process::Signal::KILL);
-        assert_ne!(stat.parent, std::process::id().cast_signed());
-        assert!(detached(Command::new("/no/such/program")).is_err());
-    }
-
-    /// Proves PG-024, CFG-064, CFG-408.
-    #[test]
-    fn our_environment_stays_ours() {
-        for name in ["NOTIFY_SOCKET", "PATRONI_X", "KUBERNETES_SERVICE_HOST", "HATHI_Y"] {
-            assert!(is_withheld(name), "{name}");
-        }
-        assert!(!is_withheld("PATH") && !is_withheld("LANG"));
+    fn the_limit_of_arenas_is_for_the_server() {
         let own = |name: &str| (name == "PG_MALLOC_ARENA_MAX").then(|| OsString::from("2"));
         assert_eq!(for_the_server(own), Some(("MALLOC_ARENA_MAX", OsString::from("2"))));
         assert_eq!(for_the_server(|_| None), None);

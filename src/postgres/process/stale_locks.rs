@@ -2,7 +2,7 @@
 //!
 //! PostgreSQL replaces a lock file whose pid is gone, but refuses to start if the file names no pid at all.
 
-use crate::postgres::process::{all, works_in};
+use hathi_process::is_data_dir_in_use;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,8 +14,7 @@ const CREATION_TIME: Duration = Duration::from_secs(2);
 pub fn remove(data_dir: &Path, socket_locks: Vec<PathBuf>) {
     let files = std::iter::once(data_dir.join("postmaster.pid")).chain(socket_locks);
     for file in files.filter(|file| is_blank(file)) {
-        let is_used = all().iter().any(|(pid, _)| works_in(*pid, data_dir) == Some(true));
-        if !is_used && std::fs::remove_file(&file).is_ok() {
+        if !is_data_dir_in_use(data_dir) && std::fs::remove_file(&file).is_ok() {
             tracing::warn!(target: "hathi::postgres", "PG-653: removed {}, which a crash has left empty", file.display());
         }
     }

@@ -1,25 +1,23 @@
 //! Starts the server. (PG-020 … PG-032, PG-190)
 
-use crate::ha::model::effects::{PgError, StartMode, StartOutcome};
-use crate::ha::model::problem::ProblemKind;
-use crate::postgres::config::Settings;
-use crate::postgres::config::config_files::write_signal_files;
-use crate::postgres::config::last_start::StartMemory;
-use crate::postgres::config::parameter_check::{
-    READABLE_ERROR_OPTIONS, is_machine_failure, reason,
-};
-use crate::postgres::config::postgresql_conf::RecoverySettings;
-use crate::postgres::data_dir::atomic_files::ensure_writable;
-use crate::postgres::data_dir::control_file::ControlFile;
-use crate::postgres::data_dir::major_version;
-use crate::postgres::data_dir::start_requirements::only_the_file;
-use crate::postgres::process::start_attempts::FailedStart;
-use crate::postgres::process::subprocess::SubprocessOptions;
-use crate::postgres::process::{self, PidFile, Postmaster};
-use crate::postgres::process::{spawn, stale_locks};
-use crate::postgres::server::{LocalPostgres, lock, on_disk};
-use crate::postgres::sql::conninfo::ServerAddress;
-use crate::postgres::sql::session::SqlError;
+use hathi_model::effects::{PgError, StartMode, StartOutcome};
+use hathi_model::problem::ProblemKind;
+use crate::config::Settings;
+use crate::config::config_files::write_signal_files;
+use crate::config::last_start::StartMemory;
+use crate::config::parameter_check::{READABLE_ERROR_OPTIONS, is_machine_failure, reason};
+use crate::config::postgresql_conf::RecoverySettings;
+use crate::data_dir::atomic_files::ensure_writable;
+use crate::data_dir::control_file::ControlFile;
+use crate::data_dir::major_version;
+use crate::data_dir::start_requirements::only_the_file;
+use crate::process::start_attempts::FailedStart;
+use crate::process::subprocess::SubprocessOptions;
+use hathi_process::{PidFile, Postmaster};
+use crate::process::{spawn, stale_locks};
+use crate::server::{LocalPostgres, lock, on_disk};
+use hathi_pgclient::conninfo::ServerAddress;
+use hathi_pgclient::session::SqlError;
 use hathi_dcs::{Deadline, PendingChange, Role, State, boottime};
 use rustix::process::Signal;
 use std::collections::BTreeMap;
@@ -33,7 +31,7 @@ const ENDED_DURING_START: &str = "PostgreSQL ended during its start";
 const REFUSAL_LIMIT_MS: u64 = 10_000;
 
 impl LocalPostgres {
-    pub(in crate::postgres) async fn start_server(
+    pub(crate) async fn start_server(
         &self,
         how: StartMode,
         by: Deadline,
@@ -72,7 +70,7 @@ impl LocalPostgres {
     }
 
     /// Starts the server with this recovery configuration; its state meanwhile is `state`.
-    pub(in crate::postgres) async fn start_with(
+    pub(crate) async fn start_with(
         &self,
         recovery: RecoverySettings,
         state: State,
@@ -155,7 +153,7 @@ impl LocalPostgres {
     ///
     /// The agent does not have the output of that start, so PostgreSQL starts once more without an address to
     /// listen on: then it ends before it changes the data.
-    pub(in crate::postgres) async fn find_refusal(
+    pub(crate) async fn find_refusal(
         &self,
         tried: Arc<Settings>,
         by: Deadline,
@@ -167,7 +165,7 @@ impl LocalPostgres {
         for option in READABLE_ERROR_OPTIONS {
             command.args(["-c", option]);
         }
-        spawn::withhold(&mut command);
+        hathi_process::spawn::scrub_environment(&mut command);
         command.env("LC_ALL", "C");
         let by = by.earlier(Deadline::in_ms(REFUSAL_LIMIT_MS));
         let ended = SubprocessOptions::new(OPERATION).by(by).quiet().ended(command.into()).await;
@@ -190,7 +188,7 @@ impl LocalPostgres {
 
     /// Writes the files and starts the postmaster; `more` are additional options for this start only.
     /// `None`: the postmaster ran, and has ended already. On a busy machine a refused start is as quick as that.
-    pub(in crate::postgres) async fn launch(
+    pub(crate) async fn launch(
         &self,
         settings: Arc<Settings>,
         recovery: RecoverySettings,
@@ -265,14 +263,14 @@ impl LocalPostgres {
             on_disk(move || spawn::postmaster(&settings, &parameters, &more, &parent)).await;
         match spawned {
             Some(Ok(id)) => Ok(self.hold(id)),
-            Some(Err(why)) if spawn::has_ended_at_once(&why) => Ok(None),
+            Some(Err(why)) if hathi_process::spawn::has_ended_at_once(&why) => Ok(None),
             Some(Err(why)) => Err(Self::failed(OPERATION, format!("{}: {why}", self.program()))),
             None => Err(PgError::Cancelled),
         }
     }
 
     /// Records that the postmaster ended before it was ready, and returns the error with its last output.
-    pub(in crate::postgres) fn ended_during_start(&self) -> PgError {
+    pub(crate) fn ended_during_start(&self) -> PgError {
         self.enter(State::StartFailed);
         Self::failed(OPERATION, self.last_output(ENDED_DURING_START))
     }
@@ -284,15 +282,15 @@ impl LocalPostgres {
     /// Kills server processes that have outlived their postmaster. They may still answer clients, which
     /// then believe in commits that no other node will have, and they prevent the next start. The server
     /// does not count as down while one of them lives. Also removes lock files without content. (PG-653)
-    pub(in crate::postgres) async fn end_orphans(&self, settings: &Settings, by: Deadline) {
+    pub(crate) async fn end_orphans(&self, settings: &Settings, by: Deadline) {
         let limit = by.earlier(Deadline::in_ms(2000));
         loop {
             let (data_dir, socket_locks) = (settings.data_dir.clone(), settings.socket_locks());
             let left = on_disk(move || {
                 stale_locks::remove(&data_dir, socket_locks);
-                let found = process::orphans(&data_dir);
+                let found = hathi_process::orphans(&data_dir);
                 for orphan in &found {
-                    process::kill(*orphan, Signal::KILL);
+                    hathi_process::kill(*orphan, Signal::KILL);
                 }
                 found.len()
             });
@@ -308,7 +306,7 @@ impl LocalPostgres {
     }
 
     /// Waits until the server accepts connections, ends, or time is up. (PG-027, PG-028, PG-031)
-    pub(in crate::postgres) async fn wait_until_ready(
+    pub(crate) async fn wait_until_ready(
         &self,
         postmaster: &Postmaster,
         by: Deadline,
@@ -334,7 +332,7 @@ impl LocalPostgres {
                         self.with_facts(|facts| {
                             facts.is_primary = Some(matches!(
                                 row.server,
-                                crate::ha::model::observation::ServerStatus::Primary { .. }
+                                hathi_model::observation::ServerStatus::Primary { .. }
                             ));
                             facts.row = Some(row);
                         });
@@ -377,7 +375,7 @@ impl LocalPostgres {
     }
 
     /// Enters the state `running`, copies the configuration files, and runs the pending callback. (PG-030)
-    pub(in crate::postgres) fn became_running(&self) {
+    pub(crate) fn became_running(&self) {
         self.forget_failure(ProblemKind::Start);
         self.enter(State::Running);
         self.note_start();
@@ -392,7 +390,7 @@ impl LocalPostgres {
     }
 
     /// Returns the limits that the replayed WAL has required so far, from the control file. (PG-190)
-    pub(in crate::postgres) async fn limits(
+    pub(crate) async fn limits(
         &self,
         by: Deadline,
     ) -> Option<[(&'static str, i64); 5]> {
@@ -400,7 +398,7 @@ impl LocalPostgres {
     }
 
     /// Appends the end of the server's output to `why`, if the output is kept in a file.
-    pub(in crate::postgres) fn last_output(&self, why: &str) -> String {
+    pub(crate) fn last_output(&self, why: &str) -> String {
         let settings = self.settings();
         let output = settings.server_output.as_ref().and_then(|path| tail(path, 6));
         match output {
@@ -411,7 +409,7 @@ impl LocalPostgres {
 }
 
 /// Returns the last `count` lines of a file. Blocks on the disk.
-pub(in crate::postgres) fn tail(path: &std::path::Path, count: usize) -> Option<String> {
+pub(crate) fn tail(path: &std::path::Path, count: usize) -> Option<String> {
     use std::io::{Read, Seek, SeekFrom};
     let mut file = std::fs::File::open(path).ok()?;
     let size = file.metadata().ok()?.len();
@@ -462,7 +460,7 @@ fn needed_directories(settings: &Settings) -> Vec<std::path::PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::PostmasterHooks;
+    use crate::PostmasterHooks;
 
     /// Proves PG-021 (which directories) and PG-326 (no passfile with Kerberos).
     #[test]

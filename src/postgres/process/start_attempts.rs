@@ -11,13 +11,13 @@
 //! or the earlier files may need no write. A change outlasts the start only if PostgreSQL has named a reason
 //! to refuse the configuration. (PG-643)
 
-use crate::ha::model::effects::{PgError, StartOutcome};
-use crate::postgres::config::Settings;
-use crate::postgres::config::auto_conf;
-use crate::postgres::config::auto_conf::AutoConf;
-use crate::postgres::config::last_start::{HeldBack, RESTORE_COMMAND};
-use crate::postgres::process::subprocess::SubprocessOptions;
-use crate::postgres::server::{LocalPostgres, lock, on_disk};
+use hathi_model::effects::{PgError, StartOutcome};
+use crate::config::Settings;
+use crate::config::auto_conf;
+use crate::config::auto_conf::AutoConf;
+use crate::config::last_start::{HeldBack, RESTORE_COMMAND};
+use crate::process::subprocess::SubprocessOptions;
+use crate::server::{LocalPostgres, lock, on_disk};
 use hathi_dcs::Deadline;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -97,7 +97,7 @@ async fn cannot_run_restore_command(tried: &Settings, by: Deadline) -> bool {
 }
 
 /// A start that failed, with the attempts that are left.
-pub(in crate::postgres) struct FailedStart {
+pub(crate) struct FailedStart {
     /// The error of the first attempt.
     pub why: PgError,
     tried: Arc<Settings>,
@@ -116,7 +116,7 @@ impl LocalPostgres {
     ///
     /// # Errors
     /// `why`, if there is nothing else to try.
-    pub(in crate::postgres) async fn plan_attempts(
+    pub(crate) async fn plan_attempts(
         &self,
         why: PgError,
         tried: Arc<Settings>,
@@ -147,7 +147,7 @@ impl LocalPostgres {
     }
 
     /// Prepares the next attempt. `false`: none is left, and everything is configured as before.
-    pub(in crate::postgres) async fn next_attempt(&self, failed: &mut FailedStart) -> bool {
+    pub(crate) async fn next_attempt(&self, failed: &mut FailedStart) -> bool {
         let next = failed.left.pop_front();
         let is_planned = next.is_some();
         if !is_planned {
@@ -177,7 +177,7 @@ impl LocalPostgres {
     }
 
     /// Ends the attempts, because the last one was stopped or took long. Everything is configured as before.
-    pub(in crate::postgres) async fn end_attempts(&self, mut failed: FailedStart) -> PgError {
+    pub(crate) async fn end_attempts(&self, mut failed: FailedStart) -> PgError {
         failed.left.clear();
         self.next_attempt(&mut failed).await;
         failed.why
@@ -185,7 +185,7 @@ impl LocalPostgres {
 
     /// Takes back what PostgreSQL has not refused, after an attempt has succeeded. Logs what stays out of force,
     /// and why.
-    pub(in crate::postgres) async fn conclude_attempts(
+    pub(crate) async fn conclude_attempts(
         &self,
         mut failed: FailedStart,
         outcome: StartOutcome,

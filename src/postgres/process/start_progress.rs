@@ -3,8 +3,8 @@
 //! Crash recovery may take hours, and must not be interrupted. A standby whose next WAL exists nowhere waits
 //! for ever, and looks the same to its clients. The startup process shows the difference.
 
-use crate::postgres::process::{ProcessId, children, startup_process, stat, title};
-use crate::postgres::server::{LocalPostgres, lock, on_disk};
+use hathi_process::{ProcessId, children, startup_process, stat, title};
+use crate::server::{LocalPostgres, lock, on_disk};
 use hathi_dcs::{Millis, boottime};
 
 /// Shortest time in milliseconds between two looks at the startup process: each reads all of /proc.
@@ -58,7 +58,7 @@ fn segment(title: &str) -> Option<String> {
 
 /// The last look at a starting server.
 #[derive(Clone, Debug)]
-pub(in crate::postgres) struct StartProgress {
+pub(crate) struct StartProgress {
     signs: StartSigns,
     looked_at: Millis,
     stalls_ms: u64,
@@ -81,7 +81,7 @@ impl StartProgress {
 
 impl LocalPostgres {
     /// Returns for how many milliseconds the start of this postmaster has shown no progress.
-    pub(in crate::postgres) async fn start_stalls_ms(&self, postmaster: ProcessId) -> u64 {
+    pub(crate) async fn start_stalls_ms(&self, postmaster: ProcessId) -> u64 {
         let last = lock(&self.start_progress).clone();
         let last = last.filter(|last| last.signs.postmaster == postmaster);
         let now = boottime();

@@ -1,16 +1,14 @@
 //! Stops the server step by step. (PG-040 … PG-048, PG-450)
 
-use crate::ha::model::effects::{StopMode, StopProgress, StopRequest};
-use crate::ha::model::observation::ControlState;
-use crate::postgres::callbacks::CallbackAction;
-use crate::postgres::process::stop_watcher::{StopPhase, StopWatcher};
-use crate::postgres::process::subprocess::SubprocessOptions;
-use crate::postgres::process::{
-    self, PidFile, Postmaster, children, descendants, is_auxiliary, title,
-};
-use crate::postgres::replication::waldump::announced_position;
-use crate::postgres::server::{LocalPostgres, lock, on_disk, wait_for_exit};
-use crate::postgres::sql::session::{ConnectTarget, Session};
+use hathi_model::effects::{StopMode, StopProgress, StopRequest};
+use hathi_model::observation::ControlState;
+use crate::callbacks::CallbackAction;
+use crate::process::stop_watcher::{StopPhase, StopWatcher};
+use crate::process::subprocess::SubprocessOptions;
+use hathi_process::{PidFile, Postmaster, children, descendants, is_auxiliary, title};
+use crate::replication::waldump::announced_position;
+use crate::server::{LocalPostgres, lock, on_disk, wait_for_exit};
+use hathi_pgclient::session::Session;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use hathi_dcs::{Deadline, Millis, State, boottime};
@@ -41,7 +39,7 @@ const KEPT_FAST_STOPS: usize = 8;
 
 impl LocalPostgres {
     /// Stops the server in a task of its own, which continues even if the steps are not read.
-    pub(in crate::postgres) fn stop_server(
+    pub(crate) fn stop_server(
         &self,
         how: StopRequest,
     ) -> BoxStream<'static, StopProgress> {
@@ -68,7 +66,7 @@ impl LocalPostgres {
         let restarting = self.state() == State::Restarting;
         let single = PidFile::read(&settings.data_dir).filter(|file| file.pid < 0);
         if let Some(file) = single
-            && process::ProcessId::of(-file.pid).is_some()
+            && hathi_process::ProcessId::of(-file.pid).is_some()
         {
             return StopProgress::Failed(
                 "a single-user backend works on the data directory".into(),
@@ -167,7 +165,7 @@ impl LocalPostgres {
     }
 
     /// Runs the checkpoint and the script that come before the signal. (PG-041)
-    pub(in crate::postgres) async fn prepare_server_stop(
+    pub(crate) async fn prepare_server_stop(
         &self,
         how: &StopRequest,
         postmaster: &Postmaster,
@@ -257,7 +255,7 @@ impl LocalPostgres {
     }
 
     /// Returns the longest duration of the last fast stops, in milliseconds.
-    pub(in crate::postgres) fn longest_fast_stop(&self) -> Option<u64> {
+    pub(crate) fn longest_fast_stop(&self) -> Option<u64> {
         lock(&self.fast_stops).iter().max().copied()
     }
 
@@ -274,7 +272,7 @@ impl LocalPostgres {
         }
     }
 
-    pub(in crate::postgres) async fn run_checkpoint(&self, by: Deadline) -> Result<(), String> {
+    pub(crate) async fn run_checkpoint(&self, by: Deadline) -> Result<(), String> {
         self.run_checkpoint_command("CHECKPOINT", by).await
     }
 
@@ -296,7 +294,7 @@ impl LocalPostgres {
     }
 
     async fn run_checkpoint_command(&self, command: &str, by: Deadline) -> Result<(), String> {
-        let target = ConnectTarget::local(&self.reachable_settings(), 0);
+        let target = self.reachable_settings().local_target(0);
         let session = Session::open(&target, by).await.map_err(|why| why.to_string())?;
         session.run(command, by).await.map_err(|why| why.to_string())
     }
@@ -349,7 +347,7 @@ async fn kill_tree(postmaster: &Postmaster) {
     let family = on_disk(move || descendants(pid)).await.unwrap_or_default();
     let _ = postmaster.signal(Signal::KILL);
     for member in &family {
-        process::kill(*member, Signal::KILL);
+        hathi_process::kill(*member, Signal::KILL);
     }
     let limit = Deadline::in_ms(5000);
     while family.iter().any(|member| member.alive().is_some()) && !limit.left().is_zero() {

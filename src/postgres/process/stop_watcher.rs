@@ -7,17 +7,17 @@
 //!
 //! After the signal no client can log in, so the server is asked for the users of its processes before.
 
-use crate::ha::model::effects::WalReceivers;
-use crate::postgres::process::{self, ProcessId, is_auxiliary, is_one_of};
-use crate::postgres::server::{LocalPostgres, lock};
-use crate::postgres::sql::session::{ConnectTarget, Session};
+use hathi_model::effects::WalReceivers;
+use hathi_process::{ProcessId, is_auxiliary, is_one_of};
+use crate::server::{LocalPostgres, lock};
+use hathi_pgclient::session::Session;
 use hathi_dcs::{Deadline, Lsn, MemberName, Millis, boottime};
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 
 /// Time in milliseconds after which a process that delays the stop is named, and perhaps ended.
-pub(in crate::postgres) const TOLERATED_DELAY_MS: u64 = 2_000;
+pub(crate) const TOLERATED_DELAY_MS: u64 = 2_000;
 /// Time in milliseconds that a switchover waits for receivers that are no standbys. They continue on the next leader.
 const HANDOVER_DELAY_MS: u64 = 100;
 /// Time in milliseconds that a restart waits for the archiver.
@@ -44,7 +44,7 @@ struct ServerClient {
 
 /// Progress of a stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::postgres) enum StopPhase {
+pub(crate) enum StopPhase {
     /// Clients are being ended.
     Clients,
     /// The shutdown checkpoint is not written yet.
@@ -62,7 +62,7 @@ struct RemainingProcess {
     still_ms: u64,
 }
 
-pub(in crate::postgres) struct StopWatcher {
+pub(crate) struct StopWatcher {
     users: BTreeMap<i32, ServerClient>,
     /// The end of the WAL when the stop began.
     end: Lsn,
@@ -142,8 +142,8 @@ impl StopWatcher {
     pub fn check(&mut self, postmaster: i32, now: Millis) -> Option<String> {
         self.next = now.plus(CHECK_INTERVAL_MS);
         let mut left = Vec::new();
-        for id in process::children(postmaster) {
-            let title = process::title(id.pid);
+        for id in hathi_process::children(postmaster) {
+            let title = hathi_process::title(id.pid);
             let known = self.titles.entry(id.pid).or_insert_with(|| (title.clone(), now));
             if known.0 != title {
                 *known = (title.clone(), now);
@@ -164,13 +164,13 @@ impl StopWatcher {
             }
             if is_archiver(&process.title) {
                 // The archiver ends with its command, which runs again after the start.
-                let mut commands = process::descendants(process.id.pid);
+                let mut commands = hathi_process::descendants(process.id.pid);
                 commands.push(process.id);
-                commands.into_iter().for_each(|id| process::kill(id, Signal::TERM));
+                commands.into_iter().for_each(|id| hathi_process::kill(id, Signal::TERM));
             } else {
                 // One signal is not enough: a WAL sender reports its end to its client, and waits if the
                 // client does not read. The second signal ends this wait. (PG-521)
-                process::kill(process.id, Signal::TERM);
+                hathi_process::kill(process.id, Signal::TERM);
             }
         }
         self.is_stuck = !held_by.is_empty() && self.may_turn_immediate(&left, waited_ms);
@@ -316,7 +316,7 @@ fn sent(title: &str) -> Option<Lsn> {
 }
 
 /// Formats a row of `pg_stat_activity`: `"app" (user joe, database shop, 10.0.0.7:4711)`.
-pub(in crate::postgres) fn client_text(row: &tokio_postgres::SimpleQueryRow) -> String {
+pub(crate) fn client_text(row: &tokio_postgres::SimpleQueryRow) -> String {
     let text = |name: &str| row.try_get(name).ok().flatten().unwrap_or_default();
     let mut parts = Vec::new();
     for (what, value) in [("user", text("usename")), ("database", text("datname"))] {
@@ -335,7 +335,7 @@ async fn users(
     postgres: &LocalPostgres,
     by: Deadline,
 ) -> Option<(BTreeMap<i32, ServerClient>, Lsn)> {
-    let session = Session::open(&ConnectTarget::local(&postgres.reachable_settings(), 2_000), by)
+    let session = Session::open(&postgres.reachable_settings().local_target(2_000), by)
         .await
         .ok()?;
     let rows = session.rows(USERS_QUERY, by).await.ok()?;
@@ -361,7 +361,7 @@ async fn users(
 
 impl LocalPostgres {
     /// Runs work before a stop, while clients are still served. Work that takes long is named. (PG-520)
-    pub(in crate::postgres) async fn named_when_slow<T>(
+    pub(crate) async fn named_when_slow<T>(
         &self,
         what: &str,
         work: impl Future<Output = T>,

@@ -4,7 +4,7 @@
 //! the whole group gets SIGTERM, and SIGKILL ten seconds later. The output goes to the log line by line; an
 //! error contains the last lines.
 
-use crate::ha::model::effects::PgError;
+use hathi_model::effects::PgError;
 use hathi_dcs::{Deadline, boottime};
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::collections::VecDeque;
@@ -384,9 +384,9 @@ mod tests {
         // The child's pid is not known here, so search our descendants for the sleep. No other test sleeps as long.
         let me = std::process::id().cast_signed();
         let find = || {
-            crate::postgres::process::descendants(me)
+            hathi_process::descendants(me)
                 .into_iter()
-                .find(|id| crate::postgres::process::title(id.pid) == "sleep 617")
+                .find(|id| hathi_process::title(id.pid) == "sleep 617")
         };
         let by = Deadline::in_ms(60_000);
         let sleeper = loop {
@@ -433,7 +433,7 @@ mod tests {
         assert!(why.contains("no progress"), "{why}");
         let sleeper: i32 = std::fs::read_to_string(&pids).unwrap().trim().parse().unwrap();
         let by = Deadline::in_ms(60_000);
-        while crate::postgres::process::ProcessId::of(sleeper)
+        while hathi_process::ProcessId::of(sleeper)
             .is_some_and(|id| id.alive().is_some())
         {
             assert!(!by.left().is_zero(), "a child of the script is still alive");

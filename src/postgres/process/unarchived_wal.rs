@@ -4,9 +4,9 @@
 //! member archives them either, because for a standby all received WAL counts as archived. So a switchover while the
 //! archive was out of reach would leave a gap, across which no backup can be recovered.
 
-use crate::postgres::process::single_user::expand;
-use crate::postgres::process::subprocess::SubprocessOptions;
-use crate::postgres::server::{LocalPostgres, on_disk};
+use crate::process::single_user::expand;
+use crate::process::subprocess::SubprocessOptions;
+use crate::server::{LocalPostgres, on_disk};
 use hathi_dcs::{Deadline, Role, Timeline};
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -21,7 +21,7 @@ const PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_sec
 impl LocalPostgres {
     /// Starts the work in the background, if this server is a standby and none is under way. It ends when nothing is
     /// left, or when the server is a primary again and archives by itself.
-    pub(in crate::postgres) fn archive_as_former_primary(&self) {
+    pub(crate) fn archive_as_former_primary(&self) {
         if !self.stands_by() || self.archives_left_over.swap(true, Ordering::AcqRel) {
             return;
         }

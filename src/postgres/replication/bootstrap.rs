@@ -1,20 +1,20 @@
 //! Creates a new cluster. (PG-100 … PG-113) The module `restore` makes one from a backup.
 
-use crate::ha::model::effects::{PgError, StartOutcome};
-use crate::ha::model::observation::ServerStatus;
-use crate::postgres::callbacks::CallbackAction;
-use crate::postgres::config::Settings;
-use crate::postgres::config::config_files::{ensure_base, write_access_files};
-use crate::postgres::config::postgresql_conf::RecoverySettings;
-use crate::postgres::data_dir::atomic_files::{mode_for, remove, rename_tree, replace};
-use crate::postgres::data_dir::major_version;
-use crate::postgres::data_dir::start_requirements::passfile_for;
-use crate::postgres::process::subprocess::{SubprocessOptions, command_line};
-use crate::postgres::replication::restore;
-use crate::postgres::replication::restore::RestoreStep;
-use crate::postgres::server::{LocalPostgres, PreservedBootstrap, lock, on_disk};
-use crate::postgres::sql::conninfo::{Conninfo, ServerAddress};
-use crate::postgres::sql::session::SqlError;
+use hathi_model::effects::{PgError, StartOutcome};
+use hathi_model::observation::ServerStatus;
+use crate::callbacks::CallbackAction;
+use crate::config::Settings;
+use crate::config::config_files::{ensure_base, write_access_files};
+use crate::config::postgresql_conf::RecoverySettings;
+use crate::data_dir::atomic_files::{mode_for, remove, rename_tree, replace};
+use crate::data_dir::major_version;
+use crate::data_dir::start_requirements::passfile_for;
+use crate::process::subprocess::{SubprocessOptions, command_line};
+use crate::replication::restore;
+use crate::replication::restore::RestoreStep;
+use crate::server::{LocalPostgres, PreservedBootstrap, lock, on_disk};
+use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
+use hathi_pgclient::session::SqlError;
 use hathi_dcs::{Deadline, Role, State, boottime};
 use std::io::Write;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ const LOGIN_LIMIT_MS: u64 = 10_000;
 const RESERVED_INITDB_OPTIONS: [&str; 5] = ["pgdata", "nosync", "pwfile", "sync-only", "version"];
 
 impl LocalPostgres {
-    pub(in crate::postgres) async fn bootstrap_server(&self) -> Result<(), PgError> {
+    pub(crate) async fn bootstrap_server(&self) -> Result<(), PgError> {
         let _busy = self.busy();
         self.cancel.check()?;
         self.bootstrapping.store(true, Ordering::Release);
@@ -116,7 +116,7 @@ impl LocalPostgres {
     }
 
     /// Waits until the server is a primary, then creates the users and runs the script. (PG-108, PG-110)
-    pub(in crate::postgres) async fn finish_bootstrap(&self) -> Result<(), PgError> {
+    pub(crate) async fn finish_bootstrap(&self) -> Result<(), PgError> {
         let settings = self.settings();
         let kept = *lock(&self.kept);
         let result = async {
@@ -205,7 +205,7 @@ impl LocalPostgres {
 
     /// Renames the data directory of a failed bootstrap. What may have taken hours stays, a restored backup
     /// or a finished copy, and the next start continues with it. (PG-113, PG-351, PG-541)
-    pub(in crate::postgres) async fn rename_data_dir(&self) -> Result<(), PgError> {
+    pub(crate) async fn rename_data_dir(&self) -> Result<(), PgError> {
         const OPERATION: &str = "setting the data directory aside";
         self.refuse_while_running(OPERATION).await?;
         self.bootstrapping.store(false, Ordering::Release);
@@ -248,7 +248,7 @@ impl LocalPostgres {
         }
     }
 
-    pub(in crate::postgres) async fn refuse_while_running(
+    pub(crate) async fn refuse_while_running(
         &self,
         what: &'static str,
     ) -> Result<(), PgError> {
@@ -272,7 +272,7 @@ fn scram_option(settings: &Settings) -> Option<&'static str> {
 }
 
 /// Formats an option as `--name` or `--name=value`. (PG-102)
-pub(in crate::postgres) fn option_word(name: &str, value: Option<&str>) -> String {
+pub(crate) fn option_word(name: &str, value: Option<&str>) -> String {
     match value {
         Some(value) => format!("--{name}={value}"),
         None => format!("--{name}"),

@@ -1,24 +1,24 @@
 //! Makes the data directory a copy of another server. (PG-120 … PG-128, PG-350)
 
-use crate::config::DeltaCopyMode;
-use crate::ha::model::effects::{CloneMethod, PgError};
-use crate::ha::model::upstream::Upstream;
-use crate::postgres::config::config_files::{remove_triggers, restore_copies};
-use crate::postgres::config::{ReplicaMethod, Settings, ToolOption};
-use crate::postgres::data_dir::atomic_files::{remove_tree, rename_tree};
-use crate::postgres::data_dir::preflight::release;
-use crate::postgres::data_dir::preserved_files::PreservedFiles;
-use crate::postgres::data_dir::wal_dir;
-use crate::postgres::process::left_behind;
-use crate::postgres::process::subprocess::{LastProgress, SubprocessOptions, command_line};
-use crate::postgres::replication::bootstrap::option_word;
-use crate::postgres::replication::copy_slot::HeldWal;
-use crate::postgres::replication::delta::stage::Stage;
-use crate::postgres::replication::{restore, unfinished_copy};
-use crate::postgres::server::{LocalPostgres, PreservedBootstrap, lock, on_disk};
-use crate::postgres::sql::conninfo::{Conninfo, ServerAddress};
-use crate::postgres::sql::replication_protocol::ReplicationConnection;
-use crate::postgres::sql::session::ConnectTarget;
+use hathi_config::DeltaCopyMode;
+use hathi_model::effects::{CloneMethod, PgError};
+use hathi_model::upstream::Upstream;
+use crate::config::config_files::{remove_triggers, restore_copies};
+use crate::config::{ReplicaMethod, Settings, ToolOption};
+use crate::data_dir::atomic_files::{remove_tree, rename_tree};
+use crate::data_dir::preflight::release;
+use crate::data_dir::preserved_files::PreservedFiles;
+use crate::data_dir::wal_dir;
+use crate::process::left_behind;
+use crate::process::subprocess::{LastProgress, SubprocessOptions, command_line};
+use crate::replication::bootstrap::option_word;
+use crate::replication::copy_slot::HeldWal;
+use crate::replication::delta::stage::Stage;
+use crate::replication::{restore, unfinished_copy};
+use crate::server::{LocalPostgres, PreservedBootstrap, lock, on_disk};
+use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
+use crate::sql::replication_protocol::ReplicationConnection;
+use hathi_pgclient::session::ConnectTarget;
 use hathi_dcs::{Deadline, Role, State, boottime};
 use std::ffi::OsString;
 use std::sync::Arc;
@@ -46,7 +46,7 @@ const RESERVED_BASEBACKUP_OPTIONS: [&str; 11] = [
 ];
 
 impl LocalPostgres {
-    pub(in crate::postgres) async fn copy_from(
+    pub(crate) async fn copy_from(
         &self,
         source: &Upstream,
         by: CloneMethod,
@@ -288,7 +288,7 @@ impl LocalPostgres {
     }
 
     /// Runs pg_rewind, and keeps the user's own files and the slots of this node. (PG-542, PG-573)
-    pub(in crate::postgres) async fn rewind_with_own_files(
+    pub(crate) async fn rewind_with_own_files(
         &self,
         source: &Upstream,
     ) -> Result<(), PgError> {
@@ -394,7 +394,7 @@ impl LocalPostgres {
             .map_err(|why| Self::failed("removing the data directory", why))
     }
 
-    pub(in crate::postgres) async fn delete_data_dir(&self) -> Result<(), PgError> {
+    pub(crate) async fn delete_data_dir(&self) -> Result<(), PgError> {
         let _busy = self.busy();
         self.refuse_while_running("removing the data directory").await?;
         self.end_earlier_tools("removing the data directory").await?;

@@ -9,16 +9,16 @@
 //! recovery. PostgreSQL refuses to start with such a copy, each time, and the member would never try its next
 //! method.
 
-use crate::ha::model::effects::PgError;
-use crate::ha::model::upstream::TimelineEnd;
-use crate::postgres::config::Settings;
-use crate::postgres::data_dir::major_version;
-use crate::postgres::data_dir::preflight::release;
-use crate::postgres::replication::timeline_history;
-use crate::postgres::server::{LocalPostgres, on_disk};
-use crate::postgres::sql::conninfo::ServerAddress;
-use crate::postgres::sql::replication_protocol::ReplicationConnection;
-use crate::postgres::sql::session::{ConnectTarget, SqlError};
+use hathi_model::effects::PgError;
+use hathi_model::upstream::TimelineEnd;
+use crate::config::Settings;
+use crate::data_dir::major_version;
+use crate::data_dir::preflight::release;
+use crate::replication::timeline_history;
+use crate::server::{LocalPostgres, on_disk};
+use hathi_pgclient::conninfo::ServerAddress;
+use crate::sql::replication_protocol::ReplicationConnection;
+use hathi_pgclient::session::{ConnectTarget, SqlError};
 use hathi_dcs::{Deadline, Lsn, SystemId, Timeline};
 use std::path::Path;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ impl LocalPostgres {
     ///
     /// # Errors
     /// `Failed`: PostgreSQL could never use this copy, so the next method has to make another one.
-    pub(in crate::postgres) async fn check_copy(
+    pub(crate) async fn check_copy(
         &self,
         settings: &Arc<Settings>,
         source: Option<&ServerAddress>,

@@ -7,10 +7,10 @@
 //! ```
 //! WAL is left out on both sides, because its amount changes during the copy.
 
-use crate::postgres::config::ToolOption;
-use crate::postgres::process::subprocess::LastProgress;
-use crate::postgres::server::{LocalPostgres, lock, on_disk};
-use crate::postgres::sql::conninfo::ServerAddress;
+use crate::config::ToolOption;
+use crate::process::subprocess::LastProgress;
+use crate::server::{LocalPostgres, lock, on_disk};
+use hathi_pgclient::conninfo::ServerAddress;
 use futures::future::{Either, select};
 use hathi_dcs::{CopyProgress, Deadline, Millis, boottime};
 use std::collections::{BTreeSet, VecDeque};
@@ -46,7 +46,7 @@ struct SourceSize {
 impl LocalPostgres {
     /// Runs a program that copies `source` into the data directory, and measures the copy meanwhile.
     /// `basebackup`: the options, if the program is pg_basebackup. New data count as `progress`.
-    pub(in crate::postgres) async fn measured<T>(
+    pub(crate) async fn measured<T>(
         &self,
         source: Option<&ServerAddress>,
         basebackup: Option<&[ToolOption]>,

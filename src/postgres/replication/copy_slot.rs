@@ -4,12 +4,12 @@
 //! and of every failed attempt. So the copy reads it. A slot that the leader has not made is never created here,
 //! because no agent would drop it.
 
-use crate::postgres::config::Settings;
-use crate::postgres::server::LocalPostgres;
-use crate::postgres::sql::conninfo::ServerAddress;
-use crate::postgres::sql::monitoring::lost;
-use crate::postgres::sql::replication_protocol::ReplicationConnection;
-use crate::postgres::sql::session::{ConnectTarget, literal};
+use crate::config::Settings;
+use crate::server::LocalPostgres;
+use hathi_pgclient::conninfo::ServerAddress;
+use crate::sql::monitoring::lost;
+use crate::sql::replication_protocol::ReplicationConnection;
+use hathi_pgclient::session::{ConnectTarget, literal};
 use hathi_dcs::Deadline;
 use std::time::Duration;
 

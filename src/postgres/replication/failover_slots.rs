@@ -6,14 +6,14 @@
 //! primary passes it only after the primary has written a snapshot. Where the time matters, the agent asks for
 //! these steps.
 
-use crate::ha::model::effects::PgError;
-use crate::ha::model::problem::ProblemKind;
-use crate::ha::model::slots::UnsyncedSlots;
-use crate::ha::model::upstream::Upstream;
-use crate::postgres::replication::logical_slots::list;
-use crate::postgres::server::LocalPostgres;
-use crate::postgres::sql::monitoring::lost;
-use crate::postgres::sql::session::{ConnectTarget, Session, SqlError, literal};
+use hathi_model::effects::PgError;
+use hathi_model::problem::ProblemKind;
+use hathi_model::slots::UnsyncedSlots;
+use hathi_model::upstream::Upstream;
+use crate::replication::logical_slots::list;
+use crate::server::LocalPostgres;
+use crate::sql::monitoring::lost;
+use hathi_pgclient::session::{Session, SqlError, literal};
 use hathi_dcs::Deadline;
 use tokio_postgres::SimpleQueryRow;
 
@@ -43,7 +43,7 @@ const SNAPSHOT_QUERY: &str = "SELECT pg_log_standby_snapshot() WHERE NOT pg_is_i
 
 impl LocalPostgres {
     /// Returns the failover slots of `member` that are ready. Before, a primary here writes a snapshot.
-    pub(in crate::postgres) async fn failover_slots_of(
+    pub(crate) async fn failover_slots_of(
         &self,
         member: &Upstream,
         by: Deadline,
@@ -69,7 +69,7 @@ impl LocalPostgres {
     }
 
     async fn session_here(&self, by: Deadline) -> Result<Session, SqlError> {
-        Session::open(&ConnectTarget::local(&self.reachable_settings(), 0), by).await
+        Session::open(&self.reachable_settings().local_target(0), by).await
     }
 
     /// Drops failover slots that were not synchronized from the leader, if the leader has slots of the same

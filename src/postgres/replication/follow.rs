@@ -1,19 +1,17 @@
 //! Makes a standby follow an upstream, or none. (PG-066, PG-067, PG-210 … PG-223)
 
-use crate::ha::model::effects::PgError;
-use crate::ha::model::observation::{DataDirContent, ServerStatus};
-use crate::ha::model::upstream::{FollowChange, Upstream};
-use crate::postgres::callbacks::CallbackAction;
-use crate::postgres::config::Login;
-use crate::postgres::config::config_files::write_signal_files;
-use crate::postgres::config::postgresql_conf::{
-    RecoverySettings, recovery_parameters, written_recovery,
-};
-use crate::postgres::data_dir::MAX_AGE_IN_CYCLE;
-use crate::postgres::process::{self, ProcessId};
-use crate::postgres::server::{LocalPostgres, on_disk};
-use crate::postgres::sql::conninfo::{Conninfo, ServerAddress, passfile};
-use crate::postgres::sql::monitoring::MonitoringRow;
+use hathi_model::effects::PgError;
+use hathi_model::observation::{DataDirContent, ServerStatus};
+use hathi_model::upstream::{FollowChange, Upstream};
+use crate::callbacks::CallbackAction;
+use hathi_pgclient::Login;
+use crate::config::config_files::write_signal_files;
+use crate::config::postgresql_conf::{RecoverySettings, recovery_parameters, written_recovery};
+use crate::data_dir::MAX_AGE_IN_CYCLE;
+use hathi_process::ProcessId;
+use crate::server::{LocalPostgres, on_disk};
+use hathi_pgclient::conninfo::{Conninfo, ServerAddress, passfile};
+use crate::sql::monitoring::MonitoringRow;
 use hathi_dcs::Deadline;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
@@ -23,7 +21,7 @@ impl LocalPostgres {
     /// Compares the recovery settings of the server with the required ones. They come from this cycle's
     /// observations of the disk and the server. If the server does not answer, they come from the written
     /// file.
-    pub(in crate::postgres) async fn compare_follow(
+    pub(crate) async fn compare_follow(
         &self,
         upstream: Option<&Upstream>,
         by: Deadline,
@@ -89,7 +87,7 @@ impl LocalPostgres {
         Some(row)
     }
 
-    pub(in crate::postgres) async fn reload_to_follow(
+    pub(crate) async fn reload_to_follow(
         &self,
         upstream: Option<&Upstream>,
     ) -> Result<(), PgError> {
@@ -134,7 +132,7 @@ impl LocalPostgres {
         if let Some(former) = former {
             // A replay that is at rest replaces the receiver itself, and without a pause.
             tokio::time::sleep(2 * RECEIVER_POLL).await;
-            process::kill(former, Signal::TERM);
+            hathi_process::kill(former, Signal::TERM);
         }
         let (wanted, postmaster) = (self.recovery(), self.postmaster().map(|it| it.id));
         let changed = async {
@@ -152,7 +150,7 @@ impl LocalPostgres {
 
     async fn wal_receiver(&self) -> Option<ProcessId> {
         let postmaster = self.postmaster()?.id.pid;
-        on_disk(move || process::wal_receiver(postmaster)).await?
+        on_disk(move || hathi_process::wal_receiver(postmaster)).await?
     }
 }
 
@@ -161,7 +159,7 @@ const RECEIVER_POLL: Duration = Duration::from_millis(200);
 const UPSTREAM_CHANGE_LIMIT: Duration = Duration::from_secs(300);
 
 /// Returns the server that a `primary_conninfo` names.
-pub(in crate::postgres) fn address_in(conninfo: &str) -> Option<ServerAddress> {
+pub(crate) fn address_in(conninfo: &str) -> Option<ServerAddress> {
     let mut info = Conninfo::parse(conninfo)?.0;
     let (host, port) = (info.remove("host")?, info.remove("port")?);
     Some(ServerAddress { host, port, dbname: info.remove("dbname").unwrap_or_default() })

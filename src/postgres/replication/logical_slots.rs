@@ -4,18 +4,16 @@
 //! Creating a slot waits for all running transactions, and advancing one reads all WAL in between. So both
 //! are done beside the cycles, by one worker that ends when its work or the server does.
 
-use crate::ha::model::effects::{PgError, StopMode, StopProgress, StopRequest, WalReceivers};
-use crate::ha::model::slots::{
-    RowRelease, SlotFiles, UnprovenSlots, UnsyncedSlots, WantedLogicalSlot,
-};
-use crate::ha::model::upstream::Upstream;
-use crate::postgres::replication::missing_wal;
-use crate::postgres::replication::slot_safety::ComparedSlot;
-use crate::postgres::replication::timeline_history::oldest_log;
-use crate::postgres::server::{LocalPostgres, lock, on_disk};
-use crate::postgres::sql::conninfo::ServerAddress;
-use crate::postgres::sql::monitoring::lost;
-use crate::postgres::sql::session::{ConnectTarget, Session, SqlError, literal};
+use hathi_model::effects::{PgError, StopMode, StopProgress, StopRequest, WalReceivers};
+use hathi_model::slots::{RowRelease, SlotFiles, UnprovenSlots, UnsyncedSlots, WantedLogicalSlot};
+use hathi_model::upstream::Upstream;
+use crate::replication::missing_wal;
+use crate::replication::slot_safety::ComparedSlot;
+use crate::replication::timeline_history::oldest_log;
+use crate::server::{LocalPostgres, lock, on_disk};
+use hathi_pgclient::conninfo::ServerAddress;
+use crate::sql::monitoring::lost;
+use hathi_pgclient::session::{ConnectTarget, Session, SqlError, literal};
 use futures::StreamExt;
 use hathi_dcs::{Deadline, Lsn, Millis, State, boottime};
 use std::collections::BTreeMap;
@@ -44,7 +42,7 @@ const SYNCHRONIZES_QUERY: &str = "SELECT current_setting('sync_replication_slots
 
 /// State that is kept between the calls.
 #[derive(Debug, Default)]
-pub(in crate::postgres) struct LogicalSlotState {
+pub(crate) struct LogicalSlotState {
     worker: Option<tokio::task::JoinHandle<()>>,
     /// Logged errors with their times, so that each is logged once.
     said: Vec<(String, Millis)>,
@@ -79,7 +77,7 @@ impl FailedSlot {
 
 /// Work that no cycle waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::postgres) enum SlotWork {
+pub(crate) enum SlotWork {
     /// A slot to create (without a position) or to advance.
     Slot { name: String, wanted: WantedLogicalSlot },
     /// Physical slots that stop keeping dead rows. (PG-457)
@@ -95,7 +93,7 @@ pub(in crate::postgres) enum SlotWork {
 impl LocalPostgres {
     /// Makes the worker create missing slots on a primary, and advance those of a standby. Returns at once.
     /// While the worker is busy with an earlier plan, this one is ignored; the next cycle brings it again.
-    pub(in crate::postgres) fn work_on_logical(&self, todo: Vec<SlotWork>) {
+    pub(crate) fn work_on_logical(&self, todo: Vec<SlotWork>) {
         let mut logical = lock(&self.logical);
         if todo.is_empty() || logical.worker.as_ref().is_some_and(|work| !work.is_finished()) {
             return;
@@ -135,7 +133,7 @@ impl LocalPostgres {
         let by = Deadline::in_ms(SLOT_LIMIT_MS);
         let target = ConnectTarget {
             dbname: wanted.database.clone(),
-            ..ConnectTarget::local(&self.reachable_settings(), 0)
+            ..self.reachable_settings().local_target(0)
         };
         let session = Session::open(&target, by.earlier(Deadline::in_ms(3_000))).await;
         let session = session.map_err(why)?;
@@ -162,11 +160,11 @@ impl LocalPostgres {
     }
 
     /// Forgets failed slots, because another server may be able to create them.
-    pub(in crate::postgres) fn try_slots_again(&self) {
+    pub(crate) fn try_slots_again(&self) {
         lock(&self.logical).failed.clear();
     }
 
-    pub(in crate::postgres) fn say_once(&self, trouble: String) {
+    pub(crate) fn say_once(&self, trouble: String) {
         let mut logical = lock(&self.logical);
         let now = boottime();
         logical.said.retain(|(_, at)| now.since(*at) < LOG_REPEAT_MS);
@@ -178,7 +176,7 @@ impl LocalPostgres {
     }
 
     /// Reads the files of these slots from `source`, or returns why a copy would not help. (PG-272)
-    pub(in crate::postgres) async fn slots_to_copy(
+    pub(crate) async fn slots_to_copy(
         &self,
         source: &Upstream,
         names: &[String],
@@ -219,7 +217,7 @@ impl LocalPostgres {
         let there = self.session_at(source, by).await?;
         let rows = there.rows(&slot_files_query(names), by).await;
         let rows = rows.map_err(|why| format!("{}: {why}", source.name))?;
-        let here = Session::open(&ConnectTarget::local(&self.reachable_settings(), 0), by).await;
+        let here = Session::open(&self.reachable_settings().local_target(0), by).await;
         let here = here.map_err(|why| why.to_string())?;
         let oldest = oldest_log(&here, by).await;
         let known = here.rows("SELECT slot_name FROM pg_get_replication_slots()", by).await;
@@ -276,7 +274,7 @@ impl LocalPostgres {
 
     /// Restarts the server with copies of these slots. A failed copy does not prevent the start, because a
     /// standby that stays down is worse. (PG-272)
-    pub(in crate::postgres) async fn restart_with_slots(
+    pub(crate) async fn restart_with_slots(
         &self,
         files: &SlotFiles,
     ) -> Result<(), PgError> {
@@ -408,7 +406,7 @@ pub(super) fn write_slot(data_dir: &Path, name: &str, state: &[u8]) -> std::io::
     let mode = std::fs::metadata(&slots)?.permissions().mode() & 0o777;
     std::fs::DirBuilder::new().mode(mode).create(&temporary)?;
     std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(mode))?;
-    crate::postgres::data_dir::atomic_files::replace(
+    crate::data_dir::atomic_files::replace(
         &temporary.join("state"),
         state,
         mode & 0o666,

@@ -8,11 +8,11 @@
 //!  leader, pg_wal/NAME ─► pg_wal/NAME.copied ── PostgreSQL is stopped ─► pg_wal/NAME, archive_status/NAME.done
 //! ```
 
-use crate::postgres::data_dir::atomic_files;
-use crate::postgres::replication::logical_slots::bytes_of;
-use crate::postgres::replication::timeline_history::begin_of_segment;
-use crate::postgres::server::on_disk;
-use crate::postgres::sql::session::{Session, literal};
+use crate::data_dir::atomic_files;
+use crate::replication::logical_slots::bytes_of;
+use crate::replication::timeline_history::begin_of_segment;
+use crate::server::on_disk;
+use hathi_pgclient::session::{Session, literal};
 use hathi_dcs::{Deadline, Lsn};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;

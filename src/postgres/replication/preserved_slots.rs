@@ -5,11 +5,11 @@
 //! of a logical slot belongs to the old history: it is read from the source. PostgreSQL copies failover slots
 //! itself.
 
-use crate::ha::model::slots::SlotFiles;
-use crate::ha::model::upstream::Upstream;
-use crate::postgres::config::Settings;
-use crate::postgres::replication::logical_slots::write_slot;
-use crate::postgres::server::{LocalPostgres, on_disk};
+use hathi_model::slots::SlotFiles;
+use hathi_model::upstream::Upstream;
+use crate::config::Settings;
+use crate::replication::logical_slots::write_slot;
+use crate::server::{LocalPostgres, on_disk};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ const DEFAULT_MAX_SLOTS: usize = 10;
 
 /// The slots of a stopped server.
 #[derive(Debug, Default)]
-pub(in crate::postgres) struct PreservedSlots {
+pub(crate) struct PreservedSlots {
     physical: SlotFiles,
     logical: Vec<String>,
 }

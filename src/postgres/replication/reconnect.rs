@@ -3,10 +3,9 @@
 //! After a refused connection PostgreSQL sleeps for `wal_retrieve_retry_interval`, 5 s by default. A restart of the
 //! primary takes a fraction of that, and in synchronous mode no commit ends until the standby is back.
 
-use crate::ha::model::observation::ServerStatus;
-use crate::postgres::config::postgresql_conf::RecoverySettings;
-use crate::postgres::process;
-use crate::postgres::server::{LocalPostgres, on_disk};
+use hathi_model::observation::ServerStatus;
+use crate::config::postgresql_conf::RecoverySettings;
+use crate::server::{LocalPostgres, on_disk};
 use hathi_dcs::{Deadline, MemberName, Role, State};
 use rustix::process::Signal;
 
@@ -37,8 +36,8 @@ impl LocalPostgres {
         if is_waiting && !row.primary_conninfo.is_empty() && !self.awaits_higher_limit() {
             // A reload of the whole server would put an operator's unfinished changes in force for all clients.
             on_disk(move || {
-                process::startup_process(postmaster)
-                    .map(|startup| process::kill(startup, Signal::HUP))
+                hathi_process::startup_process(postmaster)
+                    .map(|startup| hathi_process::kill(startup, Signal::HUP))
             })
             .await;
         }

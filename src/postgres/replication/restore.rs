@@ -12,21 +12,20 @@
 //! [`RESTORE_DIR`] also records the progress of the bootstrap. A restore may have taken hours: if a later step
 //! fails, or the agent ends, the next start continues from there.
 
-use crate::ha::model::effects::PgError;
-use crate::ha::model::observation::ControlState;
-use crate::postgres::config::config_files::{
-    ensure_access_file, remove_generated, remove_triggers, restore_copies,
-};
-use crate::postgres::config::postgresql_conf::RecoverySettings;
-use crate::postgres::config::{CustomBootstrap, Login, Settings};
-use crate::postgres::data_dir::atomic_files::{remove, replace};
-use crate::postgres::data_dir::major_version;
-use crate::postgres::process::subprocess::{SubprocessOptions, command_line};
-use crate::postgres::process::{PidFile, Postmaster};
-use crate::postgres::server::{LocalPostgres, PreservedBootstrap, lock, on_disk, wait_for_exit};
-use crate::postgres::sql::observe::resume_below;
-use crate::postgres::sql::session::{ConnectTarget, Session, SqlError, operating_system_user};
-use crate::postgres::sql::users;
+use hathi_model::effects::PgError;
+use hathi_model::observation::ControlState;
+use crate::config::config_files::{ensure_access_file, remove_generated, remove_triggers, restore_copies};
+use crate::config::postgresql_conf::RecoverySettings;
+use crate::config::{CustomBootstrap, Settings};
+use hathi_pgclient::Login;
+use crate::data_dir::atomic_files::{remove, replace};
+use crate::data_dir::major_version;
+use crate::process::subprocess::{SubprocessOptions, command_line};
+use hathi_process::{PidFile, Postmaster};
+use crate::server::{LocalPostgres, PreservedBootstrap, lock, on_disk, wait_for_exit};
+use crate::sql::observe::resume_below;
+use hathi_pgclient::session::{ConnectTarget, Session, SqlError, operating_system_user};
+use crate::sql::users;
 use hathi_dcs::{Deadline, State};
 use rustix::process::Signal;
 use std::io;
@@ -44,7 +43,7 @@ const RESTORE_DIR: &str = "hathi.bootstrap";
 
 /// Progress of the bootstrap of a restored backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::postgres) enum RestoreStep {
+pub(crate) enum RestoreStep {
     /// The command has ended.
     Restored,
     /// PostgreSQL was started to recover the backup.
@@ -77,7 +76,7 @@ fn socket_option() -> String {
 /// Returns the progress of the unfinished bootstrap in this data directory. `None`: there is no such
 /// bootstrap, or an operator or another agent has started PostgreSQL in another way since, and the data is
 /// theirs. Blocks on the disk.
-pub(in crate::postgres) fn unfinished(data_dir: &Path) -> Option<RestoreStep> {
+pub(crate) fn unfinished(data_dir: &Path) -> Option<RestoreStep> {
     let text = std::fs::read_to_string(data_dir.join(RESTORE_DIR).join("step")).ok()?;
     let (step, _) = RestoreStep::ALL.into_iter().find(|(_, word)| *word == text.trim())?;
     // PostgreSQL writes its command line at each start.
@@ -86,7 +85,7 @@ pub(in crate::postgres) fn unfinished(data_dir: &Path) -> Option<RestoreStep> {
 }
 
 /// Records the progress. The server must be down, or run with [`socket_option`].
-pub(in crate::postgres) fn note(data_dir: &Path, step: RestoreStep) -> io::Result<()> {
+pub(crate) fn note(data_dir: &Path, step: RestoreStep) -> io::Result<()> {
     let directory = data_dir.join(RESTORE_DIR);
     match std::fs::DirBuilder::new().mode(0o700).create(&directory) {
         Err(why) if why.kind() != io::ErrorKind::AlreadyExists => return Err(why),
@@ -104,7 +103,7 @@ pub(in crate::postgres) fn note(data_dir: &Path, step: RestoreStep) -> io::Resul
 }
 
 /// Removes the record of the bootstrap, because it is finished.
-pub(in crate::postgres) fn forget(data_dir: &Path) -> io::Result<()> {
+pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
     match std::fs::remove_dir_all(data_dir.join(RESTORE_DIR)) {
         Err(why) if why.kind() != io::ErrorKind::NotFound => Err(why),
         Ok(()) | Err(_) => Ok(()),
@@ -114,7 +113,7 @@ pub(in crate::postgres) fn forget(data_dir: &Path) -> io::Result<()> {
 impl LocalPostgres {
     /// Restores a backup with the configured command and recovers it. PostgreSQL is stopped again at the
     /// end. Steps that an earlier attempt finished are not repeated.
-    pub(in crate::postgres) async fn restore(
+    pub(crate) async fn restore(
         &self,
         settings: &Arc<Settings>,
         custom: &CustomBootstrap,
@@ -371,7 +370,7 @@ impl LocalPostgres {
     }
 
     /// Stops a server that an agent left behind during a bootstrap. The bootstrap continues without it.
-    pub(in crate::postgres) fn end_left_behind(&self, server: crate::postgres::process::ProcessId) {
+    pub(crate) fn end_left_behind(&self, server: hathi_process::ProcessId) {
         if let Some(server) = Postmaster::hold(server)
             && let Err(why) = server.signal(Signal::INT)
         {
@@ -417,7 +416,7 @@ async fn recovery_state(settings: &Settings) -> Result<(Session, RecoveryState),
             host: format!("/proc/self/fd/{}", directory.as_raw_fd()),
             dbname: "template1".into(),
             login: Login { username: Some(name), ..Login::default() },
-            ..ConnectTarget::local(settings, 0)
+            ..settings.local_target(0)
         };
         let session = match Session::open(&target, by).await {
             Ok(session) => session,

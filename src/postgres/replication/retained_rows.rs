@@ -5,11 +5,11 @@
 //! copy of the slot has the same rows, and a new slot has lost the WAL from before the last checkpoint. So the
 //! agent reports in place of the standby that no query runs there.
 
-use crate::ha::model::slots::RowRelease;
-use crate::postgres::replication::logical_slots::list;
-use crate::postgres::server::LocalPostgres;
-use crate::postgres::sql::replication_protocol::{FullXid, ReplicationConnection};
-use crate::postgres::sql::session::{ConnectTarget, Session, SqlError};
+use hathi_model::slots::RowRelease;
+use crate::replication::logical_slots::list;
+use crate::server::LocalPostgres;
+use crate::sql::replication_protocol::{FullXid, ReplicationConnection};
+use hathi_pgclient::session::{Session, SqlError};
 use hathi_dcs::Deadline;
 use std::collections::BTreeMap;
 
@@ -36,10 +36,10 @@ impl LocalPostgres {
         by: Deadline,
     ) -> Result<(), SqlError> {
         let settings = self.reachable_settings();
-        let session = Session::open(&ConnectTarget::local(&settings, 0), by).await?;
+        let session = Session::open(&settings.local_target(0), by).await?;
         let names: Vec<String> = slots.keys().cloned().collect();
         let rows = session.rows(&idle_slots_query(&names), by).await?;
-        let target = ConnectTarget::local_replication(&settings);
+        let target = settings.replication_target();
         let mut standby = ReplicationConnection::open(&target, by).await?;
         let flushed = standby.identify(by).await?.position;
         for row in rows {

@@ -1,21 +1,21 @@
 //! Runs pg_rewind, which returns a diverged data directory to the history of another server.
 //! (PG-153 … PG-158)
 
-use crate::ha::model::effects::PgError;
-use crate::ha::model::observation::{ControlState, UnfinishedRewind};
-use crate::ha::model::upstream::Upstream;
-use crate::postgres::config::Settings;
-use crate::postgres::config::postgresql_conf::RecoverySettings;
-use crate::postgres::data_dir::major_version;
-use crate::postgres::data_dir::start_requirements::passfile_for;
-use crate::postgres::data_dir::unfinished_rewind;
-use crate::postgres::process::left_behind;
-use crate::postgres::process::single_user::restore_command;
-use crate::postgres::process::spawn::dead_postmaster;
-use crate::postgres::process::subprocess::SubprocessOptions;
-use crate::postgres::replication::bootstrap::option_word;
-use crate::postgres::server::{LocalPostgres, on_disk};
-use crate::postgres::sql::conninfo::{Conninfo, ServerAddress};
+use hathi_model::effects::PgError;
+use hathi_model::observation::{ControlState, UnfinishedRewind};
+use hathi_model::upstream::Upstream;
+use crate::config::Settings;
+use crate::config::postgresql_conf::RecoverySettings;
+use crate::data_dir::major_version;
+use crate::data_dir::start_requirements::passfile_for;
+use crate::data_dir::unfinished_rewind;
+use crate::process::left_behind;
+use crate::process::single_user::restore_command;
+use crate::process::spawn::dead_postmaster;
+use crate::process::subprocess::SubprocessOptions;
+use crate::replication::bootstrap::option_word;
+use crate::server::{LocalPostgres, on_disk};
+use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
 use hathi_dcs::Deadline;
 use std::path::Path;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ const SOURCE_OPTION: &str = "--source-server";
 impl LocalPostgres {
     /// Runs pg_rewind. From before its first change until its success the data directory is marked, and
     /// PostgreSQL does not start in it. (PG-610)
-    pub(in crate::postgres) async fn rewind_to(&self, source: &Upstream) -> Result<(), PgError> {
+    pub(crate) async fn rewind_to(&self, source: &Upstream) -> Result<(), PgError> {
         let _busy = self.busy();
         self.cancel.check()?;
         self.refuse_while_running(OPERATION).await?;
@@ -170,7 +170,7 @@ impl LocalPostgres {
     }
 
     /// Removes the mark, because the data directory is whole. (PG-610)
-    pub(in crate::postgres) async fn forget_rewind(&self) -> Result<(), PgError> {
+    pub(crate) async fn forget_rewind(&self) -> Result<(), PgError> {
         let data_dir = self.settings().data_dir.clone();
         let cleared = on_disk(move || unfinished_rewind::clear(&data_dir)).await;
         self.disk_written();
@@ -179,7 +179,7 @@ impl LocalPostgres {
 
     /// Removes the mark of a server that runs as a primary: an operator started it by hand, and it is the
     /// one whose data count now. (PG-610)
-    pub(in crate::postgres) async fn accept_half_written(&self) {
+    pub(crate) async fn accept_half_written(&self) {
         tracing::warn!(
             target: "hathi::postgres",
             "PostgreSQL was started by hand where pg_rewind had not finished: check its data (pg_amcheck)"
@@ -190,7 +190,7 @@ impl LocalPostgres {
     }
 
     /// Refuses to run PostgreSQL on data that pg_rewind may have left half written. (PG-610)
-    pub(in crate::postgres) async fn refuse_half_written(
+    pub(crate) async fn refuse_half_written(
         &self,
         what: &'static str,
     ) -> Result<(), PgError> {
@@ -207,7 +207,7 @@ impl LocalPostgres {
 
     /// Ends a pg_rewind that has outlived the agent which started it, or the task that was cancelled. It would
     /// write into whatever comes next. (PG-610)
-    pub(in crate::postgres) async fn end_earlier_rewind(
+    pub(crate) async fn end_earlier_rewind(
         &self,
         what: &'static str,
     ) -> Result<(), PgError> {
@@ -260,7 +260,7 @@ fn wrote_nothing(output: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::PostmasterHooks;
+    use crate::PostmasterHooks;
 
     /// Proves PG-610 (whether pg_rewind has begun to write), with the output of PostgreSQL 13 to 19.
     #[test]

@@ -10,10 +10,10 @@
 //! Rows that died between the copy and that moment may be gone. They are those before the `catalog_xmin` that
 //! the leader's logical slot had at that moment. So the copy is safe once it has passed this number.
 
-use crate::ha::model::slots::{Slot, UnprovenSlots};
-use crate::postgres::replication::logical_slots::list;
-use crate::postgres::server::{LocalPostgres, lock};
-use crate::postgres::sql::session::{ConnectTarget, Session, SqlError};
+use hathi_model::slots::{Slot, UnprovenSlots};
+use crate::replication::logical_slots::list;
+use crate::server::{LocalPostgres, lock};
+use hathi_pgclient::session::{Session, SqlError};
 use hathi_dcs::{Deadline, MemberName};
 use std::collections::BTreeMap;
 
@@ -60,7 +60,7 @@ impl ComparedSlot {
 
 impl LocalPostgres {
     /// Notes in an observation which slots are safe, and with which leader.
-    pub(in crate::postgres) fn mark_safe_slots(&self, slots: &mut [Slot]) {
+    pub(crate) fn mark_safe_slots(&self, slots: &mut [Slot]) {
         let known = lock(&self.logical);
         for slot in slots {
             let safe = known.compared.get(&slot.name).filter(|compared| compared.safe);
@@ -79,7 +79,7 @@ impl LocalPostgres {
         names.push(slots.protected_by.clone());
         let in_words = |why: SqlError| format!("logical slots of {}: {why}", leader.name);
         let theirs = catalog_xmins(&there, &names, by).await.map_err(in_words)?;
-        let here = Session::open(&ConnectTarget::local(&self.reachable_settings(), 0), by).await;
+        let here = Session::open(&self.reachable_settings().local_target(0), by).await;
         let here = here.map_err(|why| format!("logical slots: {why}"))?;
         let ours = catalog_xmins(&here, &names, by).await;
         let ours = ours.map_err(|why| format!("logical slots: {why}"))?;

@@ -1,12 +1,12 @@
 //! Applies the HA core's plan for replication slots: physical ones here, logical ones through
 //! `logical_slots`. (PG-261 … PG-273)
 
-use crate::ha::model::effects::PgError;
-use crate::ha::model::slots::SlotPlan;
-use crate::postgres::replication::logical_slots::SlotWork;
-use crate::postgres::server::LocalPostgres;
-use crate::postgres::sql::monitoring::{expires, lost};
-use crate::postgres::sql::session::{Session, SqlError, literal};
+use hathi_model::effects::PgError;
+use hathi_model::slots::SlotPlan;
+use crate::replication::logical_slots::SlotWork;
+use crate::server::LocalPostgres;
+use crate::sql::monitoring::{expires, lost};
+use hathi_pgclient::session::{Session, SqlError, literal};
 use hathi_dcs::{Deadline, Lsn};
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ struct ServerSlot {
 impl LocalPostgres {
     /// Creates, advances and drops slots. An error with one slot does not affect the others; the first one
     /// is returned.
-    pub(in crate::postgres) async fn bring_slots(
+    pub(crate) async fn bring_slots(
         &self,
         plan: &SlotPlan,
         by: Deadline,

@@ -6,14 +6,13 @@
 //! never returns to an older timeline, so its last answer remains valid when it is too busy to answer
 //! again.
 
-use crate::ha::model::observation::{ServerStatus, StandbyStatus};
-use crate::postgres::data_dir::backup_label::WalPosition;
-use crate::postgres::process;
-use crate::postgres::replication::wal_end;
-use crate::postgres::server::{LocalPostgres, on_disk};
-use crate::postgres::sql::monitoring::MonitoringRow;
-use crate::postgres::sql::replication_protocol::ReplicationConnection;
-use crate::postgres::sql::session::{ConnectTarget, SqlError};
+use hathi_model::observation::{ServerStatus, StandbyStatus};
+use crate::data_dir::backup_label::WalPosition;
+use crate::replication::wal_end;
+use crate::server::{LocalPostgres, on_disk};
+use crate::sql::monitoring::MonitoringRow;
+use crate::sql::replication_protocol::ReplicationConnection;
+use hathi_pgclient::session::SqlError;
 use hathi_dcs::{Deadline, Timeline};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
@@ -25,7 +24,7 @@ const QUERY_LIMIT_MS: u64 = 500;
 const QUERY_PATIENCE: Duration = Duration::from_millis(400);
 
 /// What a server has said about itself.
-pub(in crate::postgres) enum ServerAnswer {
+pub(crate) enum ServerAnswer {
     Row(Box<MonitoringRow>),
     /// A standby that serves no query has answered over a replication connection.
     Standby(StandbyStatus),
@@ -45,7 +44,7 @@ impl LocalPostgres {
     ///
     /// A standby keeps the locks of a dead primary until it is promoted. One on a system catalog blocks every ordinary login,
     /// and clients may hold all connections. Neither must keep the standby out of the election. (PG-652)
-    pub(in crate::postgres) async fn ask_server(
+    pub(crate) async fn ask_server(
         &self,
         by: Deadline,
     ) -> Result<ServerAnswer, SqlError> {
@@ -80,16 +79,16 @@ impl LocalPostgres {
         if self.is_primary() {
             return None;
         }
-        let target = ConnectTarget::local_replication(&self.reachable_settings());
+        let target = self.reachable_settings().replication_target();
         let mut link = ReplicationConnection::open(&target, by).await.ok()?;
         let identity = link.identify(by).await.ok()?;
         link.is_in_recovery(by).await.ok().filter(|is| *is)?;
         let postmaster = self.postmaster()?.id.pid;
-        let shows_stream = |receiver: process::ProcessId| {
-            process::title(receiver.pid).contains("receiver streaming")
+        let shows_stream = |receiver: hathi_process::ProcessId| {
+            hathi_process::title(receiver.pid).contains("receiver streaming")
         };
         let streaming =
-            on_disk(move || process::wal_receiver(postmaster).is_some_and(shows_stream)).await?;
+            on_disk(move || hathi_process::wal_receiver(postmaster).is_some_and(shows_stream)).await?;
         let before = match self.facts().row.map(|row| row.server) {
             Some(ServerStatus::Standby(before)) => before,
             Some(_) | None => StandbyStatus::default(),

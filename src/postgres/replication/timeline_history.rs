@@ -1,15 +1,15 @@
 //! Timeline history: the local files, the end of the local WAL, and the history of a possible rewind
 //! source. (PG-144, PG-145, PG-314)
 
-use crate::ha::model::effects::PgError;
-use crate::ha::model::observation::{ControlState, ServerStatus};
-use crate::ha::model::upstream::{LocalEnd, SourceHistory, TimelineEnd, Upstream};
-use crate::postgres::config::Settings;
-use crate::postgres::replication::waldump::end_of_last_record;
-use crate::postgres::server::{LocalPostgres, on_disk};
-use crate::postgres::sql::conninfo::ServerAddress;
-use crate::postgres::sql::replication_protocol::ReplicationConnection;
-use crate::postgres::sql::session::{ConnectTarget, Session, SqlError};
+use hathi_model::effects::PgError;
+use hathi_model::observation::{ControlState, ServerStatus};
+use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd, Upstream};
+use crate::config::Settings;
+use crate::replication::waldump::end_of_last_record;
+use crate::server::{LocalPostgres, on_disk};
+use hathi_pgclient::conninfo::ServerAddress;
+use crate::sql::replication_protocol::ReplicationConnection;
+use hathi_pgclient::session::{ConnectTarget, Session, SqlError};
 use chrono::{DateTime, Local};
 use hathi_dcs::{Deadline, Lsn, SystemId, Timeline};
 
@@ -37,7 +37,7 @@ fn iso(at: DateTime<Local>) -> String {
 }
 
 impl LocalPostgres {
-    pub(in crate::postgres) async fn history_file(
+    pub(crate) async fn history_file(
         &self,
         timeline: Timeline,
         by: Deadline,
@@ -58,7 +58,7 @@ impl LocalPostgres {
         Some(ends)
     }
 
-    pub(in crate::postgres) async fn end_of_local_log(&self, by: Deadline) -> Option<LocalEnd> {
+    pub(crate) async fn end_of_local_log(&self, by: Deadline) -> Option<LocalEnd> {
         if self.postmaster().is_some()
             && let Ok(answer) = self.ask_server(by).await
         {
@@ -109,14 +109,14 @@ impl LocalPostgres {
     }
 
     /// Returns the timeline that a running standby has replayed; the control file lags behind it. (PG-144)
-    pub(in crate::postgres) async fn replayed_timeline(&self, by: Deadline) -> Option<Timeline> {
-        let target = ConnectTarget::local_replication(&self.reachable_settings());
+    pub(crate) async fn replayed_timeline(&self, by: Deadline) -> Option<Timeline> {
+        let target = self.reachable_settings().replication_target();
         let mut link = ReplicationConnection::open(&target, by).await.ok()?;
         link.identify(by).await.ok().map(|identity| identity.timeline)
     }
 
     /// Queries a server that this one may follow, or be rewound to. (PG-145)
-    pub(in crate::postgres) async fn ask_source(
+    pub(crate) async fn ask_source(
         &self,
         source: &Upstream,
         by: Deadline,
@@ -250,7 +250,7 @@ async fn query_host(
 }
 
 /// Returns the beginning of the oldest WAL on this server; `None` if the server did not report it.
-pub(in crate::postgres) async fn oldest_log(session: &Session, by: Deadline) -> Option<Lsn> {
+pub(crate) async fn oldest_log(session: &Session, by: Deadline) -> Option<Lsn> {
     let row = session.row(OLDEST_SEGMENT_QUERY, by).await.ok()?;
     let text = |at: usize| row.try_get(at).ok().flatten();
     begin_of_segment(text(0)?, text(1)?.parse().ok()?)

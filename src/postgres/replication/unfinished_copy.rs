@@ -4,7 +4,7 @@
 //! start with such a mixture, and without `pg_control` it could not. With the mark, the directory counts as empty, and
 //! the member copies again.
 
-use crate::postgres::data_dir::atomic_files::{remove, replace};
+use crate::data_dir::atomic_files::{remove, replace};
 use std::io;
 use std::path::Path;
 
@@ -12,13 +12,13 @@ const MARK: &str = "hathi.unfinished_copy";
 
 /// True if the last copy into this data directory did not end. An operator may have started PostgreSQL with it since:
 /// then the data are the operator's. Blocks on the disk.
-pub(in crate::postgres) fn is_marked(data_dir: &Path) -> bool {
+pub(crate) fn is_marked(data_dir: &Path) -> bool {
     // PostgreSQL writes its command line at each start.
     data_dir.join(MARK).exists() && !data_dir.join("postmaster.opts").exists()
 }
 
 /// Marks the data directory, if there is one. The server must be down.
-pub(in crate::postgres) fn mark(data_dir: &Path) -> io::Result<()> {
+pub(crate) fn mark(data_dir: &Path) -> io::Result<()> {
     if !data_dir.is_dir() {
         return Ok(());
     }
@@ -27,7 +27,7 @@ pub(in crate::postgres) fn mark(data_dir: &Path) -> io::Result<()> {
 }
 
 /// Removes the mark, because a copy has ended.
-pub(in crate::postgres) fn unmark(data_dir: &Path) -> io::Result<()> {
+pub(crate) fn unmark(data_dir: &Path) -> io::Result<()> {
     remove(&data_dir.join(MARK))
 }
 

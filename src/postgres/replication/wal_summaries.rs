@@ -3,14 +3,14 @@
 //! No base backup contains them. Without them this member could not serve a delta copy, as a later leader, to a
 //! member that went away before this copy.
 
-use crate::postgres::data_dir::atomic_files::mode_for;
-use crate::postgres::data_dir::backup_label::{WalPosition, redo_start};
-use crate::postgres::data_dir::major_version;
-use crate::postgres::replication::delta::{FIRST_MAJOR, blocking};
-use crate::postgres::replication::logical_slots::bytes_of;
-use crate::postgres::server::{LocalPostgres, on_disk};
-use crate::postgres::sql::conninfo::ServerAddress;
-use crate::postgres::sql::session::{Session, literal};
+use crate::data_dir::atomic_files::mode_for;
+use crate::data_dir::backup_label::{WalPosition, redo_start};
+use crate::data_dir::major_version;
+use crate::replication::delta::{FIRST_MAJOR, blocking};
+use crate::replication::logical_slots::bytes_of;
+use crate::server::{LocalPostgres, on_disk};
+use hathi_pgclient::conninfo::ServerAddress;
+use hathi_pgclient::session::{Session, literal};
 use hathi_dcs::{Deadline, Lsn};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;

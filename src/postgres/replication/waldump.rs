@@ -1,10 +1,10 @@
 //! Reads single WAL records with `pg_waldump`. (PG-045, PG-152)
 
-use crate::ha::model::effects::PgError;
-use crate::postgres::config::Settings;
-use crate::postgres::process::subprocess::SubprocessOptions;
-use crate::postgres::replication::wal_record::position_before_shutdown;
-use crate::postgres::server::on_disk;
+use hathi_model::effects::PgError;
+use crate::config::Settings;
+use crate::process::subprocess::SubprocessOptions;
+use crate::replication::wal_record::position_before_shutdown;
+use crate::server::on_disk;
 use hathi_dcs::{Deadline, Lsn, Timeline};
 
 /// One line of the output of `pg_waldump`.

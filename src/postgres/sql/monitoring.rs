@@ -1,12 +1,9 @@
 //! The one query of a cycle, and the parser of its row. (PG-300 … PG-313)
 
-use crate::ha::model::observation::{
-    ALIAS_PREFIX, FailoverSlots, ReplicationStatus, ServerDetails, ServerStatus, StandbyStatus,
-    SynchronousCommit, WalSender,
-};
-use crate::ha::model::slots::{LogicalSlot, Slot};
-use crate::postgres::config::synchronized_standby_slots::slot_names;
-use crate::postgres::sql::session::literal;
+use hathi_model::observation::{ALIAS_PREFIX, FailoverSlots, ReplicationStatus, ServerDetails, ServerStatus, StandbyStatus, SynchronousCommit, WalSender};
+use hathi_model::slots::{LogicalSlot, Slot};
+use crate::config::synchronized_standby_slots::slot_names;
+use hathi_pgclient::session::literal;
 use hathi_dcs::{Lsn, MemberName, Timeline};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -29,7 +26,7 @@ macro_rules! expires {
           > nullif(current_setting('idle_replication_slot_timeout', true), '0')::interval / 2)"
     };
 }
-pub(in crate::postgres) use {expires, lost};
+pub(crate) use {expires, lost};
 
 /// Reads everything about the running server in one row: one round trip, bounded work, and no privileges
 /// beyond the superuser's. Works on 13 … 19. The statement is prepared once in a session, because planning

@@ -1,18 +1,15 @@
 //! Observation of the local server. (PG-004 … PG-016, PG-300 … PG-312, PG-450)
 
-use crate::ha::model::observation::{
-    DataDirContent, Observation, ReplicationStatus, ServerStatus, StorageStatus,
-};
-use crate::postgres::config::Settings;
-use crate::postgres::config::known_passwords::KnownPasswords;
-use crate::postgres::config::postgresql_conf::RecoverySettings;
-use crate::postgres::process;
-use crate::postgres::replication::delta::unused_copy;
-use crate::postgres::replication::standby_status::ServerAnswer;
-use crate::postgres::server::{DataDirState, LocalPostgres, lock, on_disk};
-use crate::postgres::sql::monitoring;
-use crate::postgres::sql::monitoring::MonitoringRow;
-use crate::postgres::sql::session::{ConnectTarget, Session, SqlError};
+use hathi_model::observation::{DataDirContent, Observation, ReplicationStatus, ServerStatus, StorageStatus};
+use crate::config::Settings;
+use crate::config::known_passwords::KnownPasswords;
+use crate::config::postgresql_conf::RecoverySettings;
+use crate::replication::delta::unused_copy;
+use crate::replication::standby_status::ServerAnswer;
+use crate::server::{DataDirState, LocalPostgres, lock, on_disk};
+use crate::sql::monitoring;
+use crate::sql::monitoring::MonitoringRow;
+use hathi_pgclient::session::{Session, SqlError};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use hathi_dcs::{Deadline, Role, State};
@@ -25,10 +22,10 @@ use tokio_postgres::error::SqlState;
 const ORPHANS_KNOWN: Duration = Duration::from_secs(1);
 
 /// An observation that several callers wait for.
-pub(in crate::postgres) type SharedObservation = Shared<BoxFuture<'static, Option<Observation>>>;
+pub(crate) type SharedObservation = Shared<BoxFuture<'static, Option<Observation>>>;
 
 impl LocalPostgres {
-    pub(in crate::postgres) async fn observe_server(&self, by: Deadline) -> Observation {
+    pub(crate) async fn observe_server(&self, by: Deadline) -> Observation {
         let settings = self.settings();
         let disk = self.read_disk_state(&settings, by).await;
         let held = match (self.postmaster(), disk.postmaster) {
@@ -213,7 +210,7 @@ impl LocalPostgres {
     }
 
     /// Runs the monitoring query over the long-lived connection. A broken connection is replaced once.
-    pub(in crate::postgres) async fn monitor(
+    pub(crate) async fn monitor(
         &self,
         by: Deadline,
     ) -> Result<MonitoringRow, SqlError> {
@@ -254,12 +251,12 @@ impl LocalPostgres {
     }
 
     /// Opens the long-lived connection.
-    pub(in crate::postgres) async fn open_long_session(
+    pub(crate) async fn open_long_session(
         &self,
         by: Deadline,
     ) -> Result<Session, SqlError> {
         let session =
-            Session::open(&ConnectTarget::watching(&self.reachable_settings()), by).await?;
+            Session::open(&self.reachable_settings().monitoring_target(), by).await?;
         session.run(monitoring::PREPARE, by).await?;
         Ok(session)
     }
@@ -284,7 +281,7 @@ impl LocalPostgres {
     }
 
     /// Updates state and role after an answer of the server. (PG-014, PG-030)
-    pub(in crate::postgres) fn answered(&self, row: &MonitoringRow) {
+    pub(crate) fn answered(&self, row: &MonitoringRow) {
         let is_primary = matches!(row.server, ServerStatus::Primary { .. });
         self.with_facts(|facts| {
             facts.row = Some(row.clone());
@@ -343,7 +340,7 @@ impl LocalPostgres {
     }
 
     /// Takes over a postmaster that the agent did not start. (PG-014)
-    fn join(&self, id: process::ProcessId) -> Option<process::Postmaster> {
+    fn join(&self, id: hathi_process::ProcessId) -> Option<hathi_process::Postmaster> {
         let postmaster = self.hold(id)?;
         if !self.is_busy() {
             tracing::info!(target: "hathi::postgres", pid = id.pid, "joining a running PostgreSQL");
@@ -380,7 +377,7 @@ impl LocalPostgres {
 
 /// Returns SQL that resumes the replay if the server's settings are smaller than the WAL requires. Its
 /// result has a row if it did.
-pub(in crate::postgres) fn resume_below(limits: &[(&'static str, i64)]) -> String {
+pub(crate) fn resume_below(limits: &[(&'static str, i64)]) -> String {
     let below =
         limits.iter().map(|(name, needed)| format!("current_setting('{name}')::bigint < {needed}"));
     format!("SELECT pg_wal_replay_resume() WHERE {}", below.collect::<Vec<_>>().join(" OR "))
@@ -389,9 +386,9 @@ pub(in crate::postgres) fn resume_below(limits: &[(&'static str, i64)]) -> Strin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ha::model::observation::ControlState;
-    use crate::postgres::PostmasterHooks;
-    use crate::postgres::data_dir::control_file::ControlFile;
+    use hathi_model::observation::ControlState;
+    use crate::PostmasterHooks;
+    use crate::data_dir::control_file::ControlFile;
     use hathi_dcs::{Lsn, Timeline};
     use std::sync::Arc;
 

@@ -1,21 +1,19 @@
 //! Changes the passwords of the agent's users in the database, and finds out which ones are in force.
 //! (PG-590 … PG-593)
 
-use crate::ha::model::effects::PgError;
-use crate::postgres::config::Login;
-use crate::postgres::config::known_passwords::{
-    AgentUser, KnownPasswords, UserPasswords, record_file,
-};
-use crate::postgres::config::last_start::StartMemory;
-use crate::postgres::config::postgresql_conf::RecoverySettings;
-use crate::postgres::data_dir::atomic_files::replace_if_changed;
-use crate::postgres::server::{LocalPostgres, lock, on_disk};
-use crate::postgres::sql::conninfo::ServerAddress;
-use crate::postgres::sql::replication_protocol::ReplicationConnection;
-use crate::postgres::sql::session::{ConnectTarget, Session, SqlError, identifier, literal};
-use crate::postgres::sql::stored_password;
-use crate::postgres::sql::stored_password::PasswordStorage;
-use crate::postgres::sql::users::quiet_session;
+use hathi_model::effects::PgError;
+use hathi_pgclient::Login;
+use crate::config::known_passwords::{AgentUser, KnownPasswords, UserPasswords, record_file};
+use crate::config::last_start::StartMemory;
+use crate::config::postgresql_conf::RecoverySettings;
+use crate::data_dir::atomic_files::replace_if_changed;
+use crate::server::{LocalPostgres, lock, on_disk};
+use hathi_pgclient::conninfo::ServerAddress;
+use crate::sql::replication_protocol::ReplicationConnection;
+use hathi_pgclient::session::{ConnectTarget, Session, SqlError, identifier, literal};
+use crate::sql::stored_password;
+use crate::sql::stored_password::PasswordStorage;
+use crate::sql::users::quiet_session;
 use hathi_dcs::Deadline;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::watch;
@@ -39,7 +37,7 @@ impl LocalPostgres {
     }
 
     /// Changes what is known of the passwords, and with it the logins in use. Returns whether something changed.
-    pub(in crate::postgres) fn change_known_passwords(
+    pub(crate) fn change_known_passwords(
         &self,
         change: impl FnOnce(&mut KnownPasswords),
     ) -> bool {
@@ -47,7 +45,7 @@ impl LocalPostgres {
     }
 
     /// Changes both of what the settings in use are made of. Returns whether the passwords have changed.
-    pub(in crate::postgres) fn change_start_memory_and_passwords(
+    pub(crate) fn change_start_memory_and_passwords(
         &self,
         change: impl FnOnce(&mut StartMemory, &mut KnownPasswords),
     ) -> bool {
@@ -69,7 +67,7 @@ impl LocalPostgres {
     }
 
     /// Saves the passwords for the next agent, beside the caller. (PG-593)
-    pub(in crate::postgres) fn save_passwords(&self) {
+    pub(crate) fn save_passwords(&self) {
         let postgres = self.clone();
         tokio::spawn(async move {
             // One after the other, so that the last one writes what is known last.
@@ -200,7 +198,7 @@ impl LocalPostgres {
 
     /// Returns the login with the password that the server at this address accepts. Without an answer the first one
     /// counts. (PG-592)
-    pub(in crate::postgres) async fn accepted_login(
+    pub(crate) async fn accepted_login(
         &self,
         address: &ServerAddress,
         login: &Login,

@@ -1,9 +1,10 @@
 //! The database users of a new cluster. (PG-108, PG-109, PG-550)
 
-use crate::ha::model::effects::PgError;
-use crate::postgres::config::{Login, Settings};
-use crate::postgres::server::LocalPostgres;
-use crate::postgres::sql::session::{ConnectTarget, Session, SqlError, identifier, literal};
+use hathi_model::effects::PgError;
+use hathi_pgclient::Login;
+use crate::config::Settings;
+use crate::server::LocalPostgres;
+use hathi_pgclient::session::{Session, SqlError, identifier, literal};
 use hathi_dcs::Deadline;
 
 const OPERATION: &str = "creating the users";
@@ -15,7 +16,7 @@ const QUIET_SESSION: &str = "SET log_statement TO none; SET log_min_duration_sta
 
 impl LocalPostgres {
     /// Creates the superuser, if both name and password are configured.
-    pub(in crate::postgres) async fn create_superuser(
+    pub(crate) async fn create_superuser(
         &self,
         settings: &Settings,
         by: Deadline,
@@ -31,7 +32,7 @@ impl LocalPostgres {
         work.await.map_err(|why| Self::failed(OPERATION, why))
     }
 
-    pub(in crate::postgres) async fn create_other_users(
+    pub(crate) async fn create_other_users(
         &self,
         settings: &Settings,
         by: Deadline,
@@ -64,7 +65,7 @@ impl LocalPostgres {
 }
 
 /// Sets up the superuser in a restored backup, which may have other passwords and other names. (PG-106)
-pub(in crate::postgres) async fn set_superuser(
+pub(crate) async fn set_superuser(
     session: &Session,
     settings: &Settings,
     by: Deadline,
@@ -74,11 +75,11 @@ pub(in crate::postgres) async fn set_superuser(
 }
 
 /// Opens a session as superuser whose statements are not logged. (PG-109)
-pub(in crate::postgres) async fn quiet_session(
+pub(crate) async fn quiet_session(
     settings: &Settings,
     by: Deadline,
 ) -> Result<Session, SqlError> {
-    let session = Session::open(&ConnectTarget::local(settings, 0), by).await?;
+    let session = Session::open(&settings.local_target(0), by).await?;
     session.run(QUIET_SESSION, by).await?;
     Ok(session)
 }

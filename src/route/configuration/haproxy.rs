@@ -1,8 +1,8 @@
 //! The configuration of HAProxy. (CTL-510)
 
 use super::{Cluster, Member};
-use crate::route::haproxy::server_name;
-use crate::route::settings::RuntimeSocket;
+use crate::haproxy::server_name;
+use crate::settings::RuntimeSocket;
 use std::fmt::Write;
 use std::net::IpAddr;
 

@@ -1,7 +1,7 @@
 //! The configuration of PgBouncer. (CTL-511)
 
 use super::Cluster;
-use crate::route::settings::PgbouncerSettings;
+use crate::settings::PgbouncerSettings;
 
 /// Returns the whole file.
 pub(super) fn configuration(cluster: &Cluster) -> String {

@@ -1,6 +1,6 @@
 //! The addresses of members whose record has a host name. HAProxy shows the addresses of its servers. (CTL-523)
 
-use crate::route::cluster_status::Server;
+use crate::cluster_status::Server;
 use hathi_dcs::{Millis, boottime};
 use std::collections::BTreeMap;
 use std::net::IpAddr;

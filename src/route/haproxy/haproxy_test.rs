@@ -1,7 +1,7 @@
 //! The driver with a real HAProxy, and members that only greet and answer HAProxy's checks.
 
 use super::*;
-use crate::route::cluster_status::Server;
+use crate::cluster_status::Server;
 use hathi_dcs::MemberName;
 use hathi_test_support::haproxy::{READS, WRITES};
 use hathi_test_support::wait::{self, PATIENCE};

@@ -9,7 +9,7 @@
 
 use super::addresses::Addresses;
 use super::view::{BackendServer, Control, HaproxyView};
-use crate::route::cluster_status::{ClusterStatus, Server};
+use crate::cluster_status::{ClusterStatus, Server};
 use hathi_dcs::MemberName;
 use std::fmt;
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
 use super::*;
-use crate::route::haproxy::view::Process;
+use crate::haproxy::view::Process;
 
 /// Members a, b, c at 10.0.0.1 to 3, and d, which the configuration lacks.
 fn member(name: &str) -> Server {

@@ -3,7 +3,7 @@
 //! Each exchange has a connection of its own. An open one would keep a reloaded HAProxy's old process alive, and the
 //! router would talk to that one.
 
-use crate::route::settings::RuntimeSocket;
+use crate::settings::RuntimeSocket;
 use hathi_dcs::Deadline;
 use std::fmt;
 use std::io;

@@ -1,12 +1,10 @@
 //! PgBouncer's console: the database `pgbouncer`, which understands commands of its own and only the simple query
 //! protocol. (CTL-540)
 
-use crate::postgres::config::Login;
-use crate::postgres::{
-    ConnectTarget, ServerMessage, SqlError, WireConnection, cells, identifier, unexpected_message,
-    within,
-};
-use crate::route::settings::AdminConsole;
+use hathi_pgclient::Login;
+use hathi_pgclient::session::{ConnectTarget, SqlError, identifier};
+use hathi_pgclient::wire::{ServerMessage, WireConnection, cells, unexpected as unexpected_message, within};
+use crate::settings::AdminConsole;
 use fallible_iterator::FallibleIterator;
 use hathi_dcs::Deadline;
 use postgres_protocol::message::backend::Message;

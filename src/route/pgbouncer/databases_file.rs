@@ -1,7 +1,7 @@
 //! The file of databases that PgBouncer includes and the router writes. (CTL-541, CTL-542)
 
-use crate::route::cluster_status::Server;
-use crate::route::settings::PoolSettings;
+use crate::cluster_status::Server;
+use crate::settings::PoolSettings;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::{self, Write as _};

@@ -18,7 +18,7 @@ pub use pause_limit::{COMMAND as END_PAUSE_COMMAND, run as end_pause};
 
 use super::cluster_status::{ClusterStatus, Paused, Server};
 use super::settings::{AdminConsole, PgbouncerSettings};
-use crate::postgres::{SqlError, identifier};
+use hathi_pgclient::session::{SqlError, identifier};
 use console::{Console, Row};
 use databases_file::MARKER;
 use futures::future::{BoxFuture, FutureExt, try_join_all};

@@ -1,6 +1,6 @@
 //! What the clients of PgBouncer need, from the status of the cluster. (CTL-543, CTL-544)
 
-use crate::route::cluster_status::{ClusterStatus, Server};
+use crate::cluster_status::{ClusterStatus, Server};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need<'a> {
@@ -33,7 +33,7 @@ impl<'a> Need<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::route::cluster_status::Switchover;
+    use crate::cluster_status::Switchover;
     use hathi_dcs::MemberName;
 
     /// Proves CTL-543, CTL-544, CTL-548: a switchover from a to b, step by step, and a crash.

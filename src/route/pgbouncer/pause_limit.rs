@@ -10,9 +10,9 @@
 //! the record of the pause ([`super::pause_record`]).
 
 use super::console::Console;
-use crate::config::Secret;
-use crate::postgres::SqlError;
-use crate::route::settings::AdminConsole;
+use hathi_config::Secret;
+use hathi_pgclient::session::SqlError;
+use crate::settings::AdminConsole;
 use hathi_dcs::{Deadline, Millis};
 use serde::{Deserialize, Serialize};
 use std::io;

@@ -1,8 +1,8 @@
 //! The driver with a real PgBouncer, and servers that speak just enough of PostgreSQL's protocol.
 
 use super::*;
-use crate::route::cluster_status::Switchover;
-use crate::route::settings::PoolSettings;
+use crate::cluster_status::Switchover;
+use crate::settings::PoolSettings;
 use hathi_dcs::MemberName;
 use hathi_test_support::sql::{self, Session};
 use hathi_test_support::wait::{self, PATIENCE};

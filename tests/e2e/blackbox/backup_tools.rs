@@ -33,7 +33,7 @@ fn example(section: &str, language: &str, values: &[(&str, String)]) -> String {
 
 /// Adds an example to the file of node `i`.
 fn add_to_file(cluster: &Cluster, i: usize, text: &str) {
-    let change = hathi::config::parse_yaml("docs/backups.md", text);
+    let change = hathi_config::parse_yaml("docs/backups.md", text);
     let change = change.unwrap_or_else(|problem| panic!("{problem:?}: {text}"));
     cluster.change_file(i, |file| yaml::merge(file, &change));
 }

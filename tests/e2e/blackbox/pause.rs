@@ -1,7 +1,7 @@
 //! A paused cluster, in which the operator is responsible for PostgreSQL.
 
 use super::{TTL, cluster, options};
-use hathi::postgres::process::stat;
+use hathi_process::stat;
 use hathi_test_support::process::{alive, ends_with_its_parent, signal_pid};
 use hathi_test_support::{Cluster, Store, Writers, check, sql};
 use rustix::process::Signal;

@@ -334,7 +334,7 @@ async fn upgrade_to_major_release(book: &mut Runbook, cluster: &mut Cluster) {
     }
 
     let keys = book.text.split("```").find_map(|block| block.strip_prefix("yaml")).expect("YAML");
-    let mut keys = hathi::config::parse_yaml("docs/upgrades.md", keys).expect("YAML");
+    let mut keys = hathi_config::parse_yaml("docs/upgrades.md", keys).expect("YAML");
     keys["postgresql"]["bin_dir"] = json!(postgresql::programs(NEW_MAJOR));
     // The node without data starts first, which is the dangerous order.
     for i in [1 - leader, leader] {

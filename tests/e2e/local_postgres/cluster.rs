@@ -1,12 +1,12 @@
 //! Clone, follow, promote, rewind and slots, with two servers.
 
 use super::node::{Node, eventually, physical, soon, stop};
-use hathi::ha::model::effects::{CloneMethod, StartMode, StartOutcome, StopMode};
-use hathi::ha::model::observation::{ControlState, ServerStatus};
-use hathi::ha::model::slots::{RowRelease, SlotPlan};
-use hathi::ha::model::upstream::FollowChange;
-use hathi::ha::ports::Postgres;
-use hathi::postgres::process::{children, kill, title};
+use hathi_model::effects::{CloneMethod, StartMode, StartOutcome, StopMode};
+use hathi_model::observation::{ControlState, ServerStatus};
+use hathi_model::slots::{RowRelease, SlotPlan};
+use hathi_model::upstream::FollowChange;
+use hathi_model::ports::Postgres;
+use hathi_process::{children, kill, title};
 use hathi_dcs::{Role, State, Timeline};
 use rustix::process::Signal;
 

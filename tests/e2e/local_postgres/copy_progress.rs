@@ -1,9 +1,9 @@
 //! The progress of a copy while a program makes it.
 
 use super::node::Node;
-use hathi::ha::model::effects::CloneMethod;
-use hathi::ha::ports::Postgres;
-use hathi::postgres::config::ReplicaMethod;
+use hathi_model::effects::CloneMethod;
+use hathi_model::ports::Postgres;
+use hathi_postgres::config::ReplicaMethod;
 use hathi_test_support::wait;
 
 /// Proves PG-580: an observation tells how much a program has copied and how much the source has, and nothing of a

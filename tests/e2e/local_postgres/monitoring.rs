@@ -1,8 +1,8 @@
 //! The monitoring query against the same facts from SQL.
 
 use super::node::{Node, eventually, soon};
-use hathi::ha::model::observation::{ServerStatus, StandbyStatus, SynchronousCommit};
-use hathi::ha::ports::Postgres;
+use hathi_model::observation::{ServerStatus, StandbyStatus, SynchronousCommit};
+use hathi_model::ports::Postgres;
 use hathi_dcs::{Lsn, Timeline};
 use serde_json::Value;
 

@@ -1,9 +1,9 @@
 //! Creation and removal of data directories.
 
 use super::node::{Node, bin_dir, eventually, soon, stop};
-use hathi::ha::model::effects::{CloneMethod, PgError, StartMode, StopMode};
-use hathi::ha::model::observation::{ControlState, DataDirContent, ServerStatus};
-use hathi::ha::ports::Postgres;
+use hathi_model::effects::{CloneMethod, PgError, StartMode, StopMode};
+use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
+use hathi_model::ports::Postgres;
 use hathi_dcs::{Role, State, Timeline};
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -142,7 +142,7 @@ async fn custom_replica_methods_are_tried_in_order() {
     let (first, second) = (path("first.sh"), path("second.sh"));
     node.change(|settings| {
         settings.create_replica_methods = vec!["first".into(), "second".into()];
-        let method = |command| hathi::postgres::config::ReplicaMethod {
+        let method = |command| hathi_postgres::config::ReplicaMethod {
             command,
             arguments: vec![("threads".into(), "4".into())],
             ..Default::default()

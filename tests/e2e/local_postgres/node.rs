@@ -1,16 +1,14 @@
 //! One PostgreSQL of a test, with its directory and port. Nothing of it remains after the test.
 
 use futures::StreamExt;
-use hathi::ha::model::effects::{
-    CloneMethod, StartMode, StopMode, StopProgress, StopRequest, WalReceivers,
-};
-use hathi::ha::model::observation::{Observation, ServerStatus};
-use hathi::ha::model::slots::SlotPlan;
-use hathi::ha::model::upstream::Upstream;
-use hathi::ha::ports::Postgres;
-use hathi::postgres::config::Login;
-use hathi::postgres::process::{ProcessId, children, kill, orphans};
-use hathi::postgres::{LocalPostgres, PostmasterHooks, Settings};
+use hathi_model::effects::{CloneMethod, StartMode, StopMode, StopProgress, StopRequest, WalReceivers};
+use hathi_model::observation::{Observation, ServerStatus};
+use hathi_model::slots::SlotPlan;
+use hathi_model::upstream::Upstream;
+use hathi_model::ports::Postgres;
+use hathi_pgclient::Login;
+use hathi_process::{ProcessId, children, kill, orphans};
+use hathi_postgres::{LocalPostgres, PostmasterHooks, Settings};
 use hathi_dcs::{Deadline, Lsn, MemberName, Role, State};
 use hathi_test_support::ports::free_port;
 use hathi_test_support::wait::{self, PATIENCE};

@@ -1,11 +1,11 @@
 //! Differences between the releases of PostgreSQL, tested with each of them.
 
 use super::node::{Node, eventually, soon, stop};
-use hathi::ha::model::effects::{CloneMethod, StartMode, StopMode, StopProgress};
-use hathi::ha::model::observation::ControlState;
-use hathi::ha::ports::Postgres;
-use hathi::postgres::data_dir::control_file;
-use hathi::postgres::{ConnectTarget, Session};
+use hathi_model::effects::{CloneMethod, StartMode, StopMode, StopProgress};
+use hathi_model::observation::ControlState;
+use hathi_model::ports::Postgres;
+use hathi_postgres::data_dir::control_file;
+use hathi_pgclient::session::{ConnectTarget, Session};
 use hathi_test_support::postgresql;
 use std::path::Path;
 
@@ -141,7 +141,7 @@ async fn limits_of_clients_spare_the_agent(alpha: &Node, major: u32) {
     let in_force =
         format!("SELECT coalesce(string_agg(name, ' '), '') {limits} AND setting <> '0'");
     assert_eq!(alpha.sql(&in_force).await, names, "a client on {major}");
-    let target = ConnectTarget::local(&alpha.pg.settings(), 0);
+    let target = alpha.pg.settings().local_target(0);
     let session = Session::open(&target, soon()).await.unwrap();
     let row = session.row(&in_force, soon()).await.unwrap();
     assert_eq!(row.get(0), Some(""), "the agent on {major}");

@@ -1,10 +1,10 @@
 //! Backups that become clusters, and copies into directories that are not empty.
 
 use super::node::{Node, bin_dir, eventually, login, soon, stop};
-use hathi::ha::model::effects::{CloneMethod, StartMode, StopMode};
-use hathi::ha::model::observation::{DataDirContent, ServerStatus};
-use hathi::ha::ports::Postgres;
-use hathi::postgres::config::CustomBootstrap;
+use hathi_model::effects::{CloneMethod, StartMode, StopMode};
+use hathi_model::observation::{DataDirContent, ServerStatus};
+use hathi_model::ports::Postgres;
+use hathi_postgres::config::CustomBootstrap;
 use hathi_dcs::{Role, State};
 use std::path::PathBuf;
 

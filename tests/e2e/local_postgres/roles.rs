@@ -1,10 +1,10 @@
 //! Settings of single roles, and changed passwords.
 
 use super::node::{Node, eventually, login, soon, stop};
-use hathi::config::{RoleSettings, ServerRole};
-use hathi::ha::model::effects::{StartMode, StopMode};
-use hathi::ha::ports::Postgres;
-use hathi::postgres::Settings;
+use hathi_config::{RoleSettings, ServerRole};
+use hathi_model::effects::{StartMode, StopMode};
+use hathi_model::ports::Postgres;
+use hathi_postgres::Settings;
 
 /// Proves PG-392: each server has the settings of its role. A promotion puts those of the primary in force by a
 /// reload, and shows what needs a restart. A former primary has those of a replica when it starts.

@@ -1,9 +1,9 @@
 //! Changed settings, and the callbacks that report changes.
 
 use super::node::{Node, eventually, soon, stop};
-use hathi::ha::model::effects::{CloneMethod, StartMode, StopMode};
-use hathi::ha::model::observation::ServerStatus;
-use hathi::ha::ports::Postgres;
+use hathi_model::effects::{CloneMethod, StartMode, StopMode};
+use hathi_model::observation::ServerStatus;
+use hathi_model::ports::Postgres;
 use hathi_dcs::{Role, State};
 use hathi_test_support::ports::free_port;
 
@@ -234,7 +234,7 @@ async fn a_configuration_that_prevents_a_start_is_held_back() {
         settings.parameters.insert("work_mem".into(), "6MB".into());
     });
     node.pg.apply_configuration().await.unwrap();
-    let wrong = |settings: &mut hathi::postgres::Settings| {
+    let wrong = |settings: &mut hathi_postgres::Settings| {
         settings.parameters.insert("ssl".into(), "on".into());
         settings.parameters.insert("ssl_cert_file".into(), "no/such.crt".into());
         settings.parameters.insert("shared_buffers".into(), "5MB".into());
@@ -415,7 +415,7 @@ async fn a_failure_of_the_machine_holds_nothing_back() {
         node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
         let _ = std::fs::remove_dir(&temporary);
 
-        let next = hathi::postgres::LocalPostgres::new(configured.clone(), Default::default());
+        let next = hathi_postgres::LocalPostgres::new(configured.clone(), Default::default());
         let entries = std::fs::read_to_string(node.data().join("postgresql.auto.conf")).unwrap();
         if node.pg.settings().parameters != configured.parameters
             || next.settings().parameters != configured.parameters

@@ -1,8 +1,8 @@
 //! The changes that arguments ask for, and what two editors changed. (CTL-211 … CTL-213, CTL-374)
 
 use super::EditConfigArguments;
-use crate::config::{ServerRole, merge, parse_yaml};
-use crate::ctl::outcome::CtlError;
+use hathi_config::{ServerRole, merge, parse_yaml};
+use crate::outcome::CtlError;
 use serde_json::{Map, Value};
 use std::path::Path;
 
@@ -146,7 +146,7 @@ pub fn collisions(one: &Map<String, Value>, other: &Map<String, Value>) -> Vec<S
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::routes::config_patch::merged;
+    use hathi_rest::config_patch::merged;
     use serde_json::json;
 
     fn map(value: Value) -> Map<String, Value> {

@@ -3,10 +3,10 @@
 //! Every operator gets the checks of keys and types. If the configuration file of the command is that of a node of this
 //! cluster, the node's PostgreSQL checks its parameters, too.
 
-use crate::config::{self, Local, Objection, check_dynamic};
-use crate::ctl::connection::Context;
-use crate::ha::model::settings::PermanentSlot;
-use crate::postgres;
+use hathi_config::{self as config, Local, Objection, check_dynamic};
+use crate::connection::Context;
+use hathi_model::settings::PermanentSlot;
+use hathi_postgres as postgres;
 use hathi_dcs::Deadline;
 use serde_json::{Map, Value};
 use std::io::IsTerminal;

@@ -2,8 +2,8 @@
 //! through a pager on a terminal. (CTL-216, CTL-307)
 
 use super::programs;
-use crate::ctl::console::{Console, wants_colours};
-use crate::ctl::output::python_yaml;
+use crate::console::{Console, wants_colours};
+use crate::output::python_yaml;
 use serde_json::{Map, Value};
 use std::io::IsTerminal;
 use std::process::Stdio;

@@ -2,9 +2,9 @@
 //! (CTL-380, CTL-381)
 
 use super::{Explanation, Source, local_time, reason};
-use crate::config::size_text;
-use crate::ctl::logged_decision::LoggedReason;
-use crate::ctl::plan;
+use hathi_config::size_text;
+use crate::logged_decision::LoggedReason;
+use crate::plan;
 use chrono::{DateTime, Utc};
 use hathi_dcs::timestamp::{self, ParsedTimestamp};
 use hathi_dcs::{ClusterView, History, Lsn, MemberName, State};
@@ -97,7 +97,7 @@ fn promotion_before(history: &History, at: DateTime<Utc>) -> Option<(&MemberName
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::cluster_health::tests::cluster;
+    use crate::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Proves CTL-380 (what the DCS tells: tags, lag, timeline, state).

@@ -3,7 +3,7 @@
 //! Records, and dates and addresses inside arrays, keep PostgreSQL's text: Python shows the names of its classes there.
 
 use super::array_text::{ArrayElement, parse};
-use crate::config::python_text;
+use hathi_config::python_text;
 use serde_json::Value;
 use tokio_postgres::types::{Kind, Type};
 

@@ -1,7 +1,7 @@
 //! What forbids the next step of a rolling restart. (CTL-402)
 
 use super::member_status::MemberStatus;
-use crate::ctl::plan::restart_order::RestartStep;
+use crate::plan::restart_order::RestartStep;
 use hathi_dcs::{Member, MemberName};
 
 /// Why the next step may not begin.
@@ -141,7 +141,7 @@ fn status_of<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::plan::restart_order::RestartAction;
+    use crate::plan::restart_order::RestartAction;
     use hathi_dcs::MemberData;
     use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! What a member answers about its PostgreSQL, for a rolling restart. The records in the DCS would be too old: they may
 //! still describe the server before the restart.
 
-use crate::ctl::connection::Context;
+use crate::connection::Context;
 use hathi_dcs::Member;
 use http::Method;
 use serde::Deserialize;

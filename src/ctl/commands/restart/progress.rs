@@ -1,9 +1,9 @@
 //! How far a rolling restart is. However the command ends, also by Ctrl-C, it names what is done and what is left.
 //! (CTL-403)
 
-use crate::ctl::console::Console;
-use crate::ctl::outcome::Outcome;
-use crate::ctl::plan::restart_order::RestartStep;
+use crate::console::Console;
+use crate::outcome::Outcome;
+use crate::plan::restart_order::RestartStep;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -162,7 +162,7 @@ impl Drop for Progress<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::plan::restart_order::RestartAction;
+    use crate::plan::restart_order::RestartAction;
     use hathi_dcs::{Member, MemberData, MemberName};
 
     /// Proves CTL-403: after each end the operator knows what is done, what is left, and the next command.

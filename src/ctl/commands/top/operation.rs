@@ -1,13 +1,13 @@
 //! What an operator requests by one key. Each request is that of the command of the same name.
 
-use crate::ctl::commands::pause::{self, PauseArguments};
-use crate::ctl::commands::{restart, switchover};
-use crate::ctl::connection::{Cluster, Context};
-use crate::ctl::console::Console;
-use crate::ctl::outcome::CtlError;
-use crate::ctl::plan::{self, PlannedOperation};
-use crate::ctl::replies::{self, Replies};
-use crate::ha::model::command::SwitchoverRequest;
+use crate::commands::pause::{self, PauseArguments};
+use crate::commands::{restart, switchover};
+use crate::connection::{Cluster, Context};
+use crate::console::Console;
+use crate::outcome::CtlError;
+use crate::plan::{self, PlannedOperation};
+use crate::replies::{self, Replies};
+use hathi_model::command::SwitchoverRequest;
 use hathi_dcs::{ClusterView, Failover, Member, MemberName};
 use serde_json::json;
 use std::fmt;

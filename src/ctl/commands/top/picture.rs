@@ -2,8 +2,8 @@
 
 use super::lag_history::{COLUMN_SECONDS, MAX_COLUMNS};
 use super::state::{MemberRow, TopEvent, TopState};
-use crate::ctl::commands::health::{self, Health};
-use crate::ctl::dynamic_settings::maximum_lag;
+use crate::commands::health::{self, Health};
+use crate::dynamic_settings::maximum_lag;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style, Stylize};
@@ -202,7 +202,7 @@ fn size(bytes: u64) -> String {
 mod tests {
     use super::super::screen::TopKey;
     use super::*;
-    use crate::ctl::cluster_health::tests::cluster;
+    use crate::cluster_health::tests::cluster;
     use hathi_dcs::ClusterView;
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
@@ -318,7 +318,7 @@ Switch over from p1 to p2?  y: yes   n: no
     #[test]
     fn an_old_view_is_marked() {
         let mut state = state();
-        let error = crate::ctl::outcome::CtlError::refused("no answer from etcd");
+        let error = crate::outcome::CtlError::refused("no answer from etcd");
         state.observe(Err(error), Duration::from_secs(160));
         let text = drawn(&state, 80, 24);
         assert!(text.starts_with("demo   out of date\n"), "{text}");

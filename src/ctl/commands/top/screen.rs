@@ -2,8 +2,8 @@
 
 use super::picture;
 use super::state::TopState;
-use crate::ctl::console::wants_colours;
-use crate::ctl::outcome::CtlError;
+use crate::console::wants_colours;
+use crate::outcome::CtlError;
 use ratatui::DefaultTerminal;
 use ratatui::buffer::Buffer;
 use ratatui::crossterm::cursor::Show;

@@ -5,13 +5,13 @@ use super::changes;
 use super::lag_history::LagHistory;
 use super::operation::Operation;
 use super::screen::TopKey;
-use crate::ctl::cluster_document::api_document;
-use crate::ctl::cluster_health::pending_restarts;
-use crate::ctl::cluster_table::{self, MemberDocument, text_of};
-use crate::ctl::commands::health::{self, Health};
-use crate::ctl::dynamic_settings::is_paused;
-use crate::ctl::outcome::CtlError;
-use crate::ctl::plan;
+use crate::cluster_document::api_document;
+use crate::cluster_health::pending_restarts;
+use crate::cluster_table::{self, MemberDocument, text_of};
+use crate::commands::health::{self, Health};
+use crate::dynamic_settings::is_paused;
+use crate::outcome::CtlError;
+use crate::plan;
 use chrono::{DateTime, Local};
 use hathi_dcs::{ClusterView, HistoryEntry, MemberName, timestamp};
 use serde_json::Value;
@@ -315,7 +315,7 @@ fn rows(cluster: &str, view: &ClusterView) -> Vec<MemberRow> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ctl::cluster_health::tests::cluster;
+    use crate::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Proves CTL-379 (requests need a yes, and name what the operator saw).

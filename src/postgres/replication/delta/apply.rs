@@ -6,8 +6,8 @@
 use super::incremental_file::{IncrementalFile, PREFIX};
 use super::stage::{CONTROL_FILE, NAME, Stage};
 use super::{PAGE_BYTES, with_path};
-use crate::postgres::data_dir::atomic_files::{linked_directories, mode_for, remove, replace};
-use crate::postgres::data_dir::major_version;
+use crate::data_dir::atomic_files::{linked_directories, mode_for, remove, replace};
+use crate::data_dir::major_version;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};

@@ -1,10 +1,10 @@
 //! The conditions of a delta copy, as pure functions. Each error is a line for the operator. (PG-631)
 
-use crate::config::size_text;
-use crate::ha::model::observation::ControlState;
-use crate::postgres::data_dir::backup_label::WalPosition;
-use crate::postgres::data_dir::control_file::ControlFile;
-use crate::postgres::replication::copy_check::SourceTimelines;
+use hathi_config::size_text;
+use hathi_model::observation::ControlState;
+use crate::data_dir::backup_label::WalPosition;
+use crate::data_dir::control_file::ControlFile;
+use crate::replication::copy_check::SourceTimelines;
 use hathi_dcs::{Lsn, SystemId, Timeline};
 
 /// The cost of the additional steps of any delta copy, as the bytes that a full copy moves in that time.
@@ -100,7 +100,7 @@ pub fn check_gain(changed_bytes: u64, total_bytes: u64) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::postgres::replication::timeline_history;
+    use crate::replication::timeline_history;
 
     fn at((timeline, lsn): (u32, u64)) -> WalPosition {
         WalPosition { timeline: Timeline(timeline), lsn: Lsn(lsn) }

@@ -3,16 +3,14 @@
 use super::plan::DeltaPlan;
 use super::stage::Stage;
 use super::{DeltaFailure, FIRST_MAJOR, blocking, manifest};
-use crate::ha::model::delta_copy::{DeltaReason, DeltaRequest};
-use crate::postgres::config::Settings;
-use crate::postgres::process::subprocess::{LastProgress, SubprocessOptions};
-use crate::postgres::replication::clone::{basebackup_command, basebackup_words, idle_limit};
-use crate::postgres::replication::copy_progress::{
-    Measurements, copied_bytes, mapped_tablespace, pause_after,
-};
-use crate::postgres::replication::copy_slot::HeldWal;
-use crate::postgres::server::{LocalPostgres, lock};
-use crate::postgres::sql::conninfo::Conninfo;
+use hathi_model::delta_copy::{DeltaReason, DeltaRequest};
+use crate::config::Settings;
+use crate::process::subprocess::{LastProgress, SubprocessOptions};
+use crate::replication::clone::{basebackup_command, basebackup_words, idle_limit};
+use crate::replication::copy_progress::{Measurements, copied_bytes, mapped_tablespace, pause_after};
+use crate::replication::copy_slot::HeldWal;
+use crate::server::{LocalPostgres, lock};
+use hathi_pgclient::conninfo::Conninfo;
 use hathi_dcs::{CopyProgress, CopyStep, boottime};
 use std::path::PathBuf;
 use std::time::Duration;

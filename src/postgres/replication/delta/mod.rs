@@ -24,15 +24,15 @@ mod source;
 pub mod stage;
 pub mod unused_copy;
 
-use crate::config::{DeltaCopyMode, size_text};
-use crate::ha::model::delta_copy::{DeltaReason, DeltaRefusal, DeltaRequest};
-use crate::ha::model::effects::PgError;
-use crate::postgres::config::Settings;
-use crate::postgres::data_dir::backup_label::WalPosition;
-use crate::postgres::process::left_behind;
-use crate::postgres::replication::copy_check::timelines_of;
-use crate::postgres::server::{LocalPostgres, lock, on_disk};
-use crate::postgres::sql::conninfo::ServerAddress;
+use hathi_config::{DeltaCopyMode, size_text};
+use hathi_model::delta_copy::{DeltaReason, DeltaRefusal, DeltaRequest};
+use hathi_model::effects::PgError;
+use crate::config::Settings;
+use crate::data_dir::backup_label::WalPosition;
+use crate::process::left_behind;
+use crate::replication::copy_check::timelines_of;
+use crate::server::{LocalPostgres, lock, on_disk};
+use hathi_pgclient::conninfo::ServerAddress;
 use audit::AuditOutcome;
 use hathi_dcs::{CopyProgress, CopyStep, Deadline, State, boottime};
 use incremental_file::IncrementalFile;
@@ -59,7 +59,7 @@ const MAX_WHOLE_FILES: usize = 20_000;
 type WholeFiles = BTreeSet<String>;
 
 /// A stage that was filled while the server ran, and is not proved yet.
-pub(in crate::postgres) struct FetchedDelta {
+pub(crate) struct FetchedDelta {
     plan: DeltaPlan,
     bytes: u64,
 }
@@ -92,7 +92,7 @@ impl Settings {
 impl LocalPostgres {
     /// Checks the conditions, and changes nothing in the data. The server may run. A standby that waits for WAL changes no
     /// file, so the fetch is made now, too: it may take hours and fail, and the standby serves meanwhile. (HA-386)
-    pub(in crate::postgres) async fn check_delta(
+    pub(crate) async fn check_delta(
         &self,
         request: &DeltaRequest,
     ) -> Result<(), DeltaRefusal> {
@@ -147,7 +147,7 @@ impl LocalPostgres {
     }
 
     /// Makes the delta copy. The server must be stopped.
-    pub(in crate::postgres) async fn copy_delta(
+    pub(crate) async fn copy_delta(
         &self,
         request: &DeltaRequest,
     ) -> Result<(), DeltaRefusal> {
@@ -316,7 +316,7 @@ impl LocalPostgres {
     }
 
     /// Removes what a delta copy fetched, unless that is half applied. A failure costs only space, and is logged.
-    pub(in crate::postgres) async fn discard_stage(&self) {
+    pub(crate) async fn discard_stage(&self) {
         let stage = Stage::of(&self.settings().data_dir);
         let found = stage.clone();
         if on_disk(move || found.exists() && !found.is_half_applied()).await != Some(true) {

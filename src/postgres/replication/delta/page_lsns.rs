@@ -3,8 +3,8 @@
 //! Only the LSNs leave this module. The content of a page needs a login to PostgreSQL.
 
 use super::{PAGE_BYTES, SEGMENT_PAGES, relation_files, with_path};
-use crate::ha::model::command::OperatorReply;
-use crate::postgres::server::LocalPostgres;
+use hathi_model::command::OperatorReply;
+use crate::server::LocalPostgres;
 use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

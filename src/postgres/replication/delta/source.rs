@@ -3,11 +3,11 @@
 //! The source evaluates its summaries itself, so the answers are small whatever the size of the databases.
 
 use super::{MAX_WHOLE_FILES, PAGE_BYTES, SEGMENT_PAGES};
-use crate::postgres::config::Settings;
-use crate::postgres::data_dir::backup_label::WalPosition;
-use crate::postgres::replication::wal_summaries::wait_for_summarizer;
-use crate::postgres::sql::conninfo::ServerAddress;
-use crate::postgres::sql::session::{ConnectTarget, Session, literal};
+use crate::config::Settings;
+use crate::data_dir::backup_label::WalPosition;
+use crate::replication::wal_summaries::wait_for_summarizer;
+use hathi_pgclient::conninfo::ServerAddress;
+use hathi_pgclient::session::{ConnectTarget, Session, literal};
 use hathi_dcs::{Deadline, Lsn};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

@@ -1,0 +1,16 @@
+//! A client for PostgreSQL and PgBouncer: logins, connection strings, TLS, sessions, and the wire protocol for what
+//! tokio-postgres cannot do.
+//!
+//! This crate talks to any server and owns none: it never starts or stops one, and never reads a data directory.
+
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
+pub mod client_parameters;
+pub mod conninfo;
+mod login;
+pub mod session;
+pub mod statements;
+pub mod tls;
+pub mod wire;
+
+pub use login::Login;
