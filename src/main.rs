@@ -23,7 +23,9 @@ fn main() -> ExitCode {
     let config = parsed.config.clone();
     let done = match &parsed.into_command() {
         None => cli::agent::run(config.as_deref()),
-        Some(CliCommand::Ctl(arguments)) => return hathi_ctl::run((**arguments).clone(), Hathi::command),
+        Some(CliCommand::Ctl(arguments)) => {
+            return hathi_ctl::run((**arguments).clone(), Hathi::command);
+        }
         Some(CliCommand::ValidateConfig(args)) => return cli::validate_config::run(args),
         Some(CliCommand::Replay(args)) => return cli::replay::run(args),
         Some(CliCommand::GenerateConfig(args)) => cli::generate_config::run(args),

@@ -1,20 +1,20 @@
 //! The active configuration: the local file under the dynamic document, and the effects of a
 //! change. (HA-002, HA-019, CFG-007, CFG-038, CFG-039)
 
+use async_trait::async_trait;
 use hathi_api::{self as api, RestConfig};
 use hathi_config::{self as config, Local};
-use hathi_ha as ha;
-use hathi_model::settings::ConfigSource;
+use hathi_dcs::{Dcs, Deadline, Timing};
 use hathi_model::ports::Configuration;
+use hathi_model::settings::ConfigSource;
 use hathi_postgres::{self as postgres, LocalPostgres};
 use hathi_watchdog::{self as watchdog, KernelWatchdog};
-use async_trait::async_trait;
-use hathi_dcs::{Dcs, Deadline, Timing};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The file in the data directory that holds a copy of the last `/config`, for a start without the
@@ -24,7 +24,8 @@ const DYNAMIC_CONFIG_FILE: &str = "patroni.dynamic.json";
 const REST_RELOAD_LIMIT: Duration = Duration::from_secs(10);
 
 /// Called with the settings and the dynamic document that have just come into force.
-type OnConfigChange = Box<dyn Fn(&hathi_model::settings::Settings, Map<String, Value>) + Send + Sync>;
+type OnConfigChange =
+    Box<dyn Fn(&hathi_model::settings::Settings, Map<String, Value>) + Send + Sync>;
 
 /// Applies the sections `log` and `ctl` of a file that was read again. On an error nothing changes.
 pub type OnReload = Box<dyn Fn(&Local) -> Result<(), String> + Send + Sync>;
@@ -379,7 +380,7 @@ impl ActiveConfig {
     }
 
     fn state(&self) -> MutexGuard<'_, ActiveState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Reads the file again and merges the environment into it. The REST server moves to its new

@@ -1,10 +1,10 @@
 //! The system's clock, random numbers and tasks, behind the ports of the HA loop.
 
-use hathi_model::ports::{Clock, Spawn};
 use async_trait::async_trait;
 use chrono::{DateTime, Utc};
 use futures::future::BoxFuture;
 use hathi_dcs::{BoottimeTimer, Deadline, Millis, boottime};
+use hathi_model::ports::{Clock, Spawn};
 use std::hash::{BuildHasher, Hasher};
 use tokio::runtime::Handle;
 

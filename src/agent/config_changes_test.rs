@@ -4,11 +4,11 @@
 use super::active_config::{ActiveConfig, ConfigEffects, for_api, for_watchdog};
 use hathi_api::ApiServer;
 use hathi_config as config;
-use hathi_model::settings::ConfigSource;
+use hathi_dcs::Timing;
 use hathi_model::ports::Configuration;
+use hathi_model::settings::ConfigSource;
 use hathi_postgres::{self as postgres, LocalPostgres, PostmasterHooks};
 use hathi_watchdog::{KernelWatchdog, LinuxDriver};
-use hathi_dcs::Timing;
 use serde_json::{Map, Value, json};
 use std::sync::{Arc, Mutex};
 use tracing::Level;

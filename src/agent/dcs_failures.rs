@@ -2,10 +2,10 @@
 //!
 //! A DCS that is full or read-only answers reads and renews leases, so each kind of call is watched on its own.
 
-use hathi_model::problem::{Problem, ProblemKind};
 use hathi_dcs::{DcsError, Millis};
+use hathi_model::problem::{Problem, ProblemKind};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 /// Time for which a call may get no answer, in milliseconds. The DCS may be electing a leader of its own.
 const PATIENCE_MS: u64 = 10_000;
@@ -27,7 +27,7 @@ pub struct DcsFailures(Mutex<BTreeMap<&'static str, Failures>>);
 impl DcsFailures {
     /// Notes the outcome of a call.
     pub fn note(&self, operation: &'static str, error: Option<&DcsError>, now: Millis) {
-        let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut calls = self.0.lock();
         let before = calls.remove(operation);
         match error {
             // An outage has ended, and not every call that failed in it is made again.
@@ -43,7 +43,7 @@ impl DcsFailures {
     /// Returns the problem, if a call is refused or has failed for long. A call that was not repeated within `ttl_ms` is
     /// forgotten.
     pub fn problem(&self, now: Millis, ttl_ms: u64) -> Option<Problem> {
-        let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut calls = self.0.lock();
         calls.retain(|_, call| now.since(call.last) <= ttl_ms.max(2 * PATIENCE_MS));
         let (operation, call) = calls.iter().find(|(_, call)| {
             !matches!(call.error, DcsError::Unreachable { .. })

@@ -2,12 +2,12 @@
 
 use crate::active_config::ActiveConfig;
 use crate::publisher::Publisher;
-use hathi_process::systemd::notify;
+use futures::StreamExt;
+use hathi_dcs::{Change, Dcs, MemberName};
 use hathi_ha::events::Events;
 use hathi_model::event::Event;
 use hathi_postgres::LocalPostgres;
-use futures::StreamExt;
-use hathi_dcs::{Change, Dcs, MemberName};
+use hathi_process::systemd::notify;
 use sd_notify::NotifyState;
 use std::sync::Arc;
 use tokio::signal::unix::{Signal, SignalKind, signal};

@@ -6,8 +6,9 @@ use hathi_api::AgentMetrics;
 use hathi_dcs::middleware;
 use hathi_dcs::middleware::DcsMiddleware;
 use hathi_dcs::{Dcs, DcsError, Deadline};
+use parking_lot::Mutex;
 use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 /// Middleware that measures each call of a DCS client.
@@ -65,7 +66,7 @@ impl DcsMiddleware for InstrumentedDcs {
         let store = self.store;
         let now = Some((operation, verdict));
         let before = {
-            let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut said = self.said.lock();
             std::mem::replace(&mut *said, now)
         };
         if before == now {
@@ -99,7 +100,7 @@ mod tests {
 
     impl Write for DcsLog {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            self.0.lock().unwrap().extend_from_slice(bytes);
+            self.0.lock().extend_from_slice(bytes);
             Ok(bytes.len())
         }
 
@@ -111,7 +112,7 @@ mod tests {
     impl DcsLog {
         /// Returns the lines about the lock since the last call.
         fn taken(&self) -> Vec<String> {
-            let text = String::from_utf8(std::mem::take(&mut *self.0.lock().unwrap())).unwrap();
+            let text = String::from_utf8(std::mem::take(&mut *self.0.lock())).unwrap();
             text.lines().filter(|line| line.contains("the lock ")).map(str::to_owned).collect()
         }
     }

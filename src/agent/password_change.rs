@@ -6,8 +6,8 @@
 
 use crate::peers::{HttpPeers, MemberPasswords};
 use crate::publisher::Publisher;
-use hathi_postgres::{AgentUser, LocalPostgres};
 use hathi_dcs::{Dcs, Deadline, Freshness, Member, MemberName};
+use hathi_postgres::{AgentUser, LocalPostgres};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

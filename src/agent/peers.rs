@@ -1,17 +1,17 @@
 //! Requests to the other members: for the leader race and for failsafe mode. A refused connection
 //! is an answer, too: that member is down. Nothing here decides. (REST-346)
 
-use hathi_rest::client::{HttpAnswer, HttpClient, endpoint};
-use hathi_rest::status::read;
-use hathi_model::peers::{FailsafeReply, FailsafeRequest};
-use hathi_model::peers::Probe;
-use hathi_model::ports::Peers;
-use hathi_postgres::PageLsnClient;
 use futures::future::Either;
 use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
 use hathi_dcs::{Deadline, Lsn, MemberData, MemberName};
+use hathi_model::peers::Probe;
+use hathi_model::peers::{FailsafeReply, FailsafeRequest};
+use hathi_model::ports::Peers;
+use hathi_postgres::PageLsnClient;
+use hathi_rest::client::{HttpAnswer, HttpClient, endpoint};
+use hathi_rest::status::read;
+use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
-use std::sync::{Mutex, PoisonError};
 
 /// The port [`Peers`] over HTTP.
 #[derive(Debug)]
@@ -28,11 +28,11 @@ impl HttpPeers {
 
     /// Uses another client from now on, after a change of the section `ctl`. (CFG-072)
     pub fn use_client(&self, client: HttpClient) {
-        *self.client.lock().unwrap_or_else(PoisonError::into_inner) = client;
+        *self.client.lock() = client;
     }
 
     fn client(&self) -> HttpClient {
-        self.client.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.client.lock().clone()
     }
 }
 

@@ -1,8 +1,8 @@
 use super::*;
 use hathi_dcs::Timeline;
 use hathi_model::peers::{PeerIdentity, PeerStatus};
-use hathi_rest::client::{ClientSettings, HttpError};
 use hathi_rest::client::BODY_LIMIT;
+use hathi_rest::client::{ClientSettings, HttpError};
 use http::{HeaderValue, StatusCode};
 use proptest::prelude::*;
 use std::time::{Duration, Instant};

@@ -1,21 +1,22 @@
 //! Publishes the status of each cycle to the REST API and to the log. (docs/design.md section 2)
 
-use hathi_config::LogControl;
 use crate::active_config::ActiveConfig;
+use chrono::Utc;
 use hathi_api::{AgentMetrics, Snapshot};
-use hathi_rest::config_hash;
+use hathi_config::LogControl;
+use hathi_dcs::{ClusterView, Dcs, Deadline, Freshness, Millis, Version, boottime};
 use hathi_ha::events::Events;
+use hathi_ha::recording::decision_log::DecisionLog;
 use hathi_model::decision::DecisionEntry;
 use hathi_model::event::Event;
 use hathi_model::observation::{Observation, ServerStatus};
-use hathi_model::status::{LoopStatus, Reason};
 use hathi_model::ports::Publish;
-use hathi_ha::recording::decision_log::DecisionLog;
-use chrono::Utc;
-use hathi_dcs::{ClusterView, Dcs, Deadline, Freshness, Millis, Version, boottime};
+use hathi_model::status::{LoopStatus, Reason};
+use hathi_rest::config_hash;
+use parking_lot::Mutex;
 use serde_json::Value;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -96,7 +97,7 @@ impl Publisher {
 
     /// Sets the configuration whose cache file is kept up to date.
     pub fn serves(&self, configuration: &Arc<ActiveConfig>) {
-        *lock(&self.configuration) = Arc::downgrade(configuration);
+        *self.configuration.lock() = Arc::downgrade(configuration);
     }
 
     /// Counts a decision for `/metrics`. (REST-469)
@@ -110,7 +111,7 @@ impl Publisher {
 
     /// Warns once about each version of `/config` that cannot be read. (CFG-038, CFG-494)
     fn warn_of_configuration(&self, view: &ClusterView) {
-        let mut said = lock(&self.unreadable);
+        let mut said = self.unreadable.lock();
         if *said != view.unreadable_config && view.unreadable_config.is_some() {
             tracing::warn!(
                 "/config holds no JSON mapping: what was read before stays in force; write a correct one \
@@ -211,10 +212,6 @@ impl Publisher {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Logs the status lines of the cycles.
 struct StatusLog {
     /// Log a status line only if the cycle before had another one. (CFG-096)
@@ -232,7 +229,7 @@ impl StatusLog {
         let why: Vec<String> =
             reasons.iter().map(|reason| format!("{}: {}", reason.rule, reason.why)).collect();
         let rules: Vec<&'static str> = reasons.iter().map(|reason| reason.rule).collect();
-        let mut last = lock(&self.last);
+        let mut last = self.last.lock();
         let (same_line, same_rules) = (last.0 == line, last.1 == rules);
         if !same_line || !self.deduplicates.load(Ordering::Relaxed) {
             tracing::info!(target: "hathi::cycle", "{line}");
@@ -273,7 +270,7 @@ impl Publisher {
     fn warn(&self, reasons: &[Reason]) {
         let loud = reasons.iter().filter(|reason| WARNING_RULES.contains(&reason.rule));
         let now: Vec<String> = loud.map(|reason| reason.why.clone()).collect();
-        let mut said = lock(&self.warned);
+        let mut said = self.warned.lock();
         for line in now.iter().filter(|line| !said.contains(line)) {
             tracing::warn!(target: "hathi::cycle", "{line}");
         }
@@ -295,7 +292,7 @@ impl Publish for Publisher {
         }
         let read_at = seen.view.as_ref().map(|(_, at)| *at);
         let read_anew = {
-            let mut last = lock(&self.last_read);
+            let mut last = self.last_read.lock();
             let anew = read_at.is_some_and(|at| at > *last);
             *last = read_at.unwrap_or(*last).max(*last);
             anew
@@ -310,7 +307,7 @@ impl Publish for Publisher {
         self.describe_member();
         self.warn(&seen.reasons);
         self.status_log.say(&seen.line, &seen.reasons);
-        if let Some(configuration) = lock(&self.configuration).upgrade() {
+        if let Some(configuration) = self.configuration.lock().upgrade() {
             configuration.write_cache();
         }
     }
@@ -330,7 +327,7 @@ mod tests {
 
     impl Write for Lines {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            lock(&self.0).write(bytes)
+            self.0.lock().write(bytes)
         }
 
         fn flush(&mut self) -> std::io::Result<()> {
@@ -358,7 +355,7 @@ mod tests {
             tracing::subscriber::with_default(subscriber.finish(), || {
                 ["idle", "idle", "busy", "idle", "idle"].iter().for_each(|line| log.say(line, &[]));
             });
-            let text = String::from_utf8(lock(&lines.0).clone()).unwrap();
+            let text = String::from_utf8(lines.0.lock().clone()).unwrap();
             assert_eq!(text.lines().map(str::trim).collect::<Vec<_>>(), expected);
         }
     }

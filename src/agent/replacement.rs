@@ -6,13 +6,13 @@
 //! For the cluster this is an agent that was killed and is back in time. The guard stays armed throughout, so a new
 //! program that fails costs a failover and never makes two primaries. The pid stays, so no supervisor has to help.
 
-use hathi_process::systemd::notify;
 use hathi_api::{Snapshot, inherited};
+use hathi_dcs::{Deadline, Freshness, Millis, boottime};
 use hathi_ha::events::Events;
 use hathi_ha::lease::Lease;
 use hathi_model::ports::Ports;
 use hathi_postgres::LocalPostgres;
-use hathi_dcs::{Deadline, Freshness, Millis, boottime};
+use hathi_process::systemd::notify;
 use nix::sys::signal::{self, SaFlags, SigAction, SigHandler, SigSet, sigaction};
 use sd_notify::NotifyState;
 use std::ffi::{CString, OsString};

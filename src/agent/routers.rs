@@ -1,12 +1,12 @@
 //! Tells the routers that follow this member what happens to the leader. (REST-500 … REST-503)
 
 use crate::publisher::Publisher;
+use async_trait::async_trait;
 use hathi_api::PausingRouters;
+use hathi_dcs::{Deadline, boottime};
 use hathi_model::handover::AnnouncedHandover;
 use hathi_model::ports::{Postgres, Routers};
 use hathi_postgres::LocalPostgres;
-use async_trait::async_trait;
-use hathi_dcs::{Deadline, boottime};
 use std::sync::Arc;
 
 /// Time limit in milliseconds for the observation of a new primary. After it the next cycle shows the primary.

@@ -1,6 +1,5 @@
 //! Starts the agent from its configuration, and runs it to its end.
 
-use hathi_config::LogControl;
 use crate::active_config;
 use crate::active_config::{ActiveConfig, ConfigEffects, OnReload};
 use crate::clock::{RealClock, TaskSpawner};
@@ -10,17 +9,16 @@ use crate::dcs_failures::DcsFailures;
 use crate::event_sources::{Signals, reconnect_standby, show_leaders, watch_dcs};
 use crate::instrumented_dcs::InstrumentedDcs;
 use crate::password_change::PasswordChange;
-use hathi_rest::client::{ClientSettings, HttpClient};
 use crate::peers::HttpPeers;
 use crate::publisher::Publisher;
 use crate::replacement::{self, Replacement};
 use crate::routers::FollowingRouters;
 use crate::systemd_watchdog;
-use hathi_process::systemd::notify;
-use hathi_process::memory_trim;
 use crate::{problem_monitor, startup_checks};
 use hathi_api::{self as api, Snapshot};
+use hathi_config::LogControl;
 use hathi_config::{self as config, GuardMode, Local};
+use hathi_dcs::{Deadline, Scope, Timing};
 use hathi_guard::{GuardClient, NoGuard};
 use hathi_ha::events::Events;
 use hathi_ha::lease::{self, Lease};
@@ -28,8 +26,10 @@ use hathi_model::event::{Event, LoopExit};
 use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
 use hathi_model::ports::{Fence, Ports};
 use hathi_postgres::{self as postgres, LocalPostgres, PostmasterHooks};
+use hathi_process::memory_trim;
+use hathi_process::systemd::notify;
+use hathi_rest::client::{ClientSettings, HttpClient};
 use hathi_watchdog::{KernelWatchdog, LinuxDriver};
-use hathi_dcs::{Deadline, Scope, Timing};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,11 +1,11 @@
 //! Checks before the HA loop begins: the DCS must answer, the member's name must be free, and a server that is
 //! taken over must belong to the cluster. After the loop's end the agent waits for another leader. (DCS-077, HA-141)
 
-use hathi_rest::client::{HttpClient, endpoint};
 use hathi_config::{self as config, Local};
+use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Freshness};
 use hathi_model::observation::Observation;
 use hathi_model::settings::ConfigSource;
-use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Freshness};
+use hathi_rest::client::{HttpClient, endpoint};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -130,8 +130,8 @@ pub async fn wait_for_successor(dcs: &Arc<dyn Dcs>, local: &Local) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hathi_rest::client::ClientSettings;
     use hathi_dcs::{SystemId, Version, ViewBuilder};
+    use hathi_rest::client::ClientSettings;
     use hathi_test_support::ports::free_port;
     use serde_json::json;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};

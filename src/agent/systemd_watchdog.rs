@@ -5,9 +5,9 @@
 //! time until which the next notification is due. An agent that does not lead sends notifications
 //! as long as its HA loop makes progress.
 
+use hathi_dcs::{Millis, Timing, boottime};
 use hathi_ha::lease::Lease;
 use hathi_model::ports::Fence;
-use hathi_dcs::{Millis, Timing, boottime};
 use hathi_process::systemd::notify;
 use sd_notify::NotifyState;
 use std::sync::Arc;

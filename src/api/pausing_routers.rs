@@ -1,8 +1,9 @@
 //! The routers that pause their clients during a switchover: those that are connected, and those that have paused for
 //! the announced handover. (REST-502)
 
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::Notify;
 
 /// The routers that registered with `/events?select=traffic&pauses=NAME`.
@@ -62,7 +63,7 @@ impl Registration {
 
 impl PausingRouters {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Registers a router for as long as its connection lasts.

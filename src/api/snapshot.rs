@@ -7,18 +7,18 @@
 
 use crate::metrics::agent_metrics::AgentMetrics;
 use crate::pausing_routers::PausingRouters;
+use hathi_dcs::{
+    ClusterView, Failsafe, Lsn, MemberName, Millis, Timeline, Timing, boottime, is_on,
+};
 use hathi_ha::failsafe::promise::PromiseGuard;
+use hathi_ha::recording::decision_log::DecisionLog;
+use hathi_ha::switchover::completed::{CompletedHandover, completed};
 use hathi_model::handover::AnnouncedHandover;
 use hathi_model::observation::Observation;
 use hathi_model::problem::Problem;
 use hathi_model::settings::Settings;
 use hathi_model::status::LoopStatus;
 use hathi_model::task::PLANNED_DEMOTION;
-use hathi_ha::recording::decision_log::DecisionLog;
-use hathi_ha::switchover::completed::{CompletedHandover, completed};
-use hathi_dcs::{
-    ClusterView, Failsafe, Lsn, MemberName, Millis, Timeline, Timing, boottime, is_on,
-};
 use serde_json::{Map, Value};
 use std::sync::Arc;
 

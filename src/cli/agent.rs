@@ -1,8 +1,8 @@
 //! `hathi FILE.yml`: runs the agent, as `patroni FILE.yml` does.
 
 use super::{checks, environment, logging};
-use hathi_config as config;
 use anyhow::Context;
+use hathi_config as config;
 use std::path::Path;
 
 /// Checks everything that can be checked before anything is touched, then runs the agent until a signal stops

@@ -4,7 +4,6 @@
 use hathi_config::{self as config, DcsSection, Listen, Local, Warning};
 use std::io::ErrorKind;
 use std::net::{TcpListener, ToSocketAddrs};
-use std::path::{Path, PathBuf};
 
 /// Prints warnings to stderr, for commands that a person runs. The agent logs them instead.
 pub fn show(warnings: &[Warning]) {

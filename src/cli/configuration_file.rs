@@ -1,8 +1,8 @@
 //! A new configuration file of a node: the sections that do not depend on its PostgreSQL, the comments, and how the
 //! file is written. (CFG-138, CFG-468)
 
-use hathi_config::{self as config, Address};
 use anyhow::{Context, bail};
+use hathi_config::{self as config, Address};
 use serde_json::{Map, Value, json};
 use std::fs::Permissions;
 use std::io::{ErrorKind, Write};

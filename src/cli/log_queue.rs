@@ -4,10 +4,11 @@
 //! only this thread waits. The threads that renew the lease and run the HA loop never do: when the
 //! queue is full, their lines are counted and dropped.
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::io::{self, Write};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tracing_subscriber::fmt::MakeWriter;
 
@@ -51,7 +52,7 @@ impl LogQueue {
     }
 
     fn waiting(&self) -> MutexGuard<'_, WaitingLines> {
-        self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.waiting.lock()
     }
 
     /// Waits for the next line, and returns it with the number of lines that were lost.
@@ -64,7 +65,7 @@ impl LogQueue {
                 return (line, std::mem::take(&mut waiting.lost));
             }
             self.0.changed.notify_all();
-            waiting = self.0.changed.wait(waiting).unwrap_or_else(PoisonError::into_inner);
+            self.0.changed.wait(&mut waiting);
         }
     }
 
@@ -72,7 +73,7 @@ impl LogQueue {
     pub(super) fn drain(&self, limit: Duration) {
         let left = |waiting: &mut WaitingLines| waiting.writes || !waiting.lines.is_empty();
         // What is not written by then stays unwritten.
-        drop(self.0.changed.wait_timeout_while(self.waiting(), limit, left));
+        self.0.changed.wait_while_for(&mut self.waiting(), left, limit);
     }
 }
 

@@ -6,13 +6,14 @@ use super::log_queue::LogQueue;
 pub use super::log_queue::LogThread;
 use hathi_config::LogControl;
 use hathi_config::{LogSection, LogType};
+use parking_lot::{Mutex, RwLock};
 use serde_json::{Map, Value};
 use std::fmt::{self, Write as _};
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Subscriber};
@@ -83,16 +84,16 @@ pub struct ProcessLog {
 
 impl LogControl for ProcessLog {
     fn apply(&self, log: &LogSection) -> io::Result<()> {
-        let mut section = self.section.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut section = self.section.lock();
         if *section == *log {
             // A reload of something else must not depend on the log's disk.
             return Ok(());
         }
         let sink = LogSink::open(log)?;
         (self.set_levels)(targets(log))?;
-        *self.next.lock().unwrap_or_else(PoisonError::into_inner) = Some(sink);
+        *self.next.lock() = Some(sink);
         self.queue.set_limit(log.max_queue_size);
-        let mut form = self.form.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut form = self.form.0.write();
         let (member, started) = (std::mem::take(&mut form.member), form.started);
         *form = LineFormat { member, started, ..LineFormat::new(log) };
         *section = log.clone();
@@ -100,9 +101,9 @@ impl LogControl for ProcessLog {
     }
 
     fn describe(&self, member: Map<String, Value>) {
-        let is_new = self.form.0.read().unwrap_or_else(PoisonError::into_inner).member != member;
+        let is_new = self.form.0.read().member != member;
         if is_new {
-            self.form.0.write().unwrap_or_else(PoisonError::into_inner).member = member;
+            self.form.0.write().member = member;
         }
     }
 }
@@ -167,7 +168,7 @@ struct ChangeableSink {
 
 impl Write for ChangeableSink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if let Some(next) = self.next.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(next) = self.next.lock().take() {
             self.now = next;
         }
         self.now.write(bytes)
@@ -287,7 +288,7 @@ where
         writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let form = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let form = self.0.read();
         form.format_event(context, writer, event)
     }
 }

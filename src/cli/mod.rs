@@ -119,7 +119,9 @@ fn environment() -> hathi_config::Environment {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use clap::CommandFactory;
     use clap::Parser;
+    use hathi_ctl::LinkedProgram;
 
     /// Proves CFG-145: the options stand before or behind the file, and each has its command.
     #[test]
@@ -143,13 +145,6 @@ mod tests {
             assert!(parse(&format!("hathi {wrong}")).is_err(), "{wrong}");
         }
     }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::Hathi;
-    use clap::CommandFactory;
-    use hathi_ctl::LinkedProgram;
 
     /// Every command has one line of help, so that completions and man pages say something about it, and clap
     /// finds no two options of one name.
@@ -188,4 +183,3 @@ mod tests {
         assert!(page.contains("Show the members of a cluster"), "{page}");
     }
 }
-

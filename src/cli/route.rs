@@ -2,9 +2,9 @@
 //! `hathi route --config BALANCER SOURCE`: prints a configuration for one of them.
 
 use super::{checks, environment, logging};
+use anyhow::Context;
 use hathi_route::configuration::{self, Balancer};
 use hathi_route::{self as route, Source};
-use anyhow::Context;
 use std::path::PathBuf;
 use std::sync::Arc;
 

@@ -206,7 +206,7 @@ fn listed(servers: &[Address]) -> String {
 fn etcd_by_dns(etcd: &Etcd3Section) -> Option<String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let named = match runtime {
-        Ok(runtime) => runtime.block_on(agent::dcs_factory::named_by_dns(etcd, RESOLVE_LIMIT)),
+        Ok(runtime) => runtime.block_on(hathi_stores::named_by_dns(etcd, RESOLVE_LIMIT)),
         Err(why) => Err(why.to_string()),
     };
     let urls = match named {

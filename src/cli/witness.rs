@@ -2,8 +2,8 @@
 //! PostgreSQL.
 
 use super::{environment, logging};
-use hathi_config as config;
 use anyhow::Context;
+use hathi_config as config;
 use std::path::PathBuf;
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -10,8 +10,8 @@ use super::{
     BaseUnit, Local, Origin, Settings, StandbyCluster, SynchronousMode, Warning, boolean, integer,
     keys,
 };
-use hathi_model::cluster_settings::ClusterSettings;
 use hathi_dcs::Timing;
+use hathi_model::cluster_settings::ClusterSettings;
 use serde_json::{Map, Value};
 
 /// The short lease of the examples, which explain it themselves. (docs/quick-lease.md)

@@ -2,8 +2,8 @@
 //! precedence.
 
 use super::InitdbOption;
-use hathi_model::cluster_settings::ClusterSettings;
 use hathi_dcs::Timing;
+use hathi_model::cluster_settings::ClusterSettings;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 

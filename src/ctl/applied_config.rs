@@ -2,12 +2,12 @@
 //!
 //! A script that changes a parameter asks for pending restarts milliseconds later, when no record shows one yet.
 
-use hathi_rest::config_hash;
 use crate::connection::{Cluster, Context};
 use crate::member_metrics::Metrics;
 use crate::outcome::CtlError;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Deadline, Member};
+use hathi_rest::config_hash;
 use http::Method;
 use serde_json::Value;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! A cluster as one JSON object: `-f json-full`, and the field `cluster` of `--json`. (CTL-304, CTL-355)
 
-use hathi_rest::cluster;
 use hathi_dcs::ClusterView;
+use hathi_rest::cluster;
 use serde_json::{Map, Value};
 
 /// Describes the cluster as `GET /cluster` does, with the same names. `pause`, `scheduled_switchover` and

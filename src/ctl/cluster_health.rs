@@ -3,8 +3,8 @@
 //! Each function returns sentences for the operator. None of them asks a member: a member whose agent or network is
 //! gone loses its record after the `ttl`.
 
-use hathi_config::{BaseUnit, integer};
 use crate::copy_progress;
+use hathi_config::{BaseUnit, integer};
 use hathi_dcs::{ClusterView, Member, MemberName, Role, State, is_on};
 
 /// Returns the leader if its PostgreSQL does its work: it accepts writes, or leads a standby cluster.

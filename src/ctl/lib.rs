@@ -149,7 +149,11 @@ async fn interrupted(console: &Console) {
     while tokio::signal::ctrl_c().await.is_ok() && console.is_lent() {}
 }
 
-async fn command(console: &Console, arguments: CtlArguments, program: fn() -> clap::Command) -> Result<Outcome, CtlError> {
+async fn command(
+    console: &Console,
+    arguments: CtlArguments,
+    program: fn() -> clap::Command,
+) -> Result<Outcome, CtlError> {
     // Log lines would destroy what `top` draws. It shows the errors itself.
     let draws = matches!(arguments.command, CtlCommand::Top(_)) && std::io::stderr().is_terminal();
     if !draws {

@@ -1,13 +1,13 @@
 //! What members answered to a command: a line each for people, `members` of `--json`, and the exit code of all.
 //! (CTL-141, CTL-151, CTL-161, CTL-350, CTL-352, CTL-353)
 
-use hathi_rest::client::HttpAnswer;
-use hathi_rest::SERVER_TIMING;
 use crate::connection::MemberError;
 use crate::console::Console;
 use crate::outcome::Outcome;
-use hathi_model::handover::{HandoverStep, HandoverTimes};
 use hathi_dcs::{Member, MemberName};
+use hathi_model::handover::{HandoverStep, HandoverTimes};
+use hathi_rest::SERVER_TIMING;
+use hathi_rest::client::HttpAnswer;
 use http::header::WARNING;
 use serde_json::{Value, json};
 

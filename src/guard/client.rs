@@ -4,11 +4,12 @@
 use crate::process_title;
 use crate::shared_state::{SharedState, SharedStateError};
 use crate::wakeup;
+use hathi_dcs::{Millis, boottime};
 use hathi_model::ports::Fence;
+use hathi_process::Postmaster;
 use hathi_process::ProcessId;
 use hathi_process::spawn;
-use hathi_process::{Postmaster};
-use hathi_dcs::{Millis, boottime};
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::Signal;
 use std::ffi::OsString;
@@ -16,7 +17,7 @@ use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// Time that a new guard process has to report that it watches PostgreSQL.
@@ -115,14 +116,14 @@ impl GuardClient {
     /// Returns the command line of a process that starts the postmaster, is its parent, and guards it as
     /// well. The postmaster's own command line has to be appended. (PG-495)
     pub fn parent(&self) -> Vec<OsString> {
-        let programs = self.programs.lock().unwrap_or_else(PoisonError::into_inner);
+        let programs = self.programs.lock();
         let program = programs.first().cloned().unwrap_or_default();
         program.into_iter().chain(["guard".into(), self.state.path().into()]).collect()
     }
 
     /// Signals the guard processes, because they read the shared state only when they wake up.
     fn wake_guards(&self) {
-        let watching = self.watching.lock().unwrap_or_else(PoisonError::into_inner);
+        let watching = self.watching.lock();
         let parent = self.state.parent().and_then(Postmaster::hold);
         for guard in watching.iter().chain(&parent) {
             wakeup::wake(guard);
@@ -131,7 +132,7 @@ impl GuardClient {
 
     /// Signals this guard process from now on, and once immediately because of earlier writes.
     fn attach(&self, guard: Option<Postmaster>) {
-        *self.watching.lock().unwrap_or_else(PoisonError::into_inner) = guard;
+        *self.watching.lock() = guard;
         self.missing.store(false, Ordering::SeqCst);
         self.wake_guards();
     }
@@ -146,7 +147,7 @@ impl GuardClient {
             self.attach(Some(guard.clone()));
             return Ok(guard);
         }
-        let mut programs = self.programs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut programs = self.programs.lock();
         let mut why = String::new();
         for at in 0..programs.len() {
             match self.spawn(programs.get(at).map(Vec::as_slice).unwrap_or_default()) {

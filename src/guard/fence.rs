@@ -2,8 +2,8 @@
 
 use crate::guard_process::{fence, is_working};
 use crate::shared_state::{SharedState, SharedStateError, path_for};
-use hathi_process::Postmaster;
 use hathi_dcs::boottime;
+use hathi_process::Postmaster;
 use std::path::Path;
 
 /// The result of `hathi fence`: what was found, and what was done about it.

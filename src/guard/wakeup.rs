@@ -3,8 +3,8 @@
 //! Polling once a second would cost a fifth of what an idle agent costs. So the guard process sleeps until
 //! the deadline that it knows. The agent signals it after writing an earlier deadline or another process.
 
-use hathi_process::Postmaster;
 use hathi_dcs::{Millis, boottime};
+use hathi_process::Postmaster;
 use nix::sys::signal::{SigSet, Signal as NixSignal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};

@@ -1,11 +1,12 @@
 //! The bounded queue of events and commands that leads into the HA loop.
 
+use futures::channel::{mpsc, oneshot};
 use hathi_model::command::{MemberCommand, OperatorReply, PendingCommand};
 use hathi_model::event::Event;
-use futures::channel::{mpsc, oneshot};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 /// The bounded queue into the HA loop. An event that finds it full can be dropped: a cycle is due
 /// anyway. Shutdown and commands are kept separately.
@@ -30,7 +31,7 @@ impl Events {
         if event == Event::Shutdown {
             self.shutdown.store(true, Ordering::SeqCst);
         }
-        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queue = self.queue.lock();
         let _ = queue.try_send(event);
     }
 
@@ -38,7 +39,7 @@ impl Events {
     /// the answer is dropped, the agent ends, or too many commands wait already.
     pub fn submit(&self, command: MemberCommand) -> oneshot::Receiver<OperatorReply> {
         let (reply, answer) = oneshot::channel();
-        let mut commands = self.commands.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut commands = self.commands.lock();
         if commands.len() < MAX_WAITING_COMMANDS {
             commands.push_back(PendingCommand { command, reply });
         }
@@ -48,11 +49,11 @@ impl Events {
     }
 
     pub fn next_command(&self) -> Option<PendingCommand> {
-        self.commands.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
+        self.commands.lock().pop_front()
     }
 
     pub fn has_commands(&self) -> bool {
-        !self.commands.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        !self.commands.lock().is_empty()
     }
 
     pub fn is_shutdown(&self) -> bool {

@@ -4,17 +4,7 @@
 use crate::commands::restart;
 use crate::events::Events;
 use crate::lease::Lease;
-use hathi_model::command::OperatorReply;
-use hathi_model::command::{CommandReply, PendingCommand};
-use hathi_model::decision::DecisionEntry;
-use hathi_model::decision::{CycleResult, Decision};
-use hathi_model::effects::StartMode;
-use hathi_model::event::{Event, LoopExit};
 use crate::loop_state::{LoopState, PromotionCheckpoint, RewindState, RunningTask};
-use hathi_model::observation::Observation;
-use hathi_model::status::{LoopStatus, Reason};
-use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome, TaskReport};
-use hathi_model::ports::Ports;
 use crate::recording::decision_log::{CycleStart, WakeReasons, entry};
 use crate::recording::recorded_cycle;
 use crate::rules::fencing;
@@ -31,6 +21,16 @@ use futures::FutureExt;
 use futures::channel::{mpsc, oneshot};
 use futures::stream::{FusedStream, StreamExt};
 use hathi_dcs::{Change, Deadline, MemberName, Millis, State};
+use hathi_model::command::OperatorReply;
+use hathi_model::command::{CommandReply, PendingCommand};
+use hathi_model::decision::DecisionEntry;
+use hathi_model::decision::{CycleResult, Decision};
+use hathi_model::effects::StartMode;
+use hathi_model::event::{Event, LoopExit};
+use hathi_model::observation::Observation;
+use hathi_model::ports::Ports;
+use hathi_model::status::{LoopStatus, Reason};
+use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome, TaskReport};
 
 use std::sync::Arc;
 
@@ -633,8 +633,7 @@ mod tests {
     /// slow, and the promotion ended while the cycle waited for it)
     #[test]
     fn a_standby_that_a_task_promotes_stays_fenced() {
-        let standby =
-            || ServerStatus::Standby(hathi_model::observation::StandbyStatus::default());
+        let standby = || ServerStatus::Standby(hathi_model::observation::StandbyStatus::default());
         assert!(can_disarm_fence(&standby(), None));
         for (task, put_down) in [
             (TaskKind::Promote, false),

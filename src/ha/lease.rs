@@ -7,16 +7,16 @@
 //! status.
 
 use crate::events::Events;
-use hathi_model::event::Event;
-use hathi_model::ports::Ports;
-use hathi_model::testing::mutation::{Mutation, is_mutated};
 use futures::FutureExt;
 use futures::channel::mpsc;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;
 use hathi_dcs::{DcsError, Deadline, MemberName, Millis, Status, Timing};
+use hathi_model::event::Event;
+use hathi_model::ports::Ports;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The steps of a demotion if the lease is not renewed. All in milliseconds before its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -166,11 +166,6 @@ impl Default for Lease {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic elsewhere must not make the lease unusable: the data is valid at every step.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The time at which a request was sent, and the timing in force then. The configuration may change
 /// before the answer arrives, but the answer is about the lease that was requested. (INV-28)
 #[derive(Clone, Copy)]
@@ -197,7 +192,7 @@ impl Lease {
         if let Some(front) = &self.front {
             return front.until(now);
         }
-        lock(&self.state).end().filter(|until| now < *until)
+        self.state.lock().end().filter(|until| now < *until)
     }
 
     /// The end of the members' failsafe promises, if this primary goes on by them during a DCS
@@ -206,12 +201,12 @@ impl Lease {
         if let Some(front) = &self.front {
             return front.failsafe_until(now);
         }
-        lock(&self.state).promised_until.filter(|until| now < *until)
+        self.state.lock().promised_until.filter(|until| now < *until)
     }
 
     /// The end of the lease that the DCS itself confirmed.
     pub fn confirmed_until(&self, now: Millis) -> Option<Millis> {
-        lock(&self.state).until.filter(|until| now < *until)
+        self.state.lock().until.filter(|until| now < *until)
     }
 
     /// Extends the lease because every member of `/failsafe` promised not to run for leader.
@@ -224,7 +219,7 @@ impl Lease {
         }
         let settings = ports.configuration.settings();
         let now = ports.clock.now();
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.end().is_none_or(|until| until <= now) {
             return false;
         }
@@ -248,7 +243,7 @@ impl Lease {
         if let Some(front) = &self.front {
             return front.verdict();
         }
-        lock(&self.state).verdict.clone()
+        self.state.lock().verdict.clone()
     }
 
     /// True if this member gave up the lock: one in its name would be the result of a delayed
@@ -257,7 +252,7 @@ impl Lease {
         if let Some(front) = &self.front {
             return front.is_released();
         }
-        lock(&self.state).disowned
+        self.state.lock().disowned
     }
 
     /// Notes that the HA loop finished a cycle, which lets the keeper renew the lease. (design
@@ -266,7 +261,7 @@ impl Lease {
         if let Some(front) = &self.front {
             return front.cycle_done(now);
         }
-        let before = std::mem::replace(&mut lock(&self.state).last_cycle, now);
+        let before = std::mem::replace(&mut self.state.lock().last_cycle, now);
         // The keeper may have seen an HA loop without progress, as before the end of the first
         // cycle, and sleeps for long then.
         if now.since(before) > LATE_CYCLE_MS {
@@ -276,7 +271,7 @@ impl Lease {
 
     /// True if no cycle was finished for a whole ttl. False before the end of the first cycle.
     pub fn is_stuck(&self, now: Millis, timing: Timing) -> bool {
-        let done = lock(&self.state).last_cycle;
+        let done = self.state.lock().last_cycle;
         done != Millis(0) && now.since(done) > timing.ttl_ms()
     }
 
@@ -285,7 +280,7 @@ impl Lease {
         if let Some(front) = &self.front {
             return front.close();
         }
-        lock(&self.state).closed = true;
+        self.state.lock().closed = true;
         self.wake_keeper();
     }
 
@@ -297,7 +292,7 @@ impl Lease {
         let _one = self.exclusive(ports, by).await?;
         let sent = SentRequest::now(ports);
         // Whatever the answer is, this request may make this member the owner.
-        lock(&self.state).disowned = false;
+        self.state.lock().disowned = false;
         let outcome = ports.dcs.acquire_leader(by).await;
         self.record_result(ports, sent, outcome)
     }
@@ -309,7 +304,7 @@ impl Lease {
         }
         let _one = self.exclusive(ports, by).await?;
         let sent = SentRequest::now(ports);
-        lock(&self.state).disowned = false;
+        self.state.lock().disowned = false;
         let outcome = ports.dcs.take_leader(by).await;
         self.record_result(ports, sent, outcome)
     }
@@ -337,11 +332,11 @@ impl Lease {
             return front.release(status, by).await;
         }
         self.forget();
-        lock(&self.state).disowned = true;
+        self.state.lock().disowned = true;
         let _one = self.exclusive(ports, by).await?;
         // A renewal that was under way may have been confirmed in between.
         self.forget();
-        lock(&self.state).disowned = true;
+        self.state.lock().disowned = true;
         ports.dcs.release_leader(status, by).await
     }
 
@@ -353,7 +348,7 @@ impl Lease {
         }
         let SentRequest { at, timing } = SentRequest::now(ports);
         let limit = at.plus(worth_ms(timing));
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.end().is_some_and(|until| until > limit) {
             state.until = state.until.map(|until| until.min(limit));
             state.promised_until = state.promised_until.map(|until| until.min(limit));
@@ -376,7 +371,7 @@ impl Lease {
         if let Some(front) = &self.front {
             return front.disable_fencing(yes);
         }
-        lock(&self.state).read_only = yes;
+        self.state.lock().read_only = yes;
         if yes {
             ports.fence.disarm();
         }
@@ -388,7 +383,7 @@ impl Lease {
         if let Some(front) = &self.front {
             return front.forget();
         }
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.lose();
         state.verdict = LockStatus::None;
     }
@@ -421,7 +416,7 @@ impl Lease {
         // If the ttl was shortened in between, the shorter one applies to requests sent since.
         // (INV-28)
         let timing = if settings.timing.ttl < timing.ttl { settings.timing } else { timing };
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         match &outcome {
             Ok(()) => {
                 let until = lease_end(ports, sent, timing);
@@ -467,12 +462,12 @@ impl Lease {
 
     fn wake_keeper(&self) {
         // If the channel is full, the keeper is awake already.
-        let _ = lock(&self.wakeup).try_send(());
+        let _ = self.wakeup.lock().try_send(());
     }
 
     /// The next step of the keeper.
     fn plan(&self, now: Millis, timing: Timing) -> KeeperStep {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         if state.closed {
             return KeeperStep::End;
         }
@@ -500,7 +495,7 @@ enum KeeperStep {
 /// progress. Runs beside the HA loop, on a thread that nothing else can delay; ends with
 /// [`Lease::close`].
 pub async fn keep(ports: Ports, lease: std::sync::Arc<Lease>, events: Events) {
-    let Some(mut woken) = lock(&lease.woken).take() else { return };
+    let Some(mut woken) = lease.woken.lock().take() else { return };
     loop {
         let now = ports.clock.now();
         let timing = ports.configuration.settings().timing;

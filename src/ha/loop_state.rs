@@ -1,13 +1,13 @@
 //! The loop state: what one cycle remembers for the next. (section 1.2 of docs/spec/ha-loop.md)
 
-use hathi_model::observation::{DivergedData, WalEnd};
-use hathi_model::serde_help::StaticStr;
 use crate::rules::progress::ProgressWatch;
 use crate::rules::repeat_backoff::RepeatBackoff;
 use crate::rules::target_timeline::TargetTimeline;
 use hathi_dcs::Failsafe;
 use hathi_dcs::Lsn;
 use hathi_dcs::{ClusterView, HandoverPart, MemberData, MemberName, Millis, Timeline, Version};
+use hathi_model::observation::{DivergedData, WalEnd};
+use hathi_model::serde_help::StaticStr;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

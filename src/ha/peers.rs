@@ -3,11 +3,11 @@
 //! Addresses outlive their members: that of a pod or of a DHCP lease goes to the next machine, which may run the primary
 //! of another cluster.
 
+use futures::stream::{BoxStream, StreamExt};
+use hathi_dcs::{ClusterView, Deadline, MemberName};
 use hathi_model::peers::{PeerIdentity, Probe};
 use hathi_model::ports::Ports;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use futures::stream::{BoxStream, StreamExt};
-use hathi_dcs::{ClusterView, Deadline, MemberName};
 
 /// Asks these members, each at its REST address, as [`Peers::probe`](hathi_model::ports::Peers::probe) does. The answer of
 /// a stranger counts as none.

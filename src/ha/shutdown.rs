@@ -4,11 +4,7 @@
 //! lose the lock. The lock is released only when nothing can be written here any more.
 
 use crate::lease::Lease;
-use hathi_model::effects::StopProgress;
-use hathi_model::event::LoopExit;
 use crate::loop_state::LoopState;
-use hathi_model::task::TaskReport;
-use hathi_model::ports::Ports;
 use crate::rules::member_record;
 use crate::switchover::announcement;
 use crate::switchover::announcement::HandoverReason;
@@ -20,6 +16,10 @@ use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::stream::StreamExt;
 use hathi_dcs::Deadline;
+use hathi_model::effects::StopProgress;
+use hathi_model::event::LoopExit;
+use hathi_model::ports::Ports;
+use hathi_model::task::TaskReport;
 use std::sync::Arc;
 
 /// The time that a cancelled task has to end. (PG-091)

@@ -1,8 +1,8 @@
 //! Helpers for serializing the model in recordings.
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Deserializer};
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 
 /// A name from the source code. An alias, because serde would borrow a plain reference.
 pub type StaticStr = &'static str;
@@ -11,7 +11,7 @@ pub type StaticStr = &'static str;
 pub fn word<'de, D: Deserializer<'de>>(deserializer: D) -> Result<StaticStr, D::Error> {
     static KNOWN: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let text = String::deserialize(deserializer)?;
-    let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = KNOWN.lock();
     if let Some(word) = known.get(text.as_str()) {
         return Ok(word);
     }

@@ -1,10 +1,10 @@
 //! The connection parameters of an operator, from where libpq takes them: what is given, then a service, then the
 //! `PG*` variables, then the defaults; and passwords from the password file. (CTL-071)
 
-use hathi_config::Environment;
 use crate::Login;
 use crate::conninfo::{Conninfo, ServerAddress};
 use crate::session::{ConnectTarget, operating_system_user};
+use hathi_config::Environment;
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};

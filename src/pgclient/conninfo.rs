@@ -1,8 +1,8 @@
 //! Addresses and logins of servers: member URLs, libpq's conninfo text, the passfile.
 //! (PG-124, PG-212 … PG-214, PG-330 … PG-332)
 
-use hathi_config::LOGIN_OPTIONS;
 use crate::Login;
+use hathi_config::LOGIN_OPTIONS;
 use std::collections::BTreeMap;
 
 /// The address of a server as its member record gives it.

@@ -30,4 +30,3 @@ impl Login {
         Self { password, other_passwords: Vec::new(), ..self.clone() }
     }
 }
-

@@ -278,7 +278,6 @@ pub fn identifier(text: &str) -> String {
     format!("\"{}\"", text.replace('"', "\"\""))
 }
 
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -289,5 +288,4 @@ mod tests {
         assert_eq!(literal("a\\'b"), " E'a\\\\''b'");
         assert_eq!(identifier("a\"b"), "\"a\"\"b\"");
     }
-
 }

@@ -5,15 +5,16 @@
 //! most one of each kind, and each may run for that time. (HA-319)
 
 use crate::process::subprocess::command_line;
-use hathi_process::{ProcessId, descendants, kill};
 use crate::scripts::RunningScripts;
-use crate::server::{LocalPostgres, lock};
+use crate::server::LocalPostgres;
 use hathi_dcs::{Deadline, Role};
+use hathi_process::{ProcessId, descendants, kill};
+use parking_lot::Mutex;
 use rustix::process::Signal;
 use std::collections::VecDeque;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::process::Command;
 use tokio::task::JoinHandle;
@@ -87,14 +88,14 @@ impl QueuedCallbacks {
 /// another one waits.
 async fn work_off(queue: Arc<Mutex<QueuedCallbacks>>, timeout: Duration, listed: RunningScripts) {
     loop {
-        let next = lock(&queue).next();
+        let next = queue.lock().next();
         let Some((action, command)) = next else { return };
         let mut script = std::pin::pin!(run(action, command, &listed));
         if tokio::time::timeout(timeout, &mut script).await.is_ok() {
             continue;
         }
         loop {
-            if !lock(&queue).waiting.is_empty() {
+            if !queue.lock().waiting.is_empty() {
                 tracing::warn!(
                     target: "hathi::postgres",
                     "{} takes longer than {} s and another callback waits: it is ended",
@@ -133,7 +134,7 @@ impl CallbackRunner {
 
     /// True if the last report to the scripts was that this server leads.
     fn was_reported_primary(&self) -> bool {
-        match *lock(&self.last_reported) {
+        match *self.last_reported.lock() {
             Some(Role::Primary | Role::Promoted | Role::StandbyLeader) => true,
             Some(Role::Replica | Role::Demoted | Role::Uninitialized) => false,
             None => self.former_primary.load(Ordering::Acquire),
@@ -141,17 +142,17 @@ impl CallbackRunner {
     }
 
     pub fn expect_start(&self) {
-        *lock(&self.pending) = Some(CallbackAction::Start);
+        *self.pending.lock() = Some(CallbackAction::Start);
     }
 
     pub fn expect_restart(&self) {
-        *lock(&self.pending) = Some(CallbackAction::Restart);
+        *self.pending.lock() = Some(CallbackAction::Restart);
     }
 
     /// Returns the callback for a server that has just become ready in `role`. (PG-067)
     fn take_pending(&self, role: Role) -> Option<CallbackAction> {
-        let pending = lock(&self.pending).take()?;
-        let was = *lock(&self.last_reported);
+        let pending = self.pending.lock().take()?;
+        let was = *self.last_reported.lock();
         if was.is_some_and(|was| is_role_change(was, role)) {
             return Some(CallbackAction::RoleChange);
         }
@@ -196,7 +197,7 @@ impl LocalPostgres {
             ) => Some(role),
         };
         if let Some(believed) = believed {
-            *lock(&self.callbacks.last_reported) = Some(believed);
+            *self.callbacks.last_reported.lock() = Some(believed);
         }
         let Some(text) = text else { return };
         let argument = match role {
@@ -226,12 +227,12 @@ impl LocalPostgres {
         let listed = self.scripts.clone();
         if settings.callback_timeout > 0 {
             let timeout = Duration::from_secs(settings.callback_timeout.into());
-            if lock(&scripts.queue).push(action, command) {
+            if scripts.queue.lock().push(action, command) {
                 tokio::spawn(work_off(scripts.queue.clone(), timeout, listed));
             }
             return;
         }
-        let mut running = lock(&scripts.running);
+        let mut running = scripts.running.lock();
         let previous = running.take();
         *running = Some(tokio::spawn(async move {
             if let Some(previous) = previous {
@@ -246,8 +247,8 @@ impl LocalPostgres {
     /// True while a callback runs or waits.
     pub fn has_callbacks(&self) -> bool {
         [&self.callbacks.main, &self.callbacks.reload].into_iter().any(|scripts| {
-            let is_queued = lock(&scripts.queue).working;
-            is_queued || lock(&scripts.running).as_ref().is_some_and(|task| !task.is_finished())
+            let is_queued = scripts.queue.lock().working;
+            is_queued || scripts.running.lock().as_ref().is_some_and(|task| !task.is_finished())
         })
     }
 
@@ -255,7 +256,7 @@ impl LocalPostgres {
     /// begin.
     pub async fn leave_callbacks(&self) {
         let by = Deadline::in_ms(5_000);
-        let waits = |scripts: &CallbackQueue| !lock(&scripts.queue).waiting.is_empty();
+        let waits = |scripts: &CallbackQueue| !scripts.queue.lock().waiting.is_empty();
         while (waits(&self.callbacks.main) || waits(&self.callbacks.reload)) && !by.left().is_zero()
         {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -287,7 +288,7 @@ impl LocalPostgres {
 
     /// True if the server now follows an upstream, without a restart, in another role than before. (PG-067)
     pub(super) fn role_changed(&self) -> bool {
-        let was = *lock(&self.callbacks.last_reported);
+        let was = *self.callbacks.last_reported.lock();
         was.is_some_and(|was| is_role_change(was, self.role()))
     }
 }
@@ -331,7 +332,7 @@ mod tests {
         let tells = |name: &str| script(format!("echo {name} >> {}", told.display()));
         let queue = Arc::new(Mutex::new(QueuedCallbacks::default()));
         let slow = format!("echo slow >> {}; sleep 600; echo never >> {0}", told.display());
-        assert!(lock(&queue).push(CallbackAction::Start, script(slow)), "no task runs the queue");
+        assert!(queue.lock().push(CallbackAction::Start, script(slow)), "no task runs the queue");
         let work = tokio::spawn(work_off(
             queue.clone(),
             Duration::from_secs(3),
@@ -342,13 +343,13 @@ mod tests {
             assert!(began.elapsed() < Duration::from_secs(60));
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        assert!(!lock(&queue).push(CallbackAction::RoleChange, tells("first")));
-        assert!(!lock(&queue).push(CallbackAction::Restart, tells("second")));
-        assert!(!lock(&queue).push(CallbackAction::RoleChange, tells("newer")));
+        assert!(!queue.lock().push(CallbackAction::RoleChange, tells("first")));
+        assert!(!queue.lock().push(CallbackAction::Restart, tells("second")));
+        assert!(!queue.lock().push(CallbackAction::RoleChange, tells("newer")));
         tokio::time::timeout(Duration::from_secs(60), work).await.unwrap().unwrap();
         let lines = std::fs::read_to_string(&told).unwrap();
         assert_eq!(lines.lines().collect::<Vec<_>>(), ["slow", "second", "newer"]);
-        assert!(lock(&queue).push(CallbackAction::Stop, tells("later")), "it begins anew");
+        assert!(queue.lock().push(CallbackAction::Stop, tells("later")), "it begins anew");
     }
 
     /// Proves PG-083 (the arguments, and that the agent does not wait) and PG-085: a new callback ends the running
@@ -365,8 +366,7 @@ mod tests {
             ("on_reload".into(), tells("reloaded")),
             ("on_stop".into(), tells("stopped")),
         ]);
-        let postgres =
-            LocalPostgres::new(Arc::new(settings), crate::PostmasterHooks::default());
+        let postgres = LocalPostgres::new(Arc::new(settings), crate::PostmasterHooks::default());
         postgres.become_role(Role::Replica);
         let by = Deadline::in_ms(60_000);
         let told = async |name: &str| loop {

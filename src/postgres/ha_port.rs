@@ -1,17 +1,18 @@
 //! Implements the HA core's port [`Postgres`] for [`LocalPostgres`].
 
-use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
-use hathi_model::effects::{CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest};
-use hathi_model::observation::{ControlData, DivergedData, Observation};
-use hathi_model::slots::{SlotFiles, SlotPlan};
-use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
-use hathi_model::ports::Postgres;
 use crate::LocalPostgres;
 use crate::callbacks::CallbackAction;
-use crate::server::lock;
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 use hathi_dcs::{Deadline, Role, State, Timeline};
+use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
+use hathi_model::effects::{
+    CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
+};
+use hathi_model::observation::{ControlData, DivergedData, Observation};
+use hathi_model::ports::Postgres;
+use hathi_model::slots::{SlotFiles, SlotPlan};
+use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
 
 #[async_trait]
 impl Postgres for LocalPostgres {
@@ -111,7 +112,7 @@ impl Postgres for LocalPostgres {
     }
 
     fn stop_blocked_by(&self) -> Option<String> {
-        lock(&self.waits_for).clone()
+        self.waits_for.lock().clone()
     }
 
     async fn archives(&self, _by: Deadline) -> bool {

@@ -62,4 +62,3 @@ fn find(bin_dir: Option<&Path>, name: &str) -> Option<PathBuf> {
         }
     }
 }
-

@@ -1,11 +1,11 @@
 //! Finds the problems of the local server that need an operator. (PG-620)
 
-use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
-use hathi_model::problem::{Problem, ProblemKind};
 use crate::data_dir::archive_backlog;
 use crate::data_dir::disk_space::{self, DiskSpace};
-use crate::server::{LocalPostgres, lock};
+use crate::server::LocalPostgres;
 use hathi_dcs::State;
+use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
+use hathi_model::problem::{Problem, ProblemKind};
 use std::time::{Duration, SystemTime};
 
 /// Time for which WAL may wait for the archive. PostgreSQL tries a failed command again after a minute.
@@ -19,7 +19,7 @@ impl LocalPostgres {
             self.forget_failure(ProblemKind::Slot);
         }
         let mut problems: Vec<Problem> =
-            lock(&self.failures).iter().map(|(kind, what)| Problem::new(*kind, what)).collect();
+            self.failures.lock().iter().map(|(kind, what)| Problem::new(*kind, what)).collect();
         let mut add = |kind, what: String| problems.push(Problem::new(kind, &what));
         if let DataDirContent::Inaccessible(why) = &seen.data_dir {
             add(ProblemKind::DataDirectory, format!("the data directory cannot be read: {why}"));
@@ -28,7 +28,7 @@ impl LocalPostgres {
         if let (ServerStatus::Unresponsive(why), State::Running) = (&seen.server, seen.state) {
             add(ProblemKind::Unresponsive, format!("PostgreSQL does not answer: {why}"));
         }
-        let held: Vec<String> = lock(&self.last_start).held_parameters().into_keys().collect();
+        let held: Vec<String> = self.last_start.lock().held_parameters().into_keys().collect();
         // While a start is repeated, it is not known yet whether the earlier values help.
         if !held.is_empty() && seen.state == State::Running {
             let what = "PostgreSQL did not start as configured, and runs with earlier values of";
@@ -64,12 +64,12 @@ impl LocalPostgres {
 
     /// Records why an operation failed, until [`Self::forget_failure`].
     pub(super) fn record_failure(&self, kind: ProblemKind, what: String) {
-        lock(&self.failures).insert(kind, what);
+        self.failures.lock().insert(kind, what);
     }
 
     /// Returns true if there was a failure of this kind.
     pub(super) fn forget_failure(&self, kind: ProblemKind) -> bool {
-        lock(&self.failures).remove(&kind).is_some()
+        self.failures.lock().remove(&kind).is_some()
     }
 }
 

@@ -3,16 +3,16 @@
 //! The agent does not get the output of the server, which must outlive it. So it reads the end of the log where that is a
 //! file, and otherwise repeats the step that fails.
 
-use hathi_model::observation::ServerStatus;
-use hathi_model::problem::ProblemKind;
 use crate::config::Settings;
 use crate::process::start::tail;
-use hathi_process::{startup_process, title};
 use crate::replication::follow::address_in;
 use crate::server::{LocalPostgres, on_disk};
 use crate::sql::replication_protocol::ReplicationConnection;
-use hathi_pgclient::session::{ConnectTarget, SqlError};
 use hathi_dcs::Deadline;
+use hathi_model::observation::ServerStatus;
+use hathi_model::problem::ProblemKind;
+use hathi_pgclient::session::{ConnectTarget, SqlError};
+use hathi_process::{startup_process, title};
 use std::path::PathBuf;
 use std::time::Duration;
 

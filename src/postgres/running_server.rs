@@ -5,12 +5,12 @@
 //! together.
 
 use crate::config::FORCED_PARAMETERS;
-use hathi_pgclient::Login;
-use hathi_process::PidFile;
 use crate::process::single_user::parse_options;
+use hathi_dcs::Deadline;
+use hathi_pgclient::Login;
 use hathi_pgclient::conninfo::Conninfo;
 use hathi_pgclient::session::{Session, SqlError};
-use hathi_dcs::Deadline;
+use hathi_process::PidFile;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use tokio_postgres::SimpleQueryRow;

@@ -1,10 +1,11 @@
 //! The user's scripts that run now, and the time limit of those that the agent waits for. (PG-620, PG-621)
 
-use hathi_model::effects::PgError;
 use crate::process::subprocess::{SubprocessOptions, command_line};
-use crate::server::{LocalPostgres, lock};
+use crate::server::LocalPostgres;
 use hathi_dcs::{Deadline, Millis, boottime};
-use std::sync::{Arc, Mutex, Weak};
+use hathi_model::effects::PgError;
+use parking_lot::Mutex;
+use std::sync::{Arc, Weak};
 
 /// Time in milliseconds after which a script that still runs is reported.
 const SLOW_SCRIPT_MS: u64 = 5_000;
@@ -23,7 +24,7 @@ impl RunningScripts {
     /// Lists a script for as long as the returned value lives.
     pub fn register(&self, name: &'static str) -> Arc<RunningScript> {
         let script = Arc::new(RunningScript { name, since: boottime() });
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         all.retain(|other| other.strong_count() > 0);
         all.push(Arc::downgrade(&script));
         script
@@ -37,7 +38,7 @@ impl RunningScripts {
                 .then(|| format!("the script {} has run for {} s", script.name, ms / 1000))
         };
         let slow: Vec<_> =
-            lock(&self.0).iter().filter_map(Weak::upgrade).filter_map(describe).collect();
+            self.0.lock().iter().filter_map(Weak::upgrade).filter_map(describe).collect();
         (!slow.is_empty()).then(|| slow.join(", "))
     }
 }

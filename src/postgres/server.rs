@@ -1,9 +1,5 @@
 //! The state that [`LocalPostgres`] keeps between calls, and its settings.
 
-use hathi_model::delta_copy::PendingStep;
-use hathi_model::effects::PgError;
-use hathi_model::observation::{DataDirContent, DivergedData, UnfinishedRewind};
-use hathi_model::problem::ProblemKind;
 use crate::PageLsnClient;
 use crate::callbacks::CallbackRunner;
 use crate::config::known_passwords::{AgentUser, KnownPasswords};
@@ -15,16 +11,21 @@ use crate::data_dir::preserved_files::PreservedFiles;
 use crate::process::listen_addresses::ListenAddresses;
 use crate::process::start_progress::StartProgress;
 use crate::process::subprocess::CancelSwitch;
-use hathi_process::{Postmaster, ProcessId};
 use crate::replication::restore::RestoreStep;
 use crate::scripts::RunningScripts;
 use crate::sql::monitoring::MonitoringRow;
-use hathi_pgclient::session::Session;
 use hathi_dcs::{CopyProgress, Deadline, Millis, PendingChange, Role, State, Timeline, boottime};
+use hathi_model::delta_copy::PendingStep;
+use hathi_model::effects::PgError;
+use hathi_model::observation::{DataDirContent, DivergedData, UnfinishedRewind};
+use hathi_model::problem::ProblemKind;
+use hathi_pgclient::session::Session;
+use hathi_process::{Postmaster, ProcessId};
+use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
@@ -218,10 +219,6 @@ impl Deref for LocalPostgres {
     }
 }
 
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Marks a long operation, which owns the state as long as this value lives.
 pub(super) struct BusyGuard<'a>(&'a AtomicUsize);
 
@@ -295,7 +292,7 @@ impl LocalPostgres {
     }
 
     pub fn settings(&self) -> Arc<Settings> {
-        self.settings.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.settings.read().clone()
     }
 
     /// Sets other settings; [`LocalPostgres::apply_configuration`] puts them in force.
@@ -309,15 +306,15 @@ impl LocalPostgres {
 
     /// Changes the record of the last start, and updates the settings in use.
     pub(super) fn change_start_memory<T>(&self, change: impl FnOnce(&mut StartMemory) -> T) -> T {
-        let mut memory = lock(&self.last_start);
+        let mut memory = self.last_start.lock();
         let result = change(&mut memory);
-        let settings = lock(&self.passwords).applied_to(memory.settings());
-        *self.settings.write().unwrap_or_else(PoisonError::into_inner) = settings;
+        let settings = self.passwords.lock().applied_to(memory.settings());
+        *self.settings.write() = settings;
         result
     }
 
     pub(super) fn tracked(&self) -> PublishedState {
-        *lock(&self.tracked)
+        *self.tracked.lock()
     }
 
     pub(super) fn state(&self) -> State {
@@ -339,7 +336,7 @@ impl LocalPostgres {
     }
 
     pub(super) fn enter(&self, state: State) {
-        let mut tracked = lock(&self.tracked);
+        let mut tracked = self.tracked.lock();
         if tracked.state != state {
             tracing::debug!(target: "hathi::postgres", from = %tracked.state, to = %state, "state");
             tracked.state = state;
@@ -349,41 +346,41 @@ impl LocalPostgres {
 
     /// Sets the role, and with it the settings in use. [`LocalPostgres::apply_due_settings`] puts them in force.
     pub(super) fn become_role(&self, role: Role) {
-        lock(&self.tracked).role = role;
+        self.tracked.lock().role = role;
         if self.change_start_memory(|memory| memory.take_role(role_of_settings(role))) {
             self.settings_due.store(true, Ordering::Release);
         }
     }
 
     pub(super) fn facts(&self) -> LastKnown {
-        lock(&self.facts).clone()
+        self.facts.lock().clone()
     }
 
     pub(super) fn with_facts<T>(&self, change: impl FnOnce(&mut LastKnown) -> T) -> T {
-        change(&mut lock(&self.facts))
+        change(&mut self.facts.lock())
     }
 
     pub(super) fn last_disk(&self) -> Option<DataDirState> {
-        lock(&self.disk).clone()
+        self.disk.lock().clone()
     }
 
     pub(super) fn remember_disk(&self, disk: &DataDirState) {
-        *lock(&self.disk) = Some(disk.clone());
+        *self.disk.lock() = Some(disk.clone());
     }
 
     /// Marks the last observation of the disk as outdated, because the agent has changed files.
     pub(super) fn disk_written(&self) {
-        if let Some(disk) = &mut *lock(&self.disk) {
+        if let Some(disk) = &mut *self.disk.lock() {
             disk.read_at = None;
         }
     }
 
     pub(super) fn recovery(&self) -> Option<RecoverySettings> {
-        lock(&self.recovery).clone()
+        self.recovery.lock().clone()
     }
 
     pub(super) fn set_recovery(&self, recovery: Option<RecoverySettings>) {
-        *lock(&self.recovery) = recovery;
+        *self.recovery.lock() = recovery;
     }
 
     pub(super) fn busy(&self) -> BusyGuard<'_> {
@@ -397,7 +394,7 @@ impl LocalPostgres {
 
     /// Returns the known postmaster, if it is alive.
     pub(super) fn postmaster(&self) -> Option<Postmaster> {
-        lock(&self.postmaster).clone().filter(Postmaster::is_alive)
+        self.postmaster.lock().clone().filter(Postmaster::is_alive)
     }
 
     /// Returns the living postmaster: the known one, or the one that `postmaster.pid` names now.
@@ -413,13 +410,13 @@ impl LocalPostgres {
     /// Holds a postmaster: reports it to the guard, and waits for its end in a task.
     pub(super) fn hold(&self, id: ProcessId) -> Option<Postmaster> {
         let postmaster = {
-            let mut held = lock(&self.postmaster);
+            let mut held = self.postmaster.lock();
             if let Some(known) = held.as_ref().filter(|known| known.id == id && known.is_alive()) {
                 return Some(known.clone());
             }
             let postmaster = Postmaster::hold(id)?;
             *held = Some(postmaster.clone());
-            *lock(&self.no_orphans_at) = None;
+            *self.no_orphans_at.lock() = None;
             postmaster
         };
         (self.hooks.on_postmaster)(Some(id));
@@ -436,7 +433,7 @@ impl LocalPostgres {
     async fn ended(&self, id: ProcessId) {
         self.end_orphans(&self.settings(), Deadline::in_ms(2000)).await;
         {
-            let mut held = lock(&self.postmaster);
+            let mut held = self.postmaster.lock();
             if held.as_ref().is_some_and(|known| known.id == id) {
                 *held = None;
             } else {

@@ -6,4 +6,3 @@ use sd_notify::NotifyState;
 pub fn notify(states: &[NotifyState<'_>]) {
     let _ = sd_notify::notify(states);
 }
-

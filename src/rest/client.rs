@@ -3,12 +3,12 @@
 //! Connections are not reused: requests to members are rare, and an old connection does not tell
 //! whether a member is alive now.
 
-use hathi_config::Ctl;
 use ::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, USER_AGENT};
 use ::http::{Method, Request, StatusCode, Uri};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use hathi_config::Ctl;
 use hathi_dcs::Deadline;
 use hathi_keyfile::{ClientFile, ClientFiles, Verify, alert, is_news};
 use http_body_util::{BodyExt, Full, Limited};

@@ -17,4 +17,3 @@ use http::HeaderName;
 
 /// The header with the durations of a command's steps.
 pub const SERVER_TIMING: HeaderName = HeaderName::from_static("server-timing");
-

@@ -51,4 +51,3 @@ pub fn seconds(value: &Value) -> Option<u32> {
     let seconds = (number * factor).round_ties_even();
     (seconds >= 1.0 && seconds <= f64::from(u32::MAX / 1000)).then_some(seconds as u32)
 }
-

@@ -54,4 +54,3 @@ pub fn read(body: &[u8]) -> Probe {
     };
     if runs { Probe::Answered(status) } else { Probe::Stopped(status) }
 }
-

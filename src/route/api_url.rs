@@ -1,7 +1,7 @@
 //! The address of a member's REST API.
 
-use hathi_rest::client::endpoint;
 use hathi_config::Address;
+use hathi_rest::client::endpoint;
 use std::fmt;
 
 /// The port of the REST API in most files.

@@ -4,9 +4,9 @@
 use super::api_url::ApiUrl;
 use super::event_stream::{EventReader, StreamMessage};
 use super::report::Report;
-use hathi_rest::client::{HttpAnswer, HttpClient, HttpError, HttpStream};
 use bytes::Bytes;
 use hathi_dcs::{Deadline, Millis, boottime};
+use hathi_rest::client::{HttpAnswer, HttpClient, HttpError, HttpStream};
 use http::header::{CONTENT_TYPE, WARNING};
 use http::{Method, StatusCode};
 use std::time::Duration;

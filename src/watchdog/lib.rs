@@ -16,11 +16,12 @@ mod tests;
 
 pub use linux::LinuxDriver;
 
+use hathi_dcs::{Millis, Timing};
 use hathi_model::ports;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use hathi_dcs::{Millis, Timing};
+use parking_lot::{Mutex, MutexGuard};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// `watchdog.mode`. (HA-170, CFG-145)
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -182,7 +183,7 @@ impl KernelWatchdog {
     }
 
     fn state(&self) -> MutexGuard<'_, WatchdogState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Replaces the settings. Mode `off` takes effect at once, everything else with the next keepalive, so

@@ -23,7 +23,7 @@ struct ModelDriver(Arc<Mutex<ModelDevice>>);
 
 impl ModelDriver {
     fn with<T>(&self, look: impl FnOnce(&mut ModelDevice) -> T) -> T {
-        look(&mut self.0.lock().unwrap())
+        look(&mut self.0.lock())
     }
 
     fn took(&self) -> Vec<String> {

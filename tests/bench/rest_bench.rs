@@ -2,8 +2,10 @@
 //! --release -p hathi-bench --bin rest_bench [SECONDS] [PATH] [CONNECTIONS]`
 
 use hathi_api::{AgentCommand, ApiServer, RestConfig, Snapshot};
-use hathi_model::observation::{DataDirContent, Observation, ServerDetails, ServerStatus as Postgres};
 use hathi_dcs::{Lsn, Millis, Role, State, Timeline, Version, ViewBuilder, boottime};
+use hathi_model::observation::{
+    DataDirContent, Observation, ServerDetails, ServerStatus as Postgres,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,12 +1,12 @@
 //! The guard alone, without PostgreSQL: it locks its pages in memory, sleeps, and acts in time.
 
+use hathi_dcs::boottime;
 use hathi_guard::GuardClient;
 use hathi_model::ports::Fence;
-use hathi_process::{kill, stat};
+use hathi_postgres::Settings;
 use hathi_postgres::process::spawn;
 use hathi_process::ProcessId;
-use hathi_postgres::Settings;
-use hathi_dcs::boottime;
+use hathi_process::{kill, stat};
 use hathi_test_support::process::ends_with_its_parent;
 use hathi_test_support::wait;
 use std::io::{BufRead, BufReader, Read};

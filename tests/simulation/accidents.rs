@@ -10,8 +10,8 @@ use crate::server::Data;
 use crate::store::Store;
 use crate::wal::Tip;
 use crate::world::{MS, SECOND, World};
-use hathi_model::observation::{LaterTimeline, StandbyStatus, StorageStatus, WalEnd};
 use hathi_dcs::{Change, Lsn, Timeline};
+use hathi_model::observation::{LaterTimeline, StandbyStatus, StorageStatus, WalEnd};
 
 /// Bytes of the last WAL of a primary that may not have reached any standby.
 const UNSENT_BYTES: u64 = 20_000;

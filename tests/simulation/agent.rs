@@ -10,20 +10,20 @@ use futures::channel::mpsc;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
+use hathi_dcs::{Deadline, Lsn, MemberName, Millis, Role, State, Timeline, Timing};
 use hathi_ha::events::Events;
 use hathi_ha::failsafe::promise::PromiseGuard;
 use hathi_ha::ha_loop;
 use hathi_ha::lease::{self, Lease};
+use hathi_ha::rules::timeline_origin;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::event::Event;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
 use hathi_model::peers::{PeerIdentity, PeerStatus, Probe};
+use hathi_model::ports::{Clock, Configuration, Fence, Peers, Ports, Promises, Publish, Spawn};
 use hathi_model::settings::{Settings, SynchronousSettings};
 use hathi_model::status::LoopStatus;
-use hathi_model::ports::{Clock, Configuration, Fence, Peers, Ports, Promises, Publish, Spawn};
-use hathi_ha::rules::timeline_origin;
 use hathi_watchdog::KernelWatchdog;
-use hathi_dcs::{Deadline, Lsn, MemberName, Millis, Role, State, Timeline, Timing};
 use serde_json::{Map, Value};
 use std::sync::{Arc, MutexGuard};
 
@@ -250,8 +250,7 @@ impl World {
                 self.after(6_000 * MS, move |world| world.start_agent(node));
             }
             hathi_model::event::LoopExit::Stopped => {}
-            hathi_model::event::LoopExit::Fatal(_)
-            | hathi_model::event::LoopExit::Left(_) => {
+            hathi_model::event::LoopExit::Fatal(_) | hathi_model::event::LoopExit::Left(_) => {
                 self.after(5_000 * MS, move |world| world.start_agent(node));
             }
         }

@@ -3,9 +3,9 @@
 
 use crate::wal::Tip;
 use crate::world::{MS, Process, SECOND, World};
+use hathi_dcs::{Lsn, Timeline};
 use hathi_model::effects::{StopMode, StopRequest};
 use hathi_model::event::LoopExit;
-use hathi_dcs::{Lsn, Timeline};
 use std::collections::BTreeMap;
 
 /// State of the checks.

@@ -8,9 +8,9 @@ use crate::random::Random;
 use crate::world::{MS, Process, SECOND, World};
 use chrono::{DateTime, FixedOffset};
 use futures::FutureExt;
+use hathi_dcs::{Failover, Role};
 use hathi_model::command::MemberCommand;
 use hathi_model::command::RestartConditions;
-use hathi_dcs::{Failover, Role};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 

@@ -11,6 +11,11 @@ use crate::world::{MS, World};
 use futures::channel::{mpsc, oneshot};
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
+use hathi_dcs::{
+    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Freshness, Lsn, MemberData,
+    MemberName, Millis, Role, State, Status,
+};
+use hathi_ha::rules::timeline_history;
 use hathi_model::effects::CloneMethod;
 use hathi_model::effects::StartMode;
 use hathi_model::effects::StopMode;
@@ -23,15 +28,10 @@ use hathi_model::observation::DataDirContent;
 use hathi_model::observation::Observation;
 use hathi_model::observation::ServerStatus;
 use hathi_model::peers::Probe;
+use hathi_model::ports::*;
 use hathi_model::settings::Settings;
 use hathi_model::upstream::FollowChange;
 use hathi_model::upstream::Upstream;
-use hathi_model::ports::*;
-use hathi_ha::rules::timeline_history;
-use hathi_dcs::{
-    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Freshness, Lsn, MemberData,
-    MemberName, Millis, Role, State, Status,
-};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -8,10 +8,10 @@ use crate::random::Random;
 use crate::wal::Tip;
 use crate::world::{MS, SECOND, World};
 use futures::channel::mpsc;
+use hathi_dcs::{Expect, Failover};
 use hathi_model::command::MemberCommand;
 use hathi_model::command::RestartConditions;
 use hathi_model::effects::{StopMode, StopRequest, WalReceivers};
-use hathi_dcs::{Expect, Failover};
 use std::collections::BTreeSet;
 
 /// State of the checks on pause.

@@ -8,12 +8,18 @@ use async_trait::async_trait;
 use futures::channel::{mpsc, oneshot};
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
-use hathi_model::effects::{CloneMethod, PgError, StartMode, StartOutcome, StopMode, StopProgress, StopRequest, WalReceivers};
-use hathi_model::observation::{ControlData, ControlState, DataDirContent, DivergedData, Observation, ServerDetails, ServerStatus};
+use hathi_dcs::{Deadline, Lsn, Millis, Role, State, Timeline};
+use hathi_model::effects::{
+    CloneMethod, PgError, StartMode, StartOutcome, StopMode, StopProgress, StopRequest,
+    WalReceivers,
+};
+use hathi_model::observation::{
+    ControlData, ControlState, DataDirContent, DivergedData, Observation, ServerDetails,
+    ServerStatus,
+};
+use hathi_model::ports::Postgres;
 use hathi_model::slots::{SlotFiles, SlotPlan};
 use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
-use hathi_model::ports::Postgres;
-use hathi_dcs::{Deadline, Lsn, Millis, Role, State, Timeline};
 use std::collections::BTreeMap;
 
 /// Effect of the agent's death on an operation that it waits for.

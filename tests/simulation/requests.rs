@@ -6,8 +6,8 @@ use crate::plan::{FaultKind, FaultParameters};
 use crate::random::Random;
 use crate::world::{Process, World};
 use futures::FutureExt;
-use hathi_ha::switchover::request;
 use hathi_dcs::{Expect, Failover, MemberName};
+use hathi_ha::switchover::request;
 
 pub const FAULTS: &[FaultKind] = &[
     FaultKind {
@@ -89,11 +89,7 @@ impl World {
     }
 
     /// Sends POST /switchover or /failover to this node.
-    pub fn request(
-        &mut self,
-        through: usize,
-        request: hathi_model::command::SwitchoverRequest,
-    ) {
+    pub fn request(&mut self, through: usize, request: hathi_model::command::SwitchoverRequest) {
         let Some(agent) = &self.nodes[through].agent else { return };
         let process = Process { node: through, life: agent.life };
         let agent_ports = AgentPorts { shared: self.shared(), process };

@@ -4,9 +4,9 @@
 use crate::postgres_port::{answers, failed};
 use crate::random::Random;
 use crate::world::{MS, SECOND, World};
+use hathi_dcs::Timeline;
 use hathi_model::effects::PgError;
 use hathi_model::observation::{ControlState, UnfinishedRewind};
-use hathi_dcs::Timeline;
 
 /// The data directory after a rewind that was cut short.
 #[derive(Clone, Debug)]

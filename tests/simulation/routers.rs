@@ -4,9 +4,9 @@ use crate::agent::AgentPorts;
 use crate::random::Random;
 use crate::world::{MS, World};
 use async_trait::async_trait;
+use hathi_dcs::Deadline;
 use hathi_model::handover::AnnouncedHandover;
 use hathi_model::ports::Routers;
-use hathi_dcs::Deadline;
 
 /// The routers of a run. They have a random stream of their own.
 #[derive(Debug)]

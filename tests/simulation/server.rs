@@ -5,10 +5,10 @@ use crate::rewinds::HalfWritten;
 use crate::wal::{Stream, Tip};
 use crate::world::{MS, World};
 use futures::channel::mpsc::UnboundedSender;
+use hathi_dcs::{Lsn, Millis, SystemId};
 use hathi_model::effects::{StopMode, StopProgress, StopRequest};
 use hathi_model::event::Event;
 use hathi_model::observation::{ControlState, DivergedData};
-use hathi_dcs::{Lsn, Millis, SystemId};
 
 /// Content of the data directory.
 #[derive(Clone, Debug)]

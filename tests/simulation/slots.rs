@@ -6,11 +6,11 @@
 use crate::random::Random;
 use crate::wal::Tip;
 use crate::world::{MS, SECOND, World};
+use hathi_dcs::{Lsn, MemberName};
 use hathi_model::effects::PgError;
 use hathi_model::observation::FailoverSlots;
 use hathi_model::settings::{PermanentSlot, PermanentSlotKind};
 use hathi_model::slots::{LogicalSlot, Slot, SlotFiles, SlotPlan};
-use hathi_dcs::{Lsn, MemberName};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Name, database and plugin of the logical slot that the operator declared.

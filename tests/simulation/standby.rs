@@ -6,8 +6,8 @@ use crate::random::Random;
 use crate::server::Postmaster;
 use crate::wal::Tip;
 use crate::world::{MS, SECOND, World};
-use hathi_model::settings::StandbyCluster;
 use hathi_dcs::{Expect, MemberName, Timeline};
+use hathi_model::settings::StandbyCluster;
 use serde_json::{Map, Value, json};
 
 /// The remote primary that this cluster follows.

@@ -2,11 +2,11 @@
 //! demands it.
 
 use crate::world::{MS, SECOND, World};
-use hathi_model::event::Event;
 use hathi_dcs::{
     Change, ClusterView, DcsError, Expect, Failover, Failsafe, History, Leader, Member, MemberData,
     MemberName, Status, Stored, SyncState, Version,
 };
+use hathi_model::event::Event;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::sync::Arc;

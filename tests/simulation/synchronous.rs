@@ -7,11 +7,11 @@ use crate::wal::Tip;
 use crate::world::{SECOND, World};
 use futures::FutureExt;
 use futures::channel::oneshot;
+use hathi_dcs::{Deadline, Lsn, MemberName, SyncState};
+use hathi_ha::sync::standby_names::StandbyNames;
 use hathi_model::effects::PgError;
 use hathi_model::observation::{ReplicationStatus, SynchronousCommit, WalSender};
 use hathi_model::settings::{SynchronousMode, SynchronousSettings};
-use hathi_ha::sync::standby_names::StandbyNames;
-use hathi_dcs::{Deadline, Lsn, MemberName, SyncState};
 use std::collections::BTreeMap;
 
 /// State of the checks on synchronous replication.

@@ -1,8 +1,8 @@
 //! The true history of all WAL that was ever written: a tree of branches. A position in it says exactly which
 //! commits a data directory holds.
 
-use hathi_model::upstream::TimelineEnd;
 use hathi_dcs::{Lsn, Timeline};
+use hathi_model::upstream::TimelineEnd;
 
 /// A place in the tree: the branch, and the WAL position on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

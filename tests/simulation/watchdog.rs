@@ -4,8 +4,8 @@
 
 use crate::random::Random;
 use crate::world::{MS, SECOND, World};
-use hathi_watchdog::{Device, Driver, KernelWatchdog, WatchdogMode, WatchdogSettings};
 use hathi_dcs::Timing;
+use hathi_watchdog::{Device, Driver, KernelWatchdog, WatchdogMode, WatchdogSettings};
 use std::sync::{Arc, Mutex, Weak};
 
 /// The watchdogs of one run.

@@ -12,9 +12,10 @@ use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -239,7 +240,7 @@ impl Agents {
                 match self.attempt(client, host, by.left(), call).await {
                     Ok(Attempt::Answered(answer)) => Some(Ok(answer)),
                     Ok(Attempt::Unknown(why) | Attempt::NotNow(why)) => {
-                        *last.lock().unwrap_or_else(PoisonError::into_inner) = why;
+                        *last.lock() = why;
                         None
                     }
                     Err(error) => Some(Err(error)),
@@ -255,7 +256,7 @@ impl Agents {
             }
             None if by.left().is_zero() => {
                 let (store, tried) = (format!("consul {first}"), boottime().since(began));
-                Err(DcsError::unreachable(store, tried, last.into_inner().unwrap_or_default()))
+                Err(DcsError::unreachable(store, tried, last.into_inner()))
             }
             None => Ok(ConsulResponse { repeated: true, ..self.call(by, call).await? }),
         }

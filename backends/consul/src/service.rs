@@ -8,9 +8,9 @@ use crate::http::ConsulRequest;
 use crate::session::seconds;
 use crate::store::Shared;
 use hathi_dcs::{Deadline, MemberData, Role, State};
+use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// Time limit for the local agent, which only has to note the registration.
@@ -120,7 +120,7 @@ impl Shared {
         let Some(required_action) = self.required_action(config, &MemberData::parse(record)) else {
             return;
         };
-        let last = || self.service.last_action.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = || self.service.last_action.lock();
         if last().as_ref() == Some(&required_action) {
             return;
         }

@@ -7,13 +7,14 @@
 //! timers. They count on `CLOCK_BOOTTIME`, as everything that concerns leases.
 
 use crate::{Deadline, Millis, boottime};
+use parking_lot::Mutex;
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
     timerfd_settime,
 };
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -81,7 +82,7 @@ impl TimerHandle {
     /// # Errors
     /// None that the manual mentions.
     pub fn set(&self, at: Millis) -> io::Result<()> {
-        let mut set = self.set.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut set = self.set.lock();
         if *set == Some(at) {
             return Ok(());
         }

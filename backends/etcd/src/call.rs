@@ -9,7 +9,8 @@ use etcd_client::{
 };
 use hathi_dcs::kv::{MAX_ATTEMPTS, RetryBackoff, hedged};
 use hathi_dcs::{DcsError, Deadline, Millis, boottime};
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
@@ -240,7 +241,7 @@ impl Endpoints {
                 settled.map(|value| EtcdResponse { value, repeated: number > 0 })
             }
             (None, Some(endpoint)) if by.left().is_zero() => {
-                Err(unreachable(endpoint, began, &why.into_inner().unwrap_or_default()))
+                Err(unreachable(endpoint, began, &why.into_inner()))
             }
             // `call` handles these errors: it sends the request again and meets them again.
             (None, _) => {
@@ -264,7 +265,7 @@ impl Endpoints {
             Err(ConnectError::Config(text)) => (ErrorKind::Wrong, text.clone()),
         };
         tracing::debug!(endpoint = endpoint.url, why = text, ?kind, "etcd gave no answer");
-        *why.lock().unwrap_or_else(PoisonError::into_inner) = text;
+        *why.lock() = text;
         match kind {
             ErrorKind::LeaseGone => Some(Err(CallError::LeaseGone)),
             ErrorKind::OtherEndpoint => {

@@ -6,9 +6,9 @@
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -51,7 +51,7 @@ impl DnsCache {
     }
 
     fn known(&self) -> MutexGuard<'_, HashMap<String, CachedName>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     /// Resolves a name and keeps its addresses. False if the name has none now.

@@ -14,8 +14,9 @@ use crate::error::{ErrorKind, classify, whole_text};
 use crate::tls;
 use etcd_client::{Client, ResponseHeader};
 use hathi_dcs::{Deadline, Millis, boottime};
+use parking_lot::{Mutex, MutexGuard};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -188,7 +189,7 @@ impl Endpoints {
     }
 
     fn state(&self) -> MutexGuard<'_, EndpointsState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Receiver whose `changed()` returns when the current endpoint or its connection changes.

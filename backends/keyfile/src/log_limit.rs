@@ -1,7 +1,7 @@
 //! Limits repeated log lines: each line appears once a minute.
 
+use parking_lot::Mutex;
 use std::collections::HashSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The maximum number of different lines a minute, because unknown clients can cause new ones at
@@ -13,7 +13,7 @@ static LOGGED_LINES: Mutex<Option<(Instant, HashSet<String>)>> = Mutex::new(None
 
 /// True if this line was not logged in the last minute, and the limit is not reached.
 pub fn is_news(line: &str) -> bool {
-    let mut said = LOGGED_LINES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut said = LOGGED_LINES.lock();
     let now = Instant::now();
     let (_, lines) = match &mut *said {
         Some(period) if now.duration_since(period.0) < PERIOD => period,

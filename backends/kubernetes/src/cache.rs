@@ -8,8 +8,8 @@ use crate::objects::{Object, WireObject};
 use hathi_dcs::kv::OwnWrites;
 use hathi_dcs::kv::watch_cache::KeyValue;
 use hathi_dcs::{Millis, boottime};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The records as a flat store has them. In Kubernetes no key is bound to a lease.
 pub(crate) type Keys = BTreeMap<String, KeyValue<()>>;
@@ -91,7 +91,7 @@ impl ObjectCache {
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     pub fn name(&self, place: ClusterObject) -> &str {

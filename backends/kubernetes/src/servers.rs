@@ -14,10 +14,11 @@ use http_body_util::{BodyExt, Limited};
 use k8s_openapi::api::core::v1::Endpoints;
 use kube::core::WatchEvent;
 use kube::{Client, Config};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use std::error::Error;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
@@ -93,7 +94,7 @@ impl KubeApiServer {
     }
 
     fn client(&self) -> Result<Client, String> {
-        let mut kept = self.client.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.client.lock();
         if let Some(client) = &*kept {
             return Ok(client.clone());
         }
@@ -104,7 +105,7 @@ impl KubeApiServer {
 
     /// Makes the next use read the token's file again.
     fn forget_client(&self) {
-        *self.client.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.client.lock() = None;
     }
 }
 
@@ -144,7 +145,7 @@ impl Servers {
     }
 
     fn list(&self) -> MutexGuard<'_, ServerList> {
-        self.list.lock().unwrap_or_else(PoisonError::into_inner)
+        self.list.lock()
     }
 
     pub fn moved(&self) -> watch::Receiver<()> {
@@ -240,7 +241,7 @@ impl Servers {
                     Ok(Attempt::Forbidden(why)) => (true, why),
                     Ok(Attempt::Unknown(why, _) | Attempt::NotNow(why, _)) => (false, why),
                 };
-                *last.lock().unwrap_or_else(PoisonError::into_inner) = said;
+                *last.lock() = said;
                 None
             }
         });
@@ -252,12 +253,10 @@ impl Servers {
                 let (status, body) = settled?;
                 Ok(ApiResponse { status, body, repeated: number > 0 })
             }
-            None if by.left().is_zero() => {
-                Err(match last.into_inner().unwrap_or_else(PoisonError::into_inner) {
-                    (true, why) => DcsError::Refused { store: self.store(), why },
-                    (false, why) => self.unreachable(began, why),
-                })
-            }
+            None if by.left().is_zero() => Err(match last.into_inner() {
+                (true, why) => DcsError::Refused { store: self.store(), why },
+                (false, why) => self.unreachable(began, why),
+            }),
             None => Ok(ApiResponse { repeated: true, ..self.in_turn(by, call).await? }),
         }
     }
@@ -404,7 +403,7 @@ impl Servers {
     }
 
     fn forbidden_watches(&self) -> MutexGuard<'_, Vec<ObjectKind>> {
-        self.forbidden_watches.lock().unwrap_or_else(PoisonError::into_inner)
+        self.forbidden_watches.lock()
     }
 
     /// True if this member has no right to watch some kind of object.

@@ -13,9 +13,10 @@ use hathi_dcs::{ClusterView, DcsError, Deadline, MemberName, Scope, Timing, boot
 use http::Request;
 use kube::core::params::{DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams};
 use kube::core::request::Request as Requests;
+use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::Notify;
 
 /// State that the calls and the watches share.
@@ -94,7 +95,7 @@ pub(crate) enum Precondition {
 
 impl Shared {
     pub(crate) fn timing(&self) -> Timing {
-        *self.timing.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.timing.lock()
     }
 
     pub(crate) fn objects(&self) -> ObjectKind {
@@ -356,7 +357,7 @@ impl KvStore for Shared {
     }
 
     fn apply_timing(&self, timing: Timing) {
-        *self.timing.lock().unwrap_or_else(PoisonError::into_inner) = timing;
+        *self.timing.lock() = timing;
         self.servers.set_loop_wait(timing.loop_wait_ms());
     }
 

@@ -9,7 +9,6 @@
 
 use crate::client_requests::{self, CLIENT, ClientRequest, ClientResponse};
 use crate::config::StartError;
-use crate::node::lock;
 use crate::rpc::Caller;
 use crate::state_machine::{Command, Reply, RequestId, StateOperation};
 use crate::store::cond;
@@ -23,9 +22,10 @@ use hathi_dcs::{
     Change, ClusterView, Dcs, DcsError, Deadline, Expect, MemberName, Scope, Status, Timing,
     Version, boottime,
 };
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -149,7 +149,7 @@ impl RaftClient {
             }
         }
         Err(refused.unwrap_or_else(|| {
-            let failures = lock(&failures);
+            let failures = failures.lock();
             let each = self.addrs.iter().zip(failures.iter());
             let each: Vec<_> = each.map(|(addr, why)| format!("{addr}: {why}")).collect();
             DcsError::unreachable("raft", boottime().since(began), each.join("; "))
@@ -186,7 +186,7 @@ impl RaftClient {
                     None => error.to_string(),
                 },
             };
-            if let Some(last) = lock(failures).get_mut(index) {
+            if let Some(last) = failures.lock().get_mut(index) {
                 *last = why;
             }
             sleep(PAUSE).await;

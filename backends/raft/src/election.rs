@@ -6,7 +6,7 @@
 
 use crate::config::LEADER_LEASE_MS;
 use crate::formation;
-use crate::node::{LeaderHeartbeat, RaftNode, VotingPhase, lock};
+use crate::node::{LeaderHeartbeat, RaftNode, VotingPhase};
 use crate::rpc::{PeerRequest, PeerResponse};
 use crate::state_machine::StateOperation;
 use crate::types::{LogId, Vote};
@@ -30,7 +30,7 @@ fn between(least: u64, most: u64) -> u64 {
 /// Notes that this member accepted a message from the leader.
 pub(crate) fn note_leader_message(node: &RaftNode, leader: u64) {
     let now = boottime();
-    *lock(&node.heartbeat) = LeaderHeartbeat { at: now, leader: Some(leader), broken: false };
+    *node.heartbeat.lock() = LeaderHeartbeat { at: now, leader: Some(leader), broken: false };
     // Moves the timer of `watch_leader` to the first moment at which the leader may count as silent. If this
     // fails, that task only wakes up too early.
     let _ = node.patience.set(now.plus(node.config.min_timeout_ms));
@@ -42,7 +42,7 @@ pub(crate) fn hears_leader(node: &RaftNode, from: u64, vote: &Vote, applied: u64
         && vote.leader_id.voted_for() == Some(from)
         && node.log.vote().as_ref() == Some(vote);
     let mine = node.state.copy().applied.map_or(0, |id| id.index);
-    let complete = mine >= applied && *lock(&node.phase) == VotingPhase::Member;
+    let complete = mine >= applied && *node.phase.lock() == VotingPhase::Member;
     if follows && complete {
         note_leader_message(node, from);
     }
@@ -109,7 +109,7 @@ pub(crate) async fn take_over(node: &RaftNode) -> Result<(), String> {
 
 /// Notes that a connection from `peer` ended. If `peer` is the leader, its process has probably died.
 pub(crate) fn connection_broke(node: &RaftNode, peer: u64) {
-    let mut heartbeat = lock(&node.heartbeat);
+    let mut heartbeat = node.heartbeat.lock();
     if heartbeat.leader == Some(peer) {
         heartbeat.broken = true;
         node.alarm.notify_one();
@@ -118,13 +118,13 @@ pub(crate) fn connection_broke(node: &RaftNode, peer: u64) {
 
 /// Answers the pre-vote: whether this member would vote for a candidate whose log ends at `last`.
 pub(crate) fn would_vote(node: &RaftNode, last: Option<LogId>, now: Millis) -> bool {
-    if *lock(&node.phase) != VotingPhase::Member || last < node.log.last_log_id() {
+    if *node.phase.lock() != VotingPhase::Member || last < node.log.last_log_id() {
         return false;
     }
     if node.is_leader() {
         return node.quorum_heard().is_none_or(|heard| now.since(heard) >= LEADER_LEASE_MS);
     }
-    let heartbeat = *lock(&node.heartbeat);
+    let heartbeat = *node.heartbeat.lock();
     heartbeat.leader.is_none() || now.since(heartbeat.at) > LEADER_LEASE_MS
 }
 
@@ -148,7 +148,7 @@ pub(crate) async fn watch_leader(node: Arc<RaftNode>, mut alarm: BoottimeTimer) 
             tokio::time::sleep(Duration::from_millis(250)).await;
             continue;
         }
-        let heartbeat = *lock(&node.heartbeat);
+        let heartbeat = *node.heartbeat.lock();
         if round.0 != heartbeat.at {
             round = (heartbeat.at, patience());
         }
@@ -178,7 +178,7 @@ pub(crate) async fn watch_leader(node: Arc<RaftNode>, mut alarm: BoottimeTimer) 
 }
 
 fn may_stand(node: &RaftNode) -> bool {
-    let member = *lock(&node.phase) == VotingPhase::Member;
+    let member = *node.phase.lock() == VotingPhase::Member;
     let metrics = node.engine.server_metrics();
     let metrics = metrics.borrow();
     member && metrics.membership_config.membership().voter_ids().any(|id| id == node.id)

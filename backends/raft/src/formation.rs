@@ -21,7 +21,7 @@
 use crate::config::StartError;
 use crate::disk;
 use crate::log::LogStore;
-use crate::node::{RaftNode, VotingPhase, lock};
+use crate::node::{RaftNode, VotingPhase};
 use crate::rpc::{PeerRequest, PeerResponse};
 use crate::state_storage::StateStorage;
 use crate::types::{LogId, Vote};
@@ -64,9 +64,9 @@ pub(crate) fn first_phase(dir: &Path, log: &LogStore) -> VotingPhase {
 
 /// Tells a member without data what this member knows about the cluster. No other member asks this.
 pub(crate) fn describe_cluster(node: &RaftNode, asker: u64) -> PeerResponse {
-    let phase = *lock(&node.phase);
+    let phase = *node.phase.lock();
     if phase == VotingPhase::Unknown {
-        lock(&node.without_data).insert(asker);
+        node.without_data.lock().insert(asker);
     }
     PeerResponse::Who {
         history: log_has_history(&node.log) || phase == VotingPhase::Rejoining,
@@ -78,8 +78,8 @@ pub(crate) fn describe_cluster(node: &RaftNode, asker: u64) -> PeerResponse {
 
 /// Checks whether this member may accept what a leader wrote, while it does not know what it forgot.
 pub(crate) fn may_follow(node: &RaftNode, leader: &Vote) -> Result<(), String> {
-    let phase = *lock(&node.phase);
-    let floor = *lock(&node.floor);
+    let phase = *node.phase.lock();
+    let floor = *node.floor.lock();
     match (phase, floor) {
         (VotingPhase::Member, Some(_) | None) => Ok(()),
         (VotingPhase::Rejoining, Some(floor)) if leader.leader_id.term >= floor => Ok(()),
@@ -97,7 +97,7 @@ fn log_has_history(log: &LogStore) -> bool {
 
 /// Notes that a leader writes to this member, so a cluster exists.
 pub(crate) fn hears_of_a_leader(node: &RaftNode) {
-    let mut phase = lock(&node.phase);
+    let mut phase = node.phase.lock();
     if *phase == VotingPhase::Unknown {
         *phase = if has_forgotten_nothing(node) { VotingPhase::Member } else { rejoining(node) };
     }
@@ -106,7 +106,7 @@ pub(crate) fn hears_of_a_leader(node: &RaftNode) {
 /// True if every other member had no data at some moment since this member started without any. Then there
 /// was no earlier cluster that this member can have been part of.
 pub(crate) fn has_forgotten_nothing(node: &RaftNode) -> bool {
-    let without_data = lock(&node.without_data);
+    let without_data = node.without_data.lock();
     node.network.peers.keys().all(|peer| without_data.contains(peer))
 }
 
@@ -125,7 +125,7 @@ fn rejoining(node: &RaftNode) -> VotingPhase {
 /// Ends the rejoining once this member's log agrees with the leader's, at least up to the last entry that the
 /// leader knows to be committed in its own term.
 pub(crate) fn has_caught_up(node: &RaftNode, leader: &Vote, commit: Option<LogId>) {
-    let mut phase = lock(&node.phase);
+    let mut phase = node.phase.lock();
     if *phase != VotingPhase::Rejoining {
         return;
     }
@@ -147,10 +147,10 @@ pub(crate) fn has_caught_up(node: &RaftNode, leader: &Vote, commit: Option<LogId
 pub(crate) async fn form_or_wait(node: Arc<RaftNode>) {
     let mut last_message = String::new();
     loop {
-        let phase = *lock(&node.phase);
+        let phase = *node.phase.lock();
         match phase {
             VotingPhase::Member => return,
-            VotingPhase::Rejoining if lock(&node.floor).is_some() => return,
+            VotingPhase::Rejoining if node.floor.lock().is_some() => return,
             VotingPhase::Unknown | VotingPhase::Rejoining => {}
         }
         let (mut silent, mut unsettled) = (Vec::new(), Vec::new());
@@ -169,7 +169,7 @@ pub(crate) async fn form_or_wait(node: Arc<RaftNode>) {
             };
             history |= theirs;
             if !theirs {
-                lock(&node.without_data).insert(crate::config::node_id(&addr));
+                node.without_data.lock().insert(crate::config::node_id(&addr));
             }
             if whole {
                 settled += 1;
@@ -187,7 +187,7 @@ pub(crate) async fn form_or_wait(node: Arc<RaftNode>) {
                 let enough = members.div_ceil(2);
                 // A member that was never a voter has forgotten no vote.
                 if settled >= enough || (settled > 0 && !voter) {
-                    *lock(&node.floor) = Some(term);
+                    *node.floor.lock() = Some(term);
                     return;
                 }
                 silent.append(&mut unsettled);
@@ -232,7 +232,7 @@ pub(crate) async fn form_or_wait(node: Arc<RaftNode>) {
 /// member has learned meanwhile that a cluster exists.
 pub(crate) async fn begin(node: &Arc<RaftNode>) -> bool {
     {
-        let mut phase = lock(&node.phase);
+        let mut phase = node.phase.lock();
         if *phase != VotingPhase::Unknown {
             return false;
         }

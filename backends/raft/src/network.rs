@@ -7,8 +7,9 @@ use hathi_dcs::{Millis, boottime};
 use openraft::BasicNode;
 use openraft::error::{InstallSnapshotError, RPCError, RaftError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Every other member, and when it last accepted a message from this member.
@@ -47,13 +48,13 @@ impl Network {
 
     /// Notes that member `from` accepted a message that was sent at `at`.
     pub(crate) fn heard(&self, from: u64, at: Millis) {
-        self.acks.lock().unwrap_or_else(PoisonError::into_inner).insert(from, at);
+        self.acks.lock().insert(from, at);
     }
 
     /// Returns the latest moment since which every partner is known to have accepted a message from this
     /// member; `None` if one partner never did.
     pub(crate) fn all_heard(&self) -> Option<Millis> {
-        let acks = self.acks.lock().unwrap_or_else(PoisonError::into_inner);
+        let acks = self.acks.lock();
         self.peers.keys().map(|id| acks.get(id).copied()).min().flatten()
     }
 
@@ -64,7 +65,7 @@ impl Network {
         if needed == 0 {
             return Some(boottime());
         }
-        let acks = self.acks.lock().unwrap_or_else(PoisonError::into_inner);
+        let acks = self.acks.lock();
         let mut heard: Vec<_> = others.iter().filter_map(|id| acks.get(id).copied()).collect();
         heard.sort_unstable();
         heard.iter().rev().nth(needed - 1).copied()

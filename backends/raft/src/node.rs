@@ -12,9 +12,10 @@ use crate::types::{Engine, LogId};
 use crate::{election, formation, lease_renewal, serve, wire};
 use hathi_dcs::{BoottimeTimer, Deadline, Millis, TimerHandle, boottime};
 use openraft::ServerState;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, broadcast};
 
@@ -71,10 +72,6 @@ pub(crate) struct RaftNode {
     pub(crate) data: DataDir,
     #[cfg(test)]
     pub(crate) faults: Arc<crate::tests::Faults>,
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl RaftNode {
@@ -174,7 +171,7 @@ impl RaftNode {
 
     /// True if the agent beside this member holds the cluster's leader lock.
     pub(crate) fn hosts_primary(&self) -> bool {
-        let own = lock(&self.own).clone();
+        let own = self.own.lock().clone();
         own.is_some_and(|(key, me)| {
             self.state.copy().machine.keys.get(&key).is_some_and(|entry| entry.value == me)
         })
@@ -208,7 +205,7 @@ impl RaftNode {
         if self.is_leader() {
             self.quorum_heard().is_some_and(|heard| now.since(heard) < bound)
         } else {
-            let heartbeat = *lock(&self.heartbeat);
+            let heartbeat = *self.heartbeat.lock();
             heartbeat.leader.is_some() && !heartbeat.broken && now.since(heartbeat.at) < bound
         }
     }
@@ -285,8 +282,8 @@ impl RaftNode {
                     self.state.reaches(index).await;
                     return (index, reply);
                 }
-                Ok(_) => "an unexpected answer".clone_into(&mut lock(why)),
-                Err(error) => *lock(why) = error,
+                Ok(_) => "an unexpected answer".clone_into(&mut why.lock()),
+                Err(error) => *why.lock() = error,
             }
             self.pause(by).await;
         }
@@ -302,8 +299,8 @@ impl RaftNode {
             let answer = self.faults.answer(answer).await;
             match answer {
                 Ok(PeerResponse::ReadIndex(index)) => return self.state.reaches(index).await,
-                Ok(_) => "an unexpected answer".clone_into(&mut lock(why)),
-                Err(error) => *lock(why) = error,
+                Ok(_) => "an unexpected answer".clone_into(&mut why.lock()),
+                Err(error) => *why.lock() = error,
             }
             self.pause(by).await;
         }

@@ -1,12 +1,13 @@
 //! The thread on which a member runs, and calls to it from the agent's own runtime. (DCS-197)
 
 use crate::config::{RaftConfig, StartError};
-use crate::node::{Own, RaftNode, lock};
+use crate::node::{Own, RaftNode};
 use crate::state_storage::{StateCopy, StateEvent};
 use hathi_dcs::{DcsError, Deadline, boottime};
+use parking_lot::RwLockReadGuard;
+use parking_lot::{Mutex, RwLock};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, RwLock};
-use std::sync::{PoisonError, RwLockReadGuard};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::{Notify, broadcast};
@@ -110,12 +111,12 @@ impl RaftThread {
             }
         });
         let thread = thread.map_err(|error| StartError::Runtime(error.to_string()))?;
-        *lock(&self.thread) = Some(thread);
+        *self.thread.lock() = Some(thread);
         started.recv().unwrap_or_else(|_| Err(StartError::Runtime("its thread ended".to_owned())))
     }
 
     fn slot(&self) -> RwLockReadGuard<'_, ThreadState> {
-        self.slot.read().unwrap_or_else(PoisonError::into_inner)
+        self.slot.read()
     }
 
     pub(crate) fn node(&self) -> Result<Arc<RaftNode>, String> {
@@ -154,7 +155,7 @@ impl RaftThread {
             Ok(Ok(Ok(answer))) => Ok(answer),
             Ok(Ok(Err(_)) | Err(_)) | Err(_) => {
                 task.abort();
-                let why = lock(&why).clone();
+                let why = why.lock().clone();
                 Err(unreachable(why))
             }
         }
@@ -170,7 +171,7 @@ impl RaftThread {
     pub(crate) fn stop(&self) {
         self.stop.0.store(true, Ordering::SeqCst);
         self.stop.1.notify_one();
-        if let Some(thread) = lock(&self.thread).take() {
+        if let Some(thread) = self.thread.lock().take() {
             let _ = thread.join();
         }
     }
@@ -201,7 +202,7 @@ fn live(
         .build()
         .map_err(|error| StartError::Runtime(error.to_string()))?;
     let set = |new: ThreadState| {
-        *slot.write().unwrap_or_else(PoisonError::into_inner) = new;
+        *slot.write() = new;
         // Readers may have missed changes meanwhile.
         let _ = events.send(StateEvent::Everything);
     };

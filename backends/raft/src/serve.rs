@@ -2,7 +2,7 @@
 //! those of clients go to the module `client_requests`.
 
 use crate::config::{StartError, node_id};
-use crate::node::{RaftNode, VotingPhase, lock};
+use crate::node::{RaftNode, VotingPhase};
 use crate::rpc::{PeerRequest, PeerResponse, RequestFrame, ResponseFrame};
 use crate::types::{AppendReply, VoteReply};
 use crate::wire::{self, Conn, Hello, WireError};
@@ -187,7 +187,7 @@ async fn answer(node: &Arc<RaftNode>, from: u64, ask: PeerRequest) -> PeerRespon
             }
         }
         PeerRequest::Vote(vote) => {
-            let phase = *lock(&node.phase);
+            let phase = *node.phase.lock();
             match phase {
                 VotingPhase::Unknown | VotingPhase::Rejoining => {
                     let mine = node.log.vote().unwrap_or_default();

@@ -10,11 +10,12 @@ use openraft::{
     AnyError, BasicNode, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageError,
     StorageIOError, StoredMembership,
 };
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
 use std::io::{self, Cursor};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{Notify, broadcast, watch};
 
 type Failed = StorageError<u64>;
@@ -83,7 +84,7 @@ impl StateStorage {
     }
 
     pub(crate) fn copy(&self) -> MutexGuard<'_, StateCopy> {
-        self.copy.lock().unwrap_or_else(PoisonError::into_inner)
+        self.copy.lock()
     }
 
     /// Waits until this member has applied `index`. The caller limits the time.

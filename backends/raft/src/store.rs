@@ -1,7 +1,6 @@
 //! The [`Dcs`] on top of the replicated keys.
 
 use crate::config::{RaftConfig, StartError};
-use crate::node::lock;
 use crate::raft_thread::RaftThread;
 use crate::state_machine::{Condition, LeaseRequest, Reply, StateOperation};
 use crate::state_storage::{StateCopy, StateEvent};
@@ -13,8 +12,9 @@ use hathi_dcs::{
     MemberData, MemberName, Millis, Scope, Status, SyncState, Timing, Version, ViewBuilder,
     boottime, json,
 };
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::sync::broadcast::error::RecvError;
 
 /// DCS client of one agent, on the embedded store of which this agent is a member.
@@ -50,7 +50,7 @@ impl RaftStore {
         let thread = tokio::task::spawn_blocking(move || RaftThread::start(config, cluster))
             .await
             .map_err(|error| StartError::Runtime(error.to_string()))??;
-        *lock(&thread.own) = Some((format!("{prefix}leader"), me.0.clone()));
+        *thread.own.lock() = Some((format!("{prefix}leader"), me.0.clone()));
         Self::on(Arc::new(thread), prefix, me, timing)
     }
 
@@ -79,7 +79,7 @@ impl RaftStore {
     }
 
     fn lease_request(&self) -> LeaseRequest {
-        let ttl_ms = lock(&self.timing).ttl_ms();
+        let ttl_ms = self.timing.lock().ttl_ms();
         LeaseRequest { id: self.lease, ttl_ms, owner: self.me.0.clone() }
     }
 
@@ -92,7 +92,7 @@ impl RaftStore {
         };
         let work = self.thread.call(by, |node, why| async move { node.write(op, by, &why).await });
         let (index, reply) = work.await?;
-        let mut mine = lock(&self.mine);
+        let mut mine = self.mine.lock();
         mine.index = mine.index.max(index);
         if let Reply::Done(_) = reply
             && kept.is_some()
@@ -137,7 +137,7 @@ impl RaftStore {
     /// Reads this member's copy of the state. `None` if the member is not in touch with the leader, or if the
     /// copy is older than this client's own writes.
     fn peek<T>(&self, read: impl FnOnce(&StateCopy) -> T) -> Option<T> {
-        let written = lock(&self.mine).index;
+        let written = self.mine.lock().index;
         let new_enough = |copy: &StateCopy| copy.applied.map_or(0, |id| id.index) >= written;
         self.thread.peek(|copy| new_enough(copy).then(|| read(copy))).flatten()
     }
@@ -200,7 +200,7 @@ impl Dcs for RaftStore {
     }
 
     fn set_timing(&self, timing: Timing) {
-        *lock(&self.timing) = timing;
+        *self.timing.lock() = timing;
     }
 
     async fn load(&self, freshness: Freshness, by: Deadline) -> Result<ClusterView, DcsError> {
@@ -252,10 +252,10 @@ impl Dcs for RaftStore {
         });
         let op = if same == Some(true) {
             let lease_request = self.lease_request();
-            let timing = *lock(&self.timing);
+            let timing = *self.timing.lock();
             // Every write is a sync on every member's disk. Half a ttl leaves time for retries.
             let often = (timing.ttl_ms() / 2).min(2 * timing.loop_wait_ms()) * 9 / 10;
-            let kept = lock(&self.mine).kept;
+            let kept = self.mine.lock().kept;
             if kept.is_some_and(|(at, ttl)| {
                 ttl == lease_request.ttl_ms && boottime().since(at) < often
             }) {

@@ -10,7 +10,7 @@
 //! follow no other server, and no other server's writes count.
 
 use hathi_dcs::{Millis, boottime};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Resolution of `uptime_in_seconds`, milliseconds.
 const UPTIME_RESOLUTION_MS: u64 = 1_000;
@@ -60,7 +60,7 @@ pub(crate) struct FailoverSafety(Mutex<SafetyState>);
 
 impl FailoverSafety {
     fn state(&self) -> MutexGuard<'_, SafetyState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Notes that a connection to this server begins.

@@ -6,10 +6,10 @@ use crate::sentinel::{self, SentinelError};
 use crate::transport::RedisTransport;
 use hathi_dcs::kv::RetryBackoff;
 use hathi_dcs::{DcsError, Deadline, boottime};
+use parking_lot::Mutex as StdMutex;
 use redis::aio::MultiplexedConnection;
 use redis::{ErrorKind, RedisError, Script, Value};
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Mutex as StdMutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -128,7 +128,7 @@ impl Servers {
             true => &self.config.sentinels.hosts,
             false => &self.config.hosts,
         };
-        let named = self.named.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let named = self.named.lock().clone();
         if let Some(named) = named {
             return named;
         }
@@ -167,7 +167,7 @@ impl Servers {
         };
         // Sentinel may know fewer servers than there are, but never more. So the number never decreases.
         self.replicas.fetch_max(named.least, Ordering::Relaxed);
-        *self.named.lock().unwrap_or_else(PoisonError::into_inner) = Some(named.server);
+        *self.named.lock() = Some(named.server);
         Ok(())
     }
 
@@ -335,7 +335,7 @@ impl Servers {
     async fn leave_server(&self, by: Deadline) {
         if let Ok(mut held) = timeout(by.left(), self.connection.lock()).await {
             *held = None;
-            *self.named.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.named.lock() = None;
             self.current.fetch_add(1, Ordering::Relaxed);
         }
     }

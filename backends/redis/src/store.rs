@@ -7,9 +7,10 @@ use hathi_dcs::kv::watch_cache;
 use hathi_dcs::kv::watch_cache::view_of;
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchEnd, WatchNotifier};
 use hathi_dcs::{ClusterView, DcsError, Deadline, MemberName, Millis, Scope, Timing, boottime};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 /// A key's value, with the name of its lease; empty: no lease.
 pub(crate) type Entry = watch_cache::KeyValue<String>;
@@ -43,7 +44,7 @@ pub(crate) struct StoreSnapshot {
 
 impl Shared {
     pub(crate) fn timing(&self) -> Timing {
-        *self.timing.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.timing.lock()
     }
 
     /// Returns a name that no other call of any member has.
@@ -52,16 +53,16 @@ impl Shared {
     }
 
     pub(crate) fn member_kept(&self) -> Option<(Millis, u32)> {
-        *self.member.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.member.lock()
     }
 
     /// Makes the next call write the member record again, whatever is known about it.
     pub(crate) fn doubt_member(&self) {
-        *self.member.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.member.lock() = None;
     }
 
     pub(crate) fn keep_member(&self, sent: Millis, ttl: u32) {
-        *self.member.lock().unwrap_or_else(PoisonError::into_inner) = Some((sent, ttl));
+        *self.member.lock() = Some((sent, ttl));
     }
 
     /// Reads all keys with one script. (DCS-203)
@@ -119,7 +120,7 @@ impl KvStore for Shared {
     }
 
     fn apply_timing(&self, timing: Timing) {
-        *self.timing.lock().unwrap_or_else(PoisonError::into_inner) = timing;
+        *self.timing.lock() = timing;
     }
 
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {

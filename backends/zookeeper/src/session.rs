@@ -21,8 +21,9 @@ use crate::ZooKeeperConfig;
 use crate::config::listed;
 use crate::tls_relay::TlsRelays;
 use hathi_dcs::{DcsError, Deadline, Millis, Timing, boottime};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::timeout;
@@ -76,7 +77,7 @@ const LOST_CLIENT_LIFETIME: Duration = Duration::from_secs(5);
 
 impl spawns_core::Spawn for FirstConnection {
     fn spawn(&self, task: spawns_core::Task) {
-        let Some((connected, states)) = lock(&self.parts).take() else { return };
+        let Some((connected, states)) = self.parts.lock().take() else { return };
         let mut client = Box::into_pin(task.future);
         tokio::spawn(async move {
             // The client does not run before its state is watched, so that no change is missed.
@@ -162,13 +163,9 @@ pub(crate) struct Sessions {
     relays: OnceLock<TlsRelays>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Drop for Sessions {
     fn drop(&mut self) {
-        if let Some(reaper) = lock(&self.reaper).take() {
+        if let Some(reaper) = self.reaper.lock().take() {
             reaper.abort();
         }
     }
@@ -193,18 +190,18 @@ impl Sessions {
     /// Changes the timing. Another ttl needs another session. The old one stays for as long as its lock was
     /// promised, so that the keys are never without a session. (DCS-019, DCS-140)
     pub fn set_timing(&self, timing: Timing) {
-        lock(&self.state).apply_timing(timing);
+        self.state.lock().apply_timing(timing);
         self.changed.notify_one();
     }
 
     /// See [`Dcs::longest_ttl`](hathi_dcs::Dcs::longest_ttl).
     pub fn longest_ttl(&self) -> Option<u32> {
-        lock(&self.state).longest
+        self.state.lock().longest
     }
 
     /// Notes that a call wrote or confirmed a key of this member.
     pub fn prolonged(&self, session: &Session) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.current.as_ref().is_some_and(|current| current.id == session.id) {
             state.keep(boottime());
         }
@@ -215,11 +212,11 @@ impl Sessions {
     /// True for a session of this process. A key on an earlier one was created by a call whose answer was
     /// lost with the connection. (DCS-025)
     pub fn is_own(&self, id: i64) -> bool {
-        lock(&self.state).own.contains(&id)
+        self.state.lock().own.contains(&id)
     }
 
     fn current(&self) -> Option<Arc<Session>> {
-        lock(&self.state).current.clone().filter(|session| !session.ended())
+        self.state.lock().current.clone().filter(|session| !session.ended())
     }
 
     /// Returns the session. Creates one if there is none, or if the connection is lost.
@@ -253,7 +250,7 @@ impl Sessions {
             if let Some(session) = self.current() {
                 return Ok(session);
             }
-            let timing = lock(&self.state).timing;
+            let timing = self.state.lock().timing;
             let asked_ms = timing.ttl_ms() + SESSION_MARGIN_MS;
             let connecting = self.connect(timing, asked_ms);
             let (client, connection) = match timeout(by.left(), connecting).await {
@@ -284,7 +281,7 @@ impl Sessions {
                      (minSessionTimeout): a dead leader's lock is free after that, not after ttl"
                 );
             }
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             state.own.push_back(id);
             if state.own.len() > OWN_SESSIONS {
                 state.own.pop_front();
@@ -345,7 +342,7 @@ impl Sessions {
     }
 
     fn watch_over(&self) {
-        let mut reaper = lock(&self.reaper);
+        let mut reaper = self.reaper.lock();
         if reaper.is_none() {
             let (state, changed) = (self.state.clone(), self.changed.clone());
             *reaper = Some(tokio::spawn(reap(state, changed)).abort_handle());
@@ -360,7 +357,7 @@ enum SessionEnd {
 
 async fn reap(state: Arc<Mutex<SessionsState>>, changed: Arc<Notify>) {
     loop {
-        let next = lock(&state).reap(boottime());
+        let next = state.lock().reap(boottime());
         match next {
             None => changed.notified().await,
             Some(ms) => {

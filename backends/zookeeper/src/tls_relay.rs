@@ -5,11 +5,12 @@
 //! The ports serve only this system user, who may read the key's file anyway. The kernel shows the
 //! owner of a connection.
 
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -38,10 +39,6 @@ pub(crate) struct TlsRelays {
     _accepting: JoinSet<()>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl TlsRelays {
     /// Opens a port for each server.
     ///
@@ -67,12 +64,12 @@ impl TlsRelays {
 
     /// Replaces the TLS configuration for new connections.
     pub fn renew(&self, tls: ClientConfig) {
-        *locked(&self.target.tls) = Arc::new(tls);
+        *self.target.tls.lock() = Arc::new(tls);
     }
 
     /// The error of the last failed connection.
     pub fn last_error(&self) -> Option<String> {
-        locked(&self.target.last_error).clone()
+        self.target.last_error.lock().clone()
     }
 }
 
@@ -100,7 +97,7 @@ async fn relay(client: TcpStream, target: RelayPort) {
     let server = match connecting.unwrap_or_else(|_| Err(io::Error::other("no answer"))) {
         Ok(server) => server,
         Err(why) => {
-            *locked(&target.last_error) = Some(format!("{}: {why}", target.server));
+            *target.last_error.lock() = Some(format!("{}: {why}", target.server));
             return;
         }
     };
@@ -112,7 +109,7 @@ async fn relay(client: TcpStream, target: RelayPort) {
     };
     if let Err(why) = ended {
         let why = hathi_keyfile::alert(&why).unwrap_or_else(|| why.to_string());
-        *locked(&target.last_error) = Some(format!("{}: {why}", target.server));
+        *target.last_error.lock() = Some(format!("{}: {why}", target.server));
     }
     let _ = timeout(CLOSE_LIMIT, to_server.shutdown()).await;
 }
@@ -124,7 +121,7 @@ impl RelayPort {
         let name = ServerName::try_from(host).map_err(io::Error::other)?;
         let tcp = TcpStream::connect(&self.server).await?;
         tcp.set_nodelay(true)?;
-        let tls = Arc::clone(&locked(&self.tls));
+        let tls = Arc::clone(&self.tls.lock());
         TlsConnector::from(tls).connect(name, tcp).await
     }
 }

@@ -3,9 +3,9 @@
 
 use crate::metrics::http_metrics::seconds;
 use hathi_model::handover::{HandoverStep, HandoverTimes};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Limit of different pairs of task and rule; the code has fewer.
@@ -41,28 +41,24 @@ pub struct AgentMetrics {
     handovers: Mutex<[RequestTimes; HandoverStep::ALL.len()]>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl AgentMetrics {
     /// Records one cycle of the HA loop.
     pub fn cycle(&self, took: Duration) {
-        lock(&self.cycles).add(took);
+        self.cycles.lock().add(took);
     }
 
     /// Records one DCS request. `error`: the kind of error, if it failed.
     pub fn store(&self, operation: &'static str, error: Option<&'static str>, took: Duration) {
-        lock(&self.store).entry(operation).or_default().add(took);
+        self.store.lock().entry(operation).or_default().add(took);
         if let Some(kind) = error {
-            *lock(&self.errors).entry((operation, kind)).or_default() += 1;
+            *self.errors.lock().entry((operation, kind)).or_default() += 1;
         }
     }
 
     /// Records the start of a task (a promotion, a demotion, a restart …) and the rule that
     /// demanded it.
     pub fn task(&self, name: &str, rule: &'static str) {
-        let mut tasks = lock(&self.tasks);
+        let mut tasks = self.tasks.lock();
         if tasks.len() < MAX_PAIRS {
             *tasks.entry((name.to_owned(), rule)).or_default() += 1;
         }
@@ -71,7 +67,7 @@ impl AgentMetrics {
     /// Records a planned change of the leader that has ended. Only its old leader does, so that the sum over
     /// all members counts each change once. (REST-506)
     pub fn handover(&self, times: HandoverTimes) {
-        for (step, (_, ms)) in lock(&self.handovers).iter_mut().zip(times.steps()) {
+        for (step, (_, ms)) in self.handovers.lock().iter_mut().zip(times.steps()) {
             step.add(Duration::from_millis(ms));
         }
     }
@@ -85,7 +81,7 @@ impl AgentMetrics {
             let (sum, count) = (seconds(timed.micros), timed.count);
             let _ = writeln!(out, "{name}_sum{{{labels}}} {sum}\n{name}_count{{{labels}}} {count}");
         };
-        let cycles = lock(&self.cycles);
+        let cycles = self.cycles.lock();
         head(out, "hathi_ha_cycle_seconds", "summary", "Duration of one cycle of the HA loop.");
         timed(out, "hathi_ha_cycle_seconds", labels, &cycles);
         let name = "hathi_ha_cycle_seconds_longest";
@@ -93,7 +89,7 @@ impl AgentMetrics {
         let _ = writeln!(out, "{name}{{{labels}}} {}", seconds(cycles.longest));
         drop(cycles);
 
-        let store = lock(&self.store);
+        let store = self.store.lock();
         head(
             out,
             "hathi_dcs_request_seconds",
@@ -114,7 +110,7 @@ impl AgentMetrics {
 
         let name = "hathi_dcs_errors_total";
         head(out, name, "counter", "Failed requests to the DCS, by kind of error.");
-        for ((operation, kind), count) in lock(&self.errors).iter() {
+        for ((operation, kind), count) in self.errors.lock().iter() {
             let more = format!("operation=\"{operation}\",error=\"{kind}\"");
             let _ = writeln!(out, "{name}{{{labels},{more}}} {count}");
         }
@@ -122,7 +118,7 @@ impl AgentMetrics {
         let help =
             "Promotions, demotions and other long tasks begun, by the rule that wanted them.";
         head(out, name, "counter", help);
-        for ((task, rule), count) in lock(&self.tasks).iter() {
+        for ((task, rule), count) in self.tasks.lock().iter() {
             let more = format!("task=\"{task}\",rule=\"{rule}\"");
             let _ = writeln!(out, "{name}{{{labels},{more}}} {count}");
         }
@@ -131,7 +127,7 @@ impl AgentMetrics {
         let help =
             "Duration of each step of the planned changes of the leader that this node began.";
         head(out, name, "summary", help);
-        for (step, all) in HandoverStep::ALL.into_iter().zip(lock(&self.handovers).iter()) {
+        for (step, all) in HandoverStep::ALL.into_iter().zip(self.handovers.lock().iter()) {
             timed(out, name, &format!("{labels},step=\"{}\"", step.as_str()), all);
         }
     }

@@ -2,10 +2,11 @@
 
 use crate::routes::{is_readable, segments};
 use http::StatusCode;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 
 /// Limit of invalid `lag` values that are logged; further ones are only counted.
@@ -71,12 +72,7 @@ impl HttpMetrics {
     /// Records one response and the time it took.
     pub fn answered(&self, endpoint: usize, status: StatusCode, took: Duration) {
         let Some(endpoint) = self.endpoints.get(endpoint) else { return };
-        *endpoint
-            .codes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .entry(status.as_u16())
-            .or_default() += 1;
+        *endpoint.codes.lock().entry(status.as_u16()).or_default() += 1;
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let bucket = BUCKET_BOUNDS_MS.iter().position(|bound| micros <= bound * 1000);
         endpoint.within[bucket.unwrap_or(BUCKET_BOUNDS_MS.len())].fetch_add(1, Ordering::Relaxed);
@@ -87,7 +83,7 @@ impl HttpMetrics {
     pub fn unreadable_lag(&self, text: &str) {
         self.unreadable_lags.fetch_add(1, Ordering::Relaxed);
         let text: String = text.chars().take(40).collect();
-        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut warned = self.warned.lock();
         if warned.len() < MAX_LOGGED_VALUES && warned.insert(text.clone()) {
             tracing::warn!(lag = text, "invalid `lag` in health check, ignored");
         }
@@ -123,7 +119,7 @@ impl HttpMetrics {
         let _ = writeln!(out, "# HELP {name} Answers of the REST API by endpoint and status.");
         let _ = writeln!(out, "# TYPE {name} counter");
         for (endpoint, kept) in ENDPOINTS.iter().zip(&self.endpoints) {
-            let codes = kept.codes.lock().unwrap_or_else(PoisonError::into_inner);
+            let codes = kept.codes.lock();
             for (code, count) in codes.iter() {
                 let more = format!("endpoint=\"{endpoint}\",code=\"{code}\"");
                 let _ = writeln!(out, "{name}{{{labels},{more}}} {count}");

@@ -4,19 +4,20 @@
 pub mod agent_metrics;
 pub mod http_metrics;
 
-use hathi_rest::config_hash;
 use crate::render::response;
 use crate::render::response_cache::RenderedResponses;
 use crate::render::status_document::{Positions, is_unlocked};
 use crate::routes::ApiContext;
 use crate::routes::read_request::{ReadRequest, readable_under};
-use hathi_model::problem::Problem;
-use hathi_model::settings::EMULATED_VERSION;
 use bytes::Bytes;
 use hathi_dcs::{Millis, Role, State, boottime, timestamp};
+use hathi_model::problem::Problem;
+use hathi_model::settings::EMULATED_VERSION;
+use hathi_rest::config_hash;
 use http::StatusCode;
+use parking_lot::Mutex;
 use std::fmt::{Display, Write};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
@@ -59,7 +60,7 @@ impl LastPage {
         now: Millis,
         make: impl FnOnce() -> String,
     ) -> Bytes {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         match &*last {
             Some((made_of, at, page))
                 if Arc::ptr_eq(made_of, of) && now.since(*at) < MAX_PAGE_AGE_MS =>

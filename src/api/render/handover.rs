@@ -1,8 +1,8 @@
 //! Planned changes of the leader as JSON: the announced one, and the one that has ended. (REST-500, REST-504)
 
-use hathi_rest::cluster::host_and_port;
-use hathi_model::handover::{AnnouncedHandover, HandoverTimes};
 use hathi_ha::switchover::completed::{CompletedHandover, HandoverMember};
+use hathi_model::handover::{AnnouncedHandover, HandoverTimes};
+use hathi_rest::cluster::host_and_port;
 use serde_json::{Map, Value, json};
 
 /// `switchover` of the event `traffic` and of `/cluster`.

@@ -9,9 +9,9 @@ use serde::Serialize;
 use warp::reply::Response;
 
 use crate::render::handover;
-use hathi_rest::python_json;
 use hathi_model::command::OperatorReply;
 use hathi_model::handover::HandoverTimes;
+use hathi_rest::python_json;
 
 /// Marks an answer that carries the extra headers of the configuration. (REST-302)
 #[derive(Clone, Copy, Debug)]

@@ -2,19 +2,20 @@
 //! computed once per change, so that a response costs only a lookup. (REST-452)
 
 use crate::command::AgentCommand;
-use hathi_rest::python_json;
 use crate::render::status_document;
 use crate::render::status_document::PostgresStatus;
 use crate::routes::cluster;
 use crate::snapshot::Snapshot;
-use hathi_model::observation::{Observation, ServerStatus};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use hathi_dcs::{Millis, boottime};
+use hathi_model::observation::{Observation, ServerStatus};
+use hathi_rest::python_json;
+use parking_lot::Mutex;
 use std::future::Future;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
@@ -115,10 +116,6 @@ pub struct ResponseCache {
     covered_commands: AtomicU64,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl ResponseCache {
     pub fn new(
         published: watch::Receiver<Arc<Snapshot>>,
@@ -149,7 +146,7 @@ impl ResponseCache {
     /// call.
     pub fn at(&self, now: Millis) -> Arc<RenderedResponses> {
         let published = self.published.borrow().clone();
-        let mut cached = lock(&self.cached);
+        let mut cached = self.cached.lock();
         if let Some((of, prepared)) = &*cached
             && Arc::ptr_eq(of, &published)
             && prepared.key == RenderKey::of(&prepared.snapshot, now)
@@ -164,11 +161,11 @@ impl ResponseCache {
     }
 
     fn has_newer_observation(&self, than: Millis) -> bool {
-        lock(&self.newest_observation).as_ref().is_some_and(|(_, at)| *at > than)
+        self.newest_observation.lock().as_ref().is_some_and(|(_, at)| *at > than)
     }
 
     fn with_newest_observation(&self, published: &Arc<Snapshot>) -> Arc<Snapshot> {
-        match &*lock(&self.newest_observation) {
+        match &*self.newest_observation.lock() {
             Some((observation, at)) if *at > published.observed_at => {
                 let mut snapshot = Snapshot::clone(published);
                 snapshot.postgres = observation.clone();
@@ -183,7 +180,7 @@ impl ResponseCache {
     /// the next request sees the result. (REST-452)
     pub fn refresh_if_stale(self: &Arc<Self>, prepared: &RenderedResponses, now: Millis) {
         if now.since(prepared.snapshot.observed_at) > MAX_POSITION_AGE_MS
-            && now.since(*lock(&self.requested_at)) > MAX_POSITION_AGE_MS
+            && now.since(*self.requested_at.lock()) > MAX_POSITION_AGE_MS
         {
             drop(self.observe(now));
         }
@@ -243,20 +240,20 @@ impl ResponseCache {
 
     /// The observation in progress: how many commands it covers, and its end.
     fn under_way(&self) -> Option<(u64, RefreshDone)> {
-        let in_flight = lock(&self.in_flight);
+        let in_flight = self.in_flight.lock();
         let refresh = in_flight.as_ref().filter(|refresh| !refresh.task.is_finished())?;
         Some((refresh.commands, refresh.end.clone()))
     }
 
     /// Starts an observation, or joins the one in progress.
     fn observe(self: &Arc<Self>, now: Millis) -> RefreshDone {
-        let mut in_flight = lock(&self.in_flight);
+        let mut in_flight = self.in_flight.lock();
         if let Some(under_way) = &*in_flight
             && !under_way.task.is_finished()
         {
             return under_way.end.clone();
         }
-        *lock(&self.requested_at) = now;
+        *self.requested_at.lock() = now;
         let commands = self.commands_done.load(Ordering::Acquire);
         // An observation that begins in the same millisecond as the published one is still the
         // later one.
@@ -282,7 +279,7 @@ impl ResponseCache {
             answer.await.ok()
         };
         if let Ok(Some(observation)) = tokio::time::timeout(OBSERVATION_LIMIT, ask).await {
-            let mut newest_observation = lock(&self.newest_observation);
+            let mut newest_observation = self.newest_observation.lock();
             // Two observations within one millisecond still need different times.
             let at = newest_observation.as_ref().map_or(now, |(_, before)| now.max(before.plus(1)));
             *newest_observation = Some((observation, at));

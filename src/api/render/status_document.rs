@@ -3,10 +3,10 @@
 
 use crate::routes::probes;
 use crate::snapshot::{ShownSyncMode, Snapshot};
+use hathi_dcs::{Lsn, Millis, Role, State, Timeline, timestamp};
+use hathi_ha::rules::timeline_origin;
 use hathi_model::observation::{ServerDetails, ServerStatus, StandbyStatus};
 use hathi_model::settings::EMULATED_VERSION;
-use hathi_ha::rules::timeline_origin;
-use hathi_dcs::{Lsn, Millis, Role, State, Timeline, timestamp};
 use serde_json::{Map, Value, json};
 
 /// PostgreSQL as the document shows it. The health checks use the same values. (REST-040)

@@ -1,12 +1,12 @@
 //! `GET /cluster`: all members as the last view has them. (REST-160)
 
 use crate::render::{handover, response};
-use hathi_rest::python_json;
 use crate::routes::ApiContext;
 use crate::routes::read_request::{ReadRequest, readable_under};
 use crate::snapshot::Snapshot;
 use hathi_dcs::{ClusterView, boottime, is_on};
 use hathi_rest::cluster::document;
+use hathi_rest::python_json;
 use http::StatusCode;
 use serde_json::{Map, Value, json};
 use warp::Filter;
@@ -62,4 +62,3 @@ fn with_slots(snapshot: &Snapshot, view: &ClusterView) -> Map<String, Value> {
     document.insert("retain_slots".into(), json!(view.status.retain_slots));
     document
 }
-

@@ -5,9 +5,9 @@
 use crate::render::response;
 use crate::routes::ApiContext;
 use crate::routes::read_request::{ReadRequest, readable_under};
-use hathi_ha::recording::decision_log::DecisionLog;
 use bytes::Bytes;
 use hathi_dcs::boottime;
+use hathi_ha::recording::decision_log::DecisionLog;
 use http::StatusCode;
 use warp::Filter;
 use warp::filters::BoxedFilter;

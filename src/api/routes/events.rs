@@ -11,22 +11,22 @@
 //! [`traffic`](crate::routes::traffic) instead.
 
 use crate::pausing_routers::Registration;
-use crate::render::response_cache::{RenderedResponses, ResponseCache};
-use hathi_rest::python_json;
 use crate::render::response;
+use crate::render::response_cache::{RenderedResponses, ResponseCache};
 use crate::routes::ApiContext;
 use crate::routes::read_request::{ReadRequest, readable_under};
 use crate::routes::traffic;
 use crate::routes::traffic::TrafficListener;
 use crate::server::access::RequestOrigin;
 use crate::snapshot::Snapshot;
-use hathi_model::decision::DecisionEntry;
-use hathi_ha::switchover::completed::CompletedHandover;
 use bytes::Bytes;
 use futures::Stream;
 use futures::stream;
 use hathi_dcs::{Millis, boottime};
+use hathi_ha::switchover::completed::CompletedHandover;
 use hathi_keyfile::is_news;
+use hathi_model::decision::DecisionEntry;
+use hathi_rest::python_json;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::{Method, StatusCode};
 use serde_json::json;

@@ -6,11 +6,11 @@ use crate::render::response;
 use crate::routes::ApiContext;
 use crate::routes::switchover::schedule;
 use crate::routes::write_request::{BodyPolicy, JsonObject, route, send_command};
+use chrono::{DateTime, Utc};
+use hathi_dcs::{Role, boottime, is_on, timestamp};
 use hathi_model::command::MemberCommand;
 use hathi_model::command::OperatorReply;
 use hathi_model::command::RestartConditions;
-use chrono::{DateTime, Utc};
-use hathi_dcs::{Role, boottime, is_on, timestamp};
 use hathi_rest::restart::{seconds, version};
 use http::Method;
 use serde_json::{Map, Value};
@@ -132,4 +132,3 @@ fn role(value: &Value) -> Result<Role, OperatorReply> {
         }
     }
 }
-

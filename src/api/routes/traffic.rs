@@ -8,24 +8,25 @@
 //! publishes something, and when the next deadline of the snapshot passes.
 
 use crate::pausing_routers::Registration;
+use crate::render::handover;
 use crate::render::response_cache::RenderedResponses;
 use crate::render::status_document::Positions;
-use crate::render::handover;
-use hathi_rest::python_json;
 use crate::routes::ApiContext;
-use hathi_rest::cluster::host_and_port;
 use crate::routes::events::{KEEP_ALIVE_INTERVAL, event};
 use crate::routes::health::{HealthCheck, HealthInput, check};
 use crate::routes::read_request::Query;
 use crate::snapshot::Snapshot;
-use hathi_ha::rules::timeline_origin;
-use hathi_ha::switchover::completed::CompletedHandover;
 use bytes::Bytes;
 use futures::{Stream, stream};
 use hathi_dcs::{ClusterView, Lsn, Millis, Timeline, boottime};
+use hathi_ha::rules::timeline_origin;
+use hathi_ha::switchover::completed::CompletedHandover;
+use hathi_rest::cluster::host_and_port;
+use hathi_rest::python_json;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
@@ -76,7 +77,7 @@ impl TrafficCache {
     /// event as before means that nothing changed.
     fn at(&self, context: &ApiContext, now: Millis) -> (Arc<TrafficEvent>, Option<Millis>) {
         let prepared = context.responses.at(now);
-        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.0.lock();
         let old = match &*cached {
             Some(CachedEvent { of, until, event })
                 if Arc::ptr_eq(of, &prepared) && until.is_none_or(|until| now < until) =>

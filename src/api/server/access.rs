@@ -8,9 +8,9 @@ use base64::engine::general_purpose::STANDARD;
 use hathi_dcs::{Millis, boottime};
 use http::StatusCode;
 use http::header::{AUTHORIZATION, HeaderMap};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The client's end of a connection.
@@ -75,10 +75,6 @@ pub struct Access {
     resolved: Mutex<BTreeMap<String, (Millis, Vec<IpAddr>)>>,
     /// Hosts of the members in the last view. They stay allowed while there is no view. (REST-460)
     members: Mutex<BTreeSet<String>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Access {
@@ -163,7 +159,7 @@ impl Access {
     }
 
     fn member_hosts(&self, snapshot: &Snapshot) -> BTreeSet<String> {
-        let mut members = lock(&self.members);
+        let mut members = self.members.lock();
         if let Some((view, _)) = &snapshot.view {
             *members = view
                 .members
@@ -180,7 +176,7 @@ impl Access {
             return vec![address.to_canonical()];
         }
         let now = boottime();
-        let known = lock(&self.resolved).get(host).cloned();
+        let known = self.resolved.lock().get(host).cloned();
         if let Some((at, addresses)) = &known
             && now.since(*at) < NAME_LIFETIME_MS
         {
@@ -190,7 +186,7 @@ impl Access {
         match tokio::time::timeout(RESOLVE_LIMIT, lookup).await {
             Ok(Ok(found)) => {
                 let found: Vec<IpAddr> = found.map(|addr| addr.ip().to_canonical()).collect();
-                lock(&self.resolved).insert(host.to_owned(), (now, found.clone()));
+                self.resolved.lock().insert(host.to_owned(), (now, found.clone()));
                 found
             }
             failed => {

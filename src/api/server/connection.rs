@@ -381,8 +381,7 @@ mod tests {
             closed,
             alive: weak,
         };
-        let listeners =
-            crate::server::listen::bind(&config.listen, 64).await.expect("a free port");
+        let listeners = crate::server::listen::bind(&config.listen, 64).await.expect("a free port");
         let address = listeners[0].local_addr().expect("bound");
         (address, (open(&Arc::new(context), listeners), put, closing, alive, all_gone))
     }

@@ -3,9 +3,9 @@
 //! A balancer takes a closed port for a dead primary within a fraction of a second, and ends its sessions.
 //! In the queue of an open port its check waits for the new program.
 
+use parking_lot::Mutex;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{FromRawFd, OwnedFd, RawFd};
-use std::sync::{Mutex, PoisonError};
 
 /// The sockets of the previous program that the API has not taken yet.
 static INHERITED: Mutex<Vec<TcpListener>> = Mutex::new(Vec::new());
@@ -27,14 +27,14 @@ pub unsafe fn adopt(port: u16) {
         // SAFETY: the descriptor was inherited, so no value of this program owns it.
         drop(unsafe { OwnedFd::from_raw_fd(original) });
         if copy.local_addr().is_ok_and(|address| address.port() == port) {
-            INHERITED.lock().unwrap_or_else(PoisonError::into_inner).push(copy);
+            INHERITED.lock().push(copy);
         }
     }
 }
 
 /// Takes the socket of this address. Without one, the others are closed, because they may occupy the address.
 pub(super) fn take(address: SocketAddr) -> Option<TcpListener> {
-    let mut inherited = INHERITED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut inherited = INHERITED.lock();
     let found = inherited.iter().position(|socket| socket.local_addr().ok() == Some(address));
     if found.is_none() {
         inherited.clear();
@@ -44,7 +44,7 @@ pub(super) fn take(address: SocketAddr) -> Option<TcpListener> {
 
 /// Closes the sockets that the configuration does not name any more.
 pub(super) fn close_unused() {
-    INHERITED.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    INHERITED.lock().clear();
 }
 
 /// Lists the descriptors that listen for TCP, each with a copy.

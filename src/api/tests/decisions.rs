@@ -1,11 +1,11 @@
 //! `/decisions`. (REST-471)
 
 use super::{Served, primary};
-use hathi_model::decision::DecisionEntry;
-use hathi_model::status::Reason;
-use hathi_ha::recording::decision_log::DecisionLog;
 use chrono::Utc;
 use hathi_dcs::{Role, State};
+use hathi_ha::recording::decision_log::DecisionLog;
+use hathi_model::decision::DecisionEntry;
+use hathi_model::status::Reason;
 
 pub fn add(decision_log: &DecisionLog, number: u64, line: &str) {
     decision_log.add(DecisionEntry {

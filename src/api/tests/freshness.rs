@@ -2,9 +2,9 @@
 
 use super::{Served, observation, primary, replica, standby};
 use crate::{AgentCommand, Snapshot};
+use hathi_dcs::{Lsn, Role, Timeline, boottime};
 use hathi_model::command::OperatorReply;
 use hathi_model::observation::{Observation, ServerStatus};
-use hathi_dcs::{Lsn, Role, Timeline, boottime};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};

@@ -306,9 +306,7 @@ fn bodies() {
         let _ = hathi_model::peers::FailsafeRequest::parse(&body);
         let config = map(r#"{"ttl": 20, "postgresql": {"parameters": {"work_mem": "1MB"}}}"#);
         // serde_json parses the last digit of a fraction inexactly (no `float_roundtrip`).
-        if let Some(merged) =
-            hathi_rest::config_patch::merged(&config, &body).filter(is_exact)
-        {
+        if let Some(merged) = hathi_rest::config_patch::merged(&config, &body).filter(is_exact) {
             let text = hathi_rest::python_json::text(&merged);
             let again: Value = serde_json::from_str(&text).expect("what we write can be read");
             assert_eq!(again, Value::Object(merged));

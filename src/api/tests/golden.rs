@@ -2,10 +2,10 @@
 
 use super::{KeptConnection, Served, map, observation};
 use crate::{AgentCommand, Snapshot};
-use hathi_model::observation::{DataDirContent, ServerDetails, ServerStatus, StandbyStatus};
 use hathi_dcs::{
     Failsafe, Lsn, PendingChange, Role, State, SystemId, Timeline, Version, ViewBuilder, boottime,
 };
+use hathi_model::observation::{DataDirContent, ServerDetails, ServerStatus, StandbyStatus};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -7,8 +7,8 @@ use crate::render::status_document::{Positions, PostgresStatus};
 use crate::routes::health::{HealthCheck, HealthInput, check};
 use crate::routes::probes::{is_alive, is_ready};
 use crate::routes::read_request::Query;
-use hathi_model::observation::{ServerStatus, StandbyStatus};
 use hathi_dcs::{Lsn, Role, State, Timeline, boottime};
+use hathi_model::observation::{ServerStatus, StandbyStatus};
 use serde_json::{Value, json};
 
 const COLUMNS: [&str; 13] = [

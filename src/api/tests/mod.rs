@@ -20,9 +20,11 @@ mod ui;
 mod writes;
 
 use crate::{AgentCommand, ApiServer, RestConfig, Snapshot};
-use hathi_model::observation::{DataDirContent, Observation, ServerDetails, ServerStatus, StandbyStatus};
 use hathi_dcs::{
     ClusterView, Lsn, Millis, Role, State, SystemId, Timeline, Version, ViewBuilder, boottime,
+};
+use hathi_model::observation::{
+    DataDirContent, Observation, ServerDetails, ServerStatus, StandbyStatus,
 };
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;

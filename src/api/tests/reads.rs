@@ -2,9 +2,9 @@
 
 use super::{Served, observation, primary, replica};
 use crate::{RestConfig, ServerTokens, Snapshot};
+use hathi_dcs::{Millis, Role, Timeline, boottime};
 use hathi_model::observation::ServerStatus;
 use hathi_model::status::LoopStatus;
-use hathi_dcs::{Millis, Role, Timeline, boottime};
 use std::sync::Arc;
 use std::time::Instant;
 

@@ -3,8 +3,8 @@
 
 use super::{KeptConnection, Served, map, primary, replica};
 use crate::{AgentCommand, ConfigOutcome, Credentials, RestConfig, ServerTokens, Snapshot};
-use hathi_model::command::OperatorReply;
 use chrono::{DateTime, TimeDelta, Utc};
+use hathi_model::command::OperatorReply;
 use serde_json::Value;
 use std::net::Ipv4Addr;
 use tokio::net::{TcpSocket, TcpStream};

@@ -3,10 +3,10 @@
 use super::{Served, map, replica};
 use crate::AgentCommand;
 use crate::routes::restart::read_restart;
+use hathi_dcs::Role;
 use hathi_model::command::MemberCommand;
 use hathi_model::command::OperatorReply;
 use hathi_model::command::RestartConditions;
-use hathi_dcs::Role;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;

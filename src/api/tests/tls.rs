@@ -1,10 +1,10 @@
 //! https: which clients are accepted with which certificate. (REST-293 … REST-310)
 
 use super::{KeptConnection, Reply, Served, WAIT_LIMIT, primary};
-use hathi_rest::client::{ClientSettings, HttpClient};
 use crate::{ApiServer, RestConfig, VerifyClient};
 use hathi_dcs::Deadline;
 use hathi_keyfile::{ClientFiles, Verify};
+use hathi_rest::client::{ClientSettings, HttpClient};
 use hathi_test_support::certs::Certs;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -242,8 +242,7 @@ async fn is_refused(config: &RestConfig, shows: Option<&Certs>) -> Option<String
     });
     let (stream, _) = listener.accept().await.expect("a client");
     let outcome = TlsAcceptor::from(tls).accept(stream).await;
-    let why =
-        outcome.err().map(|why| crate::server::tls::refusal(&why).expect("for the operator"));
+    let why = outcome.err().map(|why| crate::server::tls::refusal(&why).expect("for the operator"));
     asking.await.expect("the client");
     why
 }

@@ -156,9 +156,7 @@ async fn a_running_request_is_answered() {
         .expect("sent");
     let command = served.commands.recv().await.expect("the order");
     served.stop();
-    let crate::AgentCommand::PatchConfig { reply, .. } = command else {
-        panic!("{command:?}")
-    };
+    let crate::AgentCommand::PatchConfig { reply, .. } = command else { panic!("{command:?}") };
     reply.send(crate::ConfigOutcome::Conflict).expect("it waits");
     assert_eq!(talk.read("PATCH").await.expect("an answer").status, 409);
     (&mut served.running).await.expect("cleanly");
@@ -188,8 +186,7 @@ async fn a_reload_is_all_or_nothing() {
     let busy = format!("127.0.0.1:{}", hathi_test_support::ports::free_port());
     let taken = tokio::net::TcpListener::bind(&busy).await.expect("a free port");
     let mut secured = RestConfig::on(busy.clone());
-    secured.credentials =
-        Some(crate::Credentials { username: "u".into(), password: "p".into() });
+    secured.credentials = Some(crate::Credentials { username: "u".into(), password: "p".into() });
     let why = served.handle.reconfigure(secured.clone()).await.expect_err("the port is taken");
     assert!(why.to_string().contains("in use"), "{why}");
     assert_eq!(served.ask("POST", "/sigterm", "", b"").await.status, 202, "as it was");

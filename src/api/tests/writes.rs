@@ -3,10 +3,10 @@
 use super::{Served, map, primary, replica};
 use crate::routes::switchover::parse;
 use crate::{AgentCommand, ConfigOutcome, Credentials, RestConfig, Snapshot};
-use hathi_model::command::{OperatorReply, SwitchoverRequest};
-use hathi_model::ports::Promises;
 use chrono::{DateTime, Utc};
 use hathi_dcs::{Failover, MemberName};
+use hathi_model::command::{OperatorReply, SwitchoverRequest};
+use hathi_model::ports::Promises;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 

@@ -1,9 +1,9 @@
 //! A client that writes through HAProxy all the time, and tells what it notices of each change in the cluster.
 
 use crate::cli::demo::layout::{ClusterLayout, NodePlan, SUPERUSER};
-use hathi_pgclient::session::{ConnectTarget, Session, SqlError};
-use hathi_pgclient::Login;
 use hathi_dcs::Deadline;
+use hathi_pgclient::Login;
+use hathi_pgclient::session::{ConnectTarget, Session, SqlError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 

@@ -1,14 +1,14 @@
 //! Connects to the server that is taken over, as libpq would. (CFG-142, CFG-144)
 
+use anyhow::{Context, anyhow, bail};
 use hathi_config::Environment;
 use hathi_ctl::Console;
+use hathi_dcs::Deadline;
+use hathi_pgclient::Login;
 use hathi_pgclient::client_parameters::{ClientParameters, GivenLogin};
 use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
-use hathi_pgclient::Login;
 use hathi_pgclient::session::{Session, SqlError};
 use hathi_postgres::default_socket_directory;
-use anyhow::{Context, anyhow, bail};
-use hathi_dcs::Deadline;
 use std::io::IsTerminal;
 use std::path::Path;
 

@@ -10,8 +10,8 @@ mod taken_over;
 
 use super::configuration_file::{self, ThisNode};
 use super::environment;
-use hathi_config as config;
 use anyhow::{Context, bail};
+use hathi_config as config;
 use hathi_dcs::Deadline;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

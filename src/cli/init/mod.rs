@@ -7,8 +7,8 @@ mod secret;
 
 use super::configuration_file;
 use super::demo::program::{self, RunAs};
-use hathi_ctl::console::Console;
 use anyhow::{Context, bail, ensure};
+use hathi_ctl::console::Console;
 use plan::NodePlan;
 use secret::ClusterSecret;
 use std::io::IsTerminal;

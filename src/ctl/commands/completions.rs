@@ -48,4 +48,3 @@ pub fn man_pages(
     context.console.say(format!("man pages are in {}", directory.display()));
     Ok(Outcome::Done)
 }
-

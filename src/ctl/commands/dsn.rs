@@ -1,10 +1,10 @@
 //! Prints how to connect to a member. (CTL-063)
 
-use hathi_rest::cluster::host_and_port;
 use crate::connection::Context;
 use crate::outcome::{CtlError, Outcome};
 use crate::selection::RoleFilter;
 use hathi_dcs::{ClusterView, Member};
+use hathi_rest::cluster::host_and_port;
 
 /// `dsn`
 #[derive(Clone, Debug, clap::Args)]

@@ -12,11 +12,11 @@ mod difference;
 mod editor;
 mod programs;
 
-use hathi_rest::config_patch::merged;
 use crate::connection::{Cluster, Context, unreachable};
 use crate::outcome::{CtlError, Outcome};
 use check::ConfigCheck;
 use hathi_dcs::{ClusterView, DcsError, Expect, Stored};
+use hathi_rest::config_patch::merged;
 use serde_json::{Map, Value};
 
 /// `edit-config`

@@ -1,6 +1,8 @@
 //! Tells whether a cluster is healthy, for monitoring. (CTL-363)
 
-use crate::cluster_health::{is_synchronous, no_candidate, not_streaming, synchronous_standbys, vanished, working_leader};
+use crate::cluster_health::{
+    is_synchronous, no_candidate, not_streaming, synchronous_standbys, vanished, working_leader,
+};
 use crate::connection::Context;
 use crate::outcome::{CtlError, Outcome};
 use crate::reported_problem;

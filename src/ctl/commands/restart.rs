@@ -5,7 +5,6 @@ mod member_status;
 mod progress;
 mod rolling;
 
-use hathi_rest::restart;
 use crate::applied_config;
 use crate::connection::Context;
 use crate::console::Console;
@@ -17,6 +16,7 @@ use crate::selection::{self, MemberArguments};
 use crate::{dynamic_settings, schedule};
 use chrono::{DateTime, FixedOffset};
 use hathi_dcs::{Member, timestamp};
+use hathi_rest::restart;
 use http::{Method, StatusCode};
 use serde_json::{Map, Value};
 use std::hash::{BuildHasher, RandomState};

@@ -6,10 +6,10 @@ use crate::ongoing_operation::OngoingOperation;
 use crate::outcome::{CtlError, Outcome};
 use crate::plan::{self, PlannedOperation};
 use crate::{cluster_table, dynamic_settings, leader_change, replies, schedule};
-use hathi_model::command::{OperatorReply, SwitchoverRequest};
-use hathi_model::handover::HandoverTimes;
 use chrono::{DateTime, FixedOffset};
 use hathi_dcs::{ClusterView, Failover, Member, MemberName, timestamp};
+use hathi_model::command::{OperatorReply, SwitchoverRequest};
+use hathi_model::handover::HandoverTimes;
 use serde_json::{Map, Value};
 
 /// `switchover`

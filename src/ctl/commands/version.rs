@@ -2,9 +2,9 @@
 
 use crate::connection::{Context, MemberClient};
 use crate::outcome::{CtlError, Outcome};
-use hathi_model::settings::EMULATED_VERSION;
 use futures::future::join_all;
 use hathi_dcs::Member;
+use hathi_model::settings::EMULATED_VERSION;
 use http::Method;
 use serde_json::{Map, Value, json};
 

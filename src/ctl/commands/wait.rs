@@ -1,7 +1,9 @@
 //! Waits until a cluster is as a script needs it.
 
 use crate::applied_config;
-use crate::cluster_health::{not_streaming, pending_restarts, synchronous_standbys, vanished, working_leader};
+use crate::cluster_health::{
+    not_streaming, pending_restarts, synchronous_standbys, vanished, working_leader,
+};
 use crate::connection::{ClusterChanges, Context, unreachable};
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::{ClusterView, Deadline, Freshness};

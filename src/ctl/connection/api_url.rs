@@ -1,8 +1,8 @@
 //! The value of `--api-url`: `[scheme://][user:password@]host:port`. (CTL-406)
 
-use hathi_rest::client::endpoint;
-use hathi_config::{BasicAuth, Secret};
 use crate::outcome::CtlError;
+use hathi_config::{BasicAuth, Secret};
+use hathi_rest::client::endpoint;
 use percent_encoding::percent_decode_str;
 
 /// Returns `scheme://host:port`, and the login apart from it, so that no message shows the password.

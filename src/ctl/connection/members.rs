@@ -1,8 +1,10 @@
 //! Requests to the members' REST APIs. (CTL-020 … CTL-024, CTL-351, CTL-352)
 
-use hathi_rest::client::{ClientSettings, HttpAnswer, HttpClient, HttpError, SettingsError, endpoint};
 use hathi_config::Ctl;
 use hathi_dcs::{Deadline, Member, MemberName};
+use hathi_rest::client::{
+    ClientSettings, HttpAnswer, HttpClient, HttpError, SettingsError, endpoint,
+};
 use http::Method;
 use serde_json::Value;
 use std::fmt;

@@ -9,10 +9,10 @@ mod server_probe;
 pub use changes::ClusterChanges;
 pub use members::{MemberClient, MemberError};
 
-use hathi_config::{self as config, CtlConfig, DcsSection, DcsUrl, Environment};
 use crate::GlobalOptions;
 use crate::console::Console;
 use crate::outcome::CtlError;
+use hathi_config::{self as config, CtlConfig, DcsSection, DcsUrl, Environment};
 use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Freshness, Scope, Timing};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -49,7 +49,11 @@ impl<'a> Context<'a> {
     ///
     /// # Errors
     /// A named file that is missing, a wrong URL, a wrong section of the DCS.
-    pub fn new(console: &'a Console, options: &GlobalOptions, program: fn() -> clap::Command) -> Result<Self, CtlError> {
+    pub fn new(
+        console: &'a Console,
+        options: &GlobalOptions,
+        program: fn() -> clap::Command,
+    ) -> Result<Self, CtlError> {
         let environment: Environment = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
             .collect();
@@ -65,7 +69,16 @@ impl<'a> Context<'a> {
         config.ctl.authentication = login.flatten().or(config.ctl.authentication);
         let members = MemberClient::new(&config.ctl, options.insecure, limit, api_url.clone())
             .map_err(|error| CtlError::refused(error.to_string()))?;
-        Ok(Self { console, program, config, config_file: file, environment, members, api_url, limit })
+        Ok(Self {
+            console,
+            program,
+            config,
+            config_file: file,
+            environment,
+            members,
+            api_url,
+            limit,
+        })
     }
 
     /// Returns the same context with another console, for a command whose lines are not printed.

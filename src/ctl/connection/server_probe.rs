@@ -3,8 +3,8 @@
 //! The clients of the agent repeat a request until its time limit, because a DCS may come back meanwhile. An operator
 //! who named a wrong port learns it within two seconds. A server that is only slow gets the whole time limit.
 
-use hathi_config::{Address, DcsSection};
 use futures::future::join_all;
+use hathi_config::{Address, DcsSection};
 use hathi_dcs::{DcsError, boottime};
 use std::time::Duration;
 use tokio::net::TcpStream;

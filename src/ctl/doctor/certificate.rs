@@ -1,8 +1,8 @@
 //! Certificates in the files that the configuration names, and when they end. (CTL-387)
 
 use super::finding::{Check, Finding};
-use hathi_config::{CtlConfig, Local};
 use chrono::{DateTime, TimeDelta, Utc};
+use hathi_config::{CtlConfig, Local};
 use std::io::ErrorKind;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};

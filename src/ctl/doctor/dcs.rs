@@ -1,10 +1,10 @@
 //! The DCS: whether it answers, how quickly, and whether it has this cluster. (CTL-383)
 
 use super::finding::{Check, Finding};
-use hathi_config::check_dynamic;
 use crate::connection::Context;
 use crate::dynamic_settings;
 use crate::outcome::CtlError;
+use hathi_config::check_dynamic;
 use hathi_dcs::ClusterView;
 use std::time::{Duration, Instant};
 

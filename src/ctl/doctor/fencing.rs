@@ -5,8 +5,8 @@
 
 use super::finding::{Check, Finding};
 use super::member::MemberFacts;
-use hathi_config::{GuardMode, Local, WatchdogDriver, WatchdogMode};
 use crate::dynamic_settings;
+use hathi_config::{GuardMode, Local, WatchdogDriver, WatchdogMode};
 use hathi_dcs::ClusterView;
 use serde_json::Value;
 

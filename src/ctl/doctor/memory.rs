@@ -17,7 +17,8 @@ const GUARD: &str = "lease-parent";
 pub fn check(data_dir: &Path) -> Vec<Finding> {
     let Some(postmaster) = hathi_process::find(data_dir) else { return Vec::new() };
     let of_process = |pid: i32, file: &str| read_to_string(format!("/proc/{pid}/{file}")).ok();
-    let guard = hathi_process::stat(postmaster.pid).and_then(|stat| of_process(stat.parent, "status"));
+    let guard =
+        hathi_process::stat(postmaster.pid).and_then(|stat| of_process(stat.parent, "status"));
     let swap = read_to_string("/proc/meminfo").ok().and_then(|text| number(&text, "SwapTotal:"));
     let guard = guard.filter(|_| swap > Some(0)).and_then(|status| judge_guard(&status));
     let group = of_process(postmaster.pid, "cgroup").and_then(|text| tightest(&text));

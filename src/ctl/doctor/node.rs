@@ -3,10 +3,10 @@
 
 use super::finding::{Check, Finding};
 use super::on_disk;
-use hathi_config::{self as config, Local, Settings, Warning};
 use crate::connection::Context;
-use hathi_postgres as postgres;
+use hathi_config::{self as config, Local, Settings, Warning};
 use hathi_dcs::{ClusterView, Deadline};
+use hathi_postgres as postgres;
 use std::os::unix::fs::MetadataExt;
 
 /// Time limit for PostgreSQL to check its parameters, in milliseconds.
@@ -90,8 +90,10 @@ fn requirements(local: &Local, settings: &Settings) -> Vec<Finding> {
     let advice = "without it PostgreSQL does not start on this node";
     let error = |what: String| Finding::error(Check::Postgresql, "this node", what, advice);
     let of_postgres = postgres::Settings::from_config(local, settings);
-    let mut findings: Vec<Finding> =
-        hathi_postgres::installation::check_binaries(local, settings).into_iter().map(error).collect();
+    let mut findings: Vec<Finding> = hathi_postgres::installation::check_binaries(local, settings)
+        .into_iter()
+        .map(error)
+        .collect();
     if findings.is_empty() {
         findings.extend(postgres::release(&of_postgres).err().map(error));
     }

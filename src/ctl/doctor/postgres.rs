@@ -4,8 +4,8 @@ use super::finding::{Check, Finding};
 use super::member::MemberFacts;
 use crate::cluster_health::pending_restarts;
 use crate::reported_problem;
-use hathi_model::problem::ProblemKind;
 use hathi_dcs::{ClusterView, MemberName};
+use hathi_model::problem::ProblemKind;
 use serde_json::Value;
 use std::collections::BTreeMap;
 

@@ -1,9 +1,11 @@
 //! Leader, replicas and slots, as the records in the DCS tell. (CTL-386)
 
 use super::finding::{Check, Finding};
-use hathi_config::size_text;
-use crate::cluster_health::{is_synchronous, no_candidate, not_streaming, synchronous_standbys, vanished, working_leader};
+use crate::cluster_health::{
+    is_synchronous, no_candidate, not_streaming, synchronous_standbys, vanished, working_leader,
+};
 use crate::{dynamic_settings, plan};
+use hathi_config::size_text;
 use hathi_dcs::ClusterView;
 
 /// Bytes of WAL that a slot may lack. More than that fills a disk sooner or later.

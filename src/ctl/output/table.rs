@@ -1,8 +1,8 @@
 //! Rows and columns, and the formats in which they are printed. (CTL-030 … CTL-033)
 
 use super::{Format, python_json, python_yaml};
-use hathi_config::python_text;
 use crate::console::Console;
+use hathi_config::python_text;
 use serde_json::{Map, Value};
 use std::fmt::Write;
 use unicode_width::UnicodeWidthStr;

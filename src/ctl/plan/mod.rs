@@ -8,18 +8,18 @@
 pub mod restart_order;
 mod write_stop;
 
-use hathi_rest::client::HttpAnswer;
-use hathi_config::size_text;
 use crate::connection::Context;
 use crate::dynamic_settings;
 use crate::logged_decision::{self, LoggedDecision};
 use crate::reported_problem;
-use hathi_model::command::SwitchoverRequest;
-use hathi_model::peers::{PeerStatus, Probe};
+use futures::future::{join, join_all};
+use hathi_config::size_text;
+use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName, Role, State, Timeline, is_on};
 use hathi_ha::rules::eligibility;
 use hathi_ha::switchover::request::overruled;
-use futures::future::{join, join_all};
-use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName, Role, State, Timeline, is_on};
+use hathi_model::command::SwitchoverRequest;
+use hathi_model::peers::{PeerStatus, Probe};
+use hathi_rest::client::HttpAnswer;
 use http::Method;
 use serde::Serialize;
 use serde_json::Value;
@@ -131,7 +131,8 @@ async fn report(context: &Context<'_>, member: &Member) -> MemberReport {
     let decisions = decisions.ok().filter(|answer| answer.status.is_success());
     MemberReport {
         name: member.name.clone(),
-        probe: status.map_or_else(Probe::Unreachable, |answer| hathi_rest::status::read(&answer.body)),
+        probe: status
+            .map_or_else(Probe::Unreachable, |answer| hathi_rest::status::read(&answer.body)),
         receivers: receivers(&document),
         unknown_slots: reported_problem::unknown_slots(&document),
         decisions: decisions

@@ -4,8 +4,8 @@
 //! decisions the time is unknown.
 
 use crate::logged_decision::LoggedDecision;
-use hathi_model::task::PLANNED_DEMOTION;
 use chrono::{DateTime, TimeDelta, Utc};
+use hathi_model::task::PLANNED_DEMOTION;
 
 /// Longest time that is taken for one operation. What lies further apart does not belong together.
 const LONGEST: TimeDelta = TimeDelta::minutes(5);

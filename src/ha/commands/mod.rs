@@ -10,11 +10,11 @@ pub mod restart;
 
 use crate::commands::reinitialize::{ReinitDecision, reinitialize};
 use crate::cycle::context::Cycle;
+use chrono::{DateTime, FixedOffset};
 use hathi_model::command::OperatorReply;
 use hathi_model::command::{CommandReply, MemberCommand};
 use hathi_model::command::{RestartConditions, ScheduledRestart};
 use hathi_model::decision::Decision;
-use chrono::{DateTime, FixedOffset};
 use serde_json::{Map, Value};
 
 fn said(status: u16, text: impl Into<String>) -> Option<CommandReply> {

@@ -6,18 +6,18 @@ use crate::failsafe::promise;
 use crate::rules::fencing;
 
 use crate::lease::{DemotionMargins, Lease, LockStatus, least_ms};
+use crate::loop_state::LoopState;
+use crate::sync::same;
+use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, MemberName, Millis};
 use hathi_model::decision::Lock;
 use hathi_model::decision::ObservedAt;
-use crate::loop_state::LoopState;
 use hathi_model::observation::{Observation, ServerStatus};
+use hathi_model::ports::Ports;
 use hathi_model::settings::Settings;
 use hathi_model::status::Reason;
-use hathi_model::upstream::Upstream;
-use hathi_model::ports::Ports;
-use crate::sync::same;
 use hathi_model::testing::branch_coverage;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, MemberName, Millis};
+use hathi_model::upstream::Upstream;
 use std::sync::Arc;
 
 /// Everything one cycle works with.

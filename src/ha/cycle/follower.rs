@@ -4,14 +4,14 @@ use crate::cycle::context::Cycle;
 use crate::cycle::freshness;
 use crate::cycle::recovery::rewind_if_needed;
 use crate::cycle::standby_cluster;
-use hathi_model::decision::Decision;
 use crate::loop_state::RewindState;
+use crate::rules::{cascade, target_timeline};
+use hathi_dcs::{Deadline, MemberName, Role};
+use hathi_model::decision::Decision;
 use hathi_model::observation::ServerStatus;
 use hathi_model::task::{Demotion, ReinitReason, Task};
-use hathi_model::upstream::{FollowChange, Upstream};
-use crate::rules::{cascade, target_timeline};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use hathi_dcs::{Deadline, MemberName, Role};
+use hathi_model::upstream::{FollowChange, Upstream};
 
 /// Interval at which a standby that still does not stream checks again whether it can follow.
 const FOLLOW_CHECK_MS: u64 = 5_000;

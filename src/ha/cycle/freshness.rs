@@ -7,10 +7,10 @@
 //! anew. So a slow DCS delays such a step by one read, and never prevents it for good.
 
 use crate::cycle::context::Cycle;
+use hathi_dcs::{ClusterView, Millis, Timeline, Timing};
 use hathi_model::decision::Decision;
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use hathi_dcs::{ClusterView, Millis, Timeline, Timing};
 
 /// The greatest age of an observation, in milliseconds.
 pub fn max_age_ms(timing: Timing) -> u64 {
@@ -117,9 +117,9 @@ fn shape(server: &ServerStatus) -> (u8, Timeline) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hathi_model::observation::StandbyStatus;
     use crate::tests::harness::Scenario;
     use hathi_dcs::{Failover, History, Leader, Lsn, Status, Stored, Version};
+    use hathi_model::observation::StandbyStatus;
 
     /// Proves HA-325 (the greatest age of an observation).
     #[test]

@@ -10,16 +10,16 @@
 
 use crate::cycle::context::Cycle;
 use crate::cycle::{freshness, leader};
+use crate::rules::eligibility;
+use crate::switchover::request::{PROBE_LIMIT_MS, is_manual_failover};
+use crate::{failsafe, peers, sync};
+use futures::stream::StreamExt;
+use hathi_dcs::{ClusterView, MemberName, Role, Timeline};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::{ControlData, DataDirContent, ServerStatus, WalEnd};
 use hathi_model::peers::Probe;
 use hathi_model::task::{Demotion, Task};
-use crate::rules::eligibility;
-use crate::switchover::request::{PROBE_LIMIT_MS, is_manual_failover};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use crate::{failsafe, peers, sync};
-use futures::stream::StreamExt;
-use hathi_dcs::{ClusterView, MemberName, Role, Timeline};
 use std::collections::BTreeMap;
 
 /// Time until a member that the gate keeps down looks again.

@@ -5,20 +5,20 @@ use crate::cycle::context::Cycle;
 use crate::cycle::{config_source, freshness, gate, standby_cluster};
 use crate::failsafe;
 use crate::lease::DemotionMargins;
-use hathi_model::decision::{Decision, Lock};
-use hathi_model::effects::StopRequest;
 use crate::loop_state::{PromotionCheckpoint, RunningTask};
-use hathi_model::observation::ServerStatus;
-use hathi_model::settings::Settings;
-use hathi_model::task::{Demotion, Task, TaskKind};
 use crate::rules::{retained_rows, slots, target_timeline, timeline_history, timeline_origin};
 use crate::switchover::on_leader;
 use crate::switchover::request;
 use crate::sync;
 use crate::sync::promotion::PromotionReadiness;
 use crate::task::stop::{immediate, within};
-use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{Deadline, Lsn, MemberName, Role, Timeline};
+use hathi_model::decision::{Decision, Lock};
+use hathi_model::effects::StopRequest;
+use hathi_model::observation::ServerStatus;
+use hathi_model::settings::Settings;
+use hathi_model::task::{Demotion, Task, TaskKind};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Demotes a primary whose leader lock is gone according to the DCS, with or without a new owner.
 /// (HA-063)

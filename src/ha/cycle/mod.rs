@@ -22,8 +22,8 @@ pub mod unfinished_rewind;
 use crate::commands;
 use crate::cycle::context::{Cycle, bounded};
 use crate::cycle::context::{OBSERVATION_LIMIT_MS, apply_failsafe_promise, remember};
-use hathi_model::decision::{CycleResult, Decision, Lock};
 use crate::rules::fencing;
+use hathi_model::decision::{CycleResult, Decision, Lock};
 
 use crate::commands::restart;
 use crate::failsafe;
@@ -31,14 +31,14 @@ use hathi_model::decision::ObservedAt;
 
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
+use crate::rules::{member_record, progress, slots, target_timeline, timeline_origin};
+use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, State};
 use hathi_model::observation::Observation;
+use hathi_model::ports::Ports;
 use hathi_model::settings::ConfigSource;
 use hathi_model::status::Reason;
 use hathi_model::task::{Task, TaskKind};
-use hathi_model::ports::Ports;
-use crate::rules::{member_record, progress, slots, target_timeline, timeline_origin};
 use hathi_model::testing::mutation::{Mutation, hidden, is_mutated};
-use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, State};
 use std::sync::Arc;
 
 /// Runs one cycle. `urgent`: something happened, so the DCS is read instead of its cached copy.

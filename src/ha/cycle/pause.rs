@@ -8,13 +8,13 @@
 use crate::cycle::context::Cycle;
 use crate::cycle::{dcs_outage, election, follower, freshness, leader, recovery, standby_cluster};
 use crate::failsafe;
-use hathi_model::decision::{Decision, Lock};
 use crate::loop_state::RewindState;
+use crate::switchover::request;
+use hathi_dcs::{Role, State, Timeline};
+use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
 use hathi_model::task::{Demotion, Task};
-use crate::switchover::request;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use hathi_dcs::{Role, State, Timeline};
 
 /// Runs one cycle in a pause.
 pub async fn paused(cycle: &mut Cycle<'_>) -> Decision {

@@ -6,17 +6,17 @@ use crate::cycle::freshness;
 use crate::cycle::standby_cluster;
 use crate::cycle::unfinished_rewind;
 use crate::cycle::{gate, leader};
-use hathi_model::decision::{Decision, Lock};
-use hathi_model::delta_copy::PendingStep;
 use crate::loop_state::RewindState;
-use hathi_model::observation::{ControlData, ControlState, DivergedData, ServerStatus, WalEnd};
-use hathi_model::task::{ReinitReason, Task};
-use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd, Upstream};
 use crate::rules::divergence::{Divergence, diverged};
 use crate::rules::timeline_origin;
 use crate::switchover::on_leader;
-use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{Deadline, Role, State};
+use hathi_model::decision::{Decision, Lock};
+use hathi_model::delta_copy::PendingStep;
+use hathi_model::observation::{ControlData, ControlState, DivergedData, ServerStatus, WalEnd};
+use hathi_model::task::{ReinitReason, Task};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
+use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd, Upstream};
 
 /// Judges a start in the first cycle after it. `None`: PostgreSQL runs, or there was no start to
 /// judge. (HA-054)

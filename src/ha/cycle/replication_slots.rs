@@ -1,12 +1,12 @@
 //! The end of a cycle: the replication slots of this server. (HA-016)
 
 use crate::cycle::context::Cycle;
-use hathi_model::slots::{UnprovenSlots, UnsyncedSlots};
-use hathi_model::task::Task;
 use crate::rules::slot_copies::{self, CopyTurn};
 use crate::rules::{retained_rows, slots};
 use crate::switchover::failover_slots;
 use hathi_dcs::State;
+use hathi_model::slots::{UnprovenSlots, UnsyncedSlots};
+use hathi_model::task::Task;
 
 /// Time until a standby checks again whether it may copy logical slots.
 const COPY_POLL_MS: u64 = 2_000;

@@ -5,22 +5,22 @@ use crate::cycle::context::Cycle;
 use crate::cycle::follower;
 use crate::cycle::follower::FollowPlan;
 use crate::cycle::freshness;
-use hathi_model::decision::{Decision, Lock};
-use hathi_model::effects::{StopMode, StopProgress, StopRequest, WalReceivers};
 use crate::loop_state::RewindState;
-use hathi_model::observation::ServerStatus;
-use hathi_model::settings::Settings;
-use hathi_model::task::{Demotion, Task, TaskOutcome};
-use hathi_model::upstream::{FollowChange, Upstream};
 use crate::rules::timeline_history;
 use crate::switchover::request;
 use crate::task::context::TaskContext;
 use crate::task::stop::disarm_watchdog;
-use hathi_model::testing::mutation::{Mutation, is_mutated};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, Deadline, Expect, Lsn, MemberName, Role, Status, Timeline};
+use hathi_model::decision::{Decision, Lock};
+use hathi_model::effects::{StopMode, StopProgress, StopRequest, WalReceivers};
+use hathi_model::observation::ServerStatus;
+use hathi_model::settings::Settings;
+use hathi_model::task::{Demotion, Task, TaskOutcome};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
+use hathi_model::upstream::{FollowChange, Upstream};
 
 /// The timeline that a candidate must have reached; zero: any. In a standby cluster `/history`
 /// dates from its time as a primary cluster, and does not count. (HA-112, HA-117)

@@ -3,14 +3,14 @@
 
 use crate::cycle::context::Cycle;
 use crate::cycle::{config_source, freshness, leader, standby_cluster};
+use crate::switchover::on_leader;
+use hathi_dcs::{DcsError, Expect, Millis, Role, State, Version};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::delta_copy::PendingStep;
 use hathi_model::observation::{DataDirContent, ServerStatus};
 use hathi_model::task::{Demotion, Task};
-use hathi_model::upstream::Upstream;
-use crate::switchover::on_leader;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use hathi_dcs::{DcsError, Expect, Millis, Role, State, Version};
+use hathi_model::upstream::Upstream;
 
 /// Time until a starting server is observed again.
 const START_POLL_MS: u64 = 500;

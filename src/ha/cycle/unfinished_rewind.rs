@@ -5,13 +5,13 @@
 
 use crate::cycle::context::Cycle;
 use crate::cycle::{freshness, recovery, standby_cluster, startup};
-use hathi_model::decision::{Decision, Lock};
 use crate::loop_state::RewindState;
+use hathi_dcs::{Deadline, State};
+use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::UnfinishedRewind;
 use hathi_model::task::{ReinitReason, Task};
-use hathi_model::upstream::{SourceHistory, Upstream};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use hathi_dcs::{Deadline, State};
+use hathi_model::upstream::{SourceHistory, Upstream};
 
 /// Time until the next cycle while the server to which this member was rewound does not answer.
 const SOURCE_POLL_MS: u64 = 1_000;

@@ -4,14 +4,14 @@
 //! A promise and a candidacy exclude each other, and the first one wins. The REST API gives
 //! promises, the election runs in a cycle, and both take the same lock.
 
+use hathi_dcs::{ClusterView, Leader, Member, MemberData, MemberName, Version};
+use hathi_dcs::{Millis, Timing};
 use hathi_model::peers::{FailsafeRequest, Promise};
 use hathi_model::ports::Promises;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use hathi_dcs::{ClusterView, Leader, Member, MemberData, MemberName, Version};
-use hathi_dcs::{Millis, Timing};
 use std::sync::Arc;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Duration of a promise in milliseconds.
 pub fn binds_ms(ttl_ms: u64) -> u64 {
@@ -42,7 +42,7 @@ pub struct PromiseGuard(Mutex<PromiseState>);
 
 impl PromiseGuard {
     fn lock(&self) -> MutexGuard<'_, PromiseState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Gives a promise, unless this member asks for the leader lock itself. `ttl_ms`: the ttl in

@@ -5,12 +5,13 @@
 //! concurrent calls go on in the recorded order.
 
 use hathi_model::settings::Settings;
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::collections::VecDeque;
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 /// One line: method, arguments, answer.
@@ -41,10 +42,6 @@ pub struct CallReader {
     /// The last call that still waits for its answer.
     wanted: Option<String>,
     diverged: Option<String>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl CallWriter {
@@ -136,7 +133,7 @@ impl CallLog {
     ) -> Option<Vec<u8>> {
         match self {
             Self::Recording(written) => {
-                let mut written = lock(written);
+                let mut written = written.lock();
                 written.write(tail);
                 written.bytes.take()
             }
@@ -147,7 +144,7 @@ impl CallLog {
     /// Records an answer.
     pub fn note(&self, name: &str, asked: &impl Serialize, answer: &impl Serialize) {
         match self {
-            Self::Recording(written) => lock(written).line(name, asked, answer),
+            Self::Recording(written) => written.lock().line(name, asked, answer),
             Self::Replaying(_) => {}
         }
     }
@@ -163,13 +160,13 @@ impl CallLog {
     ) -> T {
         match (self, real) {
             (Self::Recording(written), Some(answer)) => {
-                lock(written).line(name, &asked, &answer);
+                written.lock().line(name, &asked, &answer);
                 answer
             }
             (Self::Recording(_), None) => otherwise(),
             (Self::Replaying(read), _) => {
                 let asked = value(&asked);
-                let mut read = lock(read);
+                let mut read = read.lock();
                 read.take(name, &asked).unwrap_or_else(|| {
                     let here = read.here();
                     read.stray(format!("the cycle asks {name} {asked}, and {here}"));
@@ -193,7 +190,7 @@ impl CallLog {
     ) -> T {
         if let (Self::Recording(written), Some(real)) = (self, real) {
             let answer = real.await;
-            lock(written).line(name, &asked, &answer);
+            written.lock().line(name, &asked, &answer);
             return answer;
         }
         let asked = value(&asked);
@@ -203,7 +200,7 @@ impl CallLog {
     /// Returns the recorded answer, if all earlier lines were taken.
     pub fn poll<T: DeserializeOwned>(&self, name: &str, asked: &Value, waker: &Waker) -> Poll<T> {
         let Self::Replaying(read) = self else { return Poll::Pending };
-        let mut read = lock(read);
+        let mut read = read.lock();
         match read.take(name, asked) {
             Some(answer) => Poll::Ready(answer),
             None => {
@@ -218,7 +215,7 @@ impl CallLog {
     pub fn settings(&self, real: Option<Arc<Settings>>) -> Arc<Settings> {
         match self {
             Self::Recording(written) => {
-                let mut written = lock(written);
+                let mut written = written.lock();
                 if let Some(real) = real {
                     let same = Arc::ptr_eq(&written.settings, &real);
                     written.line("configuration.settings", &(), &(!same).then_some(&*real));
@@ -227,7 +224,7 @@ impl CallLog {
                 written.settings.clone()
             }
             Self::Replaying(read) => {
-                let mut read = lock(read);
+                let mut read = read.lock();
                 match read.take::<Option<Settings>>("configuration.settings", &Value::Null) {
                     Some(Some(new)) => read.settings = Arc::new(new),
                     Some(None) => {}
@@ -246,7 +243,7 @@ impl CallLog {
         match self {
             Self::Recording(_) => (0, None),
             Self::Replaying(read) => {
-                let read = lock(read);
+                let read = read.lock();
                 (read.taken, read.diverged.clone())
             }
         }
@@ -257,7 +254,7 @@ impl CallLog {
         match self {
             Self::Recording(_) => String::new(),
             Self::Replaying(read) => {
-                let read = lock(read);
+                let read = read.lock();
                 let wanted = read.wanted.clone().unwrap_or_else(|| "nothing".into());
                 format!("the cycle waits for {wanted}, and {}", read.here())
             }
@@ -268,7 +265,7 @@ impl CallLog {
     pub fn left(&self) -> usize {
         match self {
             Self::Recording(_) => 0,
-            Self::Replaying(read) => lock(read).lines.len(),
+            Self::Replaying(read) => read.lock().lines.len(),
         }
     }
 }

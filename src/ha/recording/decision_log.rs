@@ -4,17 +4,18 @@
 //! Limited in number and in bytes. Equal cycles in a row are one entry, so that a quiet night does
 //! not push out the failover before it.
 
+use chrono::{DateTime, Utc};
+use hathi_dcs::{Change, Millis};
 use hathi_model::decision::DecisionEntry;
 use hathi_model::decision::Recording;
 use hathi_model::decision::{CycleResult, Lock};
 use hathi_model::event::Event;
 use hathi_model::observation::Observation;
 use hathi_model::task::{TaskOutcome, TaskReport};
-use chrono::{DateTime, Utc};
-use hathi_dcs::{Change, Millis};
 
+use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// The number of decisions that are kept.
 const MAX_DECISIONS: usize = 200;
@@ -136,17 +137,11 @@ pub struct DecisionLog {
     kept: Mutex<VecDeque<Arc<DecisionEntry>>>,
 }
 
-fn lock(
-    kept: &Mutex<VecDeque<Arc<DecisionEntry>>>,
-) -> MutexGuard<'_, VecDeque<Arc<DecisionEntry>>> {
-    kept.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl DecisionLog {
     /// Adds an entry, or merges it into the last one if they are equal. Drops what exceeds the
     /// limits.
     pub fn add(&self, mut decision: DecisionEntry) {
-        let mut kept = lock(&self.kept);
+        let mut kept = self.kept.lock();
         if let Some(last) = kept.back()
             && last.comes_to_the_same(&decision)
         {
@@ -170,12 +165,12 @@ impl DecisionLog {
 
     /// The newest entries first, at most `limit`.
     pub fn last(&self, limit: usize) -> Vec<Arc<DecisionEntry>> {
-        lock(&self.kept).iter().rev().take(limit).cloned().collect()
+        self.kept.lock().iter().rev().take(limit).cloned().collect()
     }
 
     /// The entry that contains this cycle.
     pub fn find(&self, number: u64) -> Option<Arc<DecisionEntry>> {
-        let kept = lock(&self.kept);
+        let kept = self.kept.lock();
         kept.iter().rev().find(|kept| (kept.first()..=kept.number).contains(&number)).cloned()
     }
 }

@@ -18,20 +18,20 @@ mod recorded_ports;
 mod replay;
 mod serde_help;
 
-use hathi_model::decision::Recording;
 pub use crate::recording::recorded_lease::RecordedLease;
 pub use crate::recording::replay::{RecordedCall, ReplayError, ReplayedCycle, replay};
+use hathi_model::decision::Recording;
 
 use crate::cycle::run_cycle;
 use crate::lease::Lease;
-use hathi_model::decision::CycleResult;
-use hathi_model::event::LoopExit;
 use crate::loop_state::LoopState;
-use hathi_model::status::Reason;
-use hathi_model::task::Task;
-use hathi_model::ports::Ports;
 use crate::recording::call_log::CallLog;
 use hathi_dcs::Millis;
+use hathi_model::decision::CycleResult;
+use hathi_model::event::LoopExit;
+use hathi_model::ports::Ports;
+use hathi_model::status::Reason;
+use hathi_model::task::Task;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 

@@ -2,11 +2,11 @@
 //! read of it is recorded like the answer of a port.
 
 use crate::lease::{Lease, LeaseAnswers, LockStatus};
-use hathi_model::ports::Ports;
 use crate::recording::call_log::CallLog;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hathi_dcs::{DcsError, Deadline, Millis, Status};
+use hathi_model::ports::Ports;
 use std::sync::Arc;
 
 /// Answers in place of a [`Lease`]. While recording it asks the real lease and records the answer;

@@ -1,5 +1,15 @@
 //! Ports that record or replay every call. A new method of a port needs one line here.
 
+use crate::recording::call_log::CallLog;
+use async_trait::async_trait;
+use chrono::{DateTime, Utc};
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream, StreamExt};
+use hathi_dcs::{
+    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History,
+    MemberData, MemberName, Millis, Role, State, Status, SyncState as SyncRecord, Timeline, Timing,
+    Version,
+};
 use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
 use hathi_model::effects::CloneMethod;
 use hathi_model::effects::PgError;
@@ -12,6 +22,7 @@ use hathi_model::observation::ControlData;
 use hathi_model::observation::Observation;
 use hathi_model::peers::Probe;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
+use hathi_model::ports::*;
 use hathi_model::settings::Settings;
 use hathi_model::slots::SlotFiles;
 use hathi_model::slots::SlotPlan;
@@ -21,17 +32,6 @@ use hathi_model::upstream::LocalEnd;
 use hathi_model::upstream::SourceHistory;
 use hathi_model::upstream::TimelineEnd;
 use hathi_model::upstream::Upstream;
-use hathi_model::ports::*;
-use crate::recording::call_log::CallLog;
-use async_trait::async_trait;
-use chrono::{DateTime, Utc};
-use futures::future::BoxFuture;
-use futures::stream::{self, BoxStream, StreamExt};
-use hathi_dcs::{
-    Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History,
-    MemberData, MemberName, Millis, Role, State, Status, SyncState as SyncRecord, Timeline, Timing,
-    Version,
-};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};

@@ -3,11 +3,11 @@
 use crate::cycle::run_cycle;
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
-use hathi_model::settings::Settings;
 use crate::recording::call_log::{CallEntry, CallLog};
 use crate::recording::{FORMAT, RecordedLease, RecordedResult, recorded_ports};
 use futures::FutureExt;
 use futures::task::noop_waker;
+use hathi_model::settings::Settings;
 use serde::Deserialize;
 use std::sync::Arc;
 use std::task::{Context, Poll};

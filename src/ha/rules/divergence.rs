@@ -1,8 +1,8 @@
 //! Divergence: whether a data directory can follow the leader, from timelines and positions.
 //! (PG-146 … PG-151)
 
-use hathi_model::upstream::{LocalEnd, SourceHistory};
 use hathi_dcs::Lsn;
+use hathi_model::upstream::{LocalEnd, SourceHistory};
 
 /// The relation of a data directory to a source that it should follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,8 +67,8 @@ fn compare_with_switch(local: &LocalEnd, switch_lsn: Lsn) -> (Divergence, &'stat
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hathi_model::upstream::TimelineEnd;
     use hathi_dcs::Timeline;
+    use hathi_model::upstream::TimelineEnd;
 
     /// Proves HA-382, HA-383.
     /// Proves PG-146, PG-147, PG-148, PG-149, PG-150, PG-151, PG-152 (the decision).

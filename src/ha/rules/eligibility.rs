@@ -1,10 +1,10 @@
 //! Eligibility: whether this member may lead, judged by the other members' answers. Pure functions.
 //! (section 8 of ha-loop.md)
 
-use hathi_model::peers::{PeerStatus, Probe};
 use crate::sync::election_votes::SyncConstraint;
-use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{Lsn, MemberName, Timeline};
+use hathi_model::peers::{PeerStatus, Probe};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// This member in an election.
 #[derive(Clone, Debug, PartialEq, Eq)]

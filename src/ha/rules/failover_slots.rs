@@ -6,11 +6,11 @@
 //! the standbys that `synchronized_standby_slots` lists have them. A listed standby that is gone
 //! holds up every consumer.
 
+use crate::sync;
+use hathi_dcs::{ClusterView, Member};
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::settings::Settings;
-use crate::sync;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use hathi_dcs::{ClusterView, Member};
 use std::collections::BTreeSet;
 
 /// Returns the value that `synchronized_standby_slots` should get; `None`: it is right, or it is not

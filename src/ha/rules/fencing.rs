@@ -1,10 +1,10 @@
 //! Rules for fencing: when it must act, and when it may be disarmed. (HA-304, INV-26)
 
 use crate::lease::DemotionMargins;
+use hathi_dcs::Millis;
 use hathi_model::observation::ServerStatus;
 use hathi_model::settings::Settings;
 use hathi_model::task::TaskKind;
-use hathi_dcs::Millis;
 
 /// The most time that asking the members may take, in milliseconds. (HA-306)
 pub fn asking_ms(settings: &Settings) -> u64 {

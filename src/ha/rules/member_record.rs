@@ -1,13 +1,13 @@
 //! The member record: what this member publishes about itself in the DCS. (HA-121)
 
-use hathi_model::command::ScheduledRestart;
 use crate::loop_state::{LoopState, PromotionCheckpoint};
-use hathi_model::observation::{Observation, ServerStatus};
-use hathi_model::settings::{EMULATED_VERSION, Settings};
-use hathi_model::task::TaskKind;
-use hathi_model::ports::Ports;
 use crate::sync::withdraw;
 use hathi_dcs::{Deadline, MemberData, Millis, Role};
+use hathi_model::command::ScheduledRestart;
+use hathi_model::observation::{Observation, ServerStatus};
+use hathi_model::ports::Ports;
+use hathi_model::settings::{EMULATED_VERSION, Settings};
+use hathi_model::task::TaskKind;
 
 /// Builds the record from an observation. `with_positions`: no task controls PostgreSQL, or only a
 /// promotion.

@@ -4,13 +4,13 @@
 //! covers the causes that are not known yet.
 
 use crate::cycle::context::Cycle;
+use hathi_dcs::{Lsn, Millis};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::problem::{Problem, ProblemKind};
 use hathi_model::settings::Settings;
 use hathi_model::task::TaskKind;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use hathi_dcs::{Lsn, Millis};
 use serde::{Deserialize, Serialize};
 
 /// The shortest wait that is reported, in milliseconds. With a short `ttl` an ordinary failover takes longer than that.

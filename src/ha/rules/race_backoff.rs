@@ -2,12 +2,12 @@
 //! (CFG-420)
 
 use crate::cycle::context::Cycle;
-use hathi_model::decision::Decision;
 use crate::loop_state::LeaderlessSince;
-use hathi_model::observation::{ServerStatus, StandbyStatus};
 use crate::rules::schedule;
 use crate::rules::schedule::ScheduleState;
 use hathi_dcs::Millis;
+use hathi_model::decision::Decision;
+use hathi_model::observation::{ServerStatus, StandbyStatus};
 
 /// A cluster without a leader, as a standby observes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

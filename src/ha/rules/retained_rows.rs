@@ -4,12 +4,12 @@
 //! that. Its queries need rows of all tables (`xmin`), its logical slots only rows of the system
 //! catalogs (`catalog_xmin`).
 
-use hathi_model::observation::Observation;
-use hathi_model::settings::Settings;
-use hathi_model::slots::{RowRelease, Slot, SlotPlan};
 use crate::rules::cascade;
 use crate::rules::slots::{SlotLastWanted, is_ignored};
 use hathi_dcs::{ClusterView, Millis};
+use hathi_model::observation::Observation;
+use hathi_model::settings::Settings;
+use hathi_model::slots::{RowRelease, Slot, SlotPlan};
 use std::collections::BTreeMap;
 
 /// Time in milliseconds for which the slot of a member without a record keeps dead rows. A member

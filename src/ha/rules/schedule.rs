@@ -1,8 +1,8 @@
 //! Schedules: whether a command for a later time is due. (HA-074)
 
 use crate::cycle::context::Cycle;
-use hathi_model::testing::mutation::{Mutation, is_mutated};
 use chrono::{DateTime, FixedOffset};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// The state of a schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,9 +8,9 @@
 //! A member copies only after it has read the DCS with its own record in it. So of two members at
 //! least one sees the other.
 
-use hathi_model::settings::Settings;
 use crate::sync;
 use hathi_dcs::{ClusterView, Member, MemberName, Millis, State};
+use hathi_model::settings::Settings;
 
 /// Longest time in milliseconds for which a standby waits for one other member. That member may have
 /// died, and some stores keep its record.
@@ -82,9 +82,9 @@ fn successor_in_sync<'a>(settings: &Settings, view: &'a ClusterView) -> Option<&
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hathi_model::settings::{SynchronousMode, SynchronousSettings};
     use crate::tests::harness::{Scenario, member, running};
     use hathi_dcs::{Stored, SyncState, Version};
+    use hathi_model::settings::{SynchronousMode, SynchronousSettings};
 
     fn turn_of(
         view: &ClusterView,

@@ -5,13 +5,13 @@
 //! that, and [`status`] what the leader publishes about it.
 
 use crate::loop_state::LoopState;
+use crate::rules::cascade;
+use crate::rules::{failover_slots, retained_rows, unknown_slots};
+use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Millis, Status};
 use hathi_model::observation::{Observation, ServerStatus, StandbyStatus};
 use hathi_model::settings::{ClusterType, PermanentSlot, PermanentSlotKind, Settings};
 use hathi_model::slots::{Slot, SlotPlan, WantedLogicalSlot};
-use crate::rules::cascade;
-use crate::rules::{failover_slots, retained_rows, unknown_slots};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Millis, Status};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The result of [`plan`].
@@ -439,9 +439,9 @@ fn belongs_here(slot: &PermanentSlot, settings: &Settings) -> bool {
     let logical = matches!(slot.kind, PermanentSlotKind::Logical { .. });
     match (slot.cluster_type, standby) {
         (_, true) if logical => false,
-        (None, _)
-        | (Some(ClusterType::Primary), false)
-        | (Some(ClusterType::Standby), true) => true,
+        (None, _) | (Some(ClusterType::Primary), false) | (Some(ClusterType::Standby), true) => {
+            true
+        }
         (Some(ClusterType::Primary), true) | (Some(ClusterType::Standby), false) => false,
     }
 }

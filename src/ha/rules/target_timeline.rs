@@ -5,9 +5,9 @@
 //! standby is started with the number of the timeline instead.
 
 use crate::cycle::context::Cycle;
+use hathi_dcs::{Role, Timeline};
 use hathi_model::observation::{LaterTimeline, ServerStatus, WalEnd};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use hathi_dcs::{Role, Timeline};
 use serde::{Deserialize, Serialize};
 
 /// What a member remembers for that choice.

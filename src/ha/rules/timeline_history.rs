@@ -1,7 +1,7 @@
 //! The content of `/history`: how each timeline ended. The leader writes it. (HA-120)
 
-use hathi_model::upstream::TimelineEnd;
 use hathi_dcs::{History, HistoryEntry, MemberName, Timeline};
+use hathi_model::upstream::TimelineEnd;
 
 /// True if `/history` does not end with the promotion to this primary's timeline.
 pub fn is_stale(stored: &History, mine: Timeline) -> bool {

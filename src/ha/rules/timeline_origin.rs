@@ -10,10 +10,10 @@
 
 use crate::cycle::context::Cycle;
 use crate::loop_state::LoopState;
-use hathi_model::observation::{ControlData, ControlState, Observation, ServerStatus};
-use hathi_model::upstream::{LocalEnd, SourceHistory, Upstream};
 use crate::rules::timeline_history;
 use hathi_dcs::{ClusterView, Deadline, History, Member, MemberName, Role, Timeline};
+use hathi_model::observation::{ControlData, ControlState, Observation, ServerStatus};
+use hathi_model::upstream::{LocalEnd, SourceHistory, Upstream};
 
 /// Notes which member began the timeline of this server, when the timeline is first observed: this
 /// member, or the only primary there is. While a member owns the leader lock, only that member can

@@ -1,9 +1,9 @@
 //! Slots that no member needs, that are not declared, and that this agent never kept: another tool or an operator
 //! created them. (PG-267, PG-456)
 
+use hathi_dcs::Millis;
 use hathi_model::settings::Settings;
 use hathi_model::slots::Slot;
-use hathi_dcs::Millis;
 use std::collections::BTreeMap;
 
 /// For each unknown slot, since when it has had no reader, as far as this agent knows.

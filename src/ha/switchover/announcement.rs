@@ -2,12 +2,12 @@
 //! the wait for the routers that pause their clients. (REST-500, REST-503)
 
 use crate::lease::DemotionMargins;
-use hathi_model::effects::{StopMode, StopRequest, WalReceivers};
-use hathi_model::handover::{AnnouncedHandover, HandoverStep};
 use crate::switchover::request;
 use crate::task::context::TaskContext;
 use futures::FutureExt;
 use hathi_dcs::{Deadline, HandoverAnnouncement, Lsn, Millis, timestamp};
+use hathi_model::effects::{StopMode, StopRequest, WalReceivers};
+use hathi_model::handover::{AnnouncedHandover, HandoverStep};
 
 /// The reason for a handover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Puts the two parts of a handover together, as the members of both leaders published them. (REST-504)
 
-use hathi_model::handover::{HandoverStep, HandoverTimes};
 use hathi_dcs::{ClusterView, HandoverPart, Member, MemberName, Role};
+use hathi_model::handover::{HandoverStep, HandoverTimes};
 
 /// A planned change of the leader that has come to its end.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,12 +7,12 @@
 
 use crate::cycle::context::Cycle;
 use crate::cycle::leader::my_lsn;
-use hathi_model::upstream::Upstream;
-use hathi_model::ports::Ports;
 use crate::rules::failover_slots::{lacks_slots_of_leader, with_consumers};
 use crate::rules::schedule::{self, ScheduleState};
 use crate::switchover::request;
 use hathi_dcs::{ClusterView, Deadline, Expect, Failover, MemberName, Millis, State, Stored};
+use hathi_model::ports::Ports;
+use hathi_model::upstream::Upstream;
 
 /// Longest delay of a switchover for the sake of its slots, in milliseconds. The operator who asked
 /// for it waits as long.

@@ -1,8 +1,9 @@
 //! Measures the old leader's part of a handover. (REST-504)
 
-use hathi_model::handover::HandoverStep;
 use hathi_dcs::{HandoverAnnouncement, HandoverPart, Lsn, Millis};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use hathi_model::handover::HandoverStep;
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 
 /// The old leader's part of the handover that runs or ran last. The task writes it, and the HA loop publishes it
 /// in the member record while the task may still wait for PostgreSQL's last processes.
@@ -19,7 +20,7 @@ struct Measured {
 
 impl HandoverProgress {
     fn lock(&self) -> MutexGuard<'_, Measured> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Begins a handover. The first step is measured from here, or from [`HandoverProgress::announced`].

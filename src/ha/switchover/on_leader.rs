@@ -4,11 +4,11 @@
 use crate::cycle::context::Cycle;
 use crate::cycle::freshness;
 use crate::cycle::leader::my_lsn;
-use hathi_model::decision::Decision;
-use hathi_model::task::{Demotion, Task};
 use crate::rules::schedule;
 use crate::rules::schedule::ScheduleState;
 use crate::switchover::{failover_slots, request};
+use hathi_model::decision::Decision;
+use hathi_model::task::{Demotion, Task};
 
 /// Handles an operator's request on the owner of the leader lock. `None`: there is nothing to do.
 /// (HA-070)

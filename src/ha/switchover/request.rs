@@ -2,12 +2,6 @@
 //! candidate, and the reply. (REST-190, HA-070, HA-076)
 
 use crate::cycle::standby_cluster;
-use hathi_model::command::{OperatorReply, SwitchoverRequest};
-use hathi_model::effects::WalReceivers;
-use hathi_model::handover::HandoverTimes;
-use hathi_model::peers::{PeerStatus, Probe};
-use hathi_model::settings::{Settings, SynchronousMode};
-use hathi_model::ports::Ports;
 use crate::rules::eligibility;
 use crate::switchover::{completed, failover_slots};
 use crate::{peers, sync};
@@ -17,6 +11,12 @@ use hathi_dcs::{
     Change, ClusterView, DcsError, Deadline, Expect, Failover, Freshness, Lsn, Member, MemberName,
     SyncState, Timeline,
 };
+use hathi_model::command::{OperatorReply, SwitchoverRequest};
+use hathi_model::effects::WalReceivers;
+use hathi_model::handover::HandoverTimes;
+use hathi_model::peers::{PeerStatus, Probe};
+use hathi_model::ports::Ports;
+use hathi_model::settings::{Settings, SynchronousMode};
 
 /// The requirements for a member to take over. (HA-076)
 #[derive(Clone, Copy, Debug)]

@@ -1,10 +1,10 @@
 //! The next leader's part of a handover: shows clients that this member accepts writes, and measures it. (REST-504,
 //! REST-508)
 
-use hathi_model::handover::HandoverStep;
 use crate::loop_state::LoopState;
-use hathi_model::ports::Ports;
 use hathi_dcs::HandoverPart;
+use hathi_model::handover::HandoverStep;
+use hathi_model::ports::Ports;
 
 /// Shows that this server is a primary, before the next cycle writes anything to the DCS.
 pub async fn show_new_primary(ports: &Ports, loop_state: &mut LoopState) {

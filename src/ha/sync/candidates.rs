@@ -1,9 +1,9 @@
 //! The choice of synchronous standbys. (HA-097, PG-283 … PG-285)
 
-use hathi_model::observation::{Observation, ServerStatus, WalSender};
-use hathi_model::settings::{Settings, SynchronousMode};
 use crate::sync::{same, unknown_standbys};
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, State};
+use hathi_model::observation::{Observation, ServerStatus, WalSender};
+use hathi_model::settings::{Settings, SynchronousMode};
 
 /// A member that could be a synchronous standby.
 struct Candidate<'a> {

@@ -1,10 +1,10 @@
 //! The requirements of `/sync` for a candidate in an election. (HA-090, HA-094, HA-095 e … g)
 
-use hathi_model::peers::{PeerStatus, Probe};
 use crate::rules::eligibility::LocalCandidate;
 use crate::sync::same;
-use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{MemberName, SyncState, Timeline};
+use hathi_model::peers::{PeerStatus, Probe};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// The `/sync` that binds this election.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -33,8 +33,8 @@ pub mod withdraw;
 #[cfg(test)]
 mod exhaustive;
 
-use hathi_model::settings::{Settings, SynchronousMode};
 use hathi_dcs::{ClusterView, MemberName, Stored, SyncState, is_on};
+use hathi_model::settings::{Settings, SynchronousMode};
 
 /// True if synchronous replication is on for this cluster.
 pub fn is_requested(settings: &Settings) -> bool {

@@ -1,14 +1,14 @@
 //! Preparation of synchronous replication just before a promotion, with the leader lock. (HA-099)
 
 use crate::cycle::context::Cycle;
-use hathi_model::settings::SynchronousMode;
 use crate::sync::member_set::MemberSet;
 use crate::sync::quorum::{QuorumStep, handover};
 use crate::sync::reconcile::{disable_synchronous_mode, first_names, put_in_force, write};
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::{active, is_requested, same};
-use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{Lsn, SyncState};
+use hathi_model::settings::SynchronousMode;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// The result of the preparation.
 #[derive(Debug, PartialEq, Eq)]

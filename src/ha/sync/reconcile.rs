@@ -4,14 +4,14 @@
 
 use crate::cycle::context::Cycle;
 use crate::loop_state::SyncMemory;
-use hathi_model::observation::ServerStatus;
-use hathi_model::settings::{Settings, SynchronousMode};
 use crate::sync::quorum::QuorumState;
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::standby_names::PLACEHOLDER;
 use crate::sync::standby_names::StandbyNames;
 use crate::sync::{is_configured, is_requested, unknown_standbys};
 use hathi_dcs::{DcsError, Expect, Lsn, Millis, SyncState};
+use hathi_model::observation::ServerStatus;
+use hathi_model::settings::{Settings, SynchronousMode};
 
 /// Time limit for one change of the names to be in force.
 const NAMES_LIMIT_MS: u64 = 3_000;

@@ -1,12 +1,12 @@
 //! Both settings and the standbys, as sets of members.
 
-use hathi_model::observation::{ALIAS_PREFIX, Observation};
-use hathi_model::settings::{Settings, SynchronousMode};
 use crate::sync::member_set::{MemberIndex, MemberSet, TooManyMembers};
 use crate::sync::quorum::{QuorumFacts, QuorumState, QuorumStep};
 use crate::sync::standby_names::StandbyNames;
 use crate::sync::{candidates, priority, quorum, same};
 use hathi_dcs::{ClusterView, Lsn, MemberName, SyncState};
+use hathi_model::observation::{ALIAS_PREFIX, Observation};
+use hathi_model::settings::{Settings, SynchronousMode};
 
 /// The state from which the next change is derived.
 pub struct SyncSnapshot {

@@ -10,9 +10,9 @@
 //! know aliases.
 
 use crate::cycle::context::Cycle;
-use hathi_model::observation::{Observation, WalSender};
 use crate::sync::same;
 use hathi_dcs::MemberName;
+use hathi_model::observation::{Observation, WalSender};
 
 /// The connections that PostgreSQL may take for this member's, but that are, or may be, another
 /// standby's.

@@ -1,11 +1,11 @@
 //! Withdrawal of a standby from synchronous replication before it stops or restarts, so that no
 //! commit waits for it. (HA-197, PG-060)
 
-use hathi_model::ports::Ports;
 use crate::sync::active;
 use futures::FutureExt;
 use futures::stream::StreamExt;
 use hathi_dcs::{Change, Deadline, Freshness, MemberData};
+use hathi_model::ports::Ports;
 
 /// The DCS is read again after this time, even without a change event.
 const DCS_POLL_INTERVAL_MS: u64 = 2_000;

@@ -1,15 +1,15 @@
 //! Creates the cluster, or the first member of a standby cluster. (HA-030 … HA-032)
 
 use crate::lease::worth_ms;
-use hathi_model::effects::{CloneMethod, StartMode, StopRequest};
-use hathi_model::task::TaskOutcome;
-use hathi_model::upstream::Upstream;
-use hathi_model::ports::Postgres;
 use crate::rules::member_record;
 use crate::sync;
 use crate::task::context::{TaskContext, dcs_deadline, start_deadline};
 use crate::task::stop::{immediate, stopped};
 use hathi_dcs::{DcsError, Deadline, Expect, Freshness, Role, State, SystemId};
+use hathi_model::effects::{CloneMethod, StartMode, StopRequest};
+use hathi_model::ports::Postgres;
+use hathi_model::task::TaskOutcome;
+use hathi_model::upstream::Upstream;
 
 /// Creates the cluster, after this member won the race for `initialize`. (HA-030, HA-031)
 pub async fn bootstrap(context: &TaskContext) -> TaskOutcome {

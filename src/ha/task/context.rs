@@ -1,11 +1,11 @@
 //! The environment of a task, and what several tasks need.
 
 use crate::lease::Lease;
-use hathi_model::effects::{PgError, StartMode, StartOutcome};
-use hathi_model::task::TaskOutcome;
-use hathi_model::ports::Ports;
 use crate::switchover::handover_progress::HandoverProgress;
 use hathi_dcs::{ClusterView, Deadline};
+use hathi_model::effects::{PgError, StartMode, StartOutcome};
+use hathi_model::ports::Ports;
+use hathi_model::task::TaskOutcome;
 use std::sync::Arc;
 
 /// The environment of a task.

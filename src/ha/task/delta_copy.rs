@@ -1,14 +1,14 @@
 //! Tries a delta copy, and falls back to a full copy where that is permitted. (HA-360)
 
-use hathi_model::delta_copy::{DeltaReason, DeltaRefusal, DeltaRequest, PendingStep};
-use hathi_model::effects::{StartMode, StopRequest};
-use hathi_model::task::{ReinitReason, TaskOutcome};
-use hathi_model::upstream::Upstream;
 use crate::rules::member_record;
 use crate::task::context::{TaskContext, start, start_deadline};
 use crate::task::reinitialize::reinitialize;
 use crate::task::stop::{immediate, stopped, without_successors};
 use hathi_dcs::{Deadline, Role, State};
+use hathi_model::delta_copy::{DeltaReason, DeltaRefusal, DeltaRequest, PendingStep};
+use hathi_model::effects::{StartMode, StopRequest};
+use hathi_model::task::{ReinitReason, TaskOutcome};
+use hathi_model::upstream::Upstream;
 
 /// Time limit in milliseconds for a clean stop. Only after that can checksums be verified.
 const STOP_LIMIT_MS: u64 = 60_000;

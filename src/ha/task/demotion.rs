@@ -2,19 +2,21 @@
 //! here any more. (HA-105, HA-140)
 
 use crate::cycle::standby_cluster;
-use hathi_model::effects::{StartMode, StopMode, StopProgress, StopRequest};
-use hathi_model::handover::HandoverStep;
-use hathi_model::observation::ControlState;
-use hathi_model::task::{Demotion, TaskOutcome};
 use crate::switchover::announcement::HandoverReason;
 use crate::switchover::{announcement, request};
 use crate::task::context::{TaskContext, dcs_deadline, start, start_deadline};
-use crate::task::stop::{ON_STOP_DELAY_MS, disarm_watchdog, immediate, stop_limit, stop_or_report, within};
-use hathi_model::testing::mutation::{Mutation, is_mutated};
+use crate::task::stop::{
+    ON_STOP_DELAY_MS, disarm_watchdog, immediate, stop_limit, stop_or_report, within,
+};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;
 use hathi_dcs::{DcsError, Deadline, Lsn, Millis, Role, Status};
+use hathi_model::effects::{StartMode, StopMode, StopProgress, StopRequest};
+use hathi_model::handover::HandoverStep;
+use hathi_model::observation::ControlState;
+use hathi_model::task::{Demotion, TaskOutcome};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 pub async fn demote(context: &TaskContext, how: Demotion) -> TaskOutcome {
     let ports = &context.ports;

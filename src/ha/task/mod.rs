@@ -13,14 +13,14 @@ mod rewind;
 pub mod stop;
 
 use crate::commands::restart;
-use hathi_model::effects::{CloneMethod, StartMode, StopRequest};
-use hathi_model::task::{Task, TaskOutcome, TaskReport};
-use hathi_model::upstream::Upstream;
 use crate::rules::member_record;
 use crate::task::context::{TaskContext, done, start, start_deadline};
 use crate::task::stop::{stopped, without_successors};
-use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{Deadline, Role, State};
+use hathi_model::effects::{CloneMethod, StartMode, StopRequest};
+use hathi_model::task::{Task, TaskOutcome, TaskReport};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
+use hathi_model::upstream::Upstream;
 
 /// Runs one task to its end.
 pub async fn run(task: Task, context: TaskContext) -> TaskReport {

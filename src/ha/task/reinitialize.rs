@@ -1,13 +1,13 @@
 //! Copies the data of another member: into an empty data directory, or in place of the existing data.
 
-use hathi_model::effects::{CloneMethod, StartMode, StopRequest};
-use hathi_model::task::{ReinitReason, TaskOutcome};
-use hathi_model::upstream::Upstream;
-use hathi_model::ports::Postgres;
 use crate::rules::member_record;
 use crate::task::context::{TaskContext, start, start_deadline};
 use crate::task::stop::{immediate, stopped};
 use hathi_dcs::{Role, State};
+use hathi_model::effects::{CloneMethod, StartMode, StopRequest};
+use hathi_model::ports::Postgres;
+use hathi_model::task::{ReinitReason, TaskOutcome};
+use hathi_model::upstream::Upstream;
 
 pub async fn clone(
     context: &TaskContext,

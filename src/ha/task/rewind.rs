@@ -1,13 +1,13 @@
 //! Rewinds diverged data to the history of another member. (PG-154)
 
-use hathi_model::effects::StartMode;
-use hathi_model::task::TaskOutcome;
-use hathi_model::upstream::Upstream;
-use hathi_model::ports::Ports;
 use crate::task::context::{TaskContext, start, start_deadline};
 use crate::task::delta_copy;
 use crate::task::stop::{stopped, without_successors};
 use hathi_dcs::{Deadline, Role};
+use hathi_model::effects::StartMode;
+use hathi_model::ports::Ports;
+use hathi_model::task::TaskOutcome;
+use hathi_model::upstream::Upstream;
 
 /// Time limit for the checkpoint of a remote primary that was promoted meanwhile, before a rewind.
 const REMOTE_CHECKPOINT_LIMIT_MS: u64 = 60_000;

@@ -1,13 +1,13 @@
 //! Stops PostgreSQL for a task: the ways to stop, and the watchdog meanwhile.
 
 use crate::lease::DemotionMargins;
-use hathi_model::effects::{StopMode, StopProgress, StopRequest, WalReceivers};
-use hathi_model::settings::SynchronousMode;
-use hathi_model::ports::Ports;
-use hathi_model::testing::mutation::{Mutation, is_mutated};
 use futures::FutureExt;
 use futures::stream::StreamExt;
 use hathi_dcs::{Millis, Timing};
+use hathi_model::effects::{StopMode, StopProgress, StopRequest, WalReceivers};
+use hathi_model::ports::Ports;
+use hathi_model::settings::SynchronousMode;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Longest delay of the callback `on_stop` once another member may lead.
 pub const ON_STOP_DELAY_MS: u64 = 1_000;

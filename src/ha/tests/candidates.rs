@@ -1,11 +1,11 @@
 //! The standbys that a primary chooses as synchronous, and the ones whose confirmation counts.
 
-use hathi_model::observation::{Observation, ServerStatus, SynchronousCommit, WalSender};
-use hathi_model::settings::{Settings, SynchronousMode};
-use hathi_model::slots::Slot;
 use crate::sync::candidates::{choose, confirmed};
 use crate::tests::harness::{Scenario, member};
 use hathi_dcs::{ClusterView, Lsn, Timeline};
+use hathi_model::observation::{Observation, ServerStatus, SynchronousCommit, WalSender};
+use hathi_model::settings::{Settings, SynchronousMode};
+use hathi_model::slots::Slot;
 
 /// A primary at 1000 with these members: name, tags, and the position up to which each has flushed (`None`:
 /// it does not stream).

@@ -1,16 +1,16 @@
 //! Commands of an operator to one member, immediate and scheduled.
 
-use hathi_model::command::{CommandReply, MemberCommand};
-use hathi_model::command::{RestartConditions, ScheduledRestart};
-use hathi_model::effects::StartMode;
 use crate::loop_state::{RewindState, RunningTask};
-use hathi_model::observation::{ControlState, DataDirContent, ServerDetails, ServerStatus};
-use hathi_model::task::{Demotion, ReinitReason, Task, TaskKind};
 use crate::tests::harness::{CycleOutcome, ME, Scenario, WALL, control, down, replica_at};
 use chrono::{DateTime, FixedOffset};
 use hathi_dcs::{
     Failover, History, MemberName, Millis, PendingChange, Role, Stored, Timeline, Version,
 };
+use hathi_model::command::{CommandReply, MemberCommand};
+use hathi_model::command::{RestartConditions, ScheduledRestart};
+use hathi_model::effects::StartMode;
+use hathi_model::observation::{ControlState, DataDirContent, ServerDetails, ServerStatus};
+use hathi_model::task::{Demotion, ReinitReason, Task, TaskKind};
 use serde_json::Map;
 
 fn said(status: u16, text: &str) -> Option<CommandReply> {
@@ -88,8 +88,8 @@ fn a_restart_at_once() {
     assert!(matches!(came.task, Some(Task::Demote(_))), "{came:?}");
     assert_eq!(answer, said(503, "demote already in progress"));
 
-    let silent = Scenario::leader()
-        .set(|script| script.load = Err(crate::tests::harness::unreachable()));
+    let silent =
+        Scenario::leader().set(|script| script.load = Err(crate::tests::harness::unreachable()));
     let (came, answer) = { silent }.asked(Some(&restart()));
     assert!(came.task.is_none());
     assert_eq!(answer, said(503, "the DCS does not answer"));

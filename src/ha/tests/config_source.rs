@@ -1,9 +1,9 @@
 //! A member that does not know how its cluster is configured.
 
-use hathi_model::settings::ConfigSource;
-use hathi_model::task::{Task, TaskKind};
 use crate::tests::harness::{Scenario, TestWorld, down, standby};
 use hathi_dcs::{Failover, MemberName, Role, State, Stored, SyncState, Version};
+use hathi_model::settings::ConfigSource;
+use hathi_model::task::{Task, TaskKind};
 use serde_json::{Map, json};
 
 /// Reasons for not knowing the configuration: a document that cannot be read, or a damaged copy.

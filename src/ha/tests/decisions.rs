@@ -1,15 +1,17 @@
 //! Decisions of one cycle, in the order of the sections of docs/spec/ha-loop.md.
 
 use crate::loop_state::{RewindState, RunningTask};
-use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
-use hathi_model::peers::PeerStatus;
-use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome};
-use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
-use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, control, down, member, replica_at, standby, unreachable};
+use crate::tests::harness::{
+    CycleOutcome, Scenario, TestWorld, control, down, member, replica_at, standby, unreachable,
+};
 use hathi_dcs::{
     DcsError, Failover, History, Leader, Lsn, MemberName, Millis, Role, State, Stored, SyncState,
     SystemId, Timeline, Version,
 };
+use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
+use hathi_model::peers::PeerStatus;
+use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome};
+use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
 use serde_json::{Map, json};
 
 fn held_by(name: &str) -> DcsError {
@@ -260,10 +262,8 @@ fn crash_recovery_without_clients_once() {
     let restored = crashed()
         .set(|script| {
             let backup = control(ControlState::InProduction);
-            script.control = Some(hathi_model::observation::ControlData {
-                has_backup_label: true,
-                ..backup
-            });
+            script.control =
+                Some(hathi_model::observation::ControlData { has_backup_label: true, ..backup });
         })
         .cycle();
     assert!(!starts(&restored, TaskKind::SingleUser));
@@ -606,8 +606,7 @@ fn a_less_healthy_member_leaves_the_lock() {
                     ..SyncState::default()
                 };
                 script.view.sync = Some(Stored { value, version: Version(1) });
-                script.settings.synchronous.mode =
-                    hathi_model::settings::SynchronousMode::Priority;
+                script.settings.synchronous.mode = hathi_model::settings::SynchronousMode::Priority;
             }),
         ),
         (
@@ -789,8 +788,7 @@ fn an_ineligible_candidate_deletes_the_request() {
     }
     let later = || {
         outside().set(|script| {
-            let at =
-                chrono::DateTime::from_timestamp_millis(crate::tests::harness::WALL + 60_000);
+            let at = chrono::DateTime::from_timestamp_millis(crate::tests::harness::WALL + 60_000);
             let request = &mut script.view.failover.as_mut().unwrap().value;
             request.scheduled_at = at.map(|at| at.fixed_offset());
         })
@@ -936,8 +934,7 @@ fn an_ineligible_candidate_is_not_awaited() {
         let record =
             SyncState::parse(&format!(r#"{{"leader":"a","quorum":0,"sync_standby":{names}}}"#));
         Scenario::leaderless().set(|script| {
-            script.settings.synchronous.mode =
-                hathi_model::settings::SynchronousMode::Priority;
+            script.settings.synchronous.mode = hathi_model::settings::SynchronousMode::Priority;
             script.view.sync = Some(Stored { value: record, version: Version(3) });
             script.view.failover = Some(asks(Some("a"), Some("c")));
             script.probes.insert("c", replica_at(1000));

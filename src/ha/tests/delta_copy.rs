@@ -1,14 +1,14 @@
 //! When a delta copy is tried, and what follows a refusal.
 
-use hathi_model::command::MemberCommand;
-use hathi_model::delta_copy::{DeltaRefusal, PendingStep};
 use crate::loop_state::RewindState;
-use hathi_model::observation::{DataDirContent, ServerStatus, StandbyStatus};
-use hathi_model::task::{ReinitReason, Task, TaskOutcome};
-use hathi_model::upstream::Upstream;
 use crate::tests::harness::Scenario;
 use crate::tests::rules::at;
 use hathi_dcs::{Lsn, Millis};
+use hathi_model::command::MemberCommand;
+use hathi_model::delta_copy::{DeltaRefusal, PendingStep};
+use hathi_model::observation::{DataDirContent, ServerStatus, StandbyStatus};
+use hathi_model::task::{ReinitReason, Task, TaskOutcome};
+use hathi_model::upstream::Upstream;
 
 /// Proves HA-360 (a standby whose WAL is gone). The leader has WAL from position 2000 on.
 #[test]

@@ -1,13 +1,13 @@
 //! Failover slots, which PostgreSQL itself copies to the standbys. (PG-570 … PG-574)
 
-use hathi_model::observation::WalSender;
-use hathi_model::settings::SynchronousMode;
-use hathi_model::slots::Slot;
-use hathi_model::task::{Demotion, Task};
 use crate::rules::failover_slots::list_to_set;
 use crate::switchover::request::outcome;
 use crate::tests::harness::{Scenario, TestWorld, WALL};
 use hathi_dcs::{Deadline, Failover, Leader, Lsn, MemberName, Stored, SyncState, Version};
+use hathi_model::observation::WalSender;
+use hathi_model::settings::SynchronousMode;
+use hathi_model::slots::Slot;
+use hathi_model::task::{Demotion, Task};
 
 /// b and c stream from the primary, each by its slot. A consumer reads from the failover slot cdc.
 fn with_consumer(scene: Scenario) -> Scenario {

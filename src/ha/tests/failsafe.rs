@@ -3,16 +3,16 @@
 use crate::failsafe::promise::PromiseGuard;
 use crate::lease::worth_ms;
 use crate::loop_state::RunningTask;
-use hathi_model::observation::ServerStatus;
-use hathi_model::peers::PeerStatus;
-use hathi_model::peers::{FailsafeReply, FailsafeRequest};
-use hathi_model::task::{Demotion, Task, TaskKind};
-use hathi_model::ports::Promises;
 use crate::tests::harness::{CycleOutcome, Scenario, replica_at, running, unreachable};
 use hathi_dcs::{
     DcsError, Failover, Failsafe, Leader, Lsn, MemberName, Millis, Stored, Timeline, Timing,
     Version,
 };
+use hathi_model::observation::ServerStatus;
+use hathi_model::peers::PeerStatus;
+use hathi_model::peers::{FailsafeReply, FailsafeRequest};
+use hathi_model::ports::Promises;
+use hathi_model::task::{Demotion, Task, TaskKind};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -285,9 +285,7 @@ fn the_caller_is_followed_by_the_address_in_its_call() {
             script.view.members.retain(|member| member.name.as_str() != "b");
             script.follow = hathi_model::upstream::FollowChange::Reload;
         })
-        .remember(|loop_state| {
-            loop_state.rewind = crate::loop_state::RewindState::NotNeeded
-        });
+        .remember(|loop_state| loop_state.rewind = crate::loop_state::RewindState::NotNeeded);
     let came = scene.cycle();
     assert!(came.did("follow b"), "{came:?}");
 }
@@ -511,9 +509,8 @@ fn a_restart_continues_by_the_members_promises() {
     let came = scene.cycle();
     assert!(came.fired("HA-154") && came.did("fence") && !came.did("cancel"), "{came:?}");
     assert!(scene.lease_left().is_some_and(|left| left > 28_000), "{:?}", scene.lease_left());
-    let refuses = |script: &mut crate::tests::harness::TestWorld| {
-        drop(script.failsafe_replies.remove("c"))
-    };
+    let refuses =
+        |script: &mut crate::tests::harness::TestWorld| drop(script.failsafe_replies.remove("c"));
     let mut scene = restarting(20_000, true).set(refuses);
     let came = scene.cycle();
     assert!(!came.did("cancel") && came.again_at.is_some(), "there is time left: {came:?}");

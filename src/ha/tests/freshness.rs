@@ -1,14 +1,14 @@
 //! The world may change while a cycle waits for an answer, so no irreversible step is taken on an old
 //! observation. (HA-325) A leader lock that is not wanted any more is released. (HA-326)
 
+use crate::loop_state::RewindState;
+use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, control, down, standby};
+use hathi_dcs::{DcsError, Failover, Leader, Lsn, MemberName, Role, Stored, Timeline, Version};
 use hathi_model::command::MemberCommand;
 use hathi_model::command::RestartConditions;
-use crate::loop_state::RewindState;
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
 use hathi_model::task::{ReinitReason, Task, TaskKind};
 use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd};
-use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, control, down, standby};
-use hathi_dcs::{DcsError, Failover, Leader, Lsn, MemberName, Role, Stored, Timeline, Version};
 
 /// Age at which an observation is old: more than 5 s, which is a sixth of the ttl of 30 s.
 const OLD_AGE_MS: u64 = 5_100;

@@ -1,10 +1,10 @@
 //! The gate before a primary, and the data that a member keeps. (HA-371 … HA-374, HA-378, HA-382)
 
+use crate::tests::harness::{Scenario, TestWorld, down, replica_at, running};
+use hathi_dcs::{Failover, History, Lsn, Stored, Timeline, Version};
 use hathi_model::observation::{DataDirContent, WalEnd};
 use hathi_model::peers::PeerStatus;
 use hathi_model::task::{Demotion, Task};
-use crate::tests::harness::{Scenario, TestWorld, down, replica_at, running};
-use hathi_dcs::{Failover, History, Lsn, Stored, Timeline, Version};
 
 /// A crashed leader that had published the position 1000, and whose WAL now ends here.
 fn crashed_at(lsn: u64, reach: u64) -> Scenario {
@@ -86,8 +86,7 @@ fn a_member_that_began_a_later_timeline_does_not_run_without_it() {
         let mut scene = Scenario::leaderless().set(|script| {
             script.view.history = history;
             script.probes.clear();
-            if let hathi_model::observation::ServerStatus::Standby(it) = &mut script.pg.server
-            {
+            if let hathi_model::observation::ServerStatus::Standby(it) = &mut script.pg.server {
                 it.streaming = false;
             }
         });

@@ -2,13 +2,13 @@
 
 use crate::events::Events;
 use crate::ha_loop;
+use crate::tests::harness::{Scenario, TestWorld, replica_at, running, standby, unreachable};
+use futures::FutureExt;
+use hathi_dcs::{Lsn, Millis, Role, SystemId, Timeline};
 use hathi_model::decision::Decision;
 use hathi_model::event::{Event, LoopExit};
 use hathi_model::observation::ServerStatus;
 use hathi_model::peers::PeerStatus;
-use crate::tests::harness::{Scenario, TestWorld, replica_at, running, standby, unreachable};
-use futures::FutureExt;
-use hathi_dcs::{Lsn, Millis, Role, SystemId, Timeline};
 
 /// Proves HA-304 (the time limit of a cycle): the steps of a leader's cycle add up. The rest of the lease is
 /// for the members' promise or the demotion, and no further step begins.
@@ -112,8 +112,7 @@ fn the_record_of_a_promotion() {
             script.pg.server = server;
             script.pg.is_primary = role == Role::Primary;
         });
-        scene.loop_state.after_promotion =
-            crate::loop_state::PromotionCheckpoint::CheckpointDue;
+        scene.loop_state.after_promotion = crate::loop_state::PromotionCheckpoint::CheckpointDue;
         scene.loop_state.task = Some(crate::loop_state::RunningTask {
             name: "promote",
             kind: hathi_model::task::TaskKind::Promote,

@@ -1,12 +1,7 @@
 //! Handovers: what routers and operators are told before, during and after a planned change of the leader.
 //! (REST-500 … REST-508, CFG-499)
 
-use hathi_model::command::{OperatorReply, SwitchoverRequest};
-use hathi_model::effects::{StopMode, StopProgress};
-use hathi_model::event::LoopExit;
-use hathi_model::handover::{HandoverStep, HandoverTimes};
 use crate::loop_state::LoopState;
-use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome};
 use crate::shutdown;
 use crate::switchover::completed::completed;
 use crate::switchover::request::outcome;
@@ -16,6 +11,11 @@ use hathi_dcs::{
     ClusterView, Deadline, Failover, HandoverAnnouncement, HandoverPart, Leader, Lsn, MemberName,
     Millis, Stored, Version,
 };
+use hathi_model::command::{OperatorReply, SwitchoverRequest};
+use hathi_model::effects::{StopMode, StopProgress};
+use hathi_model::event::LoopExit;
+use hathi_model::handover::{HandoverStep, HandoverTimes};
+use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome};
 use std::sync::Arc;
 
 const GRACEFUL: Task = Task::Demote(Demotion::Graceful);
@@ -84,8 +84,7 @@ fn when_a_handover_waits() {
     assert_eq!(waits(|script| script.settings.router_pause_timeout_ms = 0), None);
     let follows = |script: &mut TestWorld| {
         let conn_url = Some("postgres://far:5432/postgres".to_owned());
-        script.settings.standby_cluster =
-            Some(hathi_model::settings::StandbyCluster { conn_url });
+        script.settings.standby_cluster = Some(hathi_model::settings::StandbyCluster { conn_url });
     };
     assert_eq!(waits(follows), None);
     for how in [Demotion::Immediate, Demotion::LostLock, Demotion::Offline { until: None }] {

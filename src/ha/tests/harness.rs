@@ -2,6 +2,16 @@
 
 use crate::failsafe::promise::PromiseGuard;
 use crate::lease::Lease;
+use crate::loop_state::LoopState;
+use crate::recording::{recorded_cycle, replay};
+use crate::switchover::handover_progress::HandoverProgress;
+use crate::task;
+use crate::task::context::TaskContext;
+use async_trait::async_trait;
+use chrono::{DateTime, Utc};
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream, StreamExt};
+use hathi_dcs::*;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::command::{CommandReply, MemberCommand};
 use hathi_model::decision::Recording;
@@ -14,7 +24,6 @@ use hathi_model::effects::StopMode;
 use hathi_model::effects::StopProgress;
 use hathi_model::effects::StopRequest;
 use hathi_model::handover::AnnouncedHandover;
-use crate::loop_state::LoopState;
 use hathi_model::observation::ControlData;
 use hathi_model::observation::ControlState;
 use hathi_model::observation::DataDirContent;
@@ -25,6 +34,7 @@ use hathi_model::observation::StandbyStatus;
 use hathi_model::peers::PeerStatus;
 use hathi_model::peers::Probe;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
+use hathi_model::ports::*;
 use hathi_model::settings::{Settings, SynchronousSettings};
 use hathi_model::slots::SlotFiles;
 use hathi_model::slots::{SlotPlan, UnprovenSlots};
@@ -35,16 +45,6 @@ use hathi_model::upstream::LocalEnd;
 use hathi_model::upstream::SourceHistory;
 use hathi_model::upstream::TimelineEnd;
 use hathi_model::upstream::Upstream;
-use hathi_model::ports::*;
-use crate::recording::{recorded_cycle, replay};
-use crate::switchover::handover_progress::HandoverProgress;
-use crate::task;
-use crate::task::context::TaskContext;
-use async_trait::async_trait;
-use chrono::{DateTime, Utc};
-use futures::future::BoxFuture;
-use futures::stream::{self, BoxStream, StreamExt};
-use hathi_dcs::*;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -1006,14 +1006,13 @@ impl Postgres for TestPorts {
             script.names.clone()?;
             if let ServerStatus::Primary { .. } = script.pg.server {
                 script.pg.replication.names = names.unwrap_or_default().to_owned();
-                let listed = crate::sync::standby_names::StandbyNames::parse(
-                    &script.pg.replication.names,
-                );
+                let listed =
+                    crate::sync::standby_names::StandbyNames::parse(&script.pg.replication.names);
                 for sender in &mut script.pg.replication.senders {
                     sender.sync_state = match &listed {
-                        crate::sync::standby_names::StandbyNames::List {
-                            any, names, ..
-                        } if names.contains(&sender.name) => {
+                        crate::sync::standby_names::StandbyNames::List { any, names, .. }
+                            if names.contains(&sender.name) =>
+                        {
                             if *any {
                                 "quorum"
                             } else {

@@ -1,17 +1,17 @@
 //! What the HA loop asks of one PostgreSQL server: start, stop, promotion, bootstrap and rewind, as
 //! docs/spec/postgres.md has it.
 
-use hathi_model::command::{MemberCommand, RestartConditions};
-use hathi_model::effects::{StartMode, StopMode};
-use hathi_model::event::LoopExit;
 use crate::loop_state::{LoopState, RewindState, RunningTask};
-use hathi_model::observation::{ControlData, ControlState, DataDirContent, ServerStatus};
-use hathi_model::task::{Demotion, ReinitReason, Task, TaskKind, TaskOutcome, TaskReport};
-use hathi_model::upstream::Upstream;
 use crate::shutdown;
 use crate::tests::harness::{CycleOutcome, Scenario, control, down};
 use futures::channel::oneshot;
 use hathi_dcs::{Lsn, Millis, State, Timeline, Version};
+use hathi_model::command::{MemberCommand, RestartConditions};
+use hathi_model::effects::{StartMode, StopMode};
+use hathi_model::event::LoopExit;
+use hathi_model::observation::{ControlData, ControlState, DataDirContent, ServerStatus};
+use hathi_model::task::{Demotion, ReinitReason, Task, TaskKind, TaskOutcome, TaskReport};
+use hathi_model::upstream::Upstream;
 
 fn upstream(name: &str) -> Upstream {
     let conn_url = format!("postgres://{name}:5432/postgres");

@@ -1,14 +1,14 @@
 //! A paused cluster, decision by decision. (section 14 of docs/spec/ha-loop.md)
 
 use crate::loop_state::{RewindState, RunningTask};
-use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
-use hathi_model::task::{Demotion, Task, TaskKind};
-use hathi_model::upstream::FollowChange;
 use crate::tests::harness::{CycleOutcome, Scenario, control, down, unreachable};
 use hathi_dcs::{
     DcsError, Failover, Leader, Lsn, MemberName, Millis, Role, State, Stored, SystemId, Timeline,
     Version,
 };
+use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
+use hathi_model::task::{Demotion, Task, TaskKind};
+use hathi_model::upstream::FollowChange;
 use serde_json::{Map, json};
 
 fn paused(scene: Scenario) -> Scenario {

@@ -3,13 +3,13 @@
 //! The harness asserts that every cycle of every decision test replays. The tests here are about recordings
 //! that do not fit, and about how many recordings are kept.
 
-use hathi_model::decision::DecisionEntry;
-use hathi_model::status::Reason;
 use crate::recording::decision_log::DecisionLog;
 use crate::recording::{ReplayError, replay};
 use crate::tests::harness::*;
 use chrono::DateTime;
 use hathi_dcs::{DcsError, Role, State};
+use hathi_model::decision::DecisionEntry;
+use hathi_model::status::Reason;
 
 fn text(scene: &Scenario) -> String {
     String::from_utf8(scene.recording.as_ref().unwrap().as_bytes().to_vec()).unwrap()

@@ -1,11 +1,11 @@
 //! Switchover and failover as an operator requests them: the checks before the request is written, and the
 //! answers. (REST-190 … REST-192, REST-462 … REST-464)
 
-use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use crate::switchover::request::{outcome, request};
 use crate::tests::harness::{Scenario, TestWorld, WALL, replica_at, running, unreachable};
 use chrono::DateTime;
 use hathi_dcs::{Deadline, Failover, Leader, MemberName, Millis, Stored, Version};
+use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use serde_json::{Map, json};
 
 fn asked(

@@ -1,12 +1,12 @@
 //! Rules of the HA loop about the order of steps, about time, and about what is given up.
 
 use crate::loop_state::{RewindState, RunningTask};
+use crate::tests::harness::{Scenario, control, down, member, standby, unreachable};
+use hathi_dcs::{DcsError, Expect, Failover, Lsn, Millis, Role, State, Stored, Timeline, Version};
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus, StandbyStatus};
 use hathi_model::settings::SynchronousMode;
 use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome};
 use hathi_model::upstream::FollowChange;
-use crate::tests::harness::{Scenario, control, down, member, standby, unreachable};
-use hathi_dcs::{DcsError, Expect, Failover, Lsn, Millis, Role, State, Stored, Timeline, Version};
 
 fn busy(scene: Scenario) -> Scenario {
     scene.remember(|loop_state| {
@@ -464,17 +464,13 @@ pub(super) fn at(lsn: u64) -> StandbyStatus {
 #[test]
 fn a_stream_of_another_history_ends() {
     let mut scene = Scenario::replica()
-        .remember(|loop_state| {
-            loop_state.rewind = crate::loop_state::RewindState::OtherHistory
-        })
+        .remember(|loop_state| loop_state.rewind = crate::loop_state::RewindState::OtherHistory)
         .set(|script| script.follow = FollowChange::Reload);
     let came = scene.cycle();
     assert!(came.fired("PG-147") && came.did("follow nobody"), "{came:?}");
     assert!(came.line.contains("reinitialize me") && came.task.is_none(), "{came:?}");
     let mut scene = scene
-        .remember(|loop_state| {
-            loop_state.rewind = crate::loop_state::RewindState::OtherHistory
-        })
+        .remember(|loop_state| loop_state.rewind = crate::loop_state::RewindState::OtherHistory)
         .set(|script| script.follow = FollowChange::Nothing);
     assert!(!scene.cycle().did("follow nobody"), "it is left alone once it follows nobody");
 }

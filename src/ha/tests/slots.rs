@@ -1,11 +1,11 @@
 //! The replication slots that a server has. (PG-261 … PG-277, HA-016)
 
-use hathi_model::settings::{IgnoredSlot, PermanentSlot};
-use hathi_model::slots::{LogicalSlot, Slot};
-use hathi_model::task::Task;
 use crate::rules::slots;
 use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, running, standby};
 use hathi_dcs::{Lsn, Timeline};
+use hathi_model::settings::{IgnoredSlot, PermanentSlot};
+use hathi_model::slots::{LogicalSlot, Slot};
+use hathi_model::task::Task;
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -167,9 +167,7 @@ fn came_task() -> Task {
 }
 
 fn far() -> hathi_model::settings::StandbyCluster {
-    hathi_model::settings::StandbyCluster {
-        conn_url: Some("postgres://far:5432/postgres".into()),
-    }
+    hathi_model::settings::StandbyCluster { conn_url: Some("postgres://far:5432/postgres".into()) }
 }
 
 /// Proves PG-270 and PG-459: `cluster_type` is honoured; PG-269: there is no such slot on a node that never

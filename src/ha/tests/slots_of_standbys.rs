@@ -1,11 +1,11 @@
 //! Dead rows that slots keep for standbys, and the turns of standbys that copy logical slots. (PG-265, PG-274,
 //! PG-457, PG-458)
 
+use crate::tests::harness::{CycleOutcome, Scenario, TestWorld};
+use hathi_dcs::Lsn;
 use hathi_model::settings::PermanentSlot;
 use hathi_model::slots::{LogicalSlot, Slot};
 use hathi_model::task::Task;
-use crate::tests::harness::{CycleOutcome, Scenario, TestWorld};
-use hathi_dcs::Lsn;
 use serde_json::json;
 
 fn physical(name: &str) -> Slot {

@@ -1,17 +1,19 @@
 //! A cluster that follows another one. (section 15 of docs/spec/ha-loop.md)
 
-use hathi_model::effects::{PgError, StopProgress};
 use crate::loop_state::RewindState;
-use hathi_model::observation::{ControlState, DataDirContent, Observation, ServerStatus, StandbyStatus};
-use hathi_model::peers::PeerStatus;
-use hathi_model::settings::{Settings, StandbyCluster};
-use hathi_model::task::{Demotion, Task, TaskKind};
-use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
 use crate::rules::slots;
 use crate::tests::harness::{Scenario, control, down, replica_at, running, standby, unreachable};
 use hathi_dcs::{
     DcsError, History, Leader, Lsn, MemberName, Role, State, Stored, SyncState, Timeline, Version,
 };
+use hathi_model::effects::{PgError, StopProgress};
+use hathi_model::observation::{
+    ControlState, DataDirContent, Observation, ServerStatus, StandbyStatus,
+};
+use hathi_model::peers::PeerStatus;
+use hathi_model::settings::{Settings, StandbyCluster};
+use hathi_model::task::{Demotion, Task, TaskKind};
+use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 

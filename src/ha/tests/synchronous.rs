@@ -3,12 +3,12 @@
 //! `sync/exhaustive.rs` tests which change comes next. The tests here are about when a cycle makes it, when
 //! it stops, and what a refused write means.
 
-use hathi_model::observation::WalSender;
-use hathi_model::settings::SynchronousMode;
-use hathi_model::settings::SynchronousMode::{Priority, Quorum};
 use crate::sync::standby_names::PLACEHOLDER;
 use crate::tests::harness::{CycleOutcome, Scenario, replica_at};
 use hathi_dcs::{Failover, Leader, Lsn, Stored, SyncState, Version};
+use hathi_model::observation::WalSender;
+use hathi_model::settings::SynchronousMode;
+use hathi_model::settings::SynchronousMode::{Priority, Quorum};
 
 /// A leader in this mode, with these standbys streaming at these positions. Its own WAL ends at 1000.
 fn leader(mode: SynchronousMode, standbys: &[(&str, u64)]) -> Scenario {

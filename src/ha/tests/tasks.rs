@@ -1,12 +1,12 @@
 //! Cycles while a task runs, and the steps of each task. (sections 9, 10 and 16 of docs/spec/ha-loop.md)
 
-use hathi_model::effects::{PgError, StartMode, StartOutcome, StopProgress};
 use crate::loop_state::RunningTask;
+use crate::tests::harness::{Scenario, control, down, replica_at};
+use hathi_dcs::{DcsError, Leader, Lsn, Millis, Version};
+use hathi_model::effects::{PgError, StartMode, StartOutcome, StopProgress};
 use hathi_model::observation::ControlState;
 use hathi_model::task::{Demotion, ReinitReason, Task, TaskKind, TaskOutcome};
 use hathi_model::upstream::Upstream;
-use crate::tests::harness::{Scenario, control, down, replica_at};
-use hathi_dcs::{DcsError, Leader, Lsn, Millis, Version};
 
 fn during(scene: Scenario, kind: TaskKind, name: &'static str) -> Scenario {
     scene.remember(|loop_state| {

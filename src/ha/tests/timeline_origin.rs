@@ -1,12 +1,12 @@
 //! The origin of a server's timeline, if two members began timelines of the same number. (PG-147)
 
 use crate::loop_state::{LoopState, RewindState};
-use hathi_model::observation::{ControlState, Observation, ServerStatus, StandbyStatus};
-use hathi_model::task::Task;
-use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd};
 use crate::rules::timeline_origin;
 use crate::tests::harness::{CycleOutcome, Scenario, control, down, standby};
 use hathi_dcs::{ClusterView, History, Lsn, MemberName, Role, Timeline};
+use hathi_model::observation::{ControlState, Observation, ServerStatus, StandbyStatus};
+use hathi_model::task::Task;
+use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd};
 
 const ROW_2: &str = r#"[1,100,"no recovery target specified","t","WHO"]"#;
 const ROW_3: &str = r#"[2,800,"no recovery target specified","t","b"]"#;

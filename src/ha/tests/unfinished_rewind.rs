@@ -1,13 +1,13 @@
 //! A data directory that pg_rewind left half written, and a start that makes no progress.
 
-use hathi_model::effects::PgError;
 use crate::loop_state::RewindState;
+use crate::tests::harness::{CycleOutcome, Scenario, control, down, unreachable};
+use hathi_dcs::{Leader, Lsn, Millis, State, Timeline, Version};
+use hathi_model::effects::PgError;
 use hathi_model::observation::{ControlState, ServerStatus, UnfinishedRewind};
 use hathi_model::settings::StandbyCluster;
 use hathi_model::task::{ReinitReason, Task};
 use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
-use crate::tests::harness::{CycleOutcome, Scenario, control, down, unreachable};
-use hathi_dcs::{Leader, Lsn, Millis, State, Timeline, Version};
 
 /// The member was down and being rewound to b, on timeline 2, when that failed.
 fn half_written(scene: Scenario) -> Scenario {

@@ -1,8 +1,8 @@
 //! Tests of the watchdog: when it is armed, kept alive and disabled. (section 17 of docs/spec/ha-loop.md)
 
+use crate::tests::harness::*;
 use hathi_model::observation::{ControlState, DataDirContent};
 use hathi_model::task::{Demotion, Task};
-use crate::tests::harness::*;
 
 fn bad() -> Option<String> {
     Some("/dev/watchdog: no such file".into())

@@ -6,10 +6,10 @@ use crate::config::config_files::ensure_base;
 use crate::config::parameter_check::{AcceptedParameters, TrialKey};
 use crate::config::postgresql_conf::HEADER;
 use crate::data_dir::atomic_files::{mode_for, replace_if_changed};
-use hathi_process::ProcessId;
 use crate::replication::delta;
-use crate::server::{LocalPostgres, lock, on_disk};
+use crate::server::{LocalPostgres, on_disk};
 use hathi_dcs::Deadline;
+use hathi_process::ProcessId;
 use std::sync::Arc;
 
 /// Time limit in milliseconds of the check before a start or a reload. Then the configuration is used as it
@@ -34,7 +34,7 @@ impl LocalPostgres {
             tracing::debug!(target: "hathi::postgres", "the configuration could not be tried beforehand");
             return settings;
         };
-        let held = Vec::from_iter(lock(&self.last_start).restore_command_remark());
+        let held = Vec::from_iter(self.last_start.lock().restore_command_remark());
         self.tell(&[missing_programs, held, taken.remarks.clone()].concat());
         let mut fitted = fit(&settings, &taken);
         if taken.major >= delta::FIRST_MAJOR
@@ -81,23 +81,23 @@ impl LocalPostgres {
     }
 
     async fn ask(&self, question: TrialKey, by: Deadline) -> Option<Arc<AcceptedParameters>> {
-        if let Some(known) = lock(&self.dry_runs).find(&question) {
+        if let Some(known) = self.dry_runs.lock().find(&question) {
             return Some(known);
         }
         let taken = Arc::new(question.ask(by).await?);
-        lock(&self.dry_runs).remember(question, taken.clone());
+        self.dry_runs.lock().remember(question, taken.clone());
         Some(taken)
     }
 
     /// Returns one sentence for each configured value that is not in force, because this PostgreSQL refuses it.
     /// (PG-454)
     pub fn refused_settings(&self) -> Vec<String> {
-        lock(&self.logged_remarks).clone()
+        self.logged_remarks.lock().clone()
     }
 
     /// Logs the remarks that are new since the last call, and reports all of them.
     fn tell(&self, remarks: &[String]) {
-        let before = std::mem::replace(&mut *lock(&self.logged_remarks), remarks.to_vec());
+        let before = std::mem::replace(&mut *self.logged_remarks.lock(), remarks.to_vec());
         (self.hooks.on_refusals)(remarks);
         for remark in remarks.iter().filter(|remark| !before.contains(remark)) {
             tracing::warn!(target: "hathi::postgres", "{remark}");

@@ -9,9 +9,9 @@ use crate::config::Settings;
 use crate::config::last_start::AccessFile;
 use crate::config::postgresql_conf::access_file;
 use crate::data_dir::major_version;
-use crate::server::{LocalPostgres, lock, on_disk};
-use hathi_pgclient::session::Session;
+use crate::server::{LocalPostgres, on_disk};
 use hathi_dcs::Deadline;
+use hathi_pgclient::session::Session;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -63,7 +63,7 @@ impl LocalPostgres {
         let mut verdict = AccessVerdict::Accepted;
         for file in written {
             let Some(refusal) = refusal(&session, file, &settings, by).await else { continue };
-            let last = lock(&self.last_start).accepted_lines(file);
+            let last = self.last_start.lock().accepted_lines(file);
             let others = before.get(&file).cloned().into_iter().chain(last);
             // Without a rule no client could log in, and PostgreSQL would not start either.
             let is_usable = |lines: &Vec<String>| {

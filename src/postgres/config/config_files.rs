@@ -1,15 +1,18 @@
 //! Writes the configuration files, and puts changed settings in force. (PG-170 … PG-177, PG-240 …)
 
-use hathi_model::effects::PgError;
-use hathi_model::problem::ProblemKind;
 use crate::config::Settings;
 use crate::config::access_check::{AccessVerdict, lines_on_disk};
-use crate::config::postgresql_conf::{HEADER, RecoverySettings, access_file, cleaned_auto_conf, is_generated, postgresql_conf, recovery_parameters, written_recovery};
+use crate::config::postgresql_conf::{
+    HEADER, RecoverySettings, access_file, cleaned_auto_conf, is_generated, postgresql_conf,
+    recovery_parameters, written_recovery,
+};
 use crate::data_dir::atomic_files::{mode_for, remove, replace, replace_if_changed};
 use crate::data_dir::major_version;
-use crate::server::{LocalPostgres, lock, on_disk};
-use hathi_pgclient::conninfo::{ServerAddress, passfile};
+use crate::server::{LocalPostgres, on_disk};
 use hathi_dcs::{Deadline, State};
+use hathi_model::effects::PgError;
+use hathi_model::problem::ProblemKind;
+use hathi_pgclient::conninfo::{ServerAddress, passfile};
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::io;
@@ -46,7 +49,7 @@ impl LocalPostgres {
     pub(crate) async fn put_in_force(&self) -> Result<(), PgError> {
         let settings = self.settings();
         // A library that was installed since needs no restart.
-        lock(&self.dry_runs).forget_missing();
+        self.dry_runs.lock().forget_missing();
         let before = lines_on_disk(settings).await;
         let changed = self.rewrite_configuration().await?;
         let was_asked =

@@ -1,8 +1,11 @@
 //! Maps the typed configuration to [`Settings`]: names change, nothing is decided.
 
+use crate::config::{
+    Bootstrap, CustomBootstrap, RemoteRecovery, ReplicaMethod, Settings, ToolOption,
+    synchronized_standby_slots,
+};
 use hathi_config as config;
 use hathi_model::settings::{PermanentSlot, PermanentSlotKind};
-use crate::config::{Bootstrap, CustomBootstrap, RemoteRecovery, ReplicaMethod, Settings, ToolOption, synchronized_standby_slots};
 use hathi_pgclient::Login;
 use std::collections::BTreeMap;
 

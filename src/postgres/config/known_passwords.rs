@@ -8,9 +8,9 @@
 //! ```
 //! Pure, except for the file from which the next agent learns the old passwords. (PG-593)
 
-use hathi_pgclient::Login;
 use crate::config::Settings;
 use crate::data_dir::start_requirements::may_write;
+use hathi_pgclient::Login;
 use hathi_pgclient::session::operating_system_user;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

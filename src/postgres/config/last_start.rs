@@ -4,17 +4,17 @@
 //! `postgres -C` reads a configuration, but applies none of it: only a real start checks certificates,
 //! memory, directories and access files. By then the old server has been stopped, on every member.
 
-use hathi_config::ServerRole;
-use hathi_model::effects::StartOutcome;
 use crate::config::Settings;
 use crate::config::auto_conf;
 use crate::config::auto_conf::AutoConfEntries;
 use crate::config::missing_resources;
 use crate::config::postgresql_conf::{HEADER, is_generated, is_recovery, written_line};
 use crate::data_dir::atomic_files::replace_if_changed;
-use crate::server::{LocalPostgres, lock, on_disk};
-use hathi_pgclient::session::{Session, literal};
+use crate::server::{LocalPostgres, on_disk};
+use hathi_config::ServerRole;
 use hathi_dcs::Deadline;
+use hathi_model::effects::StartOutcome;
+use hathi_pgclient::session::{Session, literal};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -419,12 +419,12 @@ impl LocalPostgres {
     /// Records the configuration of this attempt. [`LocalPostgres::note_start`] confirms it.
     pub(crate) async fn note_attempt(&self, settings: Arc<Settings>) {
         let tried = on_disk(move || StartedConfiguration::of(&settings)).await;
-        lock(&self.last_start).tried = tried;
+        self.last_start.lock().tried = tried;
     }
 
     /// Records that PostgreSQL started with this configuration.
     pub(crate) fn note_start(&self) {
-        let mut memory = lock(&self.last_start);
+        let mut memory = self.last_start.lock();
         let Some(tried) = memory.tried.take() else { return };
         memory.started = Some(tried);
         drop(memory);
@@ -435,17 +435,17 @@ impl LocalPostgres {
     /// Reads the configuration from the existing files, if there is no record. They are about to be
     /// overwritten.
     pub(crate) async fn know_last_start(&self, settings: Arc<Settings>) {
-        if lock(&self.last_start).started.is_some() {
+        if self.last_start.lock().started.is_some() {
             return;
         }
         let found = on_disk(move || StartedConfiguration::of_files(&settings)).await;
-        lock(&self.last_start).started = found.flatten();
+        self.last_start.lock().started = found.flatten();
     }
 
     pub(crate) async fn save_last_start(&self) {
         // Otherwise an older record could overwrite a newer one, and hold back values that were released.
         let _writing = self.files.lock().await;
-        let record = lock(&self.last_start).record();
+        let record = self.last_start.lock().record();
         let path = record_file(&self.settings());
         let saved = on_disk(move || {
             let text = serde_json::to_vec(&record)?;
@@ -460,7 +460,7 @@ impl LocalPostgres {
     /// start. Asks the server about the access files, which may not have been the cause.
     pub(crate) async fn tell_held(&self, why: &str, outcome: StartOutcome) {
         let text = {
-            let memory = lock(&self.last_start);
+            let memory = self.last_start.lock();
             memory.held.text(&memory.configured)
         };
         tracing::error!(
@@ -484,13 +484,8 @@ impl LocalPostgres {
     /// Adds the values that a reload put in force to the configuration of the last start, unless they can
     /// prevent a start. Otherwise a failed start would undo all changes since the last one. `access`: the
     /// server was asked about the access files, too.
-    pub(crate) async fn note_reload(
-        &self,
-        settings: &Settings,
-        access: bool,
-        by: Deadline,
-    ) {
-        let Some(started) = lock(&self.last_start).started.clone() else { return };
+    pub(crate) async fn note_reload(&self, settings: &Settings, access: bool, by: Deadline) {
+        let Some(started) = self.last_start.lock().started.clone() else { return };
         let held = HeldBack::between(settings, &started);
         if held.is_empty() {
             return;
@@ -513,7 +508,7 @@ impl LocalPostgres {
         let reader = Arc::new(settings.clone());
         let Some(now) = on_disk(move || StartedConfiguration::of(&reader)).await else { return };
         {
-            let mut memory = lock(&self.last_start);
+            let mut memory = self.last_start.lock();
             let Some(started) = &mut memory.started else { return };
             for (name, change) in held.parameters {
                 if is_proved_by_reload(&name, contexts.get(&name).map(String::as_str)) {

@@ -21,9 +21,9 @@ pub mod synchronous_standby_names;
 
 use hathi_config::{DeltaCopyMode, RoleSettings, ServerRole};
 use hathi_dcs::{MemberName, Role};
+use hathi_pgclient::Login;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use hathi_pgclient::Login;
 use std::sync::Arc;
 
 /// An option on the command line of initdb or pg_basebackup: `--name` or `--name=value`. (PG-102)

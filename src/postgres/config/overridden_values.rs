@@ -1,10 +1,10 @@
 //! Parameters that have another value in PostgreSQL than the agent's configuration gives them. (CFG-460)
 
-use hathi_config::{EffectiveValue, MASK, Origin};
 use crate::config::FORCED_PARAMETERS;
 use crate::config::auto_conf::AUTO_CONF_FILE;
 use crate::config::postgresql_conf::{is_recovery, written_line};
-use crate::server::{LocalPostgres, lock, on_disk};
+use crate::server::{LocalPostgres, on_disk};
+use hathi_config::{EffectiveValue, MASK, Origin};
 use std::path::Path;
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ pub fn of_alter_system(data_dir: &Path) -> Vec<EffectiveValue> {
 impl LocalPostgres {
     /// Returns the values of the last start that replace configured ones (PG-544), then those of `ALTER SYSTEM`.
     pub async fn overridden_values(&self) -> Vec<EffectiveValue> {
-        let held = lock(&self.last_start).held_parameters();
+        let held = self.last_start.lock().held_parameters();
         let origin = || Origin::WholeFile("the last successful start".to_owned());
         let held = held
             .iter()

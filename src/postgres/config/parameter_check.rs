@@ -7,17 +7,17 @@
 //! refused ones are known. That needs no table of names, and also finds values that are possible alone but
 //! not together.
 
-use hathi_config::RECOVERY_PARAMETERS;
 use crate::config::included_files;
 use crate::config::included_files::REFUSED_LINE_PREFIX;
 use crate::config::missing_resources;
 use crate::config::postgresql_conf::{is_generated, quote, written_value};
 use crate::config::{FORCED_PARAMETERS, Settings};
 use crate::data_dir::major_version;
-use hathi_process::ProcessId;
 use crate::process::subprocess::SubprocessOptions;
 use crate::server::on_disk;
+use hathi_config::RECOVERY_PARAMETERS;
 use hathi_dcs::Deadline;
+use hathi_process::ProcessId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};

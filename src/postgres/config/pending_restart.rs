@@ -2,7 +2,7 @@
 
 use crate::config::postgresql_conf::is_recovery;
 use crate::config::{FORCED_PARAMETERS, Settings};
-use crate::server::{LocalPostgres, lock};
+use crate::server::LocalPostgres;
 use crate::sql::monitoring::MonitoringRow;
 use hathi_dcs::{Deadline, PendingChange};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,7 +38,7 @@ impl LocalPostgres {
         for (name, change) in &facts.raised {
             key.insert(format!("<{name}"), change.old_value.clone());
         }
-        let held = lock(&self.last_start).held_parameters();
+        let held = self.last_start.lock().held_parameters();
         for (name, change) in &held {
             key.insert(format!("!{name}"), change.configured.clone().unwrap_or_default());
         }

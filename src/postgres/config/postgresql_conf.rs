@@ -2,10 +2,10 @@
 //!
 //! Pure functions: settings in, text out. The module `config_files` writes the files.
 
+use crate::config::Settings;
 use hathi_config::RECOVERY_PARAMETERS;
 use hathi_model::observation::ALIAS_PREFIX;
 use hathi_model::upstream::Upstream;
-use crate::config::Settings;
 use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
 use std::collections::BTreeMap;
 
@@ -246,9 +246,9 @@ pub fn is_generated(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hathi_pgclient::Login;
     use crate::config::RemoteRecovery;
     use hathi_dcs::MemberName;
+    use hathi_pgclient::Login;
 
     fn golden(member: &str, port: u16) -> Settings {
         let dir = format!("/srv/pg/{member}");

@@ -1,13 +1,13 @@
 //! Decides whether `summarize_wal` is on by default. (PG-637)
 
 use crate::config::Settings;
-use crate::server::{LocalPostgres, lock, on_disk};
+use crate::server::{LocalPostgres, on_disk};
 
 impl LocalPostgres {
     /// True if the installed release of this major version may summarize its WAL unasked. The answer stays for the life
     /// of the agent: after an update of the package, the older server may still run.
     pub(super) async fn has_reliable_summarizer(&self, settings: &Settings, major: u32) -> bool {
-        if let Some(known) = lock(&self.reliable_summarizers).get(&major) {
+        if let Some(known) = self.reliable_summarizers.lock().get(&major) {
             return *known;
         }
         let mut command = std::process::Command::new(settings.binary("postgres"));
@@ -22,7 +22,7 @@ impl LocalPostgres {
                  18.6 or later, or set postgresql.delta_copy to off"
             );
         }
-        *lock(&self.reliable_summarizers).entry(major).or_insert(is_reliable)
+        *self.reliable_summarizers.lock().entry(major).or_insert(is_reliable)
     }
 }
 

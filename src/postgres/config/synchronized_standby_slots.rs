@@ -4,12 +4,12 @@
 //! Only a primary has the parameter in its file. It is in force there before the agent drops a slot, because
 //! consumers wait without end for a slot that does not exist.
 
-use hathi_model::effects::PgError;
 use crate::config::Settings;
 use crate::config::postgresql_conf::{RecoverySettings, is_generated, written_value};
-use crate::server::{LocalPostgres, lock, on_disk};
-use hathi_pgclient::session::Session;
+use crate::server::{LocalPostgres, on_disk};
 use hathi_dcs::Deadline;
+use hathi_model::effects::PgError;
+use hathi_pgclient::session::Session;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -57,12 +57,12 @@ impl LocalPostgres {
         let failed = |why: String| Self::failed(OPERATION, why);
         let list = slots.iter().map(String::as_str).collect::<Vec<_>>().join(",");
         let (before, _) = in_force(session, by).await.map_err(failed)?;
-        let is_undecided = lock(&self.synchronized).agents.is_none();
+        let is_undecided = self.synchronized.lock().agents.is_none();
         if is_undecided && !before.is_empty() && !self.wrote_list().await {
             self.leave_to_user(before);
             return Ok(());
         }
-        lock(&self.synchronized).agents = Some(list.clone());
+        self.synchronized.lock().agents = Some(list.clone());
         self.rewrite_configuration().await?;
         let (_, loaded) = in_force(session, by).await.map_err(failed)?;
         self.reload().await?;
@@ -97,17 +97,13 @@ impl LocalPostgres {
             "PG-571: synchronized_standby_slots is set outside of the agent's configuration and stays '{}'",
             names.join(",")
         );
-        lock(&self.synchronized).users = Some(names);
+        self.synchronized.lock().users = Some(names);
     }
 
     /// True if an operator set the value that is in force.
-    pub(crate) fn is_users_list(
-        &self,
-        settings: &Settings,
-        in_force: &[String],
-    ) -> bool {
+    pub(crate) fn is_users_list(&self, settings: &Settings, in_force: &[String]) -> bool {
         settings.parameters.contains_key(PARAMETER)
-            || lock(&self.synchronized).users.as_deref() == Some(in_force)
+            || self.synchronized.lock().users.as_deref() == Some(in_force)
     }
 
     /// Adds the agent's list to the parameters that are about to be written.
@@ -120,7 +116,7 @@ impl LocalPostgres {
         if *recovery != RecoverySettings::Primary || parameters.contains_key(PARAMETER) {
             return;
         }
-        let list = match lock(&self.synchronized).agents.clone() {
+        let list = match self.synchronized.lock().agents.clone() {
             None if is_generated(written) => written_value(written, PARAMETER),
             agents => agents,
         };
@@ -132,7 +128,7 @@ impl LocalPostgres {
     /// Forgets the list, because the server becomes a standby. Its next time as a primary begins without
     /// one.
     pub(crate) fn forget_synchronized_slots(&self) {
-        *lock(&self.synchronized) = SynchronizedSlots::default();
+        *self.synchronized.lock() = SynchronizedSlots::default();
     }
 }
 
@@ -185,7 +181,7 @@ mod tests {
         let (primary, standby) = (RecoverySettings::Primary, RecoverySettings::Standby(None));
         let undecided = written(&primary, &of_primary, None);
         assert_eq!(undecided.as_deref(), Some("b"), "until the agent decides");
-        lock(&postgres.synchronized).agents = Some("b,c".into());
+        postgres.synchronized.lock().agents = Some("b,c".into());
         assert_eq!(written(&primary, &of_primary, None).as_deref(), Some("b,c"));
         for users in ["x", ""] {
             assert_eq!(written(&primary, &of_primary, Some(users)).as_deref(), Some(users));

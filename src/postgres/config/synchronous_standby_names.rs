@@ -1,12 +1,12 @@
 //! Sets `synchronous_standby_names`: writes it, reloads, and waits until every WAL sender uses the new
 //! value. (PG-280, PG-282, PG-288)
 
-use hathi_model::effects::PgError;
 use crate::config::postgresql_conf::{RecoverySettings, is_generated, written_value};
-use crate::server::{LocalPostgres, lock};
+use crate::server::LocalPostgres;
 use crate::sql::replication_protocol::ReplicationConnection;
-use hathi_pgclient::session::Session;
 use hathi_dcs::Deadline;
+use hathi_model::effects::PgError;
+use hathi_pgclient::session::Session;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ impl LocalPostgres {
     ) -> Result<(), PgError> {
         let failed = |why: String| Self::failed(OPERATION, why);
         let wanted = names.map_or(ManagedBy::User, |names| ManagedBy::Core(names.to_owned()));
-        *lock(&self.managed) = wanted;
+        *self.managed.lock() = wanted;
         if self.rewrite_configuration().await? {
             self.reload().await?;
         }
@@ -95,7 +95,7 @@ impl LocalPostgres {
         on_disk: &str,
         parameters: &mut BTreeMap<String, String>,
     ) {
-        let managed = lock(&self.managed).clone();
+        let managed = self.managed.lock().clone();
         let value = match (managed, recovery) {
             (ManagedBy::User, _) => return,
             (ManagedBy::Core(names), _) => Some(names),
@@ -128,7 +128,7 @@ impl LocalPostgres {
     /// Forgets the HA core's value, because commits do not wait for standbys of a standby, and consumers do
     /// not either. (PG-288, PG-570)
     pub(crate) fn forget_sync_names(&self) {
-        let mut managed = lock(&self.managed);
+        let mut managed = self.managed.lock();
         if let ManagedBy::Core(_) = *managed {
             *managed = ManagedBy::Kept;
         }

@@ -3,9 +3,9 @@
 //! This module does not read the file. `LocalPostgres::control_file` reads it for all callers, and runs
 //! `pg_controldata` if the layout is unknown here. Each major version may have a new layout.
 
-use hathi_model::observation::ControlState;
 use crc32c::crc32c;
 use hathi_dcs::{Lsn, SystemId, Timeline};
+use hathi_model::observation::ControlState;
 
 /// The fields of the control file that the agent uses.
 #[derive(Clone, Debug, PartialEq, Eq)]

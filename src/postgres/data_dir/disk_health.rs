@@ -3,12 +3,12 @@
 //! A thread of its own writes once a second. If the disk hangs, only this thread hangs with it. The other
 //! threads can read for how long.
 
-use crate::server::lock;
 use hathi_dcs::boottime;
+use parking_lot::Mutex;
 use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// The file that is written, in the data directory.
@@ -29,8 +29,8 @@ impl DiskHealth {
     /// this value, as soon as the disk permits.
     pub fn monitor(self: &Arc<Self>, data_dir: Option<PathBuf>) {
         let begins = data_dir.is_some();
-        *lock(&self.data_dir) = data_dir;
-        let mut thread = lock(&self.thread);
+        *self.data_dir.lock() = data_dir;
+        let mut thread = self.thread.lock();
         if !begins || thread.is_some() {
             return;
         }
@@ -57,7 +57,7 @@ impl DiskHealth {
     }
 
     fn try_once(&self) {
-        let Some(data_dir) = lock(&self.data_dir).clone() else { return };
+        let Some(data_dir) = self.data_dir.lock().clone() else { return };
         self.since.store(boottime().0.max(1), Ordering::Release);
         // An error means that the disk answers. PostgreSQL itself reports such errors.
         let _ = write(&data_dir);

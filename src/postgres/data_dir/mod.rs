@@ -13,8 +13,6 @@ mod storage;
 pub mod unfinished_rewind;
 pub mod wal_dir;
 
-use hathi_model::delta_copy::PendingStep;
-use hathi_model::observation::{ControlData, DataDirContent};
 use crate::config::Settings;
 use crate::data_dir::control_file::{ControlFile, ControlFileError};
 use crate::process::listen_addresses::ListenAddresses;
@@ -22,8 +20,10 @@ use crate::process::subprocess::SubprocessOptions;
 use crate::replication::delta::stage::Stage;
 use crate::replication::delta::unused_copy;
 use crate::replication::{restore, unfinished_copy};
-use crate::server::{DataDirState, LocalPostgres, lock, on_disk};
+use crate::server::{DataDirState, LocalPostgres, on_disk};
 use hathi_dcs::{Deadline, State};
+use hathi_model::delta_copy::PendingStep;
+use hathi_model::observation::{ControlData, DataDirContent};
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -127,7 +127,7 @@ impl LocalPostgres {
         let file = settings.data_dir.join(CONTROL_FILE);
         let read = on_disk(move || std::fs::read(file));
         let bytes = tokio::time::timeout(by.left(), read).await.ok()??.ok()?;
-        if let Some((of, control)) = &*lock(&self.pg_controldata_output)
+        if let Some((of, control)) = &*self.pg_controldata_output.lock()
             && *of == bytes
         {
             return Some(control.clone());
@@ -138,7 +138,7 @@ impl LocalPostgres {
         let ended =
             SubprocessOptions::new("pg_controldata").by(by).quiet().success(command).await.ok()?;
         let control = control_file::parse_tool_output(&ended.stdout).ok()?;
-        *lock(&self.pg_controldata_output) = Some((bytes, control.clone()));
+        *self.pg_controldata_output.lock() = Some((bytes, control.clone()));
         Some(control)
     }
 

@@ -1,6 +1,5 @@
 //! What the files of the data directory show about the WAL and the tablespaces. (PG-650, PG-651)
 
-use hathi_model::observation::{DivergedData, ServerStatus, StorageStatus};
 use crate::config::Settings;
 use crate::config::last_start::RESTORE_COMMAND;
 use crate::data_dir::atomic_files::replace_if_changed;
@@ -8,6 +7,7 @@ use crate::data_dir::backup_label::WalPosition;
 use crate::replication::wal_end;
 use crate::server::{DataDirState, LocalPostgres, on_disk};
 use hathi_dcs::Deadline;
+use hathi_model::observation::{DivergedData, ServerStatus, StorageStatus};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::Mutex;

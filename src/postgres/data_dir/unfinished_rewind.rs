@@ -8,8 +8,8 @@
 //! what is to be remembered. It lies in `base`: from there no tool of PostgreSQL copies names that begin like
 //! this one, while a socket in the main directory would end a rewind of another server to this one.
 
-use hathi_model::observation::UnfinishedRewind;
 use hathi_dcs::{MemberName, Timeline};
+use hathi_model::observation::UnfinishedRewind;
 use rustix::fs::{FileType, Mode, mknodat};
 use rustix::io::Errno;
 use std::fs::File;

@@ -4,12 +4,12 @@
 //! pg_rewind, or after a restart behind a primary that has just switched segments, that point is the very
 //! end of the source's WAL. Then the standby would wait until the source happens to write.
 
-use hathi_model::upstream::Upstream;
-use hathi_process::wal_receiver;
 use crate::server::{LocalPostgres, on_disk};
+use hathi_dcs::{Deadline, State};
+use hathi_model::upstream::Upstream;
 use hathi_pgclient::conninfo::ServerAddress;
 use hathi_pgclient::session::{ConnectTarget, Session, SqlError};
-use hathi_dcs::{Deadline, State};
+use hathi_process::wal_receiver;
 use std::time::Duration;
 
 /// Assigns a transaction ID, which writes a WAL record and changes no data.

@@ -18,8 +18,9 @@ pub async fn end(tool: &str, words: Vec<OsString>) -> Result<(), String> {
     loop {
         let words = words.clone();
         let running = on_disk(move || {
-            let found =
-                hathi_process::with_words(&words.iter().map(OsString::as_os_str).collect::<Vec<_>>());
+            let found = hathi_process::with_words(
+                &words.iter().map(OsString::as_os_str).collect::<Vec<_>>(),
+            );
             found.iter().for_each(|left| hathi_process::kill(*left, Signal::KILL));
             found.first().copied()
         });

@@ -3,8 +3,8 @@
 
 use crate::config::Settings;
 use crate::process::single_user::parse_options;
+use crate::server::LocalPostgres;
 use hathi_process::{PidFile, ProcessId};
-use crate::server::{LocalPostgres, lock};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -64,7 +64,7 @@ impl LocalPostgres {
 
     /// Returns the port on which the server listens. `None`: it is down, or does not listen yet.
     pub fn port_in_force(&self) -> Option<u16> {
-        let disk = lock(&self.disk);
+        let disk = self.disk.lock();
         disk.as_ref()?.listens.as_ref().map(|listens| listens.port)
     }
 }

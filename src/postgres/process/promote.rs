@@ -1,14 +1,14 @@
 //! Promotes a standby to primary. (PG-063, PG-064, PG-081)
 
-use hathi_model::effects::PgError;
-use hathi_model::observation::ControlState;
 use crate::callbacks::CallbackAction;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::data_dir::atomic_files::create_signal_file;
 use crate::process::subprocess::SubprocessOptions;
-use hathi_process::{Postmaster, ProcessId};
 use crate::server::{LocalPostgres, on_disk};
 use hathi_dcs::{Deadline, Role, boottime};
+use hathi_model::effects::PgError;
+use hathi_model::observation::ControlState;
+use hathi_process::{Postmaster, ProcessId};
 use rustix::process::Signal;
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;

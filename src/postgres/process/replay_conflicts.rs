@@ -6,8 +6,8 @@
 
 use crate::process::stop_watcher::{TOLERATED_DELAY_MS, client_text};
 use crate::server::LocalPostgres;
-use hathi_pgclient::session::Session;
 use hathi_dcs::{Deadline, boottime};
+use hathi_pgclient::session::Session;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;

@@ -1,15 +1,15 @@
 //! Single-user mode: crash recovery without clients, and a superuser for a backup that has none. Also
 //! archives the WAL that a crash left behind. (PG-130 … PG-133, PG-141, PG-550)
 
-use hathi_model::effects::PgError;
 use crate::config::Settings;
 use crate::config::config_files::write_signal_files;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::process::spawn::dead_postmaster;
 use crate::process::subprocess::{SubprocessOptions, command_line};
 use crate::server::{LocalPostgres, on_disk};
-use hathi_pgclient::session::{identifier, operating_system_user};
 use hathi_dcs::{Deadline, Lsn, Timeline};
+use hathi_model::effects::PgError;
+use hathi_pgclient::session::{identifier, operating_system_user};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,10 +47,7 @@ impl LocalPostgres {
 
     /// Lets the configured superuser log in, if no superuser of a restored backup may. The server must be
     /// down. (PG-550)
-    pub(crate) async fn unlock_superuser(
-        &self,
-        settings: &Arc<Settings>,
-    ) -> Result<(), PgError> {
+    pub(crate) async fn unlock_superuser(&self, settings: &Arc<Settings>) -> Result<(), PgError> {
         let name = settings.superuser.username.clone().unwrap_or_else(operating_system_user);
         tracing::warn!(
             target: "hathi::postgres",
@@ -95,10 +92,7 @@ impl LocalPostgres {
 
     /// Archives finished segments that are not archived yet, because a rewind would lose them. A segment
     /// that cannot be archived stays as it is. (PG-141)
-    pub(crate) async fn archive_pending(
-        &self,
-        settings: &Arc<Settings>,
-    ) -> Result<(), PgError> {
+    pub(crate) async fn archive_pending(&self, settings: &Arc<Settings>) -> Result<(), PgError> {
         let wal = settings.data_dir.join("pg_wal");
         let directory = wal.clone();
         let segments = on_disk(move || ready_segments(&directory)).await.unwrap_or_default();
@@ -143,10 +137,7 @@ impl LocalPostgres {
 
     /// Archives the segment with the shutdown checkpoint. It may be a segment of its own, and a stopped
     /// server archives nothing. Segments that are ready are archived before it. (HA-116)
-    pub(crate) async fn archive_last_segment(
-        &self,
-        by: Deadline,
-    ) -> Result<(), PgError> {
+    pub(crate) async fn archive_last_segment(&self, by: Deadline) -> Result<(), PgError> {
         let _busy = self.busy();
         let settings = self.settings();
         let failed = |why: &str| Self::failed("archiving the shutdown checkpoint", why);

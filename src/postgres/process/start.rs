@@ -1,7 +1,5 @@
 //! Starts the server. (PG-020 … PG-032, PG-190)
 
-use hathi_model::effects::{PgError, StartMode, StartOutcome};
-use hathi_model::problem::ProblemKind;
 use crate::config::Settings;
 use crate::config::config_files::write_signal_files;
 use crate::config::last_start::StartMemory;
@@ -13,12 +11,14 @@ use crate::data_dir::major_version;
 use crate::data_dir::start_requirements::only_the_file;
 use crate::process::start_attempts::FailedStart;
 use crate::process::subprocess::SubprocessOptions;
-use hathi_process::{PidFile, Postmaster};
 use crate::process::{spawn, stale_locks};
-use crate::server::{LocalPostgres, lock, on_disk};
+use crate::server::{LocalPostgres, on_disk};
+use hathi_dcs::{Deadline, PendingChange, Role, State, boottime};
+use hathi_model::effects::{PgError, StartMode, StartOutcome};
+use hathi_model::problem::ProblemKind;
 use hathi_pgclient::conninfo::ServerAddress;
 use hathi_pgclient::session::SqlError;
-use hathi_dcs::{Deadline, PendingChange, Role, State, boottime};
+use hathi_process::{PidFile, Postmaster};
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -153,11 +153,7 @@ impl LocalPostgres {
     ///
     /// The agent does not have the output of that start, so PostgreSQL starts once more without an address to
     /// listen on: then it ends before it changes the data.
-    pub(crate) async fn find_refusal(
-        &self,
-        tried: Arc<Settings>,
-        by: Deadline,
-    ) -> Option<String> {
+    pub(crate) async fn find_refusal(&self, tried: Arc<Settings>, by: Deadline) -> Option<String> {
         let tried = self.fitted(tried).await;
         let mut command = std::process::Command::new(tried.binary("postgres"));
         command.args(spawn::arguments(&tried, &tried.effective_parameters()));
@@ -200,8 +196,8 @@ impl LocalPostgres {
             let why = format!("{} has no readable PG_VERSION", settings.data_dir.display());
             return Err(Self::failed(OPERATION, why));
         }
-        lock(&self.logged_remarks).clear();
-        lock(&self.dry_runs).forget_missing();
+        self.logged_remarks.lock().clear();
+        self.dry_runs.lock().forget_missing();
         let given = settings.clone();
         let settings = self.fitted(settings).await;
         let mut parameters = settings.effective_parameters();
@@ -296,7 +292,7 @@ impl LocalPostgres {
             });
             let left = left.await;
             if left == Some(0) {
-                *lock(&self.no_orphans_at) = Some(Instant::now());
+                *self.no_orphans_at.lock() = Some(Instant::now());
             }
             if left.unwrap_or_default() == 0 || limit.left().is_zero() {
                 return;
@@ -390,10 +386,7 @@ impl LocalPostgres {
     }
 
     /// Returns the limits that the replayed WAL has required so far, from the control file. (PG-190)
-    pub(crate) async fn limits(
-        &self,
-        by: Deadline,
-    ) -> Option<[(&'static str, i64); 5]> {
+    pub(crate) async fn limits(&self, by: Deadline) -> Option<[(&'static str, i64); 5]> {
         self.control_file(by).await.map(|control| control.limits)
     }
 

@@ -11,14 +11,14 @@
 //! or the earlier files may need no write. A change outlasts the start only if PostgreSQL has named a reason
 //! to refuse the configuration. (PG-643)
 
-use hathi_model::effects::{PgError, StartOutcome};
 use crate::config::Settings;
 use crate::config::auto_conf;
 use crate::config::auto_conf::AutoConf;
 use crate::config::last_start::{HeldBack, RESTORE_COMMAND};
 use crate::process::subprocess::SubprocessOptions;
-use crate::server::{LocalPostgres, lock, on_disk};
+use crate::server::{LocalPostgres, on_disk};
 use hathi_dcs::Deadline;
+use hathi_model::effects::{PgError, StartOutcome};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -124,7 +124,7 @@ impl LocalPostgres {
         by: Deadline,
     ) -> Result<FailedStart, PgError> {
         let (held, last_values, started) = {
-            let memory = lock(&self.last_start);
+            let memory = self.last_start.lock();
             (memory.held(), memory.changes_since_start(), memory.started_auto_conf())
         };
         let settings = tried.clone();
@@ -185,11 +185,7 @@ impl LocalPostgres {
 
     /// Takes back what PostgreSQL has not refused, after an attempt has succeeded. Logs what stays out of force,
     /// and why.
-    pub(crate) async fn conclude_attempts(
-        &self,
-        mut failed: FailedStart,
-        outcome: StartOutcome,
-    ) {
+    pub(crate) async fn conclude_attempts(&self, mut failed: FailedStart, outcome: StartOutcome) {
         let reason = failed.refusal.clone();
         let reason =
             reason.unwrap_or_else(|| format!("{}; PostgreSQL's log may say more", failed.why));

@@ -3,9 +3,9 @@
 //! Crash recovery may take hours, and must not be interrupted. A standby whose next WAL exists nowhere waits
 //! for ever, and looks the same to its clients. The startup process shows the difference.
 
-use hathi_process::{ProcessId, children, startup_process, stat, title};
-use crate::server::{LocalPostgres, lock, on_disk};
+use crate::server::{LocalPostgres, on_disk};
 use hathi_dcs::{Millis, boottime};
+use hathi_process::{ProcessId, children, startup_process, stat, title};
 
 /// Shortest time in milliseconds between two looks at the startup process: each reads all of /proc.
 const INTERVAL_MS: u64 = 5_000;
@@ -82,7 +82,7 @@ impl StartProgress {
 impl LocalPostgres {
     /// Returns for how many milliseconds the start of this postmaster has shown no progress.
     pub(crate) async fn start_stalls_ms(&self, postmaster: ProcessId) -> u64 {
-        let last = lock(&self.start_progress).clone();
+        let last = self.start_progress.lock().clone();
         let last = last.filter(|last| last.signs.postmaster == postmaster);
         let now = boottime();
         if let Some(last) = &last
@@ -96,7 +96,7 @@ impl LocalPostgres {
             None => StartProgress::begin(signs, now),
         });
         let stalls_ms = progress.as_ref().map_or(0, |progress| progress.stalls_ms);
-        *lock(&self.start_progress) = progress;
+        *self.start_progress.lock() = progress;
         stalls_ms
     }
 }

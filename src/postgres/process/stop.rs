@@ -1,17 +1,17 @@
 //! Stops the server step by step. (PG-040 … PG-048, PG-450)
 
-use hathi_model::effects::{StopMode, StopProgress, StopRequest};
-use hathi_model::observation::ControlState;
 use crate::callbacks::CallbackAction;
 use crate::process::stop_watcher::{StopPhase, StopWatcher};
 use crate::process::subprocess::SubprocessOptions;
-use hathi_process::{PidFile, Postmaster, children, descendants, is_auxiliary, title};
 use crate::replication::waldump::announced_position;
-use crate::server::{LocalPostgres, lock, on_disk, wait_for_exit};
-use hathi_pgclient::session::Session;
+use crate::server::{LocalPostgres, on_disk, wait_for_exit};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use hathi_dcs::{Deadline, Millis, State, boottime};
+use hathi_model::effects::{StopMode, StopProgress, StopRequest};
+use hathi_model::observation::ControlState;
+use hathi_pgclient::session::Session;
+use hathi_process::{PidFile, Postmaster, children, descendants, is_auxiliary, title};
 use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,10 +39,7 @@ const KEPT_FAST_STOPS: usize = 8;
 
 impl LocalPostgres {
     /// Stops the server in a task of its own, which continues even if the steps are not read.
-    pub(crate) fn stop_server(
-        &self,
-        how: StopRequest,
-    ) -> BoxStream<'static, StopProgress> {
+    pub(crate) fn stop_server(&self, how: StopRequest) -> BoxStream<'static, StopProgress> {
         // At most three steps are ever sent.
         let (steps, reader) = mpsc::channel(4);
         let postgres = self.clone();
@@ -150,7 +147,7 @@ impl LocalPostgres {
                 kill_at = Some(Millis(u64::MAX));
             }
         }
-        *lock(&self.waits_for) = None;
+        *self.waits_for.lock() = None;
         self.report(&postmaster, signalled, &mut watch, steps).await;
         if !watch.safe {
             let _ = steps.send(StopProgress::SafePoint).await;
@@ -165,11 +162,7 @@ impl LocalPostgres {
     }
 
     /// Runs the checkpoint and the script that come before the signal. (PG-041)
-    pub(crate) async fn prepare_server_stop(
-        &self,
-        how: &StopRequest,
-        postmaster: &Postmaster,
-    ) {
+    pub(crate) async fn prepare_server_stop(&self, how: &StopRequest, postmaster: &Postmaster) {
         if how.checkpoint && how.mode == StopMode::Fast && self.state() != State::Starting {
             let work = self.checkpoint_before_stop(how, postmaster);
             self.named_when_slow("a checkpoint", work).await;
@@ -201,7 +194,7 @@ impl LocalPostgres {
             (stragglers, text)
         });
         let (stragglers, text) = checked.await?;
-        *lock(&self.waits_for) = text;
+        *self.waits_for.lock() = text;
         Some(stragglers)
     }
 
@@ -248,7 +241,7 @@ impl LocalPostgres {
     /// Records how long a fast stop took until no client was served any more. (HA-321)
     fn note_fast_stop(&self, mode: StopMode, since: Millis) {
         if mode == StopMode::Fast {
-            let mut last = lock(&self.fast_stops);
+            let mut last = self.fast_stops.lock();
             last.truncate(KEPT_FAST_STOPS - 1);
             last.push_front(boottime().since(since));
         }
@@ -256,7 +249,7 @@ impl LocalPostgres {
 
     /// Returns the longest duration of the last fast stops, in milliseconds.
     pub(crate) fn longest_fast_stop(&self) -> Option<u64> {
-        lock(&self.fast_stops).iter().max().copied()
+        self.fast_stops.lock().iter().max().copied()
     }
 
     /// Runs a checkpoint before the stop. An error does not prevent the stop. (PG-042, PG-466)

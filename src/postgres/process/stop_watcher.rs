@@ -7,11 +7,11 @@
 //!
 //! After the signal no client can log in, so the server is asked for the users of its processes before.
 
-use hathi_model::effects::WalReceivers;
-use hathi_process::{ProcessId, is_auxiliary, is_one_of};
-use crate::server::{LocalPostgres, lock};
-use hathi_pgclient::session::Session;
+use crate::server::LocalPostgres;
 use hathi_dcs::{Deadline, Lsn, MemberName, Millis, boottime};
+use hathi_model::effects::WalReceivers;
+use hathi_pgclient::session::Session;
+use hathi_process::{ProcessId, is_auxiliary, is_one_of};
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -335,9 +335,8 @@ async fn users(
     postgres: &LocalPostgres,
     by: Deadline,
 ) -> Option<(BTreeMap<i32, ServerClient>, Lsn)> {
-    let session = Session::open(&postgres.reachable_settings().local_target(2_000), by)
-        .await
-        .ok()?;
+    let session =
+        Session::open(&postgres.reachable_settings().local_target(2_000), by).await.ok()?;
     let rows = session.rows(USERS_QUERY, by).await.ok()?;
     let user = |row: &tokio_postgres::SimpleQueryRow| {
         let text = |name: &str| row.try_get(name).ok().flatten().unwrap_or_default();
@@ -361,20 +360,16 @@ async fn users(
 
 impl LocalPostgres {
     /// Runs work before a stop, while clients are still served. Work that takes long is named. (PG-520)
-    pub(crate) async fn named_when_slow<T>(
-        &self,
-        what: &str,
-        work: impl Future<Output = T>,
-    ) -> T {
+    pub(crate) async fn named_when_slow<T>(&self, what: &str, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         let patience = std::time::Duration::from_millis(TOLERATED_DELAY_MS);
         if let Ok(done) = tokio::time::timeout(patience, &mut work).await {
             return done;
         }
         tracing::info!(target: "hathi::postgres", "before the stop: waiting for {what}");
-        *lock(&self.waits_for) = Some(what.to_owned());
+        *self.waits_for.lock() = Some(what.to_owned());
         let done = work.await;
-        *lock(&self.waits_for) = None;
+        *self.waits_for.lock() = None;
         done
     }
 }

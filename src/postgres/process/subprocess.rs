@@ -4,13 +4,14 @@
 //! the whole group gets SIGTERM, and SIGKILL ten seconds later. The output goes to the log line by line; an
 //! error contains the last lines.
 
-use hathi_model::effects::PgError;
 use hathi_dcs::{Deadline, boottime};
+use hathi_model::effects::PgError;
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::collections::VecDeque;
 use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
@@ -205,9 +206,9 @@ impl<'a> SubprocessOptions<'a> {
                 reader.abort();
             }
         }
-        let last = lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = lines.lock();
         let last_lines = last.iter().cloned().collect::<Vec<_>>().join("\n");
-        let stdout = std::mem::take(&mut *output.lock().unwrap_or_else(PoisonError::into_inner));
+        let stdout = std::mem::take(&mut *output.lock());
         Ok(ProcessOutput { status, stdout, last_lines })
     }
 
@@ -267,7 +268,7 @@ async fn read(pipe: impl AsyncRead + Unpin, output: Output) {
         let text = String::from_utf8_lossy(&line);
         let text = text.trim_end_matches(['\n', '\r']);
         if let Some(keep) = &keep {
-            let mut kept = keep.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut kept = keep.lock();
             if kept.len() < OUTPUT_LIMIT {
                 kept.push_str(text);
                 kept.push('\n');
@@ -281,7 +282,7 @@ async fn read(pipe: impl AsyncRead + Unpin, output: Output) {
             Some(what) => tracing::info!(target: "hathi::postgres", "{what}: {text}"),
             None => {}
         }
-        let mut lines = last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = last.lock();
         if !text.trim().is_empty() {
             lines.push_back(text.to_owned());
         }
@@ -433,9 +434,7 @@ mod tests {
         assert!(why.contains("no progress"), "{why}");
         let sleeper: i32 = std::fs::read_to_string(&pids).unwrap().trim().parse().unwrap();
         let by = Deadline::in_ms(60_000);
-        while hathi_process::ProcessId::of(sleeper)
-            .is_some_and(|id| id.alive().is_some())
-        {
+        while hathi_process::ProcessId::of(sleeper).is_some_and(|id| id.alive().is_some()) {
             assert!(!by.left().is_zero(), "a child of the script is still alive");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -453,7 +452,7 @@ mod tests {
 
     impl std::io::Write for Log {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            self.0.lock().unwrap().extend_from_slice(bytes);
+            self.0.lock().extend_from_slice(bytes);
             Ok(bytes.len())
         }
 
@@ -478,7 +477,7 @@ mod tests {
             tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone());
         let _logs = tracing::subscriber::set_default(subscriber.finish());
         run().await;
-        let text = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
+        let text = String::from_utf8(log.0.lock().clone()).unwrap();
         for line in ["clone: 5 of 9 kB\n", "clone: slow\n"] {
             assert!(text.contains(line), "{text}");
         }

@@ -1,7 +1,5 @@
 //! Creates a new cluster. (PG-100 … PG-113) The module `restore` makes one from a backup.
 
-use hathi_model::effects::{PgError, StartOutcome};
-use hathi_model::observation::ServerStatus;
 use crate::callbacks::CallbackAction;
 use crate::config::Settings;
 use crate::config::config_files::{ensure_base, write_access_files};
@@ -12,10 +10,12 @@ use crate::data_dir::start_requirements::passfile_for;
 use crate::process::subprocess::{SubprocessOptions, command_line};
 use crate::replication::restore;
 use crate::replication::restore::RestoreStep;
-use crate::server::{LocalPostgres, PreservedBootstrap, lock, on_disk};
+use crate::server::{LocalPostgres, PreservedBootstrap, on_disk};
+use hathi_dcs::{Deadline, Role, State, boottime};
+use hathi_model::effects::{PgError, StartOutcome};
+use hathi_model::observation::ServerStatus;
 use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
 use hathi_pgclient::session::SqlError;
-use hathi_dcs::{Deadline, Role, State, boottime};
 use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -45,7 +45,7 @@ impl LocalPostgres {
     async fn bootstrap_and_start(&self) -> Result<(), PgError> {
         let settings = self.settings();
         let method = settings.bootstrap.method.as_str();
-        *lock(&self.kept) = None;
+        *self.kept.lock() = None;
         let state = if method == "initdb" {
             let data_dir = settings.data_dir.clone();
             if on_disk(move || restore::unfinished(&data_dir)).await.flatten().is_some() {
@@ -118,7 +118,7 @@ impl LocalPostgres {
     /// Waits until the server is a primary, then creates the users and runs the script. (PG-108, PG-110)
     pub(crate) async fn finish_bootstrap(&self) -> Result<(), PgError> {
         let settings = self.settings();
-        let kept = *lock(&self.kept);
+        let kept = *self.kept.lock();
         let result = async {
             self.wait_for_primary().await?;
             if kept == Some(PreservedBootstrap::Restored(RestoreStep::Finished)) {
@@ -131,7 +131,7 @@ impl LocalPostgres {
         result?;
         self.become_role(Role::Primary);
         if let Some(PreservedBootstrap::Restored(_)) = kept {
-            *lock(&self.kept) = Some(PreservedBootstrap::Restored(RestoreStep::Finished));
+            *self.kept.lock() = Some(PreservedBootstrap::Restored(RestoreStep::Finished));
             let data_dir = settings.data_dir.clone();
             let forgotten = on_disk(move || restore::forget(&data_dir)).await;
             self.disk_written();
@@ -210,7 +210,7 @@ impl LocalPostgres {
         self.refuse_while_running(OPERATION).await?;
         self.bootstrapping.store(false, Ordering::Release);
         let data_dir = self.settings().data_dir.clone();
-        let kept = *lock(&self.kept);
+        let kept = *self.kept.lock();
         let work = on_disk(move || {
             let step = match kept {
                 Some(PreservedBootstrap::Copied) => return Ok(None),
@@ -248,10 +248,7 @@ impl LocalPostgres {
         }
     }
 
-    pub(crate) async fn refuse_while_running(
-        &self,
-        what: &'static str,
-    ) -> Result<(), PgError> {
+    pub(crate) async fn refuse_while_running(&self, what: &'static str) -> Result<(), PgError> {
         match self.find_postmaster().await {
             Some(postmaster) => {
                 let why = format!("PostgreSQL runs (process {})", postmaster.id.pid);

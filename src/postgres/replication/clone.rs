@@ -1,8 +1,5 @@
 //! Makes the data directory a copy of another server. (PG-120 … PG-128, PG-350)
 
-use hathi_config::DeltaCopyMode;
-use hathi_model::effects::{CloneMethod, PgError};
-use hathi_model::upstream::Upstream;
 use crate::config::config_files::{remove_triggers, restore_copies};
 use crate::config::{ReplicaMethod, Settings, ToolOption};
 use crate::data_dir::atomic_files::{remove_tree, rename_tree};
@@ -15,11 +12,14 @@ use crate::replication::bootstrap::option_word;
 use crate::replication::copy_slot::HeldWal;
 use crate::replication::delta::stage::Stage;
 use crate::replication::{restore, unfinished_copy};
-use crate::server::{LocalPostgres, PreservedBootstrap, lock, on_disk};
-use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
+use crate::server::{LocalPostgres, PreservedBootstrap, on_disk};
 use crate::sql::replication_protocol::ReplicationConnection;
-use hathi_pgclient::session::ConnectTarget;
+use hathi_config::DeltaCopyMode;
 use hathi_dcs::{Deadline, Role, State, boottime};
+use hathi_model::effects::{CloneMethod, PgError};
+use hathi_model::upstream::Upstream;
+use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
+use hathi_pgclient::session::ConnectTarget;
 use std::ffi::OsString;
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,7 +62,7 @@ impl LocalPostgres {
         if by != CloneMethod::BaseBackup && self.resume_delta(&settings, address.as_ref()).await? {
             return Ok(());
         }
-        lock(&self.copy_choice).take_if(|choice| choice.starts_with("delta"));
+        self.copy_choice.lock().take_if(|choice| choice.starts_with("delta"));
         self.keep_own_files(&settings).await;
         let began = boottime();
         let result = self.try_methods(&settings, source, by).await;
@@ -133,7 +133,7 @@ impl LocalPostgres {
             };
             match result {
                 Ok(()) => {
-                    *lock(&self.copy_failure) = None;
+                    *self.copy_failure.lock() = None;
                     self.after_copy(settings).await?;
                     // A remote primary may permit streaming only.
                     if let Some(address) = address
@@ -148,7 +148,7 @@ impl LocalPostgres {
                     tracing::warn!(target: "hathi::postgres", "{method} made no usable copy: {why}");
                     if why != PgError::Cancelled {
                         let text = format!("{method}: {why}").chars().take(FAILURE_LIMIT).collect();
-                        *lock(&self.copy_failure) = Some(text);
+                        *self.copy_failure.lock() = Some(text);
                     }
                     if keep {
                         self.mark_unfinished(settings).await;
@@ -279,19 +279,16 @@ impl LocalPostgres {
     /// Keeps the user's own files in memory until they are written back. Further calls until then change
     /// nothing.
     async fn keep_own_files(&self, settings: &Arc<Settings>) {
-        if lock(&self.own_files).is_some() {
+        if self.own_files.lock().is_some() {
             return;
         }
         let reader = settings.clone();
         let found = on_disk(move || PreservedFiles::read(&reader)).await;
-        lock(&self.own_files).get_or_insert(found.unwrap_or_default());
+        self.own_files.lock().get_or_insert(found.unwrap_or_default());
     }
 
     /// Runs pg_rewind, and keeps the user's own files and the slots of this node. (PG-542, PG-573)
-    pub(crate) async fn rewind_with_own_files(
-        &self,
-        source: &Upstream,
-    ) -> Result<(), PgError> {
+    pub(crate) async fn rewind_with_own_files(&self, source: &Upstream) -> Result<(), PgError> {
         let settings = self.settings();
         self.keep_own_files(&settings).await;
         self.discard_stage().await;
@@ -302,7 +299,7 @@ impl LocalPostgres {
     }
 
     async fn put_own_files_back(&self, settings: &Arc<Settings>) -> Result<(), PgError> {
-        let Some(own) = lock(&self.own_files).take() else { return Ok(()) };
+        let Some(own) = self.own_files.lock().take() else { return Ok(()) };
         let settings = settings.clone();
         let done = on_disk(move || own.put_back(&settings)).await;
         done.unwrap_or(Ok(())).map_err(|why| Self::failed("putting the node's own files back", why))
@@ -367,14 +364,14 @@ impl LocalPostgres {
         // A method that keeps the data has repaired them. (PG-125, PG-610)
         self.forget_rewind().await?;
         self.put_own_files_back(settings).await?;
-        *lock(&self.kept) = Some(PreservedBootstrap::Copied);
+        *self.kept.lock() = Some(PreservedBootstrap::Copied);
         Ok(())
     }
 
     /// Removes the data directory. If that fails, the directory is renamed. (PG-350)
     async fn clear_data_dir(&self, settings: &Settings) -> Result<(), PgError> {
         let data_dir = settings.data_dir.clone();
-        *lock(&self.kept) = None;
+        *self.kept.lock() = None;
         let cleared = on_disk(move || {
             // A delta copy must not be continued in what an interrupted removal leaves. (PG-635)
             let stage = Stage::of(&data_dir);

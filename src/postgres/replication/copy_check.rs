@@ -9,17 +9,17 @@
 //! recovery. PostgreSQL refuses to start with such a copy, each time, and the member would never try its next
 //! method.
 
-use hathi_model::effects::PgError;
-use hathi_model::upstream::TimelineEnd;
 use crate::config::Settings;
 use crate::data_dir::major_version;
 use crate::data_dir::preflight::release;
 use crate::replication::timeline_history;
 use crate::server::{LocalPostgres, on_disk};
-use hathi_pgclient::conninfo::ServerAddress;
 use crate::sql::replication_protocol::ReplicationConnection;
-use hathi_pgclient::session::{ConnectTarget, SqlError};
 use hathi_dcs::{Deadline, Lsn, SystemId, Timeline};
+use hathi_model::effects::PgError;
+use hathi_model::upstream::TimelineEnd;
+use hathi_pgclient::conninfo::ServerAddress;
+use hathi_pgclient::session::{ConnectTarget, SqlError};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;

@@ -9,10 +9,10 @@
 
 use crate::config::ToolOption;
 use crate::process::subprocess::LastProgress;
-use crate::server::{LocalPostgres, lock, on_disk};
-use hathi_pgclient::conninfo::ServerAddress;
+use crate::server::{LocalPostgres, on_disk};
 use futures::future::{Either, select};
 use hathi_dcs::{CopyProgress, Deadline, Millis, boottime};
+use hathi_pgclient::conninfo::ServerAddress;
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -53,7 +53,7 @@ impl LocalPostgres {
         progress: &LastProgress,
         copy: impl Future<Output = T>,
     ) -> T {
-        *lock(&self.copy_progress) = None;
+        *self.copy_progress.lock() = None;
         let copy = pin!(copy);
         let measuring = pin!(self.measure(source, basebackup, progress));
         match select(copy, measuring).await {
@@ -104,7 +104,7 @@ impl LocalPostgres {
             is_logged = idle >= SILENCE;
             let now = boottime();
             let total = size.as_ref().map(|size| size.bytes);
-            *lock(&self.copy_progress) = Some(measurements.add(now, copied, total));
+            *self.copy_progress.lock() = Some(measurements.add(now, copied, total));
             let took = Duration::from_millis(now.since(began));
             tokio::time::sleep(pause_after(took, settings.replica_method_timeout)).await;
         }

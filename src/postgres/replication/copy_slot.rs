@@ -6,11 +6,11 @@
 
 use crate::config::Settings;
 use crate::server::LocalPostgres;
-use hathi_pgclient::conninfo::ServerAddress;
 use crate::sql::monitoring::lost;
 use crate::sql::replication_protocol::ReplicationConnection;
-use hathi_pgclient::session::{ConnectTarget, literal};
 use hathi_dcs::Deadline;
+use hathi_pgclient::conninfo::ServerAddress;
+use hathi_pgclient::session::{ConnectTarget, literal};
 use std::time::Duration;
 
 /// Time in milliseconds that the leader gets to create the slot of a new member, or to notice that its reader is gone.

@@ -6,15 +6,15 @@
 //! primary passes it only after the primary has written a snapshot. Where the time matters, the agent asks for
 //! these steps.
 
+use crate::replication::logical_slots::list;
+use crate::server::LocalPostgres;
+use crate::sql::monitoring::lost;
+use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
 use hathi_model::problem::ProblemKind;
 use hathi_model::slots::UnsyncedSlots;
 use hathi_model::upstream::Upstream;
-use crate::replication::logical_slots::list;
-use crate::server::LocalPostgres;
-use crate::sql::monitoring::lost;
 use hathi_pgclient::session::{Session, SqlError, literal};
-use hathi_dcs::Deadline;
 use tokio_postgres::SimpleQueryRow;
 
 const OPERATION: &str = "failover slots";

@@ -1,18 +1,18 @@
 //! Makes a standby follow an upstream, or none. (PG-066, PG-067, PG-210 … PG-223)
 
-use hathi_model::effects::PgError;
-use hathi_model::observation::{DataDirContent, ServerStatus};
-use hathi_model::upstream::{FollowChange, Upstream};
 use crate::callbacks::CallbackAction;
-use hathi_pgclient::Login;
 use crate::config::config_files::write_signal_files;
 use crate::config::postgresql_conf::{RecoverySettings, recovery_parameters, written_recovery};
 use crate::data_dir::MAX_AGE_IN_CYCLE;
-use hathi_process::ProcessId;
 use crate::server::{LocalPostgres, on_disk};
-use hathi_pgclient::conninfo::{Conninfo, ServerAddress, passfile};
 use crate::sql::monitoring::MonitoringRow;
 use hathi_dcs::Deadline;
+use hathi_model::effects::PgError;
+use hathi_model::observation::{DataDirContent, ServerStatus};
+use hathi_model::upstream::{FollowChange, Upstream};
+use hathi_pgclient::Login;
+use hathi_pgclient::conninfo::{Conninfo, ServerAddress, passfile};
+use hathi_process::ProcessId;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::time::Duration;

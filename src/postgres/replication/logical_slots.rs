@@ -4,18 +4,18 @@
 //! Creating a slot waits for all running transactions, and advancing one reads all WAL in between. So both
 //! are done beside the cycles, by one worker that ends when its work or the server does.
 
-use hathi_model::effects::{PgError, StopMode, StopProgress, StopRequest, WalReceivers};
-use hathi_model::slots::{RowRelease, SlotFiles, UnprovenSlots, UnsyncedSlots, WantedLogicalSlot};
-use hathi_model::upstream::Upstream;
 use crate::replication::missing_wal;
 use crate::replication::slot_safety::ComparedSlot;
 use crate::replication::timeline_history::oldest_log;
-use crate::server::{LocalPostgres, lock, on_disk};
-use hathi_pgclient::conninfo::ServerAddress;
+use crate::server::{LocalPostgres, on_disk};
 use crate::sql::monitoring::lost;
-use hathi_pgclient::session::{ConnectTarget, Session, SqlError, literal};
 use futures::StreamExt;
 use hathi_dcs::{Deadline, Lsn, Millis, State, boottime};
+use hathi_model::effects::{PgError, StopMode, StopProgress, StopRequest, WalReceivers};
+use hathi_model::slots::{RowRelease, SlotFiles, UnprovenSlots, UnsyncedSlots, WantedLogicalSlot};
+use hathi_model::upstream::Upstream;
+use hathi_pgclient::conninfo::ServerAddress;
+use hathi_pgclient::session::{ConnectTarget, Session, SqlError, literal};
 use std::collections::BTreeMap;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
@@ -94,7 +94,7 @@ impl LocalPostgres {
     /// Makes the worker create missing slots on a primary, and advance those of a standby. Returns at once.
     /// While the worker is busy with an earlier plan, this one is ignored; the next cycle brings it again.
     pub(crate) fn work_on_logical(&self, todo: Vec<SlotWork>) {
-        let mut logical = lock(&self.logical);
+        let mut logical = self.logical.lock();
         if todo.is_empty() || logical.worker.as_ref().is_some_and(|work| !work.is_finished()) {
             return;
         }
@@ -117,7 +117,7 @@ impl LocalPostgres {
 
     async fn work_on(&self, name: &str, wanted: &WantedLogicalSlot) -> Result<(), String> {
         let now = boottime();
-        let known = lock(&self.logical).failed.get(name).cloned();
+        let known = self.logical.lock().failed.get(name).cloned();
         let known = known.filter(|failed| failed.wanted == *wanted);
         if known.as_ref().is_some_and(|failed| !failed.is_due(now)) {
             return Ok(());
@@ -126,7 +126,7 @@ impl LocalPostgres {
         let why = |why: SqlError| {
             if wanted.position.is_none() && why.code().is_some_and(is_lasting) {
                 let failed = FailedSlot { wanted: wanted.clone(), since, last: now };
-                lock(&self.logical).failed.insert(name.to_owned(), failed);
+                self.logical.lock().failed.insert(name.to_owned(), failed);
             }
             format!("slot {name}: {why}")
         };
@@ -161,11 +161,11 @@ impl LocalPostgres {
 
     /// Forgets failed slots, because another server may be able to create them.
     pub(crate) fn try_slots_again(&self) {
-        lock(&self.logical).failed.clear();
+        self.logical.lock().failed.clear();
     }
 
     pub(crate) fn say_once(&self, trouble: String) {
-        let mut logical = lock(&self.logical);
+        let mut logical = self.logical.lock();
         let now = boottime();
         logical.said.retain(|(_, at)| now.since(*at) < LOG_REPEAT_MS);
         if logical.said.iter().all(|(said, _)| *said != trouble) {
@@ -274,10 +274,7 @@ impl LocalPostgres {
 
     /// Restarts the server with copies of these slots. A failed copy does not prevent the start, because a
     /// standby that stays down is worse. (PG-272)
-    pub(crate) async fn restart_with_slots(
-        &self,
-        files: &SlotFiles,
-    ) -> Result<(), PgError> {
+    pub(crate) async fn restart_with_slots(&self, files: &SlotFiles) -> Result<(), PgError> {
         self.cancel.check()?;
         let settings = self.settings();
         let recovery = match self.recovery() {
@@ -307,7 +304,7 @@ impl LocalPostgres {
                 return Err(Self::failed(OPERATION, why));
             }
         }
-        lock(&self.logical).compared.retain(|name, _| !files.contains_key(name));
+        self.logical.lock().compared.retain(|name, _| !files.contains_key(name));
         let (data_dir, files) = (settings.data_dir.clone(), files.clone());
         let written = on_disk(move || {
             missing_wal::take_in(&data_dir).map_err(|why| format!("their WAL: {why}"))?;
@@ -406,11 +403,7 @@ pub(super) fn write_slot(data_dir: &Path, name: &str, state: &[u8]) -> std::io::
     let mode = std::fs::metadata(&slots)?.permissions().mode() & 0o777;
     std::fs::DirBuilder::new().mode(mode).create(&temporary)?;
     std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(mode))?;
-    crate::data_dir::atomic_files::replace(
-        &temporary.join("state"),
-        state,
-        mode & 0o666,
-    )?;
+    crate::data_dir::atomic_files::replace(&temporary.join("state"), state, mode & 0o666)?;
     std::fs::rename(&temporary, &place)?;
     std::fs::File::open(&slots)?.sync_all()
 }

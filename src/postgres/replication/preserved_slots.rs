@@ -5,11 +5,11 @@
 //! of a logical slot belongs to the old history: it is read from the source. PostgreSQL copies failover slots
 //! itself.
 
-use hathi_model::slots::SlotFiles;
-use hathi_model::upstream::Upstream;
 use crate::config::Settings;
 use crate::replication::logical_slots::write_slot;
 use crate::server::{LocalPostgres, on_disk};
+use hathi_model::slots::SlotFiles;
+use hathi_model::upstream::Upstream;
 use std::path::Path;
 use std::sync::Arc;
 

@@ -3,10 +3,10 @@
 //! After a refused connection PostgreSQL sleeps for `wal_retrieve_retry_interval`, 5 s by default. A restart of the
 //! primary takes a fraction of that, and in synchronous mode no commit ends until the standby is back.
 
-use hathi_model::observation::ServerStatus;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::server::{LocalPostgres, on_disk};
 use hathi_dcs::{Deadline, MemberName, Role, State};
+use hathi_model::observation::ServerStatus;
 use rustix::process::Signal;
 
 /// Time limit in milliseconds for the query that shows whether the standby streams.

@@ -12,21 +12,23 @@
 //! [`RESTORE_DIR`] also records the progress of the bootstrap. A restore may have taken hours: if a later step
 //! fails, or the agent ends, the next start continues from there.
 
-use hathi_model::effects::PgError;
-use hathi_model::observation::ControlState;
-use crate::config::config_files::{ensure_access_file, remove_generated, remove_triggers, restore_copies};
+use crate::config::config_files::{
+    ensure_access_file, remove_generated, remove_triggers, restore_copies,
+};
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::config::{CustomBootstrap, Settings};
-use hathi_pgclient::Login;
 use crate::data_dir::atomic_files::{remove, replace};
 use crate::data_dir::major_version;
 use crate::process::subprocess::{SubprocessOptions, command_line};
-use hathi_process::{PidFile, Postmaster};
-use crate::server::{LocalPostgres, PreservedBootstrap, lock, on_disk, wait_for_exit};
+use crate::server::{LocalPostgres, PreservedBootstrap, on_disk, wait_for_exit};
 use crate::sql::observe::resume_below;
-use hathi_pgclient::session::{ConnectTarget, Session, SqlError, operating_system_user};
 use crate::sql::users;
 use hathi_dcs::{Deadline, State};
+use hathi_model::effects::PgError;
+use hathi_model::observation::ControlState;
+use hathi_pgclient::Login;
+use hathi_pgclient::session::{ConnectTarget, Session, SqlError, operating_system_user};
+use hathi_process::{PidFile, Postmaster};
 use rustix::process::Signal;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -144,7 +146,7 @@ impl LocalPostgres {
             self.reach(settings, RestoreStep::Recovered).await?;
         }
         let kept = if step == RestoreStep::Finished { step } else { RestoreStep::Recovered };
-        *lock(&self.kept) = Some(PreservedBootstrap::Restored(kept));
+        *self.kept.lock() = Some(PreservedBootstrap::Restored(kept));
         Ok(())
     }
 

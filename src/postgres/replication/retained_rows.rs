@@ -5,12 +5,12 @@
 //! copy of the slot has the same rows, and a new slot has lost the WAL from before the last checkpoint. So the
 //! agent reports in place of the standby that no query runs there.
 
-use hathi_model::slots::RowRelease;
 use crate::replication::logical_slots::list;
 use crate::server::LocalPostgres;
 use crate::sql::replication_protocol::{FullXid, ReplicationConnection};
-use hathi_pgclient::session::{Session, SqlError};
 use hathi_dcs::Deadline;
+use hathi_model::slots::RowRelease;
+use hathi_pgclient::session::{Session, SqlError};
 use std::collections::BTreeMap;
 
 const OPERATION: &str = "dead rows of idle slots";

@@ -1,9 +1,6 @@
 //! Runs pg_rewind, which returns a diverged data directory to the history of another server.
 //! (PG-153 … PG-158)
 
-use hathi_model::effects::PgError;
-use hathi_model::observation::{ControlState, UnfinishedRewind};
-use hathi_model::upstream::Upstream;
 use crate::config::Settings;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::data_dir::major_version;
@@ -15,8 +12,11 @@ use crate::process::spawn::dead_postmaster;
 use crate::process::subprocess::SubprocessOptions;
 use crate::replication::bootstrap::option_word;
 use crate::server::{LocalPostgres, on_disk};
-use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
 use hathi_dcs::Deadline;
+use hathi_model::effects::PgError;
+use hathi_model::observation::{ControlState, UnfinishedRewind};
+use hathi_model::upstream::Upstream;
+use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
 use std::path::Path;
 use std::sync::Arc;
 use tokio::process::Command;
@@ -190,10 +190,7 @@ impl LocalPostgres {
     }
 
     /// Refuses to run PostgreSQL on data that pg_rewind may have left half written. (PG-610)
-    pub(crate) async fn refuse_half_written(
-        &self,
-        what: &'static str,
-    ) -> Result<(), PgError> {
+    pub(crate) async fn refuse_half_written(&self, what: &'static str) -> Result<(), PgError> {
         let Some(rewind) = self.unfinished_rewind().await? else { return Ok(()) };
         let mark = unfinished_rewind::path(&self.settings().data_dir, &rewind);
         let why = format!(
@@ -207,10 +204,7 @@ impl LocalPostgres {
 
     /// Ends a pg_rewind that has outlived the agent which started it, or the task that was cancelled. It would
     /// write into whatever comes next. (PG-610)
-    pub(crate) async fn end_earlier_rewind(
-        &self,
-        what: &'static str,
-    ) -> Result<(), PgError> {
+    pub(crate) async fn end_earlier_rewind(&self, what: &'static str) -> Result<(), PgError> {
         let words = vec![SOURCE_OPTION.into(), self.settings().data_dir.clone().into()];
         left_behind::end(OPERATION, words).await.map_err(|why| Self::failed(what, why))
     }

@@ -10,11 +10,11 @@
 //! Rows that died between the copy and that moment may be gone. They are those before the `catalog_xmin` that
 //! the leader's logical slot had at that moment. So the copy is safe once it has passed this number.
 
-use hathi_model::slots::{Slot, UnprovenSlots};
 use crate::replication::logical_slots::list;
-use crate::server::{LocalPostgres, lock};
-use hathi_pgclient::session::{Session, SqlError};
+use crate::server::LocalPostgres;
 use hathi_dcs::{Deadline, MemberName};
+use hathi_model::slots::{Slot, UnprovenSlots};
+use hathi_pgclient::session::{Session, SqlError};
 use std::collections::BTreeMap;
 
 /// Time limit in milliseconds for the queries to both servers.
@@ -61,7 +61,7 @@ impl ComparedSlot {
 impl LocalPostgres {
     /// Notes in an observation which slots are safe, and with which leader.
     pub(crate) fn mark_safe_slots(&self, slots: &mut [Slot]) {
-        let known = lock(&self.logical);
+        let known = self.logical.lock();
         for slot in slots {
             let safe = known.compared.get(&slot.name).filter(|compared| compared.safe);
             if let Some(logical) = &mut slot.logical {
@@ -84,7 +84,7 @@ impl LocalPostgres {
         let ours = catalog_xmins(&here, &names, by).await;
         let ours = ours.map_err(|why| format!("logical slots: {why}"))?;
         let protected = theirs.get(&slots.protected_by).copied();
-        let mut logical = lock(&self.logical);
+        let mut logical = self.logical.lock();
         for name in &slots.names {
             let there = theirs.get(name).copied();
             let now = CatalogXmins { protected, there, here: ours.get(name).copied() };

@@ -1,13 +1,13 @@
 //! Applies the HA core's plan for replication slots: physical ones here, logical ones through
 //! `logical_slots`. (PG-261 … PG-273)
 
-use hathi_model::effects::PgError;
-use hathi_model::slots::SlotPlan;
 use crate::replication::logical_slots::SlotWork;
 use crate::server::LocalPostgres;
 use crate::sql::monitoring::{expires, lost};
-use hathi_pgclient::session::{Session, SqlError, literal};
 use hathi_dcs::{Deadline, Lsn};
+use hathi_model::effects::PgError;
+use hathi_model::slots::SlotPlan;
+use hathi_pgclient::session::{Session, SqlError, literal};
 use std::collections::BTreeMap;
 
 const OPERATION: &str = "replication slots";
@@ -26,11 +26,7 @@ struct ServerSlot {
 impl LocalPostgres {
     /// Creates, advances and drops slots. An error with one slot does not affect the others; the first one
     /// is returned.
-    pub(crate) async fn bring_slots(
-        &self,
-        plan: &SlotPlan,
-        by: Deadline,
-    ) -> Result<(), PgError> {
+    pub(crate) async fn bring_slots(&self, plan: &SlotPlan, by: Deadline) -> Result<(), PgError> {
         if plan.is_empty() {
             return Ok(());
         }

@@ -6,14 +6,14 @@
 //! never returns to an older timeline, so its last answer remains valid when it is too busy to answer
 //! again.
 
-use hathi_model::observation::{ServerStatus, StandbyStatus};
 use crate::data_dir::backup_label::WalPosition;
 use crate::replication::wal_end;
 use crate::server::{LocalPostgres, on_disk};
 use crate::sql::monitoring::MonitoringRow;
 use crate::sql::replication_protocol::ReplicationConnection;
-use hathi_pgclient::session::SqlError;
 use hathi_dcs::{Deadline, Timeline};
+use hathi_model::observation::{ServerStatus, StandbyStatus};
+use hathi_pgclient::session::SqlError;
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
 
@@ -44,10 +44,7 @@ impl LocalPostgres {
     ///
     /// A standby keeps the locks of a dead primary until it is promoted. One on a system catalog blocks every ordinary login,
     /// and clients may hold all connections. Neither must keep the standby out of the election. (PG-652)
-    pub(crate) async fn ask_server(
-        &self,
-        by: Deadline,
-    ) -> Result<ServerAnswer, SqlError> {
+    pub(crate) async fn ask_server(&self, by: Deadline) -> Result<ServerAnswer, SqlError> {
         let instead = async {
             tokio::time::sleep(QUERY_PATIENCE).await;
             self.ask_without_query(by).await
@@ -88,7 +85,8 @@ impl LocalPostgres {
             hathi_process::title(receiver.pid).contains("receiver streaming")
         };
         let streaming =
-            on_disk(move || hathi_process::wal_receiver(postmaster).is_some_and(shows_stream)).await?;
+            on_disk(move || hathi_process::wal_receiver(postmaster).is_some_and(shows_stream))
+                .await?;
         let before = match self.facts().row.map(|row| row.server) {
             Some(ServerStatus::Standby(before)) => before,
             Some(_) | None => StandbyStatus::default(),

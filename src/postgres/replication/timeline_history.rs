@@ -1,17 +1,17 @@
 //! Timeline history: the local files, the end of the local WAL, and the history of a possible rewind
 //! source. (PG-144, PG-145, PG-314)
 
-use hathi_model::effects::PgError;
-use hathi_model::observation::{ControlState, ServerStatus};
-use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd, Upstream};
 use crate::config::Settings;
 use crate::replication::waldump::end_of_last_record;
 use crate::server::{LocalPostgres, on_disk};
-use hathi_pgclient::conninfo::ServerAddress;
 use crate::sql::replication_protocol::ReplicationConnection;
-use hathi_pgclient::session::{ConnectTarget, Session, SqlError};
 use chrono::{DateTime, Local};
 use hathi_dcs::{Deadline, Lsn, SystemId, Timeline};
+use hathi_model::effects::PgError;
+use hathi_model::observation::{ControlState, ServerStatus};
+use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd, Upstream};
+use hathi_pgclient::conninfo::ServerAddress;
+use hathi_pgclient::session::{ConnectTarget, Session, SqlError};
 
 const OPERATION: &str = "asking for the history";
 

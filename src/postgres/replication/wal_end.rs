@@ -6,13 +6,15 @@
 //! Segments are flushed one after the other, so of all but the last ones only the first page is read. The records of the last
 //! ones are checked as PostgreSQL checks them, because a recycled segment still has old records after the new ones.
 
-use hathi_model::observation::{LaterTimeline, WalEnd};
-use hathi_model::upstream::TimelineEnd;
 use crate::data_dir::backup_label::WalPosition;
 use crate::replication::timeline_history;
-use crate::replication::wal_record::{HEADER_BYTES, PAGE_BYTES, SWITCH, XLOG, segment_bytes, segment_name};
+use crate::replication::wal_record::{
+    HEADER_BYTES, PAGE_BYTES, SWITCH, XLOG, segment_bytes, segment_name,
+};
 use crc32c::{crc32c, crc32c_append};
 use hathi_dcs::{Lsn, Timeline};
+use hathi_model::observation::{LaterTimeline, WalEnd};
+use hathi_model::upstream::TimelineEnd;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;

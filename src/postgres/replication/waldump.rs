@@ -1,11 +1,11 @@
 //! Reads single WAL records with `pg_waldump`. (PG-045, PG-152)
 
-use hathi_model::effects::PgError;
 use crate::config::Settings;
 use crate::process::subprocess::SubprocessOptions;
 use crate::replication::wal_record::position_before_shutdown;
 use crate::server::on_disk;
 use hathi_dcs::{Deadline, Lsn, Timeline};
+use hathi_model::effects::PgError;
 
 /// One line of the output of `pg_waldump`.
 #[derive(Clone, Debug, PartialEq, Eq)]

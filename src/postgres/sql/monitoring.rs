@@ -1,10 +1,13 @@
 //! The one query of a cycle, and the parser of its row. (PG-300 … PG-313)
 
-use hathi_model::observation::{ALIAS_PREFIX, FailoverSlots, ReplicationStatus, ServerDetails, ServerStatus, StandbyStatus, SynchronousCommit, WalSender};
-use hathi_model::slots::{LogicalSlot, Slot};
 use crate::config::synchronized_standby_slots::slot_names;
-use hathi_pgclient::session::literal;
 use hathi_dcs::{Lsn, MemberName, Timeline};
+use hathi_model::observation::{
+    ALIAS_PREFIX, FailoverSlots, ReplicationStatus, ServerDetails, ServerStatus, StandbyStatus,
+    SynchronousCommit, WalSender,
+};
+use hathi_model::slots::{LogicalSlot, Slot};
+use hathi_pgclient::session::literal;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use tokio_postgres::SimpleQueryRow;

@@ -1,18 +1,20 @@
 //! Observation of the local server. (PG-004 … PG-016, PG-300 … PG-312, PG-450)
 
-use hathi_model::observation::{DataDirContent, Observation, ReplicationStatus, ServerStatus, StorageStatus};
 use crate::config::Settings;
 use crate::config::known_passwords::KnownPasswords;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::replication::delta::unused_copy;
 use crate::replication::standby_status::ServerAnswer;
-use crate::server::{DataDirState, LocalPostgres, lock, on_disk};
+use crate::server::{DataDirState, LocalPostgres, on_disk};
 use crate::sql::monitoring;
 use crate::sql::monitoring::MonitoringRow;
-use hathi_pgclient::session::{Session, SqlError};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use hathi_dcs::{Deadline, Role, State};
+use hathi_model::observation::{
+    DataDirContent, Observation, ReplicationStatus, ServerStatus, StorageStatus,
+};
+use hathi_pgclient::session::{Session, SqlError};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -100,7 +102,7 @@ impl LocalPostgres {
         let alive = server != ServerStatus::Down;
         if !alive && !self.is_busy() {
             // The end of a postmaster has just been handled. The next leader waits for this observation.
-            let is_known = lock(&self.no_orphans_at).is_some_and(|at| at.elapsed() < ORPHANS_KNOWN);
+            let is_known = self.no_orphans_at.lock().is_some_and(|at| at.elapsed() < ORPHANS_KNOWN);
             if !is_known {
                 self.end_orphans(&settings, by).await;
             }
@@ -193,16 +195,16 @@ impl LocalPostgres {
             replication,
             fast_stop_ms: self.longest_fast_stop(),
             disk_stalls_ms: self.disk_watch.stalls_ms(),
-            copy_progress: lock(&self.copy_progress).filter(|_| {
+            copy_progress: self.copy_progress.lock().filter(|_| {
                 tracked.state == State::CreatingReplica || self.is_fetching.load(Ordering::Acquire)
             }),
             unfinished_rewind: disk.unfinished_rewind.clone().filter(|_| !is_primary),
             start_stalls_ms: 0,
             storage: StorageStatus::default(),
-            copy_failure: lock(&self.copy_failure).clone(),
+            copy_failure: self.copy_failure.lock().clone(),
             pending_step: disk.pending_step,
             is_unused_copy: disk.is_unused_copy,
-            copy_choice: lock(&self.copy_choice).clone(),
+            copy_choice: self.copy_choice.lock().clone(),
             tries_delta_copy: control.is_some()
                 && disk.data_dir == DataDirContent::Present
                 && settings.tries_delta_copy(disk.major),
@@ -210,10 +212,7 @@ impl LocalPostgres {
     }
 
     /// Runs the monitoring query over the long-lived connection. A broken connection is replaced once.
-    pub(crate) async fn monitor(
-        &self,
-        by: Deadline,
-    ) -> Result<MonitoringRow, SqlError> {
+    pub(crate) async fn monitor(&self, by: Deadline) -> Result<MonitoringRow, SqlError> {
         let late = |_| SqlError::TimedOut { waited_ms: 0 };
         let mut held = tokio::time::timeout(by.left(), self.session.lock()).await.map_err(late)?;
         let mut attempts = 0;
@@ -251,12 +250,8 @@ impl LocalPostgres {
     }
 
     /// Opens the long-lived connection.
-    pub(crate) async fn open_long_session(
-        &self,
-        by: Deadline,
-    ) -> Result<Session, SqlError> {
-        let session =
-            Session::open(&self.reachable_settings().monitoring_target(), by).await?;
+    pub(crate) async fn open_long_session(&self, by: Deadline) -> Result<Session, SqlError> {
+        let session = Session::open(&self.reachable_settings().monitoring_target(), by).await?;
         session.run(monitoring::PREPARE, by).await?;
         Ok(session)
     }
@@ -357,7 +352,7 @@ impl LocalPostgres {
     /// new observation by `by`. (REST-080, REST-346)
     pub async fn fresh(&self, by: Deadline) -> Option<Observation> {
         let shared = {
-            let mut running = lock(&self.fresh);
+            let mut running = self.fresh.lock();
             match running.as_ref().filter(|shared| shared.peek().is_none()) {
                 Some(shared) => shared.clone(),
                 None => {
@@ -386,10 +381,10 @@ pub(crate) fn resume_below(limits: &[(&'static str, i64)]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hathi_model::observation::ControlState;
     use crate::PostmasterHooks;
     use crate::data_dir::control_file::ControlFile;
     use hathi_dcs::{Lsn, Timeline};
+    use hathi_model::observation::ControlState;
     use std::sync::Arc;
 
     /// Proves PG-140 (when pg_rewind is possible) and PG-163: no program runs for the answer, so one that cannot run

@@ -1,20 +1,20 @@
 //! Changes the passwords of the agent's users in the database, and finds out which ones are in force.
 //! (PG-590 … PG-593)
 
-use hathi_model::effects::PgError;
-use hathi_pgclient::Login;
 use crate::config::known_passwords::{AgentUser, KnownPasswords, UserPasswords, record_file};
 use crate::config::last_start::StartMemory;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::data_dir::atomic_files::replace_if_changed;
-use crate::server::{LocalPostgres, lock, on_disk};
-use hathi_pgclient::conninfo::ServerAddress;
+use crate::server::{LocalPostgres, on_disk};
 use crate::sql::replication_protocol::ReplicationConnection;
-use hathi_pgclient::session::{ConnectTarget, Session, SqlError, identifier, literal};
 use crate::sql::stored_password;
 use crate::sql::stored_password::PasswordStorage;
 use crate::sql::users::quiet_session;
 use hathi_dcs::Deadline;
+use hathi_model::effects::PgError;
+use hathi_pgclient::Login;
+use hathi_pgclient::conninfo::ServerAddress;
+use hathi_pgclient::session::{ConnectTarget, Session, SqlError, identifier, literal};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::watch;
 
@@ -33,14 +33,11 @@ impl LocalPostgres {
 
     /// Returns the users for whom a new password is configured, while the old one is in force.
     pub fn changed_passwords(&self) -> BTreeSet<AgentUser> {
-        lock(&self.passwords).changed()
+        self.passwords.lock().changed()
     }
 
     /// Changes what is known of the passwords, and with it the logins in use. Returns whether something changed.
-    pub(crate) fn change_known_passwords(
-        &self,
-        change: impl FnOnce(&mut KnownPasswords),
-    ) -> bool {
+    pub(crate) fn change_known_passwords(&self, change: impl FnOnce(&mut KnownPasswords)) -> bool {
         self.change_start_memory_and_passwords(|_, known| change(known))
     }
 
@@ -50,7 +47,7 @@ impl LocalPostgres {
         change: impl FnOnce(&mut StartMemory, &mut KnownPasswords),
     ) -> bool {
         let (is_new, awaited) = self.change_start_memory(|memory| {
-            let mut known = lock(&self.passwords);
+            let mut known = self.passwords.lock();
             let before = known.clone();
             change(memory, &mut known);
             (*known != before, known.awaited())
@@ -73,7 +70,7 @@ impl LocalPostgres {
             // One after the other, so that the last one writes what is known last.
             let _writing = postgres.files.lock().await;
             let settings = postgres.settings();
-            let Some(text) = lock(&postgres.passwords).record(&settings) else { return };
+            let Some(text) = postgres.passwords.lock().record(&settings) else { return };
             let saved = on_disk(move || match record_file(&settings) {
                 Some(path) => replace_if_changed(&path, &text, 0o600).map(|_| ()),
                 None => Ok(()),
@@ -105,7 +102,7 @@ impl LocalPostgres {
                 }
             }
         };
-        let known = lock(&self.passwords).clone();
+        let known = self.passwords.lock().clone();
         let Some(found) = on_disk(move || passwords_in_force(&known, &stored)).await else {
             return;
         };
@@ -120,7 +117,7 @@ impl LocalPostgres {
         by: Deadline,
     ) -> Result<StoredPasswords, SqlError> {
         let names: Vec<String> =
-            lock(&self.passwords).0.values().map(|known| literal(&known.username)).collect();
+            self.passwords.lock().0.values().map(|known| literal(&known.username)).collect();
         if names.is_empty() {
             return Ok(StoredPasswords::new());
         }
@@ -175,7 +172,7 @@ impl LocalPostgres {
             iterations: text("iterations").filter(|text| !text.is_empty()),
         };
         let stored = self.stored_passwords(&session, by).await?;
-        let mut known = lock(&self.passwords).clone();
+        let mut known = self.passwords.lock().clone();
         known.0.retain(|user, _| users.contains(user));
         let new = on_disk(move || new_passwords(&known, &stored, &storage)).await;
         let new = new.unwrap_or_default();

@@ -4,9 +4,9 @@
 //! `tokio-postgres` cannot open replication connections. This client sends one command at a time, and reads text
 //! rows.
 
+use hathi_dcs::{Deadline, Lsn, SystemId, Timeline};
 use hathi_pgclient::session::{ConnectTarget, SqlError, identifier};
 use hathi_pgclient::wire::{ServerMessage, WireConnection, cells, unexpected, within};
-use hathi_dcs::{Deadline, Lsn, SystemId, Timeline};
 use postgres_protocol::message::backend::Message;
 use postgres_protocol::message::frontend;
 

@@ -33,7 +33,6 @@ impl Settings {
             ..self.local_target(0)
         }
     }
-
 }
 
 #[cfg(test)]
@@ -53,8 +52,7 @@ mod tests {
         let silent = Session::open(&settings.local_target(0), Deadline::in_ms(50)).await;
         assert!(matches!(silent.err(), Some(SqlError::TimedOut { .. })));
         drop(listener);
-        let refused =
-            Session::open(&settings.local_target(0), Deadline::in_ms(30_000)).await;
+        let refused = Session::open(&settings.local_target(0), Deadline::in_ms(30_000)).await;
         assert!(matches!(refused.err(), Some(SqlError::NoResponse(_))));
     }
 
@@ -96,8 +94,7 @@ mod tests {
         settings.superuser.username = Some("boss".into());
         let answers = [refusal("57P03"), refusal("28000"), refusal("P0001"), welcome];
         let server = tokio::spawn(answer_logins(listener, answers));
-        let target =
-            ConnectTarget { host: "127.0.0.1".into(), ..settings.monitoring_target() };
+        let target = ConnectTarget { host: "127.0.0.1".into(), ..settings.monitoring_target() };
         let by = Deadline::in_ms(60_000);
         let starting = Session::open(&target, by).await.err().unwrap();
         assert!(matches!(starting, SqlError::Rejecting(_)), "{starting}");
@@ -120,4 +117,3 @@ mod tests {
         }
     }
 }
-

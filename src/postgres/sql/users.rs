@@ -1,11 +1,11 @@
 //! The database users of a new cluster. (PG-108, PG-109, PG-550)
 
-use hathi_model::effects::PgError;
-use hathi_pgclient::Login;
 use crate::config::Settings;
 use crate::server::LocalPostgres;
-use hathi_pgclient::session::{Session, SqlError, identifier, literal};
 use hathi_dcs::Deadline;
+use hathi_model::effects::PgError;
+use hathi_pgclient::Login;
+use hathi_pgclient::session::{Session, SqlError, identifier, literal};
 
 const OPERATION: &str = "creating the users";
 
@@ -75,10 +75,7 @@ pub(crate) async fn set_superuser(
 }
 
 /// Opens a session as superuser whose statements are not logged. (PG-109)
-pub(crate) async fn quiet_session(
-    settings: &Settings,
-    by: Deadline,
-) -> Result<Session, SqlError> {
+pub(crate) async fn quiet_session(settings: &Settings, by: Deadline) -> Result<Session, SqlError> {
     let session = Session::open(&settings.local_target(0), by).await?;
     session.run(QUIET_SESSION, by).await?;
     Ok(session)

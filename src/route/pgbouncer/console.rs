@@ -1,12 +1,14 @@
 //! PgBouncer's console: the database `pgbouncer`, which understands commands of its own and only the simple query
 //! protocol. (CTL-540)
 
-use hathi_pgclient::Login;
-use hathi_pgclient::session::{ConnectTarget, SqlError, identifier};
-use hathi_pgclient::wire::{ServerMessage, WireConnection, cells, unexpected as unexpected_message, within};
 use crate::settings::AdminConsole;
 use fallible_iterator::FallibleIterator;
 use hathi_dcs::Deadline;
+use hathi_pgclient::Login;
+use hathi_pgclient::session::{ConnectTarget, SqlError, identifier};
+use hathi_pgclient::wire::{
+    ServerMessage, WireConnection, cells, unexpected as unexpected_message, within,
+};
 use postgres_protocol::message::backend::Message;
 use postgres_protocol::message::frontend;
 use std::collections::{BTreeMap, BTreeSet};

@@ -18,11 +18,11 @@ pub use pause_limit::{COMMAND as END_PAUSE_COMMAND, run as end_pause};
 
 use super::cluster_status::{ClusterStatus, Paused, Server};
 use super::settings::{AdminConsole, PgbouncerSettings};
-use hathi_pgclient::session::{SqlError, identifier};
 use console::{Console, Row};
 use databases_file::MARKER;
 use futures::future::{BoxFuture, FutureExt, try_join_all};
 use hathi_dcs::{Deadline, boottime};
+use hathi_pgclient::session::{SqlError, identifier};
 use need::Need;
 use pause_limit::{PauseLimit, PauseOrder, Start, passed, start_process};
 use pause_record::PauseRecord;

@@ -10,10 +10,10 @@
 //! the record of the pause ([`super::pause_record`]).
 
 use super::console::Console;
-use hathi_config::Secret;
-use hathi_pgclient::session::SqlError;
 use crate::settings::AdminConsole;
+use hathi_config::Secret;
 use hathi_dcs::{Deadline, Millis};
+use hathi_pgclient::session::SqlError;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};

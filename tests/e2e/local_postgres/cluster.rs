@@ -1,13 +1,13 @@
 //! Clone, follow, promote, rewind and slots, with two servers.
 
 use super::node::{Node, eventually, physical, soon, stop};
+use hathi_dcs::{Role, State, Timeline};
 use hathi_model::effects::{CloneMethod, StartMode, StartOutcome, StopMode};
 use hathi_model::observation::{ControlState, ServerStatus};
+use hathi_model::ports::Postgres;
 use hathi_model::slots::{RowRelease, SlotPlan};
 use hathi_model::upstream::FollowChange;
-use hathi_model::ports::Postgres;
 use hathi_process::{children, kill, title};
-use hathi_dcs::{Role, State, Timeline};
 use rustix::process::Signal;
 
 /// Proves PG-020, PG-022, PG-023, PG-126, PG-210, PG-214, PG-215, PG-218 (`standby.signal`): a clone streams.

@@ -1,9 +1,9 @@
 //! The monitoring query against the same facts from SQL.
 
 use super::node::{Node, eventually, soon};
+use hathi_dcs::{Lsn, Timeline};
 use hathi_model::observation::{ServerStatus, StandbyStatus, SynchronousCommit};
 use hathi_model::ports::Postgres;
-use hathi_dcs::{Lsn, Timeline};
 use serde_json::Value;
 
 async fn position(node: &Node, function: &str) -> Lsn {

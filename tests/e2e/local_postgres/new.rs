@@ -1,10 +1,10 @@
 //! Creation and removal of data directories.
 
 use super::node::{Node, bin_dir, eventually, soon, stop};
+use hathi_dcs::{Role, State, Timeline};
 use hathi_model::effects::{CloneMethod, PgError, StartMode, StopMode};
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
 use hathi_model::ports::Postgres;
-use hathi_dcs::{Role, State, Timeline};
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 

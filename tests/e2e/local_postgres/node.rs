@@ -1,15 +1,17 @@
 //! One PostgreSQL of a test, with its directory and port. Nothing of it remains after the test.
 
 use futures::StreamExt;
-use hathi_model::effects::{CloneMethod, StartMode, StopMode, StopProgress, StopRequest, WalReceivers};
+use hathi_dcs::{Deadline, Lsn, MemberName, Role, State};
+use hathi_model::effects::{
+    CloneMethod, StartMode, StopMode, StopProgress, StopRequest, WalReceivers,
+};
 use hathi_model::observation::{Observation, ServerStatus};
+use hathi_model::ports::Postgres;
 use hathi_model::slots::SlotPlan;
 use hathi_model::upstream::Upstream;
-use hathi_model::ports::Postgres;
 use hathi_pgclient::Login;
-use hathi_process::{ProcessId, children, kill, orphans};
 use hathi_postgres::{LocalPostgres, PostmasterHooks, Settings};
-use hathi_dcs::{Deadline, Lsn, MemberName, Role, State};
+use hathi_process::{ProcessId, children, kill, orphans};
 use hathi_test_support::ports::free_port;
 use hathi_test_support::wait::{self, PATIENCE};
 use rustix::process::Signal;

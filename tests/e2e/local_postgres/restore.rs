@@ -1,11 +1,11 @@
 //! Backups that become clusters, and copies into directories that are not empty.
 
 use super::node::{Node, bin_dir, eventually, login, soon, stop};
+use hathi_dcs::{Role, State};
 use hathi_model::effects::{CloneMethod, StartMode, StopMode};
 use hathi_model::observation::{DataDirContent, ServerStatus};
 use hathi_model::ports::Postgres;
 use hathi_postgres::config::CustomBootstrap;
-use hathi_dcs::{Role, State};
 use std::path::PathBuf;
 
 /// A stopped server of another cluster. Its backup has row 1, and its archive rows 2 and 3. Two limits were

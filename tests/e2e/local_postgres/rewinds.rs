@@ -1,10 +1,10 @@
 //! A rewind that is cut short, with each release of PostgreSQL.
 
 use super::node::{Node, eventually, soon, stop};
+use hathi_dcs::Timeline;
 use hathi_model::effects::{CloneMethod, StartMode, StopMode};
 use hathi_model::observation::UnfinishedRewind;
 use hathi_model::ports::Postgres;
-use hathi_dcs::Timeline;
 use hathi_test_support::postgresql;
 use std::path::Path;
 

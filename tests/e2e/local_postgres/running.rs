@@ -1,11 +1,11 @@
 //! Start, stop, crash, adoption and freezing of a server.
 
 use super::node::{Node, eventually, soon, stop};
+use hathi_dcs::{Deadline, Role, State};
 use hathi_model::effects::{CloneMethod, PgError, StartMode, StartOutcome, StopMode, StopProgress};
 use hathi_model::observation::{ControlState, ServerStatus};
-use hathi_model::upstream::FollowChange;
 use hathi_model::ports::Postgres;
-use hathi_dcs::{Deadline, Role, State};
+use hathi_model::upstream::FollowChange;
 use hathi_test_support::stall;
 use std::time::{Duration, Instant};
 

@@ -1,10 +1,10 @@
 //! Changed settings, and the callbacks that report changes.
 
 use super::node::{Node, eventually, soon, stop};
+use hathi_dcs::{Role, State};
 use hathi_model::effects::{CloneMethod, StartMode, StopMode};
 use hathi_model::observation::ServerStatus;
 use hathi_model::ports::Postgres;
-use hathi_dcs::{Role, State};
 use hathi_test_support::ports::free_port;
 
 /// Proves PG-240, PG-242, PG-243, PG-245: a reload applies what it can, and the rest is reported.

@@ -1,11 +1,11 @@
 //! The end of the WAL that the agent reads from the files, compared with what each release of PostgreSQL says.
 
 use super::node::{Node, eventually, soon, stop};
+use hathi_dcs::{Lsn, Timeline};
 use hathi_model::effects::{StartMode, StopMode};
 use hathi_model::observation::{ServerStatus, WalEnd};
 use hathi_model::ports::Postgres;
 use hathi_process::{children, kill};
-use hathi_dcs::{Lsn, Timeline};
 use hathi_test_support::postgresql;
 use hathi_test_support::process::pause_pid;
 use rustix::process::Signal;

@@ -3,9 +3,9 @@
 
 use crate::MemberName;
 use crate::kv::watch_cache::{KeyValue, WatchCache};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 /// For [`OwnWrites::wrote`]: a write of this member that has no revision. The remembered state does not count
@@ -83,7 +83,7 @@ impl<L: Clone> OwnWrites<L> {
     }
 
     fn writes(&self) -> MutexGuard<'_, WritesSoFar> {
-        self.writes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writes.lock()
     }
 
     /// The revision of this member's last write, or [`UNKNOWN_REVISION`].
@@ -131,7 +131,7 @@ impl<L: Clone> OwnWrites<L> {
     }
 
     fn written(&self) -> MutexGuard<'_, HashMap<String, KeyValue<L>>> {
-        self.written.lock().unwrap_or_else(PoisonError::into_inner)
+        self.written.lock()
     }
 
     /// Takes this member's records from a read of all keys.

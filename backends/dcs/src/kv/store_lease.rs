@@ -2,7 +2,7 @@
 //! (DCS-082, DCS-112)
 
 use crate::{DcsError, Deadline, Millis, Timing, boottime};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 
 struct LeasePhase<Id> {
     timing: Timing,
@@ -25,7 +25,7 @@ impl<Id: Clone + PartialEq> StoreLease<Id> {
     }
 
     fn state(&self) -> MutexGuard<'_, LeasePhase<Id>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The timing in force.

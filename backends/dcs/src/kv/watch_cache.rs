@@ -4,8 +4,8 @@
 //! In every other case the DCS is asked. (DCS-084, [`crate::Freshness::Watched`])
 
 use crate::{Change, ClusterView, Deadline, Version, ViewBuilder};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -48,7 +48,7 @@ impl<L> Default for WatchCache<L> {
 
 impl<L: Clone> WatchCache<L> {
     fn inner(&self) -> MutexGuard<'_, Inner<L>> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Takes a new read of all keys. The copy is not used before [`WatchCache::mark_usable`].

@@ -187,7 +187,7 @@ async fn a_client_moves_no_leader() -> bool {
     assert!(matches!(&answer, ClientResponse::Never(why) if why.contains("update")), "{answer:?}");
     assert!(conn.recv::<ClientResponse>().await.is_err(), "one request for each connection");
     let kept = (group.leader_now(), group.term(leader)) == (Some(leader), term);
-    kept && !crate::node::lock(&group.node(follower).heartbeat).broken
+    kept && !group.node(follower).heartbeat.lock().broken
 }
 
 /// Proves DCS-314: each mistake of an operator is one clear line, and does not take all the time there is.

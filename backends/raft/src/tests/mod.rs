@@ -8,7 +8,7 @@ mod keeping;
 mod processes;
 
 use crate::config::RaftConfig;
-use crate::node::{RaftNode, lock};
+use crate::node::RaftNode;
 use crate::raft_thread::RaftThread;
 use crate::rpc::PeerResponse;
 use crate::store::RaftStore;
@@ -16,8 +16,9 @@ use hathi_dcs::conformance::PATIENCE_MS;
 pub(crate) use hathi_dcs::conformance::soon;
 use hathi_dcs::{Deadline, MemberName, Scope, Timing};
 use hathi_test_support::ports::free_ports;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Faults that tests cause in a member's requests and in the answers to them.
@@ -141,7 +142,7 @@ impl Group {
     }
 
     fn is_paused(&self, n: usize) -> bool {
-        lock(&self.paused).iter().any(|(at, _)| *at == n)
+        self.paused.lock().iter().any(|(at, _)| *at == n)
     }
 
     /// Returns the leader that a majority follows now.
@@ -182,11 +183,11 @@ impl Group {
             }
         });
         until("paused", || stopped.load(Ordering::SeqCst).then_some(())).await;
-        lock(&self.paused).push((n, on));
+        self.paused.lock().push((n, on));
     }
 
     pub(crate) fn resume_all(&self) {
-        for (_, on) in lock(&self.paused).drain(..) {
+        for (_, on) in self.paused.lock().drain(..) {
             on.store(false, Ordering::SeqCst);
         }
     }

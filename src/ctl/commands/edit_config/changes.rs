@@ -1,8 +1,8 @@
 //! The changes that arguments ask for, and what two editors changed. (CTL-211 … CTL-213, CTL-374)
 
 use super::EditConfigArguments;
-use hathi_config::{ServerRole, merge, parse_yaml};
 use crate::outcome::CtlError;
+use hathi_config::{ServerRole, merge, parse_yaml};
 use serde_json::{Map, Value};
 use std::path::Path;
 

@@ -3,11 +3,11 @@
 //! Every operator gets the checks of keys and types. If the configuration file of the command is that of a node of this
 //! cluster, the node's PostgreSQL checks its parameters, too.
 
-use hathi_config::{self as config, Local, Objection, check_dynamic};
 use crate::connection::Context;
+use hathi_config::{self as config, Local, Objection, check_dynamic};
+use hathi_dcs::Deadline;
 use hathi_model::settings::PermanentSlot;
 use hathi_postgres as postgres;
-use hathi_dcs::Deadline;
 use serde_json::{Map, Value};
 use std::io::IsTerminal;
 

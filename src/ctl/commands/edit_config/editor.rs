@@ -2,10 +2,10 @@
 
 use super::check::ConfigCheck;
 use super::programs;
-use hathi_config::{Origin, Problem, parse_yaml};
 use crate::console::Console;
 use crate::outcome::CtlError;
 use crate::output::python_yaml;
+use hathi_config::{Origin, Problem, parse_yaml};
 use serde_json::{Map, Value};
 use std::io::IsTerminal;
 use std::os::unix::process::ExitStatusExt;

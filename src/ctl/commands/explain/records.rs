@@ -2,10 +2,10 @@
 //! (CTL-380, CTL-381)
 
 use super::{Explanation, Source, local_time, reason};
-use hathi_config::size_text;
 use crate::logged_decision::LoggedReason;
 use crate::plan;
 use chrono::{DateTime, Utc};
+use hathi_config::size_text;
 use hathi_dcs::timestamp::{self, ParsedTimestamp};
 use hathi_dcs::{ClusterView, History, Lsn, MemberName, State};
 

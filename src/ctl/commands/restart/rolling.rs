@@ -14,19 +14,21 @@ use super::doubt::{
 use super::member_status::MemberStatus;
 use super::progress::Progress;
 use super::{RestartArguments, body, restart_member};
-use hathi_rest::restart::seconds;
 use crate::cluster_health::working_leader;
 use crate::commands::switchover;
 use crate::connection::{Cluster, Context};
 use crate::outcome::{CtlError, Outcome};
-use crate::plan::restart_order::{RestartAction, RestartStep, have_same_limits_pending, restart_order};
+use crate::plan::restart_order::{
+    RestartAction, RestartStep, have_same_limits_pending, restart_order,
+};
 use crate::plan::{self, PlannedOperation};
 use crate::replies::Replies;
 use crate::status_line::StatusLine;
 use crate::{applied_config, dynamic_settings, selection};
-use hathi_model::command::SwitchoverRequest;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Failover, Member, MemberName};
+use hathi_model::command::SwitchoverRequest;
+use hathi_rest::restart::seconds;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 

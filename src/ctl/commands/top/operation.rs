@@ -7,8 +7,8 @@ use crate::console::Console;
 use crate::outcome::CtlError;
 use crate::plan::{self, PlannedOperation};
 use crate::replies::{self, Replies};
-use hathi_model::command::SwitchoverRequest;
 use hathi_dcs::{ClusterView, Failover, Member, MemberName};
+use hathi_model::command::SwitchoverRequest;
 use serde_json::json;
 use std::fmt;
 

@@ -8,11 +8,11 @@ use super::page_lsns::{self, MAX_PAGES, MAX_RANGES, PageLsnRequest, PageRange};
 use super::source::DeltaSource;
 use super::stage::{Stage, check_free, free_bytes};
 use super::{MAX_WHOLE_FILES, PAGE_BYTES, WholeFiles, apply, blocking, relation_files, with_path};
-use hathi_model::delta_copy::DeltaRequest;
 use crate::replication::copy_progress::Measurements;
 use crate::replication::wal_summaries::read_remote;
-use crate::server::{LocalPostgres, lock};
+use crate::server::LocalPostgres;
 use hathi_dcs::{CopyProgress, CopyStep, Deadline, Lsn, boottime};
+use hathi_model::delta_copy::DeltaRequest;
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -96,7 +96,7 @@ impl LocalPostgres {
             let (mut result, mut measurements) = (AuditResult::default(), Measurements::default());
             while let Some(batch) = batches.recv().await {
                 let measured = measurements.add(boottime(), result.pages * PAGE_BYTES, Some(total));
-                *lock(&self.copy_progress) =
+                *self.copy_progress.lock() =
                     Some(CopyProgress { step: Some(CopyStep::Audit), ..measured });
                 let ranges = batch.iter().map(|(range, _)| range.clone()).collect();
                 for ((range, here), there) in
@@ -127,7 +127,7 @@ impl LocalPostgres {
             "REPAIRED by the audit: {older} outdated pages and {newer} with a newer LSN than on the source, such as {example}"
         );
         tracing::warn!(target: "hathi::postgres", "delta copy: {line}; docs/delta-copy.md says what that means");
-        if let Some(choice) = &mut *lock(&self.copy_choice) {
+        if let Some(choice) = &mut *self.copy_choice.lock() {
             choice.push_str(&format!("; {line}"));
         }
     }

@@ -1,11 +1,11 @@
 //! The conditions of a delta copy, as pure functions. Each error is a line for the operator. (PG-631)
 
-use hathi_config::size_text;
-use hathi_model::observation::ControlState;
 use crate::data_dir::backup_label::WalPosition;
 use crate::data_dir::control_file::ControlFile;
 use crate::replication::copy_check::SourceTimelines;
+use hathi_config::size_text;
 use hathi_dcs::{Lsn, SystemId, Timeline};
+use hathi_model::observation::ControlState;
 
 /// The cost of the additional steps of any delta copy, as the bytes that a full copy moves in that time.
 const FIXED_COST_BYTES: u64 = 64 << 20;

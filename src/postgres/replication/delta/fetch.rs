@@ -3,15 +3,17 @@
 use super::plan::DeltaPlan;
 use super::stage::Stage;
 use super::{DeltaFailure, FIRST_MAJOR, blocking, manifest};
-use hathi_model::delta_copy::{DeltaReason, DeltaRequest};
 use crate::config::Settings;
 use crate::process::subprocess::{LastProgress, SubprocessOptions};
 use crate::replication::clone::{basebackup_command, basebackup_words, idle_limit};
-use crate::replication::copy_progress::{Measurements, copied_bytes, mapped_tablespace, pause_after};
+use crate::replication::copy_progress::{
+    Measurements, copied_bytes, mapped_tablespace, pause_after,
+};
 use crate::replication::copy_slot::HeldWal;
-use crate::server::{LocalPostgres, lock};
-use hathi_pgclient::conninfo::Conninfo;
+use crate::server::LocalPostgres;
 use hathi_dcs::{CopyProgress, CopyStep, boottime};
+use hathi_model::delta_copy::{DeltaReason, DeltaRequest};
+use hathi_pgclient::conninfo::Conninfo;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::process::Command;
@@ -104,7 +106,7 @@ impl LocalPostgres {
                 progress.note();
             }
             let measured = measurements.add(boottime(), bytes, Some(expected));
-            *lock(&self.copy_progress) =
+            *self.copy_progress.lock() =
                 Some(CopyProgress { step: Some(CopyStep::Fetch), ..measured });
             let took = Duration::from_millis(boottime().since(began));
             tokio::time::sleep(pause_after(took, self.settings().replica_method_timeout)).await;

@@ -24,17 +24,17 @@ mod source;
 pub mod stage;
 pub mod unused_copy;
 
-use hathi_config::{DeltaCopyMode, size_text};
-use hathi_model::delta_copy::{DeltaReason, DeltaRefusal, DeltaRequest};
-use hathi_model::effects::PgError;
 use crate::config::Settings;
 use crate::data_dir::backup_label::WalPosition;
 use crate::process::left_behind;
 use crate::replication::copy_check::timelines_of;
-use crate::server::{LocalPostgres, lock, on_disk};
-use hathi_pgclient::conninfo::ServerAddress;
+use crate::server::{LocalPostgres, on_disk};
 use audit::AuditOutcome;
+use hathi_config::{DeltaCopyMode, size_text};
 use hathi_dcs::{CopyProgress, CopyStep, Deadline, State, boottime};
+use hathi_model::delta_copy::{DeltaReason, DeltaRefusal, DeltaRequest};
+use hathi_model::effects::PgError;
+use hathi_pgclient::conninfo::ServerAddress;
 use incremental_file::IncrementalFile;
 use plan::DeltaPlan;
 use source::DeltaSource;
@@ -92,11 +92,8 @@ impl Settings {
 impl LocalPostgres {
     /// Checks the conditions, and changes nothing in the data. The server may run. A standby that waits for WAL changes no
     /// file, so the fetch is made now, too: it may take hours and fail, and the standby serves meanwhile. (HA-386)
-    pub(crate) async fn check_delta(
-        &self,
-        request: &DeltaRequest,
-    ) -> Result<(), DeltaRefusal> {
-        *lock(&self.fetched_delta) = None;
+    pub(crate) async fn check_delta(&self, request: &DeltaRequest) -> Result<(), DeltaRefusal> {
+        *self.fetched_delta.lock() = None;
         let prepared = self.unless_cancelled(self.prepare_delta(&self.settings(), request)).await;
         self.is_fetching.store(false, Ordering::Release);
         match prepared {
@@ -119,7 +116,7 @@ impl LocalPostgres {
             return Ok(true);
         }
         self.note_plan(request, &plan);
-        *lock(&self.copy_progress) = None;
+        *self.copy_progress.lock() = None;
         self.is_fetching.store(true, Ordering::Release);
         self.discard_stage().await;
         let mut fetched = self.fetch_delta(settings, request, &plan).await;
@@ -128,7 +125,7 @@ impl LocalPostgres {
             self.discard_stage().await;
             fetched = self.fetch_delta(settings, request, &plan).await;
         }
-        *lock(&self.fetched_delta) = Some(FetchedDelta { bytes: fetched?, plan });
+        *self.fetched_delta.lock() = Some(FetchedDelta { bytes: fetched?, plan });
         Ok(true)
     }
 
@@ -147,14 +144,11 @@ impl LocalPostgres {
     }
 
     /// Makes the delta copy. The server must be stopped.
-    pub(crate) async fn copy_delta(
-        &self,
-        request: &DeltaRequest,
-    ) -> Result<(), DeltaRefusal> {
+    pub(crate) async fn copy_delta(&self, request: &DeltaRequest) -> Result<(), DeltaRefusal> {
         let (_busy, began, settings) = (self.busy(), boottime(), self.settings());
         let keep = |why: PgError| DeltaRefusal::KeepData(why.to_string());
         self.refuse_while_running(OPERATION).await.map_err(keep)?;
-        *lock(&self.copy_progress) = None;
+        *self.copy_progress.lock() = None;
         self.enter(State::CreatingReplica);
         let refusal = match self.unless_cancelled(self.stage_delta(&settings, request)).await {
             Ok(Some(bytes)) => match self.apply_stage(&settings).await {
@@ -182,7 +176,7 @@ impl LocalPostgres {
         request: &DeltaRequest,
     ) -> Result<Option<u64>, DeltaFailure> {
         // The stop may have changed the control file since the first check.
-        let earlier = lock(&self.fetched_delta).take();
+        let earlier = self.fetched_delta.lock().take();
         let local = self.local_data(settings).await.ok();
         let (mut plan, mut fetched) = match earlier
             .filter(|it| Some(&it.plan.local) == local.as_ref())
@@ -278,7 +272,7 @@ impl LocalPostgres {
     /// Applies a proved stage. It cannot be cancelled: the data directory is of no use before its end.
     async fn apply_stage(&self, settings: &Arc<Settings>) -> Result<(), PgError> {
         self.refuse_while_running(OPERATION).await?;
-        *lock(&self.copy_progress) =
+        *self.copy_progress.lock() =
             Some(CopyProgress { step: Some(CopyStep::Apply), ..CopyProgress::default() });
         let stage = Stage::of(&settings.data_dir);
         let data_dir = settings.data_dir.clone();
@@ -286,7 +280,7 @@ impl LocalPostgres {
             blocking(move || unused_copy::mark(&data_dir).and_then(|()| apply::run(&stage))).await;
         self.disk_written();
         applied.map_err(|why| Self::failed(OPERATION, why))?;
-        *lock(&self.copy_failure) = None;
+        *self.copy_failure.lock() = None;
         self.after_copy(settings).await
     }
 
@@ -305,7 +299,7 @@ impl LocalPostgres {
         self.apply_stage(settings).await.inspect_err(|why| {
             let line = format!("{why}; remove the cause, or make a full copy: `hathi ctl reinit --from-leader --force`");
             tracing::warn!(target: "hathi::postgres", "{line}");
-            *lock(&self.copy_failure) = Some(line);
+            *self.copy_failure.lock() = Some(line);
         })?;
         if source.is_none() {
             return Ok(true);
@@ -340,7 +334,7 @@ impl LocalPostgres {
             && !self.cancel.is_set()
         {
             tracing::warn!(target: "hathi::postgres", "no delta copy from {name}: {why}; the archive may have the WAL");
-            *lock(&self.copy_choice) = None;
+            *self.copy_choice.lock() = None;
             return DeltaRefusal::NotNeeded;
         }
         let answers = async {
@@ -368,14 +362,14 @@ impl LocalPostgres {
         };
         let line = format!("no delta copy from {name}: {why}; {advice}");
         tracing::warn!(target: "hathi::postgres", "{line}");
-        *lock(&self.copy_choice) = None;
-        *lock(&self.copy_failure) = Some(line.clone());
+        *self.copy_choice.lock() = None;
+        *self.copy_failure.lock() = Some(line.clone());
         DeltaRefusal::KeepData(line)
     }
 
     fn note_copy_choice(&self, line: String) {
         tracing::info!(target: "hathi::postgres", "{line}");
-        *lock(&self.copy_choice) = Some(line);
+        *self.copy_choice.lock() = Some(line);
     }
 
     async fn unless_cancelled<T, E: From<String>>(

@@ -3,12 +3,12 @@
 //! Only the LSNs leave this module. The content of a page needs a login to PostgreSQL.
 
 use super::{PAGE_BYTES, SEGMENT_PAGES, relation_files, with_path};
-use hathi_model::command::OperatorReply;
 use crate::server::LocalPostgres;
 use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hathi_dcs::{Deadline, Lsn};
+use hathi_model::command::OperatorReply;
 use rustix::fs::{Advice, fadvise};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
