@@ -25,7 +25,7 @@ const REST_RELOAD_LIMIT: Duration = Duration::from_secs(10);
 
 /// Called with the settings and the dynamic document that have just come into force.
 type OnConfigChange =
-    Box<dyn Fn(&hathi_model::settings::Settings, Map<String, Value>) + Send + Sync>;
+    Box<dyn Fn(&hathi_model::settings::HaSettings, Map<String, Value>) + Send + Sync>;
 
 /// Applies the sections `log` and `ctl` of a file that was read again. On an error nothing changes.
 pub type OnReload = Box<dyn Fn(&Local) -> Result<(), String> + Send + Sync>;
@@ -46,7 +46,7 @@ struct ActiveState {
     /// The settings that the document asks for. The `ttl` in force can differ: the members have to
     /// agree on it, and the DCS has to support it.
     asked: config::Settings,
-    settings: Arc<hathi_model::settings::Settings>,
+    settings: Arc<hathi_model::settings::HaSettings>,
     /// The content of the cache file.
     cached: Option<Map<String, Value>>,
 }
@@ -218,9 +218,9 @@ pub fn for_core(
     local: &Local,
     now: &config::Settings,
     leases: LeaseLimits,
-) -> hathi_model::settings::Settings {
+) -> hathi_model::settings::HaSettings {
     let database = &now.postgresql.database;
-    hathi_model::settings::Settings {
+    hathi_model::settings::HaSettings {
         me: local.name.clone(),
         scope: local.scope.scope().to_owned(),
         timing: leases.timing(now),
@@ -369,7 +369,7 @@ impl ActiveConfig {
             tracing::warn!("{what}");
         }
         let leases = LeaseLimits::of(&*dcs);
-        let core = hathi_model::settings::Settings {
+        let core = hathi_model::settings::HaSettings {
             config_source: basis,
             ..for_core(&local, settings, leases)
         };
@@ -450,12 +450,12 @@ impl ActiveConfig {
             // After a change of `ttl`, the DCS reports again what it supports.
             leases.longest = None;
         }
-        let core = hathi_model::settings::Settings {
+        let core = hathi_model::settings::HaSettings {
             config_source: basis,
             ..for_core(&local, settings, leases)
         };
         let core = Arc::new(core);
-        let of_postgres = postgres::Settings::from_config(&local, settings);
+        let of_postgres = postgres::PostgresSettings::from_config(&local, settings);
         self.watchdog.configure(for_watchdog(&local, core.timing));
         let timing_changed = {
             let mut state = self.state();
@@ -496,7 +496,7 @@ impl ActiveConfig {
             change(&mut state.leases);
             let core = for_core(&state.local, &state.asked, state.leases);
             let core =
-                Arc::new(hathi_model::settings::Settings { config_source: state.basis, ..core });
+                Arc::new(hathi_model::settings::HaSettings { config_source: state.basis, ..core });
             if core.timing == state.settings.timing {
                 return;
             }
@@ -527,7 +527,7 @@ impl ActiveConfig {
         let (settings, warnings) = config::effective(&local, dynamic);
         let warnings = warnings.into_iter().map(|config::Warning(problem)| problem);
         let by_agent = warnings.map(in_document).chain(left_out(&settings)).collect();
-        let of_postgres = postgres::Settings::from_config(&local, &settings);
+        let of_postgres = postgres::PostgresSettings::from_config(&local, &settings);
         let by_postgres = self.postgres.objections(of_postgres, by).await;
         Objections { by_agent, by_postgres }
     }
@@ -598,7 +598,7 @@ fn replace(path: &Path, text: &str) -> std::io::Result<()> {
 
 #[async_trait]
 impl Configuration for ActiveConfig {
-    fn settings(&self) -> Arc<hathi_model::settings::Settings> {
+    fn settings(&self) -> Arc<hathi_model::settings::HaSettings> {
         let longest = self.dcs.longest_ttl();
         if self.state().leases.longest != longest {
             self.agree_on(|leases| leases.longest = longest);
@@ -609,7 +609,7 @@ impl Configuration for ActiveConfig {
         if conn_url == state.settings.conn_url {
             return state.settings.clone();
         }
-        Arc::new(hathi_model::settings::Settings { conn_url, ..(*state.settings).clone() })
+        Arc::new(hathi_model::settings::HaSettings { conn_url, ..(*state.settings).clone() })
     }
 
     fn dynamic(&self) -> Map<String, Value> {
@@ -625,7 +625,7 @@ impl Configuration for ActiveConfig {
             if state.dynamic == *dynamic {
                 // The assumed document is confirmed; only its source changes.
                 state.basis = ConfigSource::Read;
-                let known = hathi_model::settings::Settings {
+                let known = hathi_model::settings::HaSettings {
                     config_source: ConfigSource::Read,
                     ..(*state.settings).clone()
                 };

@@ -55,7 +55,7 @@ async fn scene() -> Scene {
     let (settings, _) = config::effective(&local, &dynamic);
     let api = ApiServer::bind(for_api(&local)).await.unwrap();
     let dcs = hathi_stores::client(&local.dcs, local.scope.clone(), Timing::default()).unwrap();
-    let of_postgres = Arc::new(postgres::Settings::from_config(&local, &settings));
+    let of_postgres = Arc::new(postgres::PostgresSettings::from_config(&local, &settings));
     let postgres = LocalPostgres::new(of_postgres, PostmasterHooks::default());
     let watchdog = for_watchdog(&local, settings.timing);
     let watchdog = KernelWatchdog::new(watchdog, Arc::new(LinuxDriver), hathi_dcs::boottime);

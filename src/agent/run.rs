@@ -95,7 +95,7 @@ pub async fn run(
     let (publisher, snapshot) = Publisher::new(first, deduplicates, log.clone(), events.clone());
     let publisher = Arc::new(publisher);
     let postgres = LocalPostgres::new(
-        Arc::new(postgres::Settings::from_config(&local, &settings)),
+        Arc::new(postgres::PostgresSettings::from_config(&local, &settings)),
         hooks(guard, watched.clone(), publisher.clone(), events.clone()),
     );
     let dcs = hathi_stores::open(

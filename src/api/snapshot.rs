@@ -16,7 +16,7 @@ use hathi_ha::switchover::completed::{CompletedHandover, completed};
 use hathi_model::handover::AnnouncedHandover;
 use hathi_model::observation::Observation;
 use hathi_model::problem::Problem;
-use hathi_model::settings::Settings;
+use hathi_model::settings::HaSettings;
 use hathi_model::status::LoopStatus;
 use hathi_model::task::PLANNED_DEMOTION;
 use serde_json::{Map, Value};
@@ -176,7 +176,7 @@ impl Snapshot {
     }
 
     /// Takes over the settings in force and the dynamic document they were made from.
-    pub fn set_settings(&mut self, settings: &Settings, dynamic: Map<String, Value>) {
+    pub fn set_settings(&mut self, settings: &HaSettings, dynamic: Map<String, Value>) {
         self.me = settings.me.clone();
         self.conn_url.clone_from(&settings.conn_url);
         self.timing = settings.timing;

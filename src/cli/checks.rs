@@ -17,7 +17,7 @@ pub fn show(warnings: &[Warning]) {
 /// # Errors
 /// The first problem, in one line.
 pub fn before_start(local: &Local, settings: &config::Settings) -> anyhow::Result<()> {
-    let postgres = hathi_postgres::Settings::from_config(local, settings);
+    let postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
     hathi_postgres::preflight(&postgres).map_err(anyhow::Error::msg)?;
     match own_ports(local).into_iter().next() {
         Some(problem) => Err(anyhow::Error::msg(problem)),
@@ -28,12 +28,12 @@ pub fn before_start(local: &Local, settings: &config::Settings) -> anyhow::Resul
 /// Detects a `postgresql.pg_hba` that locks out the agent itself. This is certain only for a new
 /// cluster: an existing server may have been set up differently.
 pub fn own_login(local: &Local, settings: &config::Settings) -> Option<String> {
-    hathi_postgres::own_login(&hathi_postgres::Settings::from_config(local, settings))
+    hathi_postgres::own_login(&hathi_postgres::PostgresSettings::from_config(local, settings))
 }
 
 /// Lists places outside of the data directory that a start needs and this user cannot use.
 pub fn obstacles(local: &Local, settings: &config::Settings) -> Vec<String> {
-    hathi_postgres::obstacles(&hathi_postgres::Settings::from_config(local, settings))
+    hathi_postgres::obstacles(&hathi_postgres::PostgresSettings::from_config(local, settings))
 }
 
 /// Checks every port of this node. The port of a PostgreSQL that already runs in the data directory
@@ -49,7 +49,7 @@ pub fn ports(local: &Local) -> Vec<String> {
 /// Checks that no other PostgreSQL has the Unix socket of this one. Debian's own has, after a plain installation.
 /// (CFG-513)
 pub fn sockets(local: &Local, settings: &config::Settings) -> Option<String> {
-    let postgres = hathi_postgres::Settings::from_config(local, settings);
+    let postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
     postgres.socket_locks().iter().find_map(|lock| {
         let other = hathi_process::other_socket_owner(&postgres.data_dir, lock)?;
         Some(format!(

@@ -92,7 +92,7 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
 fn parameters(local: &Local, settings: &config::Settings) -> Vec<String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let Ok(runtime) = runtime else { return Vec::new() };
-    let settings = hathi_postgres::Settings::from_config(local, settings);
+    let settings = hathi_postgres::PostgresSettings::from_config(local, settings);
     runtime
         .block_on(hathi_postgres::objections(settings, Deadline::in_ms(PARAMETER_CHECK_LIMIT_MS)))
 }
@@ -123,7 +123,7 @@ fn problems(local: &Local, settings: &config::Settings, args: &ValidateConfigArg
     let mut problems = hathi_postgres::installation::check_binaries(local, settings);
     let mut installed = None;
     if problems.is_empty() {
-        let of_postgres = hathi_postgres::Settings::from_config(local, settings);
+        let of_postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
         match hathi_postgres::release(&of_postgres) {
             Ok(major) => installed = Some(major),
             Err(problem) => problems.push(problem),

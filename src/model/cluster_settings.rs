@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The dynamic settings that are the same for every member. They are part of the HA loop's
-/// [`Settings`](crate::settings::Settings).
+/// [`HaSettings`](crate::settings::HaSettings).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSettings {
     /// The WAL in bytes that a replica may lack and still take part in an automatic failover.

@@ -10,7 +10,7 @@ use crate::handover::AnnouncedHandover;
 use crate::observation::{ControlData, DivergedData, Observation};
 use crate::peers::Probe;
 use crate::peers::{FailsafeReply, FailsafeRequest, Promise};
-use crate::settings::Settings;
+use crate::settings::HaSettings;
 use crate::slots::{SlotFiles, SlotPlan};
 use crate::status::LoopStatus;
 use crate::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
@@ -65,7 +65,7 @@ pub trait Spawn: Send + Sync {
 #[async_trait]
 pub trait Configuration: Send + Sync {
     /// The settings in force.
-    fn settings(&self) -> Arc<Settings>;
+    fn settings(&self) -> Arc<HaSettings>;
 
     /// The dynamic document in force, as it would be written to `/config`. (HA-008)
     fn dynamic(&self) -> Map<String, Value>;

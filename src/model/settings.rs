@@ -11,7 +11,7 @@ use std::ops::{Deref, DerefMut};
 
 /// The settings in force during one cycle.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Settings {
+pub struct HaSettings {
     pub me: MemberName,
     /// The name of the cluster.
     #[serde(default)]
@@ -71,7 +71,7 @@ pub struct Settings {
     pub primary_disk_timeout_ms: u64,
 }
 
-impl Deref for Settings {
+impl Deref for HaSettings {
     type Target = ClusterSettings;
 
     fn deref(&self) -> &ClusterSettings {
@@ -79,7 +79,7 @@ impl Deref for Settings {
     }
 }
 
-impl DerefMut for Settings {
+impl DerefMut for HaSettings {
     fn deref_mut(&mut self) -> &mut ClusterSettings {
         &mut self.cluster
     }

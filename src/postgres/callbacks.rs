@@ -358,7 +358,7 @@ mod tests {
     async fn a_new_callback_ends_the_running_one() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
-        let mut settings = crate::Settings::new("a", "demo", folder.path(), 1);
+        let mut settings = crate::PostgresSettings::new("a", "demo", folder.path(), 1);
         let tells = |name: &str| format!("sh -c 'echo \"$@\" > {}' x", at(name).display());
         let slow = format!("sh -c 'sleep 600 & echo $$ $! > {}; wait' x", at("begun").display());
         settings.callbacks = BTreeMap::from([
@@ -400,7 +400,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let told = folder.path().join("told");
         let pg = |keys: &[&str]| {
-            let mut settings = crate::Settings::new("a", "demo", folder.path(), 1);
+            let mut settings = crate::PostgresSettings::new("a", "demo", folder.path(), 1);
             // Queued, so that none of them ends another.
             settings.callback_timeout = 20;
             let script = format!("sh -c 'echo \"$@\" >> {}' x", told.display());

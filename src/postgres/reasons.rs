@@ -3,7 +3,7 @@
 //! The agent does not get the output of the server, which must outlive it. So it reads the end of the log where that is a
 //! file, and otherwise repeats the step that fails.
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::process::start::tail;
 use crate::replication::follow::address_in;
 use crate::server::{LocalPostgres, on_disk};
@@ -86,7 +86,7 @@ impl LocalPostgres {
 }
 
 /// Returns the last error that has ended a process of the server, from the log that was written last. Blocks on the disk.
-fn last_error(settings: &Settings) -> Option<String> {
+fn last_error(settings: &PostgresSettings) -> Option<String> {
     let collected =
         std::fs::read_to_string(settings.data_dir.join("current_logfiles")).unwrap_or_default();
     let collected = collected.lines().find_map(|line| line.strip_prefix("stderr "));

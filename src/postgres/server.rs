@@ -5,7 +5,7 @@ use crate::callbacks::CallbackRunner;
 use crate::config::known_passwords::{AgentUser, KnownPasswords};
 use crate::config::last_start::StartMemory;
 use crate::config::postgresql_conf::RecoverySettings;
-use crate::config::{Settings, role_of_settings};
+use crate::config::{PostgresSettings, role_of_settings};
 use crate::data_dir::control_file::ControlFile;
 use crate::data_dir::preserved_files::PreservedFiles;
 use crate::process::listen_addresses::ListenAddresses;
@@ -128,7 +128,7 @@ pub(super) enum PreservedBootstrap {
 
 pub struct LocalPostgresState {
     /// The settings in use: the configured ones, except for those that are held back. (PG-544)
-    settings: RwLock<Arc<Settings>>,
+    settings: RwLock<Arc<PostgresSettings>>,
     pub(super) last_start: Mutex<StartMemory>,
     pub(super) hooks: PostmasterHooks,
     tracked: Mutex<PublishedState>,
@@ -231,7 +231,7 @@ impl Drop for BusyGuard<'_> {
 impl LocalPostgres {
     /// Creates the state without touching the server. The first observation takes over a running one.
     /// (PG-014)
-    pub fn new(settings: Arc<Settings>, hooks: PostmasterHooks) -> Self {
+    pub fn new(settings: Arc<PostgresSettings>, hooks: PostmasterHooks) -> Self {
         let role = role_on_disk(&settings);
         let passwords = KnownPasswords::load(&settings);
         let last_start = StartMemory::load(settings, role_of_settings(role));
@@ -291,12 +291,12 @@ impl LocalPostgres {
         postgres
     }
 
-    pub fn settings(&self) -> Arc<Settings> {
+    pub fn settings(&self) -> Arc<PostgresSettings> {
         self.settings.read().clone()
     }
 
     /// Sets other settings; [`LocalPostgres::apply_configuration`] puts them in force.
-    pub fn set_settings(&self, settings: Arc<Settings>) {
+    pub fn set_settings(&self, settings: Arc<PostgresSettings>) {
         self.disk_watch.monitor(settings.watch_disk.then(|| settings.data_dir.clone()));
         self.change_start_memory_and_passwords(|memory, passwords| {
             passwords.configure(&settings);
@@ -488,7 +488,7 @@ pub(super) async fn on_disk<T: Send + 'static>(
 }
 
 /// Returns the role according to the files on disk; a stopped primary is `demoted`. (PG-003)
-fn role_on_disk(settings: &Settings) -> Role {
+fn role_on_disk(settings: &PostgresSettings) -> Role {
     let has = |name: &str| settings.data_dir.join(name).exists();
     if !has("global/pg_control") {
         Role::Uninitialized

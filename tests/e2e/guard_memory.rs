@@ -3,7 +3,7 @@
 use hathi_dcs::boottime;
 use hathi_guard::GuardClient;
 use hathi_model::ports::Fence;
-use hathi_postgres::Settings;
+use hathi_postgres::PostgresSettings;
 use hathi_postgres::process::spawn;
 use hathi_process::ProcessId;
 use hathi_process::{kill, stat};
@@ -171,7 +171,7 @@ async fn a_server_ends_with_its_parent_only_during_a_lease() {
     let program = Path::new(crate::hathi());
     let client = GuardClient::start_program(program, dir.path()).unwrap();
     let page = own_page();
-    let mut settings = Settings::new("m", "s", dir.path(), 1);
+    let mut settings = PostgresSettings::new("m", "s", dir.path(), 1);
     settings.bin_dir = Some(dir.path().to_owned());
     let server = dir.path().join("postgres");
     std::fs::write(&server, "#!/bin/sh\nexec sleep 600\n").unwrap();

@@ -21,7 +21,7 @@ use hathi_model::event::Event;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
 use hathi_model::peers::{PeerIdentity, PeerStatus, Probe};
 use hathi_model::ports::{Clock, Configuration, Fence, Peers, Ports, Promises, Publish, Spawn};
-use hathi_model::settings::{Settings, SynchronousSettings};
+use hathi_model::settings::{HaSettings, SynchronousSettings};
 use hathi_model::status::LoopStatus;
 use hathi_watchdog::KernelWatchdog;
 use serde_json::{Map, Value};
@@ -34,8 +34,8 @@ pub struct AgentPorts {
     pub process: Process,
 }
 
-pub fn base_settings() -> Settings {
-    Settings {
+pub fn base_settings() -> HaSettings {
+    HaSettings {
         me: MemberName::from(""),
         scope: "herd".into(),
         timing: Timing::default(),
@@ -67,11 +67,11 @@ pub fn base_settings() -> Settings {
 
 /// Settings under this dynamic configuration, and under the lease that the members agreed on. (HA-324)
 fn configured(
-    settings: &Settings,
+    settings: &HaSettings,
     dynamic: &Map<String, Value>,
     short: bool,
     watchdog: &hathi_watchdog::WatchdogSettings,
-) -> Settings {
+) -> HaSettings {
     let number = |key: &str, old: u64| dynamic.get(key).and_then(Value::as_u64).unwrap_or(old);
     let seconds = |key: &str, old: u32| u32::try_from(number(key, old.into())).unwrap_or(old);
     let truth = |key: &str, old: bool| dynamic.get(key).and_then(Value::as_bool).unwrap_or(old);
@@ -82,7 +82,7 @@ fn configured(
         retry_timeout: seconds("retry_timeout", old.retry_timeout),
     };
     let shortest = if short { Timing::SHORTEST_TTL } else { Timing::PATRONIS_SHORTEST_TTL };
-    Settings {
+    HaSettings {
         timing: wished.adjusted_for(shortest),
         short_ttl: wished.ttl < Timing::PATRONIS_SHORTEST_TTL
             && watchdog.allows(wished.adjusted_for(Timing::SHORTEST_TTL)),
@@ -102,7 +102,7 @@ fn configured(
 }
 
 /// The dynamic configuration as `/config` holds it.
-pub fn dynamic_of(settings: &Settings) -> Map<String, Value> {
+pub fn dynamic_of(settings: &HaSettings) -> Map<String, Value> {
     let mut map = Map::new();
     map.insert("ttl".into(), settings.timing.ttl.into());
     map.insert("loop_wait".into(), settings.timing.loop_wait.into());
@@ -141,7 +141,7 @@ impl World {
         if machine.nosync {
             tags.insert("nosync".into(), true.into());
         }
-        let settings = Settings {
+        let settings = HaSettings {
             me: name.clone(),
             nosync: machine.nosync,
             tags,
@@ -454,7 +454,7 @@ impl Spawn for AgentPorts {
 
 #[async_trait]
 impl Configuration for AgentPorts {
-    fn settings(&self) -> Arc<Settings> {
+    fn settings(&self) -> Arc<HaSettings> {
         let world = self.world();
         match world.agent(self.process) {
             Some(agent) => agent.settings.clone(),

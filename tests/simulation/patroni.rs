@@ -29,7 +29,7 @@ use hathi_model::observation::Observation;
 use hathi_model::observation::ServerStatus;
 use hathi_model::peers::Probe;
 use hathi_model::ports::*;
-use hathi_model::settings::Settings;
+use hathi_model::settings::HaSettings;
 use hathi_model::upstream::FollowChange;
 use hathi_model::upstream::Upstream;
 use std::collections::BTreeMap;
@@ -147,7 +147,7 @@ impl PatroniMember {
         self.it.local_now()
     }
 
-    pub fn settings(&self) -> Arc<Settings> {
+    pub fn settings(&self) -> Arc<HaSettings> {
         Configuration::settings(&self.it)
     }
 

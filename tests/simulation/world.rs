@@ -17,7 +17,7 @@ use hathi_ha::events::Events;
 use hathi_ha::failsafe::promise::PromiseGuard;
 use hathi_ha::lease::Lease;
 use hathi_model::event::Event;
-use hathi_model::settings::Settings;
+use hathi_model::settings::HaSettings;
 use serde_json::{Map, Value};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -82,7 +82,7 @@ pub struct Agent {
     pub watchers: Vec<mpsc::UnboundedSender<Change>>,
     /// The copy of the DCS that its watch updates, with the revision; `None` while the watch is broken.
     pub copy: Option<(u64, Arc<ClusterView>)>,
-    pub settings: Arc<Settings>,
+    pub settings: Arc<HaSettings>,
     pub dynamic: Map<String, Value>,
     /// The members agreed on a ttl below Patroni's floor. (HA-324)
     pub short_ttl: bool,
@@ -181,7 +181,7 @@ pub struct World {
     pub accidents: crate::accidents::Accidents,
     pub routers: crate::routers::RouterModel,
     /// The options every node starts with.
-    pub base: Settings,
+    pub base: HaSettings,
     pub failed: Option<(String, String)>,
     pub tracing: bool,
     pub trace: Vec<String>,

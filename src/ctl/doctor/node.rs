@@ -72,7 +72,7 @@ pub fn missing_record(local: &Local, view: &ClusterView) -> Option<Finding> {
 pub async fn check(local: &Local, view: Option<&ClusterView>) -> Vec<Finding> {
     let dynamic = view.and_then(|view| view.config.as_ref()).map(|config| config.value.clone());
     let (settings, _) = config::effective(local, &dynamic.unwrap_or_else(|| local.first_dynamic()));
-    let of_postgres = postgres::Settings::from_config(local, &settings);
+    let of_postgres = postgres::PostgresSettings::from_config(local, &settings);
     let node = local.clone();
     let (mut findings, parameters) = tokio::join!(
         on_disk(Check::Postgresql, move || requirements(&node, &settings)),
@@ -89,7 +89,7 @@ pub async fn check(local: &Local, view: Option<&ClusterView>) -> Vec<Finding> {
 fn requirements(local: &Local, settings: &Settings) -> Vec<Finding> {
     let advice = "without it PostgreSQL does not start on this node";
     let error = |what: String| Finding::error(Check::Postgresql, "this node", what, advice);
-    let of_postgres = postgres::Settings::from_config(local, settings);
+    let of_postgres = postgres::PostgresSettings::from_config(local, settings);
     let mut findings: Vec<Finding> = hathi_postgres::installation::check_binaries(local, settings)
         .into_iter()
         .map(error)

@@ -13,7 +13,7 @@ use hathi_model::decision::Lock;
 use hathi_model::decision::ObservedAt;
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::ports::Ports;
-use hathi_model::settings::Settings;
+use hathi_model::settings::HaSettings;
 use hathi_model::status::Reason;
 use hathi_model::testing::branch_coverage;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -25,7 +25,7 @@ pub struct Cycle<'a> {
     pub ports: &'a Ports,
     pub lease: &'a Arc<Lease>,
     pub loop_state: &'a mut LoopState,
-    pub settings: Arc<Settings>,
+    pub settings: Arc<HaSettings>,
     /// The cluster as the DCS showed it; during a DCS outage the last known view.
     pub view: Arc<ClusterView>,
     pub pg: Observation,
@@ -357,7 +357,7 @@ impl Cycle<'_> {
 
 /// Returns a deadline at most `most_ms` milliseconds away that ends before a demotion must begin.
 /// (HA-304)
-pub fn bounded(lease: &Lease, settings: &Settings, now: Millis, most_ms: u64) -> Deadline {
+pub fn bounded(lease: &Lease, settings: &HaSettings, now: Millis, most_ms: u64) -> Deadline {
     let by = Deadline(now.plus(most_ms));
     match lease.until(now) {
         Some(until) => {

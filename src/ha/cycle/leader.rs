@@ -16,7 +16,7 @@ use hathi_dcs::{Deadline, Lsn, MemberName, Role, Timeline};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::effects::StopRequest;
 use hathi_model::observation::ServerStatus;
-use hathi_model::settings::Settings;
+use hathi_model::settings::HaSettings;
 use hathi_model::task::{Demotion, Task, TaskKind};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -82,7 +82,7 @@ async fn dead_disk(cycle: &mut Cycle<'_>) -> Option<Decision> {
 }
 
 /// True if a write to the data directory has taken longer than the operator allows. (HA-314)
-pub fn is_dead(settings: &Settings, stalls_ms: u64) -> bool {
+pub fn is_dead(settings: &HaSettings, stalls_ms: u64) -> bool {
     settings.primary_disk_timeout_ms > 0 && stalls_ms >= settings.primary_disk_timeout_ms
 }
 

@@ -17,14 +17,14 @@ use hathi_dcs::{ClusterView, Deadline, Expect, Lsn, MemberName, Role, Status, Ti
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::effects::{StopMode, StopProgress, StopRequest, WalReceivers};
 use hathi_model::observation::ServerStatus;
-use hathi_model::settings::Settings;
+use hathi_model::settings::HaSettings;
 use hathi_model::task::{Demotion, Task, TaskOutcome};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::{FollowChange, Upstream};
 
 /// The timeline that a candidate must have reached; zero: any. In a standby cluster `/history`
 /// dates from its time as a primary cluster, and does not count. (HA-112, HA-117)
-pub fn demanded_timeline(settings: &Settings, view: &ClusterView) -> Timeline {
+pub fn demanded_timeline(settings: &HaSettings, view: &ClusterView) -> Timeline {
     if settings.check_timeline && settings.standby_cluster.is_none() {
         view.history.cluster_timeline()
     } else {

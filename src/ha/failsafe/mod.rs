@@ -24,14 +24,19 @@ use hathi_dcs::Millis;
 use hathi_dcs::{ClusterView, Deadline, Failsafe, Lsn, MemberName};
 use hathi_model::observation::ServerStatus;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest};
-use hathi_model::settings::Settings;
+use hathi_model::settings::HaSettings;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Notes the mode and the map of a new view.
-pub fn note_view(loop_state: &mut LoopState, view: &ClusterView, settings: &Settings, now: Millis) {
+pub fn note_view(
+    loop_state: &mut LoopState,
+    view: &ClusterView,
+    settings: &HaSettings,
+    now: Millis,
+) {
     let known = &mut loop_state.failsafe;
     known.read.clone_from(&view.failsafe);
     if settings.failsafe_mode {
@@ -40,7 +45,7 @@ pub fn note_view(loop_state: &mut LoopState, view: &ClusterView, settings: &Sett
 }
 
 /// The map of members that the leader writes to the DCS. (HA-103)
-fn wanted(settings: &Settings, view: &ClusterView) -> Failsafe {
+fn wanted(settings: &HaSettings, view: &ClusterView) -> Failsafe {
     let members = view.members.iter().filter_map(|member| {
         let url = member.data.api_url.clone()?;
         Some((member.name.to_string(), url))

@@ -4,7 +4,7 @@
 //! answer. A call whose answer came later waits until all earlier lines were taken, so that
 //! concurrent calls go on in the recorded order.
 
-use hathi_model::settings::Settings;
+use hathi_model::settings::HaSettings;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -30,14 +30,14 @@ pub struct CallWriter {
     longest: usize,
     first: bool,
     /// The last recorded settings. They are read all the time, and recorded only when they change.
-    settings: Arc<Settings>,
+    settings: Arc<HaSettings>,
 }
 
 /// The replay side of a call log.
 pub struct CallReader {
     lines: VecDeque<CallEntry>,
     taken: usize,
-    settings: Arc<Settings>,
+    settings: Arc<HaSettings>,
     waiting: Vec<Waker>,
     /// The last call that still waits for its answer.
     wanted: Option<String>,
@@ -105,7 +105,7 @@ impl CallLog {
     /// Starts a call log of at most `longest` bytes. `head` writes the part before the lines.
     pub fn record(
         longest: usize,
-        settings: Arc<Settings>,
+        settings: Arc<HaSettings>,
         head: impl FnOnce(&mut Vec<u8>) -> serde_json::Result<()>,
     ) -> Self {
         let bytes = Some(Vec::with_capacity(8 * 1024));
@@ -115,7 +115,7 @@ impl CallLog {
     }
 
     /// Opens a recorded call log, with the settings at its start.
-    pub fn replay(lines: Vec<CallEntry>, settings: Settings) -> Self {
+    pub fn replay(lines: Vec<CallEntry>, settings: HaSettings) -> Self {
         Self::Replaying(Mutex::new(CallReader {
             lines: lines.into(),
             taken: 0,
@@ -212,7 +212,7 @@ impl CallLog {
     }
 
     /// The settings in force. `null` in the recording means unchanged.
-    pub fn settings(&self, real: Option<Arc<Settings>>) -> Arc<Settings> {
+    pub fn settings(&self, real: Option<Arc<HaSettings>>) -> Arc<HaSettings> {
         match self {
             Self::Recording(written) => {
                 let mut written = written.lock();
@@ -225,7 +225,7 @@ impl CallLog {
             }
             Self::Replaying(read) => {
                 let mut read = read.lock();
-                match read.take::<Option<Settings>>("configuration.settings", &Value::Null) {
+                match read.take::<Option<HaSettings>>("configuration.settings", &Value::Null) {
                     Some(Some(new)) => read.settings = Arc::new(new),
                     Some(None) => {}
                     None => {

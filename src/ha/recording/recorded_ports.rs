@@ -23,7 +23,7 @@ use hathi_model::observation::Observation;
 use hathi_model::peers::Probe;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
 use hathi_model::ports::*;
-use hathi_model::settings::Settings;
+use hathi_model::settings::HaSettings;
 use hathi_model::slots::SlotFiles;
 use hathi_model::slots::SlotPlan;
 use hathi_model::status::LoopStatus;
@@ -110,7 +110,7 @@ impl Spawn for RecordedPorts {
 
 #[async_trait]
 impl Configuration for RecordedPorts {
-    fn settings(&self) -> Arc<Settings> {
+    fn settings(&self) -> Arc<HaSettings> {
         self.call_log.settings(self.real.as_ref().map(|real| real.configuration.settings()))
     }
 

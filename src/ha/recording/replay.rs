@@ -7,7 +7,7 @@ use crate::recording::call_log::{CallEntry, CallLog};
 use crate::recording::{FORMAT, RecordedLease, RecordedResult, recorded_ports};
 use futures::FutureExt;
 use futures::task::noop_waker;
-use hathi_model::settings::Settings;
+use hathi_model::settings::HaSettings;
 use serde::Deserialize;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -60,7 +60,7 @@ struct RecordingHeader {
 struct RecordingDocument {
     hathi: RecordingHeader,
     urgent: bool,
-    settings: Settings,
+    settings: HaSettings,
     loop_state: LoopState,
     calls: Vec<CallEntry>,
     result: RecordedResult,

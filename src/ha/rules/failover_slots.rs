@@ -9,7 +9,7 @@
 use crate::sync;
 use hathi_dcs::{ClusterView, Member};
 use hathi_model::observation::{Observation, ServerStatus};
-use hathi_model::settings::Settings;
+use hathi_model::settings::HaSettings;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 /// `/sync` names, otherwise those that stream. Without failover slots the list is empty. A standby
 /// needs none: its configuration is written without the parameter.
 pub fn list_to_set(
-    settings: &Settings,
+    settings: &HaSettings,
     view: &ClusterView,
     pg: &Observation,
 ) -> Option<BTreeSet<String>> {
@@ -41,7 +41,7 @@ pub fn list_to_set(
 }
 
 fn slots_of_successors(
-    settings: &Settings,
+    settings: &HaSettings,
     view: &ClusterView,
     pg: &Observation,
 ) -> BTreeSet<String> {
@@ -87,7 +87,7 @@ pub fn is_synchronized(view: &ClusterView, pg: &Observation, name: &str) -> bool
 }
 
 /// True if this standby lacks failover slots of the leader. (PG-572)
-pub fn lacks_slots_of_leader(settings: &Settings, view: &ClusterView, pg: &Observation) -> bool {
+pub fn lacks_slots_of_leader(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> bool {
     let leader = view.leader_name().filter(|leader| **leader != settings.me);
     let slots = leader.and_then(|leader| view.member(leader)).map(|it| &it.data.failover_slots);
     let ready = &pg.replication.failover.ready;

@@ -3,24 +3,24 @@
 use crate::lease::DemotionMargins;
 use hathi_dcs::Millis;
 use hathi_model::observation::ServerStatus;
-use hathi_model::settings::Settings;
+use hathi_model::settings::HaSettings;
 use hathi_model::task::TaskKind;
 
 /// The most time that asking the members may take, in milliseconds. (HA-306)
-pub fn asking_ms(settings: &Settings) -> u64 {
+pub fn asking_ms(settings: &HaSettings) -> u64 {
     (settings.timing.retry_timeout_ms() / 2).min(DemotionMargins::of(settings.timing).demote)
 }
 
 /// Returns the time at which a lease that is not renewed first requires an action. Without failsafe
 /// mode that is the demotion. With it, the members are asked, early enough that a refusal leaves
 /// the time for the demotion. (HA-304, HA-306)
-pub fn act_at(settings: &Settings, until: Millis) -> Millis {
+pub fn act_at(settings: &HaSettings, until: Millis) -> Millis {
     let demote_at = until.minus(DemotionMargins::of(settings.timing).demote);
     if settings.failsafe_mode { demote_at.minus(asking_ms(settings)) } else { demote_at }
 }
 
 /// The next moment at which something is due for this lease.
-pub fn next_act(settings: &Settings, until: Millis, now: Millis) -> Millis {
+pub fn next_act(settings: &HaSettings, until: Millis, now: Millis) -> Millis {
     let act_at = act_at(settings, until);
     if now < act_at { act_at } else { until.minus(DemotionMargins::of(settings.timing).demote) }
 }

@@ -6,13 +6,13 @@ use hathi_dcs::{Deadline, MemberData, Millis, Role};
 use hathi_model::command::ScheduledRestart;
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::ports::Ports;
-use hathi_model::settings::{EMULATED_VERSION, Settings};
+use hathi_model::settings::{EMULATED_VERSION, HaSettings};
 use hathi_model::task::TaskKind;
 
 /// Builds the record from an observation. `with_positions`: no task controls PostgreSQL, or only a
 /// promotion.
 pub fn record(
-    settings: &Settings,
+    settings: &HaSettings,
     pg: &Observation,
     checkpoint_pending: bool,
     with_positions: bool,
@@ -98,7 +98,7 @@ pub fn worth_writing(
 pub async fn publish(
     ports: &Ports,
     loop_state: &mut LoopState,
-    settings: &Settings,
+    settings: &HaSettings,
     pg: &Observation,
     with_positions: bool,
     by: Deadline,

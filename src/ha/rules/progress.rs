@@ -8,7 +8,7 @@ use hathi_dcs::{Lsn, Millis};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::problem::{Problem, ProblemKind};
-use hathi_model::settings::Settings;
+use hathi_model::settings::HaSettings;
 use hathi_model::task::TaskKind;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use serde::{Deserialize, Serialize};
@@ -114,7 +114,7 @@ impl ProgressWatch {
 }
 
 /// The time after which a wait is reported, in milliseconds.
-fn patience_ms(settings: &Settings) -> u64 {
+fn patience_ms(settings: &HaSettings) -> u64 {
     settings.timing.ttl_ms().max(LEAST_PATIENCE_MS)
 }
 

@@ -8,7 +8,7 @@ use crate::rules::cascade;
 use crate::rules::slots::{SlotLastWanted, is_ignored};
 use hathi_dcs::{ClusterView, Millis};
 use hathi_model::observation::Observation;
-use hathi_model::settings::Settings;
+use hathi_model::settings::HaSettings;
 use hathi_model::slots::{RowRelease, Slot, SlotPlan};
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ const ROWS_OF_ABSENT_MEMBER_MS: u64 = 60_000;
 /// Returns the idle physical slots that keep dead rows needlessly. The primary cannot remove rows
 /// that a slot keeps, also if the slot is a standby's own. (PG-265, PG-457)
 pub fn releases(
-    settings: &Settings,
+    settings: &HaSettings,
     pg: &Observation,
     seen: &SlotLastWanted,
     now: Millis,
@@ -48,7 +48,7 @@ pub fn releases(
 /// Returns the name of the physical slot on the leader through which this standby protects dead rows.
 /// A standby that streams from another member does so through the slot of the member that is
 /// connected to the leader. (PG-274)
-pub fn slot_at_leader(settings: &Settings, view: &ClusterView) -> String {
+pub fn slot_at_leader(settings: &HaSettings, view: &ClusterView) -> String {
     let mut connected = settings.me.clone();
     let mut upstream = settings.replicatefrom.clone();
     for _ in &view.members {
@@ -61,7 +61,7 @@ pub fn slot_at_leader(settings: &Settings, view: &ClusterView) -> String {
 
 /// Returns the declared logical slots of this standby for which the leader may not have kept all
 /// rows. A promotion warns of them. (PG-274)
-pub fn unsafe_slots<'a>(settings: &Settings, pg: &'a Observation) -> Vec<&'a str> {
+pub fn unsafe_slots<'a>(settings: &HaSettings, pg: &'a Observation) -> Vec<&'a str> {
     let is_unsafe = |slot: &&Slot| {
         let unproven = slot.logical.as_ref().is_some_and(|logical| logical.safe_with.is_none());
         // PostgreSQL itself looks after failover slots.

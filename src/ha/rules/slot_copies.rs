@@ -10,7 +10,7 @@
 
 use crate::sync;
 use hathi_dcs::{ClusterView, Member, MemberName, Millis, State};
-use hathi_model::settings::Settings;
+use hathi_model::settings::HaSettings;
 
 /// Longest time in milliseconds for which a standby waits for one other member. That member may have
 /// died, and some stores keep its record.
@@ -34,7 +34,7 @@ pub type AwaitedMember = Option<(MemberName, Millis)>;
 /// Decides whether this standby may copy now. `announced`: the record with `copies_slots` was
 /// written before `view` was read.
 pub fn turn(
-    settings: &Settings,
+    settings: &HaSettings,
     view: &ClusterView,
     announced: bool,
     awaited: &mut AwaitedMember,
@@ -62,7 +62,7 @@ pub fn turn(
 /// Returns a member that will soon be able to replace this one as the only synchronous standby.
 /// Commits would wait for the restart, or be confirmed without a second copy. If there is no such
 /// member, the restart cannot be avoided.
-fn successor_in_sync<'a>(settings: &Settings, view: &'a ClusterView) -> Option<&'a MemberName> {
+fn successor_in_sync<'a>(settings: &HaSettings, view: &'a ClusterView) -> Option<&'a MemberName> {
     let record = &sync::active(settings, view)?.value;
     if record.voters != [settings.me.clone()] {
         return None;
@@ -88,7 +88,7 @@ mod tests {
 
     fn turn_of(
         view: &ClusterView,
-        settings: &Settings,
+        settings: &HaSettings,
         announced: bool,
         awaited: &mut AwaitedMember,
         now: u64,

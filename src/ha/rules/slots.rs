@@ -9,7 +9,7 @@ use crate::rules::cascade;
 use crate::rules::{failover_slots, retained_rows, unknown_slots};
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Millis, Status};
 use hathi_model::observation::{Observation, ServerStatus, StandbyStatus};
-use hathi_model::settings::{ClusterType, PermanentSlot, PermanentSlotKind, Settings};
+use hathi_model::settings::{ClusterType, HaSettings, PermanentSlot, PermanentSlotKind};
 use hathi_model::slots::{Slot, SlotPlan, WantedLogicalSlot};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,7 +69,7 @@ pub type SlotLastWanted = BTreeMap<String, Millis>;
 
 /// Notes which members' slots are kept. The leader keeps the slot of a missing member for
 /// `member_slots_ttl`, the other members as long as the leader lists it. (PG-261, PG-263)
-pub fn note(settings: &Settings, view: &ClusterView, seen: &mut SlotLastWanted, now: Millis) {
+pub fn note(settings: &HaSettings, view: &ClusterView, seen: &mut SlotLastWanted, now: Millis) {
     let i_lead = view.leader_name() == Some(&settings.me);
     let mut unread = BTreeSet::from([settings.me.slot_name()]);
     let mut read = BTreeSet::new();
@@ -104,7 +104,7 @@ pub fn note(settings: &Settings, view: &ClusterView, seen: &mut SlotLastWanted, 
 }
 
 /// True if this member may stream from this server. (PG-261)
-fn reads(settings: &Settings, view: &ClusterView, member: &Member) -> bool {
+fn reads(settings: &HaSettings, view: &ClusterView, member: &Member) -> bool {
     let upstream = member.data.replicatefrom();
     let from_me = upstream.as_ref() == Some(&settings.me);
     // Without retention each upstream keeps only the slots of the members that stream from it.
@@ -119,7 +119,7 @@ fn reads(settings: &Settings, view: &ClusterView, member: &Member) -> bool {
     reads && !member.data.tag_is_truthy("nostream")
 }
 
-fn is_kept(settings: &Settings, at: Millis, now: Millis) -> bool {
+fn is_kept(settings: &HaSettings, at: Millis, now: Millis) -> bool {
     let kept_ms = u64::from(settings.member_slots_ttl) * 1000;
     now.since(at) <= if is_mutated(Mutation::SlotGoesWithTheRecord) { 0 } else { kept_ms }
 }
@@ -127,7 +127,7 @@ fn is_kept(settings: &Settings, at: Millis, now: Millis) -> bool {
 /// Plans the slots of this server. `judged`: its unknown slots were already judged since its start.
 /// (PG-267)
 pub fn plan(
-    settings: &Settings,
+    settings: &HaSettings,
     view: &ClusterView,
     pg: &Observation,
     loop_state: &mut LoopState,
@@ -197,7 +197,7 @@ pub fn plan(
 
 /// Notes where each slot was when this member became the leader. (PG-276)
 fn note_inherited(
-    settings: &Settings,
+    settings: &HaSettings,
     view: &ClusterView,
     pg: &Observation,
     inherited: &mut BTreeMap<String, Lsn>,
@@ -215,7 +215,7 @@ fn note_inherited(
 
 /// Plans the physical slots of the other members. (PG-261 … PG-264)
 fn for_members(
-    settings: &Settings,
+    settings: &HaSettings,
     view: &ClusterView,
     seen: &SlotLastWanted,
     now: Millis,
@@ -268,7 +268,7 @@ fn published_position(view: &ClusterView, i_lead: bool, member: &Member) -> Opti
 /// Plans the permanent slots. Returns the names of those that belong here, even if they are not
 /// possible now. (PG-269 … PG-275)
 fn permanent(
-    settings: &Settings,
+    settings: &HaSettings,
     view: &ClusterView,
     pg: &Observation,
     plan: &mut SlotPlanner,
@@ -404,7 +404,7 @@ pub fn note_copy(loop_state: &mut LoopState, restarted: bool, now: Millis) {
 /// Removes slots from the plan that must be left alone. A slot that `ignore_slots` names is neither
 /// dropped nor created again. In a pause that is also true for a slot whose reader may come back.
 /// (PG-268, HA-137)
-fn leave_alone(settings: &Settings, pg: &Observation, plan: &mut SlotPlanner) {
+fn leave_alone(settings: &HaSettings, pg: &Observation, plan: &mut SlotPlanner) {
     for slot in &pg.slots {
         let ignored = is_ignored(settings, slot);
         if !ignored && !settings.pause {
@@ -421,20 +421,20 @@ fn leave_alone(settings: &Settings, pg: &Observation, plan: &mut SlotPlanner) {
     }
 }
 
-pub(super) fn is_ignored(settings: &Settings, slot: &Slot) -> bool {
+pub(super) fn is_ignored(settings: &HaSettings, slot: &Slot) -> bool {
     settings.ignore_slots.iter().any(|ignored| ignored.matches(slot))
 }
 
 /// True if a physical slot of this name is declared for this kind of cluster. Then it is not a
 /// member's slot, whichever server reads it, and it is dropped with its declaration. (PG-263)
-fn declares_physical(settings: &Settings, name: &str) -> bool {
+fn declares_physical(settings: &HaSettings, name: &str) -> bool {
     let declared = settings.slots.get(name).filter(|slot| belongs_here(slot, settings));
     declared.is_some_and(|slot| slot.kind == PermanentSlotKind::Physical)
 }
 
 /// True if the slot belongs to this kind of cluster. A standby cluster has physical slots only.
 /// (PG-270, PG-275, PG-459)
-fn belongs_here(slot: &PermanentSlot, settings: &Settings) -> bool {
+fn belongs_here(slot: &PermanentSlot, settings: &HaSettings) -> bool {
     let standby = settings.standby_cluster.is_some();
     let logical = matches!(slot.kind, PermanentSlotKind::Logical { .. });
     match (slot.cluster_type, standby) {
@@ -448,7 +448,7 @@ fn belongs_here(slot: &PermanentSlot, settings: &Settings) -> bool {
 
 /// True if this standby gets logical slots. Every server from here up to the leader must stream:
 /// without a stream the catalog rows that the slots need would not be protected. (PG-275)
-fn decodes(settings: &Settings, view: &ClusterView) -> bool {
+fn decodes(settings: &HaSettings, view: &ClusterView) -> bool {
     if settings.nostream {
         return false;
     }
@@ -471,7 +471,7 @@ fn decodes(settings: &Settings, view: &ClusterView) -> bool {
 /// Builds the `/status` that the leader writes: its position, its slots, and the names of the
 /// members' slots that are kept. `None`: the position is unknown. (HA-066, PG-263, PG-276)
 pub fn status(
-    settings: &Settings,
+    settings: &HaSettings,
     view: &ClusterView,
     pg: &Observation,
     loop_state: &LoopState,

@@ -2,7 +2,7 @@
 //! created them. (PG-267, PG-456)
 
 use hathi_dcs::Millis;
-use hathi_model::settings::Settings;
+use hathi_model::settings::HaSettings;
 use hathi_model::slots::Slot;
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ pub fn note<'a>(unknown: Vec<&'a Slot>, since: &mut IdleSince, now: Millis) -> V
 /// True if the slot is dropped now. `judged`: the unknown slots were already judged since the last start of the
 /// server, and since the last pause.
 pub fn is_due(
-    settings: &Settings,
+    settings: &HaSettings,
     slot: &Slot,
     since: &IdleSince,
     judged: bool,
@@ -39,7 +39,7 @@ pub fn is_due(
 }
 
 /// Returns what the log says about a slot that stays for the present.
-pub fn remark(settings: &Settings, slot: &Slot) -> String {
+pub fn remark(settings: &HaSettings, slot: &Slot) -> String {
     let when = match settings.unknown_slots_ttl {
         0 => "after the next start of PostgreSQL".to_owned(),
         ttl => format!("for {ttl} s"),

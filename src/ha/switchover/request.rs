@@ -16,7 +16,7 @@ use hathi_model::effects::WalReceivers;
 use hathi_model::handover::HandoverTimes;
 use hathi_model::peers::{PeerStatus, Probe};
 use hathi_model::ports::Ports;
-use hathi_model::settings::{Settings, SynchronousMode};
+use hathi_model::settings::{HaSettings, SynchronousMode};
 
 /// The requirements for a member to take over. (HA-076)
 #[derive(Clone, Copy, Debug)]
@@ -119,7 +119,7 @@ pub fn overruled(probe: Probe, view: &ClusterView) -> Probe {
 pub const PROBE_LIMIT_MS: u64 = 2_000;
 
 /// The member that an operator named as the successor of this leader.
-fn named_candidate<'a>(settings: &Settings, view: &'a ClusterView) -> Option<&'a MemberName> {
+fn named_candidate<'a>(settings: &HaSettings, view: &'a ClusterView) -> Option<&'a MemberName> {
     view.pending_failover()
         .filter(|request| {
             request.value.leader.is_none() || request.value.leader.as_ref() == Some(&settings.me)
@@ -128,7 +128,7 @@ fn named_candidate<'a>(settings: &Settings, view: &'a ClusterView) -> Option<&'a
 }
 
 /// The receivers that the stop of this leader has to wait for. (PG-521)
-pub fn successors(settings: &Settings, view: &ClusterView) -> WalReceivers {
+pub fn successors(settings: &HaSettings, view: &ClusterView) -> WalReceivers {
     if let Some(candidate) = named_candidate(settings, view) {
         return WalReceivers::Successors(vec![candidate.clone()]);
     }
@@ -174,7 +174,7 @@ pub async fn has_some_member(ports: &Ports, view: &ClusterView, lsn: Lsn) -> boo
 
 /// Returns the requirements for the successor in a planned change of the leader. (HA-076)
 pub fn needs<'a>(
-    settings: &Settings,
+    settings: &HaSettings,
     view: &'a ClusterView,
     candidate: Option<&'a MemberName>,
     lsn: Lsn,
@@ -208,7 +208,7 @@ impl CandidateCriteria<'_> {
 
 /// Refuses a request that synchronous replication does not allow. (REST-190, checks 14 and 16)
 fn synchronous_refusal(
-    settings: &Settings,
+    settings: &HaSettings,
     view: &ClusterView,
     request: &SwitchoverRequest,
     leader: Option<&MemberName>,

@@ -3,7 +3,7 @@
 use crate::sync::{same, unknown_standbys};
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, State};
 use hathi_model::observation::{Observation, ServerStatus, WalSender};
-use hathi_model::settings::{Settings, SynchronousMode};
+use hathi_model::settings::{HaSettings, SynchronousMode};
 
 /// A member that could be a synchronous standby.
 struct Candidate<'a> {
@@ -13,12 +13,12 @@ struct Candidate<'a> {
 }
 
 /// The number of confirmations that a commit should wait for. (section 12)
-pub fn wanted(settings: &Settings) -> u32 {
+pub fn wanted(settings: &HaSettings) -> u32 {
     settings.synchronous.node_count.max(1)
 }
 
 /// Chooses the synchronous standbys, the preferred ones first.
-pub fn choose(settings: &Settings, view: &ClusterView, pg: &Observation) -> Vec<MemberName> {
+pub fn choose(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> Vec<MemberName> {
     let mut candidates: Vec<Candidate<'_>> = Vec::new();
     let senders =
         pg.replication.senders.iter().filter(|sender| unknown_standbys::counts(pg, sender));
@@ -69,7 +69,7 @@ fn cascades(member: &Member, senders: &[WalSender]) -> bool {
 }
 
 /// Removes standbys that are further behind than `maximum_lag_on_syncnode` allows. (CFG-264)
-fn drop_laggards(settings: &Settings, pg: &Observation, candidates: &mut Vec<Candidate<'_>>) {
+fn drop_laggards(settings: &HaSettings, pg: &Observation, candidates: &mut Vec<Candidate<'_>>) {
     let Ok(most) = u64::try_from(settings.synchronous.maximum_lag) else { return };
     if most == 0 {
         return;

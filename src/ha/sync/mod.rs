@@ -34,10 +34,10 @@ pub mod withdraw;
 mod exhaustive;
 
 use hathi_dcs::{ClusterView, MemberName, Stored, SyncState, is_on};
-use hathi_model::settings::{Settings, SynchronousMode};
+use hathi_model::settings::{HaSettings, SynchronousMode};
 
 /// True if synchronous replication is on for this cluster.
-pub fn is_requested(settings: &Settings) -> bool {
+pub fn is_requested(settings: &HaSettings) -> bool {
     match settings.synchronous.mode {
         SynchronousMode::Off => false,
         SynchronousMode::Priority | SynchronousMode::Quorum => settings.standby_cluster.is_none(),
@@ -45,7 +45,7 @@ pub fn is_requested(settings: &Settings) -> bool {
 }
 
 /// The `/sync` that binds every election; `None`: the healthiest member may lead.
-pub fn active<'a>(settings: &Settings, view: &'a ClusterView) -> Option<&'a Stored<SyncState>> {
+pub fn active<'a>(settings: &HaSettings, view: &'a ClusterView) -> Option<&'a Stored<SyncState>> {
     let binds = is_requested(settings) || is_configured(view);
     view.sync.as_ref().filter(|sync| binds && sync.value.leader.is_some())
 }
@@ -58,7 +58,7 @@ pub fn is_configured(view: &ClusterView) -> bool {
 
 /// True if an election needs votes. That includes a `/sync` written in quorum mode when the mode
 /// has just been changed: not every voter has all commits.
-pub fn needs_votes(settings: &Settings, record: &SyncState) -> bool {
+pub fn needs_votes(settings: &HaSettings, record: &SyncState) -> bool {
     match settings.synchronous.mode {
         SynchronousMode::Quorum => true,
         SynchronousMode::Priority | SynchronousMode::Off => record.quorum > 0,

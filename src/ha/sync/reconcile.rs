@@ -11,7 +11,7 @@ use crate::sync::standby_names::StandbyNames;
 use crate::sync::{is_configured, is_requested, unknown_standbys};
 use hathi_dcs::{DcsError, Expect, Lsn, Millis, SyncState};
 use hathi_model::observation::ServerStatus;
-use hathi_model::settings::{Settings, SynchronousMode};
+use hathi_model::settings::{HaSettings, SynchronousMode};
 
 /// Time limit for one change of the names to be in force.
 const NAMES_LIMIT_MS: u64 = 3_000;
@@ -215,7 +215,7 @@ pub(super) async fn disable_synchronous_mode(cycle: &mut Cycle<'_>) -> Option<Mi
 
 /// The names for a new cluster: none, or in strict mode, where no commit may go unconfirmed, a name that no server
 /// bears. (HA-031, PG-390)
-pub fn first_names(settings: &Settings) -> Option<&'static str> {
+pub fn first_names(settings: &HaSettings) -> Option<&'static str> {
     match (is_requested(settings), settings.synchronous.strict) {
         (false, _) => None,
         (true, false) => Some(""),

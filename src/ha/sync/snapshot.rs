@@ -6,7 +6,7 @@ use crate::sync::standby_names::StandbyNames;
 use crate::sync::{candidates, priority, quorum, same};
 use hathi_dcs::{ClusterView, Lsn, MemberName, SyncState};
 use hathi_model::observation::{ALIAS_PREFIX, Observation};
-use hathi_model::settings::{Settings, SynchronousMode};
+use hathi_model::settings::{HaSettings, SynchronousMode};
 
 /// The state from which the next change is derived.
 pub struct SyncSnapshot {
@@ -33,7 +33,7 @@ impl SyncSnapshot {
     /// # Errors
     /// The cluster has more members than a set can hold.
     pub fn of(
-        settings: &Settings,
+        settings: &HaSettings,
         view: &ClusterView,
         pg: &Observation,
         mark: Lsn,
@@ -66,7 +66,7 @@ impl SyncSnapshot {
     }
 
     /// The next change in this mode.
-    pub fn next(&self, settings: &Settings) -> SyncChange {
+    pub fn next(&self, settings: &HaSettings) -> SyncChange {
         let step = match settings.synchronous.mode {
             SynchronousMode::Quorum => quorum::next(self.state, self.facts),
             SynchronousMode::Priority => priority::next(self.state, self.facts),
@@ -76,7 +76,7 @@ impl SyncSnapshot {
     }
 
     /// Translates a change from sets into names.
-    pub fn named(&self, settings: &Settings, step: QuorumStep) -> SyncChange {
+    pub fn named(&self, settings: &HaSettings, step: QuorumStep) -> SyncChange {
         match step {
             QuorumStep::Record { voters, quorum } => {
                 SyncChange::Record(self.record(&settings.me, voters, quorum))
@@ -96,7 +96,7 @@ impl SyncSnapshot {
 
     /// The value of `synchronous_standby_names` for these standbys, under the names with which they
     /// connect. (HA-214, PG-281)
-    pub fn wanted_names(&self, settings: &Settings, sync: MemberSet, num: u32) -> StandbyNames {
+    pub fn wanted_names(&self, settings: &HaSettings, sync: MemberSet, num: u32) -> StandbyNames {
         let aliased = |name: &MemberName| self.aliases.iter().any(|alias| same(alias, name));
         let as_it_streams = |name: MemberName| {
             if aliased(&name) {

@@ -4,13 +4,13 @@ use crate::sync::candidates::{choose, confirmed};
 use crate::tests::harness::{Scenario, member};
 use hathi_dcs::{ClusterView, Lsn, Timeline};
 use hathi_model::observation::{Observation, ServerStatus, SynchronousCommit, WalSender};
-use hathi_model::settings::{Settings, SynchronousMode};
+use hathi_model::settings::{HaSettings, SynchronousMode};
 use hathi_model::slots::Slot;
 
 /// A primary at 1000 with these members: name, tags, and the position up to which each has flushed (`None`:
 /// it does not stream).
 struct Case {
-    settings: Settings,
+    settings: HaSettings,
     view: ClusterView,
     pg: Observation,
 }

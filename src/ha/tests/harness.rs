@@ -35,7 +35,7 @@ use hathi_model::peers::PeerStatus;
 use hathi_model::peers::Probe;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
 use hathi_model::ports::*;
-use hathi_model::settings::{Settings, SynchronousSettings};
+use hathi_model::settings::{HaSettings, SynchronousSettings};
 use hathi_model::slots::SlotFiles;
 use hathi_model::slots::{SlotPlan, UnprovenSlots};
 use hathi_model::status::LoopStatus;
@@ -59,7 +59,7 @@ pub struct TestWorld {
     pub now: Millis,
     pub view: ClusterView,
     pub pg: Observation,
-    pub settings: Settings,
+    pub settings: HaSettings,
     pub dynamic: Map<String, Value>,
     pub probes: BTreeMap<&'static str, PeerStatus>,
     /// Members that never answer.
@@ -279,7 +279,7 @@ impl Scenario {
             is_unused_copy: false,
             storage: Default::default(),
         };
-        let settings = Settings {
+        let settings = HaSettings {
             me: ME.into(),
             scope: "batman".into(),
             timing: Timing::default(),
@@ -571,7 +571,7 @@ impl Scenario {
     }
 
     /// The settings and the observation of the next cycle.
-    pub fn facts(&self) -> (Settings, Observation) {
+    pub fn facts(&self) -> (HaSettings, Observation) {
         self.test_ports.with(|script| (script.settings.clone(), script.pg.clone()))
     }
 
@@ -650,7 +650,7 @@ impl Spawn for TestPorts {
 
 #[async_trait]
 impl Configuration for TestPorts {
-    fn settings(&self) -> Arc<Settings> {
+    fn settings(&self) -> Arc<HaSettings> {
         Arc::new(self.with(|script| script.settings.clone()))
     }
 

@@ -11,7 +11,7 @@ use hathi_model::observation::{
     ControlState, DataDirContent, Observation, ServerStatus, StandbyStatus,
 };
 use hathi_model::peers::PeerStatus;
-use hathi_model::settings::{Settings, StandbyCluster};
+use hathi_model::settings::{HaSettings, StandbyCluster};
 use hathi_model::task::{Demotion, Task, TaskKind};
 use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
 use serde_json::{Value, json};
@@ -475,14 +475,14 @@ fn a_wiped_dcs_gets_the_identifier_of_a_standby() {
 #[test]
 fn the_status_of_a_standby_leader() {
     let scene = leader();
-    let (mut settings, pg): (Settings, Observation) = scene.facts();
+    let (mut settings, pg): (HaSettings, Observation) = scene.facts();
     settings.use_slots = true;
     let view = hathi_dcs::ClusterView::default();
     let status =
         slots::status(&settings, &view, &pg, &scene.loop_state, scene.now()).expect("a status");
     assert_eq!(status.optime, Lsn(1000));
     assert_eq!(status.slots, BTreeMap::from([("a".to_owned(), Lsn(1000))]));
-    let primary_cluster = Settings { standby_cluster: None, ..settings };
+    let primary_cluster = HaSettings { standby_cluster: None, ..settings };
     assert_eq!(slots::status(&primary_cluster, &view, &pg, &scene.loop_state, scene.now()), None);
 }
 

@@ -1,6 +1,6 @@
 //! Adapts the settings to this PostgreSQL: leaves out what it refuses, with a warning. (PG-192)
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::config::auto_conf;
 use crate::config::config_files::ensure_base;
 use crate::config::parameter_check::{AcceptedParameters, TrialKey};
@@ -22,7 +22,7 @@ impl LocalPostgres {
     /// Returns the settings for the files that are written now, and writes the user's own files without the
     /// lines that PostgreSQL refuses. Never an error: if the check fails, the settings are used as they
     /// are.
-    pub(crate) async fn fitted(&self, settings: Arc<Settings>) -> Arc<Settings> {
+    pub(crate) async fn fitted(&self, settings: Arc<PostgresSettings>) -> Arc<PostgresSettings> {
         let (prepare, running) = (settings.clone(), self.running());
         let question = on_disk(move || {
             // The write that follows reports the same errors.
@@ -55,7 +55,7 @@ impl LocalPostgres {
 
     /// Returns one sentence for each setting that this PostgreSQL refuses, in whatever role. Changes nothing.
     /// (REST-465, PG-392)
-    pub async fn objections(&self, settings: Settings, by: Deadline) -> Vec<String> {
+    pub async fn objections(&self, settings: PostgresSettings, by: Deadline) -> Vec<String> {
         let running = self.running();
         let mut remarks = Vec::new();
         for settings in settings.in_each_role() {
@@ -106,7 +106,7 @@ impl LocalPostgres {
 }
 
 /// Like [`LocalPostgres::objections`], but without a managed server, for `validate-config`.
-pub async fn objections(settings: Settings, by: Deadline) -> Vec<String> {
+pub async fn objections(settings: PostgresSettings, by: Deadline) -> Vec<String> {
     let mut remarks = Vec::new();
     for settings in settings.in_each_role() {
         let question = on_disk(move || TrialKey::new(&settings, None)).await;
@@ -128,7 +128,7 @@ fn add_new(all: &mut Vec<String>, remarks: &[String]) {
     }
 }
 
-fn fit(settings: &Settings, taken: &AcceptedParameters) -> Settings {
+fn fit(settings: &PostgresSettings, taken: &AcceptedParameters) -> PostgresSettings {
     let mut fitted = settings.clone();
     if settings.default_locks && taken.major >= FIRST_MAJOR_WITH_MORE_LOCKS {
         fitted.parameters.insert("max_locks_per_transaction".into(), "128".into());
@@ -151,7 +151,7 @@ fn fit(settings: &Settings, taken: &AcceptedParameters) -> Settings {
     fitted
 }
 
-fn write_files(settings: &Settings, taken: &AcceptedParameters) -> std::io::Result<()> {
+fn write_files(settings: &PostgresSettings, taken: &AcceptedParameters) -> std::io::Result<()> {
     if let Some(lines) = &taken.included {
         let path = settings.config_dir.join(settings.accepted_file());
         let text = format!(

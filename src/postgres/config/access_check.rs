@@ -5,7 +5,7 @@
 //! own log; the next start fails. So the server is asked, and the last accepted file is restored as a whole:
 //! without one of its lines, a user might be locked out.
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::config::last_start::AccessFile;
 use crate::config::postgresql_conf::access_file;
 use crate::data_dir::major_version;
@@ -33,7 +33,7 @@ pub(crate) enum AccessVerdict {
 /// The lines of both files.
 pub(crate) type AccessLines = BTreeMap<AccessFile, Vec<String>>;
 
-pub(crate) async fn lines_on_disk(settings: Arc<Settings>) -> AccessLines {
+pub(crate) async fn lines_on_disk(settings: Arc<PostgresSettings>) -> AccessLines {
     let read = move || AccessFile::ALL.map(|file| (file, file.on_disk(&settings)));
     on_disk(read).await.map(AccessLines::from).unwrap_or_default()
 }
@@ -104,7 +104,7 @@ fn is_rule(line: &str) -> bool {
 async fn refusal(
     session: &Session,
     file: AccessFile,
-    settings: &Settings,
+    settings: &PostgresSettings,
     by: Deadline,
 ) -> Option<String> {
     // The first column of a parsed line. A line that has this column is in force in spite of an error:

@@ -6,7 +6,7 @@
 
 use crate::config::included_files::{REFUSED_LINE_PREFIX, name};
 use crate::config::last_start::is_proved_by_reload;
-use crate::config::{FORCED_PARAMETERS, Settings};
+use crate::config::{FORCED_PARAMETERS, PostgresSettings};
 use crate::data_dir::atomic_files::{mode_for, replace, replace_if_changed};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -41,7 +41,7 @@ pub fn entries(data_dir: &Path) -> AutoConfEntries {
 
 impl AutoConf {
     /// Reads the file. Blocks on the disk.
-    pub fn read(settings: &Settings, started: Option<AutoConfEntries>) -> Self {
+    pub fn read(settings: &PostgresSettings, started: Option<AutoConfEntries>) -> Self {
         let path = settings.data_dir.join(AUTO_CONF_FILE);
         let text = std::fs::read_to_string(&path).unwrap_or_default();
         Self { path, text, started }
@@ -145,7 +145,7 @@ mod tests {
         std::fs::write(dir.join(AUTO_CONF_FILE), TEXT).unwrap();
         let owned = |(name, line): &(&str, &str)| ((*name).to_owned(), (*line).to_owned());
         let started = started.map(|lines| lines.iter().map(owned).collect());
-        AutoConf::read(&Settings::new("m", "s", dir, 1), started)
+        AutoConf::read(&PostgresSettings::new("m", "s", dir, 1), started)
     }
 
     /// Proves PG-549 (which entries are set aside).

@@ -1,6 +1,6 @@
 //! Writes the configuration files, and puts changed settings in force. (PG-170 … PG-177, PG-240 …)
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::config::access_check::{AccessVerdict, lines_on_disk};
 use crate::config::postgresql_conf::{
     HEADER, RecoverySettings, access_file, cleaned_auto_conf, is_generated, postgresql_conf,
@@ -86,7 +86,7 @@ impl LocalPostgres {
     }
 
     /// Returns the recovery settings of a server that ran before this agent started; they stay as they are.
-    pub(crate) fn recovery_on_disk(&self, settings: &Settings) -> RecoverySettings {
+    pub(crate) fn recovery_on_disk(&self, settings: &PostgresSettings) -> RecoverySettings {
         if self.facts().is_primary != Some(false) {
             return RecoverySettings::Primary;
         }
@@ -191,7 +191,7 @@ impl LocalPostgres {
     }
 
     /// Saves copies of the configuration files, in case an original is missing after a clone. (PG-176)
-    pub(crate) async fn save_copies(&self, settings: Arc<Settings>) {
+    pub(crate) async fn save_copies(&self, settings: Arc<PostgresSettings>) {
         let saved = on_disk(move || copy_files(&settings)).await;
         if let Some(Err(why)) = saved {
             tracing::warn!(target: "hathi::postgres", "copies of the configuration files: {why}");
@@ -211,7 +211,7 @@ fn given_recovery(postgresql_conf: &str, auto_conf: &str) -> BTreeMap<String, St
 }
 
 fn write_all(
-    settings: &Settings,
+    settings: &PostgresSettings,
     recovery: &RecoverySettings,
     target: Option<hathi_dcs::Timeline>,
     parameters: &BTreeMap<String, String>,
@@ -257,7 +257,7 @@ fn write_all(
 
 /// Replaces a configuration file if it differs; returns whether it did. A file that the agent did not write
 /// is kept as `NAME.orig`. (PG-542)
-fn rewrite(settings: &Settings, path: &Path, text: &str) -> io::Result<bool> {
+fn rewrite(settings: &PostgresSettings, path: &Path, text: &str) -> io::Result<bool> {
     let old = std::fs::read(path).unwrap_or_default();
     if old == text.as_bytes() {
         return Ok(false);
@@ -278,7 +278,7 @@ fn rewrite(settings: &Settings, path: &Path, text: &str) -> io::Result<bool> {
 
 /// Writes pg_hba.conf and pg_ident.conf if they are configured; returns whether one has changed. `keep`:
 /// files that the agent has not written stay under another name. (PG-174)
-pub(crate) fn write_access_files(settings: &Settings, keep: bool) -> io::Result<bool> {
+pub(crate) fn write_access_files(settings: &PostgresSettings, keep: bool) -> io::Result<bool> {
     let mut changed = false;
     for (parameter, file, lines) in [
         ("hba_file", "pg_hba.conf", &settings.pg_hba),
@@ -298,7 +298,7 @@ pub(crate) fn write_access_files(settings: &Settings, keep: bool) -> io::Result<
 /// is the case if the configuration of the old server was elsewhere, as on Debian. Unless
 /// `bootstrap.pg_hba` is set, the new file admits only this machine, and no connection without
 /// authentication.
-pub(crate) fn ensure_access_file(settings: &Settings) -> io::Result<()> {
+pub(crate) fn ensure_access_file(settings: &PostgresSettings) -> io::Result<()> {
     let path = settings.config_dir.join("pg_hba.conf");
     let elsewhere = access_file(settings, "hba_file", &["".into()]).is_none();
     if path.exists() || elsewhere || !settings.pg_hba.is_empty() {
@@ -322,7 +322,7 @@ pub(crate) fn ensure_access_file(settings: &Settings) -> io::Result<()> {
 
 /// Removes a generated postgresql.conf that came with a backup, because it names the synchronous standbys
 /// of the old cluster. (PG-288)
-pub(crate) fn remove_generated(settings: &Settings) -> io::Result<()> {
+pub(crate) fn remove_generated(settings: &PostgresSettings) -> io::Result<()> {
     let path = settings.config_file();
     let text = std::fs::read_to_string(&path).unwrap_or_default();
     if is_generated(&text) { remove(&path) } else { Ok(()) }
@@ -330,7 +330,7 @@ pub(crate) fn remove_generated(settings: &Settings) -> io::Result<()> {
 
 /// Ensures that the included file exists: the original one under a new name, never a generated one.
 /// (PG-171, PG-452) With a `config_dir` elsewhere the missing files are copied from those of initdb.
-pub(crate) fn ensure_base(settings: &Settings) -> io::Result<()> {
+pub(crate) fn ensure_base(settings: &PostgresSettings) -> io::Result<()> {
     let in_data_dir = |name: &str| std::fs::read(settings.data_dir.join(name));
     for name in ["pg_hba.conf", "pg_ident.conf"] {
         let path = settings.config_dir.join(name);
@@ -364,7 +364,7 @@ pub(crate) fn ensure_base(settings: &Settings) -> io::Result<()> {
 }
 
 /// Returns the files with a copy in the data directory. (PG-176)
-fn copied_files(settings: &Settings) -> Vec<std::path::PathBuf> {
+fn copied_files(settings: &PostgresSettings) -> Vec<std::path::PathBuf> {
     let mut files = vec![settings.config_file()];
     if settings.custom_conf.is_none() {
         files.push(settings.base_config_file());
@@ -377,12 +377,12 @@ fn copied_files(settings: &Settings) -> Vec<std::path::PathBuf> {
     files
 }
 
-fn copy_of(settings: &Settings, file: &Path) -> std::path::PathBuf {
+fn copy_of(settings: &PostgresSettings, file: &Path) -> std::path::PathBuf {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     settings.data_dir.join(format!("{name}.backup"))
 }
 
-fn copy_files(settings: &Settings) -> io::Result<()> {
+fn copy_files(settings: &PostgresSettings) -> io::Result<()> {
     // An agent that died at the very end of a bootstrap may have left this record. (PG-541)
     crate::replication::restore::forget(&settings.data_dir)?;
     for file in copied_files(settings) {
@@ -395,7 +395,7 @@ fn copy_files(settings: &Settings) -> io::Result<()> {
 
 /// Restores missing originals from their copies after a clone or a custom bootstrap, and creates an empty
 /// pg_ident.conf if there is none. (PG-104, PG-128)
-pub(crate) fn restore_copies(settings: &Settings) -> io::Result<()> {
+pub(crate) fn restore_copies(settings: &PostgresSettings) -> io::Result<()> {
     for file in copied_files(settings) {
         if file.exists() {
             continue;
@@ -412,7 +412,7 @@ pub(crate) fn restore_copies(settings: &Settings) -> io::Result<()> {
 
 /// Creates or removes the signal files according to `recovery`. (PG-003, PG-210, INV-19)
 pub(crate) fn write_signal_files(
-    settings: &Settings,
+    settings: &PostgresSettings,
     recovery: &RecoverySettings,
 ) -> io::Result<()> {
     let data_dir = &settings.data_dir;
@@ -445,7 +445,7 @@ pub(crate) fn write_signal_files(
 }
 
 /// Removes a promote request that came with a copy. (PG-104, PG-128)
-pub(crate) fn remove_triggers(settings: &Settings) -> io::Result<()> {
+pub(crate) fn remove_triggers(settings: &PostgresSettings) -> io::Result<()> {
     remove(&settings.data_dir.join("promote"))?;
     match settings.recovery_conf.get("promote_trigger_file") {
         Some(file) => remove(&settings.data_dir.join(file)),
@@ -457,8 +457,8 @@ pub(crate) fn remove_triggers(settings: &Settings) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn settings(dir: &Path) -> Settings {
-        let mut settings = Settings::new("a", "s", dir, 5432);
+    fn settings(dir: &Path) -> PostgresSettings {
+        let mut settings = PostgresSettings::new("a", "s", dir, 5432);
         settings.pg_hba = vec!["local all all trust".into()];
         settings
     }

@@ -1,7 +1,7 @@
-//! Maps the typed configuration to [`Settings`]: names change, nothing is decided.
+//! Maps the typed configuration to [`PostgresSettings`]: names change, nothing is decided.
 
 use crate::config::{
-    Bootstrap, CustomBootstrap, RemoteRecovery, ReplicaMethod, Settings, ToolOption,
+    Bootstrap, CustomBootstrap, PostgresSettings, RemoteRecovery, ReplicaMethod, ToolOption,
     synchronized_standby_slots,
 };
 use hathi_config as config;
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 /// The default of this parameter depends on the major version. (PG-189)
 const MAX_LOCKS: &str = "max_locks_per_transaction";
 
-impl Settings {
+impl PostgresSettings {
     /// Returns this node's settings under the active configuration.
     pub fn from_config(local: &config::Local, now: &config::Settings) -> Self {
         let own = &local.postgresql;
@@ -116,7 +116,7 @@ impl Settings {
 /// Sets the recovery parameters of a standby cluster, which has them on all members. (PG-217)
 fn adapt_recovery(now: &config::Settings, recovery_conf: &mut BTreeMap<String, String>) {
     let Some(standby) = &now.standby_cluster else { return };
-    // The delay is for the standby leader only, so it is in `Settings::standby_cluster`.
+    // The delay is for the standby leader only, so it is in `PostgresSettings::standby_cluster`.
     for (name, value) in [
         ("restore_command", &standby.restore_command),
         ("archive_cleanup_command", &standby.archive_cleanup_command),

@@ -8,7 +8,7 @@
 //! ```
 //! Pure, except for the file from which the next agent learns the old passwords. (PG-593)
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::data_dir::start_requirements::may_write;
 use hathi_pgclient::Login;
 use hathi_pgclient::session::operating_system_user;
@@ -42,7 +42,7 @@ impl AgentUser {
         }
     }
 
-    fn login(self, settings: &Settings) -> Option<&Login> {
+    fn login(self, settings: &PostgresSettings) -> Option<&Login> {
         match self {
             Self::Superuser => Some(&settings.superuser),
             Self::Replication => Some(&settings.replication),
@@ -50,7 +50,7 @@ impl AgentUser {
         }
     }
 
-    fn login_mut(self, settings: &mut Settings) -> Option<&mut Login> {
+    fn login_mut(self, settings: &mut PostgresSettings) -> Option<&mut Login> {
         match self {
             Self::Superuser => Some(&mut settings.superuser),
             Self::Replication => Some(&mut settings.replication),
@@ -111,7 +111,7 @@ pub struct KnownPasswords(pub BTreeMap<AgentUser, UserPasswords>);
 impl KnownPasswords {
     /// Reads the passwords that the last agent of this member knew, and takes over the configured ones. Blocks on
     /// the disk. (PG-593)
-    pub fn load(settings: &Settings) -> Self {
+    pub fn load(settings: &PostgresSettings) -> Self {
         let text = record_file(settings).and_then(|path| std::fs::read(path).ok());
         let text = text.unwrap_or_default();
         let record = serde_json::from_slice::<PasswordRecord>(&text).ok().filter(|record| {
@@ -123,7 +123,7 @@ impl KnownPasswords {
     }
 
     /// Takes over the configured passwords. An old one stays the first that is tried.
-    pub fn configure(&mut self, settings: &Settings) {
+    pub fn configure(&mut self, settings: &PostgresSettings) {
         let mut passwords = BTreeMap::new();
         for user in AgentUser::ALL {
             let Some(login) = user.login(settings) else { continue };
@@ -170,7 +170,7 @@ impl KnownPasswords {
     }
 
     /// Returns the settings with the passwords in the order in which they are tried. (PG-591)
-    pub fn applied_to(&self, settings: Arc<Settings>) -> Arc<Settings> {
+    pub fn applied_to(&self, settings: Arc<PostgresSettings>) -> Arc<PostgresSettings> {
         if self.0.values().all(|known| known.tried.len() == 1) {
             return settings;
         }
@@ -187,7 +187,7 @@ impl KnownPasswords {
     }
 
     /// Returns the text of the file for the next agent; `None`: there are no passwords.
-    pub fn record(&self, settings: &Settings) -> Option<Vec<u8>> {
+    pub fn record(&self, settings: &PostgresSettings) -> Option<Vec<u8>> {
         let record = PasswordRecord {
             scope: settings.scope.clone(),
             member: settings.name.to_string(),
@@ -199,7 +199,7 @@ impl KnownPasswords {
 
 /// Returns the file in which the next agent of this member finds the passwords: beside the passfile, which is for its
 /// owner alone, too. `None`: this user may not create a file there. (PG-593)
-pub fn record_file(settings: &Settings) -> Option<PathBuf> {
+pub fn record_file(settings: &PostgresSettings) -> Option<PathBuf> {
     let path = settings.pgpass.with_extension("users");
     let may_write = path.parent().is_some_and(|directory| may_write(directory).is_ok());
     may_write.then_some(path)
@@ -217,8 +217,8 @@ struct PasswordRecord {
 mod tests {
     use super::*;
 
-    fn settings(superuser: &str) -> Settings {
-        let mut settings = Settings::new("m", "s", "/d", 5432);
+    fn settings(superuser: &str) -> PostgresSettings {
+        let mut settings = PostgresSettings::new("m", "s", "/d", 5432);
         settings.superuser = Login {
             username: Some("boss".into()),
             password: Some(superuser.into()),

@@ -4,7 +4,7 @@
 //! `postgres -C` reads a configuration, but applies none of it: only a real start checks certificates,
 //! memory, directories and access files. By then the old server has been stopped, on every member.
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::config::auto_conf;
 use crate::config::auto_conf::AutoConfEntries;
 use crate::config::missing_resources;
@@ -32,7 +32,7 @@ const NEVER_HELD_BACK: [&str; 4] =
     ["synchronous_standby_names", "listen_addresses", "port", "cluster_name"];
 
 /// Returns the path of this member's record.
-pub(crate) fn record_file(settings: &Settings) -> PathBuf {
+pub(crate) fn record_file(settings: &PostgresSettings) -> PathBuf {
     settings.data_dir.join(RECORD_FILE)
 }
 
@@ -64,7 +64,7 @@ impl AccessFile {
     }
 
     /// Returns the key below `postgresql` that contains the lines: that of all roles, or of the present one.
-    pub fn section(self, settings: &Settings) -> &'static str {
+    pub fn section(self, settings: &PostgresSettings) -> &'static str {
         match (self, settings.own_of_role()) {
             (Self::PgHba, Some((role, own))) if !own.pg_hba.is_empty() => role.pg_hba_key(),
             (Self::PgIdent, Some((role, own))) if !own.pg_ident.is_empty() => role.pg_ident_key(),
@@ -72,18 +72,18 @@ impl AccessFile {
         }
     }
 
-    pub fn path(self, settings: &Settings) -> PathBuf {
+    pub fn path(self, settings: &PostgresSettings) -> PathBuf {
         settings.config_dir.join(format!("{}.conf", self.key()))
     }
 
-    pub fn configured(self, settings: &Settings) -> &Vec<String> {
+    pub fn configured(self, settings: &PostgresSettings) -> &Vec<String> {
         match self {
             Self::PgHba => &settings.pg_hba,
             Self::PgIdent => &settings.pg_ident,
         }
     }
 
-    fn configure(self, settings: &mut Settings, lines: Vec<String>) {
+    fn configure(self, settings: &mut PostgresSettings, lines: Vec<String>) {
         match self {
             Self::PgHba => settings.pg_hba = lines,
             Self::PgIdent => settings.pg_ident = lines,
@@ -91,7 +91,7 @@ impl AccessFile {
     }
 
     /// Returns the lines of the file on the disk, without the header of generated files. Blocks on the disk.
-    pub fn on_disk(self, settings: &Settings) -> Vec<String> {
+    pub fn on_disk(self, settings: &PostgresSettings) -> Vec<String> {
         let text = std::fs::read_to_string(self.path(settings)).unwrap_or_default();
         text.strip_prefix(HEADER).unwrap_or(&text).lines().map(str::to_owned).collect()
     }
@@ -109,7 +109,7 @@ pub struct StartedConfiguration {
 
 impl StartedConfiguration {
     /// Returns these settings with the access files as they were just written. Blocks on the disk.
-    pub fn of(settings: &Settings) -> Self {
+    pub fn of(settings: &PostgresSettings) -> Self {
         let access = AccessFile::ALL.map(|file| (file, file.on_disk(settings)));
         let auto_conf = Some(auto_conf::entries(&settings.data_dir));
         Self { parameters: settings.parameters.clone(), access: access.into(), auto_conf }
@@ -117,7 +117,7 @@ impl StartedConfiguration {
 
     /// Returns the configuration in the files that an agent wrote earlier, on this member or on the one that
     /// this data directory was copied from. Blocks on the disk.
-    fn of_files(settings: &Settings) -> Option<Self> {
+    fn of_files(settings: &PostgresSettings) -> Option<Self> {
         const SOCKET_DIRECTORIES: &str = "unix_socket_directories";
         let text = std::fs::read_to_string(settings.config_file()).ok()?;
         if !is_generated(&text) {
@@ -179,12 +179,12 @@ pub struct HeldBack {
 
 impl HeldBack {
     /// Leaves out the `restore_command` of these settings, too.
-    pub fn and_restore_command(self, settings: &Settings) -> Self {
+    pub fn and_restore_command(self, settings: &PostgresSettings) -> Self {
         Self { restore_command: settings.recovery_conf.get(RESTORE_COMMAND).cloned(), ..self }
     }
 
     /// Returns all differences between the configuration and that of the last start.
-    fn between(configured: &Settings, started: &StartedConfiguration) -> Self {
+    fn between(configured: &PostgresSettings, started: &StartedConfiguration) -> Self {
         let names: BTreeSet<&String> =
             configured.parameters.keys().chain(started.parameters.keys()).collect();
         let mut held = Self::default();
@@ -204,7 +204,12 @@ impl HeldBack {
     }
 
     /// Uses other lines for this file, if it is one that the configuration writes.
-    fn hold_lines(&mut self, file: AccessFile, configured: &Settings, mut used: Vec<String>) {
+    fn hold_lines(
+        &mut self,
+        file: AccessFile,
+        configured: &PostgresSettings,
+        mut used: Vec<String>,
+    ) {
         let configured = file.configured(configured).clone();
         let is_same = configured.iter().flat_map(|text| text.lines()).eq(&used);
         if configured.is_empty() || is_same {
@@ -223,7 +228,7 @@ impl HeldBack {
 
     /// Releases values whose configuration has changed. One changed parameter releases all of them, because
     /// PostgreSQL refused them together and the cause is not known.
-    fn release_changed(&mut self, configured: &Settings) {
+    fn release_changed(&mut self, configured: &PostgresSettings) {
         let is_same = |(name, held): (&String, &HeldParameter)| {
             configured.parameters.get(name) == held.configured.as_ref()
         };
@@ -235,7 +240,7 @@ impl HeldBack {
             .take_if(|held| configured.recovery_conf.get(RESTORE_COMMAND) != Some(held));
     }
 
-    fn apply(&self, settings: &mut Settings) {
+    fn apply(&self, settings: &mut PostgresSettings) {
         for (name, held) in &self.parameters {
             settings.parameters.remove(name);
             settings.parameters.extend(held.used.clone().map(|value| (name.clone(), value)));
@@ -249,7 +254,7 @@ impl HeldBack {
     }
 
     /// `shared_buffers: "900GB" (in force: "16MB")`, for all of them.
-    fn text(&self, configured: &Settings) -> String {
+    fn text(&self, configured: &PostgresSettings) -> String {
         let shown = |value: &Option<String>| match value {
             Some(value) => format!("{value:?}"),
             None => "the default".to_owned(),
@@ -279,10 +284,10 @@ struct StartRecord {
 /// The configuration of the last start, and the settings that follow from it.
 pub struct StartMemory {
     /// The configured settings of all roles.
-    of_all: Arc<Settings>,
+    of_all: Arc<PostgresSettings>,
     role: ServerRole,
     /// The configured settings in this role. (PG-392)
-    configured: Arc<Settings>,
+    configured: Arc<PostgresSettings>,
     started: Option<StartedConfiguration>,
     /// The configuration of the start in progress.
     tried: Option<StartedConfiguration>,
@@ -293,7 +298,7 @@ pub struct StartMemory {
 
 impl StartMemory {
     /// Reads the record. A damaged one, or that of another member, is ignored. Blocks on the disk.
-    pub fn load(of_all: Arc<Settings>, role: ServerRole) -> Self {
+    pub fn load(of_all: Arc<PostgresSettings>, role: ServerRole) -> Self {
         let configured = of_all.in_role(role);
         let text = std::fs::read(record_file(&configured)).unwrap_or_default();
         let record = serde_json::from_slice::<StartRecord>(&text).ok().filter(|record| {
@@ -311,7 +316,7 @@ impl StartMemory {
     }
 
     /// Returns the configured settings, with the last good values for those that are held back.
-    pub fn settings(&self) -> Arc<Settings> {
+    pub fn settings(&self) -> Arc<PostgresSettings> {
         if self.held.is_empty() {
             return self.configured.clone();
         }
@@ -320,7 +325,7 @@ impl StartMemory {
         Arc::new(settings)
     }
 
-    pub fn configure(&mut self, of_all: Arc<Settings>) {
+    pub fn configure(&mut self, of_all: Arc<PostgresSettings>) {
         self.of_all = of_all;
         self.configure_role();
     }
@@ -417,7 +422,7 @@ pub(super) fn is_proved_by_reload(name: &str, context: Option<&str>) -> bool {
 
 impl LocalPostgres {
     /// Records the configuration of this attempt. [`LocalPostgres::note_start`] confirms it.
-    pub(crate) async fn note_attempt(&self, settings: Arc<Settings>) {
+    pub(crate) async fn note_attempt(&self, settings: Arc<PostgresSettings>) {
         let tried = on_disk(move || StartedConfiguration::of(&settings)).await;
         self.last_start.lock().tried = tried;
     }
@@ -434,7 +439,7 @@ impl LocalPostgres {
 
     /// Reads the configuration from the existing files, if there is no record. They are about to be
     /// overwritten.
-    pub(crate) async fn know_last_start(&self, settings: Arc<Settings>) {
+    pub(crate) async fn know_last_start(&self, settings: Arc<PostgresSettings>) {
         if self.last_start.lock().started.is_some() {
             return;
         }
@@ -484,7 +489,12 @@ impl LocalPostgres {
     /// Adds the values that a reload put in force to the configuration of the last start, unless they can
     /// prevent a start. Otherwise a failed start would undo all changes since the last one. `access`: the
     /// server was asked about the access files, too.
-    pub(crate) async fn note_reload(&self, settings: &Settings, access: bool, by: Deadline) {
+    pub(crate) async fn note_reload(
+        &self,
+        settings: &PostgresSettings,
+        access: bool,
+        by: Deadline,
+    ) {
         let Some(started) = self.last_start.lock().started.clone() else { return };
         let held = HeldBack::between(settings, &started);
         if held.is_empty() {
@@ -528,15 +538,15 @@ impl LocalPostgres {
 mod tests {
     use super::*;
 
-    fn settings(parameters: &[(&str, &str)], hba: &[&str]) -> Settings {
-        let mut settings = Settings::new("m", "s", "/d", 5432);
+    fn settings(parameters: &[(&str, &str)], hba: &[&str]) -> PostgresSettings {
+        let mut settings = PostgresSettings::new("m", "s", "/d", 5432);
         settings.parameters =
             parameters.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
         settings.pg_hba = hba.iter().map(ToString::to_string).collect();
         settings
     }
 
-    fn memory(configured: Settings, started: &Settings) -> StartMemory {
+    fn memory(configured: PostgresSettings, started: &PostgresSettings) -> StartMemory {
         let access = AccessFile::ALL.map(|file| (file, file.configured(started).clone()));
         let started = StartedConfiguration {
             parameters: started.parameters.clone(),
@@ -598,13 +608,13 @@ mod tests {
         memory.hold(memory.changes_since_start().unwrap());
         let text = serde_json::to_string(&memory.record()).unwrap();
         let path = record_file(&wrong);
-        let used = |settings: &Settings| {
+        let used = |settings: &PostgresSettings| {
             let memory = StartMemory::load(Arc::new(settings.clone()), ServerRole::Primary);
             memory.settings().parameters["shared_buffers"].clone()
         };
         std::fs::write(&path, &text).unwrap();
         assert_eq!(used(&wrong), "9MB");
-        let copied = Settings { name: "n".into(), ..wrong.clone() };
+        let copied = PostgresSettings { name: "n".into(), ..wrong.clone() };
         assert_eq!(used(&copied), "900GB");
         std::fs::write(&path, &text[..text.len() / 2]).unwrap();
         assert_eq!(used(&wrong), "900GB");

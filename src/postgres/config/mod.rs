@@ -73,7 +73,7 @@ pub struct RemoteRecovery {
 
 /// All settings of the one PostgreSQL that this agent manages.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub struct PostgresSettings {
     pub name: MemberName,
     pub scope: String,
     pub data_dir: PathBuf,
@@ -104,7 +104,7 @@ pub struct Settings {
     pub standby_cluster: Option<RemoteRecovery>,
     pub pg_hba: Vec<String>,
     pub pg_ident: Vec<String>,
-    /// What differs in single roles. [`Settings::in_role`] applies it. (PG-392)
+    /// What differs in single roles. [`PostgresSettings::in_role`] applies it. (PG-392)
     pub by_role: BTreeMap<ServerRole, RoleSettings>,
     /// The role whose own settings are applied; `None`: only those of all roles.
     pub role: Option<ServerRole>,
@@ -163,7 +163,7 @@ pub const FORCED_PARAMETERS: [&str; 13] = [
     "wal_log_hints",
 ];
 
-impl Settings {
+impl PostgresSettings {
     /// Returns the default settings for a server in `data_dir`.
     pub fn new(name: &str, scope: &str, data_dir: impl Into<PathBuf>, port: u16) -> Self {
         let data_dir = data_dir.into();
@@ -415,7 +415,7 @@ mod tests {
     /// Proves PG-321.
     #[test]
     fn the_local_address_follows_listen_and_the_sockets() {
-        let mut settings = Settings::new("a", "s", "/d", 5432);
+        let mut settings = PostgresSettings::new("a", "s", "/d", 5432);
         for (listen, host) in [
             ("*", "localhost"),
             ("10.0.0.1,127.0.0.1", "localhost"),
@@ -438,7 +438,7 @@ mod tests {
     /// Proves PG-392 (which settings a role has), and where they are configured.
     #[test]
     fn a_role_changes_the_settings_of_all_roles() {
-        let mut settings = Settings::new("a", "s", "/d", 5432);
+        let mut settings = PostgresSettings::new("a", "s", "/d", 5432);
         settings.pg_hba = vec!["local all all peer".into()];
         settings.parameters.insert("work_mem".into(), "1MB".into());
         assert_eq!(settings.clone().in_each_role().len(), 1);
@@ -466,7 +466,7 @@ mod tests {
     /// Proves PG-008.
     #[test]
     fn binaries_are_found_below_bin_dir_and_may_have_other_names() {
-        let mut settings = Settings::new("a", "s", "/d", 5432);
+        let mut settings = PostgresSettings::new("a", "s", "/d", 5432);
         assert_eq!(settings.binary("initdb"), Path::new("initdb"));
         settings.bin_dir = Some("/opt/pg".into());
         settings.bin_name.insert("postgres".into(), "postgres15".into());

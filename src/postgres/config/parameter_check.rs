@@ -11,7 +11,7 @@ use crate::config::included_files;
 use crate::config::included_files::REFUSED_LINE_PREFIX;
 use crate::config::missing_resources;
 use crate::config::postgresql_conf::{is_generated, quote, written_value};
-use crate::config::{FORCED_PARAMETERS, Settings};
+use crate::config::{FORCED_PARAMETERS, PostgresSettings};
 use crate::data_dir::major_version;
 use crate::process::subprocess::SubprocessOptions;
 use crate::server::on_disk;
@@ -147,7 +147,7 @@ pub struct TrialKey {
 impl TrialKey {
     /// Reads the files that matter. Blocks on the disk. `running`: a reload concerns this process, whose
     /// program may be older than the one on the disk. `None`: there is no program to ask.
-    pub fn new(settings: &Settings, running: Option<ProcessId>) -> Option<Self> {
+    pub fn new(settings: &PostgresSettings, running: Option<ProcessId>) -> Option<Self> {
         let called = find(&settings.binary("postgres"))?;
         let identity = |path: &Path| {
             let meta = std::fs::metadata(path).ok()?;
@@ -514,7 +514,7 @@ impl Trial<'_> {
                 }
             }
             // A standby needs some value for these parameters.
-            let default = || Settings::new("", "", "", 0).parameters.remove(&line.name);
+            let default = || PostgresSettings::new("", "", "", 0).parameters.remove(&line.name);
             instead.extend(default().filter(|_| section == "parameters"));
         }
         for value in instead {

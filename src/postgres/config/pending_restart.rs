@@ -1,7 +1,7 @@
 //! Finds the parameters that wait for a restart, with their old and new values. (PG-243 … PG-247, PG-455)
 
 use crate::config::postgresql_conf::is_recovery;
-use crate::config::{FORCED_PARAMETERS, Settings};
+use crate::config::{FORCED_PARAMETERS, PostgresSettings};
 use crate::server::LocalPostgres;
 use crate::sql::monitoring::MonitoringRow;
 use hathi_dcs::{Deadline, PendingChange};
@@ -13,7 +13,7 @@ impl LocalPostgres {
     /// changed.
     pub(crate) async fn explain_pending(
         &self,
-        settings: &Settings,
+        settings: &PostgresSettings,
         row: &MonitoringRow,
         by: Deadline,
     ) {

@@ -2,7 +2,7 @@
 //!
 //! Pure functions: settings in, text out. The module `config_files` writes the files.
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use hathi_config::RECOVERY_PARAMETERS;
 use hathi_model::observation::ALIAS_PREFIX;
 use hathi_model::upstream::Upstream;
@@ -32,7 +32,7 @@ pub enum RecoverySettings {
 
 /// Returns the recovery parameters; empty for a primary. `major` is 13 … 19.
 pub fn recovery_parameters(
-    settings: &Settings,
+    settings: &PostgresSettings,
     recovery: &RecoverySettings,
     major: u32,
 ) -> BTreeMap<String, String> {
@@ -93,7 +93,7 @@ pub fn recovery_parameters(
 
 /// Returns how a standby connects to `upstream`; `None` if its record has no usable address.
 /// (PG-213, PG-214)
-pub fn primary_conninfo(settings: &Settings, upstream: &Upstream) -> Option<Conninfo> {
+pub fn primary_conninfo(settings: &PostgresSettings, upstream: &Upstream) -> Option<Conninfo> {
     let address = ServerAddress::from_url(&upstream.conn_url)?;
     let mut info = Conninfo::new(&address, &settings.replication);
     // No member name contains a slash. So the cluster that a standby cluster follows never mistakes the
@@ -123,7 +123,7 @@ pub fn primary_conninfo(settings: &Settings, upstream: &Upstream) -> Option<Conn
 /// # Errors
 /// A parameter name that no file can contain: PostgreSQL would refuse the whole file. (PG-452)
 pub fn postgresql_conf(
-    settings: &Settings,
+    settings: &PostgresSettings,
     parameters: &BTreeMap<String, String>,
     recovery: &BTreeMap<String, String>,
 ) -> Result<String, String> {
@@ -183,7 +183,11 @@ fn unquote(value: &str) -> String {
 
 /// Returns the text of pg_hba.conf or pg_ident.conf with these lines; `None`: the agent does not write the
 /// file. (PG-174)
-pub fn access_file(settings: &Settings, parameter: &str, lines: &[String]) -> Option<String> {
+pub fn access_file(
+    settings: &PostgresSettings,
+    parameter: &str,
+    lines: &[String],
+) -> Option<String> {
     let elsewhere = settings.parameters.get(parameter).is_some_and(|path| {
         let default = format!("pg_{}.conf", parameter.trim_end_matches("_file"));
         settings.config_dir.join(path) != settings.config_dir.join(default)
@@ -250,9 +254,9 @@ mod tests {
     use hathi_dcs::MemberName;
     use hathi_pgclient::Login;
 
-    fn golden(member: &str, port: u16) -> Settings {
+    fn golden(member: &str, port: u16) -> PostgresSettings {
         let dir = format!("/srv/pg/{member}");
-        let mut settings = Settings::new(member, "golden", format!("{dir}/data"), port);
+        let mut settings = PostgresSettings::new(member, "golden", format!("{dir}/data"), port);
         settings.listen_addresses = "127.0.0.1".into();
         settings.pgpass = format!("{dir}/pgpass").into();
         for (name, value) in [
@@ -272,7 +276,7 @@ mod tests {
         settings
     }
 
-    fn render(settings: &Settings, recovery: &RecoverySettings) -> String {
+    fn render(settings: &PostgresSettings, recovery: &RecoverySettings) -> String {
         let recovery = recovery_parameters(settings, recovery, 15);
         postgresql_conf(settings, &settings.effective_parameters(), &recovery).unwrap()
     }
@@ -311,7 +315,7 @@ mod tests {
             primary_slot_name: Some("Standby-Site".into()),
             recovery_min_apply_delay: Some("5min".into()),
         });
-        let follow = |settings: &Settings, conn_url: &str, remote: bool| {
+        let follow = |settings: &PostgresSettings, conn_url: &str, remote: bool| {
             let name = MemberName::from("x");
             let upstream = Upstream { name, conn_url: conn_url.into(), remote, alias: false };
             recovery_parameters(settings, &RecoverySettings::Standby(Some(upstream)), 15)

@@ -1,12 +1,16 @@
 //! Decides whether `summarize_wal` is on by default. (PG-637)
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::server::{LocalPostgres, on_disk};
 
 impl LocalPostgres {
     /// True if the installed release of this major version may summarize its WAL unasked. The answer stays for the life
     /// of the agent: after an update of the package, the older server may still run.
-    pub(super) async fn has_reliable_summarizer(&self, settings: &Settings, major: u32) -> bool {
+    pub(super) async fn has_reliable_summarizer(
+        &self,
+        settings: &PostgresSettings,
+        major: u32,
+    ) -> bool {
         if let Some(known) = self.reliable_summarizers.lock().get(&major) {
             return *known;
         }

@@ -4,7 +4,7 @@
 //! Only a primary has the parameter in its file. It is in force there before the agent drops a slot, because
 //! consumers wait without end for a slot that does not exist.
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::config::postgresql_conf::{RecoverySettings, is_generated, written_value};
 use crate::server::{LocalPostgres, on_disk};
 use hathi_dcs::Deadline;
@@ -101,7 +101,7 @@ impl LocalPostgres {
     }
 
     /// True if an operator set the value that is in force.
-    pub(crate) fn is_users_list(&self, settings: &Settings, in_force: &[String]) -> bool {
+    pub(crate) fn is_users_list(&self, settings: &PostgresSettings, in_force: &[String]) -> bool {
         settings.parameters.contains_key(PARAMETER)
             || self.synchronized.lock().users.as_deref() == Some(in_force)
     }
@@ -169,7 +169,7 @@ mod tests {
         use crate::PostmasterHooks;
         use crate::config::postgresql_conf::HEADER;
         let dir = tempfile::tempdir().unwrap();
-        let settings = Settings::new("a", "s", dir.path(), 5432);
+        let settings = PostgresSettings::new("a", "s", dir.path(), 5432);
         let postgres = LocalPostgres::new(Arc::new(settings), PostmasterHooks::default());
         let of_primary = format!("{HEADER}{PARAMETER} = 'b'\n");
         let written = |recovery: &RecoverySettings, file: &str, users: Option<&str>| {

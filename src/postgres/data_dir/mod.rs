@@ -13,7 +13,7 @@ mod storage;
 pub mod unfinished_rewind;
 pub mod wal_dir;
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::data_dir::control_file::{ControlFile, ControlFileError};
 use crate::process::listen_addresses::ListenAddresses;
 use crate::process::subprocess::SubprocessOptions;
@@ -34,7 +34,11 @@ pub(super) const MAX_AGE_IN_CYCLE: Duration = Duration::from_secs(1);
 impl LocalPostgres {
     /// Reads the state of the data directory. If the disk does not answer by `by`, returns the last known
     /// state.
-    pub(super) async fn read_disk_state(&self, settings: &Settings, by: Deadline) -> DataDirState {
+    pub(super) async fn read_disk_state(
+        &self,
+        settings: &PostgresSettings,
+        by: Deadline,
+    ) -> DataDirState {
         let unknown = || {
             let silent = "the data directory did not answer in time".to_owned();
             self.last_disk().unwrap_or(DataDirState {
@@ -93,7 +97,7 @@ impl LocalPostgres {
     /// answer.
     pub(super) async fn disk_of_this_cycle(
         &self,
-        settings: &Settings,
+        settings: &PostgresSettings,
         by: Deadline,
     ) -> Option<DataDirState> {
         let recent =
@@ -120,7 +124,7 @@ impl LocalPostgres {
     /// milliseconds.
     async fn ask_pg_controldata(
         &self,
-        settings: &Settings,
+        settings: &PostgresSettings,
         by: Deadline,
         why: &ControlFileError,
     ) -> Option<ControlFile> {

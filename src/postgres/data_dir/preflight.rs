@@ -2,7 +2,7 @@
 //!
 //! Each error is one line: what is wrong, where, and what to do. The agent ends with the first one.
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::config::hba;
 use crate::config::hba::{HbaClient, HbaVerdict};
 use crate::config::last_start::AccessFile;
@@ -21,7 +21,7 @@ const SUPPORTED_MAJORS: std::ops::RangeInclusive<u32> = 13..=19;
 ///
 /// # Errors
 /// The first obstacle. Nothing was changed.
-pub fn preflight(settings: &Settings) -> Result<(), String> {
+pub fn preflight(settings: &PostgresSettings) -> Result<(), String> {
     if rustix::process::geteuid().is_root() {
         let owner = std::fs::metadata(&settings.data_dir).map(|meta| meta.uid());
         let who = owner.map_or_else(|_| "postgres".into(), |uid| format!("the user with id {uid}"));
@@ -44,11 +44,11 @@ pub fn preflight(settings: &Settings) -> Result<(), String> {
 
 /// Returns one line if `postgresql.pg_hba` certainly locks out the agent itself, in whatever role. Such a cluster
 /// would be created, but would never have a leader, or would not accept another one.
-pub fn own_login(settings: &Settings) -> Option<String> {
+pub fn own_login(settings: &PostgresSettings) -> Option<String> {
     settings.clone().in_each_role().iter().find_map(|settings| own_login_in_role(settings))
 }
 
-fn own_login_in_role(settings: &Settings) -> Option<String> {
+fn own_login_in_role(settings: &PostgresSettings) -> Option<String> {
     if settings.pg_hba.is_empty() || settings.parameters.contains_key("hba_file") {
         return None;
     }
@@ -85,7 +85,7 @@ fn own_login_in_role(settings: &Settings) -> Option<String> {
 }
 
 /// Fails if the path of the passfile belongs to something else. (PG-330)
-fn passfile(settings: &Settings) -> Result<(), String> {
+fn passfile(settings: &PostgresSettings) -> Result<(), String> {
     if !settings.pgpass.exists() || settings.pgpass.is_file() {
         return Ok(());
     }
@@ -93,7 +93,7 @@ fn passfile(settings: &Settings) -> Result<(), String> {
     Err(format!("postgresql.pgpass: {path} exists and is not a file: name another one"))
 }
 
-fn programs(settings: &Settings) -> Result<(), String> {
+fn programs(settings: &PostgresSettings) -> Result<(), String> {
     let place = match &settings.bin_dir {
         Some(dir) => format!("in postgresql.bin_dir {}", dir.display()),
         None => "on the PATH: set postgresql.bin_dir".to_owned(),
@@ -127,7 +127,7 @@ fn programs(settings: &Settings) -> Result<(), String> {
 ///
 /// # Errors
 /// The program cannot be run, or its version is not supported.
-pub fn release(settings: &Settings) -> Result<u32, String> {
+pub fn release(settings: &PostgresSettings) -> Result<u32, String> {
     let binary = settings.binary("postgres");
     let output = std::process::Command::new(&binary).arg("--version").output();
     let output = output.map_err(|why| format!("{} cannot be run: {why}", binary.display()))?;
@@ -153,7 +153,7 @@ fn major_of(version: &str) -> Option<u32> {
     digits.parse().ok()
 }
 
-fn data_dir(settings: &Settings) -> Result<(), String> {
+fn data_dir(settings: &PostgresSettings) -> Result<(), String> {
     let path = &settings.data_dir;
     let shown = path.display();
     match std::fs::metadata(path) {
@@ -194,7 +194,7 @@ fn writable(key: &str, path: &Path) -> Result<(), String> {
 }
 
 /// Fails if another program uses the port. A running PostgreSQL of this data directory is no obstacle.
-fn port(settings: &Settings) -> Result<(), String> {
+fn port(settings: &PostgresSettings) -> Result<(), String> {
     if hathi_process::find(&settings.data_dir).is_some() {
         return Ok(());
     }
@@ -246,7 +246,7 @@ mod tests {
     #[test]
     fn a_directory_is_no_passfile() {
         let dir = tempfile::tempdir().unwrap();
-        let mut settings = Settings::new("a", "s", dir.path().join("data"), 1);
+        let mut settings = PostgresSettings::new("a", "s", dir.path().join("data"), 1);
         settings.pgpass = dir.path().join("pgpass");
         assert_eq!(passfile(&settings), Ok(()), "it will be made");
         std::fs::write(&settings.pgpass, "").unwrap();
@@ -260,7 +260,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let busy = hathi_test_support::ports::free_port();
         let taken = TcpListener::bind(("127.0.0.1", busy)).unwrap();
-        let mut settings = Settings::new("a", "s", dir.path().join("data"), busy);
+        let mut settings = PostgresSettings::new("a", "s", dir.path().join("data"), busy);
         settings.bin_dir = Some(dir.path().join("bin"));
         let error = programs(&settings).unwrap_err();
         assert!(error.contains("postgres") && error.contains("bin_dir"), "{error}");

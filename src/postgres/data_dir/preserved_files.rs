@@ -3,7 +3,7 @@
 //! pg_basebackup and pg_rewind also copy the files that a user maintains by hand on the source. Without the
 //! own ones a member would lose the addresses that only it admits, or the memory settings for its machine.
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::config::last_start::record_file;
 use crate::config::postgresql_conf::is_generated;
 use crate::data_dir::atomic_files::{mode_for, replace_if_changed};
@@ -23,7 +23,7 @@ pub(crate) struct PreservedFiles {
 impl PreservedFiles {
     /// Reads the files that the user wrote and that the agent's configuration does not replace. Blocks on
     /// the disk.
-    pub fn read(settings: &Settings) -> Self {
+    pub fn read(settings: &PostgresSettings) -> Self {
         let mut paths = Vec::new();
         // A copy does not touch files elsewhere. The files of a restored backup, or of a copy that did not end,
         // do not belong to this node yet.
@@ -57,7 +57,7 @@ impl PreservedFiles {
     ///
     /// # Errors
     /// A file that cannot be written.
-    pub fn put_back(&self, settings: &Settings) -> io::Result<()> {
+    pub fn put_back(&self, settings: &PostgresSettings) -> io::Result<()> {
         if self.major != major_version(&settings.data_dir) {
             return Ok(());
         }
@@ -85,7 +85,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         let write = |name: &str, text: &str| std::fs::write(at(name), text).unwrap();
-        let mut settings = Settings::new("a", "s", dir.path(), 5432);
+        let mut settings = PostgresSettings::new("a", "s", dir.path(), 5432);
         settings.pg_ident = vec!["m os db".into()];
         write("PG_VERSION", "16\n");
         write("pg_hba.conf", "host all app 10.1.1.1/32 scram-sha-256\n");

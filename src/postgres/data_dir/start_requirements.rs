@@ -2,7 +2,7 @@
 //! This happens before anything is created, so that a wrong setting does not waste an initdb.
 //! (PG-021, PG-486)
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::data_dir::major_version;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
@@ -11,7 +11,7 @@ use std::path::{Component, Path, PathBuf};
 
 /// Returns the path of a second passfile, for a login that must not change the first one. It is beside the
 /// first one, or in the directory for temporary files if the first one's directory is not writable.
-pub fn passfile_for(settings: &Settings, what: &str) -> PathBuf {
+pub fn passfile_for(settings: &PostgresSettings, what: &str) -> PathBuf {
     let beside = settings.pgpass.with_extension(what);
     match beside.parent().map(may_write) {
         None | Some(Ok(())) => beside,
@@ -27,7 +27,7 @@ pub fn only_the_file(path: &Path) -> bool {
 
 /// Returns one line for each path that would keep PostgreSQL from starting, in whatever role: setting, path,
 /// user, what to do.
-pub fn obstacles(settings: &Settings) -> Vec<String> {
+pub fn obstacles(settings: &PostgresSettings) -> Vec<String> {
     let mut found = Vec::new();
     for settings in settings.clone().in_each_role() {
         for obstacle in obstacles_in_role(&settings) {
@@ -39,7 +39,7 @@ pub fn obstacles(settings: &Settings) -> Vec<String> {
     found
 }
 
-fn obstacles_in_role(settings: &Settings) -> Vec<String> {
+fn obstacles_in_role(settings: &PostgresSettings) -> Vec<String> {
     let mut found = Vec::new();
     let key_of = |name: &str| format!("postgresql.{}.{name}", settings.section_of(name));
     let directory = |found: &mut Vec<String>, key: &str, directory: &Path, advice: &str| {
@@ -160,7 +160,7 @@ fn plain(path: &Path) -> PathBuf {
 
 /// Returns the socket directories that the server was built with, for when none are configured. Empty if
 /// the usual one is writable.
-fn default_sockets(settings: &Settings) -> Vec<PathBuf> {
+fn default_sockets(settings: &PostgresSettings) -> Vec<PathBuf> {
     let usual = Path::new("/var/run/postgresql");
     if may_write(usual).is_ok() && usual.is_dir() {
         return Vec::new();
@@ -192,8 +192,8 @@ mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
-    fn settings(dir: &Path) -> Settings {
-        let mut settings = Settings::new("a", "s", dir.join("new/data"), 5432);
+    fn settings(dir: &Path) -> PostgresSettings {
+        let mut settings = PostgresSettings::new("a", "s", dir.join("new/data"), 5432);
         settings.pgpass = dir.join("pass/pgpass");
         settings.parameters.insert("unix_socket_directories".into(), "., ..".into());
         settings
@@ -223,12 +223,12 @@ mod tests {
             parameter("hba_file"),
             parameter("ssl_key_file"),
         ];
-        let pgpass = Settings { pgpass: file.join("x/pgpass"), ..good.clone() };
+        let pgpass = PostgresSettings { pgpass: file.join("x/pgpass"), ..good.clone() };
         wrong.push((pgpass, "postgresql.pgpass: ".to_owned()));
         let mut waldir = good.clone();
         waldir.bootstrap.initdb.push((format!("waldir={below}"), None));
         wrong.push((waldir, "bootstrap.initdb.waldir: ".to_owned()));
-        let config_dir = Settings { config_dir: file.join("x"), ..good.clone() };
+        let config_dir = PostgresSettings { config_dir: file.join("x"), ..good.clone() };
         wrong.push((config_dir, "postgresql.config_dir: ".to_owned()));
         for (settings, key) in wrong {
             let lines = obstacles(&settings);

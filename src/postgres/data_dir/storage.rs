@@ -1,6 +1,6 @@
 //! What the files of the data directory show about the WAL and the tablespaces. (PG-650, PG-651)
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::config::last_start::RESTORE_COMMAND;
 use crate::data_dir::atomic_files::replace_if_changed;
 use crate::data_dir::backup_label::WalPosition;
@@ -47,7 +47,7 @@ impl LocalPostgres {
     /// Completes an observation of the server by what its files show.
     pub(crate) async fn storage_status(
         &self,
-        settings: &Settings,
+        settings: &PostgresSettings,
         disk: &DataDirState,
         server: &ServerStatus,
         by: Deadline,

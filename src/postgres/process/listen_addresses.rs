@@ -1,7 +1,7 @@
 //! The addresses on which the running server listens. It keeps them until its next start, even if others are
 //! configured. So the agent connects to these, and not to the configured ones. (PG-248)
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::process::single_user::parse_options;
 use crate::server::LocalPostgres;
 use hathi_process::{PidFile, ProcessId};
@@ -35,7 +35,7 @@ impl ListenAddresses {
     }
 
     /// Returns the settings with these addresses.
-    fn applied_to(&self, settings: &Settings) -> Settings {
+    fn applied_to(&self, settings: &PostgresSettings) -> PostgresSettings {
         let mut settings = settings.clone();
         settings.port = self.port;
         settings.listen_addresses.clone_from(&self.listen_addresses);
@@ -48,7 +48,7 @@ impl ListenAddresses {
 impl LocalPostgres {
     /// Returns the settings for a connection to the running server: the configured ones, with the addresses
     /// at which it listens.
-    pub(crate) fn reachable_settings(&self) -> Arc<Settings> {
+    pub(crate) fn reachable_settings(&self) -> Arc<PostgresSettings> {
         let configured = self.settings();
         // During a bootstrap the server listens on a socket that only the bootstrap uses. (PG-540)
         if self.bootstrapping.load(Ordering::Acquire) {
@@ -79,7 +79,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
         let of = ProcessId { pid: 41, start_time: 7 };
-        let mut settings = Settings::new("m", "s", dir.path(), 5433);
+        let mut settings = PostgresSettings::new("m", "s", dir.path(), 5433);
         settings.parameters.insert("unix_socket_directories".into(), "/new".into());
         write("postmaster.opts", "/bin/postgres \"-D\" \"/d\" \"--listen_addresses=10.0.0.1\"\n");
         write("postmaster.pid", "41\n/d\n1700000000\n5432\n\n");

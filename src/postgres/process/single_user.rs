@@ -1,7 +1,7 @@
 //! Single-user mode: crash recovery without clients, and a superuser for a backup that has none. Also
 //! archives the WAL that a crash left behind. (PG-130 … PG-133, PG-141, PG-550)
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::config::config_files::write_signal_files;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::process::spawn::dead_postmaster;
@@ -47,7 +47,10 @@ impl LocalPostgres {
 
     /// Lets the configured superuser log in, if no superuser of a restored backup may. The server must be
     /// down. (PG-550)
-    pub(crate) async fn unlock_superuser(&self, settings: &Arc<Settings>) -> Result<(), PgError> {
+    pub(crate) async fn unlock_superuser(
+        &self,
+        settings: &Arc<PostgresSettings>,
+    ) -> Result<(), PgError> {
         let name = settings.superuser.username.clone().unwrap_or_else(operating_system_user);
         tracing::warn!(
             target: "hathi::postgres",
@@ -64,7 +67,10 @@ impl LocalPostgres {
 
     /// Returns the command that runs the server without clients, with the options of its last start. It reads
     /// SQL from its standard input, a statement a line. (PG-132)
-    async fn single_user_command(&self, settings: &Arc<Settings>) -> Result<Command, PgError> {
+    async fn single_user_command(
+        &self,
+        settings: &Arc<PostgresSettings>,
+    ) -> Result<Command, PgError> {
         let prepare = settings.clone();
         let options = on_disk(move || -> std::io::Result<Vec<String>> {
             write_signal_files(&prepare, &RecoverySettings::Primary)?;
@@ -92,7 +98,10 @@ impl LocalPostgres {
 
     /// Archives finished segments that are not archived yet, because a rewind would lose them. A segment
     /// that cannot be archived stays as it is. (PG-141)
-    pub(crate) async fn archive_pending(&self, settings: &Arc<Settings>) -> Result<(), PgError> {
+    pub(crate) async fn archive_pending(
+        &self,
+        settings: &Arc<PostgresSettings>,
+    ) -> Result<(), PgError> {
         let wal = settings.data_dir.join("pg_wal");
         let directory = wal.clone();
         let segments = on_disk(move || ready_segments(&directory)).await.unwrap_or_default();
@@ -160,7 +169,7 @@ impl LocalPostgres {
     /// Reads a parameter of the stopped server from its files. Empty if `postgres` cannot print it.
     pub(crate) async fn read_parameter(
         &self,
-        settings: &Settings,
+        settings: &PostgresSettings,
         name: &str,
     ) -> Result<String, PgError> {
         let mut command = Command::new(settings.binary("postgres"));

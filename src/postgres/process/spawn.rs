@@ -1,7 +1,7 @@
 //! Starts the postmaster so that it survives the agent. Its parent is a guard process, or init.
 //! (PG-022 … PG-025, PG-495)
 
-use crate::config::{FORCED_PARAMETERS, Settings};
+use crate::config::{FORCED_PARAMETERS, PostgresSettings};
 use hathi_process::ProcessId;
 use hathi_process::spawn::{detached, ended_at_once, scrub_environment};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -16,7 +16,10 @@ use std::process::{Command, Stdio};
 const PID_REPORT_LIMIT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 
 /// The postmaster's command line. (PG-022)
-pub fn arguments(settings: &Settings, parameters: &BTreeMap<String, String>) -> Vec<OsString> {
+pub fn arguments(
+    settings: &PostgresSettings,
+    parameters: &BTreeMap<String, String>,
+) -> Vec<OsString> {
     let mut config_file = OsString::from("--config-file=");
     config_file.push(settings.config_file());
     let mut all = vec![OsString::from("-D"), settings.data_dir.clone().into(), config_file];
@@ -46,7 +49,7 @@ fn for_the_server(
 /// # Errors
 /// The program cannot be run, or ended at once.
 pub fn postmaster(
-    settings: &Settings,
+    settings: &PostgresSettings,
     parameters: &BTreeMap<String, String>,
     more: &[String],
     parent: &[OsString],
@@ -73,7 +76,7 @@ pub fn postmaster(
 /// Sets arguments, environment and output, which a parent process passes on.
 fn prepare(
     command: &mut Command,
-    settings: &Settings,
+    settings: &PostgresSettings,
     parameters: &BTreeMap<String, String>,
     more: &[String],
 ) -> io::Result<()> {
@@ -117,7 +120,7 @@ fn child_of_parent(mut command: Command) -> Result<io::Result<ProcessId>, String
 
 /// Returns the variable that shows PostgreSQL's programs that the pid in `postmaster.pid` is not a
 /// postmaster; `None` if there is no such pid. (PG-025)
-pub fn dead_postmaster(settings: &Settings) -> Option<(&'static str, String)> {
+pub fn dead_postmaster(settings: &PostgresSettings) -> Option<(&'static str, String)> {
     let pid = hathi_process::stale_pid(&settings.data_dir, &settings.socket_locks())?;
     Some(("PG_GRANDPARENT_PID", pid.to_string()))
 }
@@ -130,7 +133,7 @@ mod tests {
     /// order) against the command line of a real Patroni.
     #[test]
     fn the_command_line_is_what_patroni_runs() {
-        let mut settings = Settings::new("beta", "golden", "/srv/pg/beta/data", 22433);
+        let mut settings = PostgresSettings::new("beta", "golden", "/srv/pg/beta/data", 22433);
         settings.listen_addresses = "127.0.0.1".into();
         settings.parameters.insert("max_connections".into(), "40".into());
         let all = arguments(&settings, &settings.effective_parameters());
@@ -160,7 +163,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
         std::fs::create_dir(at("data")).unwrap();
-        let mut settings = Settings::new("a", "demo", at("data"), 5432);
+        let mut settings = PostgresSettings::new("a", "demo", at("data"), 5432);
         let sockets = folder.path().display().to_string();
         settings.parameters.insert("unix_socket_directories".into(), sockets);
         assert_eq!(dead_postmaster(&settings), None);

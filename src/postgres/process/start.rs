@@ -1,6 +1,6 @@
 //! Starts the server. (PG-020 … PG-032, PG-190)
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::config::config_files::write_signal_files;
 use crate::config::last_start::StartMemory;
 use crate::config::parameter_check::{READABLE_ERROR_OPTIONS, is_machine_failure, reason};
@@ -153,7 +153,11 @@ impl LocalPostgres {
     ///
     /// The agent does not have the output of that start, so PostgreSQL starts once more without an address to
     /// listen on: then it ends before it changes the data.
-    pub(crate) async fn find_refusal(&self, tried: Arc<Settings>, by: Deadline) -> Option<String> {
+    pub(crate) async fn find_refusal(
+        &self,
+        tried: Arc<PostgresSettings>,
+        by: Deadline,
+    ) -> Option<String> {
         let tried = self.fitted(tried).await;
         let mut command = std::process::Command::new(tried.binary("postgres"));
         command.args(spawn::arguments(&tried, &tried.effective_parameters()));
@@ -186,7 +190,7 @@ impl LocalPostgres {
     /// `None`: the postmaster ran, and has ended already. On a busy machine a refused start is as quick as that.
     pub(crate) async fn launch(
         &self,
-        settings: Arc<Settings>,
+        settings: Arc<PostgresSettings>,
         recovery: RecoverySettings,
         by: Deadline,
         more: &[String],
@@ -278,7 +282,7 @@ impl LocalPostgres {
     /// Kills server processes that have outlived their postmaster. They may still answer clients, which
     /// then believe in commits that no other node will have, and they prevent the next start. The server
     /// does not count as down while one of them lives. Also removes lock files without content. (PG-653)
-    pub(crate) async fn end_orphans(&self, settings: &Settings, by: Deadline) {
+    pub(crate) async fn end_orphans(&self, settings: &PostgresSettings, by: Deadline) {
         let limit = by.earlier(Deadline::in_ms(2000));
         loop {
             let (data_dir, socket_locks) = (settings.data_dir.clone(), settings.socket_locks());
@@ -436,7 +440,7 @@ fn raise_to_control(
 }
 
 /// Returns the directories that a start needs. (PG-021)
-fn needed_directories(settings: &Settings) -> Vec<std::path::PathBuf> {
+fn needed_directories(settings: &PostgresSettings) -> Vec<std::path::PathBuf> {
     let mut needed = settings.socket_directories().unwrap_or_default();
     if let Some(path) = settings.parameters.get("stats_temp_directory") {
         needed.push(settings.data_dir.join(path));
@@ -458,14 +462,14 @@ mod tests {
     /// Proves PG-021 (which directories) and PG-326 (no passfile with Kerberos).
     #[test]
     fn the_directories_that_a_start_needs() {
-        let mut settings = Settings::new("a", "demo", "/d", 5432);
+        let mut settings = PostgresSettings::new("a", "demo", "/d", 5432);
         settings.pgpass = "/home/p/pass".into();
         for (name, value) in
             [("unix_socket_directories", "/run/x, rel"), ("stats_temp_directory", "pg_stat_tmp")]
         {
             settings.parameters.insert(name.into(), value.into());
         }
-        let needed = |settings: &Settings| {
+        let needed = |settings: &PostgresSettings| {
             let all = needed_directories(settings);
             all.iter().map(|path| path.display().to_string()).collect::<Vec<_>>()
         };
@@ -482,7 +486,7 @@ mod tests {
         std::fs::create_dir(at("data")).unwrap();
         std::fs::write(at("data/PG_VERSION"), "15\n").unwrap();
         std::fs::write(at("file"), "").unwrap();
-        let mut settings = Settings::new("a", "demo", at("data"), 1);
+        let mut settings = PostgresSettings::new("a", "demo", at("data"), 1);
         settings.bin_dir = Some(at("no programs"));
         let sockets = format!("{}, {}", at("run").display(), at("file/run").display());
         settings.parameters.insert("unix_socket_directories".into(), sockets);

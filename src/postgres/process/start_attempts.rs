@@ -11,7 +11,7 @@
 //! or the earlier files may need no write. A change outlasts the start only if PostgreSQL has named a reason
 //! to refuse the configuration. (PG-643)
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::config::auto_conf;
 use crate::config::auto_conf::AutoConf;
 use crate::config::last_start::{HeldBack, RESTORE_COMMAND};
@@ -84,7 +84,7 @@ fn plan(
 
 /// True if the shell cannot run the `restore_command`. No other failure may cost a standby its archive: a promotion would
 /// miss the WAL there.
-async fn cannot_run_restore_command(tried: &Settings, by: Deadline) -> bool {
+async fn cannot_run_restore_command(tried: &PostgresSettings, by: Deadline) -> bool {
     let Some(text) = tried.recovery_conf.get(RESTORE_COMMAND) else { return false };
     // As PostgreSQL asks for a timeline that does not exist. A wrapper may hide the missing program from a mere look.
     let text = text.replace("%f", "FFFFFFFF.history").replace("%p", "pg_wal/RECOVERYHISTORY");
@@ -100,7 +100,7 @@ async fn cannot_run_restore_command(tried: &Settings, by: Deadline) -> bool {
 pub(crate) struct FailedStart {
     /// The error of the first attempt.
     pub why: PgError,
-    tried: Arc<Settings>,
+    tried: Arc<PostgresSettings>,
     /// The reason for which PostgreSQL refuses the configuration. `None`: the cause may be the machine.
     refusal: Option<String>,
     /// What was held back before, and what has to be for the values of the last start.
@@ -119,7 +119,7 @@ impl LocalPostgres {
     pub(crate) async fn plan_attempts(
         &self,
         why: PgError,
-        tried: Arc<Settings>,
+        tried: Arc<PostgresSettings>,
         was_running: bool,
         by: Deadline,
     ) -> Result<FailedStart, PgError> {
@@ -230,7 +230,7 @@ impl LocalPostgres {
     /// Asks the program when each parameter can be changed. Empty if it does not say.
     async fn parameter_contexts(
         &self,
-        settings: &Settings,
+        settings: &PostgresSettings,
         by: Deadline,
     ) -> BTreeMap<String, String> {
         let mut command = Command::new(settings.binary("postgres"));

@@ -1,7 +1,7 @@
 //! Creates a new cluster. (PG-100 … PG-113) The module `restore` makes one from a backup.
 
 use crate::callbacks::CallbackAction;
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::config::config_files::{ensure_base, write_access_files};
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::data_dir::atomic_files::{mode_for, remove, rename_tree, replace};
@@ -84,7 +84,7 @@ impl LocalPostgres {
         }
     }
 
-    async fn run_initdb(&self, settings: &Arc<Settings>) -> Result<(), PgError> {
+    async fn run_initdb(&self, settings: &Arc<PostgresSettings>) -> Result<(), PgError> {
         let mut command = Command::new(settings.binary("initdb"));
         for (name, value) in &settings.bootstrap.initdb {
             if RESERVED_INITDB_OPTIONS.contains(&name.as_str()) {
@@ -172,7 +172,10 @@ impl LocalPostgres {
         }
     }
 
-    async fn create_users_and_run_script(&self, settings: &Settings) -> Result<(), PgError> {
+    async fn create_users_and_run_script(
+        &self,
+        settings: &PostgresSettings,
+    ) -> Result<(), PgError> {
         let by = Deadline::in_ms(60_000);
         self.create_superuser(settings, by).await?;
         if let Some(text) = &settings.bootstrap.post_bootstrap {
@@ -182,7 +185,11 @@ impl LocalPostgres {
     }
 
     /// Runs the script `post_bootstrap`. (PG-082)
-    async fn run_post_bootstrap(&self, settings: &Settings, text: &str) -> Result<(), PgError> {
+    async fn run_post_bootstrap(
+        &self,
+        settings: &PostgresSettings,
+        text: &str,
+    ) -> Result<(), PgError> {
         let what = "post_bootstrap";
         let mut command = command_line(what, text)?;
         let address = ServerAddress {
@@ -262,7 +269,7 @@ impl LocalPostgres {
 /// Returns the option of initdb for passwords that fit the configured pg_hba.conf. PostgreSQL 13 would
 /// otherwise store them as MD5, and a line with `scram-sha-256` would reject every login, the agent's own
 /// included. The option has no other effect, because the configured pg_hba.conf replaces initdb's. (PG-560)
-fn scram_option(settings: &Settings) -> Option<&'static str> {
+fn scram_option(settings: &PostgresSettings) -> Option<&'static str> {
     let demanded = settings.pg_hba.iter().any(|line| line.contains("scram-sha-256"));
     let given = settings.bootstrap.initdb.iter().any(|(name, _)| name.starts_with("auth"));
     (demanded && !given).then_some("--auth-host=scram-sha-256")
@@ -278,7 +285,7 @@ pub(crate) fn option_word(name: &str, value: Option<&str>) -> String {
 
 /// Writes the configured pg_hba.conf, or appends the lines of `bootstrap.pg_hba` to initdb's. (PG-107)
 /// initdb's own files contain no work of a user, so they may be replaced at once.
-fn append_hba(settings: &Settings) -> std::io::Result<()> {
+fn append_hba(settings: &PostgresSettings) -> std::io::Result<()> {
     // It may be elsewhere, and only Debian's packages create it there.
     std::fs::create_dir_all(&settings.config_dir)?;
     write_access_files(settings, settings.config_dir != settings.data_dir)?;
@@ -307,12 +314,12 @@ mod tests {
     fn lines_for_the_first_pg_hba() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("pg_hba.conf");
-        let after = |settings: &Settings| {
+        let after = |settings: &PostgresSettings| {
             std::fs::write(&path, "local all all peer\n").unwrap();
             append_hba(settings).unwrap();
             std::fs::read_to_string(&path).unwrap()
         };
-        let mut settings = Settings::new("a", "demo", dir.path(), 5432);
+        let mut settings = PostgresSettings::new("a", "demo", dir.path(), 5432);
         settings.bootstrap.pg_hba = vec!["host all all ::1/128 md5".into()];
         assert_eq!(after(&settings), "local all all peer\nhost all all ::1/128 md5\n");
         let mut elsewhere = settings.clone();

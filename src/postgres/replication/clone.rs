@@ -1,7 +1,7 @@
 //! Makes the data directory a copy of another server. (PG-120 … PG-128, PG-350)
 
 use crate::config::config_files::{remove_triggers, restore_copies};
-use crate::config::{ReplicaMethod, Settings, ToolOption};
+use crate::config::{PostgresSettings, ReplicaMethod, ToolOption};
 use crate::data_dir::atomic_files::{remove_tree, rename_tree};
 use crate::data_dir::preflight::release;
 use crate::data_dir::preserved_files::PreservedFiles;
@@ -81,7 +81,7 @@ impl LocalPostgres {
 
     async fn try_methods(
         &self,
-        settings: &Arc<Settings>,
+        settings: &Arc<PostgresSettings>,
         source: &Upstream,
         by: CloneMethod,
     ) -> Result<(), PgError> {
@@ -169,7 +169,7 @@ impl LocalPostgres {
     /// Runs pg_basebackup, at most twice. (PG-126)
     async fn run_basebackup(
         &self,
-        settings: &Settings,
+        settings: &PostgresSettings,
         address: &ServerAddress,
         several: bool,
     ) -> Result<(), PgError> {
@@ -220,7 +220,11 @@ impl LocalPostgres {
     /// Runs pg_basebackup, and marks its directory as unfinished, for an agent that is killed meanwhile. (PG-623)
     ///
     /// pg_basebackup demands an empty directory. It makes `pg_wal/archive_status` after that check.
-    async fn mark_during<T>(&self, settings: &Settings, copy: impl Future<Output = T>) -> T {
+    async fn mark_during<T>(
+        &self,
+        settings: &PostgresSettings,
+        copy: impl Future<Output = T>,
+    ) -> T {
         let has_begun = async {
             loop {
                 let status = settings.data_dir.join("pg_wal/archive_status");
@@ -250,7 +254,7 @@ impl LocalPostgres {
     /// Removes what an earlier copy left in the configured WAL directory. (PG-462)
     async fn clear_wal_directory(
         &self,
-        settings: &Settings,
+        settings: &PostgresSettings,
         source: &ServerAddress,
     ) -> Result<(), PgError> {
         let Some(directory) = wal_dir::wal_directory(&settings.basebackup) else { return Ok(()) };
@@ -278,7 +282,7 @@ impl LocalPostgres {
 
     /// Keeps the user's own files in memory until they are written back. Further calls until then change
     /// nothing.
-    async fn keep_own_files(&self, settings: &Arc<Settings>) {
+    async fn keep_own_files(&self, settings: &Arc<PostgresSettings>) {
         if self.own_files.lock().is_some() {
             return;
         }
@@ -298,7 +302,7 @@ impl LocalPostgres {
         self.put_own_files_back(&settings).await
     }
 
-    async fn put_own_files_back(&self, settings: &Arc<Settings>) -> Result<(), PgError> {
+    async fn put_own_files_back(&self, settings: &Arc<PostgresSettings>) -> Result<(), PgError> {
         let Some(own) = self.own_files.lock().take() else { return Ok(()) };
         let settings = settings.clone();
         let done = on_disk(move || own.put_back(&settings)).await;
@@ -308,7 +312,7 @@ impl LocalPostgres {
     /// Runs a method other than `basebackup`. (PG-123, PG-124, PG-125)
     async fn run_method(
         &self,
-        settings: &Arc<Settings>,
+        settings: &Arc<PostgresSettings>,
         method: &ReplicaMethod,
         address: Option<&ServerAddress>,
     ) -> Result<(), PgError> {
@@ -337,7 +341,7 @@ impl LocalPostgres {
     }
 
     /// Marks what a failed method left, so that it counts as an empty data directory. (PG-601)
-    async fn mark_unfinished(&self, settings: &Settings) {
+    async fn mark_unfinished(&self, settings: &PostgresSettings) {
         let data_dir = settings.data_dir.clone();
         let marked = on_disk(move || unfinished_copy::mark(&data_dir)).await;
         self.disk_written();
@@ -351,7 +355,7 @@ impl LocalPostgres {
     }
 
     /// Prepares a finished copy for its start. (PG-128)
-    pub(super) async fn after_copy(&self, settings: &Arc<Settings>) -> Result<(), PgError> {
+    pub(super) async fn after_copy(&self, settings: &Arc<PostgresSettings>) -> Result<(), PgError> {
         let prepare = settings.clone();
         let done = on_disk(move || {
             // It belongs to the bootstrap of the source, not to this copy. (PG-541)
@@ -369,7 +373,7 @@ impl LocalPostgres {
     }
 
     /// Removes the data directory. If that fails, the directory is renamed. (PG-350)
-    async fn clear_data_dir(&self, settings: &Settings) -> Result<(), PgError> {
+    async fn clear_data_dir(&self, settings: &PostgresSettings) -> Result<(), PgError> {
         let data_dir = settings.data_dir.clone();
         *self.kept.lock() = None;
         let cleared = on_disk(move || {
@@ -405,7 +409,7 @@ impl LocalPostgres {
 }
 
 /// Returns pg_basebackup with its connection to the source.
-pub(super) fn basebackup_command(settings: &Settings, source: &Conninfo) -> Command {
+pub(super) fn basebackup_command(settings: &PostgresSettings, source: &Conninfo) -> Command {
     // Without them, the system waits for two hours for a source that vanished without closing the connection.
     const KEEPALIVES: &str = "keepalives_idle=30 keepalives_interval=10 keepalives_count=6";
     let major = 18; // An older client rejects unknown keys; only configured ones are set.
@@ -419,17 +423,17 @@ pub(super) fn basebackup_command(settings: &Settings, source: &Conninfo) -> Comm
 }
 
 /// Returns the words that name the target of pg_basebackup. They also identify a running one, whatever the program is called.
-fn basebackup_target(settings: &Settings) -> Vec<OsString> {
+fn basebackup_target(settings: &PostgresSettings) -> Vec<OsString> {
     vec![format!("--pgdata={}", settings.data_dir.display()).into(), "-X".into(), "stream".into()]
 }
 
 /// Returns the time without progress after which a method is ended; zero: never. (PG-602)
-pub(super) fn idle_limit(settings: &Settings) -> Duration {
+pub(super) fn idle_limit(settings: &PostgresSettings) -> Duration {
     Duration::from_secs(settings.replica_method_timeout.into())
 }
 
 /// Returns the major version of pg_basebackup, if its options depend on it; otherwise 0.
-async fn program_version(settings: &Settings) -> u32 {
+async fn program_version(settings: &PostgresSettings) -> u32 {
     if !settings.basebackup.iter().any(|(name, _)| name.starts_with("compress")) {
         return 0;
     }

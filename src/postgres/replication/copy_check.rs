@@ -9,7 +9,7 @@
 //! recovery. PostgreSQL refuses to start with such a copy, each time, and the member would never try its next
 //! method.
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::data_dir::major_version;
 use crate::data_dir::preflight::release;
 use crate::replication::timeline_history;
@@ -71,7 +71,7 @@ impl LocalPostgres {
     /// `Failed`: PostgreSQL could never use this copy, so the next method has to make another one.
     pub(crate) async fn check_copy(
         &self,
-        settings: &Arc<Settings>,
+        settings: &Arc<PostgresSettings>,
         source: Option<&ServerAddress>,
     ) -> Result<(), PgError> {
         let read = settings.clone();
@@ -131,7 +131,7 @@ impl LocalPostgres {
 }
 
 pub(super) async fn timelines_of(
-    settings: &Settings,
+    settings: &PostgresSettings,
     source: &ServerAddress,
     by: Deadline,
 ) -> Result<SourceTimelines, SqlError> {

@@ -4,7 +4,7 @@
 //! and of every failed attempt. So the copy reads it. A slot that the leader has not made is never created here,
 //! because no agent would drop it.
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::server::LocalPostgres;
 use crate::sql::monitoring::lost;
 use crate::sql::replication_protocol::ReplicationConnection;
@@ -31,7 +31,7 @@ impl LocalPostgres {
     /// no such slot, and pg_basebackup uses a temporary one.
     pub(super) async fn prepare_copy_slot(
         &self,
-        settings: &Settings,
+        settings: &PostgresSettings,
         source: &ServerAddress,
         held: HeldWal,
     ) -> Option<String> {

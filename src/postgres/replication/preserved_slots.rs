@@ -5,7 +5,7 @@
 //! of a logical slot belongs to the old history: it is read from the source. PostgreSQL copies failover slots
 //! itself.
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::replication::logical_slots::write_slot;
 use crate::server::{LocalPostgres, on_disk};
 use hathi_model::slots::SlotFiles;
@@ -57,7 +57,7 @@ fn is_physical(state: &[u8]) -> Option<bool> {
 }
 
 impl LocalPostgres {
-    pub(super) async fn read_own_slots(&self, settings: &Settings) -> PreservedSlots {
+    pub(super) async fn read_own_slots(&self, settings: &PostgresSettings) -> PreservedSlots {
         let data_dir = settings.data_dir.clone();
         on_disk(move || PreservedSlots::read(&data_dir)).await.unwrap_or_default()
     }
@@ -66,7 +66,7 @@ impl LocalPostgres {
     /// slots after the start.
     pub(super) async fn put_slots_back(
         &self,
-        settings: &Arc<Settings>,
+        settings: &Arc<PostgresSettings>,
         own: PreservedSlots,
         source: &Upstream,
     ) {

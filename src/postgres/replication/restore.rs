@@ -16,7 +16,7 @@ use crate::config::config_files::{
     ensure_access_file, remove_generated, remove_triggers, restore_copies,
 };
 use crate::config::postgresql_conf::RecoverySettings;
-use crate::config::{CustomBootstrap, Settings};
+use crate::config::{CustomBootstrap, PostgresSettings};
 use crate::data_dir::atomic_files::{remove, replace};
 use crate::data_dir::major_version;
 use crate::process::subprocess::{SubprocessOptions, command_line};
@@ -117,7 +117,7 @@ impl LocalPostgres {
     /// end. Steps that an earlier attempt finished are not repeated.
     pub(crate) async fn restore(
         &self,
-        settings: &Arc<Settings>,
+        settings: &Arc<PostgresSettings>,
         custom: &CustomBootstrap,
     ) -> Result<(), PgError> {
         // An earlier agent may have left the recovering server behind.
@@ -150,7 +150,11 @@ impl LocalPostgres {
         Ok(())
     }
 
-    async fn reach(&self, settings: &Arc<Settings>, step: RestoreStep) -> Result<(), PgError> {
+    async fn reach(
+        &self,
+        settings: &Arc<PostgresSettings>,
+        step: RestoreStep,
+    ) -> Result<(), PgError> {
         let data_dir = settings.data_dir.clone();
         let noted = on_disk(move || note(&data_dir, step)).await;
         self.disk_written();
@@ -160,7 +164,7 @@ impl LocalPostgres {
     /// Runs the configured command, and prepares the restored data for a start. (PG-103, PG-104)
     async fn run_custom(
         &self,
-        settings: &Arc<Settings>,
+        settings: &Arc<PostgresSettings>,
         custom: &CustomBootstrap,
     ) -> Result<(), PgError> {
         let mut command = command_line(OPERATION, &custom.command)?;
@@ -191,7 +195,7 @@ impl LocalPostgres {
     /// Recovers to the configured target, and sets the password of the superuser. (PG-106)
     async fn recover_restored(
         &self,
-        settings: &Arc<Settings>,
+        settings: &Arc<PostgresSettings>,
         custom: &CustomBootstrap,
         step: RestoreStep,
     ) -> Result<(), PgError> {
@@ -279,7 +283,7 @@ impl LocalPostgres {
     /// then it needs `hot_standby`, and with that every limit that was ever raised in the WAL. (PG-106)
     async fn pauses_at_target(
         &self,
-        settings: &Settings,
+        settings: &PostgresSettings,
         recovery: &RecoverySettings,
     ) -> Result<bool, PgError> {
         let mut found = Vec::new();
@@ -300,7 +304,7 @@ impl LocalPostgres {
     /// superuser who may. (PG-550)
     async fn until_recovered(
         &self,
-        settings: &Settings,
+        settings: &PostgresSettings,
         server: &Postmaster,
     ) -> Result<Option<Session>, PgError> {
         let mut is_logged = false;
@@ -405,7 +409,7 @@ fn is_locked_out(why: &SqlError) -> bool {
 
 /// Logs in as one of the superusers that the backup may have. An error that [`is_locked_out`] means that the
 /// server accepts none of them.
-async fn recovery_state(settings: &Settings) -> Result<(Session, RecoveryState), SqlError> {
+async fn recovery_state(settings: &PostgresSettings) -> Result<(Session, RecoveryState), SqlError> {
     let by = Deadline::in_ms(10_000);
     let directory = std::fs::File::open(settings.data_dir.join(RESTORE_DIR))
         .map_err(|why| SqlError::Other(why.to_string()))?;

@@ -1,7 +1,7 @@
 //! Runs pg_rewind, which returns a diverged data directory to the history of another server.
 //! (PG-153 … PG-158)
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::data_dir::major_version;
 use crate::data_dir::start_requirements::passfile_for;
@@ -85,7 +85,7 @@ impl LocalPostgres {
     /// earlier run may have begun to write, and then whether one of these did and failed.
     async fn run_rewind(
         &self,
-        settings: &Arc<Settings>,
+        settings: &Arc<PostgresSettings>,
         info: &Conninfo,
         passfile: &Path,
         is_half_written: &mut bool,
@@ -220,7 +220,7 @@ impl LocalPostgres {
 
     async fn fetch(
         &self,
-        settings: &Arc<Settings>,
+        settings: &Arc<PostgresSettings>,
         restore: &str,
         segment: &str,
     ) -> Result<(), PgError> {
@@ -289,7 +289,7 @@ mod tests {
             command.spawn().unwrap()
         };
         let (mut own, mut other) = (run("own"), run("other"));
-        let settings = Settings::new("a", "demo", data("own"), 1);
+        let settings = PostgresSettings::new("a", "demo", data("own"), 1);
         let postgres = LocalPostgres::new(Arc::new(settings), PostmasterHooks::default());
         postgres.end_earlier_rewind(OPERATION).await.unwrap();
         assert!(!own.wait().unwrap().success());

@@ -1,7 +1,7 @@
 //! Timeline history: the local files, the end of the local WAL, and the history of a possible rewind
 //! source. (PG-144, PG-145, PG-314)
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::replication::waldump::end_of_last_record;
 use crate::server::{LocalPostgres, on_disk};
 use crate::sql::replication_protocol::ReplicationConnection;
@@ -152,7 +152,7 @@ impl LocalPostgres {
     /// a superuser may do that. The checkpoint continues there whether this call waits or not. (PG-154)
     async fn checkpoint_there(
         &self,
-        settings: &Settings,
+        settings: &PostgresSettings,
         source: &Upstream,
         target: &ConnectTarget,
         answer: &SourceHistory,

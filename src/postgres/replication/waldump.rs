@@ -1,6 +1,6 @@
 //! Reads single WAL records with `pg_waldump`. (PG-045, PG-152)
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::process::subprocess::SubprocessOptions;
 use crate::replication::wal_record::position_before_shutdown;
 use crate::server::on_disk;
@@ -46,7 +46,7 @@ impl WalRecord {
 }
 
 async fn dump(
-    settings: &Settings,
+    settings: &PostgresSettings,
     timeline: Timeline,
     start: Lsn,
     count: &str,
@@ -66,7 +66,7 @@ async fn dump(
 /// The position to announce for a clean shutdown: that of the WAL switch just before the checkpoint
 /// at `checkpoint`, or else the checkpoint itself. (PG-044, PG-045)
 pub async fn announced_position(
-    settings: &Settings,
+    settings: &PostgresSettings,
     timeline: Timeline,
     checkpoint: Lsn,
     by: Deadline,
@@ -93,7 +93,7 @@ pub async fn announced_position(
 
 /// Returns the end of the record at `checkpoint`, if it is the last record of the WAL. (PG-152)
 pub async fn end_of_last_record(
-    settings: &Settings,
+    settings: &PostgresSettings,
     timeline: Timeline,
     checkpoint: Lsn,
     by: Deadline,

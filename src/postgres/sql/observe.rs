@@ -1,6 +1,6 @@
 //! Observation of the local server. (PG-004 … PG-016, PG-300 … PG-312, PG-450)
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::config::known_passwords::KnownPasswords;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::replication::delta::unused_copy;
@@ -151,7 +151,7 @@ impl LocalPostgres {
 
     fn describe(
         &self,
-        settings: &Settings,
+        settings: &PostgresSettings,
         disk: &DataDirState,
         server: ServerStatus,
         alive: bool,
@@ -394,9 +394,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let program = dir.path().join("pg_rewind");
         std::fs::write(&program, "").unwrap();
-        let mut settings = Settings::new("a", "demo", dir.path(), 1);
+        let mut settings = PostgresSettings::new("a", "demo", dir.path(), 1);
         settings.bin_dir = Some(dir.path().to_owned());
-        let can = |settings: &Settings, control: Option<(bool, bool)>| {
+        let can = |settings: &PostgresSettings, control: Option<(bool, bool)>| {
             let control = control.map(|(wal_log_hints, data_checksums)| ControlFile {
                 system_id: None,
                 state: ControlState::ShutDown,

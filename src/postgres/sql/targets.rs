@@ -1,9 +1,9 @@
 //! Where and how the agent connects to the local server.
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use hathi_pgclient::session::{ConnectTarget, SESSION_OPTIONS};
 
-impl Settings {
+impl PostgresSettings {
     /// The local server as superuser. `statement_timeout_ms` 0: none.
     pub fn local_target(&self, statement_timeout_ms: u64) -> ConnectTarget {
         ConnectTarget {
@@ -47,7 +47,7 @@ mod tests {
     async fn a_closed_port_is_not_a_silent_server() {
         let port = hathi_test_support::ports::free_port();
         let listener = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
-        let settings = Settings::new("a", "s", "/d", port);
+        let settings = PostgresSettings::new("a", "s", "/d", port);
         // Accepts in the backlog and never answers: like a frozen postmaster.
         let silent = Session::open(&settings.local_target(0), Deadline::in_ms(50)).await;
         assert!(matches!(silent.err(), Some(SqlError::TimedOut { .. })));
@@ -89,7 +89,8 @@ mod tests {
         // The login succeeded, and the server waits for a query.
         let welcome = b"R\0\0\0\x08\0\0\0\0Z\0\0\0\x05I".to_vec();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut settings = Settings::new("a", "s", "/d", listener.local_addr().unwrap().port());
+        let mut settings =
+            PostgresSettings::new("a", "s", "/d", listener.local_addr().unwrap().port());
         settings.database = "app".into();
         settings.superuser.username = Some("boss".into());
         let answers = [refusal("57P03"), refusal("28000"), refusal("P0001"), welcome];

@@ -1,6 +1,6 @@
 //! The database users of a new cluster. (PG-108, PG-109, PG-550)
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::server::LocalPostgres;
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
@@ -18,7 +18,7 @@ impl LocalPostgres {
     /// Creates the superuser, if both name and password are configured.
     pub(crate) async fn create_superuser(
         &self,
-        settings: &Settings,
+        settings: &PostgresSettings,
         by: Deadline,
     ) -> Result<(), PgError> {
         let login = &settings.superuser;
@@ -34,7 +34,7 @@ impl LocalPostgres {
 
     pub(crate) async fn create_other_users(
         &self,
-        settings: &Settings,
+        settings: &PostgresSettings,
         by: Deadline,
     ) -> Result<(), PgError> {
         let work = async {
@@ -67,7 +67,7 @@ impl LocalPostgres {
 /// Sets up the superuser in a restored backup, which may have other passwords and other names. (PG-106)
 pub(crate) async fn set_superuser(
     session: &Session,
-    settings: &Settings,
+    settings: &PostgresSettings,
     by: Deadline,
 ) -> Result<(), SqlError> {
     session.run(QUIET_SESSION, by).await?;
@@ -75,7 +75,10 @@ pub(crate) async fn set_superuser(
 }
 
 /// Opens a session as superuser whose statements are not logged. (PG-109)
-pub(crate) async fn quiet_session(settings: &Settings, by: Deadline) -> Result<Session, SqlError> {
+pub(crate) async fn quiet_session(
+    settings: &PostgresSettings,
+    by: Deadline,
+) -> Result<Session, SqlError> {
     let session = Session::open(&settings.local_target(0), by).await?;
     session.run(QUIET_SESSION, by).await?;
     Ok(session)

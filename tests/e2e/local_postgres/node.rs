@@ -10,7 +10,7 @@ use hathi_model::ports::Postgres;
 use hathi_model::slots::SlotPlan;
 use hathi_model::upstream::Upstream;
 use hathi_pgclient::Login;
-use hathi_postgres::{LocalPostgres, PostmasterHooks, Settings};
+use hathi_postgres::{LocalPostgres, PostgresSettings, PostmasterHooks};
 use hathi_process::{ProcessId, children, kill, orphans};
 use hathi_test_support::ports::free_port;
 use hathi_test_support::wait::{self, PATIENCE};
@@ -97,7 +97,7 @@ impl Node {
         Self::with(name, dir, settings)
     }
 
-    fn with(name: &'static str, dir: Arc<TempDir>, settings: Arc<Settings>) -> Self {
+    fn with(name: &'static str, dir: Arc<TempDir>, settings: Arc<PostgresSettings>) -> Self {
         let exits = Arc::new(tokio::sync::Notify::new());
         let held = Arc::new(Mutex::new(Vec::new()));
         let (notify, log) = (exits.clone(), held.clone());
@@ -137,7 +137,7 @@ impl Node {
         self.dir.path().join("data")
     }
 
-    pub fn change(&self, change: impl FnOnce(&mut Settings)) {
+    pub fn change(&self, change: impl FnOnce(&mut PostgresSettings)) {
         let mut settings = (*self.pg.settings()).clone();
         change(&mut settings);
         self.pg.set_settings(Arc::new(settings));
@@ -279,8 +279,8 @@ pub fn login(name: &str, password: &str) -> Login {
     Login { username: Some(name.into()), password: Some(password.into()), ..Login::default() }
 }
 
-fn settings(name: &str, dir: &Path, port: u16) -> Settings {
-    let mut settings = Settings::new(name, "test", dir.join("data"), port);
+fn settings(name: &str, dir: &Path, port: u16) -> PostgresSettings {
+    let mut settings = PostgresSettings::new(name, "test", dir.join("data"), port);
     settings.bin_dir = Some(bin_dir());
     settings.pgpass = dir.join("pgpass");
     settings.listen_addresses = "127.0.0.1".into();

@@ -4,14 +4,14 @@ use super::node::{Node, eventually, login, soon, stop};
 use hathi_config::{RoleSettings, ServerRole};
 use hathi_model::effects::{StartMode, StopMode};
 use hathi_model::ports::Postgres;
-use hathi_postgres::Settings;
+use hathi_postgres::PostgresSettings;
 
 /// Proves PG-392: each server has the settings of its role. A promotion puts those of the primary in force by a
 /// reload, and shows what needs a restart. A former primary has those of a replica when it starts.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_has_the_settings_of_its_role() {
     let (alpha, beta) = Node::pair().await;
-    let in_role = |settings: &mut Settings| {
+    let in_role = |settings: &mut PostgresSettings| {
         let parameters = |values: &[(&str, &str)]| RoleSettings {
             parameters: values.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect(),
             ..RoleSettings::default()
@@ -65,7 +65,7 @@ async fn a_server_has_the_settings_of_its_role() {
 #[tokio::test(flavor = "multi_thread")]
 async fn passwords_change_without_a_refused_login() {
     let (alpha, beta) = Node::pair().await;
-    let change = |settings: &mut Settings| {
+    let change = |settings: &mut PostgresSettings| {
         settings.superuser = login("postgres", "dummy-new-super");
         settings.replication = login("replicator", "dummy-new-repl");
         settings.rewind = Some(login("rewinder", "dummy-new-rewind"));

@@ -234,7 +234,7 @@ async fn a_configuration_that_prevents_a_start_is_held_back() {
         settings.parameters.insert("work_mem".into(), "6MB".into());
     });
     node.pg.apply_configuration().await.unwrap();
-    let wrong = |settings: &mut hathi_postgres::Settings| {
+    let wrong = |settings: &mut hathi_postgres::PostgresSettings| {
         settings.parameters.insert("ssl".into(), "on".into());
         settings.parameters.insert("ssl_cert_file".into(), "no/such.crt".into());
         settings.parameters.insert("shared_buffers".into(), "5MB".into());

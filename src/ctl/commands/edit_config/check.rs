@@ -101,7 +101,7 @@ impl ConfigCheck {
             .extend(slots.filter_map(|(name, value)| PermanentSlot::parse(name, value).err()));
         if let Some(local) = &self.local {
             let (settings, _) = config::effective(local, document);
-            let settings = postgres::Settings::from_config(local, &settings);
+            let settings = postgres::PostgresSettings::from_config(local, &settings);
             let by = Deadline::in_ms(TRY_PARAMETERS_MS);
             found.mistakes.extend(postgres::objections(settings, by).await);
         }

@@ -3,7 +3,7 @@
 use super::plan::DeltaPlan;
 use super::stage::Stage;
 use super::{DeltaFailure, FIRST_MAJOR, blocking, manifest};
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::process::subprocess::{LastProgress, SubprocessOptions};
 use crate::replication::clone::{basebackup_command, basebackup_words, idle_limit};
 use crate::replication::copy_progress::{
@@ -31,7 +31,7 @@ impl LocalPostgres {
     /// Creates the stage and fills it. Returns the bytes that were fetched of the databases' files.
     pub(super) async fn fetch_delta(
         &self,
-        settings: &Settings,
+        settings: &PostgresSettings,
         request: &DeltaRequest,
         plan: &DeltaPlan,
     ) -> Result<u64, DeltaFailure> {
@@ -116,7 +116,7 @@ impl LocalPostgres {
     /// Compares the stage with the checksums that the source computed.
     pub(super) async fn verify_backup(
         &self,
-        settings: &Settings,
+        settings: &PostgresSettings,
         stage: &Stage,
     ) -> Result<(), String> {
         let mut command = Command::new(settings.binary("pg_verifybackup"));

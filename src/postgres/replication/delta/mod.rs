@@ -24,7 +24,7 @@ mod source;
 pub mod stage;
 pub mod unused_copy;
 
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::data_dir::backup_label::WalPosition;
 use crate::process::left_behind;
 use crate::replication::copy_check::timelines_of;
@@ -78,7 +78,7 @@ impl From<String> for DeltaFailure {
     }
 }
 
-impl Settings {
+impl PostgresSettings {
     /// True if a delta copy is considered for data of this major version.
     pub fn tries_delta_copy(&self, major: u32) -> bool {
         match self.delta_copy {
@@ -108,7 +108,7 @@ impl LocalPostgres {
     /// False: no copy is needed.
     async fn prepare_delta(
         &self,
-        settings: &Arc<Settings>,
+        settings: &Arc<PostgresSettings>,
         request: &DeltaRequest,
     ) -> Result<bool, DeltaFailure> {
         let Some(plan) = self.plan_delta(settings, request).await? else { return Ok(false) };
@@ -172,7 +172,7 @@ impl LocalPostgres {
     /// Fills the stage with a proved copy, and returns its size in bytes. `None`: no copy is needed.
     async fn stage_delta(
         &self,
-        settings: &Arc<Settings>,
+        settings: &Arc<PostgresSettings>,
         request: &DeltaRequest,
     ) -> Result<Option<u64>, DeltaFailure> {
         // The stop may have changed the control file since the first check.
@@ -224,7 +224,7 @@ impl LocalPostgres {
     /// Checks what was fetched, and completes it. Returns the files that have to be fetched whole instead.
     async fn prove_stage(
         &self,
-        settings: &Arc<Settings>,
+        settings: &Arc<PostgresSettings>,
         request: &DeltaRequest,
         plan: &DeltaPlan,
     ) -> Result<WholeFiles, String> {
@@ -270,7 +270,7 @@ impl LocalPostgres {
     }
 
     /// Applies a proved stage. It cannot be cancelled: the data directory is of no use before its end.
-    async fn apply_stage(&self, settings: &Arc<Settings>) -> Result<(), PgError> {
+    async fn apply_stage(&self, settings: &Arc<PostgresSettings>) -> Result<(), PgError> {
         self.refuse_while_running(OPERATION).await?;
         *self.copy_progress.lock() =
             Some(CopyProgress { step: Some(CopyStep::Apply), ..CopyProgress::default() });
@@ -288,7 +288,7 @@ impl LocalPostgres {
     /// After an error the stage stays for the next attempt.
     pub(super) async fn resume_delta(
         &self,
-        settings: &Arc<Settings>,
+        settings: &Arc<PostgresSettings>,
         source: Option<&ServerAddress>,
     ) -> Result<bool, PgError> {
         let stage = Stage::of(&settings.data_dir);
@@ -384,7 +384,7 @@ impl LocalPostgres {
 }
 
 /// Returns why a full copy would not fit on this member's disks. `None`: it fits, or the size is unknown.
-async fn lack_of_space(settings: &Settings, request: &DeltaRequest) -> Option<String> {
+async fn lack_of_space(settings: &PostgresSettings, request: &DeltaRequest) -> Option<String> {
     let address = ServerAddress::from_url(&request.source.conn_url)?;
     let bytes = DeltaSource::open(settings, &address).await.ok()?.facts().await.ok()?.total_bytes;
     let stage = Stage::of(&settings.data_dir);

@@ -4,7 +4,7 @@ use super::conditions::{self, LocalData};
 use super::source::{DeltaSource, SourceFacts};
 use super::stage::Stage;
 use super::{FIRST_MAJOR, WholeFiles, blocking};
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::data_dir::backup_label::{WalPosition, redo_start};
 use crate::data_dir::{major_version, unfinished_rewind};
 use crate::process::subprocess::SubprocessOptions;
@@ -38,7 +38,7 @@ impl LocalPostgres {
     /// Plans a delta copy. `None`: none is needed. The error is the first condition that does not hold.
     pub(super) async fn plan_delta(
         &self,
-        settings: &Arc<Settings>,
+        settings: &Arc<PostgresSettings>,
         request: &DeltaRequest,
     ) -> Result<Option<DeltaPlan>, String> {
         let address =
@@ -103,7 +103,10 @@ impl LocalPostgres {
         Ok(Some(DeltaPlan { address, local, history, source: facts, changed_bytes, whole }))
     }
 
-    pub(super) async fn local_data(&self, settings: &Arc<Settings>) -> Result<LocalData, String> {
+    pub(super) async fn local_data(
+        &self,
+        settings: &Arc<PostgresSettings>,
+    ) -> Result<LocalData, String> {
         let dir = settings.data_dir.clone();
         let (major, label, rewind) = blocking(move || {
             Ok((major_version(&dir), redo_start(&dir), unfinished_rewind::find(&dir)))
@@ -127,7 +130,7 @@ impl LocalPostgres {
     /// Protects a standby that is behind on purpose, unless the configuration permits a full copy anyway.
     async fn refuse_delayed_standby(
         &self,
-        settings: &Arc<Settings>,
+        settings: &Arc<PostgresSettings>,
         request: &DeltaRequest,
     ) -> Result<(), String> {
         if request.has_alternative {
@@ -141,7 +144,7 @@ impl LocalPostgres {
     }
 
     /// Looks for damaged pages in the stopped data directory. The audit compares versions, and would keep them.
-    pub(super) async fn verify_checksums(&self, settings: &Settings) -> Result<(), String> {
+    pub(super) async fn verify_checksums(&self, settings: &PostgresSettings) -> Result<(), String> {
         tracing::info!(target: "hathi::postgres", "delta copy: verifying the checksums of the data here");
         let mut command = Command::new(settings.binary("pg_checksums"));
         command.arg("--check").arg("-D").arg(&settings.data_dir).env("LC_ALL", "C");

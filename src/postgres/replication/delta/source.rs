@@ -3,7 +3,7 @@
 //! The source evaluates its summaries itself, so the answers are small whatever the size of the databases.
 
 use super::{MAX_WHOLE_FILES, PAGE_BYTES, SEGMENT_PAGES};
-use crate::config::Settings;
+use crate::config::PostgresSettings;
 use crate::data_dir::backup_label::WalPosition;
 use crate::replication::wal_summaries::wait_for_summarizer;
 use hathi_dcs::{Deadline, Lsn};
@@ -49,7 +49,10 @@ pub struct Changes {
 pub struct DeltaSource(pub Session);
 
 impl DeltaSource {
-    pub async fn open(settings: &Settings, address: &ServerAddress) -> Result<Self, String> {
+    pub async fn open(
+        settings: &PostgresSettings,
+        address: &ServerAddress,
+    ) -> Result<Self, String> {
         let target = ConnectTarget::remote(address, settings.rewind_login(), 0).pop();
         let mut target = target.ok_or("it has no host")?;
         // The session is idle during the audit.
