@@ -19,12 +19,12 @@ fn main() -> ExitCode {
     // One crypto provider for all TLS libraries in this process, installed before the first of them
     // needs it. An error would mean that one is installed already.
     let _ = hathi_keyfile::provider().install_default();
-    let Some(parsed) = parsed else { return hathi_ctl::run_linked(Hathi::command) };
+    let Some(parsed) = parsed else { return run_ctl(hathi_ctl::LinkedProgram::parse().arguments) };
     let config = parsed.config.clone();
     let done = match &parsed.into_command() {
         None => cli::agent::run(config.as_deref()),
         Some(CliCommand::Ctl(arguments)) => {
-            return hathi_ctl::run((**arguments).clone(), Hathi::command);
+            return run_ctl((**arguments).clone());
         }
         Some(CliCommand::ValidateConfig(args)) => return cli::validate_config::run(args),
         Some(CliCommand::Replay(args)) => return cli::replay::run(args),
@@ -43,4 +43,11 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn run_ctl(arguments: hathi_ctl::CtlArguments) -> ExitCode {
+    if !arguments.draws_on_terminal() {
+        cli::logging::start_for_ctl();
+    }
+    hathi_ctl::run(arguments, Hathi::command)
 }

@@ -16,8 +16,24 @@ pub struct LogLine<'a> {
     pub message: &'a str,
 }
 
+/// The crates whose loggers are called `hathi::NAME` in `log.loggers` and in log lines. The names of the loggers are
+/// in users' files, so they do not follow the names of the crates, `hathi_NAME`.
+const LOGGERS: [&str; 8] =
+    ["agent", "api", "config", "ctl", "guard", "postgres", "route", "watchdog"];
+
+/// Returns `text` with the prefix `to` in place of `from`, if one of [`LOGGERS`] follows it.
+fn replace_prefix(text: &str, from: &str, to: &str) -> Option<String> {
+    let path = text.strip_prefix(from)?;
+    LOGGERS.contains(&path.split("::").next()?).then(|| format!("{to}{path}"))
+}
+
+/// Returns the path of the module whose logger has this name, if the two differ.
+pub fn module_path(logger: &str) -> Option<String> {
+    replace_prefix(logger, "hathi::", "hathi_")
+}
+
 /// Python's names of the levels.
-pub fn level_name(level: Level) -> &'static str {
+fn level_name(level: Level) -> &'static str {
     match level {
         Level::ERROR => "ERROR",
         Level::WARN => "WARNING",
@@ -67,10 +83,10 @@ impl FormatTemplate {
             let written = match part {
                 FormatPart::Text(text) => line.write_str(text),
                 FormatPart::Field(name, width, true) => {
-                    write!(line, "{:<width$}", shown(record.value(name)))
+                    write!(line, "{:<width$}", to_text(record.value(name)))
                 }
                 FormatPart::Field(name, width, false) => {
-                    write!(line, "{:>width$}", shown(record.value(name)))
+                    write!(line, "{:>width$}", to_text(record.value(name)))
                 }
             };
             // Writing into a String cannot fail.
@@ -102,7 +118,7 @@ fn field(rest: &str) -> Option<(FormatPart, &str)> {
     Some((FormatPart::Field(name.to_owned(), width, shape.contains('-')), after))
 }
 
-fn shown(value: Value) -> String {
+fn to_text(value: Value) -> String {
     match value {
         Value::String(text) => text,
         other => other.to_string(),
@@ -114,7 +130,9 @@ impl LogLine<'_> {
     pub fn value(&self, name: &str) -> Value {
         let metadata = self.metadata;
         let millis = self.time.timestamp_millis();
-        let last = metadata.target().rsplit("::").next().unwrap_or_default();
+        let target = metadata.target();
+        let logger =
+            || replace_prefix(target, "hathi_", "hathi::").unwrap_or_else(|| target.to_owned());
         let file = metadata.file().unwrap_or_default();
         let thread = std::thread::current();
         match name {
@@ -130,8 +148,8 @@ impl LogLine<'_> {
                 Level::DEBUG | Level::TRACE => 10.into(),
             },
             "message" => self.message.into(),
-            "name" => metadata.target().into(),
-            "module" | "funcName" => last.into(),
+            "name" => logger().into(),
+            "module" | "funcName" => logger().rsplit("::").next().into(),
             "pathname" => file.into(),
             "filename" => file.rsplit('/').next().unwrap_or_default().into(),
             "lineno" => metadata.line().unwrap_or_default().into(),

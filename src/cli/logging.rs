@@ -1,7 +1,7 @@
 //! Destination and format of log lines: Patroni's plain form, or JSON; stderr, or a file that is
 //! rotated. (CFG-085 … CFG-096)
 
-use super::log_format::{FormatTemplate, LogLine};
+use super::log_format::{FormatTemplate, LogLine, module_path};
 use super::log_queue::LogQueue;
 pub use super::log_queue::LogThread;
 use hathi_config::LogControl;
@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
-use tracing::{Event, Subscriber};
+use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
@@ -40,6 +40,29 @@ pub fn start_changeable(log: &LogSection) -> io::Result<(LogThread, ProcessLog)>
     let (subscriber, queue, sink, control) = prepare(log)?;
     subscriber.try_init().map_err(io::Error::other)?;
     Ok((LogThread::start(queue, sink)?, control))
+}
+
+/// Starts logging as `patronictl` does: `time - LEVEL - text` on stderr, from the level WARNING. (CTL-004)
+///
+/// Unlike those of an agent, each line is written at once, so that it comes before the question or the error that
+/// follows it.
+pub fn start_for_ctl() {
+    let variables = ["PATRONI_LOG_LEVEL", "PATRONI_LOGLEVEL", "LOGLEVEL"];
+    let level = variables.iter().find_map(|name| std::env::var(name).ok());
+    let level = match level.as_deref().map(str::to_ascii_uppercase).as_deref() {
+        Some("DEBUG" | "NOTSET") => Level::DEBUG,
+        Some("INFO") => Level::INFO,
+        Some("ERROR" | "CRITICAL" | "FATAL") => Level::ERROR,
+        _ => Level::WARN,
+    };
+    let format = "%(asctime)s - %(levelname)s - %(message)s".to_owned();
+    let log = LogSection { level, format, ..LogSection::default() };
+    let lines = tracing_subscriber::fmt::layer()
+        .with_ansi(false)
+        .event_format(LineFormat::new(&log))
+        .with_writer(io::stderr);
+    // This can only fail if logging was started before.
+    let _ = tracing_subscriber::registry().with(lines).with(targets(&log)).try_init();
 }
 
 /// Builds the parts of a log, without a thread that writes it.
@@ -113,19 +136,23 @@ impl LogControl for ProcessLog {
 fn targets(log: &LogSection) -> Targets {
     let level = LevelFilter::from_level(log.level);
     let mut targets = Targets::new().with_default(level.min(LevelFilter::WARN));
+    // A target is a prefix, so `hathi` stands for all our crates. The stores are named as well: a level for
+    // `patroni` in `log.loggers` does not reach them.
     for target in ["hathi", "hathi_dcs", "hathi_raft", "hathi_etcd"] {
         targets = targets.with_target(target, level);
     }
     // openraft reports every failed attempt to reach a member as an error; hathi_raft logs it once.
     targets = targets.with_target("openraft", LevelFilter::OFF);
     for (name, level) in &log.loggers {
-        targets = targets.with_target(target(name), LevelFilter::from_level(*level));
+        let (logger, level) = (own_logger_name(name), LevelFilter::from_level(*level));
+        targets = targets.with_targets(module_path(&logger).map(|path| (path, level)));
+        targets = targets.with_target(logger, level);
     }
     targets
 }
 
 /// Maps Python's logger names to our modules, by prefix. Unknown names stay.
-fn target(name: &str) -> String {
+fn own_logger_name(name: &str) -> String {
     for (python, ours) in [
         ("patroni.postgresql", "hathi::postgres"),
         ("patroni.dcs.etcd3", "hathi_etcd"),
@@ -369,7 +396,6 @@ impl Visit for Fields<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tracing::Level;
 
     /// Returns what `work` logs. It may change the log meanwhile.
     fn changed(log: &LogSection, work: impl FnOnce(&ProcessLog)) -> String {
@@ -408,23 +434,47 @@ mod tests {
     /// up unless they are named.
     #[test]
     fn loggers_have_their_own_levels() {
-        let loggers = [("patroni.postgresql", Level::ERROR), ("urllib3", Level::DEBUG)];
+        let loggers = [
+            ("patroni.postgresql", Level::ERROR),
+            ("urllib3", Level::DEBUG),
+            ("patroni.api", Level::DEBUG),
+            ("hathi::agent::publisher", Level::DEBUG),
+        ];
         let log = LogSection {
             loggers: loggers.map(|(name, level)| (name.to_owned(), level)).into(),
             ..LogSection::default()
         };
         let targets = targets(&log);
         for (target, level, is_shown) in [
-            ("hathi::agent::run", Level::INFO, true),
-            ("hathi::agent::run", Level::DEBUG, false),
-            ("hathi::postgres::server", Level::WARN, false),
-            ("hathi::postgres::server", Level::ERROR, true),
+            ("hathi_agent::run", Level::INFO, true),
+            ("hathi_agent::run", Level::DEBUG, false),
+            ("hathi_agent::publisher", Level::DEBUG, true),
+            ("hathi::postgres", Level::WARN, false),
+            ("hathi_postgres::server", Level::WARN, false),
+            ("hathi_postgres::server", Level::ERROR, true),
+            ("hathi_api::server", Level::DEBUG, true),
             ("hyper::client", Level::DEBUG, true),
             ("rustls::client", Level::INFO, false),
             ("rustls::client", Level::WARN, true),
         ] {
             assert_eq!(targets.would_enable(target, &level), is_shown, "{target} {level}");
         }
+    }
+
+    /// A line names its logger as `log.loggers` does, whichever crate wrote it.
+    #[test]
+    fn a_line_has_the_name_of_its_logger() {
+        let log = LogSection { format: "%(name)s".into(), ..LogSection::default() };
+        let lines = logged(&log, || {
+            tracing::warn!(target: "hathi_api::server", "");
+            tracing::warn!(target: "hathi_watchdog", "");
+            tracing::warn!(target: "hathi::postgres", "");
+            tracing::warn!(target: "hathi_raft::node", "");
+        });
+        assert_eq!(
+            lines,
+            "hathi::api::server\nhathi::watchdog\nhathi::postgres\nhathi_raft::node\n"
+        );
     }
 
     /// Proves CFG-072, CFG-115 (the log): a reload changes the level, the format and the directory, and a directory

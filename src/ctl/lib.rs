@@ -23,7 +23,6 @@ mod doctor;
 mod dynamic_settings;
 mod leader_change;
 mod logged_decision;
-mod logging;
 mod member_metrics;
 mod new_copy;
 mod ongoing_operation;
@@ -36,7 +35,6 @@ mod schedule;
 mod selection;
 mod status_line;
 
-use clap::Parser;
 use commands::CtlCommand;
 use connection::Context;
 pub use console::Console;
@@ -99,6 +97,13 @@ pub struct CtlArguments {
     pub command: CtlCommand,
 }
 
+impl CtlArguments {
+    /// True if log lines on stderr would destroy what the command draws. Such a command shows the errors itself.
+    pub fn draws_on_terminal(&self) -> bool {
+        matches!(self.command, CtlCommand::Top(_)) && std::io::stderr().is_terminal()
+    }
+}
+
 /// The command line of a link called `patronictl` or `hathictl`. (CTL-391)
 #[derive(Clone, Debug, clap::Parser)]
 #[command(name = "patronictl", version, about = "Shows and controls a PostgreSQL cluster")]
@@ -111,11 +116,6 @@ pub struct LinkedProgram {
 pub fn is_called_by(program: &std::ffi::OsStr) -> bool {
     let name = std::path::Path::new(program).file_name().and_then(|name| name.to_str());
     matches!(name, Some("patronictl" | "hathictl"))
-}
-
-/// Runs the program as `patronictl`: parses the whole command line. A usage error ends the process with 2.
-pub fn run_linked(program: fn() -> clap::Command) -> ExitCode {
-    run(LinkedProgram::parse().arguments, program)
 }
 
 /// Runs one command. Everything that goes wrong is one line on stderr. (CTL-003, CTL-352)
@@ -154,11 +154,6 @@ async fn command(
     arguments: CtlArguments,
     program: fn() -> clap::Command,
 ) -> Result<Outcome, CtlError> {
-    // Log lines would destroy what `top` draws. It shows the errors itself.
-    let draws = matches!(arguments.command, CtlCommand::Top(_)) && std::io::stderr().is_terminal();
-    if !draws {
-        logging::start();
-    }
     let context = match (Context::new(console, &arguments.global, program), &arguments.command) {
         (Ok(context), _) => context,
         // For monitoring, 1 would mean that the cluster was examined.

@@ -269,7 +269,7 @@ impl HttpClient {
             let Some(why) = alert(&error) else { return unreachable(root_cause(&error)) };
             let line = format!("{url}: {why}");
             if is_news(&line) {
-                tracing::warn!("{line}");
+                tracing::warn!(target: "hathi::agent::http", "{line}");
             }
             unreachable(why)
         })?;
