@@ -9,6 +9,7 @@ mod ctl;
 mod demo;
 mod guard_memory;
 mod interop;
+mod layers;
 mod local_postgres;
 mod network;
 mod rest;

@@ -65,7 +65,7 @@ fn is_branch(line: &str) -> bool {
 
 /// True for the files and lines that define the marks. They are no branches.
 fn is_the_marker(file: &str, line: &str) -> bool {
-    ["context.rs", "decision.rs"].contains(&file) && line.contains("branch_coverage::here()")
+    file == "context.rs" && line.contains("branch_coverage::here()")
 }
 
 fn share() -> (usize, usize, Vec<String>) {
