@@ -23,10 +23,10 @@ pub struct Console {
     lines: RefCell<Vec<String>>,
     result: RefCell<Map<String, Value>>,
     /// Another program has the terminal.
-    is_lent: Cell<bool>,
+    is_terminal_released: Cell<bool>,
     /// The first error of stdout. The command goes on: its reader must not decide whether a cluster is changed.
     write_error: RefCell<Option<io::Error>>,
-    unwritable: Notify,
+    stdout_failed: Notify,
 }
 
 impl Console {
@@ -50,7 +50,7 @@ impl Console {
     }
 
     /// Prints lines of the result.
-    pub fn say(&self, text: impl AsRef<str>) {
+    pub fn print_line(&self, text: impl AsRef<str>) {
         if self.json {
             self.lines.borrow_mut().extend(text.as_ref().lines().map(str::to_owned));
         } else {
@@ -59,7 +59,7 @@ impl Console {
     }
 
     /// Prints text without an end of line, such as escape sequences of a terminal.
-    pub fn write(&self, text: &str) {
+    pub fn print(&self, text: &str) {
         if !self.json {
             self.write_stdout(text);
         }
@@ -68,7 +68,7 @@ impl Console {
     /// Prints a warning on stderr, as `patronictl` logs one. (CTL-004)
     pub fn warn(&self, text: impl AsRef<str>) {
         if self.is_silent {
-            self.say(text);
+            self.print_line(text);
         } else {
             tracing::warn!("{}", text.as_ref());
         }
@@ -76,17 +76,17 @@ impl Console {
 
     /// Prints a line on stderr that belongs to no log: a notice of a server, or a failure after which the command
     /// goes on. The document of `--json` has it, too. (CTL-352)
-    pub fn note(&self, text: impl AsRef<str>) {
+    pub fn print_notice(&self, text: impl AsRef<str>) {
         if !self.is_silent {
-            write_err(&format!("{}\n", text.as_ref()));
+            write_stderr(&format!("{}\n", text.as_ref()));
         }
         if self.json {
-            self.say(text);
+            self.print_line(text);
         }
     }
 
     /// Adds a field to the document of `--json`. Each command documents its fields in docs/ctl.md.
-    pub fn put(&self, field: &str, value: impl Into<Value>) {
+    pub fn set_json_field(&self, field: &str, value: impl Into<Value>) {
         if self.json {
             self.result.borrow_mut().insert(field.to_owned(), value.into());
         }
@@ -118,7 +118,7 @@ impl Console {
             match answer.to_ascii_lowercase().as_str() {
                 "y" | "yes" => return Ok(true),
                 "" | "n" | "no" => return Ok(false),
-                _ => self.write("Error: invalid input\n"),
+                _ => self.print("Error: invalid input\n"),
             }
         }
     }
@@ -131,7 +131,7 @@ impl Console {
         self.refuse_questions(question)?;
         let terminal = File::options().read(true).write(true).open("/dev/tty").ok();
         let Some(terminal) = terminal else {
-            write_err(&format!("{question}: "));
+            write_stderr(&format!("{question}: "));
             return read_line(io::stdin()).await.ok_or(CtlError::Aborted);
         };
         let hidden = HiddenInput::new(terminal);
@@ -147,14 +147,14 @@ impl Console {
 
     /// Gives the terminal to another program, such as an editor. Until the guard is dropped, Ctrl-C is that
     /// program's affair.
-    pub fn lend(&self) -> LentTerminal<'_> {
-        self.is_lent.set(true);
-        LentTerminal(self)
+    pub fn release_terminal(&self) -> ReleasedTerminal<'_> {
+        self.is_terminal_released.set(true);
+        ReleasedTerminal(self)
     }
 
     /// True while another program has the terminal.
-    pub fn is_lent(&self) -> bool {
-        self.is_lent.get()
+    pub fn is_terminal_released(&self) -> bool {
+        self.is_terminal_released.get()
     }
 
     fn refuse_questions(&self, question: &str) -> Result<(), CtlError> {
@@ -178,7 +178,7 @@ impl Console {
     }
 
     /// Prints what is left to say and returns the exit code.
-    pub fn end(&self, ended: Result<Outcome, CtlError>) -> ExitCode {
+    pub fn finish(&self, ended: Result<Outcome, CtlError>) -> ExitCode {
         let code = match &ended {
             Ok(outcome) => outcome.exit_code(),
             Err(error) => error.exit_code(),
@@ -188,9 +188,9 @@ impl Console {
             Err(CtlError::Aborted) => {
                 // The cursor stands behind a question or behind `^C`.
                 let new_line = if io::stderr().is_terminal() { "\n" } else { "" };
-                write_err(&format!("{new_line}Aborted!\n"));
+                write_stderr(&format!("{new_line}Aborted!\n"));
             }
-            Err(error) => write_err(&format!("Error: {error}\n")),
+            Err(error) => write_stderr(&format!("Error: {error}\n")),
         }
         if self.json {
             let mut document = Map::new();
@@ -206,7 +206,7 @@ impl Console {
         // A reader that has had enough (`| head`) is no failure.
         match self.write_error.take().filter(|why| why.kind() != io::ErrorKind::BrokenPipe) {
             Some(why) => {
-                write_err(&format!("Error: the output could not be written: {why}\n"));
+                write_stderr(&format!("Error: the output could not be written: {why}\n"));
                 ExitCode::from(code.max(1))
             }
             None => ExitCode::from(code),
@@ -214,25 +214,25 @@ impl Console {
     }
 
     /// Completes when stdout accepts nothing any more.
-    pub async fn unwritable(&self) {
-        self.unwritable.notified().await;
+    pub async fn wait_for_stdout_error(&self) {
+        self.stdout_failed.notified().await;
     }
 
     fn write_stdout(&self, text: &str) {
         let mut out = io::stdout().lock();
         if let Err(why) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
             self.write_error.borrow_mut().get_or_insert(why);
-            self.unwritable.notify_one();
+            self.stdout_failed.notify_one();
         }
     }
 }
 
 /// Guard of a terminal that another program has.
-pub struct LentTerminal<'a>(&'a Console);
+pub struct ReleasedTerminal<'a>(&'a Console);
 
-impl Drop for LentTerminal<'_> {
+impl Drop for ReleasedTerminal<'_> {
     fn drop(&mut self) {
-        self.0.is_lent.set(false);
+        self.0.is_terminal_released.set(false);
     }
 }
 
@@ -275,6 +275,6 @@ pub async fn read_line(source: impl io::Read + Send + 'static) -> Option<String>
 }
 
 /// Writes to stderr. Unlike `eprint!` it does not panic if that fails.
-pub fn write_err(text: &str) {
+pub fn write_stderr(text: &str) {
     let _ = io::stderr().write_all(text.as_bytes());
 }

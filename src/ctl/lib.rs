@@ -3,7 +3,7 @@
 //! ```text
 //!  arguments ─► Context ─► Cluster ─► dyn Dcs          (the store, or the REST API of a member)
 //!                 │   └──► MemberClient ─► REST API of each member
-//!                 ├──► commands/*: one file per command
+//!                 ├──► commands/*: one file per command, on top of model/*, reports/* and operations/*
 //!                 └──► Console, output/*: lines, questions, tables, JSON, YAML
 //! ```
 //! What never enters: a decision about leadership, a second client for a DCS or for HTTP. The commands use
@@ -11,80 +11,27 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
-mod applied_config;
-mod cluster_document;
-mod cluster_health;
-mod cluster_table;
 mod commands;
 mod connection;
 pub mod console;
-pub mod copy_progress;
 mod doctor;
-mod dynamic_settings;
-mod leader_change;
-mod logged_decision;
-mod member_metrics;
-mod new_copy;
-mod ongoing_operation;
+mod model;
+mod operations;
+mod options;
 mod outcome;
 mod output;
 mod plan;
-mod replies;
-mod reported_problem;
-mod schedule;
-mod selection;
-mod status_line;
+mod reports;
 
 use commands::CtlCommand;
 use connection::Context;
 pub use console::Console;
+pub use model::copy_progress;
+use options::GlobalOptions;
 use outcome::{CtlError, Outcome};
 use std::io::IsTerminal;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
-
-/// The options that stand before the command, as `patronictl` has them. (CTL-002)
-#[derive(Clone, Debug, clap::Args)]
-pub struct GlobalOptions {
-    /// Configuration file: patronictl.yaml, or the file of a node
-    #[arg(short = 'c', long, value_name = "FILE", env = "PATRONICTL_CONFIG_FILE")]
-    pub config_file: Option<PathBuf>,
-    /// Address of the DCS, such as etcd3://host:2379/namespace
-    #[arg(
-        short = 'd',
-        long = "dcs-url",
-        visible_alias = "dcs",
-        value_name = "URL",
-        env = "DCS_URL",
-        hide_env_values = true
-    )]
-    pub dcs_url: Option<String>,
-    /// Accept every certificate of the members' REST APIs
-    #[arg(short = 'k', long)]
-    pub insecure: bool,
-    /// Reach the cluster through the REST API of this member only, such as http://host:8008
-    #[arg(
-        long,
-        value_name = "URL",
-        env = "PATRONICTL_API_URL",
-        hide_env_values = true,
-        global = true
-    )]
-    pub api_url: Option<String>,
-    /// Print one JSON document in place of texts and tables
-    #[arg(long, global = true)]
-    pub json: bool,
-    /// Seconds after which a request that is answered at once counts as failed
-    #[arg(
-        long,
-        value_name = "SECONDS",
-        env = "PATRONICTL_TIME_LIMIT",
-        default_value_t = 10.0,
-        global = true
-    )]
-    pub time_limit: f64,
-}
 
 /// `hathi ctl`, and `patronictl` if the program is called so.
 #[derive(Clone, Debug, clap::Args)]
@@ -92,9 +39,9 @@ pub struct GlobalOptions {
 #[command(subcommand_required = true, arg_required_else_help = true, args_override_self = true)]
 pub struct CtlArguments {
     #[command(flatten)]
-    pub global: GlobalOptions,
+    global: GlobalOptions,
     #[command(subcommand)]
-    pub command: CtlCommand,
+    command: CtlCommand,
 }
 
 impl CtlArguments {
@@ -125,7 +72,7 @@ pub fn run(arguments: CtlArguments, program: fn() -> clap::Command) -> ExitCode 
     let console = Console::new(arguments.global.json);
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(why) => return console.end(Err(CtlError::refused(format!("no runtime: {why}")))),
+        Err(why) => return console.finish(Err(CtlError::refused(format!("no runtime: {why}")))),
     };
     let may_repeat = matches!(
         arguments.command,
@@ -135,18 +82,18 @@ pub fn run(arguments: CtlArguments, program: fn() -> clap::Command) -> ExitCode 
         tokio::select! {
             biased;
             ended = command(&console, arguments, program) => ended,
-            () = console.unwritable(), if may_repeat => Ok(Outcome::Done),
+            () = console.wait_for_stdout_error(), if may_repeat => Ok(Outcome::Done),
             () = interrupted(&console) => Err(CtlError::Aborted),
         }
     });
     // A question that is still open reads stdin on a thread of its own, which nothing can end.
     runtime.shutdown_timeout(Duration::ZERO);
-    console.end(ended)
+    console.finish(ended)
 }
 
 /// Waits for Ctrl-C that is not meant for an editor or a pager.
 async fn interrupted(console: &Console) {
-    while tokio::signal::ctrl_c().await.is_ok() && console.is_lent() {}
+    while tokio::signal::ctrl_c().await.is_ok() && console.is_terminal_released() {}
 }
 
 async fn command(
@@ -158,7 +105,7 @@ async fn command(
         (Ok(context), _) => context,
         // For monitoring, 1 would mean that the cluster was examined.
         (Err(error), CtlCommand::Health(_) | CtlCommand::Doctor(_)) => {
-            console.note(format!("Error: {error}"));
+            console.print_notice(format!("Error: {error}"));
             let is_health = matches!(arguments.command, CtlCommand::Health(_));
             return Ok(Outcome::Finding(if is_health { 3 } else { 2 }));
         }

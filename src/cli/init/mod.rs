@@ -226,10 +226,12 @@ fn show_next_steps(plan: &NodePlan<'_>, secret: &ClusterSecret, file: &Path, use
     let console = Console::default();
     let file = file.to_string_lossy();
     let file = shell_words::quote(&file);
-    console
-        .say(format!("Wrote {file}, with the passwords. PostgreSQL: {}", plan.bin_dir.display()));
+    console.print_line(format!(
+        "Wrote {file}, with the passwords. PostgreSQL: {}",
+        plan.bin_dir.display()
+    ));
     if plan.store == plan::EMBEDDED && plan.others.len() == 1 {
-        console.note(
+        console.print_notice(
             "warning: with two nodes the built-in store stops when either one fails; use three",
         );
     }
@@ -241,19 +243,19 @@ fn show_next_steps(plan: &NodePlan<'_>, secret: &ClusterSecret, file: &Path, use
             Some(user) => format!("runuser -u {} -- hathi {file}", user.name),
             None => format!("hathi {file}"),
         };
-        console.say(format!("\nStart this node:\n  {start}"));
+        console.print_line(format!("\nStart this node:\n  {start}"));
     }
     if !plan.args.join && !plan.others.is_empty() {
         let as_root = if user.is_some() { ", as root" } else { "" };
         for other in &plan.others {
-            console.say(format!("\nOn {other}{as_root}:\n  {}", plan.command_for(*other)));
+            console.print_line(format!("\nOn {other}{as_root}:\n  {}", plan.command_for(*other)));
         }
         // Other output may end in a log. (PKG-042)
-        console.say(if std::io::stdout().is_terminal() {
+        console.print_line(if std::io::stdout().is_terminal() {
             format!("\nThat command asks for this secret:\n  {}", secret.text(&plan.cluster))
         } else {
             format!("\nThat command reads a secret, which this one prints:\n  sed -n 's/^# secret: //p' {file}")
         });
     }
-    console.say(format!("\nWhen all nodes run:\n  hathi ctl -c {file} list"));
+    console.print_line(format!("\nWhen all nodes run:\n  hathi ctl -c {file} list"));
 }

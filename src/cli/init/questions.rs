@@ -67,7 +67,7 @@ async fn answer<T>(
         let text = (console.ask(question, Some(default)).await.ok())
             .context("a question has no answer; give options, and --yes for the defaults")?;
         match parse(&text) {
-            Err(why) if std::io::stdin().is_terminal() => console.note(why.to_string()),
+            Err(why) if std::io::stdin().is_terminal() => console.print_notice(why.to_string()),
             parsed => return parsed,
         }
     }

@@ -11,14 +11,14 @@ use std::path::PathBuf;
 pub struct CompletionsArguments {
     /// The shell
     #[arg(value_enum)]
-    pub shell: clap_complete::Shell,
+    shell: clap_complete::Shell,
 }
 
 /// `man-pages`
 #[derive(Clone, Debug, clap::Args)]
 pub struct ManPagesArguments {
     /// An existing directory
-    pub directory: PathBuf,
+    directory: PathBuf,
 }
 
 /// Prints the completions for the name by which the program was called.
@@ -32,7 +32,7 @@ pub fn run(context: &Context<'_>, arguments: &CompletionsArguments) -> Result<Ou
         None => ((context.program)(), "hathi".to_owned()),
     };
     clap_complete::generate(arguments.shell, &mut definition, name, &mut text);
-    context.console.say(String::from_utf8_lossy(&text).trim_end());
+    context.console.print_line(String::from_utf8_lossy(&text).trim_end());
     Ok(Outcome::Done)
 }
 
@@ -45,6 +45,6 @@ pub fn man_pages(
     clap_mangen::generate_to((context.program)(), directory).map_err(|why| {
         CtlError::refused(format!("{}: {why}; name an existing directory", directory.display()))
     })?;
-    context.console.say(format!("man pages are in {}", directory.display()));
+    context.console.print_line(format!("man pages are in {}", directory.display()));
     Ok(Outcome::Done)
 }

@@ -8,7 +8,7 @@ use crate::outcome::{CtlError, Outcome};
 #[derive(Clone, Debug, clap::Args)]
 pub struct DoctorArguments {
     /// Name of the cluster [default: scope of the configuration]
-    pub cluster_name: Option<String>,
+    cluster_name: Option<String>,
 }
 
 /// Runs the command. Its exit code is the worst finding.
@@ -16,11 +16,11 @@ pub async fn run(context: &Context<'_>, arguments: &DoctorArguments) -> Result<O
     let name = context.name(arguments.cluster_name.as_deref())?;
     let findings = examine(context, &name).await;
     let console = context.console;
-    findings.iter().for_each(|finding| console.say(finding.to_string()));
+    findings.iter().for_each(|finding| console.print_line(finding.to_string()));
     let count = |severity| findings.iter().filter(|found| found.severity == severity).count();
     let (errors, warnings) = (count(Severity::Error), count(Severity::Warning));
-    console.say(format!("errors: {errors}, warnings: {warnings}"));
-    console.put("findings", serde_json::to_value(&findings).unwrap_or_default());
+    console.print_line(format!("errors: {errors}, warnings: {warnings}"));
+    console.set_json_field("findings", serde_json::to_value(&findings).unwrap_or_default());
     Ok(outcome(findings.iter().map(|finding| finding.severity).max()))
 }
 

@@ -1,8 +1,8 @@
 //! Prints how to connect to a member. (CTL-063)
 
 use crate::connection::Context;
+use crate::operations::selection::RoleFilter;
 use crate::outcome::{CtlError, Outcome};
-use crate::selection::RoleFilter;
 use hathi_dcs::{ClusterView, Member};
 use hathi_rest::cluster::host_and_port;
 
@@ -10,16 +10,16 @@ use hathi_rest::cluster::host_and_port;
 #[derive(Clone, Debug, clap::Args)]
 pub struct DsnArguments {
     /// Name of the cluster [default: scope of the configuration]
-    pub cluster_name: Option<String>,
+    cluster_name: Option<String>,
     /// Citus group
     #[arg(long, value_name = "N")]
-    pub group: Option<i64>,
+    group: Option<i64>,
     /// Only members with this role
     #[arg(short = 'r', long, value_enum)]
-    pub role: Option<RoleFilter>,
+    role: Option<RoleFilter>,
     /// Name of the member
     #[arg(short = 'm', long)]
-    pub member: Option<String>,
+    member: Option<String>,
 }
 
 /// Runs the command.
@@ -39,10 +39,10 @@ pub async fn run(context: &Context<'_>, arguments: &DsnArguments) -> Result<Outc
             member.name
         )));
     };
-    context.console.say(format!("host={host} port={port}"));
-    context.console.put("member", member.name.as_str());
-    context.console.put("host", host);
-    context.console.put("port", port);
+    context.console.print_line(format!("host={host} port={port}"));
+    context.console.set_json_field("member", member.name.as_str());
+    context.console.set_json_field("host", host);
+    context.console.set_json_field("port", port);
     Ok(Outcome::Done)
 }
 

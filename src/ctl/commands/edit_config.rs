@@ -23,28 +23,28 @@ use serde_json::{Map, Value};
 #[derive(Clone, Debug, clap::Args)]
 pub struct EditConfigArguments {
     /// Name of the cluster [default: scope of the configuration]
-    pub cluster_name: Option<String>,
+    cluster_name: Option<String>,
     /// Citus group
     #[arg(long, value_name = "N")]
-    pub group: Option<i64>,
+    group: Option<i64>,
     /// Do not show the difference
     #[arg(short = 'q', long)]
-    pub quiet: bool,
+    quiet: bool,
     /// Set a value, such as ttl=20 or postgresql.use_slots=off; null removes it
     #[arg(short = 's', long = "set", value_name = "KEY=VALUE")]
-    pub set: Vec<String>,
+    set: Vec<String>,
     /// Set a parameter of PostgreSQL, such as work_mem=4MB; null removes it
     #[arg(short = 'p', long = "pg", value_name = "KEY=VALUE")]
-    pub pg: Vec<String>,
+    pg: Vec<String>,
     /// Merge this YAML file into the configuration; - for standard input
     #[arg(long, value_name = "FILE")]
-    pub apply: Option<String>,
+    apply: Option<String>,
     /// Replace the configuration by this YAML file; - for standard input
     #[arg(long, value_name = "FILE")]
-    pub replace: Option<String>,
+    replace: Option<String>,
     /// Do not ask for confirmation
     #[arg(long)]
-    pub force: bool,
+    force: bool,
 }
 
 /// Runs the command.
@@ -71,21 +71,21 @@ pub async fn run(
                 return Err(aborted());
             }
             Ok(false) => {
-                context.console.put("changed", false);
-                context.console.put("config", before.value);
+                context.console.set_json_field("changed", false);
+                context.console.set_json_field("config", before.value);
                 return Ok(Outcome::Done);
             }
             Err(error) => return Err(error),
         }
         match write(&cluster, &before, &after).await? {
             WriteOutcome::Stored => {
-                context.console.say("Configuration changed");
-                context.console.put("changed", true);
-                context.console.put("config", after);
+                context.console.print_line("Configuration changed");
+                context.console.set_json_field("changed", true);
+                context.console.set_json_field("config", after);
                 return Ok(Outcome::Done);
             }
             WriteOutcome::Unknown(error) => {
-                context.console.note(format!(
+                context.console.print_notice(format!(
                     "Error: {error}; whether the configuration was changed is not known: look with show-config"
                 ));
                 return Ok(Outcome::Unknown);
@@ -129,7 +129,7 @@ async fn confirmed(
     let console = context.console;
     if after == before {
         if !arguments.quiet {
-            console.say("Not changed");
+            console.print_line("Not changed");
         }
         return Ok(false);
     }
@@ -154,7 +154,7 @@ async fn confirmed(
     }
     if [&arguments.apply, &arguments.replace].iter().any(|file| file.as_deref() == Some("-")) {
         // The standard input has no answer to a question any more.
-        console.say("Use --force option to apply changes");
+        console.print_line("Use --force option to apply changes");
         return Ok(false);
     }
     console.confirm("Apply these changes?").await
@@ -207,7 +207,7 @@ async fn with_both_changes(
     now: &Stored<Map<String, Value>>,
 ) -> Result<Map<String, Value>, CtlError> {
     let console = context.console;
-    console.say("Another client changed the configuration meanwhile:");
+    console.print_line("Another client changed the configuration meanwhile:");
     difference::show(console, before, &now.value).await;
     if arguments.force || console.is_json() {
         return Err(aborted());
@@ -216,8 +216,8 @@ async fn with_both_changes(
     let collisions = changes::collisions(&own, &other);
     if !collisions.is_empty() {
         let text = "Both changes set another value, and yours would count";
-        console.say(format!("{text}: {}", collisions.join(", ")));
+        console.print_line(format!("{text}: {}", collisions.join(", ")));
     }
-    console.say("With your changes:");
+    console.print_line("With your changes:");
     Ok(merged(&now.value, &own).unwrap_or_else(|| now.value.clone()))
 }

@@ -10,9 +10,11 @@ mod decisions;
 mod records;
 
 use crate::connection::{Cluster, Context};
-use crate::logged_decision::{self, LoggedDecision, LoggedReason};
+use crate::model::{dynamic_settings, schedule};
+use crate::operations::selection;
 use crate::outcome::{CtlError, Outcome};
-use crate::{dynamic_settings, reported_problem, schedule, selection};
+use crate::reports::logged_decision::{self, LoggedDecision, LoggedReason};
+use crate::reports::reported_problem;
 use chrono::{DateTime, Local, Utc};
 use futures::future::{join, join_all};
 use hathi_dcs::{ClusterView, Member, MemberName};
@@ -30,13 +32,13 @@ const ASK_AGAIN: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug, clap::Args)]
 pub struct ExplainArguments {
     /// Name of the member [default: all]
-    pub member: Option<String>,
+    member: Option<String>,
     /// Name of the cluster [default: scope of the configuration]
     #[arg(long)]
-    pub cluster: Option<String>,
+    cluster: Option<String>,
     /// The moment in question, such as 03:00, 'yesterday 03:00' or '2 hours ago' [default: now]
     #[arg(long, value_name = "TIME")]
-    pub at: Option<String>,
+    at: Option<String>,
 }
 
 /// Runs the command.
@@ -76,16 +78,16 @@ pub async fn run(context: &Context<'_>, arguments: &ExplainArguments) -> Result<
     };
     let console = context.console;
     if let Some(at) = at {
-        console.say(format!("At {}:", local_time(at)));
+        console.print_line(format!("At {}:", local_time(at)));
     }
     for line in explained.iter().flat_map(Explanation::lines) {
-        console.say(line);
+        console.print_line(line);
     }
     if explained.is_empty() {
-        console.say(format!("{} has no members", cluster.name));
+        console.print_line(format!("{} has no members", cluster.name));
     }
-    console.put("at", at.map(|at| at.to_rfc3339()));
-    console.put("members", serde_json::to_value(&explained).unwrap_or_default());
+    console.set_json_field("at", at.map(|at| at.to_rfc3339()));
+    console.set_json_field("members", serde_json::to_value(&explained).unwrap_or_default());
     Ok(Outcome::Done)
 }
 
@@ -243,7 +245,7 @@ fn local_time(at: DateTime<Utc>) -> String {
 mod tests {
     use super::decisions::tests::entry;
     use super::*;
-    use crate::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Proves CTL-380 (members of ours): the decision in force, its reasons, and whether the member could take over.

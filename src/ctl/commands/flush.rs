@@ -1,10 +1,10 @@
 //! Discards what is scheduled. (CTL-170, CTL-171)
 
 use crate::connection::{Cluster, Context, unreachable};
+use crate::model::schedule;
+use crate::operations::replies::{self, Replies};
+use crate::operations::selection::{self, RoleFilter};
 use crate::outcome::{CtlError, Outcome};
-use crate::replies::{self, Replies};
-use crate::schedule;
-use crate::selection::{self, RoleFilter};
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, DcsError, Expect, Failover, Version};
 use http::{Method, StatusCode};
@@ -13,19 +13,19 @@ use http::{Method, StatusCode};
 #[derive(Clone, Debug, clap::Args)]
 pub struct FlushArguments {
     /// Name of the cluster
-    pub cluster_name: String,
+    cluster_name: String,
     /// Names of members, and last what to discard: restart or switchover
     #[arg(required = true, value_name = "MEMBER_NAMES... restart|switchover")]
-    pub members_and_target: Vec<String>,
+    members_and_target: Vec<String>,
     /// Citus group
     #[arg(long, value_name = "N")]
-    pub group: Option<i64>,
+    group: Option<i64>,
     /// Only members with this role
     #[arg(short = 'r', long, value_enum, default_value = "any")]
-    pub role: RoleFilter,
+    role: RoleFilter,
     /// Do not ask for confirmation
     #[arg(long)]
-    pub force: bool,
+    force: bool,
 }
 
 /// Runs the command.
@@ -92,7 +92,7 @@ async fn switchover(
     let console = context.console;
     let scheduled = view.pending_failover().filter(|stored| stored.value.scheduled_at.is_some());
     let Some(scheduled) = scheduled else {
-        console.say("No pending scheduled switchover");
+        console.print_line("No pending scheduled switchover");
         return Ok(Outcome::Done);
     };
     for member in selection::leader_first(view) {
@@ -107,17 +107,19 @@ async fn switchover(
         let body = replies::body(&answer);
         match answer.status {
             StatusCode::OK => {
-                console.say(format!("Success: {body}"));
+                console.print_line(format!("Success: {body}"));
                 return Ok(Outcome::Done);
             }
             StatusCode::NOT_FOUND => {
-                console.say(format!("Failed: {body}"));
+                console.print_line(format!("Failed: {body}"));
                 return Ok(Outcome::Failed);
             }
             status => {
                 let code = status.as_u16();
-                console
-                    .say(format!("Failed: member={}, status_code={code}, ({body})", member.name));
+                console.print_line(format!(
+                    "Failed: member={}, status_code={code}, ({body})",
+                    member.name
+                ));
             }
         }
     }
@@ -133,7 +135,7 @@ async fn empty_record(
     let (console, name) = (context.console, &cluster.name);
     console.warn("Failing over to DCS");
     let stamp = schedule::stamp();
-    console.say(format!("{stamp} Could not find any accessible member of cluster {name}"));
+    console.print_line(format!("{stamp} Could not find any accessible member of cluster {name}"));
     let nothing = Failover::default();
     let expected = Expect::Version(version);
     match cluster.dcs.write_failover(&nothing, expected, cluster.deadline()).await {

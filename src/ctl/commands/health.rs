@@ -1,11 +1,11 @@
 //! Tells whether a cluster is healthy, for monitoring. (CTL-363)
 
-use crate::cluster_health::{
+use crate::connection::Context;
+use crate::model::cluster_health::{
     is_synchronous, no_candidate, not_streaming, synchronous_standbys, vanished, working_leader,
 };
-use crate::connection::Context;
 use crate::outcome::{CtlError, Outcome};
-use crate::reported_problem;
+use crate::reports::reported_problem;
 use hathi_dcs::{ClusterView, is_on};
 use serde_json::Value;
 
@@ -13,7 +13,7 @@ use serde_json::Value;
 #[derive(Clone, Debug, clap::Args)]
 pub struct HealthArguments {
     /// Name of the cluster [default: scope of the configuration]
-    pub cluster_name: Option<String>,
+    cluster_name: Option<String>,
 }
 
 /// How a cluster is. The exit codes are those that monitoring knows: OK, warning, critical, unknown.
@@ -66,7 +66,7 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
                 health = Health::Degraded;
             }
             if health == Health::Healthy {
-                console.say(format!("{name} is healthy: {}", summary(&view)));
+                console.print_line(format!("{name} is healthy: {}", summary(&view)));
             }
             (health, findings)
         }
@@ -74,10 +74,10 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
         Err(error) => (Health::Unknown, vec![error.to_string()]),
     };
     for finding in &findings {
-        console.say(finding);
+        console.print_line(finding);
     }
-    console.put("health", health.as_str());
-    console.put("findings", findings.into_iter().map(Value::from).collect::<Value>());
+    console.set_json_field("health", health.as_str());
+    console.set_json_field("findings", findings.into_iter().map(Value::from).collect::<Value>());
     Ok(match health {
         Health::Healthy => Outcome::Done,
         Health::Degraded | Health::NoLeader | Health::Unknown => {
@@ -119,7 +119,7 @@ pub(super) fn summary(view: &ClusterView) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Proves CTL-363.

@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 #[derive(Clone, Debug, clap::Args)]
 pub struct HistoryArguments {
     /// Name of the cluster [default: scope of the configuration]
-    pub cluster_name: Option<String>,
+    cluster_name: Option<String>,
     /// Citus group
     #[arg(long, value_name = "N")]
-    pub group: Option<i64>,
+    group: Option<i64>,
     /// Output format
     #[arg(short = 'f', long, value_enum, default_value = "pretty")]
-    pub format: Format,
+    format: Format,
 }
 
 /// Runs the command.
@@ -25,7 +25,9 @@ pub async fn run(context: &Context<'_>, arguments: &HistoryArguments) -> Result<
     let cluster = context.cluster(&context.name(arguments.cluster_name.as_deref())?).await?;
     let history = cluster.view().await?.history;
     table(&history).print(context.console, arguments.format);
-    context.console.put("history", history.entries.iter().map(document).collect::<Value>());
+    context
+        .console
+        .set_json_field("history", history.entries.iter().map(document).collect::<Value>());
     Ok(Outcome::Done)
 }
 

@@ -1,12 +1,12 @@
 //! Shows the members of a cluster. (CTL-060, CTL-061)
 
-use crate::cluster_document::cluster_document;
-use crate::cluster_table::{self, Layout};
 use crate::connection::{Cluster, ClusterChanges, Context};
 use crate::console::Console;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::Format;
-use crate::reported_problem;
+use crate::output::cluster_document::cluster_document;
+use crate::output::cluster_table::{self, Layout};
+use crate::reports::reported_problem;
 use chrono::Local;
 use futures::future::try_join_all;
 use hathi_dcs::ClusterView;
@@ -24,25 +24,25 @@ const SHORTEST_ROUND: f64 = 0.1;
 #[derive(Clone, Debug, clap::Args)]
 pub struct ListArguments {
     /// Names of clusters [default: scope of the configuration]
-    pub cluster_names: Vec<String>,
+    cluster_names: Vec<String>,
     /// Citus group
     #[arg(long, value_name = "N")]
-    pub group: Option<i64>,
+    group: Option<i64>,
     /// Show all columns
     #[arg(short = 'e', long)]
-    pub extended: bool,
+    extended: bool,
     /// Print the time first
     #[arg(short = 't', long)]
-    pub timestamp: bool,
+    timestamp: bool,
     /// Output format
     #[arg(short = 'f', long, value_enum, default_value = "pretty")]
-    pub format: Format,
+    format: Format,
     /// Show it again every 2 seconds
     #[arg(short = 'W')]
-    pub refresh: bool,
+    refresh: bool,
     /// Show it again every so many seconds
     #[arg(short = 'w', long, value_name = "SECONDS")]
-    pub watch: Option<f64>,
+    watch: Option<f64>,
 }
 
 /// Runs the command.
@@ -111,9 +111,9 @@ pub async fn show(
         if console.is_json() {
             let documents = clusters.iter().zip(&views);
             let documents = documents.map(|(cluster, view)| cluster_document(&cluster.name, view));
-            console.put("clusters", documents.map(Value::Object).collect::<Value>());
+            console.set_json_field("clusters", documents.map(Value::Object).collect::<Value>());
         } else {
-            console.say(listing.with_time(&listing.tables(&clusters, &views)));
+            console.print_line(listing.with_time(&listing.tables(&clusters, &views)));
         }
         // The other formats are for programs that expect patronictl's output to the letter.
         if !console.is_json() && listing.layout.is_pretty() {
@@ -121,7 +121,7 @@ pub async fn show(
                 reported_problem::of_cluster(context, view)
                     .await
                     .iter()
-                    .for_each(|line| console.say(format!(" {line}")));
+                    .for_each(|line| console.print_line(format!(" {line}")));
             }
         }
         return Ok(Outcome::Done);
@@ -184,15 +184,15 @@ struct Screen<'a> {
 impl Screen<'_> {
     fn paint(&self, text: &str) {
         if self.is_terminal {
-            self.console.write(&in_place(text));
+            self.console.print(&in_place(text));
         } else {
-            self.console.say(text);
+            self.console.print_line(text);
         }
     }
 
     fn paint_error(&self, shown: &str, error: &CtlError) {
         if self.is_terminal {
-            self.console.write(&in_place(&format!("{shown}\n\nThis is out of date: {error}")));
+            self.console.print(&in_place(&format!("{shown}\n\nThis is out of date: {error}")));
         } else {
             self.console.warn(error.to_string());
         }

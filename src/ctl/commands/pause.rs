@@ -1,8 +1,9 @@
 //! Pauses and resumes the management of a cluster. (CTL-200 … CTL-203, CTL-358)
 
 use crate::connection::{Cluster, Context, MemberError};
+use crate::model::dynamic_settings;
+use crate::operations::{replies, selection};
 use crate::outcome::{CtlError, Outcome};
-use crate::{dynamic_settings, replies, selection};
 use futures::StreamExt;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Member, MemberName};
@@ -53,7 +54,7 @@ pub async fn run(
                 let body = replies::body(&answer);
                 let text =
                     format!("Failed: {action} cluster management status code={code}, ({body})");
-                context.console.say(text);
+                context.console.print_line(text);
                 replies::note_reasons(context.console, &replies::reasons(&answer));
                 return Ok(Outcome::Failed);
             }
@@ -65,9 +66,9 @@ pub async fn run(
         }
     }
     if may_have_acted {
-        context
-            .console
-            .note("Error: no member answered the request; `list` shows whether it was carried out");
+        context.console.print_notice(
+            "Error: no member answered the request; `list` shows whether it was carried out",
+        );
         return Ok(Outcome::Unknown);
     }
     Err(CtlError::refused("Can not find accessible cluster member"))
@@ -88,23 +89,24 @@ async fn done(
     let console = context.console;
     if arguments.wait {
         let action = name(pause);
-        console
-            .say(format!("'{action}' request sent, waiting until it is recognized by all nodes"));
+        console.print_line(format!(
+            "'{action}' request sent, waiting until it is recognized by all nodes"
+        ));
         // A member notices at the latest in its next cycle.
         let seconds = dynamic_settings::loop_wait(view);
         let silent = wait(context, cluster, pause, Duration::from_secs(seconds + 1)).await?;
         let silent: Vec<&str> = silent.iter().map(MemberName::as_str).collect();
-        console.put("unconfirmed_members", silent.clone());
+        console.set_json_field("unconfirmed_members", silent.clone());
         if !silent.is_empty() {
             let names = silent.join(", ");
-            console.say(format!(
+            console.print_line(format!(
                 "{names} members didn't recognized pause state after {seconds} seconds"
             ));
             return Ok(Outcome::Failed);
         }
     }
     let state = if pause { "paused" } else { "resumed" };
-    console.say(format!("Success: cluster management is {state}"));
+    console.print_line(format!("Success: cluster management is {state}"));
     Ok(Outcome::Done)
 }
 

@@ -9,9 +9,9 @@ mod json_values;
 mod python_values;
 
 use crate::connection::{Cluster, Context};
+use crate::operations::selection::RoleFilter;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Column, Format, Table};
-use crate::selection::RoleFilter;
 use hathi_dcs::{ClusterView, Deadline, Member};
 use hathi_pgclient::client_parameters::{ClientParameters, ClientTarget, GivenLogin};
 use hathi_pgclient::conninfo::ServerAddress;
@@ -28,49 +28,49 @@ const CONNECT_MS: u64 = 5_000;
 #[derive(Clone, Debug, clap::Args)]
 pub struct QueryArguments {
     /// Name of the cluster [default: scope of the configuration]
-    pub cluster_name: Option<String>,
+    cluster_name: Option<String>,
     /// Citus group
     #[arg(long, value_name = "N")]
-    pub group: Option<i64>,
+    group: Option<i64>,
     /// Output format
     #[arg(long, value_enum, default_value = "tsv")]
-    pub format: Format,
+    format: Format,
     /// Read the SQL from this file
     #[arg(short = 'f', long, value_name = "FILE")]
-    pub file: Option<std::path::PathBuf>,
+    file: Option<std::path::PathBuf>,
     /// The SQL
     #[arg(short = 'c', long, value_name = "SQL")]
-    pub command: Option<String>,
+    command: Option<String>,
     /// Ask for the password
     #[arg(long)]
-    pub password: bool,
+    password: bool,
     /// Name of the database user
     #[arg(short = 'U', long)]
-    pub username: Option<String>,
+    username: Option<String>,
     /// Name of the database
     #[arg(short = 'd', long)]
-    pub dbname: Option<String>,
+    dbname: Option<String>,
     /// Only members with this role
     #[arg(short = 'r', long, value_enum)]
-    pub role: Option<RoleFilter>,
+    role: Option<RoleFilter>,
     /// Name of the member
     #[arg(short = 'm', long)]
-    pub member: Option<String>,
+    member: Option<String>,
     /// What separates the columns of tsv
     #[arg(long, default_value = "\t")]
-    pub delimiter: String,
+    delimiter: String,
     /// Text in place of null in tsv and tables
     #[arg(long, default_value = "", value_name = "TEXT")]
-    pub null: String,
+    null: String,
     /// Print values as patronictl 4.1.5 does
     #[arg(long)]
-    pub legacy_values: bool,
+    legacy_values: bool,
     /// Show it again every 2 seconds
     #[arg(short = 'W')]
-    pub refresh: bool,
+    refresh: bool,
     /// Show it again every so many seconds
     #[arg(short = 'w', long, value_name = "SECONDS")]
-    pub watch: Option<f64>,
+    watch: Option<f64>,
 }
 
 /// Runs the command.
@@ -105,7 +105,7 @@ pub async fn run(context: &Context<'_>, arguments: &QueryArguments) -> Result<Ou
     loop {
         // The next round may find the cluster in a better state.
         if let Err(error) = query.round().await {
-            context.console.note(format!("Error: {error}"));
+            context.console.print_notice(format!("Error: {error}"));
         }
         tokio::time::sleep(Duration::from_secs_f64(pause)).await;
     }
@@ -171,13 +171,16 @@ impl Query<'_> {
         let console = self.context.console;
         match self.ask(&view).await {
             Ok((member, place, answer)) => {
-                console.put("member", member.as_str());
+                console.set_json_field("member", member.as_str());
                 self.show(&answer);
                 let Some(error) = answer.error else { return Ok(Outcome::Done) };
                 self.show_error(&format!("ERROR, SQLSTATE: {}", error.code));
                 let more = [error.detail, error.hint].into_iter().flatten();
                 let text = more.fold(error.message, |text, more| format!("{text}; {more}"));
-                console.note(format!("Error: member {member} ({place}): {text} ({})", error.code));
+                console.print_notice(format!(
+                    "Error: member {member} ({place}): {text} ({})",
+                    error.code
+                ));
                 Ok(Outcome::Failed)
             }
             Err(NoAnswer::NoMember) => {
@@ -193,7 +196,9 @@ impl Query<'_> {
                     (None, None) => "leader".to_owned(),
                 };
                 let name = &self.cluster.name;
-                console.note(format!("Error: cluster {name} has no {shown} that takes queries"));
+                console.print_notice(format!(
+                    "Error: cluster {name} has no {shown} that takes queries"
+                ));
                 Ok(Outcome::Failed)
             }
             Err(NoAnswer::NotConnected { member, place, server, has_password, error }) => {
@@ -214,12 +219,12 @@ impl Query<'_> {
                     }
                     false => "",
                 };
-                console.note(format!("Error: member {member} ({place}): {error}{hint}"));
+                console.print_notice(format!("Error: member {member} ({place}): {error}{hint}"));
                 Ok(Outcome::Failed)
             }
             Err(NoAnswer::Broken { member, place, error }) => {
                 self.show_error(&format!("ERROR, SQLSTATE: {error}"));
-                console.note(format!(
+                console.print_notice(format!(
                     "Error: member {member} ({place}): {error}; whether the statements took effect is not known"
                 ));
                 Ok(Outcome::Unknown)
@@ -305,15 +310,15 @@ impl Query<'_> {
     fn show(&self, answer: &StatementsAnswer) {
         let console = self.context.console;
         for notice in &answer.notices {
-            console.note(format!("{}:  {}", notice.severity, notice.message));
+            console.print_notice(format!("{}:  {}", notice.severity, notice.message));
         }
         for result in &answer.results {
             match self.table(result) {
                 Some(table) => table.print(console, self.arguments.format),
-                None => console.say(&result.command_tag),
+                None => console.print_line(&result.command_tag),
             }
         }
-        console.put("results", answer.results.iter().map(document).collect::<Vec<_>>());
+        console.set_json_field("results", answer.results.iter().map(document).collect::<Vec<_>>());
     }
 
     /// Returns a result as a table; `None` for a command tag that is shown as it is. (CTL-357)
@@ -355,7 +360,7 @@ impl Query<'_> {
         let console = self.context.console;
         let time = chrono::Local::now().format("%Y-%m-%d %H:%M:%S").to_string();
         match self.arguments.format {
-            Format::Tsv => console.say(format!("{time}{}{text}", self.arguments.delimiter)),
+            Format::Tsv => console.print_line(format!("{time}{}{text}", self.arguments.delimiter)),
             Format::Pretty => {
                 let columns = vec![Column::left("Field 1"), Column::left("Field 2")];
                 let rows = vec![vec![time.into(), text.into()]];

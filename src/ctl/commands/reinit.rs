@@ -1,10 +1,10 @@
 //! Makes members copy the leader's data anew. (CTL-160 … CTL-162, CTL-359)
 
 use crate::connection::Context;
-use crate::new_copy::{self, NewCopy};
+use crate::operations::new_copy::{self, NewCopy};
+use crate::operations::replies::{self, Replies};
+use crate::operations::selection;
 use crate::outcome::{CtlError, Outcome};
-use crate::replies::{self, Replies};
-use crate::selection;
 use hathi_dcs::Member;
 use http::Method;
 use serde_json::json;
@@ -17,27 +17,27 @@ const LONGEST: Duration = Duration::from_secs(600);
 #[derive(Clone, Debug, clap::Args)]
 pub struct ReinitArguments {
     /// Name of the cluster
-    pub cluster_name: String,
+    cluster_name: String,
     /// Names of members [default: all]
-    pub member_names: Vec<String>,
+    member_names: Vec<String>,
     /// Citus group
     #[arg(long, value_name = "N")]
-    pub group: Option<i64>,
+    group: Option<i64>,
     /// Copy from the leader
     #[arg(long)]
-    pub from_leader: bool,
+    from_leader: bool,
     /// Copy everything, also where the changed pages would be enough
     #[arg(long)]
-    pub full: bool,
+    full: bool,
     /// Wait until it is done
     #[arg(long)]
-    pub wait: bool,
+    wait: bool,
     /// Give up waiting after so many seconds; the members go on
     #[arg(long, value_name = "SECONDS", requires = "wait")]
-    pub timeout: Option<f64>,
+    timeout: Option<f64>,
     /// Do not ask for confirmation
     #[arg(long)]
-    pub force: bool,
+    force: bool,
 }
 
 /// Runs the command. (CTL-160)
@@ -49,7 +49,7 @@ pub async fn run(context: &Context<'_>, arguments: &ReinitArguments) -> Result<O
     let names = &arguments.member_names;
     let mut members = selection::select_replicas(console, &cluster.name, &view, names)?;
     if names.is_empty() && arguments.force {
-        console.note("No member is reinitialized: with --force they have to be named");
+        console.print_notice("No member is reinitialized: with --force they have to be named");
         return Ok(Outcome::Done);
     }
     if names.is_empty() {

@@ -1,10 +1,10 @@
 //! Reloads the configuration of members. (CTL-140, CTL-141)
 
 use crate::connection::Context;
-use crate::dynamic_settings;
+use crate::model::dynamic_settings;
+use crate::operations::replies::Replies;
+use crate::operations::selection::{self, MemberArguments};
 use crate::outcome::{CtlError, Outcome};
-use crate::replies::Replies;
-use crate::selection::{self, MemberArguments};
 use futures::future::join_all;
 use http::{Method, StatusCode};
 
@@ -12,10 +12,10 @@ use http::{Method, StatusCode};
 #[derive(Clone, Debug, clap::Args)]
 pub struct ReloadArguments {
     #[command(flatten)]
-    pub members: MemberArguments,
+    members: MemberArguments,
     /// Do not ask for confirmation
     #[arg(long)]
-    pub force: bool,
+    force: bool,
 }
 
 /// Runs the command. The members are asked at the same time. (CTL-354)

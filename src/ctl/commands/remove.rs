@@ -1,10 +1,10 @@
 //! Removes a cluster from the DCS. (CTL-220, CTL-364)
 
-use crate::cluster_table;
 use crate::connection::{Context, unreachable};
 use crate::console::Console;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::Format;
+use crate::output::cluster_table;
 use hathi_dcs::{DcsError, MemberName};
 
 /// What the operator has to type. (CTL-220)
@@ -14,19 +14,19 @@ const SENTENCE: &str = "Yes I am aware";
 #[derive(Clone, Debug, clap::Args)]
 pub struct RemoveArguments {
     /// Name of the cluster
-    pub cluster_name: String,
+    cluster_name: String,
     /// Citus group
     #[arg(long, value_name = "N")]
-    pub group: Option<i64>,
+    group: Option<i64>,
     /// Output format
     #[arg(short = 'f', long, value_enum, default_value = "pretty")]
-    pub format: Format,
+    format: Format,
     /// Do not ask; only together with --yes-i-am-aware, and never while the cluster has a leader
     #[arg(long, requires = "yes_i_am_aware")]
-    pub force: bool,
+    force: bool,
     /// Confirm that all information about the cluster is lost
     #[arg(long)]
-    pub yes_i_am_aware: bool,
+    yes_i_am_aware: bool,
 }
 
 /// Runs the command.
@@ -61,11 +61,13 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
     }
     match cluster.dcs.delete_cluster(cluster.deadline()).await {
         Ok(()) => {
-            console.put("removed", name.as_str());
+            console.set_json_field("removed", name.as_str());
             Ok(Outcome::Done)
         }
         Err(error @ DcsError::Unreachable { .. }) => {
-            console.note(format!("Error: {error}; a part may be removed: run the command again"));
+            console.print_notice(format!(
+                "Error: {error}; a part may be removed: run the command again"
+            ));
             Ok(Outcome::Unknown)
         }
         Err(error) => Err(unreachable(error)),

@@ -5,15 +5,15 @@ mod member_status;
 mod progress;
 mod rolling;
 
-use crate::applied_config;
 use crate::connection::Context;
 use crate::console::Console;
-use crate::ongoing_operation::OngoingOperation;
+use crate::model::{dynamic_settings, schedule};
+use crate::operations::applied_config;
+use crate::operations::ongoing_operation::OngoingOperation;
+use crate::operations::replies::Replies;
+use crate::operations::selection::{self, MemberArguments};
 use crate::outcome::{CtlError, Outcome};
 use crate::plan::{self, PlannedOperation};
-use crate::replies::Replies;
-use crate::selection::{self, MemberArguments};
-use crate::{dynamic_settings, schedule};
 use chrono::{DateTime, FixedOffset};
 use hathi_dcs::{Member, timestamp};
 use hathi_rest::restart;
@@ -30,31 +30,31 @@ const LONGEST: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug, clap::Args)]
 pub struct RestartArguments {
     #[command(flatten)]
-    pub members: MemberArguments,
+    members: MemberArguments,
     /// Restart a single member only
     #[arg(long)]
-    pub any: bool,
+    any: bool,
     /// When to restart, in an unambiguous format such as ISO 8601
     #[arg(long, value_name = "TIME")]
-    pub scheduled: Option<String>,
+    scheduled: Option<String>,
     /// Restart if PostgreSQL is older than this version, such as 15.4
     #[arg(long, value_name = "VERSION")]
-    pub pg_version: Option<String>,
+    pg_version: Option<String>,
     /// Restart if a parameter waits for a restart
     #[arg(long)]
-    pub pending: bool,
+    pending: bool,
     /// Report a failure, and fail over if necessary, if the restart takes longer than this
     #[arg(long, value_name = "TIME")]
-    pub timeout: Option<String>,
+    timeout: Option<String>,
     /// Restart one member after the other in the right order, and stop at the first doubt
     #[arg(long, conflicts_with_all = ["any", "scheduled", "pg_version"])]
-    pub rolling: bool,
+    rolling: bool,
     /// With --rolling: let another member take over before the leader restarts
     #[arg(long, requires = "rolling")]
-    pub switchover: bool,
+    switchover: bool,
     /// Do not ask for confirmation
     #[arg(long)]
-    pub force: bool,
+    force: bool,
 }
 
 /// Runs the command. (CTL-150)
@@ -81,7 +81,7 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
     if arguments.pending && at.is_none() {
         members.retain(|member| member.data.pending_restart);
         if members.is_empty() {
-            console.note("No parameter waits for a restart on these members");
+            console.print_notice("No parameter waits for a restart on these members");
         }
     }
     if arguments.any {

@@ -9,10 +9,10 @@ use serde_json::Value;
 #[derive(Clone, Debug, clap::Args)]
 pub struct ShowConfigArguments {
     /// Name of the cluster [default: scope of the configuration]
-    pub cluster_name: Option<String>,
+    cluster_name: Option<String>,
     /// Citus group
     #[arg(long, value_name = "N")]
-    pub group: Option<i64>,
+    group: Option<i64>,
 }
 
 /// Runs the command. A cluster without a configuration prints nothing.
@@ -31,8 +31,8 @@ pub async fn run(
     }
     let config = view.config.map(|stored| Value::Object(stored.value));
     if let Some(config) = config.as_ref().filter(|_| !context.console.is_json()) {
-        context.console.say(python_yaml(config));
+        context.console.print_line(python_yaml(config));
     }
-    context.console.put("config", config);
+    context.console.set_json_field("config", config);
     Ok(Outcome::Done)
 }

@@ -2,10 +2,11 @@
 
 use crate::connection::{Cluster, Context};
 use crate::console::Console;
-use crate::ongoing_operation::OngoingOperation;
+use crate::operations::ongoing_operation::OngoingOperation;
+use crate::operations::replies;
 use crate::outcome::{CtlError, Outcome};
+use crate::output::cluster_table;
 use crate::plan::{self, PlannedOperation};
-use crate::{cluster_table, replies};
 use chrono::Local;
 use futures::StreamExt;
 use hathi_dcs::{ClusterView, Member, MemberName, Role, State};
@@ -17,38 +18,38 @@ use std::time::{Duration, Instant};
 #[derive(Clone, Debug, clap::Args)]
 pub struct DemoteClusterArguments {
     /// Name of the cluster [default: scope of the configuration]
-    pub cluster_name: Option<String>,
+    cluster_name: Option<String>,
     /// Address of the remote node
     #[arg(long)]
-    pub host: Option<String>,
+    host: Option<String>,
     /// Port of the remote node
     #[arg(long)]
-    pub port: Option<u16>,
+    port: Option<u16>,
     /// Command that restores WAL files of the remote primary
     #[arg(long, value_name = "COMMAND")]
-    pub restore_command: Option<String>,
+    restore_command: Option<String>,
     /// Replication slot on the remote node
     #[arg(long, value_name = "SLOT")]
-    pub primary_slot_name: Option<String>,
+    primary_slot_name: Option<String>,
     /// Give up waiting after so many seconds; the change is stored and goes on
     #[arg(long, value_name = "SECONDS", default_value_t = 600.0)]
-    pub timeout: f64,
+    timeout: f64,
     /// Do not ask for confirmation
     #[arg(long)]
-    pub force: bool,
+    force: bool,
 }
 
 /// `promote-cluster`
 #[derive(Clone, Debug, clap::Args)]
 pub struct PromoteClusterArguments {
     /// Name of the cluster [default: scope of the configuration]
-    pub cluster_name: Option<String>,
+    cluster_name: Option<String>,
     /// Give up waiting after so many seconds; the change is stored and goes on
     #[arg(long, value_name = "SECONDS", default_value_t = 600.0)]
-    pub timeout: f64,
+    timeout: f64,
     /// Do not ask for confirmation
     #[arg(long)]
-    pub force: bool,
+    force: bool,
 }
 
 /// One of the two changes, and its words.
@@ -128,7 +129,7 @@ async fn change_role(context: &Context<'_>, change: &RoleChange<'_>) -> Result<O
     if leader.data.role == Some(change.role) {
         return Err(CtlError::refused("Cluster is already in the required state"));
     }
-    console.say("Current cluster topology");
+    console.print_line("Current cluster topology");
     cluster_table::print_pretty(console, name, &view);
     plan::show(context, &view, change.operation, change.force).await;
     let question = format!("Are you sure you want to {verb} {name} cluster?");
@@ -172,12 +173,12 @@ async fn wait(
         let progress = Progress::of(&view, old_leader, is_demotion);
         let time = Local::now().format("%Y-%m-%d %H:%M:%S");
         if progress.is_done(change.role) {
-            console.say(format!("{time} cluster is successfully {}d", change.verb));
+            console.print_line(format!("{time} cluster is successfully {}d", change.verb));
             cluster_table::print_pretty(console, &cluster.name, &view);
             return Ok(Outcome::Done);
         }
         if last_shown.is_none_or(|last_shown| last_shown.elapsed() >= Duration::from_secs(1)) {
-            console.say(format!("{time} {}", progress.words()));
+            console.print_line(format!("{time} {}", progress.words()));
             last_shown = Some(Instant::now());
         }
         if limit.is_some_and(|limit| began.elapsed() >= limit) {

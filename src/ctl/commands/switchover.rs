@@ -2,10 +2,12 @@
 
 use crate::connection::{Cluster, Context};
 use crate::console::Console;
-use crate::ongoing_operation::OngoingOperation;
+use crate::model::{dynamic_settings, schedule};
+use crate::operations::ongoing_operation::OngoingOperation;
+use crate::operations::{leader_change, replies};
 use crate::outcome::{CtlError, Outcome};
+use crate::output::cluster_table;
 use crate::plan::{self, PlannedOperation};
-use crate::{cluster_table, dynamic_settings, leader_change, replies, schedule};
 use chrono::{DateTime, FixedOffset};
 use hathi_dcs::{ClusterView, Failover, Member, MemberName, timestamp};
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
@@ -16,38 +18,38 @@ use serde_json::{Map, Value};
 #[derive(Clone, Debug, clap::Args)]
 pub struct SwitchoverArguments {
     /// Name of the cluster [default: scope of the configuration]
-    pub cluster_name: Option<String>,
+    cluster_name: Option<String>,
     /// Citus group
     #[arg(long, value_name = "N")]
-    pub group: Option<i64>,
+    group: Option<i64>,
     /// Name of the current leader
     #[arg(long, visible_alias = "primary")]
-    pub leader: Option<String>,
+    leader: Option<String>,
     /// Name of the next leader
     #[arg(long)]
-    pub candidate: Option<String>,
+    candidate: Option<String>,
     /// When to switch over, in an unambiguous format such as ISO 8601
     #[arg(long, value_name = "TIME")]
-    pub scheduled: Option<String>,
+    scheduled: Option<String>,
     /// Do not ask for confirmation
     #[arg(long)]
-    pub force: bool,
+    force: bool,
 }
 
 /// `failover`
 #[derive(Clone, Debug, clap::Args)]
 pub struct FailoverArguments {
     /// Name of the cluster [default: scope of the configuration]
-    pub cluster_name: Option<String>,
+    cluster_name: Option<String>,
     /// Citus group
     #[arg(long, value_name = "N")]
-    pub group: Option<i64>,
+    group: Option<i64>,
     /// Name of the next leader
     #[arg(long)]
-    pub candidate: Option<String>,
+    candidate: Option<String>,
     /// Do not ask for confirmation
     #[arg(long)]
-    pub force: bool,
+    force: bool,
 }
 
 /// What the arguments of both commands say.
@@ -99,7 +101,7 @@ async fn change_leader(context: &Context<'_>, wanted: &Wanted<'_>) -> Result<Out
     let console = context.console;
     let cluster = context.cluster(&context.name(wanted.cluster_name)?).await?;
     let view = cluster.view().await?;
-    console.say("Current cluster topology");
+    console.print_line("Current cluster topology");
     cluster_table::print_pretty(console, &cluster.name, &view);
     let mut failover = Failover::default();
     if wanted.is_switchover {
@@ -181,7 +183,7 @@ async fn candidate(
     }
     if !candidates.contains(&&named) {
         if view.member(&named).is_some() {
-            console.note(format!("  {named}: {}", plan::FORBIDDEN_BY_TAGS));
+            console.print_notice(format!("  {named}: {}", plan::FORBIDDEN_BY_TAGS));
         }
         return Err(CtlError::refused(format!(
             "Member {named} does not exist in cluster {cluster} or is tagged as nofailover"
@@ -281,10 +283,11 @@ fn note_times(console: &Console, times: HandoverTimes) {
         .map(|(step, ms)| format!("{} {ms}", step.as_str().replace('_', " ")))
         .collect();
     let without_writes_ms = times.without_writes_ms();
-    console.note(format!("  {without_writes_ms} ms without writes ({} ms)", steps.join(", ")));
+    console
+        .print_notice(format!("  {without_writes_ms} ms without writes ({} ms)", steps.join(", ")));
     let steps = times.steps().map(|(step, ms)| (step.as_str().to_owned(), Value::from(ms)));
-    console.put("steps_ms", steps.collect::<Map<_, _>>());
-    console.put("without_writes_ms", without_writes_ms);
+    console.set_json_field("steps_ms", steps.collect::<Map<_, _>>());
+    console.set_json_field("without_writes_ms", without_writes_ms);
 }
 
 /// Sends the request, and tells how it ended. (CTL-189 … CTL-193)
@@ -296,11 +299,11 @@ pub(super) async fn carry_out(
 ) -> Result<Outcome, CtlError> {
     let console = context.console;
     let reply = send(context, cluster, view, request).await?;
-    console.put("status_code", reply.status);
-    console.put("message", reply.text.as_str());
-    console.put("reasons", reply.reasons.clone());
+    console.set_json_field("status_code", reply.status);
+    console.set_json_field("message", reply.text.as_str());
+    console.set_json_field("reasons", reply.reasons.clone());
     if matches!(reply.status, 200 | 202) {
-        console.say(format!("{} {}", schedule::stamp(), reply.text));
+        console.print_line(format!("{} {}", schedule::stamp(), reply.text));
         // A switchover that succeeded may have cost consumers their slots. (PG-572)
         replies::note_reasons(console, &reply.reasons);
         if let Some(times) = reply.times {
@@ -316,7 +319,12 @@ pub(super) async fn carry_out(
         true => ("result unknown", Outcome::Unknown),
         false => ("failed", Outcome::Failed),
     };
-    console.say(format!("{} {how}, details: {}, {}", request.title(), reply.status, reply.text));
+    console.print_line(format!(
+        "{} {how}, details: {}, {}",
+        request.title(),
+        reply.status,
+        reply.text
+    ));
     replies::note_reasons(console, &reply.reasons);
     Ok(outcome)
 }

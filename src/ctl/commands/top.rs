@@ -35,7 +35,7 @@ const READ_EVERY: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, clap::Args)]
 pub struct TopArguments {
     /// Name of the cluster [default: scope of the configuration]
-    pub cluster_name: Option<String>,
+    cluster_name: Option<String>,
 }
 
 /// Runs the command until the operator ends it.

@@ -1,24 +1,24 @@
 //! Shows which member streams from which. (CTL-062)
 
 use super::list::{self, Listing};
-use crate::cluster_table::Layout;
 use crate::connection::Context;
 use crate::outcome::{CtlError, Outcome};
+use crate::output::cluster_table::Layout;
 
 /// `topology`
 #[derive(Clone, Debug, clap::Args)]
 pub struct TopologyArguments {
     /// Names of clusters [default: scope of the configuration]
-    pub cluster_names: Vec<String>,
+    cluster_names: Vec<String>,
     /// Citus group
     #[arg(long, value_name = "N")]
-    pub group: Option<i64>,
+    group: Option<i64>,
     /// Show it again every 2 seconds
     #[arg(short = 'W')]
-    pub refresh: bool,
+    refresh: bool,
     /// Show it again every so many seconds
     #[arg(short = 'w', long, value_name = "SECONDS")]
-    pub watch: Option<f64>,
+    watch: Option<f64>,
 }
 
 /// Runs the command.

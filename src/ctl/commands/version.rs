@@ -12,24 +12,24 @@ use serde_json::{Map, Value, json};
 #[derive(Clone, Debug, clap::Args)]
 pub struct VersionArguments {
     /// Name of the cluster [default: scope of the configuration]
-    pub cluster_name: Option<String>,
+    cluster_name: Option<String>,
     /// Names of members [default: all]
-    pub member_names: Vec<String>,
+    member_names: Vec<String>,
     /// Citus group
     #[arg(long, value_name = "N")]
-    pub group: Option<i64>,
+    group: Option<i64>,
 }
 
 /// Runs the command. All members are asked at the same time. (CTL-354)
 pub async fn run(context: &Context<'_>, arguments: &VersionArguments) -> Result<Outcome, CtlError> {
     let console = context.console;
     // Scripts read the version of the commands and texts, which are those of this patronictl.
-    console.say(format!("patronictl version {EMULATED_VERSION}"));
-    console.put("version", EMULATED_VERSION);
-    console.put("hathi_version", env!("CARGO_PKG_VERSION"));
+    console.print_line(format!("patronictl version {EMULATED_VERSION}"));
+    console.set_json_field("version", EMULATED_VERSION);
+    console.set_json_field("hathi_version", env!("CARGO_PKG_VERSION"));
     let Some(name) = &arguments.cluster_name else { return Ok(Outcome::Done) };
     context.refuse_group(arguments.group)?;
-    console.say("");
+    console.print_line("");
     let view = context.cluster(name).await?.view().await?;
     let is_wanted = |member: &&Member| {
         let names = &arguments.member_names;
@@ -44,18 +44,18 @@ pub async fn run(context: &Context<'_>, arguments: &VersionArguments) -> Result<
     for (member, answer) in join_all(answers).await {
         let document = match answer {
             Ok(versions) => {
-                console.say(format!("{}: {}", member.name, versions.text()));
+                console.print_line(format!("{}: {}", member.name, versions.text()));
                 json!({ "patroni": versions.patroni, "server_version": versions.postgresql })
             }
             Err(why) => {
-                console.say(format!("{}: failed to get version: {why}", member.name));
+                console.print_line(format!("{}: failed to get version: {why}", member.name));
                 outcome = Outcome::Failed;
                 json!({ "error": why })
             }
         };
         documents.insert(member.name.to_string(), document);
     }
-    console.put("members", documents);
+    console.set_json_field("members", documents);
     Ok(outcome)
 }
 

@@ -1,10 +1,10 @@
 //! Waits until a cluster is as a script needs it.
 
-use crate::applied_config;
-use crate::cluster_health::{
+use crate::connection::{ClusterChanges, Context, unreachable};
+use crate::model::cluster_health::{
     not_streaming, pending_restarts, synchronous_standbys, vanished, working_leader,
 };
-use crate::connection::{ClusterChanges, Context, unreachable};
+use crate::operations::applied_config;
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::{ClusterView, Deadline, Freshness};
 use std::time::Duration;
@@ -33,12 +33,12 @@ pub enum Condition {
 pub struct WaitArguments {
     /// What to wait for
     #[arg(value_enum)]
-    pub condition: Condition,
+    condition: Condition,
     /// Name of the cluster [default: scope of the configuration]
-    pub cluster_name: Option<String>,
+    cluster_name: Option<String>,
     /// Give up after so many seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 60.0)]
-    pub timeout: f64,
+    timeout: f64,
 }
 
 /// Runs the command: 0 as soon as the condition holds, 1 when the time is over. (CTL-375)
@@ -70,7 +70,7 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
         };
         let missing = match read.map(|view| arguments.condition.check(&view)) {
             Ok(Ok(met)) => {
-                console.say(met);
+                console.print_line(met);
                 return Ok(Outcome::Done);
             }
             Ok(Err(missing)) => missing,
@@ -115,7 +115,7 @@ impl Condition {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Proves CTL-375: each condition, met and not met.

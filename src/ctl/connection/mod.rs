@@ -9,8 +9,8 @@ mod server_probe;
 pub use changes::ClusterChanges;
 pub use members::{MemberClient, MemberError};
 
-use crate::GlobalOptions;
 use crate::console::Console;
+use crate::options::GlobalOptions;
 use crate::outcome::CtlError;
 use hathi_config::{self as config, CtlConfig, DcsSection, DcsUrl, Environment};
 use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Freshness, Scope, Timing};

@@ -2,7 +2,7 @@
 
 use super::finding::{Check, Finding};
 use crate::connection::Context;
-use crate::dynamic_settings;
+use crate::model::dynamic_settings;
 use futures::future::{join, join_all};
 use hathi_dcs::{ClusterView, Member, MemberName};
 use http::{Method, StatusCode};
@@ -98,7 +98,7 @@ mod tests {
     use super::super::finding::Severity;
     use super::super::finding::tests::assert_told;
     use super::*;
-    use crate::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Proves CTL-388.

@@ -2,7 +2,7 @@
 
 use super::finding::{Check, Finding};
 use crate::connection::Context;
-use crate::dynamic_settings;
+use crate::model::dynamic_settings;
 use crate::outcome::CtlError;
 use hathi_config::check_dynamic;
 use hathi_dcs::ClusterView;
@@ -73,7 +73,7 @@ mod tests {
     use super::super::finding::Severity;
     use super::super::finding::tests::assert_told;
     use super::*;
-    use crate::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Proves CTL-383.

@@ -66,7 +66,7 @@ mod tests {
     use super::super::member::Metrics;
     use super::super::member::tests::answered;
     use super::*;
-    use crate::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::cluster;
     use serde_json::{Value, json};
 
     fn record(slots: Value, tags: Value) -> Option<Value> {

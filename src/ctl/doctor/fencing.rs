@@ -5,7 +5,7 @@
 
 use super::finding::{Check, Finding};
 use super::member::MemberFacts;
-use crate::dynamic_settings;
+use crate::model::dynamic_settings;
 use hathi_config::{GuardMode, Local, WatchdogDriver, WatchdogMode};
 use hathi_dcs::ClusterView;
 use serde_json::Value;
@@ -73,7 +73,7 @@ mod tests {
     use super::super::member::Metrics;
     use super::super::member::tests::answered;
     use super::*;
-    use crate::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Proves CTL-387 (members).

@@ -4,9 +4,9 @@ use super::clock::ClockReading;
 use super::dcs::is_slow;
 use super::finding::{Check, Finding};
 use crate::connection::Context;
-use crate::dynamic_settings;
-pub use crate::member_metrics::Metrics;
-use crate::reported_problem;
+use crate::model::dynamic_settings;
+pub use crate::reports::member_metrics::Metrics;
+use crate::reports::reported_problem;
 use futures::future::join3;
 use hathi_dcs::{ClusterView, Member, MemberName};
 use http::{Method, StatusCode};
@@ -21,7 +21,7 @@ pub struct MemberFacts {
     pub status: Result<Value, String>,
     pub clock: Option<ClockReading>,
     /// The answer of `GET /liveness`: the HA loop makes progress. `None`: no answer.
-    pub is_alive: Option<bool>,
+    is_alive: Option<bool>,
     pub metrics: Metrics,
 }
 
@@ -131,7 +131,7 @@ pub(super) mod tests {
     use super::super::finding::Severity;
     use super::super::finding::tests::assert_told;
     use super::*;
-    use crate::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Makes a member that answered this document, on a clock that is right.

@@ -2,8 +2,8 @@
 
 use super::finding::{Check, Finding};
 use super::member::MemberFacts;
-use crate::cluster_health::pending_restarts;
-use crate::reported_problem;
+use crate::model::cluster_health::pending_restarts;
+use crate::reports::reported_problem;
 use hathi_dcs::{ClusterView, MemberName};
 use hathi_model::problem::ProblemKind;
 use serde_json::Value;
@@ -84,7 +84,7 @@ mod tests {
     use super::super::finding::tests::assert_told;
     use super::super::member::tests::answered;
     use super::*;
-    use crate::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Proves CTL-386.

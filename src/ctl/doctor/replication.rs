@@ -1,10 +1,11 @@
 //! Leader, replicas and slots, as the records in the DCS tell. (CTL-386)
 
 use super::finding::{Check, Finding};
-use crate::cluster_health::{
+use crate::model::cluster_health::{
     is_synchronous, no_candidate, not_streaming, synchronous_standbys, vanished, working_leader,
 };
-use crate::{dynamic_settings, plan};
+use crate::model::dynamic_settings;
+use crate::plan;
 use hathi_config::size_text;
 use hathi_dcs::ClusterView;
 
@@ -95,7 +96,7 @@ mod tests {
     use super::super::finding::Severity;
     use super::super::finding::tests::assert_told;
     use super::*;
-    use crate::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::cluster;
     use serde_json::{Value, json};
 
     /// Proves CTL-386 (leader, replicas, pause).

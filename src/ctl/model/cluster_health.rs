@@ -3,7 +3,7 @@
 //! Each function returns sentences for the operator. None of them asks a member: a member whose agent or network is
 //! gone loses its record after the `ttl`.
 
-use crate::copy_progress;
+use crate::model::copy_progress;
 use hathi_config::{BaseUnit, integer};
 use hathi_dcs::{ClusterView, Member, MemberName, Role, State, is_on};
 

@@ -3,8 +3,8 @@
 //! A script that changes a parameter asks for pending restarts milliseconds later, when no record shows one yet.
 
 use crate::connection::{Cluster, Context};
-use crate::member_metrics::Metrics;
 use crate::outcome::CtlError;
+use crate::reports::member_metrics::Metrics;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Deadline, Member};
 use hathi_rest::config_hash;

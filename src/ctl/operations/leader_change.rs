@@ -6,9 +6,9 @@
 //! ```
 
 use crate::connection::{Cluster, Context, MemberError, unreachable};
+use crate::model::{dynamic_settings, schedule};
+use crate::operations::replies::{body, reasons, steps_ms};
 use crate::outcome::CtlError;
-use crate::replies::{body, reasons, steps_ms};
-use crate::{dynamic_settings, schedule};
 use futures::StreamExt;
 use hathi_dcs::{ClusterView, Expect, Member, timestamp};
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
@@ -38,9 +38,10 @@ pub async fn request(
     if !is_unknown(&reply) {
         return Ok(reply);
     }
-    context
-        .console
-        .note(format!("The {} is in progress; the DCS will show how it ends", request.action()));
+    context.console.print_notice(format!(
+        "The {} is in progress; the DCS will show how it ends",
+        request.action()
+    ));
     Ok(result(context, cluster, view, request).await.unwrap_or(reply))
 }
 
@@ -142,7 +143,7 @@ async fn write_to_dcs(
     let stamp = schedule::stamp();
     context
         .console
-        .say(format!("{stamp} Could not {action} using Patroni api, falling back to DCS"));
+        .print_line(format!("{stamp} Could not {action} using Patroni api, falling back to DCS"));
     let written =
         cluster.dcs.write_failover(&request.failover, Expect::Anything, cluster.deadline()).await;
     written.map_err(unreachable)?;

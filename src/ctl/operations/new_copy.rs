@@ -4,10 +4,10 @@
 //! started later than the one before, and streams. Members that run Patroni do not tell how much is copied.
 
 use crate::connection::{Context, MemberError};
-use crate::copy_progress;
-use crate::ongoing_operation::OngoingOperation;
+use crate::model::copy_progress;
+use crate::operations::ongoing_operation::OngoingOperation;
 use crate::outcome::Outcome;
-use crate::status_line::StatusLine;
+use crate::output::status_line::StatusLine;
 use futures::future::{join, join_all};
 use hathi_dcs::{CopyProgress, Member};
 use http::Method;
@@ -132,7 +132,7 @@ pub async fn wait(
         let names = names.join(", ");
         if names != waiting {
             status_line.clear();
-            console.say(format!("Waiting for reinitialize to complete on: {names}"));
+            console.print_line(format!("Waiting for reinitialize to complete on: {names}"));
             waiting.clone_from(&names);
         }
         let ongoing = OngoingOperation::new(format!("{names}: the reinitialize goes on"));
@@ -147,25 +147,25 @@ pub async fn wait(
             match state {
                 Ok(CopyState::Done) => {
                     status_line.clear();
-                    console.say(format!("Reinitialize is completed on: {name}"));
+                    console.print_line(format!("Reinitialize is completed on: {name}"));
                     completed.push(name.as_str().into());
                 }
                 Ok(CopyState::Failed(why)) => {
                     status_line.clear();
-                    console.say(format!(
+                    console.print_line(format!(
                         "Failed: reinitialize for member {name}, which tries it again: {why}"
                     ));
                     outcome = outcome.and(Outcome::Failed);
                 }
                 Ok(CopyState::DataKept(why)) => {
                     status_line.clear();
-                    console.say(format!("Failed: reinitialize for member {name}: {why}"));
+                    console.print_line(format!("Failed: reinitialize for member {name}: {why}"));
                     outcome = outcome.and(Outcome::Failed);
                 }
                 Ok(CopyState::Ongoing(state, progress)) => {
                     if copy.state != state && stderr().is_terminal() {
                         status_line.clear();
-                        console.note(format!("  {name}: {state}"));
+                        console.print_notice(format!("  {name}: {state}"));
                     }
                     (copy.state, copy.progress) = (state, progress);
                     copy.silent_since = None;
@@ -176,7 +176,7 @@ pub async fn wait(
                         left.push(copy);
                     } else {
                         status_line.clear();
-                        console.note(format!("Error: {error}"));
+                        console.print_notice(format!("Error: {error}"));
                         outcome = outcome.and(Outcome::Unknown);
                     }
                 }
@@ -190,7 +190,7 @@ pub async fn wait(
         }
         ongoing.ended();
     }
-    console.put("completed_members", completed);
+    console.set_json_field("completed_members", completed);
     outcome
 }
 

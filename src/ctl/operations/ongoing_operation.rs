@@ -20,7 +20,7 @@ impl Drop for OngoingOperation {
     fn drop(&mut self) {
         if let Some(text) = &self.0 {
             // A terminal shows ^C at the beginning of the line.
-            super::console::write_err(&format!("\n{text}\n"));
+            crate::console::write_stderr(&format!("\n{text}\n"));
         }
     }
 }

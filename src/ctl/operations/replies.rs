@@ -24,13 +24,13 @@ impl<'a> Replies<'a> {
 
     /// Reports what a member did.
     pub fn done(&mut self, member: &MemberName, text: &str) {
-        self.console.say(text);
+        self.console.print_line(text);
         self.add(Outcome::Done, member, None, text, &[]);
     }
 
     /// Reports a refusal in the words of `text`, and the reasons that the member gave.
     pub fn failed(&mut self, member: &MemberName, answer: &HttpAnswer, text: &str) {
-        self.console.say(text);
+        self.console.print_line(text);
         let reasons = reasons(answer);
         note_reasons(self.console, &reasons);
         self.add(Outcome::Failed, member, Some(answer.status.as_u16()), text, &reasons);
@@ -47,7 +47,7 @@ impl<'a> Replies<'a> {
     /// Reports a member that did not answer. (CTL-352)
     pub fn unanswered(&mut self, error: &MemberError) {
         let text = format!("Error: {error}");
-        self.console.note(&text);
+        self.console.print_notice(&text);
         let outcome = if error.may_have_acted { Outcome::Unknown } else { Outcome::Failed };
         self.add(outcome, &error.member, None, &text, &[]);
     }
@@ -66,7 +66,7 @@ impl<'a> Replies<'a> {
     pub fn finish(self) -> Outcome {
         let all = self.members.iter().fold(Outcome::Done, |all, (outcome, _)| all.and(*outcome));
         let members: Vec<Value> = self.members.into_iter().map(|(_, member)| member).collect();
-        self.console.put("members", members);
+        self.console.set_json_field("members", members);
         all
     }
 
@@ -123,7 +123,7 @@ pub fn steps_ms(answer: &HttpAnswer) -> Option<HandoverTimes> {
 /// Prints reasons on stderr, where scripts that read the answer do not find them. (CTL-353)
 pub fn note_reasons(console: &Console, reasons: &[String]) {
     for reason in reasons {
-        console.note(format!("  {reason}"));
+        console.print_notice(format!("  {reason}"));
     }
 }
 

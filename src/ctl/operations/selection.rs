@@ -1,8 +1,8 @@
 //! Members that a command acts on: by role, by name, and after a question. (CTL-034, CTL-080 … CTL-084)
 
-use crate::cluster_table;
 use crate::console::Console;
 use crate::outcome::CtlError;
+use crate::output::cluster_table;
 use hathi_dcs::{ClusterView, Member, Role};
 
 /// `-r`. (CTL-034)

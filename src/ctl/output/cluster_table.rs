@@ -1,7 +1,7 @@
 //! The table of a cluster's members: `list`, `topology`, and what other commands show first. (CTL-040 … CTL-057)
 
-use crate::cluster_document::{api_document, cluster_document};
 use crate::console::Console;
+use crate::output::cluster_document::{api_document, cluster_document};
 use crate::output::{Column, Format, Table, python_json, python_yaml, python_yaml_flow};
 use hathi_dcs::ClusterView;
 use serde_json::{Map, Value};
@@ -42,9 +42,9 @@ impl Layout {
 /// Prints the members of a cluster, as `list` does. With `--json` the cluster becomes the field `cluster`.
 pub fn print(console: &Console, name: &str, view: &ClusterView, format: Format, extended: bool) {
     if console.is_json() {
-        console.put("cluster", cluster_document(name, view));
+        console.set_json_field("cluster", cluster_document(name, view));
     } else {
-        console.say(text(name, view, Layout::Members(format), extended));
+        console.print_line(text(name, view, Layout::Members(format), extended));
     }
 }
 

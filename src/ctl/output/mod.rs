@@ -1,7 +1,10 @@
 //! Formats of results: tables, TSV, JSON and YAML, each to the letter as `patronictl` prints it.
 //! (CTL-030 … CTL-033)
 
+pub mod cluster_document;
+pub mod cluster_table;
 mod python_yaml;
+pub mod status_line;
 mod table;
 
 pub use hathi_rest::python_json::text as python_json;

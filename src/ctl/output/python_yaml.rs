@@ -404,7 +404,7 @@ mod tests {
     #[test]
     fn every_value_is_written_as_pyyaml_does() {
         let rows: Vec<(Value, String, String)> =
-            serde_json::from_str(include_str!("../golden/pyyaml_output.json")).unwrap();
+            serde_json::from_str(include_str!("golden/pyyaml_output.json")).unwrap();
         assert!(rows.len() > 200);
         let mut wrong = Vec::new();
         for (value, block, flow) in rows {

@@ -22,7 +22,7 @@ pub enum Align {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {
     pub title: String,
-    pub align: Align,
+    align: Align,
 }
 
 impl Column {
@@ -54,7 +54,7 @@ impl Table {
     /// Prints the table. With `--json` it prints nothing: the command puts [`Table::records`] into the document.
     pub fn print(&self, console: &Console, format: Format) {
         if !console.is_json() {
-            console.say(self.text(format));
+            console.print_line(self.text(format));
         }
     }
 

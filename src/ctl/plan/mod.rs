@@ -9,9 +9,9 @@ pub mod restart_order;
 mod write_stop;
 
 use crate::connection::Context;
-use crate::dynamic_settings;
-use crate::logged_decision::{self, LoggedDecision};
-use crate::reported_problem;
+use crate::model::dynamic_settings;
+use crate::reports::logged_decision::{self, LoggedDecision};
+use crate::reports::reported_problem;
 use futures::future::{join, join_all};
 use hathi_config::size_text;
 use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName, Role, State, Timeline, is_on};
@@ -64,9 +64,9 @@ pub async fn show(
     }
     let Some(plan) = prepare(context, view, operation).await else { return };
     if console.is_json() {
-        console.put("plan", serde_json::to_value(&plan).unwrap_or_default());
+        console.set_json_field("plan", serde_json::to_value(&plan).unwrap_or_default());
     } else {
-        plan.lines().iter().for_each(|line| console.note(line));
+        plan.lines().iter().for_each(|line| console.print_notice(line));
     }
 }
 

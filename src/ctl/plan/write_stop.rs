@@ -3,7 +3,7 @@
 //! The history in the DCS has only the moment of each promotion, and a member of Patroni keeps nothing: without
 //! decisions the time is unknown.
 
-use crate::logged_decision::LoggedDecision;
+use crate::reports::logged_decision::LoggedDecision;
 use chrono::{DateTime, TimeDelta, Utc};
 use hathi_model::task::PLANNED_DEMOTION;
 

@@ -18,7 +18,7 @@ pub async fn show(console: &Console, before: &Map<String, Value>, after: &Map<St
     let yaml = |document: &Map<String, Value>| python_yaml(&Value::Object(document.clone()));
     let lines = unified(&yaml(before), &yaml(after));
     if console.is_json() || !std::io::stdout().is_terminal() {
-        return console.say(lines.join("\n"));
+        return console.print_line(lines.join("\n"));
     }
     let shown: Vec<_> = if wants_colours() { lines.iter().map(coloured).collect() } else { lines };
     let text = shown.join("\n");
@@ -26,7 +26,7 @@ pub async fn show(console: &Console, before: &Map<String, Value>, after: &Map<St
     let is_long = shown.len() >= usize::from(rows);
     // A pager is a convenience: without one the terminal scrolls.
     if !is_long || page(console, &text).await.is_err() {
-        console.say(text);
+        console.print_line(text);
     }
 }
 
@@ -47,7 +47,7 @@ async fn page(console: &Console, text: &str) -> std::io::Result<()> {
     let Some((program, arguments)) = words.as_deref().and_then(<[String]>::split_first) else {
         return Err(std::io::ErrorKind::NotFound.into());
     };
-    let _lent = console.lend();
+    let _released = console.release_terminal();
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::piped()).kill_on_drop(true);
     if std::env::var_os("LESS").is_none() {

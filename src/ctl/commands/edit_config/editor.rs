@@ -74,7 +74,7 @@ pub async fn edit(
 /// Runs the editor, which has the terminal meanwhile.
 async fn open(console: &Console, program: &[String], file: &Path) -> Result<(), CtlError> {
     let Some((name, arguments)) = program.split_first() else { return Ok(()) };
-    let _lent = console.lend();
+    let _released = console.release_terminal();
     // The operator takes the time that he or she needs.
     let ended = Command::new(name).args(arguments).arg(file).kill_on_drop(true).status().await;
     let ended = ended.map_err(|why| {

@@ -1,7 +1,7 @@
 //! Explains a member by the decisions that it keeps. Pure functions. (CTL-380, CTL-381)
 
 use super::{Explanation, Source, local_time, reason};
-use crate::logged_decision::{LoggedDecision, LoggedReason};
+use crate::reports::logged_decision::{LoggedDecision, LoggedReason};
 use chrono::{DateTime, Utc};
 use hathi_dcs::MemberName;
 

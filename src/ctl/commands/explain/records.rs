@@ -2,8 +2,8 @@
 //! (CTL-380, CTL-381)
 
 use super::{Explanation, Source, local_time, reason};
-use crate::logged_decision::LoggedReason;
 use crate::plan;
+use crate::reports::logged_decision::LoggedReason;
 use chrono::{DateTime, Utc};
 use hathi_config::size_text;
 use hathi_dcs::timestamp::{self, ParsedTimestamp};
@@ -97,7 +97,7 @@ fn promotion_before(history: &History, at: DateTime<Utc>) -> Option<(&MemberName
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Proves CTL-380 (what the DCS tells: tags, lag, timeline, state).

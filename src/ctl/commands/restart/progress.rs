@@ -152,9 +152,9 @@ impl<'a> Progress<'a> {
 
 impl Drop for Progress<'_> {
     fn drop(&mut self) {
-        self.console.put("steps", self.document());
+        self.console.set_json_field("steps", self.document());
         for line in self.summary() {
-            self.console.note(line);
+            self.console.print_notice(line);
         }
     }
 }

@@ -14,17 +14,18 @@ use super::doubt::{
 use super::member_status::MemberStatus;
 use super::progress::Progress;
 use super::{RestartArguments, body, restart_member};
-use crate::cluster_health::working_leader;
 use crate::commands::switchover;
 use crate::connection::{Cluster, Context};
+use crate::model::cluster_health::working_leader;
+use crate::model::dynamic_settings;
+use crate::operations::replies::Replies;
+use crate::operations::{applied_config, selection};
 use crate::outcome::{CtlError, Outcome};
+use crate::output::status_line::StatusLine;
 use crate::plan::restart_order::{
     RestartAction, RestartStep, have_same_limits_pending, restart_order,
 };
 use crate::plan::{self, PlannedOperation};
-use crate::replies::Replies;
-use crate::status_line::StatusLine;
-use crate::{applied_config, dynamic_settings, selection};
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Failover, Member, MemberName};
 use hathi_model::command::SwitchoverRequest;
@@ -51,7 +52,7 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
     if arguments.pending {
         members.retain(|member| member.data.pending_restart);
         if members.is_empty() {
-            console.note("No parameter waits for a restart on these members");
+            console.print_notice("No parameter waits for a restart on these members");
             return Ok(Outcome::Done);
         }
     }
@@ -80,7 +81,7 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
     }
     replies.finish();
     if outcome == Outcome::Done {
-        console.say(format!("Success: rolling restart of cluster {}", cluster.name));
+        console.print_line(format!("Success: rolling restart of cluster {}", cluster.name));
     }
     Ok(outcome)
 }
@@ -125,9 +126,9 @@ async fn show_plan(
     force: bool,
 ) {
     let console = context.console;
-    console.say("Plan of the rolling restart:");
+    console.print_line("Plan of the rolling restart:");
     for (number, step) in (1..).zip(steps) {
-        console.say(format!("  {number}. {step}"));
+        console.print_line(format!("  {number}. {step}"));
     }
     let handover = steps.iter().find(|step| step.action == RestartAction::Switchover);
     let request = handover.map(|step| request(&step.member.name));
@@ -141,10 +142,10 @@ async fn show_plan(
     }
     let lines = plan::lines(context, view, operation).await;
     if lines.is_empty() {
-        console.say("  writes go on: the leader does not restart");
+        console.print_line("  writes go on: the leader does not restart");
     }
     // The first line is a title.
-    lines.iter().skip(1).for_each(|line| console.say(line));
+    lines.iter().skip(1).for_each(|line| console.print_line(line));
 }
 
 /// Makes the request that another member takes over from this leader.
@@ -181,7 +182,7 @@ impl RollingRestart<'_> {
         let old_start = match MemberStatus::read(self.context, step.member).await {
             Ok(status) => status.postmaster_start_time,
             Err(why) => {
-                console.note(format!("Error: {} does not answer: {why}", step.member.name));
+                console.print_notice(format!("Error: {} does not answer: {why}", step.member.name));
                 return Outcome::Failed;
             }
         };
@@ -204,7 +205,7 @@ impl RollingRestart<'_> {
                 Outcome::Done
             }
             Err(why) => {
-                console.note(format!("Error: {why}"));
+                console.print_notice(format!("Error: {why}"));
                 Outcome::Failed
             }
         }
@@ -214,7 +215,7 @@ impl RollingRestart<'_> {
         let request = request(leader);
         let ended = switchover::carry_out(self.context, self.cluster, self.view, &request).await;
         ended.unwrap_or_else(|error| {
-            self.context.console.note(format!("Error: {error}"));
+            self.context.console.print_notice(format!("Error: {error}"));
             Outcome::Failed
         })
     }

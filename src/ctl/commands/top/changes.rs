@@ -1,6 +1,6 @@
 //! What happened in a cluster between two views of it, in sentences.
 
-use crate::dynamic_settings::is_paused;
+use crate::model::dynamic_settings::is_paused;
 use hathi_dcs::{ClusterView, Member, State};
 use std::collections::BTreeMap;
 
@@ -60,7 +60,7 @@ fn settings(view: &ClusterView) -> BTreeMap<&String, &serde_json::Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Proves CTL-379 (the events).

@@ -4,9 +4,9 @@ use crate::commands::pause::{self, PauseArguments};
 use crate::commands::{restart, switchover};
 use crate::connection::{Cluster, Context};
 use crate::console::Console;
+use crate::operations::replies::{self, Replies};
 use crate::outcome::CtlError;
 use crate::plan::{self, PlannedOperation};
-use crate::replies::{self, Replies};
 use hathi_dcs::{ClusterView, Failover, Member, MemberName};
 use hathi_model::command::SwitchoverRequest;
 use serde_json::json;
@@ -113,7 +113,7 @@ async fn switch_over(
     request: &SwitchoverRequest,
 ) -> Result<(), CtlError> {
     let reply = switchover::send(context, cluster, view, request).await?;
-    context.console.say(match reply.status {
+    context.console.print_line(match reply.status {
         200 | 202 => reply.text,
         status => format!("{}: {} ({status})", request.title(), reply.text),
     });

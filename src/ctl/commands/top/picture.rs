@@ -3,7 +3,7 @@
 use super::lag_history::{COLUMN_SECONDS, MAX_COLUMNS};
 use super::state::{MemberRow, TopEvent, TopState};
 use crate::commands::health::{self, Health};
-use crate::dynamic_settings::maximum_lag;
+use crate::model::dynamic_settings::maximum_lag;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style, Stylize};
@@ -200,9 +200,9 @@ fn size(bytes: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::screen::TopKey;
+    use super::super::state::TopKey;
     use super::*;
-    use crate::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::cluster;
     use hathi_dcs::ClusterView;
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;

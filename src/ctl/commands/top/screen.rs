@@ -1,7 +1,7 @@
 //! The terminal while `top` has it: it draws there and reads the keys.
 
 use super::picture;
-use super::state::TopState;
+use super::state::{TopKey, TopState};
 use crate::console::wants_colours;
 use crate::outcome::CtlError;
 use ratatui::DefaultTerminal;
@@ -64,22 +64,6 @@ impl Drop for Screen {
             std::process::exit(1);
         }
     }
-}
-
-/// What an operator can press.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TopKey {
-    Up,
-    Down,
-    Switchover,
-    Restart,
-    /// Pauses the cluster, or resumes it.
-    Pause,
-    Yes,
-    No,
-    Quit,
-    /// A key without a meaning, or another size of the terminal.
-    Other,
 }
 
 impl TopKey {

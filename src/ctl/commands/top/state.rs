@@ -4,13 +4,12 @@
 use super::changes;
 use super::lag_history::LagHistory;
 use super::operation::Operation;
-use super::screen::TopKey;
-use crate::cluster_document::api_document;
-use crate::cluster_health::pending_restarts;
-use crate::cluster_table::{self, MemberDocument, text_of};
 use crate::commands::health::{self, Health};
-use crate::dynamic_settings::is_paused;
+use crate::model::cluster_health::pending_restarts;
+use crate::model::dynamic_settings::is_paused;
 use crate::outcome::CtlError;
+use crate::output::cluster_document::api_document;
+use crate::output::cluster_table::{self, MemberDocument, text_of};
 use crate::plan;
 use chrono::{DateTime, Local};
 use hathi_dcs::{ClusterView, HistoryEntry, MemberName, timestamp};
@@ -22,6 +21,22 @@ use std::time::Duration;
 const MAX_EVENTS: usize = 200;
 /// Number of operations that may be under way at the same time.
 const MAX_OPERATIONS: usize = 8;
+
+/// What an operator can press.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TopKey {
+    Up,
+    Down,
+    Switchover,
+    Restart,
+    /// Pauses the cluster, or resumes it.
+    Pause,
+    Yes,
+    No,
+    Quit,
+    /// A key without a meaning, or another size of the terminal.
+    Other,
+}
 
 /// One line of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -315,7 +330,7 @@ fn rows(cluster: &str, view: &ClusterView) -> Vec<MemberRow> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster_health::tests::cluster;
+    use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
 
     /// Proves CTL-379 (requests need a yes, and name what the operator saw).

@@ -1,0 +1,6 @@
+//! What commands conclude from the records of a cluster and from their arguments. Nothing here sends a request.
+
+pub mod cluster_health;
+pub mod copy_progress;
+pub mod dynamic_settings;
+pub mod schedule;
