@@ -1,12 +1,11 @@
 //! Runs SQL on a member. (CTL-070 … CTL-077, CTL-357)
 //!
 //! ```text
-//!  DCS ─► members with the role ─► StatementSession ─► results ─► json_values or python_values ─► Table
+//!  DCS ─► members with the role ─► StatementSession ─► results ─► json_values ─► Table
 //! ```
 
 mod array_text;
 mod json_values;
-mod python_values;
 
 use crate::connection::{Cluster, Context};
 use crate::operations::selection::RoleFilter;
@@ -62,9 +61,6 @@ pub struct QueryArguments {
     /// Text in place of null in tsv and tables
     #[arg(long, default_value = "", value_name = "TEXT")]
     null: String,
-    /// Print values as patronictl 4.1.5 does
-    #[arg(long)]
-    legacy_values: bool,
     /// Show it again every 2 seconds
     #[arg(short = 'W')]
     refresh: bool,
@@ -331,15 +327,9 @@ impl Query<'_> {
             let columns = vec![Column::left("command_tag")];
             return (!is_text).then_some(Table { title: None, columns, rows, delimiter });
         };
-        let is_legacy = self.arguments.legacy_values;
-        let null = match self.arguments.null.as_str() {
-            "" if is_legacy => "None",
-            text => text,
-        };
         let value = |type_oid: u32, text: &Option<String>| match text {
-            None if is_text => null.into(),
+            None if is_text => self.arguments.null.as_str().into(),
             None => Value::Null,
-            Some(text) if is_text && is_legacy => python_values::spelled(type_oid, text).into(),
             Some(text) if is_text => text.as_str().into(),
             Some(text) => json_values::value(type_oid, text),
         };
