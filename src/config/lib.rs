@@ -53,7 +53,7 @@ pub use document::merge;
 pub use dynamic_check::{Objection, check_dynamic, parse_yaml};
 pub use effective::effective;
 pub use effective_values::{EffectiveValue, effective_values, with_overrides};
-pub use emit::to_yaml;
+pub use emit::{to_flow_yaml, to_sorted_yaml, to_yaml};
 pub use environment::{Environment, is_ours};
 pub use error::{ConfigError, Origin, Problem, Warning};
 pub use load::load_program;

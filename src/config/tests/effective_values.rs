@@ -105,6 +105,6 @@ fn a_value_is_one_line() {
     let ttl = line(None, "ttl");
     assert!(ttl.starts_with("ttl: 20  # ") && ttl.ends_with(".yml:1, which says 15"), "{ttl}");
     let copy = std::path::Path::new("/data/patroni.dynamic.json");
-    assert_eq!(line(Some(copy), "pause"), "pause: \"on\"  # /data/patroni.dynamic.json");
+    assert_eq!(line(Some(copy), "pause"), "pause: 'on'  # /data/patroni.dynamic.json");
     assert_eq!(line(None, "log.level"), "log.level: INFO  # default");
 }

@@ -13,7 +13,6 @@ mod whitespace;
 
 pub(super) use build::parse;
 pub use scalar::is_plain_text;
-pub(super) use scalar::plain;
 
 /// A value and the line where it begins.
 #[derive(Clone, Debug, PartialEq)]

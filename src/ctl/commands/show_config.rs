@@ -2,7 +2,7 @@
 
 use crate::connection::Context;
 use crate::outcome::{CtlError, Outcome};
-use crate::output::python_yaml;
+use hathi_config::to_sorted_yaml;
 use serde_json::Value;
 
 /// `show-config`
@@ -31,7 +31,7 @@ pub async fn run(
     }
     let config = view.config.map(|stored| Value::Object(stored.value));
     if let Some(config) = config.as_ref().filter(|_| !context.console.is_json()) {
-        context.console.print_line(python_yaml(config));
+        context.console.print_line(to_sorted_yaml(config));
     }
     context.console.set_json_field("config", config);
     Ok(Outcome::Done)

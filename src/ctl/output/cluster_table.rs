@@ -2,7 +2,8 @@
 
 use crate::console::Console;
 use crate::output::cluster_document::{api_document, cluster_document};
-use crate::output::{Column, Format, Table, python_json, python_yaml, python_yaml_flow};
+use crate::output::{Column, Format, Table, python_json};
+use hathi_config::{to_flow_yaml, to_sorted_yaml};
 use hathi_dcs::ClusterView;
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, HashSet};
@@ -20,8 +21,6 @@ const EXTRA: [(&str, &str); 4] = [
 ];
 /// Longest change of a parameter that a pretty table shows. (CTL-051)
 const LONGEST_CHANGE: usize = 50;
-/// Width of a line in a cell. (CTL-053)
-const TAGS_WIDTH: usize = 200;
 
 /// What a cluster is printed as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -204,9 +203,8 @@ fn extra_value(member: &MemberDocument, field: &str, layout: Layout) -> Value {
             }
         }
         _ => match layout {
-            Layout::Members(Format::Pretty) => python_yaml(value).trim_end().into(),
-            Layout::Members(Format::Tsv) => python_yaml_flow(value, None).into(),
-            Layout::Topology => python_yaml_flow(value, Some(TAGS_WIDTH)).into(),
+            Layout::Members(Format::Pretty) => to_sorted_yaml(value).trim_end().into(),
+            Layout::Members(Format::Tsv) | Layout::Topology => to_flow_yaml(value).into(),
             Layout::Members(Format::Json | Format::JsonFull | Format::Yaml | Format::Yml) => {
                 value.clone()
             }

@@ -1,14 +1,12 @@
-//! Formats of results: tables, TSV, JSON and YAML, each to the letter as `patronictl` prints it.
+//! Formats of results: tables, TSV, JSON and YAML, as `patronictl` prints them.
 //! (CTL-030 … CTL-033)
 
 pub mod cluster_document;
 pub mod cluster_table;
-mod python_yaml;
 pub mod status_line;
 mod table;
 
 pub use hathi_rest::python_json::text as python_json;
-pub use python_yaml::{python_yaml, python_yaml_flow};
 pub use table::{Column, Table};
 
 /// `-f`. (CTL-030 … CTL-033, CTL-355)

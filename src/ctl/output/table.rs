@@ -1,8 +1,8 @@
 //! Rows and columns, and the formats in which they are printed. (CTL-030 … CTL-033)
 
-use super::{Format, python_json, python_yaml};
+use super::{Format, python_json};
 use crate::console::Console;
-use hathi_config::python_text;
+use hathi_config::{python_text, to_sorted_yaml};
 use serde_json::{Map, Value};
 use std::fmt::Write;
 use unicode_width::UnicodeWidthStr;
@@ -64,7 +64,7 @@ impl Table {
             Format::Pretty => self.pretty(),
             Format::Tsv => self.tsv(),
             Format::Json | Format::JsonFull => python_json(&self.records()),
-            Format::Yaml | Format::Yml => python_yaml(&self.records()),
+            Format::Yaml | Format::Yml => to_sorted_yaml(&self.records()),
         }
     }
 

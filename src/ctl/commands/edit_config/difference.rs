@@ -3,7 +3,7 @@
 
 use super::programs;
 use crate::console::{Console, wants_colours};
-use crate::output::python_yaml;
+use hathi_config::to_sorted_yaml;
 use serde_json::{Map, Value};
 use std::io::IsTerminal;
 use std::process::Stdio;
@@ -15,7 +15,7 @@ const CONTEXT: usize = 3;
 
 /// Shows what changes.
 pub async fn show(console: &Console, before: &Map<String, Value>, after: &Map<String, Value>) {
-    let yaml = |document: &Map<String, Value>| python_yaml(&Value::Object(document.clone()));
+    let yaml = |document: &Map<String, Value>| to_sorted_yaml(&Value::Object(document.clone()));
     let lines = unified(&yaml(before), &yaml(after));
     if console.is_json() || !std::io::stdout().is_terminal() {
         return console.print_line(lines.join("\n"));

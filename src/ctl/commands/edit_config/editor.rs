@@ -4,7 +4,7 @@ use super::check::ConfigCheck;
 use super::programs;
 use crate::console::Console;
 use crate::outcome::CtlError;
-use crate::output::python_yaml;
+use hathi_config::to_sorted_yaml;
 use hathi_config::{Origin, Problem, parse_yaml};
 use serde_json::{Map, Value};
 use std::io::IsTerminal;
@@ -41,7 +41,7 @@ pub async fn edit(
     let file = file.map_err(|why| CtlError::refused(format!("a temporary file: {why}")))?;
     let broken =
         |why: std::io::Error| CtlError::refused(format!("{}: {why}", file.path().display()));
-    let mut text = python_yaml(&Value::Object(before.clone()));
+    let mut text = to_sorted_yaml(&Value::Object(before.clone()));
     let mut marks = String::new();
     loop {
         std::fs::write(file.path(), format!("{marks}{text}")).map_err(broken)?;
