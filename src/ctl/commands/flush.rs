@@ -134,7 +134,7 @@ async fn empty_record(
 ) -> Result<Outcome, CtlError> {
     let (console, name) = (context.console, &cluster.name);
     console.warn("Failing over to DCS");
-    let stamp = schedule::stamp();
+    let stamp = schedule::message_timestamp();
     console.print_line(format!("{stamp} Could not find any accessible member of cluster {name}"));
     let nothing = Failover::default();
     let expected = Expect::Version(version);

@@ -303,7 +303,7 @@ pub(super) async fn carry_out(
     console.set_json_field("message", reply.text.as_str());
     console.set_json_field("reasons", reply.reasons.clone());
     if matches!(reply.status, 200 | 202) {
-        console.print_line(format!("{} {}", schedule::stamp(), reply.text));
+        console.print_line(format!("{} {}", schedule::message_timestamp(), reply.text));
         // A switchover that succeeded may have cost consumers their slots. (PG-572)
         replies::note_reasons(console, &reply.reasons);
         if let Some(times) = reply.times {

@@ -140,7 +140,7 @@ async fn write_to_dcs(
     if scheduled_at.is_some_and(|at| at < chrono::Utc::now()) {
         return Err(CtlError::refused(format!("Cannot schedule {action} in the past")));
     }
-    let stamp = schedule::stamp();
+    let stamp = schedule::message_timestamp();
     context
         .console
         .print_line(format!("{stamp} Could not {action} using Patroni api, falling back to DCS"));

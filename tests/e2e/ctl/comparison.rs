@@ -79,6 +79,13 @@ pub const INTENDED: &[(&str, Difference)] = {
         ("CTL-366", Line(" Switchover scheduled at: ")),
         ("CTL-366", Line("                    from: a\n")),
         ("CTL-366", Line("                      to: b\n")),
+        (
+            "CTL-371",
+            Text {
+                theirs: "(e.g. ISO 8601)\n",
+                ours: "(e.g. ISO 8601): YYYY-MM-DDTHH:MM[:SS][+HH:MM], HH:MM, tomorrow HH:MM, in 2 hours, or now\n",
+            },
+        ),
         ("CTL-372", Line(" is left out: it is no member of ")),
         ("CTL-372", Line("No member is reinitialized: with --force they have to be named")),
         ("CTL-372", Line("No parameter waits for a restart on these members")),
