@@ -30,6 +30,12 @@ pub fn effective(local: &Local, dynamic: &Map<String, Value>) -> (Settings, Vec<
     with_section(&local.document, dynamic)
 }
 
+/// As [`effective`], for a tool that has no configuration of a node. Only [`Settings::postgresql`] and the methods of
+/// a standby cluster's copies can differ on a member. (CTL-410)
+pub fn read_dynamic(dynamic: &Map<String, Value>) -> Settings {
+    with_section(&LocalDocument::default(), dynamic).0
+}
+
 /// As [`effective`], for the section `postgresql` of a local configuration alone.
 pub(super) fn with_section(
     local: &LocalDocument,

@@ -117,7 +117,8 @@ fn is_outdated(view: &ClusterView, name: &MemberName, log: &[LoggedDecision]) ->
 /// True if the member had been silent at `at` for so long that its lease may have ended. Its last decision may then claim a
 /// leader lock that another member had. (CTL-381)
 fn is_expired(view: &ClusterView, last: &LoggedDecision, at: DateTime<Utc>) -> bool {
-    let (ttl, loop_wait) = (dynamic_settings::ttl(view), dynamic_settings::loop_wait(view));
+    let timing = dynamic_settings::timing(view);
+    let (ttl, loop_wait) = (u64::from(timing.ttl), u64::from(timing.loop_wait));
     let limit = Duration::from_secs(ttl.saturating_sub(loop_wait).max(loop_wait + 1));
     (at - last.at).to_std().is_ok_and(|silence| silence > limit)
 }

@@ -2,11 +2,12 @@
 
 use crate::connection::Context;
 use crate::model::cluster_health::{
-    is_synchronous, no_candidate, not_streaming, synchronous_standbys, vanished, working_leader,
+    no_candidate, not_streaming, synchronous_standbys, vanished, working_leader,
 };
+use crate::model::dynamic_settings::{is_paused, is_synchronous};
 use crate::outcome::{CtlError, Outcome};
 use crate::reports::reported_problem;
-use hathi_dcs::{ClusterView, is_on};
+use hathi_dcs::ClusterView;
 use serde_json::Value;
 
 /// `health`
@@ -98,7 +99,7 @@ pub(super) fn judge(view: &ClusterView) -> (Health, Vec<String>) {
     if is_synchronous(view) {
         findings.extend(synchronous_standbys(view).err());
     }
-    if is_on(view.config_value("pause")) {
+    if is_paused(view) {
         findings
             .push("the cluster is paused: no replica takes over if the leader fails".to_owned());
     }

@@ -93,7 +93,7 @@ async fn done(
             "'{action}' request sent, waiting until it is recognized by all nodes"
         ));
         // A member notices at the latest in its next cycle.
-        let seconds = dynamic_settings::loop_wait(view);
+        let seconds = u64::from(dynamic_settings::timing(view).loop_wait);
         let silent = wait(context, cluster, pause, Duration::from_secs(seconds + 1)).await?;
         let silent: Vec<&str> = silent.iter().map(MemberName::as_str).collect();
         console.set_json_field("unconfirmed_members", silent.clone());

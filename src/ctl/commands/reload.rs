@@ -27,7 +27,7 @@ pub async fn run(context: &Context<'_>, arguments: &ReloadArguments) -> Result<O
     let members =
         selection::select(console, &cluster.name, &view, selected.role, &selected.member_names)?;
     selection::confirm(console, "reload", &members, arguments.force).await?;
-    let seconds = dynamic_settings::loop_wait(&view);
+    let seconds = dynamic_settings::timing(&view).loop_wait;
     let requests =
         members.iter().map(|member| context.members.quick(member, Method::POST, "reload", None));
     let answers = join_all(requests).await;

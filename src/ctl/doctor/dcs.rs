@@ -40,7 +40,7 @@ pub async fn read(
 
 /// Judges the duration of a request. A cycle makes several of them, and all must fit into `retry_timeout`.
 pub fn is_slow(took: Duration, view: &ClusterView) -> bool {
-    took * 10 > Duration::from_secs(dynamic_settings::retry_timeout(view))
+    took * 10 > Duration::from_secs(u64::from(dynamic_settings::timing(view).retry_timeout))
 }
 
 fn judge(place: &str, took: Duration, view: &ClusterView) -> Finding {

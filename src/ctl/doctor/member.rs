@@ -98,7 +98,9 @@ fn judge_one(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
     // Both times come from the member's own clock.
     let silent = member.clock.as_ref().zip(member.status("dcs_last_seen").and_then(Value::as_i64));
     let silent = silent.map(|(clock, seen)| clock.member.timestamp().saturating_sub(seen));
-    if let Some(seconds) = silent.filter(|seconds| *seconds > ttl(view)) {
+    if let Some(seconds) =
+        silent.filter(|seconds| *seconds > i64::from(dynamic_settings::timing(view).ttl))
+    {
         let what = format!("it has not reached the DCS for {seconds} s");
         let advice = "check the way from this member to the DCS: without it the member cannot lead";
         findings.push(Finding::error(Check::Member, name, what, advice));
@@ -114,10 +116,6 @@ fn judge_one(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
         findings.push(Finding::warning(Check::Member, name, what, advice));
     }
     findings
-}
-
-fn ttl(view: &ClusterView) -> i64 {
-    i64::try_from(dynamic_settings::ttl(view)).unwrap_or(i64::MAX)
 }
 
 /// Returns the mean duration of a member's requests to the DCS. Only members of ours measure it. (REST-469)

@@ -72,8 +72,9 @@ fn slots(view: &ClusterView) -> Vec<Finding> {
             Finding::warning(Check::Slot, format!("slot {name}"), what, advice)
         })
         .collect();
+    let configured = dynamic_settings::read(view).slots;
     let is_elsewhere = |name: &str| {
-        let slot = view.config_value("slots").and_then(|slots| slots.get(name));
+        let slot = configured.get(name);
         slot.and_then(|slot| slot.get("cluster_type")).is_some_and(|kind| !kind.is_null())
     };
     let is_failover_slot = |name: &String| {

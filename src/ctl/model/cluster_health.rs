@@ -4,8 +4,8 @@
 //! gone loses its record after the `ttl`.
 
 use crate::model::copy_progress;
-use hathi_config::{BaseUnit, integer};
-use hathi_dcs::{ClusterView, Member, MemberName, Role, State, is_on};
+use crate::model::dynamic_settings::{self, is_standby_cluster, is_synchronous};
+use hathi_dcs::{ClusterView, Member, MemberName, Role, State};
 
 /// Returns the leader if its PostgreSQL does its work: it accepts writes, or leads a standby cluster.
 ///
@@ -24,11 +24,9 @@ pub fn working_leader(view: &ClusterView) -> Result<&Member, String> {
     let Some(leader) = view.leader_member() else {
         return Err(format!("{name} has the leader lock, but no record: its agent does not run"));
     };
-    let standby_cluster =
-        view.config_value("standby_cluster").is_some_and(|value| value.is_object());
     match (leader.data.state, leader.data.role) {
         (Some(State::Running), Some(Role::Primary)) => Ok(leader),
-        (Some(State::Running), Some(Role::StandbyLeader)) if standby_cluster => Ok(leader),
+        (Some(State::Running), Some(Role::StandbyLeader)) if is_standby_cluster(view) => Ok(leader),
         (Some(State::Running), _) => {
             Err(format!("{name} has the leader lock and is not promoted yet"))
         }
@@ -86,8 +84,7 @@ pub fn synchronous_standbys(view: &ClusterView) -> Result<Vec<&MemberName>, Stri
     if !is_synchronous(view) {
         return Err("synchronous_mode is off in the dynamic configuration".to_owned());
     }
-    let wanted = view.config_value("synchronous_node_count");
-    let wanted = wanted.and_then(|value| integer(value, BaseUnit::None)).unwrap_or(1).max(1);
+    let wanted = dynamic_settings::read(view).synchronous_node_count.max(1);
     let record = view.sync.as_ref().map(|stored| &stored.value);
     let record = record.filter(|record| record.leader.as_ref() == view.leader_name());
     let is_standby = |member: &&Member| {
@@ -97,16 +94,11 @@ pub fn synchronous_standbys(view: &ClusterView) -> Result<Vec<&MemberName>, Stri
     };
     let standbys: Vec<&MemberName> =
         view.members.iter().filter(is_standby).map(|member| &member.name).collect();
-    if standbys.len() as i64 >= wanted {
+    if standbys.len() >= wanted as usize {
         Ok(standbys)
     } else {
         Err(format!("{} of {wanted} synchronous standbys are there", standbys.len()))
     }
-}
-
-/// Returns whether the configuration asks for synchronous replication. A standby cluster has none. (CFG-282)
-pub fn is_synchronous(view: &ClusterView) -> bool {
-    is_on(view.config_value("synchronous_mode")) && !is_on(view.config_value("standby_cluster"))
 }
 
 /// Returns a sentence for each member that vanished lately. The leader keeps the slots of such members for

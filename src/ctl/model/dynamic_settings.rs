@@ -1,44 +1,80 @@
-//! What commands read from the dynamic configuration in the DCS.
+//! The dynamic configuration in the DCS as the members read it. No key is parsed here, and no default is set. (CTL-410)
 
-use hathi_config::{BaseUnit, boolean, integer};
-use hathi_dcs::{ClusterView, Timing, is_on};
+use hathi_config::{Settings, SynchronousMode};
+use hathi_dcs::{ClusterView, Timing};
+use serde_json::Map;
 
-/// Returns `loop_wait` in seconds.
-pub fn loop_wait(view: &ClusterView) -> u64 {
-    number(view, "loop_wait").unwrap_or_else(|| Timing::default().loop_wait.into())
+/// Reads `/config` with the reader of the agent. A cluster without one has the defaults.
+pub fn read(view: &ClusterView) -> Settings {
+    hathi_config::read_dynamic(view.config.as_ref().map_or(&Map::new(), |stored| &stored.value))
 }
 
-/// Returns `ttl` in seconds.
-pub fn ttl(view: &ClusterView) -> u64 {
-    number(view, "ttl").unwrap_or_else(|| Timing::default().ttl.into())
-}
-
-/// Returns `retry_timeout` in seconds.
-pub fn retry_timeout(view: &ClusterView) -> u64 {
-    number(view, "retry_timeout").unwrap_or_else(|| Timing::default().retry_timeout.into())
-}
-
-/// Returns how many bytes of WAL a candidate may lack.
-pub fn maximum_lag(view: &ClusterView) -> u64 {
-    number(view, "maximum_lag_on_failover").unwrap_or(1_048_576)
+/// Returns the timing in force. A short lease applies only while every member supports it. (HA-324)
+pub fn timing(view: &ClusterView) -> Timing {
+    let settings = read(view);
+    match view.members.iter().all(|member| member.data.short_ttl) {
+        true => settings.wished_timing.adjusted_for(Timing::SHORTEST_TTL),
+        false => settings.timing,
+    }
 }
 
 /// Returns whether the management of the cluster is paused.
 pub fn is_paused(view: &ClusterView) -> bool {
-    view.config_value("pause").and_then(boolean).unwrap_or(false)
+    read(view).cluster.pause
 }
 
 /// Returns whether the cluster follows another one.
 pub fn is_standby_cluster(view: &ClusterView) -> bool {
-    is_on(view.config_value("standby_cluster"))
+    read(view).standby_cluster.is_some()
 }
 
-/// Returns whether commits wait for synchronous standbys, which a standby cluster has none of.
+/// Returns whether commits wait for synchronous standbys, which a standby cluster has none of. (CFG-282)
 pub fn is_synchronous(view: &ClusterView) -> bool {
-    is_on(view.config_value("synchronous_mode")) && !is_standby_cluster(view)
+    read(view).synchronous_mode != SynchronousMode::Off
 }
 
-fn number(view: &ClusterView, key: &str) -> Option<u64> {
-    let value = integer(view.config_value(key)?, BaseUnit::None)?;
-    u64::try_from(value).ok()
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hathi_dcs::{Version, ViewBuilder};
+    use serde_json::{Value, json};
+
+    fn view_with(config: &Value, member: &Value) -> ClusterView {
+        let mut builder = ViewBuilder::default();
+        builder.put("config", &config.to_string(), Version(1));
+        builder.put("members/a", &member.to_string(), Version(1));
+        builder.build()
+    }
+
+    /// Proves CTL-410: also where a value is missing, unreadable or corrected.
+    #[test]
+    fn the_tool_and_a_member_read_the_same_settings() {
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../config-examples/raft.yml");
+        let environment = hathi_config::Environment::default();
+        let (local, _) = hathi_config::load(Some(file.as_ref()), &environment).unwrap();
+        for config in [
+            json!({}),
+            json!({"ttl": 21, "loop_wait": 30, "retry_timeout": 0}),
+            json!({"ttl": "long", "loop_wait": -1, "maximum_lag_on_failover": "0x10"}),
+            json!({"pause": "perhaps", "check_timeline": "on", "synchronous_node_count": "2"}),
+            json!({"pause": "on", "synchronous_mode": "off", "permanent_slots": {"a": null}}),
+            json!({"synchronous_mode": "Quorum", "standby_cluster": {"primary_slot_name": "s"}}),
+            json!({"synchronous_mode": "perhaps", "standby_cluster": {"port": 5432}}),
+        ] {
+            let (of_member, _) = hathi_config::effective(&local, config.as_object().unwrap());
+            let view = view_with(&config, &json!({}));
+            assert_eq!(timing(&view), of_member.timing, "{config}");
+            // Only this section depends on the file of a node, and no command reads it.
+            let of_tool = Settings { postgresql: of_member.postgresql.clone(), ..read(&view) };
+            assert_eq!(of_tool, of_member, "{config}");
+        }
+    }
+
+    /// Proves CTL-410 (a short lease).
+    #[test]
+    fn a_short_lease_needs_every_member() {
+        let config = json!({"ttl": 10, "loop_wait": 2, "retry_timeout": 3});
+        assert_eq!(timing(&view_with(&config, &json!({"short_ttl": true}))).ttl, 10);
+        assert_eq!(timing(&view_with(&config, &json!({}))).ttl, 20);
+    }
 }

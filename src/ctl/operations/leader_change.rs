@@ -161,7 +161,8 @@ async fn result(
     before: &ClusterView,
     request: &SwitchoverRequest,
 ) -> Option<OperatorReply> {
-    let limit = Duration::from_secs(2 * dynamic_settings::loop_wait(before).max(10));
+    let limit =
+        Duration::from_secs(2 * u64::from(dynamic_settings::timing(before).loop_wait).max(10));
     let began = Instant::now();
     let mut changes = cluster.dcs.watch();
     // Between two steps of a new leader the request is gone and the leader not to be seen yet.

@@ -14,7 +14,7 @@ use crate::reports::logged_decision::{self, LoggedDecision};
 use crate::reports::reported_problem;
 use futures::future::{join, join_all};
 use hathi_config::size_text;
-use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName, Role, State, Timeline, is_on};
+use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName, Role, State, Timeline};
 use hathi_ha::rules::eligibility;
 use hathi_ha::switchover::request::overruled;
 use hathi_model::command::SwitchoverRequest;
@@ -396,10 +396,10 @@ fn candidates(
     };
     let of_leader = reports.iter().find(|report| Some(&report.name) == view.leader_name());
     let head = of_leader.and_then(lsn_of).unwrap_or(view.status.optime);
+    let settings = dynamic_settings::read(view).cluster;
     // Without a leader there is no position that the members must have reached.
-    let maximum_lag =
-        if view.is_unlocked() { u64::MAX } else { dynamic_settings::maximum_lag(view) };
-    let timeline = match is_on(view.config_value("check_timeline")) {
+    let maximum_lag = if view.is_unlocked() { u64::MAX } else { settings.maximum_lag_on_failover };
+    let timeline = match settings.check_timeline {
         true => view.history.cluster_timeline(),
         false => Timeline(0),
     };
@@ -454,16 +454,10 @@ fn next_leaders(
 
 /// Returns the permanent slots of the configuration, without those of members. (PG-269)
 pub fn permanent_slots(view: &ClusterView) -> Vec<String> {
-    let keys = ["slots", "permanent_slots", "permanent_replication_slots"];
-    let slots = keys.iter().find_map(|key| view.config_value(key)?.as_object());
+    let slots = dynamic_settings::read(view).slots;
     let is_members =
         |slot: &&String| view.members.iter().any(|member| member.name.slot_name() == **slot);
-    slots
-        .into_iter()
-        .flat_map(|slots| slots.keys())
-        .filter(|slot| !is_members(slot))
-        .cloned()
-        .collect()
+    slots.keys().filter(|slot| !is_members(slot)).cloned().collect()
 }
 
 #[cfg(test)]

@@ -93,7 +93,7 @@ async fn informed_view(context: &Context<'_>, cluster: &Cluster) -> Result<Clust
     let mut status_line = StatusLine::new(context.console);
     loop {
         let view = applied_config::view(context, cluster, cluster.deadline()).await?;
-        let cycle = Duration::from_secs(dynamic_settings::loop_wait(&view) + 2);
+        let cycle = Duration::from_secs(u64::from(dynamic_settings::timing(&view).loop_wait) + 2);
         if have_same_limits_pending(&view) || began.elapsed() >= cycle {
             return Ok(view);
         }

@@ -3,7 +3,7 @@
 use super::lag_history::{COLUMN_SECONDS, MAX_COLUMNS};
 use super::state::{MemberRow, TopEvent, TopState};
 use crate::commands::health::{self, Health};
-use crate::model::dynamic_settings::maximum_lag;
+use crate::model::dynamic_settings;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style, Stylize};
@@ -74,7 +74,7 @@ fn draw_members(frame: &mut Frame<'_>, area: Rect, state: &TopState) {
     let name = longest.clamp(6, LONGEST_NAME);
     let fixed = name + WIDTHS.iter().sum::<usize>() + WIDTHS.len() + 1;
     let graph = usize::from(area.width).saturating_sub(fixed).min(MAX_COLUMNS);
-    let limit = maximum_lag(&state.view);
+    let limit = dynamic_settings::read(&state.view).cluster.maximum_lag_on_failover;
     let minutes = graph as u64 * COLUMN_SECONDS / 60;
     let titles = [
         "member".to_owned(),
