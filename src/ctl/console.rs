@@ -97,9 +97,9 @@ impl Console {
     /// # Errors
     /// [`CtlError::Aborted`] at the end of stdin.
     pub async fn ask(&self, question: &str, default: Option<&str>) -> Result<String, CtlError> {
-        let shown = default.map(|default| format!(" [{default}]")).unwrap_or_default();
+        let default_hint = default.map(|default| format!(" [{default}]")).unwrap_or_default();
         loop {
-            let answer = self.answer(&format!("{question}{shown}: ")).await?;
+            let answer = self.read_answer(&format!("{question}{default_hint}: ")).await?;
             match (answer.is_empty(), default) {
                 (false, _) => return Ok(answer),
                 (true, Some(default)) => return Ok(default.to_owned()),
@@ -114,7 +114,7 @@ impl Console {
     /// As for [`Console::ask`].
     pub async fn confirm(&self, question: &str) -> Result<bool, CtlError> {
         loop {
-            let answer = self.answer(&format!("{question} [y/N]: ")).await?;
+            let answer = self.read_answer(&format!("{question} [y/N]: ")).await?;
             match answer.to_ascii_lowercase().as_str() {
                 "y" | "yes" => return Ok(true),
                 "" | "n" | "no" => return Ok(false),
@@ -128,7 +128,7 @@ impl Console {
     /// # Errors
     /// As for [`Console::ask`].
     pub async fn ask_hidden(&self, question: &str) -> Result<String, CtlError> {
-        self.refuse_questions(question)?;
+        self.refuse_prompt_in_json(question)?;
         let terminal = File::options().read(true).write(true).open("/dev/tty").ok();
         let Some(terminal) = terminal else {
             write_stderr(&format!("{question}: "));
@@ -157,7 +157,7 @@ impl Console {
         self.is_terminal_released.get()
     }
 
-    fn refuse_questions(&self, question: &str) -> Result<(), CtlError> {
+    fn refuse_prompt_in_json(&self, question: &str) -> Result<(), CtlError> {
         if self.json {
             let question = question.trim_end_matches([':', ' ']);
             let text = format!(
@@ -168,8 +168,8 @@ impl Console {
         Ok(())
     }
 
-    async fn answer(&self, prompt: &str) -> Result<String, CtlError> {
-        self.refuse_questions(prompt)?;
+    async fn read_answer(&self, prompt: &str) -> Result<String, CtlError> {
+        self.refuse_prompt_in_json(prompt)?;
         self.write_stdout(prompt);
         match read_line(io::stdin()).await {
             Some(line) => Ok(line.trim().to_owned()),
@@ -178,12 +178,12 @@ impl Console {
     }
 
     /// Prints what is left to say and returns the exit code.
-    pub fn finish(&self, ended: Result<Outcome, CtlError>) -> ExitCode {
-        let code = match &ended {
+    pub fn finish(&self, result: Result<Outcome, CtlError>) -> ExitCode {
+        let code = match &result {
             Ok(outcome) => outcome.exit_code(),
             Err(error) => error.exit_code(),
         };
-        match &ended {
+        match &result {
             Ok(_) => {}
             Err(CtlError::Aborted) => {
                 // The cursor stands behind a question or behind `^C`.
@@ -194,9 +194,9 @@ impl Console {
         }
         if self.json {
             let mut document = Map::new();
-            document.insert("ok".into(), (ended == Ok(Outcome::Done)).into());
+            document.insert("ok".into(), (result == Ok(Outcome::Done)).into());
             document.insert("exit_code".into(), code.into());
-            if let Err(error) = &ended {
+            if let Err(error) = &result {
                 document.insert("error".into(), error.to_string().into());
             }
             document.insert("messages".into(), json!(self.lines.take()));

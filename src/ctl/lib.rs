@@ -78,25 +78,25 @@ pub fn run(arguments: CtlArguments, program: fn() -> clap::Command) -> ExitCode 
         arguments.command,
         CtlCommand::List(_) | CtlCommand::Topology(_) | CtlCommand::Query(_)
     );
-    let ended = runtime.block_on(async {
+    let result = runtime.block_on(async {
         tokio::select! {
             biased;
-            ended = command(&console, arguments, program) => ended,
+            result = run_command(&console, arguments, program) => result,
             () = console.wait_for_stdout_error(), if may_repeat => Ok(Outcome::Done),
-            () = interrupted(&console) => Err(CtlError::Aborted),
+            () = wait_for_interrupt(&console) => Err(CtlError::Aborted),
         }
     });
     // A question that is still open reads stdin on a thread of its own, which nothing can end.
     runtime.shutdown_timeout(Duration::ZERO);
-    console.finish(ended)
+    console.finish(result)
 }
 
 /// Waits for Ctrl-C that is not meant for an editor or a pager.
-async fn interrupted(console: &Console) {
+async fn wait_for_interrupt(console: &Console) {
     while tokio::signal::ctrl_c().await.is_ok() && console.is_terminal_released() {}
 }
 
-async fn command(
+async fn run_command(
     console: &Console,
     arguments: CtlArguments,
     program: fn() -> clap::Command,

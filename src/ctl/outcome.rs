@@ -17,7 +17,7 @@ pub enum Outcome {
 
 impl Outcome {
     /// Returns the worse of two outcomes, for commands that act on several members.
-    pub fn and(self, other: Self) -> Self {
+    pub fn worst(self, other: Self) -> Self {
         let rank = |outcome: Self| match outcome {
             Self::Done => 0,
             Self::Finding(code) => 1 + u16::from(code),

@@ -1,7 +1,7 @@
 //! Finds what is wrong, or will be, with a cluster and this node. (CTL-382)
 
 use crate::connection::Context;
-use crate::doctor::{Severity, examine};
+use crate::doctor::{Severity, run_checks};
 use crate::outcome::{CtlError, Outcome};
 
 /// `doctor`
@@ -13,11 +13,11 @@ pub struct DoctorArguments {
 
 /// Runs the command. Its exit code is the worst finding.
 pub async fn run(context: &Context<'_>, arguments: &DoctorArguments) -> Result<Outcome, CtlError> {
-    let name = context.name(arguments.cluster_name.as_deref())?;
-    let findings = examine(context, &name).await;
+    let name = context.cluster_name(arguments.cluster_name.as_deref())?;
+    let findings = run_checks(context, &name).await;
     let console = context.console;
     findings.iter().for_each(|finding| console.print_line(finding.to_string()));
-    let count = |severity| findings.iter().filter(|found| found.severity == severity).count();
+    let count = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
     let (errors, warnings) = (count(Severity::Error), count(Severity::Warning));
     console.print_line(format!("errors: {errors}, warnings: {warnings}"));
     console.set_json_field("findings", serde_json::to_value(&findings).unwrap_or_default());

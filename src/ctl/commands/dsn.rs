@@ -27,10 +27,11 @@ pub async fn run(context: &Context<'_>, arguments: &DsnArguments) -> Result<Outc
     if arguments.role.is_some() && arguments.member.is_some() {
         return Err(CtlError::refused("--role and --member are mutually exclusive options"));
     }
-    context.refuse_group(arguments.group)?;
-    let cluster = context.cluster(&context.name(arguments.cluster_name.as_deref())?).await?;
-    let view = cluster.view().await?;
-    let Some(member) = choose(&view, arguments) else {
+    context.refuse_citus_group(arguments.group)?;
+    let cluster =
+        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    let view = cluster.load_view().await?;
+    let Some(member) = select_member(&view, arguments) else {
         return Err(CtlError::refused("Can not find a suitable member"));
     };
     let Some((host, port)) = member.data.conn_url.as_deref().and_then(host_and_port) else {
@@ -46,7 +47,7 @@ pub async fn run(context: &Context<'_>, arguments: &DsnArguments) -> Result<Outc
     Ok(Outcome::Done)
 }
 
-fn choose<'a>(view: &'a ClusterView, arguments: &DsnArguments) -> Option<&'a Member> {
+fn select_member<'a>(view: &'a ClusterView, arguments: &DsnArguments) -> Option<&'a Member> {
     match &arguments.member {
         Some(name) => view.members.iter().find(|member| member.name.as_str() == name),
         None => arguments.role.unwrap_or(RoleFilter::Leader).members(view).first().copied(),

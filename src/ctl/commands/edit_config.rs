@@ -12,7 +12,7 @@ mod difference;
 mod editor;
 mod programs;
 
-use crate::connection::{Cluster, Context, unreachable};
+use crate::connection::{Cluster, Context, dcs_error};
 use crate::outcome::{CtlError, Outcome};
 use check::ConfigCheck;
 use hathi_dcs::{ClusterView, DcsError, Expect, Stored};
@@ -52,11 +52,13 @@ pub async fn run(
     context: &Context<'_>,
     arguments: &EditConfigArguments,
 ) -> Result<Outcome, CtlError> {
-    context.refuse_group(arguments.group)?;
-    let cluster = context.cluster(&context.name(arguments.cluster_name.as_deref())?).await?;
-    let mut before = stored(&cluster, cluster.view().await?, arguments.replace.is_some())?;
+    context.refuse_citus_group(arguments.group)?;
+    let cluster =
+        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    let mut before =
+        stored_config(&cluster, cluster.load_view().await?, arguments.replace.is_some())?;
     let check = ConfigCheck::new(context, &cluster.name);
-    let mut after = match changes::applied(arguments, &before.value).await? {
+    let mut after = match changes::apply_arguments(arguments, &before.value).await? {
         Some(after) => after,
         None => {
             let check = (!arguments.force).then_some(&check);
@@ -65,10 +67,10 @@ pub async fn run(
     };
     let mut is_merged = false;
     loop {
-        match confirmed(context, arguments, &check, &before.value, &after).await {
+        match confirm_change(context, arguments, &check, &before.value, &after).await {
             Ok(true) => {}
             Ok(false) | Err(CtlError::Aborted) if is_merged && after != before.value => {
-                return Err(aborted());
+                return Err(conflict_error());
             }
             Ok(false) => {
                 context.console.set_json_field("changed", false);
@@ -77,7 +79,7 @@ pub async fn run(
             }
             Err(error) => return Err(error),
         }
-        match write(&cluster, &before, &after).await? {
+        match write_config(&cluster, &before, &after).await? {
             WriteOutcome::Stored => {
                 context.console.print_line("Configuration changed");
                 context.console.set_json_field("changed", true);
@@ -91,7 +93,8 @@ pub async fn run(
                 return Ok(Outcome::Unknown);
             }
             WriteOutcome::Conflict(now) => {
-                after = with_both_changes(context, arguments, &before.value, &after, &now).await?;
+                after = merge_concurrent_change(context, arguments, &before.value, &after, &now)
+                    .await?;
                 before = now;
                 is_merged = true;
             }
@@ -100,7 +103,7 @@ pub async fn run(
 }
 
 /// Returns the configuration in the DCS. One that is no mapping can only be replaced. (CTL-210)
-fn stored(
+fn stored_config(
     cluster: &Cluster,
     view: ClusterView,
     is_replaced: bool,
@@ -119,7 +122,7 @@ fn stored(
 }
 
 /// Shows the change, checks it, and asks. False: nothing has to be stored. (CTL-215 … CTL-218)
-async fn confirmed(
+async fn confirm_change(
     context: &Context<'_>,
     arguments: &EditConfigArguments,
     check: &ConfigCheck,
@@ -134,20 +137,20 @@ async fn confirmed(
         return Ok(false);
     }
     if !arguments.quiet {
-        difference::show(console, before, after).await;
+        difference::print_difference(console, before, after).await;
     }
-    let found = check.findings(before, after).await;
-    for remark in found.remarks {
+    let findings = check.findings(before, after).await;
+    for remark in findings.remarks {
         console.warn(remark);
     }
     if arguments.force {
-        for mistake in found.mistakes {
+        for mistake in findings.mistakes {
             console.warn(mistake);
         }
         return Ok(true);
     }
-    if !found.mistakes.is_empty() {
-        let why = found.mistakes.join("\n");
+    if !findings.mistakes.is_empty() {
+        let why = findings.mistakes.join("\n");
         return Err(CtlError::refused(format!(
             "{why}\nNothing is stored; --force stores it as it is"
         )));
@@ -170,7 +173,7 @@ enum WriteOutcome {
 }
 
 /// Writes the configuration if it is still as it was read. (CTL-218)
-async fn write(
+async fn write_config(
     cluster: &Cluster,
     before: &Stored<Map<String, Value>>,
     after: &Map<String, Value>,
@@ -179,27 +182,27 @@ async fn write(
     let error = match cluster.dcs.write_config(after, expect, cluster.deadline()).await {
         Ok(_) => return Ok(WriteOutcome::Stored),
         Err(error @ (DcsError::Conflict { .. } | DcsError::Unreachable { .. })) => error,
-        Err(error) => return Err(unreachable(error)),
+        Err(error) => return Err(dcs_error(error)),
     };
-    let Ok(view) = cluster.view().await else { return Ok(WriteOutcome::Unknown(error)) };
-    let now = stored(cluster, view, false)?;
+    let Ok(view) = cluster.load_view().await else { return Ok(WriteOutcome::Unknown(error)) };
+    let now = stored_config(cluster, view, false)?;
     if now.value == *after {
         // The write took effect without an answer, or another client made the same change.
         return Ok(WriteOutcome::Stored);
     }
     match error {
         DcsError::Conflict { .. } => Ok(WriteOutcome::Conflict(now)),
-        error => Err(unreachable(error)),
+        error => Err(dcs_error(error)),
     }
 }
 
-fn aborted() -> CtlError {
+fn conflict_error() -> CtlError {
     CtlError::refused("Config modification aborted due to concurrent changes")
 }
 
 /// Shows what another client changed meanwhile, and returns the configuration with both changes, which the operator
 /// confirms anew. (CTL-218, CTL-374)
-async fn with_both_changes(
+async fn merge_concurrent_change(
     context: &Context<'_>,
     arguments: &EditConfigArguments,
     before: &Map<String, Value>,
@@ -208,9 +211,9 @@ async fn with_both_changes(
 ) -> Result<Map<String, Value>, CtlError> {
     let console = context.console;
     console.print_line("Another client changed the configuration meanwhile:");
-    difference::show(console, before, &now.value).await;
+    difference::print_difference(console, before, &now.value).await;
     if arguments.force || console.is_json() {
-        return Err(aborted());
+        return Err(conflict_error());
     }
     let (own, other) = (changes::patch(before, after), changes::patch(before, &now.value));
     let collisions = changes::collisions(&own, &other);

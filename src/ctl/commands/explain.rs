@@ -24,9 +24,9 @@ use std::time::{Duration, Instant};
 
 /// How long members are waited for that have not seen the last change of the leader. It wakes them at once, so usually
 /// this takes less than a second.
-const CATCH_UP: Duration = Duration::from_secs(3);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause before such members are asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// `explain`
 #[derive(Clone, Debug, clap::Args)]
@@ -52,42 +52,43 @@ pub async fn run(context: &Context<'_>, arguments: &ExplainArguments) -> Result<
     let no_name = |_| {
         CtlError::Usage("Name the cluster with --cluster, or set scope in the configuration".into())
     };
-    let cluster =
-        context.cluster(&context.name(arguments.cluster.as_deref()).map_err(no_name)?).await?;
+    let cluster = context
+        .connect(&context.cluster_name(arguments.cluster.as_deref()).map_err(no_name)?)
+        .await?;
     let began = Instant::now();
-    let explained = loop {
-        let view = cluster.view().await?;
+    let explanations = loop {
+        let view = cluster.load_view().await?;
         let members = named_members(&cluster, &view, arguments.member.as_deref())?;
-        let logs = join_all(members.iter().map(|member| decision_log(context, member)));
+        let logs = join_all(members.iter().map(|member| fetch_decisions(context, member)));
         // Members keep no problems of the past.
-        let asked = members.iter().filter(|_| at.is_none());
+        let queried = members.iter().filter(|_| at.is_none());
         let (logs, problems) =
-            join(logs, join_all(asked.map(|member| problems(context, member)))).await;
+            join(logs, join_all(queried.map(|member| fetch_problems(context, member)))).await;
         let named_logs = || members.iter().map(|member| &member.name).zip(&logs);
         let is_late = named_logs()
             .any(|(name, log)| log.as_ref().is_ok_and(|log| is_outdated(&view, name, log)));
-        if at.is_some() || !is_late || began.elapsed() >= CATCH_UP {
-            let explained = named_logs().map(|(name, log)| explain(&view, name, log, at));
-            let mut explained: Vec<Explanation> = explained.collect();
-            for (explanation, problems) in explained.iter_mut().zip(problems) {
+        if at.is_some() || !is_late || began.elapsed() >= CATCH_UP_TIMEOUT {
+            let explanations = named_logs().map(|(name, log)| explain(&view, name, log, at));
+            let mut explanations: Vec<Explanation> = explanations.collect();
+            for (explanation, problems) in explanations.iter_mut().zip(problems) {
                 explanation.notes.extend(problems);
             }
-            break explained;
+            break explanations;
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     let console = context.console;
     if let Some(at) = at {
         console.print_line(format!("At {}:", local_time(at)));
     }
-    for line in explained.iter().flat_map(Explanation::lines) {
+    for line in explanations.iter().flat_map(Explanation::lines) {
         console.print_line(line);
     }
-    if explained.is_empty() {
+    if explanations.is_empty() {
         console.print_line(format!("{} has no members", cluster.name));
     }
     console.set_json_field("at", at.map(|at| at.to_rfc3339()));
-    console.set_json_field("members", serde_json::to_value(&explained).unwrap_or_default());
+    console.set_json_field("members", serde_json::to_value(&explanations).unwrap_or_default());
     Ok(Outcome::Done)
 }
 
@@ -127,19 +128,19 @@ fn is_expired(view: &ClusterView, last: &LoggedDecision, at: DateTime<Utc>) -> b
 ///
 /// # Errors
 /// Why there are none: the member does not answer, or keeps none, as Patroni's members.
-async fn decision_log(
+async fn fetch_decisions(
     context: &Context<'_>,
     member: &Member,
 ) -> Result<Vec<LoggedDecision>, String> {
-    let answer = context.members.quick(member, Method::GET, logged_decision::PATH, None).await;
+    let answer = context.members.send(member, Method::GET, logged_decision::PATH, None).await;
     let answer = answer.map_err(|error| format!("it does not answer: {}", error.why))?;
     let log = answer.status.is_success().then(|| serde_json::from_slice(&answer.body).ok());
     log.flatten().ok_or_else(|| "it keeps no decisions, as members that run Patroni".to_owned())
 }
 
 /// Returns one line for each problem that a member reports now. (PG-620)
-async fn problems(context: &Context<'_>, member: &Member) -> Vec<String> {
-    let answer = context.members.quick(member, Method::GET, "patroni", None).await;
+async fn fetch_problems(context: &Context<'_>, member: &Member) -> Vec<String> {
+    let answer = context.members.send(member, Method::GET, "patroni", None).await;
     let status = answer.ok().and_then(|answer| serde_json::from_slice(&answer.body).ok());
     let problems = status.iter().flat_map(reported_problem::of_status);
     problems.map(|problem| format!("problem: {}; {}", problem.what, problem.advice)).collect()
@@ -206,18 +207,18 @@ fn explain(
             {
                 format!("its agent had decided nothing since {}", local_time(last.at))
             }
-            (Some(mut explained), _) => {
-                if at.is_none() && explained.is_leader == Some(false) {
-                    explained.reasons.extend(records::could_take_over(view, name));
+            (Some(mut explanation), _) => {
+                if at.is_none() && explanation.is_leader == Some(false) {
+                    explanation.reasons.extend(records::take_over_verdict(view, name));
                 }
                 if at.is_none() && is_outdated(view, name, log) {
-                    explained.notes.push(
+                    explanation.notes.push(
                         "since then the leader has changed, and this member has not decided anything; hathi ctl \
                          doctor tells whether its HA loop works"
                             .to_owned(),
                     );
                 }
-                return explained;
+                return explanation;
             }
             (None, Some(oldest)) => {
                 format!("its decisions are kept only since {}", local_time(oldest.since))
@@ -225,12 +226,12 @@ fn explain(
             (None, None) => "it has not decided anything yet".to_owned(),
         },
     };
-    let mut explained = match at {
+    let mut explanation = match at {
         None => records::explain(view, name),
         Some(at) => records::explain_past(view, name, at),
     };
-    explained.notes.push(format!("{missing}; this is what the DCS tells"));
-    explained
+    explanation.notes.push(format!("{missing}; this is what the DCS tells"));
+    explanation
 }
 
 fn reason(rule: &str, why: impl Into<String>) -> LoggedReason {

@@ -1,6 +1,6 @@
 //! Discards what is scheduled. (CTL-170, CTL-171)
 
-use crate::connection::{Cluster, Context, unreachable};
+use crate::connection::{Cluster, Context, dcs_error};
 use crate::model::schedule;
 use crate::operations::replies::{self, Replies};
 use crate::operations::selection::{self, RoleFilter};
@@ -30,7 +30,7 @@ pub struct FlushArguments {
 
 /// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &FlushArguments) -> Result<Outcome, CtlError> {
-    context.refuse_group(arguments.group)?;
+    context.refuse_citus_group(arguments.group)?;
     let (target, names) = match arguments.members_and_target.split_last() {
         Some((target, names)) => (target.as_str(), names),
         None => ("", &[][..]),
@@ -40,16 +40,16 @@ pub async fn run(context: &Context<'_>, arguments: &FlushArguments) -> Result<Ou
             "Invalid value for '{{restart|switchover}}': '{target}' is not one of 'restart', 'switchover'."
         )));
     }
-    let cluster = context.cluster(&arguments.cluster_name).await?;
-    let view = cluster.view().await?;
+    let cluster = context.connect(&arguments.cluster_name).await?;
+    let view = cluster.load_view().await?;
     match target {
-        "restart" => restarts(context, &cluster, &view, names, arguments).await,
-        _ => switchover(context, &cluster, &view).await,
+        "restart" => flush_restarts(context, &cluster, &view, names, arguments).await,
+        _ => flush_switchover(context, &cluster, &view).await,
     }
 }
 
 /// Discards scheduled restarts, those of all members at the same time. (CTL-170, CTL-354)
-async fn restarts(
+async fn flush_restarts(
     context: &Context<'_>,
     cluster: &Cluster,
     view: &ClusterView,
@@ -61,7 +61,7 @@ async fn restarts(
     selection::confirm(console, "flush", &members, arguments.force).await?;
     let requests = members.iter().map(async |member| {
         member.data.scheduled_restart.as_ref()?;
-        Some(context.members.quick(member, Method::DELETE, "restart", None).await)
+        Some(context.members.send(member, Method::DELETE, "restart", None).await)
     });
     let answers = join_all(requests).await;
     let mut replies = Replies::new(console);
@@ -69,22 +69,27 @@ async fn restarts(
         let name = &member.name;
         match answer {
             Some(Ok(answer)) if answer.status == StatusCode::OK => {
-                replies.done(name, &format!("Success: flush scheduled restart for member {name}"));
+                replies.report_success(
+                    name,
+                    &format!("Success: flush scheduled restart for member {name}"),
+                );
             }
             // It ended since the DCS was read.
             Some(Ok(answer)) if answer.status == StatusCode::NOT_FOUND => {
-                replies.done(name, &format!("No scheduled restart for member {name}"));
+                replies.report_success(name, &format!("No scheduled restart for member {name}"));
             }
-            None => replies.done(name, &format!("No scheduled restart for member {name}")),
-            Some(Ok(answer)) => replies.refused("flush scheduled restart", member, &answer),
-            Some(Err(error)) => replies.unanswered(&error),
+            None => {
+                replies.report_success(name, &format!("No scheduled restart for member {name}"))
+            }
+            Some(Ok(answer)) => replies.report_refusal("flush scheduled restart", member, &answer),
+            Some(Err(error)) => replies.report_no_answer(&error),
         }
     }
     Ok(replies.finish())
 }
 
 /// Discards a scheduled switchover. (CTL-171)
-async fn switchover(
+async fn flush_switchover(
     context: &Context<'_>,
     cluster: &Cluster,
     view: &ClusterView,
@@ -96,7 +101,7 @@ async fn switchover(
         return Ok(Outcome::Done);
     };
     for member in selection::leader_first(view) {
-        let answer = context.members.quick(member, Method::DELETE, "switchover", None).await;
+        let answer = context.members.send(member, Method::DELETE, "switchover", None).await;
         let answer = match answer {
             Ok(answer) => answer,
             Err(error) => {
@@ -123,11 +128,11 @@ async fn switchover(
             }
         }
     }
-    empty_record(context, cluster, scheduled.version).await
+    clear_failover_key(context, cluster, scheduled.version).await
 }
 
 /// Empties the record in the DCS, unless it changed. (CTL-171)
-async fn empty_record(
+async fn clear_failover_key(
     context: &Context<'_>,
     cluster: &Cluster,
     version: Version,
@@ -143,6 +148,6 @@ async fn empty_record(
         Err(DcsError::Conflict { .. }) => Err(CtlError::refused(format!(
             "the scheduled switchover of {name} was changed at the same time: look at it with `list`, and try again"
         ))),
-        Err(error) => Err(unreachable(error)),
+        Err(error) => Err(dcs_error(error)),
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::connection::Context;
 use crate::model::cluster_health::{
-    no_candidate, not_streaming, synchronous_standbys, vanished, working_leader,
+    candidate_problem, streaming_problems, synchronous_standbys, vanished_members, working_leader,
 };
 use crate::model::dynamic_settings::{is_paused, is_synchronous};
 use crate::outcome::{CtlError, Outcome};
@@ -54,14 +54,14 @@ impl Health {
 pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<Outcome, CtlError> {
     let console = context.console;
     let read = async {
-        let name = context.name(arguments.cluster_name.as_deref())?;
-        let cluster = context.cluster(&name).await?;
-        let view = cluster.view().await?;
+        let name = context.cluster_name(arguments.cluster_name.as_deref())?;
+        let cluster = context.connect(&name).await?;
+        let view = cluster.load_view().await?;
         Ok((cluster.name, view))
     };
     let (health, findings) = match read.await {
         Ok((name, view)) => {
-            let (mut health, mut findings) = judge(&view);
+            let (mut health, mut findings) = assess_health(&view);
             findings.extend(reported_problem::of_cluster(context, &view).await);
             if health == Health::Healthy && !findings.is_empty() {
                 health = Health::Degraded;
@@ -88,14 +88,14 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
 }
 
 /// Returns how the cluster is, and a sentence for everything that is wrong. (CTL-363)
-pub(super) fn judge(view: &ClusterView) -> (Health, Vec<String>) {
+pub(super) fn assess_health(view: &ClusterView) -> (Health, Vec<String>) {
     if let Err(why) = working_leader(view) {
-        let findings = std::iter::once(why).chain(vanished(view)).collect();
+        let findings = std::iter::once(why).chain(vanished_members(view)).collect();
         return (Health::NoLeader, findings);
     }
-    let mut findings = not_streaming(view);
-    findings.extend(vanished(view));
-    findings.extend(no_candidate(view));
+    let mut findings = streaming_problems(view);
+    findings.extend(vanished_members(view));
+    findings.extend(candidate_problem(view));
     if is_synchronous(view) {
         findings.extend(synchronous_standbys(view).err());
     }
@@ -136,7 +136,7 @@ mod tests {
             (vec![("members/p2", Some(json!({"state": "stopped"}))), paused], 1, 2),
             (vec![sync], 1, 1),
         ] {
-            let (health, findings) = judge(&cluster(&changes));
+            let (health, findings) = assess_health(&cluster(&changes));
             assert_eq!(
                 (health.exit_code(), findings.len()),
                 (code, count),

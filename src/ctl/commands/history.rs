@@ -21,9 +21,10 @@ pub struct HistoryArguments {
 
 /// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &HistoryArguments) -> Result<Outcome, CtlError> {
-    context.refuse_group(arguments.group)?;
-    let cluster = context.cluster(&context.name(arguments.cluster_name.as_deref())?).await?;
-    let history = cluster.view().await?.history;
+    context.refuse_citus_group(arguments.group)?;
+    let cluster =
+        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    let history = cluster.load_view().await?.history;
     table(&history).print(context.console, arguments.format);
     context
         .console

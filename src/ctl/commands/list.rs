@@ -16,9 +16,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Time between two rounds with `-W`, in seconds.
-const REFRESH: f64 = 2.0;
+const DEFAULT_INTERVAL: f64 = 2.0;
 /// Shortest time between two rounds, in seconds.
-const SHORTEST_ROUND: f64 = 0.1;
+const MIN_INTERVAL: f64 = 0.1;
 
 /// `list`
 #[derive(Clone, Debug, clap::Args)]
@@ -47,14 +47,14 @@ pub struct ListArguments {
 
 /// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &ListArguments) -> Result<Outcome, CtlError> {
-    context.refuse_group(arguments.group)?;
+    context.refuse_citus_group(arguments.group)?;
     let listing = Listing {
         layout: Layout::Members(arguments.format),
         extended: arguments.extended,
         timestamp: arguments.timestamp,
     };
-    let round = round(arguments.refresh, arguments.watch);
-    show(context, &arguments.cluster_names, listing, round).await
+    let interval = watch_interval(arguments.refresh, arguments.watch);
+    print_clusters(context, &arguments.cluster_names, listing, interval).await
 }
 
 /// What is shown of each cluster.
@@ -84,30 +84,30 @@ impl Listing {
 }
 
 /// Returns the time between two rounds; `None`: the result is shown once. (CTL-061)
-pub fn round(refresh: bool, watch: Option<f64>) -> Option<Duration> {
-    let seconds = watch.filter(|seconds| *seconds > 0.0).or(refresh.then_some(REFRESH))?;
-    Some(Duration::from_secs_f64(seconds.clamp(SHORTEST_ROUND, 1e9)))
+pub fn watch_interval(refresh: bool, watch: Option<f64>) -> Option<Duration> {
+    let seconds = watch.filter(|seconds| *seconds > 0.0).or(refresh.then_some(DEFAULT_INTERVAL))?;
+    Some(Duration::from_secs_f64(seconds.clamp(MIN_INTERVAL, 1e9)))
 }
 
 /// Shows clusters, once or until the operator interrupts it.
-pub async fn show(
+pub async fn print_clusters(
     context: &Context<'_>,
     names: &[String],
     listing: Listing,
-    round: Option<Duration>,
+    interval: Option<Duration>,
 ) -> Result<Outcome, CtlError> {
     let console = context.console;
     let mut names = names.to_vec();
     if names.is_empty() {
-        let Ok(name) = context.name(None) else {
+        let Ok(name) = context.cluster_name(None) else {
             console.warn("Listing members: No cluster names were provided");
             return Ok(Outcome::Done);
         };
         names.push(name);
     }
-    let clusters = try_join_all(names.iter().map(|name| context.cluster(name))).await?;
-    let Some(round) = round else {
-        let views = read(&clusters).await?;
+    let clusters = try_join_all(names.iter().map(|name| context.connect(name))).await?;
+    let Some(interval) = interval else {
+        let views = load_views(&clusters).await?;
         if console.is_json() {
             let documents = clusters.iter().zip(&views);
             let documents = documents.map(|(cluster, view)| cluster_document(&cluster.name, view));
@@ -130,11 +130,11 @@ pub async fn show(
         let why = "--json prints one document at the end, and a watch has none: use -f json";
         return Err(CtlError::Usage(why.to_owned()));
     }
-    watch(console, &clusters, listing, round).await
+    watch(console, &clusters, listing, interval).await
 }
 
-async fn read(clusters: &[Cluster]) -> Result<Vec<ClusterView>, CtlError> {
-    try_join_all(clusters.iter().map(Cluster::view)).await
+async fn load_views(clusters: &[Cluster]) -> Result<Vec<ClusterView>, CtlError> {
+    try_join_all(clusters.iter().map(Cluster::load_view)).await
 }
 
 /// Shows the clusters again after each change, and at least once a round. After the first round an unreachable DCS
@@ -143,32 +143,32 @@ async fn watch(
     console: &Console,
     clusters: &[Cluster],
     listing: Listing,
-    round: Duration,
+    interval: Duration,
 ) -> Result<Outcome, CtlError> {
     let mut changes = ClusterChanges::of(clusters);
     let screen = Screen { console, is_terminal: io::stdout().is_terminal() };
-    let mut shown = listing.tables(clusters, &read(clusters).await?);
-    screen.paint(&listing.with_time(&shown));
-    let mut next_round = Instant::now() + round;
+    let mut last_tables = listing.tables(clusters, &load_views(clusters).await?);
+    screen.paint(&listing.with_time(&last_tables));
+    let mut next_round = Instant::now() + interval;
     // An error is on the screen, which the next answer replaces even if it tells nothing new.
     let mut is_outdated = false;
     loop {
         changes.next(next_round).await;
         let is_due = Instant::now() >= next_round;
         if is_due {
-            next_round = Instant::now() + round;
+            next_round = Instant::now() + interval;
         }
-        match read(clusters).await {
+        match load_views(clusters).await {
             Ok(views) => {
                 let tables = listing.tables(clusters, &views);
-                if is_due || is_outdated || tables != shown {
+                if is_due || is_outdated || tables != last_tables {
                     screen.paint(&listing.with_time(&tables));
-                    shown = tables;
+                    last_tables = tables;
                 }
                 is_outdated = false;
             }
             Err(error) => {
-                screen.paint_error(&shown, &error);
+                screen.paint_error(&last_tables, &error);
                 is_outdated = true;
             }
         }
@@ -190,9 +190,10 @@ impl Screen<'_> {
         }
     }
 
-    fn paint_error(&self, shown: &str, error: &CtlError) {
+    fn paint_error(&self, last_tables: &str, error: &CtlError) {
         if self.is_terminal {
-            self.console.print(&in_place(&format!("{shown}\n\nThis is out of date: {error}")));
+            self.console
+                .print(&in_place(&format!("{last_tables}\n\nThis is out of date: {error}")));
         } else {
             self.console.warn(error.to_string());
         }
@@ -215,7 +216,8 @@ mod tests {
     /// Proves CTL-061 (the time between two rounds, and the terminal).
     #[test]
     fn rounds_and_their_place() {
-        let seconds = |refresh, watch| round(refresh, watch).map(|round| round.as_secs_f64());
+        let seconds =
+            |refresh, watch| watch_interval(refresh, watch).map(|interval| interval.as_secs_f64());
         assert_eq!(seconds(false, None), None);
         assert_eq!(seconds(true, None), Some(2.0));
         assert_eq!(seconds(true, Some(0.5)), Some(0.5));

@@ -30,9 +30,10 @@ pub async fn run(
     arguments: &PauseArguments,
     pause: bool,
 ) -> Result<Outcome, CtlError> {
-    context.refuse_group(arguments.group)?;
-    let cluster = context.cluster(&context.name(arguments.cluster_name.as_deref())?).await?;
-    let view = cluster.view().await?;
+    context.refuse_citus_group(arguments.group)?;
+    let cluster =
+        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    let view = cluster.load_view().await?;
     if dynamic_settings::is_paused(&view) == pause {
         let text = if pause { "Cluster is already paused" } else { "Cluster is not paused" };
         return Err(CtlError::refused(text));
@@ -41,21 +42,21 @@ pub async fn run(
     let mut may_have_acted = false;
     for member in selection::leader_first(&view) {
         // A frozen member would carry the change out when it wakes, perhaps after the opposite one. (CTL-407)
-        let answer = match context.members.quick(member, Method::GET, "config", None).await {
-            Ok(_) => context.members.quick(member, Method::PATCH, "config", Some(&document)).await,
+        let answer = match context.members.send(member, Method::GET, "config", None).await {
+            Ok(_) => context.members.send(member, Method::PATCH, "config", Some(&document)).await,
             Err(error) => Err(MemberError { may_have_acted: false, ..error }),
         };
         match answer {
             Ok(answer) if answer.status == StatusCode::OK => {
-                return done(context, &cluster, &view, arguments, pause).await;
+                return report_success(context, &cluster, &view, arguments, pause).await;
             }
             Ok(answer) => {
-                let (action, code) = (name(pause), answer.status.as_u16());
+                let (action, code) = (action_name(pause), answer.status.as_u16());
                 let body = replies::body(&answer);
                 let text =
                     format!("Failed: {action} cluster management status code={code}, ({body})");
                 context.console.print_line(text);
-                replies::note_reasons(context.console, &replies::reasons(&answer));
+                replies::print_reasons(context.console, &replies::reasons(&answer));
                 return Ok(Outcome::Failed);
             }
             Err(error) => {
@@ -74,12 +75,12 @@ pub async fn run(
     Err(CtlError::refused("Can not find accessible cluster member"))
 }
 
-fn name(pause: bool) -> &'static str {
+fn action_name(pause: bool) -> &'static str {
     if pause { "pause" } else { "resume" }
 }
 
 /// Reports success, with `--wait` only after every member has confirmed. (CTL-201, CTL-202, CTL-358)
-async fn done(
+async fn report_success(
     context: &Context<'_>,
     cluster: &Cluster,
     view: &ClusterView,
@@ -88,17 +89,18 @@ async fn done(
 ) -> Result<Outcome, CtlError> {
     let console = context.console;
     if arguments.wait {
-        let action = name(pause);
+        let action = action_name(pause);
         console.print_line(format!(
             "'{action}' request sent, waiting until it is recognized by all nodes"
         ));
         // A member notices at the latest in its next cycle.
         let seconds = u64::from(dynamic_settings::timing(view).loop_wait);
-        let silent = wait(context, cluster, pause, Duration::from_secs(seconds + 1)).await?;
-        let silent: Vec<&str> = silent.iter().map(MemberName::as_str).collect();
-        console.set_json_field("unconfirmed_members", silent.clone());
-        if !silent.is_empty() {
-            let names = silent.join(", ");
+        let unconfirmed =
+            wait_for_members(context, cluster, pause, Duration::from_secs(seconds + 1)).await?;
+        let unconfirmed: Vec<&str> = unconfirmed.iter().map(MemberName::as_str).collect();
+        console.set_json_field("unconfirmed_members", unconfirmed.clone());
+        if !unconfirmed.is_empty() {
+            let names = unconfirmed.join(", ");
             console.print_line(format!(
                 "{names} members didn't recognized pause state after {seconds} seconds"
             ));
@@ -111,7 +113,7 @@ async fn done(
 }
 
 /// Waits until every member that has a record says so itself, and returns those that did not in time. (CTL-358)
-async fn wait(
+async fn wait_for_members(
     context: &Context<'_>,
     cluster: &Cluster,
     pause: bool,
@@ -120,14 +122,15 @@ async fn wait(
     let began = Instant::now();
     let mut changes = cluster.dcs.watch();
     loop {
-        let view = cluster.view().await?;
-        let asked = view.members.iter().map(|member| is_paused(context, member));
-        let answers = join_all(asked).await;
+        let view = cluster.load_view().await?;
+        let requests = view.members.iter().map(|member| is_paused(context, member));
+        let answers = join_all(requests).await;
         let members = view.members.iter().zip(answers);
-        let silent = members.filter(|(_, paused)| *paused != Some(pause));
-        let silent: Vec<MemberName> = silent.map(|(member, _)| member.name.clone()).collect();
-        if silent.is_empty() || began.elapsed() >= limit {
-            return Ok(silent);
+        let unconfirmed = members.filter(|(_, paused)| *paused != Some(pause));
+        let unconfirmed: Vec<MemberName> =
+            unconfirmed.map(|(member, _)| member.name.clone()).collect();
+        if unconfirmed.is_empty() || began.elapsed() >= limit {
+            return Ok(unconfirmed);
         }
         let left = limit.saturating_sub(began.elapsed()).min(Duration::from_secs(1));
         let _ = tokio::time::timeout(left, changes.next()).await;
@@ -140,7 +143,7 @@ async fn is_paused(context: &Context<'_>, member: &Member) -> Option<bool> {
     if context.api_url.is_none() {
         return Some(member.data.pause);
     }
-    let answer = context.members.quick(member, Method::GET, "patroni", None).await.ok()?;
+    let answer = context.members.send(member, Method::GET, "patroni", None).await.ok()?;
     let status: Value = serde_json::from_slice(&answer.body).ok()?;
     Some(status.get("pause").and_then(Value::as_bool).unwrap_or(false))
 }

@@ -71,7 +71,7 @@ pub struct QueryArguments {
 
 /// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &QueryArguments) -> Result<Outcome, CtlError> {
-    context.refuse_group(arguments.group)?;
+    context.refuse_citus_group(arguments.group)?;
     if arguments.role.is_some() && arguments.member.is_some() {
         return Err(CtlError::refused("--role and --member are mutually exclusive options"));
     }
@@ -83,7 +83,7 @@ pub async fn run(context: &Context<'_>, arguments: &QueryArguments) -> Result<Ou
     if pause.is_some() && context.console.is_json() {
         return Err(CtlError::Usage("--json prints one result: leave out -w and -W".into()));
     }
-    let sql = statements(arguments).await?;
+    let sql = read_sql(arguments).await?;
     let parameters = ClientParameters::read(&context.environment).map_err(CtlError::refused)?;
     let password = match arguments.password {
         true => Some(context.console.ask_hidden("Password").await?),
@@ -95,12 +95,13 @@ pub async fn run(context: &Context<'_>, arguments: &QueryArguments) -> Result<Ou
         dbname: arguments.dbname.clone(),
         fallback_application_name: "Patroni ctl".to_owned(),
     };
-    let cluster = context.cluster(&context.name(arguments.cluster_name.as_deref())?).await?;
+    let cluster =
+        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
     let query = Query { context, arguments, cluster, parameters, login, sql };
-    let Some(pause) = pause else { return query.round().await };
+    let Some(pause) = pause else { return query.run_once().await };
     loop {
         // The next round may find the cluster in a better state.
-        if let Err(error) = query.round().await {
+        if let Err(error) = query.run_once().await {
             context.console.print_notice(format!("Error: {error}"));
         }
         tokio::time::sleep(Duration::from_secs_f64(pause)).await;
@@ -108,7 +109,7 @@ pub async fn run(context: &Context<'_>, arguments: &QueryArguments) -> Result<Ou
 }
 
 /// Returns the SQL of `--command` or `--file`. (CTL-070)
-async fn statements(arguments: &QueryArguments) -> Result<String, CtlError> {
+async fn read_sql(arguments: &QueryArguments) -> Result<String, CtlError> {
     let file = match (&arguments.command, &arguments.file) {
         (Some(_), Some(_)) => {
             let text = "--file and --command are mutually exclusive options";
@@ -121,7 +122,7 @@ async fn statements(arguments: &QueryArguments) -> Result<String, CtlError> {
         (Some(sql), None) => return Ok(sql.clone()),
         (None, Some(file)) => file.clone(),
     };
-    let shown = file.display().to_string();
+    let label = file.display().to_string();
     // stdin may keep the thread waiting, but not Ctrl-C.
     let read = tokio::task::spawn_blocking(move || match file.as_path() == Path::new("-") {
         true => std::io::read_to_string(std::io::stdin()),
@@ -129,7 +130,7 @@ async fn statements(arguments: &QueryArguments) -> Result<String, CtlError> {
     });
     let read = read.await.unwrap_or_else(|why| Err(std::io::Error::other(why)));
     read.map_err(|why| {
-        CtlError::Usage(format!("Invalid value for '--file' / '-f': '{shown}': {why}"))
+        CtlError::Usage(format!("Invalid value for '--file' / '-f': '{label}': {why}"))
     })
 }
 
@@ -140,14 +141,14 @@ enum NoAnswer {
     /// The last member that was tried took no connection.
     NotConnected {
         member: String,
-        place: String,
+        server_address: String,
         /// The server in libpq's words: `"10.0.0.1", port 5432`.
         server: String,
         has_password: bool,
         error: SqlError,
     },
     /// The connection broke while the statements ran.
-    Broken { member: String, place: String, error: SqlError },
+    Broken { member: String, server_address: String, error: SqlError },
 }
 
 /// One call of the command.
@@ -162,19 +163,19 @@ struct Query<'a> {
 
 impl Query<'_> {
     /// Reads the cluster, runs the SQL on the member that has the role now, and shows the results. (CTL-077)
-    async fn round(&self) -> Result<Outcome, CtlError> {
-        let view = self.cluster.view().await?;
+    async fn run_once(&self) -> Result<Outcome, CtlError> {
+        let view = self.cluster.load_view().await?;
         let console = self.context.console;
-        match self.ask(&view).await {
-            Ok((member, place, answer)) => {
+        match self.run_on_member(&view).await {
+            Ok((member, server_address, answer)) => {
                 console.set_json_field("member", member.as_str());
-                self.show(&answer);
+                self.print_results(&answer);
                 let Some(error) = answer.error else { return Ok(Outcome::Done) };
-                self.show_error(&format!("ERROR, SQLSTATE: {}", error.code));
+                self.print_error(&format!("ERROR, SQLSTATE: {}", error.code));
                 let more = [error.detail, error.hint].into_iter().flatten();
                 let text = more.fold(error.message, |text, more| format!("{text}; {more}"));
                 console.print_notice(format!(
-                    "Error: member {member} ({place}): {text} ({})",
+                    "Error: member {member} ({server_address}): {text} ({})",
                     error.code
                 ));
                 Ok(Outcome::Failed)
@@ -185,26 +186,26 @@ impl Query<'_> {
                     (None, Some(role)) => format!(" to role '{}'", role.as_str()),
                     (None, None) => String::new(),
                 };
-                self.show_error(&format!("No connection{target} is available"));
-                let shown = match (&self.arguments.member, self.arguments.role) {
+                self.print_error(&format!("No connection{target} is available"));
+                let label = match (&self.arguments.member, self.arguments.role) {
                     (Some(member), _) => format!("member {member}"),
                     (None, Some(role)) => format!("member with role '{}'", role.as_str()),
                     (None, None) => "leader".to_owned(),
                 };
                 let name = &self.cluster.name;
                 console.print_notice(format!(
-                    "Error: cluster {name} has no {shown} that takes queries"
+                    "Error: cluster {name} has no {label} that takes queries"
                 ));
                 Ok(Outcome::Failed)
             }
-            Err(NoAnswer::NotConnected { member, place, server, has_password, error }) => {
+            Err(NoAnswer::NotConnected { member, server_address, server, has_password, error }) => {
                 let text = match &error {
                     SqlError::Server { message, .. } | SqlError::Rejecting(message) => {
                         format!("FATAL:  {message}")
                     }
                     other => other.to_string(),
                 };
-                self.show_error(&format!(
+                self.print_error(&format!(
                     "ERROR, SQLSTATE: connection failed: connection to server at {server} failed: {text}"
                 ));
                 // The other errors name the server's reason, or tell that no server answered.
@@ -215,13 +216,15 @@ impl Query<'_> {
                     }
                     false => "",
                 };
-                console.print_notice(format!("Error: member {member} ({place}): {error}{hint}"));
+                console.print_notice(format!(
+                    "Error: member {member} ({server_address}): {error}{hint}"
+                ));
                 Ok(Outcome::Failed)
             }
-            Err(NoAnswer::Broken { member, place, error }) => {
-                self.show_error(&format!("ERROR, SQLSTATE: {error}"));
+            Err(NoAnswer::Broken { member, server_address, error }) => {
+                self.print_error(&format!("ERROR, SQLSTATE: {error}"));
                 console.print_notice(format!(
-                    "Error: member {member} ({place}): {error}; whether the statements took effect is not known"
+                    "Error: member {member} ({server_address}): {error}; whether the statements took effect is not known"
                 ));
                 Ok(Outcome::Unknown)
             }
@@ -229,11 +232,11 @@ impl Query<'_> {
     }
 
     /// Returns the member that answered, its address, and the answer.
-    async fn ask(
+    async fn run_on_member(
         &self,
         view: &ClusterView,
     ) -> Result<(String, String, StatementsAnswer), NoAnswer> {
-        let mut failed = NoAnswer::NoMember;
+        let mut failure = NoAnswer::NoMember;
         for member in self.candidates(view) {
             let name = member.name.to_string();
             let url = member.data.conn_url.as_deref();
@@ -244,7 +247,7 @@ impl Query<'_> {
             }
             for target in targets {
                 let (host, port) = (&target.connect.host, target.connect.port);
-                let place = if host.contains(':') {
+                let server_address = if host.contains(':') {
                     format!("[{host}]:{port}")
                 } else {
                     format!("{host}:{port}")
@@ -255,21 +258,26 @@ impl Query<'_> {
                     Err(error) => {
                         let has_password = target.connect.login.password.is_some();
                         let (member, server) = (name.clone(), format!("\"{host}\", port {port}"));
-                        failed =
-                            NoAnswer::NotConnected { member, place, server, has_password, error };
+                        failure = NoAnswer::NotConnected {
+                            member,
+                            server_address,
+                            server,
+                            has_password,
+                            error,
+                        };
                         continue;
                     }
                 };
                 let answer = session.run(&self.sql).await.map_err(|error| NoAnswer::Broken {
                     member: name.clone(),
-                    place: place.clone(),
+                    server_address: server_address.clone(),
                     error,
                 })?;
                 session.close().await;
-                return Ok((name, place, answer));
+                return Ok((name, server_address, answer));
             }
         }
-        Err(failed)
+        Err(failure)
     }
 
     fn candidates<'v>(&self, view: &'v ClusterView) -> Vec<&'v Member> {
@@ -303,7 +311,7 @@ impl Query<'_> {
         Ok(None)
     }
 
-    fn show(&self, answer: &StatementsAnswer) {
+    fn print_results(&self, answer: &StatementsAnswer) {
         let console = self.context.console;
         for notice in &answer.notices {
             console.print_notice(format!("{}:  {}", notice.severity, notice.message));
@@ -338,7 +346,7 @@ impl Query<'_> {
         };
         Some(Table {
             title: None,
-            columns: columns.iter().map(|own| Column::left(&own.name)).collect(),
+            columns: columns.iter().map(|column| Column::left(&column.name)).collect(),
             rows: result.rows.iter().map(row).collect(),
             delimiter,
         })
@@ -346,7 +354,7 @@ impl Query<'_> {
 
     /// Prints the time and an error in place of a result, as `patronictl` does. JSON and YAML have no place for it.
     /// (CTL-075)
-    fn show_error(&self, text: &str) {
+    fn print_error(&self, text: &str) {
         let console = self.context.console;
         let time = chrono::Local::now().format("%Y-%m-%d %H:%M:%S").to_string();
         match self.arguments.format {
@@ -365,13 +373,13 @@ impl Query<'_> {
 /// A result in the document of `--json`.
 fn document(result: &StatementResult) -> Value {
     let columns = result.columns.as_deref().unwrap_or_default();
-    let names = columns
-        .iter()
-        .map(|own| json!({ "name": own.name, "type": json_values::type_name(own.type_oid) }));
+    let names = columns.iter().map(
+        |column| json!({ "name": column.name, "type": json_values::type_name(column.type_oid) }),
+    );
     let row = |row: &Vec<Option<String>>| -> Value {
         let cells = columns.iter().zip(row);
         let value = |text: &String, type_oid| json_values::value(type_oid, text);
-        cells.map(|(own, text)| text.as_ref().map(|text| value(text, own.type_oid))).collect()
+        cells.map(|(column, text)| text.as_ref().map(|text| value(text, column.type_oid))).collect()
     };
     json!({
         "command_tag": result.command_tag,

@@ -11,7 +11,7 @@ use serde_json::json;
 use std::time::Duration;
 
 /// Longest time that a member may need to cancel what is in the way, while it answers other requests.
-const LONGEST: Duration = Duration::from_secs(600);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// `reinit`
 #[derive(Clone, Debug, clap::Args)]
@@ -42,10 +42,10 @@ pub struct ReinitArguments {
 
 /// Runs the command. (CTL-160)
 pub async fn run(context: &Context<'_>, arguments: &ReinitArguments) -> Result<Outcome, CtlError> {
-    context.refuse_group(arguments.group)?;
+    context.refuse_citus_group(arguments.group)?;
     let console = context.console;
-    let cluster = context.cluster(&arguments.cluster_name).await?;
-    let view = cluster.view().await?;
+    let cluster = context.connect(&arguments.cluster_name).await?;
+    let view = cluster.load_view().await?;
     let names = &arguments.member_names;
     let mut members = selection::select_replicas(console, &cluster.name, &view, names)?;
     if names.is_empty() && arguments.force {
@@ -55,28 +55,31 @@ pub async fn run(context: &Context<'_>, arguments: &ReinitArguments) -> Result<O
     if names.is_empty() {
         let names = selection::names(&members);
         let question = format!("Which member do you want to reinitialize [{names}]?");
-        let chosen = console.ask(&question, Some("")).await?;
-        members.retain(|member| member.name.as_str() == chosen);
+        let answer = console.ask(&question, Some("")).await?;
+        members.retain(|member| member.name.as_str() == answer);
         if members.is_empty() {
-            return Err(CtlError::refused(format!("{chosen} is not a member of cluster")));
+            return Err(CtlError::refused(format!("{answer} is not a member of cluster")));
         }
     }
     selection::confirm(console, "reinitialize", &members, arguments.force).await?;
     let mut replies = Replies::new(console);
     let mut copies = Vec::new();
     for member in members {
-        let before =
-            if arguments.wait { Some(NewCopy::before(context, member).await) } else { None };
+        let before = if arguments.wait {
+            Some(NewCopy::before_request(context, member).await)
+        } else {
+            None
+        };
         if reinitialize(context, member, arguments, &mut replies).await? {
             copies.extend(before);
         }
     }
-    let requested = replies.finish();
+    let outcome = replies.finish();
     if !arguments.wait {
-        return Ok(requested);
+        return Ok(outcome);
     }
     let limit = arguments.timeout.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    Ok(requested.and(new_copy::wait(context, copies, limit).await))
+    Ok(outcome.worst(new_copy::wait_for_copies(context, copies, limit).await))
 }
 
 /// Sends the request, and again with `force` if the operator wants to cancel what is in its way. Returns whether the
@@ -94,26 +97,31 @@ async fn reinitialize(
         if arguments.full {
             body["full"] = true.into();
         }
-        let request =
-            context.members.patient(member, Method::POST, "reinitialize", Some(&body), LONGEST);
+        let request = context.members.send_long_running(
+            member,
+            Method::POST,
+            "reinitialize",
+            Some(&body),
+            REQUEST_TIMEOUT,
+        );
         let answer = match request.await {
             Ok(answer) => answer,
             Err(error) => {
-                replies.unanswered(&error);
+                replies.report_no_answer(&error);
                 return Ok(false);
             }
         };
         if answer.status.as_u16() < 400 {
-            replies.done(name, &format!("Success: reinitialize for member {name}"));
+            replies.report_success(name, &format!("Success: reinitialize for member {name}"));
             return Ok(true);
         }
-        replies.refused("reinitialize", member, &answer);
+        replies.report_refusal("reinitialize", member, &answer);
         let is_busy = replies::body(&answer).ends_with(" already in progress");
         let question = "Do you want to cancel it and reinitialize anyway?";
         if !is_busy || arguments.force || !context.console.confirm(question).await? {
             return Ok(false);
         }
-        replies.retract();
+        replies.retract_last();
         force = true;
     }
 }

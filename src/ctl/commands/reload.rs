@@ -20,30 +20,30 @@ pub struct ReloadArguments {
 
 /// Runs the command. The members are asked at the same time. (CTL-354)
 pub async fn run(context: &Context<'_>, arguments: &ReloadArguments) -> Result<Outcome, CtlError> {
-    context.refuse_group(arguments.members.group)?;
-    let cluster = context.cluster(&arguments.members.cluster_name).await?;
-    let view = cluster.view().await?;
+    context.refuse_citus_group(arguments.members.group)?;
+    let cluster = context.connect(&arguments.members.cluster_name).await?;
+    let view = cluster.load_view().await?;
     let (console, selected) = (context.console, &arguments.members);
     let members =
         selection::select(console, &cluster.name, &view, selected.role, &selected.member_names)?;
     selection::confirm(console, "reload", &members, arguments.force).await?;
     let seconds = dynamic_settings::timing(&view).loop_wait;
     let requests =
-        members.iter().map(|member| context.members.quick(member, Method::POST, "reload", None));
+        members.iter().map(|member| context.members.send(member, Method::POST, "reload", None));
     let answers = join_all(requests).await;
     let mut replies = Replies::new(console);
     for (member, answer) in members.into_iter().zip(answers) {
         let name = &member.name;
         match answer {
-            Ok(answer) if answer.status == StatusCode::ACCEPTED => replies.done(
+            Ok(answer) if answer.status == StatusCode::ACCEPTED => replies.report_success(
                 name,
                 &format!("Reload request received for member {name} and will be processed within {seconds} seconds"),
             ),
             Ok(answer) if answer.status == StatusCode::OK => {
-                replies.done(name, &format!("No changes to apply on member {name}"));
+                replies.report_success(name, &format!("No changes to apply on member {name}"));
             }
-            Ok(answer) => replies.refused("reload", member, &answer),
-            Err(error) => replies.unanswered(&error),
+            Ok(answer) => replies.report_refusal("reload", member, &answer),
+            Err(error) => replies.report_no_answer(&error),
         }
     }
     Ok(replies.finish())

@@ -1,6 +1,6 @@
 //! Removes a cluster from the DCS. (CTL-220, CTL-364)
 
-use crate::connection::{Context, unreachable};
+use crate::connection::{Context, dcs_error};
 use crate::console::Console;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::Format;
@@ -8,7 +8,7 @@ use crate::output::cluster_table;
 use hathi_dcs::{DcsError, MemberName};
 
 /// What the operator has to type. (CTL-220)
-const SENTENCE: &str = "Yes I am aware";
+const CONFIRMATION_PHRASE: &str = "Yes I am aware";
 
 /// `remove`
 #[derive(Clone, Debug, clap::Args)]
@@ -31,7 +31,7 @@ pub struct RemoveArguments {
 
 /// Runs the command.
 pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<Outcome, CtlError> {
-    context.refuse_group(arguments.group)?;
+    context.refuse_citus_group(arguments.group)?;
     if context.api_url.is_some() {
         return Err(CtlError::refused(
             "the REST API cannot remove a cluster: name its DCS with -c or -d, in place of --api-url",
@@ -39,8 +39,8 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
     }
     let console = context.console;
     let name = &arguments.cluster_name;
-    let cluster = context.cluster(name).await?;
-    let view = cluster.view().await?;
+    let cluster = context.connect(name).await?;
+    let view = cluster.load_view().await?;
     cluster_table::print(console, name, &view, arguments.format, false);
     if arguments.force {
         if let Some(leader) = view.leader_name() {
@@ -49,9 +49,9 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
             )));
         }
     } else {
-        confirm(console, name, view.leader_name()).await?;
+        confirm_removal(console, name, view.leader_name()).await?;
         // The answers took time.
-        let leader = cluster.view().await?.leader;
+        let leader = cluster.load_view().await?.leader;
         if let Some(leader) = leader.filter(|leader| Some(&leader.name) != view.leader_name()) {
             return Err(CtlError::refused(format!(
                 "cluster {name} has another leader since you were asked, {}: nothing is removed",
@@ -70,12 +70,12 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
             ));
             Ok(Outcome::Unknown)
         }
-        Err(error) => Err(unreachable(error)),
+        Err(error) => Err(dcs_error(error)),
     }
 }
 
 /// Asks for the names of the cluster and of its leader, and for a sentence. (CTL-220)
-async fn confirm(
+async fn confirm_removal(
     console: &Console,
     name: &str,
     leader: Option<&MemberName>,
@@ -84,10 +84,12 @@ async fn confirm(
         return Err(CtlError::refused("Cluster names specified do not match"));
     }
     let question = format!(
-        "You are about to remove all information in DCS for {name}, please type: \"{SENTENCE}\""
+        "You are about to remove all information in DCS for {name}, please type: \"{CONFIRMATION_PHRASE}\""
     );
-    if console.ask(&question, None).await? != SENTENCE {
-        return Err(CtlError::refused(format!("You did not exactly type \"{SENTENCE}\"")));
+    if console.ask(&question, None).await? != CONFIRMATION_PHRASE {
+        return Err(CtlError::refused(format!(
+            "You did not exactly type \"{CONFIRMATION_PHRASE}\""
+        )));
     }
     let Some(leader) = leader else { return Ok(()) };
     let question = "This cluster currently is healthy. Please specify the leader name to continue";

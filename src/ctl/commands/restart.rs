@@ -1,6 +1,6 @@
 //! Restarts PostgreSQL on members. (CTL-150 … CTL-156)
 
-mod doubt;
+mod blocker;
 mod member_status;
 mod progress;
 mod rolling;
@@ -24,7 +24,7 @@ use std::time::Duration;
 
 /// Longest time that a member may work on a restart while it answers other requests. A shutdown checkpoint and a
 /// recovery take as long as they take.
-const LONGEST: Duration = Duration::from_secs(3600);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// `restart`
 #[derive(Clone, Debug, clap::Args)]
@@ -59,25 +59,27 @@ pub struct RestartArguments {
 
 /// Runs the command. (CTL-150)
 pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<Outcome, CtlError> {
-    context.refuse_group(arguments.members.group)?;
+    context.refuse_citus_group(arguments.members.group)?;
     if arguments.rolling {
         return rolling::run(context, arguments).await;
     }
     let console = context.console;
-    let cluster = context.cluster(&arguments.members.cluster_name).await?;
+    let cluster = context.connect(&arguments.members.cluster_name).await?;
     // Of a scheduled restart the member itself judges whether it is pending then.
     let is_scheduled = arguments
         .scheduled
         .as_deref()
         .is_some_and(|text| matches!(schedule::parse(text), Ok(Some(_))));
     let view = match arguments.pending && !is_scheduled {
-        true => applied_config::view(context, &cluster, cluster.deadline()).await?,
-        false => cluster.view().await?,
+        true => {
+            applied_config::load_view_when_applied(context, &cluster, cluster.deadline()).await?
+        }
+        false => cluster.load_view().await?,
     };
     let selected = &arguments.members;
     let mut members =
         selection::select(console, &cluster.name, &view, selected.role, &selected.member_names)?;
-    let at = time(console, arguments).await?;
+    let at = ask_schedule(console, arguments).await?;
     if arguments.pending && at.is_none() {
         members.retain(|member| member.data.pending_restart);
         if members.is_empty() {
@@ -85,15 +87,15 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
         }
     }
     if arguments.any {
-        keep_one(&mut members);
+        keep_random_member(&mut members);
     }
-    plan::show(context, &view, PlannedOperation::Restart(&members), arguments.force).await;
-    confirm(console, &members, at.as_ref(), arguments).await?;
-    let version = version(console, arguments).await?;
+    plan::print_plan(context, &view, PlannedOperation::Restart(&members), arguments.force).await;
+    confirm_restart(console, &members, at.as_ref(), arguments).await?;
+    let version = ask_version(console, arguments).await?;
     if at.is_some() && dynamic_settings::is_paused(&view) {
         return Err(CtlError::refused("Can't schedule restart in the paused state"));
     }
-    let body = body(arguments, at.as_ref(), version);
+    let body = request_body(arguments, at.as_ref(), version);
     let mut replies = Replies::new(console);
     for member in members {
         if at.is_some() && arguments.force && member.data.scheduled_restart.is_some() {
@@ -105,7 +107,7 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
 }
 
 /// Returns the time of a scheduled restart; `None`: at once.
-async fn time(
+async fn ask_schedule(
     console: &Console,
     arguments: &RestartArguments,
 ) -> Result<Option<DateTime<FixedOffset>>, CtlError> {
@@ -122,15 +124,15 @@ async fn time(
 }
 
 /// Keeps one member at random, so that repeated calls do not always restart the same one.
-fn keep_one(members: &mut Vec<&Member>) {
+fn keep_random_member(members: &mut Vec<&Member>) {
     let count = u64::try_from(members.len()).unwrap_or(u64::MAX);
     let random = RandomState::new().hash_one(0_u8).checked_rem(count).unwrap_or(0);
-    let kept = members.iter().skip(usize::try_from(random).unwrap_or(0)).take(1).copied();
-    *members = kept.collect();
+    let random_member = members.iter().skip(usize::try_from(random).unwrap_or(0)).take(1).copied();
+    *members = random_member.collect();
 }
 
 /// Asks whether to restart, now or later. (CTL-083, CTL-152)
-async fn confirm(
+async fn confirm_restart(
     console: &Console,
     members: &[&Member],
     at: Option<&DateTime<FixedOffset>>,
@@ -156,7 +158,7 @@ async fn confirm(
 }
 
 /// Returns the version below which a member restarts; empty: every member does.
-async fn version(console: &Console, arguments: &RestartArguments) -> Result<String, CtlError> {
+async fn ask_version(console: &Console, arguments: &RestartArguments) -> Result<String, CtlError> {
     let text = match &arguments.pg_version {
         Some(text) => text.clone(),
         None if arguments.force => String::new(),
@@ -173,7 +175,7 @@ async fn version(console: &Console, arguments: &RestartArguments) -> Result<Stri
 }
 
 /// Returns the body of the request. (CTL-153)
-fn body(
+fn request_body(
     arguments: &RestartArguments,
     at: Option<&DateTime<FixedOffset>>,
     version: String,
@@ -196,11 +198,11 @@ fn body(
 
 /// Deletes the schedule that a new one replaces, silently if that succeeds. (CTL-154)
 async fn discard_schedule(context: &Context<'_>, member: &Member, replies: &mut Replies<'_>) {
-    match context.members.quick(member, Method::DELETE, "restart", None).await {
+    match context.members.send(member, Method::DELETE, "restart", None).await {
         // The schedule may have ended by itself.
         Ok(answer) if matches!(answer.status, StatusCode::OK | StatusCode::NOT_FOUND) => {}
-        Ok(answer) => replies.refused("flush scheduled restart", member, &answer),
-        Err(error) => replies.unanswered(&error),
+        Ok(answer) => replies.report_refusal("flush scheduled restart", member, &answer),
+        Err(error) => replies.report_no_answer(&error),
     }
 }
 
@@ -214,26 +216,28 @@ pub(super) async fn restart_member(
 ) {
     let (client, name) = (&context.members, &member.name);
     let answer = if is_scheduled {
-        client.quick(member, Method::POST, "restart", Some(body)).await
+        client.send(member, Method::POST, "restart", Some(body)).await
     } else {
         let ongoing = OngoingOperation::new(format!("{name} goes on with its restart"));
-        let answer = client.patient(member, Method::POST, "restart", Some(body), LONGEST).await;
-        ongoing.ended();
+        let answer = client
+            .send_long_running(member, Method::POST, "restart", Some(body), REQUEST_TIMEOUT)
+            .await;
+        ongoing.finish();
         answer
     };
     match answer {
         Ok(answer) if answer.status == StatusCode::OK => {
-            replies.done(name, &format!("Success: restart on member {name}"));
+            replies.report_success(name, &format!("Success: restart on member {name}"));
         }
         Ok(answer) if answer.status == StatusCode::ACCEPTED => {
-            replies.done(name, &format!("Success: restart scheduled on member {name}"));
+            replies.report_success(name, &format!("Success: restart scheduled on member {name}"));
         }
         Ok(answer) if answer.status == StatusCode::CONFLICT => {
             let text = format!("Failed: another restart is already scheduled on member {name}");
-            replies.failed(name, &answer, &text);
+            replies.report_failure(name, &answer, &text);
         }
-        Ok(answer) => replies.refused("restart", member, &answer),
-        Err(error) => replies.unanswered(&error),
+        Ok(answer) => replies.report_refusal("restart", member, &answer),
+        Err(error) => replies.report_no_answer(&error),
     }
 }
 
@@ -269,7 +273,7 @@ mod tests {
             ),
         ] {
             let line = Line::parse_from(line.split(' '));
-            let body = body(&line.arguments, at.as_ref(), version.to_owned());
+            let body = request_body(&line.arguments, at.as_ref(), version.to_owned());
             assert_eq!(body.to_string(), expected);
         }
     }
@@ -282,11 +286,11 @@ mod tests {
         let members = [member("a"), member("b")];
         let mut seen = std::collections::BTreeSet::new();
         for _ in 0..200 {
-            let mut kept: Vec<&Member> = members.iter().collect();
-            keep_one(&mut kept);
-            seen.insert(selection::names(&kept));
+            let mut selected: Vec<&Member> = members.iter().collect();
+            keep_random_member(&mut selected);
+            seen.insert(selection::names(&selected));
         }
         assert!(seen.iter().eq(["a", "b"]), "{seen:?}");
-        keep_one(&mut Vec::new());
+        keep_random_member(&mut Vec::new());
     }
 }

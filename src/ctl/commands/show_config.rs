@@ -20,9 +20,10 @@ pub async fn run(
     context: &Context<'_>,
     arguments: &ShowConfigArguments,
 ) -> Result<Outcome, CtlError> {
-    context.refuse_group(arguments.group)?;
-    let cluster = context.cluster(&context.name(arguments.cluster_name.as_deref())?).await?;
-    let view = cluster.view().await?;
+    context.refuse_citus_group(arguments.group)?;
+    let cluster =
+        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    let view = cluster.load_view().await?;
     if view.unreadable_config.is_some() {
         return Err(CtlError::refused(format!(
             "the configuration of {} in the DCS is no JSON object; `edit-config --replace FILE` stores a new one",

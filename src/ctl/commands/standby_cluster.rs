@@ -73,14 +73,14 @@ pub async fn demote(
     context: &Context<'_>,
     arguments: &DemoteClusterArguments,
 ) -> Result<Outcome, CtlError> {
-    let given = [
+    let options = [
         ("host", arguments.host.as_deref().map(Value::from)),
         ("port", arguments.port.map(Value::from)),
         ("primary_slot_name", arguments.primary_slot_name.as_deref().map(Value::from)),
         ("restore_command", arguments.restore_command.as_deref().map(Value::from)),
     ];
     let section: Map<String, Value> =
-        given.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
+        options.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
     if section.keys().all(|key| key == "primary_slot_name") {
         let text = "At least --host, --port or --restore-command should be specified";
         return Err(CtlError::refused(text));
@@ -119,9 +119,9 @@ pub async fn promote(
 /// Stores the change, and waits until the leader has its new role. (CTL-232)
 async fn change_role(context: &Context<'_>, change: &RoleChange<'_>) -> Result<Outcome, CtlError> {
     let (console, verb, noun) = (context.console, change.verb, change.noun);
-    let cluster = context.cluster(&context.name(change.cluster_name)?).await?;
+    let cluster = context.connect(&context.cluster_name(change.cluster_name)?).await?;
     let name = &cluster.name;
-    let view = cluster.view().await?;
+    let view = cluster.load_view().await?;
     let Some(leader) = view.leader_member() else {
         let text = format!("Cluster has no leader, {noun} is not possible");
         return Err(CtlError::refused(text));
@@ -131,13 +131,13 @@ async fn change_role(context: &Context<'_>, change: &RoleChange<'_>) -> Result<O
     }
     console.print_line("Current cluster topology");
     cluster_table::print_pretty(console, name, &view);
-    plan::show(context, &view, change.operation, change.force).await;
+    plan::print_plan(context, &view, change.operation, change.force).await;
     let question = format!("Are you sure you want to {verb} {name} cluster?");
     if !change.force && !console.confirm(&question).await? {
         return Err(CtlError::refused(format!("Aborted cluster {noun}")));
     }
     let document = json!({ "standby_cluster": change.standby_cluster });
-    let answer = context.members.quick(leader, Method::PATCH, "config", Some(&document)).await;
+    let answer = context.members.send(leader, Method::PATCH, "config", Some(&document)).await;
     let refused =
         |why: String| CtlError::refused(format!("Failed to {verb} {name} cluster: {why}"));
     let answer = answer.map_err(|error| refused(error.to_string()))?;
@@ -149,15 +149,15 @@ async fn change_role(context: &Context<'_>, change: &RoleChange<'_>) -> Result<O
         "The change is stored: {name} goes on with its {noun}, and `list` shows how far it is"
     );
     let ongoing = OngoingOperation::new(text);
-    let outcome = wait(console, &cluster, change, &leader.name).await?;
+    let outcome = wait_for_role(console, &cluster, change, &leader.name).await?;
     if outcome == Outcome::Done {
-        ongoing.ended();
+        ongoing.finish();
     }
     Ok(outcome)
 }
 
 /// Tells each second how far the cluster is, until it is done or the time is up. (CTL-233, CTL-361)
-async fn wait(
+async fn wait_for_role(
     console: &Console,
     cluster: &Cluster,
     change: &RoleChange<'_>,
@@ -167,9 +167,9 @@ async fn wait(
     let limit = Duration::try_from_secs_f64(change.timeout).ok();
     let is_demotion = change.role == Role::StandbyLeader;
     let mut changes = cluster.dcs.watch();
-    let mut last_shown: Option<Instant> = None;
+    let mut last_printed_at: Option<Instant> = None;
     loop {
-        let view = cluster.view().await?;
+        let view = cluster.load_view().await?;
         let progress = Progress::of(&view, old_leader, is_demotion);
         let time = Local::now().format("%Y-%m-%d %H:%M:%S");
         if progress.is_done(change.role) {
@@ -177,9 +177,11 @@ async fn wait(
             cluster_table::print_pretty(console, &cluster.name, &view);
             return Ok(Outcome::Done);
         }
-        if last_shown.is_none_or(|last_shown| last_shown.elapsed() >= Duration::from_secs(1)) {
-            console.print_line(format!("{time} {}", progress.words()));
-            last_shown = Some(Instant::now());
+        if last_printed_at
+            .is_none_or(|last_printed_at| last_printed_at.elapsed() >= Duration::from_secs(1))
+        {
+            console.print_line(format!("{time} {}", progress.describe()));
+            last_printed_at = Some(Instant::now());
         }
         if limit.is_some_and(|limit| began.elapsed() >= limit) {
             return Ok(Outcome::Unknown);
@@ -216,7 +218,7 @@ impl Progress {
     }
 
     /// Returns the line that `patronictl` prints, with its spelling of values.
-    fn words(&self) -> String {
+    fn describe(&self) -> String {
         let is_unlocked = if self.is_unlocked { "True" } else { "False" };
         let (role, state) = self.leader.unwrap_or_default();
         let role = role.map_or("None", Role::as_str);
@@ -239,7 +241,7 @@ mod tests {
     /// Proves CTL-233 (the lines, and when it is done), as patronictl 4.1.5 told it of the same records.
     #[test]
     fn progress_is_told_and_judged() {
-        for (leader, a, b, is_demotion, is_done, words) in [
+        for (leader, a, b, is_demotion, is_done, describe) in [
             (
                 "a",
                 "running primary",
@@ -305,7 +307,7 @@ mod tests {
             let role = if is_demotion { Role::StandbyLeader } else { Role::Primary };
             assert_eq!(progress.is_done(role), is_done, "{leader} {a} {b}");
             if !is_done {
-                assert_eq!(progress.words(), format!("cluster is unlocked: {words}"));
+                assert_eq!(progress.describe(), format!("cluster is unlocked: {describe}"));
             }
         }
     }

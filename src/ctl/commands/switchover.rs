@@ -53,7 +53,7 @@ pub struct FailoverArguments {
 }
 
 /// What the arguments of both commands say.
-struct Wanted<'a> {
+struct LeaderChangeOptions<'a> {
     is_switchover: bool,
     cluster_name: Option<&'a str>,
     leader: Option<&'a str>,
@@ -67,8 +67,8 @@ pub async fn switchover(
     context: &Context<'_>,
     arguments: &SwitchoverArguments,
 ) -> Result<Outcome, CtlError> {
-    context.refuse_group(arguments.group)?;
-    let wanted = Wanted {
+    context.refuse_citus_group(arguments.group)?;
+    let options = LeaderChangeOptions {
         is_switchover: true,
         cluster_name: arguments.cluster_name.as_deref(),
         leader: arguments.leader.as_deref(),
@@ -76,7 +76,7 @@ pub async fn switchover(
         scheduled: arguments.scheduled.as_deref(),
         force: arguments.force,
     };
-    change_leader(context, &wanted).await
+    change_leader(context, &options).await
 }
 
 /// Runs `failover`.
@@ -84,8 +84,8 @@ pub async fn failover(
     context: &Context<'_>,
     arguments: &FailoverArguments,
 ) -> Result<Outcome, CtlError> {
-    context.refuse_group(arguments.group)?;
-    let wanted = Wanted {
+    context.refuse_citus_group(arguments.group)?;
+    let options = LeaderChangeOptions {
         is_switchover: false,
         cluster_name: arguments.cluster_name.as_deref(),
         leader: None,
@@ -93,114 +93,117 @@ pub async fn failover(
         scheduled: None,
         force: arguments.force,
     };
-    change_leader(context, &wanted).await
+    change_leader(context, &options).await
 }
 
 /// Asks what the arguments leave open, shows the plan, and sends the request. (CTL-181)
-async fn change_leader(context: &Context<'_>, wanted: &Wanted<'_>) -> Result<Outcome, CtlError> {
+async fn change_leader(
+    context: &Context<'_>,
+    options: &LeaderChangeOptions<'_>,
+) -> Result<Outcome, CtlError> {
     let console = context.console;
-    let cluster = context.cluster(&context.name(wanted.cluster_name)?).await?;
-    let view = cluster.view().await?;
+    let cluster = context.connect(&context.cluster_name(options.cluster_name)?).await?;
+    let view = cluster.load_view().await?;
     console.print_line("Current cluster topology");
     cluster_table::print_pretty(console, &cluster.name, &view);
     let mut failover = Failover::default();
-    if wanted.is_switchover {
-        failover.leader = Some(leader(console, &cluster.name, &view, wanted).await?);
+    if options.is_switchover {
+        failover.leader = Some(ask_leader(console, &cluster.name, &view, options).await?);
     }
-    failover.candidate = candidate(console, &cluster.name, &view, wanted).await?;
-    if wanted.is_switchover {
-        failover.scheduled_at = time(console, &view, wanted).await?;
+    failover.candidate = ask_candidate(console, &cluster.name, &view, options).await?;
+    if options.is_switchover {
+        failover.scheduled_at = ask_schedule(console, &view, options).await?;
     } else {
-        confirm_asynchronous(console, &view, &failover, wanted.force).await?;
+        confirm_asynchronous(console, &view, &failover, options.force).await?;
     }
-    let request = SwitchoverRequest { switchover: wanted.is_switchover, failover };
-    plan::show(context, &view, PlannedOperation::LeaderChange(&request), wanted.force).await;
-    confirm(console, &cluster.name, &view, &request, wanted.force).await?;
-    carry_out(context, &cluster, &view, &request).await
+    let request = SwitchoverRequest { switchover: options.is_switchover, failover };
+    plan::print_plan(context, &view, PlannedOperation::LeaderChange(&request), options.force).await;
+    confirm_leader_change(console, &cluster.name, &view, &request, options.force).await?;
+    send_and_report(context, &cluster, &view, &request).await
 }
 
 /// Returns the leader that hands over, which an operator has to name or to accept. (CTL-182)
-async fn leader(
+async fn ask_leader(
     console: &Console,
     cluster: &str,
     view: &ClusterView,
-    wanted: &Wanted<'_>,
+    options: &LeaderChangeOptions<'_>,
 ) -> Result<MemberName, CtlError> {
     let Some(leader) = view.leader_name() else {
         return Err(CtlError::refused("This cluster has no leader"));
     };
-    let named = match wanted.leader {
-        Some(named) => named.to_owned(),
-        None if wanted.force => return Ok(leader.clone()),
+    let name = match options.leader {
+        Some(name) => name.to_owned(),
+        None if options.force => return Ok(leader.clone()),
         None => {
             let is_standby = dynamic_settings::is_standby_cluster(view);
             let role = if is_standby { "Standby Leader" } else { "Primary" };
             console.ask(role, Some(leader.as_str())).await?
         }
     };
-    if named != leader.as_str() {
-        let text = format!("Member {named} is not the leader of cluster {cluster}");
+    if name != leader.as_str() {
+        let text = format!("Member {name} is not the leader of cluster {cluster}");
         return Err(CtlError::refused(text));
     }
     Ok(leader.clone())
 }
 
 /// Returns the next leader, if one is named. (CTL-183, CTL-184)
-async fn candidate(
+async fn ask_candidate(
     console: &Console,
     cluster: &str,
     view: &ClusterView,
-    wanted: &Wanted<'_>,
+    options: &LeaderChangeOptions<'_>,
 ) -> Result<Option<MemberName>, CtlError> {
     let leader = view.leader_name();
     let may_lead = |member: &&Member| Some(&member.name) != leader && !member.data.nofailover();
     let candidates: Vec<&MemberName> =
         view.members.iter().filter(may_lead).map(|member| &member.name).collect();
     if candidates.is_empty() {
-        let action = if wanted.is_switchover { "switchover" } else { "failover" };
+        let action = if options.is_switchover { "switchover" } else { "failover" };
         return Err(CtlError::refused(format!("No candidates found to {action} to")));
     }
-    let named = match wanted.candidate {
-        Some(named) => named.to_owned(),
-        None if wanted.force => String::new(),
+    let name = match options.candidate {
+        Some(name) => name.to_owned(),
+        None if options.force => String::new(),
         None => {
             let quoted: Vec<String> = candidates.iter().map(|name| format!("'{name}'")).collect();
             console.ask(&format!("Candidate [{}]", quoted.join(", ")), Some("")).await?
         }
     };
-    let named = MemberName(named);
-    if named.as_str().is_empty() {
-        return match wanted.is_switchover {
+    let name = MemberName(name);
+    if name.as_str().is_empty() {
+        return match options.is_switchover {
             true => Ok(None),
             false => {
                 Err(CtlError::refused("Failover could be performed only to a specific candidate"))
             }
         };
     }
-    if Some(&named) == leader {
-        let text = format!("Member {named} is already the leader of cluster {cluster}");
+    if Some(&name) == leader {
+        let text = format!("Member {name} is already the leader of cluster {cluster}");
         return Err(CtlError::refused(text));
     }
-    if !candidates.contains(&&named) {
-        if view.member(&named).is_some() {
-            console.print_notice(format!("  {named}: {}", plan::FORBIDDEN_BY_TAGS));
+    if !candidates.contains(&&name) {
+        if view.member(&name).is_some() {
+            console.print_notice(format!("  {name}: {}", plan::FORBIDDEN_BY_TAGS));
         }
         return Err(CtlError::refused(format!(
-            "Member {named} does not exist in cluster {cluster} or is tagged as nofailover"
+            "Member {name} does not exist in cluster {cluster} or is tagged as nofailover"
         )));
     }
-    Ok(Some(named))
+    Ok(Some(name))
 }
 
 /// Returns the time of a scheduled switchover; `None`: at once. (CTL-186)
-async fn time(
+async fn ask_schedule(
     console: &Console,
     view: &ClusterView,
-    wanted: &Wanted<'_>,
+    options: &LeaderChangeOptions<'_>,
 ) -> Result<Option<DateTime<FixedOffset>>, CtlError> {
-    let text = match wanted.scheduled {
+    let text = match options.scheduled {
         Some(text) => text.to_owned(),
-        None if wanted.force => return Ok(None),
+        None if options.force => return Ok(None),
         None => {
             let example = schedule::next_hour();
             let question = format!("When should the switchover take place (e.g. {example} ) ");
@@ -235,7 +238,7 @@ async fn confirm_asynchronous(
 }
 
 /// Asks the last question. (CTL-187)
-async fn confirm(
+async fn confirm_leader_change(
     console: &Console,
     cluster: &str,
     view: &ClusterView,
@@ -262,7 +265,7 @@ async fn confirm(
 }
 
 /// Sends the request, and returns how it ended. Ctrl-C meanwhile says that the cluster goes on. (CTL-361)
-pub(super) async fn send(
+pub(super) async fn send_request(
     context: &Context<'_>,
     cluster: &Cluster,
     view: &ClusterView,
@@ -271,13 +274,13 @@ pub(super) async fn send(
     let text =
         format!("The cluster goes on with the {}; `list` shows how it ends", request.action());
     let ongoing = OngoingOperation::new(text);
-    let reply = leader_change::request(context, cluster, view, request).await;
-    ongoing.ended();
+    let reply = leader_change::request_and_wait(context, cluster, view, request).await;
+    ongoing.finish();
     reply
 }
 
 /// Tells on stderr how long no member accepted writes, and how long each step took. (CTL-389)
-fn note_times(console: &Console, times: HandoverTimes) {
+fn print_handover_times(console: &Console, times: HandoverTimes) {
     let steps: Vec<String> = times
         .steps()
         .map(|(step, ms)| format!("{} {ms}", step.as_str().replace('_', " ")))
@@ -291,25 +294,25 @@ fn note_times(console: &Console, times: HandoverTimes) {
 }
 
 /// Sends the request, and tells how it ended. (CTL-189 … CTL-193)
-pub(super) async fn carry_out(
+pub(super) async fn send_and_report(
     context: &Context<'_>,
     cluster: &Cluster,
     view: &ClusterView,
     request: &SwitchoverRequest,
 ) -> Result<Outcome, CtlError> {
     let console = context.console;
-    let reply = send(context, cluster, view, request).await?;
+    let reply = send_request(context, cluster, view, request).await?;
     console.set_json_field("status_code", reply.status);
     console.set_json_field("message", reply.text.as_str());
     console.set_json_field("reasons", reply.reasons.clone());
     if matches!(reply.status, 200 | 202) {
         console.print_line(format!("{} {}", schedule::message_timestamp(), reply.text));
         // A switchover that succeeded may have cost consumers their slots. (PG-572)
-        replies::note_reasons(console, &reply.reasons);
+        replies::print_reasons(console, &reply.reasons);
         if let Some(times) = reply.times {
-            note_times(console, times);
+            print_handover_times(console, times);
         }
-        match cluster.view().await {
+        match cluster.load_view().await {
             Ok(view) => cluster_table::print_pretty(console, &cluster.name, &view),
             Err(error) => console.warn(error.to_string()),
         }
@@ -325,6 +328,6 @@ pub(super) async fn carry_out(
         reply.status,
         reply.text
     ));
-    replies::note_reasons(console, &reply.reasons);
+    replies::print_reasons(console, &reply.reasons);
     Ok(outcome)
 }

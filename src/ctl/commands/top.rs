@@ -27,9 +27,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Shortest time between two reads of the DCS, however fast the cluster changes.
-const READ_PAUSE: Duration = Duration::from_millis(300);
+const MIN_READ_INTERVAL: Duration = Duration::from_millis(300);
 /// Longest time between two reads, so that an unreachable DCS is noticed.
-const READ_EVERY: Duration = Duration::from_secs(5);
+const MAX_READ_INTERVAL: Duration = Duration::from_secs(5);
 
 /// `top`
 #[derive(Clone, Debug, clap::Args)]
@@ -40,31 +40,32 @@ pub struct TopArguments {
 
 /// Runs the command until the operator ends it.
 pub async fn run(context: &Context<'_>, arguments: &TopArguments) -> Result<Outcome, CtlError> {
-    context.refuse_group(None)?;
+    context.refuse_citus_group(None)?;
     if context.console.is_json() || !stdin().is_terminal() || !stdout().is_terminal() {
         let text = "top draws on a terminal, and there is none: use `list -w 2`";
         return Err(CtlError::Usage(text.to_owned()));
     }
-    let cluster = context.cluster(&context.name(arguments.cluster_name.as_deref())?).await?;
-    let mut state = TopState::new(&cluster.name, cluster.view().await?);
+    let cluster =
+        context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
+    let mut state = TopState::new(&cluster.name, cluster.load_view().await?);
     let began = Instant::now();
-    let mut views = pin!(views(&cluster));
-    let mut terminated = pin!(terminated());
+    let mut views = pin!(watch_views(&cluster));
+    let mut terminated = pin!(wait_for_termination());
     // The answer of the members to the last question, while they prepare it.
     let mut plan: Fuse<LocalBoxFuture<'_, Vec<String>>> = Fuse::terminated();
     // Dropped after the screen: an operation that goes on without this program says so in the shell.
     let mut operations: FuturesUnordered<LocalBoxFuture<'_, (Operation, Vec<String>)>> =
         FuturesUnordered::new();
     let mut screen = Screen::open()?;
-    let mut keys = screen::keys();
+    let mut keys = screen::spawn_key_reader();
     loop {
         screen.draw(&state)?;
         let step = tokio::select! {
             () = &mut terminated => Step::Quit,
-            key = keys.recv() => key.map_or(Step::Quit, |key| state.press(key)),
+            key = keys.recv() => key.map_or(Step::Quit, |key| state.handle_key(key)),
             Some(view) = views.next() => state.observe(view, began.elapsed()),
-            lines = &mut plan => state.show_plan(lines),
-            Some((operation, lines)) = operations.next() => state.end(&operation, lines),
+            lines = &mut plan => state.set_plan(lines),
+            Some((operation, lines)) = operations.next() => state.finish_operation(&operation, lines),
         };
         match step {
             Step::Continue => {}
@@ -74,29 +75,29 @@ pub async fn run(context: &Context<'_>, arguments: &TopArguments) -> Result<Outc
                 let lines = async move { operation.plan(context, &view).await };
                 plan = lines.boxed_local().fuse();
             }
-            Step::CarryOut(operation) => {
+            Step::Execute(operation) => {
                 let (view, cluster) = (state.view.clone(), &cluster);
-                let ended = async move {
-                    let lines = operation.carry_out(context, cluster, &view).await;
+                let result = async move {
+                    let lines = operation.execute(context, cluster, &view).await;
                     (operation, lines)
                 };
-                operations.push(ended.boxed_local());
+                operations.push(result.boxed_local());
             }
         }
     }
 }
 
 /// Reads the cluster after each change. A stream, so that a key never interrupts a read.
-fn views(cluster: &Cluster) -> impl Stream<Item = Result<ClusterView, CtlError>> {
+fn watch_views(cluster: &Cluster) -> impl Stream<Item = Result<ClusterView, CtlError>> {
     stream::unfold(ClusterChanges::of([cluster]), move |mut changes| async move {
-        sleep(READ_PAUSE).await;
-        changes.next(Instant::now() + READ_EVERY).await;
-        Some((cluster.view().await, changes))
+        sleep(MIN_READ_INTERVAL).await;
+        changes.next(Instant::now() + MAX_READ_INTERVAL).await;
+        Some((cluster.load_view().await, changes))
     })
 }
 
 /// Waits for a signal that would end the program without restoring the terminal.
-async fn terminated() {
+async fn wait_for_termination() {
     use tokio::signal::unix::{SignalKind, signal};
     match (signal(SignalKind::terminate()), signal(SignalKind::hangup())) {
         (Ok(mut terminate), Ok(mut hangup)) => {

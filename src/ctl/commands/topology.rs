@@ -26,8 +26,8 @@ pub async fn run(
     context: &Context<'_>,
     arguments: &TopologyArguments,
 ) -> Result<Outcome, CtlError> {
-    context.refuse_group(arguments.group)?;
+    context.refuse_citus_group(arguments.group)?;
     let listing = Listing { layout: Layout::Topology, extended: false, timestamp: false };
-    let round = list::round(arguments.refresh, arguments.watch);
-    list::show(context, &arguments.cluster_names, listing, round).await
+    let interval = list::watch_interval(arguments.refresh, arguments.watch);
+    list::print_clusters(context, &arguments.cluster_names, listing, interval).await
 }

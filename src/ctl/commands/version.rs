@@ -28,9 +28,9 @@ pub async fn run(context: &Context<'_>, arguments: &VersionArguments) -> Result<
     console.set_json_field("version", EMULATED_VERSION);
     console.set_json_field("hathi_version", env!("CARGO_PKG_VERSION"));
     let Some(name) = &arguments.cluster_name else { return Ok(Outcome::Done) };
-    context.refuse_group(arguments.group)?;
+    context.refuse_citus_group(arguments.group)?;
     console.print_line("");
-    let view = context.cluster(name).await?.view().await?;
+    let view = context.connect(name).await?.load_view().await?;
     let is_wanted = |member: &&Member| {
         let names = &arguments.member_names;
         let is_named = names.is_empty() || names.iter().any(|name| name == member.name.as_str());
@@ -38,7 +38,8 @@ pub async fn run(context: &Context<'_>, arguments: &VersionArguments) -> Result<
     };
     let members = view.members.iter().filter(is_wanted);
     let client = &context.members;
-    let answers = members.map(|member| async move { (member, ask(client, member).await) });
+    let answers =
+        members.map(|member| async move { (member, fetch_versions(client, member).await) });
     let mut outcome = Outcome::Done;
     let mut documents = Map::new();
     for (member, answer) in join_all(answers).await {
@@ -85,8 +86,8 @@ impl MemberVersions {
     }
 }
 
-async fn ask(client: &MemberClient, member: &Member) -> Result<MemberVersions, String> {
-    let answer = client.quick(member, Method::GET, "patroni", None).await;
+async fn fetch_versions(client: &MemberClient, member: &Member) -> Result<MemberVersions, String> {
+    let answer = client.send(member, Method::GET, "patroni", None).await;
     let answer = answer.map_err(|error| error.why)?;
     let status = serde_json::from_slice(&answer.body).ok();
     let versions = status.as_ref().and_then(MemberVersions::of);

@@ -1,8 +1,8 @@
 //! Waits until a cluster is as a script needs it.
 
-use crate::connection::{ClusterChanges, Context, unreachable};
+use crate::connection::{ClusterChanges, Context, dcs_error};
 use crate::model::cluster_health::{
-    not_streaming, pending_restarts, synchronous_standbys, vanished, working_leader,
+    pending_restarts, streaming_problems, synchronous_standbys, vanished_members, working_leader,
 };
 use crate::operations::applied_config;
 use crate::outcome::{CtlError, Outcome};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Longest time between two reads of the DCS, if its watch reports nothing.
-const READ_EVERY: Duration = Duration::from_secs(2);
+const MAX_READ_INTERVAL: Duration = Duration::from_secs(2);
 /// Shortest time for one read, so that `--timeout 0` asks once.
 const SHORTEST_READ: Duration = Duration::from_secs(1);
 
@@ -44,17 +44,17 @@ pub struct WaitArguments {
 /// Runs the command: 0 as soon as the condition holds, 1 when the time is over. (CTL-375)
 pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Outcome, CtlError> {
     let console = context.console;
-    let name = context.name(arguments.cluster_name.as_deref())?;
+    let name = context.cluster_name(arguments.cluster_name.as_deref())?;
     let seconds =
         if arguments.timeout.is_finite() { arguments.timeout.clamp(0.0, 1e9) } else { 1e9 };
     let end = Instant::now() + Duration::from_secs_f64(seconds);
-    let cluster = context.awaited_cluster(&name, end).await?;
+    let cluster = context.connect_with_retries(&name, end).await?;
     let mut changes = ClusterChanges::of([&cluster]);
     loop {
         let left = (end - Instant::now()).max(SHORTEST_READ);
         let by = Deadline::in_ms(u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
         let read = if arguments.condition == Condition::NoPendingRestart {
-            let read = applied_config::view(context, &cluster, by);
+            let read = applied_config::load_view_when_applied(context, &cluster, by);
             let late = |_| {
                 Err(CtlError::refused(
                     "the DCS or a member does not answer; hathi ctl doctor tells which",
@@ -66,7 +66,7 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
                 .dcs
                 .load(Freshness::Latest, cluster.deadline().earlier(by))
                 .await
-                .map_err(unreachable)
+                .map_err(dcs_error)
         };
         let missing = match read.map(|view| arguments.condition.check(&view)) {
             Ok(Ok(met)) => {
@@ -83,7 +83,7 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
                 missing.join("; ")
             )));
         }
-        changes.next(end.min(Instant::now() + READ_EVERY)).await;
+        changes.next(end.min(Instant::now() + MAX_READ_INTERVAL)).await;
     }
 }
 
@@ -99,9 +99,10 @@ impl Condition {
         };
         match self {
             Self::Leader => Ok(format!("{} is the leader", leader.name)),
-            Self::AllStreaming => {
-                unless([not_streaming(view), vanished(view)].concat(), "all replicas stream")
-            }
+            Self::AllStreaming => unless(
+                [streaming_problems(view), vanished_members(view)].concat(),
+                "all replicas stream",
+            ),
             Self::NoPendingRestart => unless(pending_restarts(view), "no member needs a restart"),
             Self::Sync => {
                 let standbys = synchronous_standbys(view).map_err(|why| vec![why])?;

@@ -11,11 +11,11 @@ use percent_encoding::percent_decode_str;
 /// The text is no such URL.
 pub fn parse(text: &str) -> Result<(String, Option<BasicAuth>), CtlError> {
     let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
-    let (login, place) =
-        rest.rsplit_once('@').map_or((None, rest), |(login, place)| (Some(login), place));
-    let Some(url) = endpoint(&format!("{scheme}://{place}"), "") else {
+    let (login, address) =
+        rest.rsplit_once('@').map_or((None, rest), |(login, address)| (Some(login), address));
+    let Some(url) = endpoint(&format!("{scheme}://{address}"), "") else {
         return Err(CtlError::Usage(format!(
-            "--api-url {scheme}://{place}: http://host:port is expected"
+            "--api-url {scheme}://{address}: http://host:port is expected"
         )));
     };
     let decoded = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// Time after a change in which others count as the same one: members write their records in the same cycle.
-const SETTLE: Duration = Duration::from_millis(100);
+const DEBOUNCE: Duration = Duration::from_millis(100);
 
 /// The changes of one or more clusters.
 pub struct ClusterChanges(BoxStream<'static, Change>);
@@ -22,7 +22,7 @@ impl ClusterChanges {
     /// Waits for a change, at most until `by`. The caller reads the cluster again after both.
     pub async fn next(&mut self, by: Instant) {
         match timeout_at(by, self.0.next()).await {
-            Ok(Some(_)) => sleep_until(by.min(Instant::now() + SETTLE)).await,
+            Ok(Some(_)) => sleep_until(by.min(Instant::now() + DEBOUNCE)).await,
             // A watch never ends; without one, time alone decides.
             Ok(None) => sleep_until(by).await,
             Err(_) => {}
@@ -45,11 +45,11 @@ mod tests {
         let start = Instant::now();
         changes.next(start + Duration::from_secs(3600)).await;
         let second = Instant::now();
-        changes.next(second + 4 * SETTLE).await;
-        assert!(second.elapsed() >= 4 * SETTLE);
+        changes.next(second + 4 * DEBOUNCE).await;
+        assert!(second.elapsed() >= 4 * DEBOUNCE);
         let mut broken = ClusterChanges(stream::empty().boxed());
         let third = Instant::now();
-        broken.next(third + SETTLE).await;
-        assert!(third.elapsed() >= SETTLE);
+        broken.next(third + DEBOUNCE).await;
+        assert!(third.elapsed() >= DEBOUNCE);
     }
 }

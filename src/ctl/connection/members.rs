@@ -11,9 +11,9 @@ use std::fmt;
 use std::time::Duration;
 
 /// How long a connection may take.
-const CONNECT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between two questions whether a member that works on a request is still there.
-const CHECK_EVERY: Duration = Duration::from_secs(5);
+const LIVENESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why a member did not answer: its name, its address, the cause, and what to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub struct MemberClient {
     /// Time limit of a request that is answered at once.
     limit: Duration,
     /// `--api-url`.
-    entry: Option<String>,
+    api_url: Option<String>,
 }
 
 impl MemberClient {
@@ -60,17 +60,17 @@ impl MemberClient {
         ctl: &Ctl,
         insecure: bool,
         limit: Duration,
-        entry: Option<String>,
+        api_url: Option<String>,
     ) -> Result<Self, SettingsError> {
-        let http = HttpClient::new(&ClientSettings::of_tool(ctl, insecure, CONNECT))?;
-        Ok(Self { http, limit, entry })
+        let http = HttpClient::new(&ClientSettings::of_tool(ctl, insecure, CONNECT_TIMEOUT))?;
+        Ok(Self { http, limit, api_url })
     }
 
     /// Sends a request that a member answers at once. `path` has no leading slash.
     ///
     /// # Errors
     /// See [`MemberError`].
-    pub async fn quick(
+    pub async fn send(
         &self,
         member: &Member,
         method: Method,
@@ -79,7 +79,7 @@ impl MemberClient {
     ) -> Result<HttpAnswer, MemberError> {
         let url = self.url_of(member, path)?;
         let answer = self.http.send(method, &url, body, deadline(self.limit)).await;
-        answer.map_err(|error| named(member, &error))
+        answer.map_err(|error| member_error(member, &error))
     }
 
     /// Sends a request that may take long (restart, switchover), and waits as long as the member answers other
@@ -87,28 +87,28 @@ impl MemberClient {
     ///
     /// # Errors
     /// See [`MemberError`].
-    pub async fn patient(
+    pub async fn send_long_running(
         &self,
         member: &Member,
         method: Method,
         path: &str,
         body: Option<&Value>,
-        longest: Duration,
+        timeout: Duration,
     ) -> Result<HttpAnswer, MemberError> {
         let url = self.url_of(member, path)?;
         let liveness = endpoint(&url, "liveness").unwrap_or_default();
-        let request = self.http.send(method, &url, body, deadline(longest));
-        let vanished = async {
+        let request = self.http.send(method, &url, body, deadline(timeout));
+        let liveness_failure = async {
             loop {
-                tokio::time::sleep(CHECK_EVERY).await;
-                if let Err(error) = self.url(Method::GET, &liveness, None).await {
-                    return named(member, &error);
+                tokio::time::sleep(LIVENESS_INTERVAL).await;
+                if let Err(error) = self.send_to_url(Method::GET, &liveness, None).await {
+                    return member_error(member, &error);
                 }
             }
         };
         tokio::select! {
-            answer = request => answer.map_err(|error| named(member, &error)),
-            error = vanished => Err(MemberError {
+            answer = request => answer.map_err(|error| member_error(member, &error)),
+            error = liveness_failure => Err(MemberError {
                 why: format!("it no longer answers while it works on the request ({})", error.why),
                 may_have_acted: true,
                 ..error
@@ -119,11 +119,11 @@ impl MemberClient {
     /// Returns where a request goes. One for the whole cluster goes to `--api-url`: behind a tunnel the members' own
     /// addresses may be out of reach. (CTL-406)
     fn url_of(&self, member: &Member, path: &str) -> Result<String, MemberError> {
-        match &self.entry {
-            Some(entry) if ["config", "switchover", "failover"].contains(&path) => {
-                Ok(format!("{entry}/{path}"))
+        match &self.api_url {
+            Some(api_url) if ["config", "switchover", "failover"].contains(&path) => {
+                Ok(format!("{api_url}/{path}"))
             }
-            Some(_) | None => url(member, path),
+            Some(_) | None => published_url(member, path),
         }
     }
 
@@ -131,7 +131,7 @@ impl MemberClient {
     ///
     /// # Errors
     /// The URL and the cause.
-    pub async fn url(
+    pub async fn send_to_url(
         &self,
         method: Method,
         url: &str,
@@ -142,7 +142,7 @@ impl MemberClient {
 }
 
 /// Returns the text of an answer, as `patronictl` shows it.
-pub fn text(answer: &HttpAnswer) -> String {
+pub fn body_text(answer: &HttpAnswer) -> String {
     String::from_utf8_lossy(&answer.body).trim_end().to_owned()
 }
 
@@ -150,7 +150,7 @@ fn deadline(limit: Duration) -> Deadline {
     Deadline::in_ms(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX))
 }
 
-fn url(member: &Member, path: &str) -> Result<String, MemberError> {
+fn published_url(member: &Member, path: &str) -> Result<String, MemberError> {
     let published = member.data.api_url.as_deref();
     published.and_then(|url| endpoint(url, path)).ok_or_else(|| MemberError {
         member: member.name.clone(),
@@ -159,7 +159,7 @@ fn url(member: &Member, path: &str) -> Result<String, MemberError> {
     })
 }
 
-fn named(member: &Member, error: &HttpError) -> MemberError {
+fn member_error(member: &Member, error: &HttpError) -> MemberError {
     let may_have_acted = match error {
         HttpError::Url { .. } | HttpError::NotConnected { .. } => false,
         HttpError::Unreachable { .. } | HttpError::TooLate { .. } | HttpError::TooLarge { .. } => {

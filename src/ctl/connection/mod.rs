@@ -59,7 +59,7 @@ impl<'a> Context<'a> {
             .collect();
         let url = options.dcs_url.as_deref().filter(|url| !url.is_empty());
         let url = url.map(DcsUrl::parse).transpose().map_err(CtlError::refused)?;
-        let file = file(options)?;
+        let file = find_config_file(options)?;
         let mut config = config::load_ctl(file.as_deref(), &environment, url.as_ref())
             .map_err(|error| CtlError::refused(error.to_string()))?;
         let seconds = if options.time_limit.is_finite() { options.time_limit } else { 10.0 };
@@ -99,8 +99,8 @@ impl<'a> Context<'a> {
     ///
     /// # Errors
     /// There is neither.
-    pub fn name(&self, given: Option<&str>) -> Result<String, CtlError> {
-        let name = given.or(self.config.scope.as_deref()).map(str::to_owned);
+    pub fn cluster_name(&self, argument: Option<&str>) -> Result<String, CtlError> {
+        let name = argument.or(self.config.scope.as_deref()).map(str::to_owned);
         match (name, &self.api_url) {
             (Some(name), _) => Ok(name),
             // The member itself says which cluster it belongs to.
@@ -116,8 +116,8 @@ impl<'a> Context<'a> {
     ///
     /// # Errors
     /// There is a group.
-    pub fn refuse_group(&self, given: Option<i64>) -> Result<(), CtlError> {
-        match given.or(self.config.citus_group) {
+    pub fn refuse_citus_group(&self, argument: Option<i64>) -> Result<(), CtlError> {
+        match argument.or(self.config.citus_group) {
             None => Ok(()),
             Some(group) => Err(CtlError::refused(format!(
                 "Citus group {group}: this version does not know the groups of Citus; use Patroni's own patronictl for them"
@@ -129,23 +129,27 @@ impl<'a> Context<'a> {
     ///
     /// # Errors
     /// No DCS is configured, or its client cannot be made.
-    pub async fn cluster(&self, name: &str) -> Result<Cluster, CtlError> {
-        self.awaited_cluster(name, Instant::now()).await
+    pub async fn connect(&self, name: &str) -> Result<Cluster, CtlError> {
+        self.connect_with_retries(name, Instant::now()).await
     }
 
-    /// Like [`Self::cluster`], but waits until `end` for an answer from `--api-url`. (CTL-406)
-    pub async fn awaited_cluster(&self, name: &str, end: Instant) -> Result<Cluster, CtlError> {
+    /// Like [`Self::connect`], but waits until `end` for an answer from `--api-url`. (CTL-406)
+    pub async fn connect_with_retries(
+        &self,
+        name: &str,
+        end: Instant,
+    ) -> Result<Cluster, CtlError> {
         let timing = Timing::default();
         if let Some(url) = &self.api_url {
             let store =
                 rest_store::RestStore::connect(self.members.clone(), url, self.limit, end).await?;
-            let own = store.scope().to_owned();
-            if !name.is_empty() && name != own {
+            let member_scope = store.scope().to_owned();
+            if !name.is_empty() && name != member_scope {
                 return Err(CtlError::refused(format!(
-                    "{url} belongs to cluster {own}, not to {name}"
+                    "{url} belongs to cluster {member_scope}, not to {name}"
                 )));
             }
-            return Ok(Cluster::new(own, Arc::new(store), None, self.limit));
+            return Ok(Cluster::new(member_scope, Arc::new(store), None, self.limit));
         }
         let Some(section) = &self.config.dcs else {
             return Err(CtlError::refused(format!(
@@ -161,7 +165,7 @@ impl<'a> Context<'a> {
 }
 
 /// Returns the file to read: the named one, or the user's own if it exists. (CTL-010, CTL-011)
-fn file(options: &GlobalOptions) -> Result<Option<PathBuf>, CtlError> {
+fn find_config_file(options: &GlobalOptions) -> Result<Option<PathBuf>, CtlError> {
     if let Some(file) = options.config_file.as_ref().filter(|file| !file.as_os_str().is_empty()) {
         return match std::fs::metadata(file).and_then(|meta| {
             // A directory is read file by file later.
@@ -207,22 +211,22 @@ impl Cluster {
     ///
     /// # Errors
     /// The DCS does not answer in time, or refuses.
-    pub async fn view(&self) -> Result<ClusterView, CtlError> {
+    pub async fn load_view(&self) -> Result<ClusterView, CtlError> {
         let read = self.dcs.load(Freshness::Latest, self.deadline());
         let view = match &self.section {
             Some(section) if !self.has_answered.load(Ordering::Relaxed) => tokio::select! {
                 view = read => view,
-                error = server_probe::all_refuse(section) => Err(error),
+                error = server_probe::wait_until_all_refuse(section) => Err(error),
             },
             Some(_) | None => read.await,
         };
         self.has_answered.fetch_or(view.is_ok(), Ordering::Relaxed);
-        view.map_err(unreachable)
+        view.map_err(dcs_error)
     }
 }
 
 /// Turns an error of the DCS into the line for the operator.
-pub fn unreachable(error: DcsError) -> CtlError {
+pub fn dcs_error(error: DcsError) -> CtlError {
     CtlError::refused(match &error {
         DcsError::Unreachable { store, why, .. } if store == rest_store::NAME => {
             format!(
@@ -259,7 +263,7 @@ mod tests {
             ),
         ] {
             let error = DcsError::unreachable(store, tried_ms, "closed");
-            assert_eq!(unreachable(error), CtlError::refused(expected));
+            assert_eq!(dcs_error(error), CtlError::refused(expected));
         }
     }
 }

@@ -3,7 +3,7 @@
 //! It implements [`Dcs`], so that every command works in the same way on both. What the API cannot do is refused
 //! with one line.
 
-use super::members::{MemberClient, text};
+use super::members::{MemberClient, body_text};
 use crate::outcome::CtlError;
 use async_trait::async_trait;
 use futures::StreamExt;
@@ -23,9 +23,9 @@ pub const NAME: &str = "the REST API";
 /// What to do after the status 401.
 const NEEDS_LOGIN: &str = "give the login in the URL, in ctl.authentication, or in PATRONI_CTL_USERNAME and PATRONI_CTL_PASSWORD";
 /// Pause before a member that did not answer is asked again.
-const RECONNECT: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Time between two reads of a watch.
-const WATCH_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The cluster behind the REST API of one member.
 #[derive(Clone, Debug)]
@@ -53,13 +53,13 @@ impl RestStore {
             let by = Deadline::in_ms(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
             let answer = store.send(Method::GET, "cluster", None, by).await;
             let is_final = answer.as_ref().is_ok_and(|(status, _)| !status.is_server_error());
-            if is_final || Instant::now() + RECONNECT >= wait_until {
+            if is_final || Instant::now() + RETRY_INTERVAL >= wait_until {
                 break answer;
             }
-            tokio::time::sleep(RECONNECT).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         };
         let cluster = answer.and_then(|answer| store.document("cluster", answer));
-        let cluster = cluster.map_err(super::unreachable)?;
+        let cluster = cluster.map_err(super::dcs_error)?;
         match cluster.get("scope").and_then(Value::as_str) {
             Some(scope) => store.scope = scope.to_owned(),
             None => {
@@ -82,12 +82,12 @@ impl RestStore {
         by: Deadline,
     ) -> Result<(StatusCode, String), DcsError> {
         let url = format!("{}/{path}", self.base);
-        let request = self.client.url(method, &url, body);
+        let request = self.client.send_to_url(method, &url, body);
         match tokio::time::timeout(by.left(), request).await {
             Ok(Ok(answer)) if answer.status == StatusCode::UNAUTHORIZED => {
-                Ok((answer.status, format!("{}; {NEEDS_LOGIN}", text(&answer))))
+                Ok((answer.status, format!("{}; {NEEDS_LOGIN}", body_text(&answer))))
             }
-            Ok(Ok(answer)) => Ok((answer.status, text(&answer))),
+            Ok(Ok(answer)) => Ok((answer.status, body_text(&answer))),
             Ok(Err(why)) => Err(DcsError::unreachable(NAME, 0, why)),
             Err(_) => Err(DcsError::unreachable(NAME, 0, format!("{url}: no answer in time"))),
         }
@@ -114,7 +114,7 @@ impl RestStore {
         }
     }
 
-    fn impossible(&self, what: &str) -> DcsError {
+    fn unsupported(&self, what: &str) -> DcsError {
         DcsError::NotRetriable {
             store: NAME.to_owned(),
             why: format!("{what} needs the DCS itself: use -c FILE or -d URL instead of --api-url"),
@@ -245,39 +245,39 @@ impl Dcs for RestStore {
     }
 
     async fn acquire_leader(&self, _: Deadline) -> Result<(), DcsError> {
-        Err(self.impossible("the leader lock"))
+        Err(self.unsupported("the leader lock"))
     }
 
     async fn take_leader(&self, _: Deadline) -> Result<(), DcsError> {
-        Err(self.impossible("the leader lock"))
+        Err(self.unsupported("the leader lock"))
     }
 
     async fn renew_leader(&self, _: Deadline) -> Result<(), DcsError> {
-        Err(self.impossible("the leader lock"))
+        Err(self.unsupported("the leader lock"))
     }
 
     async fn release_leader(&self, _: Option<&Status>, _: Deadline) -> Result<(), DcsError> {
-        Err(self.impossible("the leader lock"))
+        Err(self.unsupported("the leader lock"))
     }
 
     async fn write_member(&self, _: &MemberData, _: Deadline) -> Result<(), DcsError> {
-        Err(self.impossible("a member's record"))
+        Err(self.unsupported("a member's record"))
     }
 
     async fn write_status(&self, _: &Status, _: Deadline) -> Result<(), DcsError> {
-        Err(self.impossible("the status"))
+        Err(self.unsupported("the status"))
     }
 
     async fn write_failsafe(&self, _: &Failsafe, _: Deadline) -> Result<(), DcsError> {
-        Err(self.impossible("the failsafe record"))
+        Err(self.unsupported("the failsafe record"))
     }
 
     async fn write_initialize(&self, _: &str, _: Expect, _: Deadline) -> Result<(), DcsError> {
-        Err(self.impossible("the initialize key"))
+        Err(self.unsupported("the initialize key"))
     }
 
     async fn delete_initialize(&self, _: Deadline) -> Result<(), DcsError> {
-        Err(self.impossible("the initialize key"))
+        Err(self.unsupported("the initialize key"))
     }
 
     /// Replaces the configuration by `PUT /config`. The API has no compare-and-set, so a change of another client
@@ -316,7 +316,7 @@ impl Dcs for RestStore {
         by: Deadline,
     ) -> Result<Version, DcsError> {
         if !failover.is_empty() {
-            return Err(self.impossible("a request past the members"));
+            return Err(self.unsupported("a request past the members"));
         }
         match self.send(Method::DELETE, "switchover", None, by).await? {
             (StatusCode::OK | StatusCode::NOT_FOUND, _) => Ok(Version(0)),
@@ -328,24 +328,24 @@ impl Dcs for RestStore {
     }
 
     async fn write_sync(&self, _: &SyncState, _: Expect, _: Deadline) -> Result<Version, DcsError> {
-        Err(self.impossible("the record of the synchronous standbys"))
+        Err(self.unsupported("the record of the synchronous standbys"))
     }
 
     async fn delete_sync(&self, _: Expect, _: Deadline) -> Result<(), DcsError> {
-        Err(self.impossible("the record of the synchronous standbys"))
+        Err(self.unsupported("the record of the synchronous standbys"))
     }
 
     async fn write_history(&self, _: &History, _: Deadline) -> Result<(), DcsError> {
-        Err(self.impossible("the history"))
+        Err(self.unsupported("the history"))
     }
 
     async fn delete_cluster(&self, _: Deadline) -> Result<(), DcsError> {
-        Err(self.impossible("removing a cluster"))
+        Err(self.unsupported("removing a cluster"))
     }
 
     fn watch(&self) -> BoxStream<'static, Change> {
         futures::stream::unfold((), |()| async {
-            tokio::time::sleep(WATCH_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             Some((Change::Everything, ()))
         })
         .boxed()

@@ -11,40 +11,40 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 /// Time that a request has before the servers are probed. Usually it has been answered by then.
-const FIRST: Duration = Duration::from_millis(300);
+const PROBE_DELAY: Duration = Duration::from_millis(300);
 /// Pause before the next probe, in which a server may end its restart.
-const AGAIN: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which a connection counts as neither accepted nor refused.
-const SLOW: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Ends when every server has refused connections twice in a row. Otherwise, or if the configuration names no server,
 /// it never ends.
-pub async fn all_refuse(section: &DcsSection) -> DcsError {
+pub async fn wait_until_all_refuse(section: &DcsSection) -> DcsError {
     let began = boottime();
-    sleep(FIRST).await;
+    sleep(PROBE_DELAY).await;
     let servers = hathi_stores::servers(section).await;
     let mut had_refused = false;
     loop {
-        match refusals(&servers).await {
+        match probe_servers(&servers).await {
             Some(why) if had_refused => {
                 return DcsError::unreachable(section.name(), boottime().since(began), why);
             }
             refused => had_refused = refused.is_some(),
         }
-        sleep(AGAIN).await;
+        sleep(PROBE_INTERVAL).await;
     }
 }
 
 /// Returns the refusals of all servers; `None` if one of them accepts connections or is slow, or if there is none.
-async fn refusals(servers: &[Address]) -> Option<String> {
-    let refusals = join_all(servers.iter().map(refusal)).await;
+async fn probe_servers(servers: &[Address]) -> Option<String> {
+    let refusals = join_all(servers.iter().map(probe_server)).await;
     let refusals: Vec<String> = refusals.into_iter().collect::<Option<_>>()?;
     (!refusals.is_empty()).then(|| refusals.join("; "))
 }
 
-async fn refusal(server: &Address) -> Option<String> {
+async fn probe_server(server: &Address) -> Option<String> {
     let connection = TcpStream::connect((server.host.as_str(), server.port));
-    match timeout(SLOW, connection).await {
+    match timeout(CONNECT_TIMEOUT, connection).await {
         Ok(Err(why)) => Some(format!("{server}: {why}")),
         Ok(Ok(_)) | Err(_) => None,
     }
@@ -69,11 +69,12 @@ mod tests {
         let open = silent.local_addr().unwrap().port();
         let closed = [free_port(), free_port()];
         let (dead, slow) = (store(closed), store([closed[0], open]));
-        let patient = timeout(FIRST + 3 * AGAIN, all_refuse(&slow));
-        let quick = timeout(Duration::from_secs(60), all_refuse(&dead));
-        let (patient, quick) = tokio::join!(patient, quick);
-        assert!(patient.is_err(), "{patient:?}");
-        let error = quick.unwrap().to_string();
+        let send_long_running =
+            timeout(PROBE_DELAY + 3 * PROBE_INTERVAL, wait_until_all_refuse(&slow));
+        let send = timeout(Duration::from_secs(60), wait_until_all_refuse(&dead));
+        let (send_long_running, send) = tokio::join!(send_long_running, send);
+        assert!(send_long_running.is_err(), "{send_long_running:?}");
+        let error = send.unwrap().to_string();
         assert!(error.starts_with("no answer from raft within "), "{error}");
         assert!(closed.iter().all(|port| error.contains(&port.to_string())), "{error}");
     }

@@ -9,12 +9,12 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 /// How long a file may wait.
-const PATIENCE: Duration = Duration::from_secs(300);
+const MAX_WAIT: Duration = Duration::from_secs(300);
 
 /// Checks the marks. Blocks on the disk.
 pub fn check(data_dir: &Path, now: SystemTime) -> Option<Finding> {
     match archive_backlog::read(data_dir, now) {
-        Ok(backlog) => judge(backlog),
+        Ok(backlog) => check_backlog(backlog),
         Err(why) => {
             let what = format!("what waits for the archive is unknown: {why}");
             Some(Finding::skipped(Check::Archive, data_dir.display(), what))
@@ -22,9 +22,9 @@ pub fn check(data_dir: &Path, now: SystemTime) -> Option<Finding> {
     }
 }
 
-fn judge(backlog: ArchiveBacklog) -> Option<Finding> {
+fn check_backlog(backlog: ArchiveBacklog) -> Option<Finding> {
     let advice = ProblemKind::Archive.advice();
-    (backlog.longest > PATIENCE)
+    (backlog.longest > MAX_WAIT)
         .then(|| Finding::error(Check::Archive, "archive", backlog.to_string(), advice))
 }
 

@@ -26,21 +26,22 @@ fn primary_path(view: &ClusterView) -> &'static str {
 }
 
 /// Asks all members, and once more if there is not exactly one primary.
-pub async fn ask(context: &Context<'_>, view: &ClusterView) -> Vec<HealthChecks> {
-    let mut seen = Vec::new();
+pub async fn probe_members(context: &Context<'_>, view: &ClusterView) -> Vec<HealthChecks> {
+    let mut results = Vec::new();
     for _ in 0..ATTEMPTS {
-        let asked = view.members.iter().map(|member| checks(context, member, primary_path(view)));
-        seen = join_all(asked).await;
-        if seen.iter().filter(|checks| checks.is_primary).count() == 1 {
+        let probes =
+            view.members.iter().map(|member| probe_member(context, member, primary_path(view)));
+        results = join_all(probes).await;
+        if results.iter().filter(|checks| checks.is_primary).count() == 1 {
             break;
         }
     }
-    seen
+    results
 }
 
-async fn checks(context: &Context<'_>, member: &Member, primary_path: &str) -> HealthChecks {
+async fn probe_member(context: &Context<'_>, member: &Member, primary_path: &str) -> HealthChecks {
     let is_ok = async |path: &str| {
-        let answer = context.members.quick(member, Method::GET, path, None).await;
+        let answer = context.members.send(member, Method::GET, path, None).await;
         answer.is_ok_and(|answer| answer.status == StatusCode::OK)
     };
     let (is_primary, is_replica) = join(is_ok(primary_path), is_ok("replica")).await;
@@ -48,29 +49,30 @@ async fn checks(context: &Context<'_>, member: &Member, primary_path: &str) -> H
 }
 
 /// Judges the answers.
-pub fn judge(view: &ClusterView, seen: &[HealthChecks]) -> Vec<Finding> {
-    if seen.is_empty() {
+pub fn check_routing(view: &ClusterView, results: &[HealthChecks]) -> Vec<Finding> {
+    if results.is_empty() {
         return Vec::new();
     }
     let path = primary_path(view);
     let names = |is: fn(&HealthChecks) -> bool| {
-        let named = seen.iter().filter(|checks| is(checks)).map(|checks| checks.name.as_str());
-        named.collect::<Vec<_>>()
+        let matching =
+            results.iter().filter(|checks| is(checks)).map(|checks| checks.name.as_str());
+        matching.collect::<Vec<_>>()
     };
     let (primaries, replicas) =
         (names(|checks| checks.is_primary), names(|checks| checks.is_replica));
-    let place = "balancer";
+    let subject = "balancer";
     let mut findings = vec![match primaries.as_slice() {
         [] => {
             let what = format!(
                 "no member answers GET /{path} with 200: clients that write find no server"
             );
             let advice = "hathi ctl explain tells why no member leads";
-            Finding::error(Check::Balancer, place, what, advice)
+            Finding::error(Check::Balancer, subject, what, advice)
         }
         [primary] => {
             let others = if replicas.is_empty() { "none".to_owned() } else { replicas.join(", ") };
-            Finding::good(Check::Balancer, place, format!("primary {primary}, replicas {others}"))
+            Finding::good(Check::Balancer, subject, format!("primary {primary}, replicas {others}"))
         }
         several => {
             let what = format!("{} all answer GET /{path} with 200", several.join(", "));
@@ -78,7 +80,7 @@ pub fn judge(view: &ClusterView, seen: &[HealthChecks]) -> Vec<Finding> {
             let advice = format!(
                 "stop PostgreSQL on all but the owner of the leader lock ({owner}), and compare their data before they come back"
             );
-            Finding::error(Check::Balancer, place, what, advice)
+            Finding::error(Check::Balancer, subject, what, advice)
         }
     }];
     // Replicas with the tag get no clients on purpose.
@@ -88,7 +90,7 @@ pub fn judge(view: &ClusterView, seen: &[HealthChecks]) -> Vec<Finding> {
     if replicas.is_empty() && view.members.iter().any(|member| is_for_clients(&member)) {
         let what = "no member answers GET /replica with 200: clients that only read find no server";
         let advice = "hathi ctl list shows the state of the replicas";
-        findings.push(Finding::warning(Check::Balancer, place, what, advice));
+        findings.push(Finding::warning(Check::Balancer, subject, what, advice));
     }
     findings
 }
@@ -119,8 +121,8 @@ mod tests {
                 is_primary: kind == 'P',
                 is_replica: kind == 'r',
             };
-            let seen: Vec<_> = answers.chars().enumerate().map(checks).collect();
-            assert_told(&judge(&cluster(&[]), &seen), &expected);
+            let results: Vec<_> = answers.chars().enumerate().map(checks).collect();
+            assert_told(&check_routing(&cluster(&[]), &results), &expected);
         }
         let standby = cluster(&[("config", Some(json!({"standby_cluster": {"host": "x"}})))]);
         assert_eq!(primary_path(&standby), "standby-leader");

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 /// How long before its end a certificate is a finding.
-const NOTICE: TimeDelta = TimeDelta::days(30);
+const EXPIRY_WARNING: TimeDelta = TimeDelta::days(30);
 
 /// A file with certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,13 +50,13 @@ pub fn files(config: &CtlConfig, local: Option<&Local>) -> Vec<CertificateFile> 
 /// Reads and judges all files. Blocks on the disk.
 pub fn check(files: &[CertificateFile], now: DateTime<Utc>) -> Vec<Finding> {
     let finding = |file: &CertificateFile| {
-        let place = format!("{} {}", file.setting, file.path.display());
+        let subject = format!("{} {}", file.setting, file.path.display());
         match std::fs::File::open(&file.path) {
             Err(why) if why.kind() == ErrorKind::PermissionDenied => {
                 let what = "this user may not read it; run doctor as the user of the agent";
-                Finding::skipped(Check::Certificate, place, what)
+                Finding::skipped(Check::Certificate, subject, what)
             }
-            _ => judge(&place, read(&file.path, file.is_authority), now),
+            _ => check_validity(&subject, read_validity(&file.path, file.is_authority), now),
         }
     };
     files.iter().map(finding).collect()
@@ -64,25 +64,29 @@ pub fn check(files: &[CertificateFile], now: DateTime<Utc>) -> Vec<Finding> {
 
 /// Returns the time in which the file is of use, in seconds since 1970. Of a chain every certificate is needed, of
 /// authorities the one that lasts longest.
-fn read(path: &Path, is_authority: bool) -> Result<RangeInclusive<u64>, String> {
+fn read_validity(path: &Path, is_authority: bool) -> Result<RangeInclusive<u64>, String> {
     let certificates = hathi_keyfile::certificates(path)?;
     let times: Vec<_> =
         certificates.iter().map(hathi_keyfile::validity).collect::<Result<_, _>>()?;
-    let chosen = match is_authority {
+    let validity = match is_authority {
         true => times.into_iter().max_by_key(|time| *time.end()),
         false => times.into_iter().min_by_key(|time| *time.end()),
     };
-    chosen.ok_or_else(|| "there is no certificate in it".to_owned())
+    validity.ok_or_else(|| "there is no certificate in it".to_owned())
 }
 
-fn judge(place: &str, time: Result<RangeInclusive<u64>, String>, now: DateTime<Utc>) -> Finding {
+fn check_validity(
+    subject: &str,
+    time: Result<RangeInclusive<u64>, String>,
+    now: DateTime<Utc>,
+) -> Finding {
     let time = match time {
         Ok(time) => time,
         Err(why) => {
             let advice = "correct the file or the setting";
             return Finding::error(
                 Check::Certificate,
-                place,
+                subject,
                 format!("cannot be used: {why}"),
                 advice,
             );
@@ -96,17 +100,22 @@ fn judge(place: &str, time: Result<RangeInclusive<u64>, String>, now: DateTime<U
     let day = end.format("%Y-%m-%d");
     if now < begin {
         let what = format!("is not valid before {}", begin.format("%Y-%m-%d %H:%M:%S UTC"));
-        return Finding::error(Check::Certificate, place, what, "check the clock of this machine");
+        return Finding::error(
+            Check::Certificate,
+            subject,
+            what,
+            "check the clock of this machine",
+        );
     }
     if now > end {
         let what = format!("ended on {day}");
-        return Finding::error(Check::Certificate, place, what, "replace it: connections fail");
+        return Finding::error(Check::Certificate, subject, what, "replace it: connections fail");
     }
-    if end - now < NOTICE {
+    if end - now < EXPIRY_WARNING {
         let what = format!("ends on {day}, in {} days", (end - now).num_days());
-        return Finding::warning(Check::Certificate, place, what, "replace it before that day");
+        return Finding::warning(Check::Certificate, subject, what, "replace it before that day");
     }
-    Finding::good(Check::Certificate, place, format!("is valid until {day}"))
+    Finding::good(Check::Certificate, subject, format!("is valid until {day}"))
 }
 
 #[cfg(test)]
@@ -127,7 +136,7 @@ mod tests {
             (Ok(0..=u64::MAX), Severity::Good, "is valid until"),
             (Err("no certificate".to_owned()), Severity::Error, "cannot be used: no certificate"),
         ] {
-            let finding = judge("restapi.certfile x", time, now);
+            let finding = check_validity("restapi.certfile x", time, now);
             assert_eq!(finding.severity, severity, "{finding}");
             assert!(finding.to_string().contains(words), "{finding}");
         }

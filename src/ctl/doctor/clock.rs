@@ -8,7 +8,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use http::header::{DATE, HeaderMap};
 
 /// Seconds by which a clock may differ. A time service keeps clocks much closer.
-const TOLERATED: i64 = 2;
+const MAX_SKEW_SECONDS: i64 = 2;
 
 /// The time of a member, and when it was asked for by the clock of this machine.
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +41,7 @@ impl ClockReading {
 }
 
 /// Judges all clocks. If all members differ in the same way, the clock of this machine is wrong.
-pub fn judge(members: &[MemberFacts]) -> Vec<Finding> {
+pub fn check_clocks(members: &[MemberFacts]) -> Vec<Finding> {
     let read = members.iter().filter_map(|member| Some((&member.name, member.clock?.ahead())));
     let clocks: Vec<_> = read.collect();
     let advice = "start a time service (chrony, systemd-timesyncd) there";
@@ -53,20 +53,20 @@ pub fn judge(members: &[MemberFacts]) -> Vec<Finding> {
     let most = clocks.iter().map(|(_, ahead)| *ahead).max();
     let (Some(least), Some(most)) = (least, most) else { return Vec::new() };
     let is_ours = clocks.len() > 1
-        && (least > TOLERATED || most < -TOLERATED)
-        && most.saturating_sub(least) <= TOLERATED;
+        && (least > MAX_SKEW_SECONDS || most < -MAX_SKEW_SECONDS)
+        && most.saturating_sub(least) <= MAX_SKEW_SECONDS;
     if is_ours {
         let what = format!("its clock is {} those of all members", differs(least.saturating_neg()));
         return vec![Finding::warning(Check::Clock, "this machine", what, advice)];
     }
-    let wrong = clocks.iter().filter(|(_, ahead)| ahead.abs() > TOLERATED);
+    let wrong = clocks.iter().filter(|(_, ahead)| ahead.abs() > MAX_SKEW_SECONDS);
     let finding = |(name, ahead): &(_, i64)| {
         let what = format!("its clock is {} that of this machine", differs(*ahead));
         Finding::warning(Check::Clock, name, what, advice)
     };
     let findings: Vec<Finding> = wrong.map(finding).collect();
     if findings.is_empty() {
-        let what = format!("their clocks are within {TOLERATED} s of that of this machine");
+        let what = format!("their clocks are within {MAX_SKEW_SECONDS} s of that of this machine");
         return vec![Finding::good(Check::Clock, "members", what)];
     }
     findings
@@ -104,7 +104,7 @@ mod tests {
                 member
             };
             let members: Vec<_> = ahead.iter().enumerate().map(member).collect();
-            assert_told(&judge(&members), &expected);
+            assert_told(&check_clocks(&members), &expected);
         }
     }
 

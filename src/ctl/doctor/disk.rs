@@ -7,13 +7,13 @@ use hathi_postgres::data_dir::disk_space;
 use std::path::Path;
 
 /// Percent of free space below which there is a finding.
-const LOW: u64 = 10;
-const VERY_LOW: u64 = 3;
+const WARNING_PERCENT: u64 = 10;
+const ERROR_PERCENT: u64 = 3;
 
 /// Checks the file systems of the data directory and of `pg_wal`, which may be another one. Blocks on the disk.
 pub fn check(data_dir: &Path) -> Vec<Finding> {
     let findings = disk_space::read(data_dir).into_iter().map(|(path, space)| match space {
-        Ok(space) => judge(&path, space.free, space.total),
+        Ok(space) => check_free_space(&path, space.free, space.total),
         Err(why) => {
             let what = format!("the free space is unknown: {why}");
             Finding::skipped(Check::Disk, path.display(), what)
@@ -22,13 +22,15 @@ pub fn check(data_dir: &Path) -> Vec<Finding> {
     findings.collect()
 }
 
-fn judge(path: &Path, free: u64, total: u64) -> Finding {
+fn check_free_space(path: &Path, free: u64, total: u64) -> Finding {
     let percent = free.saturating_mul(100).checked_div(total).unwrap_or(0);
     let what = format!("{percent} % free ({})", size_text(free));
     let advice = ProblemKind::DiskSpace.advice();
     match percent {
-        0..VERY_LOW => Finding::error(Check::Disk, path.display(), what, advice),
-        VERY_LOW..LOW => Finding::warning(Check::Disk, path.display(), what, advice),
+        0..ERROR_PERCENT => Finding::error(Check::Disk, path.display(), what, advice),
+        ERROR_PERCENT..WARNING_PERCENT => {
+            Finding::warning(Check::Disk, path.display(), what, advice)
+        }
         _ => Finding::good(Check::Disk, path.display(), what),
     }
 }
@@ -47,7 +49,7 @@ mod tests {
             (29, 1000, Severity::Error),
             (0, 0, Severity::Error),
         ] {
-            let finding = judge(Path::new("/data"), free, total);
+            let finding = check_free_space(Path::new("/data"), free, total);
             assert_eq!(finding.severity, severity, "{finding}");
         }
         let dir = tempfile::tempdir().unwrap();

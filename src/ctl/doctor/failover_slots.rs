@@ -8,7 +8,7 @@ use super::member::MemberFacts;
 use hathi_dcs::{ClusterView, Member, State};
 
 /// Compares the slots of the leader with those of each member that may take over, as their records tell. (PG-574)
-pub fn judge(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding> {
+pub fn check_slots(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding> {
     let Some(leader) = view.leader_member() else { return Vec::new() };
     let slots = leader.data.failover_slots.as_slice();
     let may_lead =
@@ -23,14 +23,16 @@ pub fn judge(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding> {
     // The record of any other leader does not tell its slots.
     let is_known = runs_hathi(leader) && leader.data.state == Some(State::Running);
     let copies = view.members.iter().filter(|_| is_known);
-    let mut findings: Vec<Finding> = copies.filter_map(|member| leftovers(member, slots)).collect();
+    let mut findings: Vec<Finding> =
+        copies.filter_map(|member| check_leftover_slots(member, slots)).collect();
     let candidates = view.members.iter().filter(|_| !slots.is_empty()).filter(may_lead);
-    findings.extend(candidates.map(|candidate| judge_one(candidate, slots, runs_hathi(candidate))));
+    findings
+        .extend(candidates.map(|candidate| check_member(candidate, slots, runs_hathi(candidate))));
     findings
 }
 
 /// Warns of copies whose slot the leader does not have.
-fn leftovers(member: &Member, slots: &[String]) -> Option<Finding> {
+fn check_leftover_slots(member: &Member, slots: &[String]) -> Option<Finding> {
     let copies = member.data.failover_slots.iter();
     let left: Vec<&str> = copies.filter(|slot| !slots.contains(slot)).map(String::as_str).collect();
     let what =
@@ -39,7 +41,7 @@ fn leftovers(member: &Member, slots: &[String]) -> Option<Finding> {
     (!left.is_empty()).then(|| Finding::warning(Check::Slot, &member.name, what, advice))
 }
 
-fn judge_one(candidate: &Member, slots: &[String], runs_hathi: bool) -> Finding {
+fn check_member(candidate: &Member, slots: &[String], runs_hathi: bool) -> Finding {
     let name = &candidate.name;
     if !runs_hathi {
         let what = "which failover slots are ready there is unknown: it does not run hathi";
@@ -82,7 +84,7 @@ mod tests {
                 ("members/p2", record(slots, tags)),
                 ("members/p3", None),
             ]);
-            judge(&view, members)
+            check_slots(&view, members)
         };
         let metrics = Metrics("hathi_lease_seconds_left{name=\"p2\"} 0.000".to_owned());
         let patroni = answered("p2", json!({"state": "running"}));
@@ -104,6 +106,6 @@ mod tests {
         assert_told(&told(none, json!({"nofailover": true}), &ours), &[]);
         let left = told(json!(["cdc", "gone"]), json!({"nofailover": true}), &ours);
         assert_told(&left, &[(Severity::Warning, "keep WAL here: gone;")]);
-        assert_told(&judge(&cluster(&[]), &ours), &[]);
+        assert_told(&check_slots(&cluster(&[]), &ours), &[]);
     }
 }

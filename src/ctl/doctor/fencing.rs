@@ -11,11 +11,11 @@ use hathi_dcs::ClusterView;
 use serde_json::Value;
 
 /// Judges the members.
-pub fn judge(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding> {
-    members.iter().filter_map(|member| judge_one(view, member)).collect()
+pub fn check_members(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding> {
+    members.iter().filter_map(|member| check_member(view, member)).collect()
 }
 
-fn judge_one(view: &ClusterView, member: &MemberFacts) -> Option<Finding> {
+fn check_member(view: &ClusterView, member: &MemberFacts) -> Option<Finding> {
     if member.has("watchdog_failed") {
         let what = "its watchdog is required and does not work, so it cannot lead";
         let advice =
@@ -38,10 +38,15 @@ pub fn check_node(local: &Local) -> Vec<Finding> {
     let watchdog = &local.watchdog;
     let has_device = watchdog.driver == WatchdogDriver::Testing || watchdog.device.exists();
     let device = watchdog.device.display();
-    vec![judge_node(watchdog.mode, has_device, local.guard.mode, &device.to_string())]
+    vec![check_fencing_modes(watchdog.mode, has_device, local.guard.mode, &device.to_string())]
 }
 
-fn judge_node(watchdog: WatchdogMode, has_device: bool, guard: GuardMode, device: &str) -> Finding {
+fn check_fencing_modes(
+    watchdog: WatchdogMode,
+    has_device: bool,
+    guard: GuardMode,
+    device: &str,
+) -> Finding {
     let has_watchdog = has_device && watchdog != WatchdogMode::Off;
     match (watchdog, guard) {
         (WatchdogMode::Required, _) if !has_device => {
@@ -95,9 +100,12 @@ mod tests {
         ] {
             let mut member = answered("p1", status);
             member.metrics = Metrics(format!("hathi_lease_seconds_left{{name=\"p1\"}} {lease}"));
-            assert_told(&judge(&view, &[member]), &expected);
+            assert_told(&check_members(&view, &[member]), &expected);
         }
-        assert_told(&judge(&cluster(&[]), &[answered("patroni", json!({"role": "primary"}))]), &[]);
+        assert_told(
+            &check_members(&cluster(&[]), &[answered("patroni", json!({"role": "primary"}))]),
+            &[],
+        );
     }
 
     /// Proves CTL-387 (this node).
@@ -111,7 +119,7 @@ mod tests {
             (WatchdogMode::Automatic, false, GuardMode::Off, Severity::Warning),
             (WatchdogMode::Off, true, GuardMode::Off, Severity::Warning),
         ] {
-            let finding = judge_node(watchdog, has_device, guard, "/dev/watchdog");
+            let finding = check_fencing_modes(watchdog, has_device, guard, "/dev/watchdog");
             assert_eq!(finding.severity, severity, "{finding}");
         }
     }

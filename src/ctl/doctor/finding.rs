@@ -45,39 +45,39 @@ pub struct Finding {
     check: Check,
     /// The member, file or address.
     #[serde(rename = "where")]
-    place: String,
+    subject: String,
     what: String,
     /// `None`: there is nothing to do.
     advice: Option<String>,
 }
 
 impl Finding {
-    pub fn good(check: Check, place: impl fmt::Display, what: impl Into<String>) -> Self {
-        let (place, what) = (place.to_string(), what.into());
-        Self { severity: Severity::Good, check, place, what, advice: None }
+    pub fn good(check: Check, subject: impl fmt::Display, what: impl Into<String>) -> Self {
+        let (subject, what) = (subject.to_string(), what.into());
+        Self { severity: Severity::Good, check, subject, what, advice: None }
     }
 
-    pub fn skipped(check: Check, place: impl fmt::Display, what: impl Into<String>) -> Self {
-        Self { severity: Severity::Skipped, ..Self::good(check, place, what) }
+    pub fn skipped(check: Check, subject: impl fmt::Display, what: impl Into<String>) -> Self {
+        Self { severity: Severity::Skipped, ..Self::good(check, subject, what) }
     }
 
     pub fn warning(
         check: Check,
-        place: impl fmt::Display,
+        subject: impl fmt::Display,
         what: impl Into<String>,
         advice: impl Into<String>,
     ) -> Self {
         let advice = Some(advice.into());
-        Self { severity: Severity::Warning, advice, ..Self::good(check, place, what) }
+        Self { severity: Severity::Warning, advice, ..Self::good(check, subject, what) }
     }
 
     pub fn error(
         check: Check,
-        place: impl fmt::Display,
+        subject: impl fmt::Display,
         what: impl Into<String>,
         advice: impl Into<String>,
     ) -> Self {
-        Self { severity: Severity::Error, ..Self::warning(check, place, what, advice) }
+        Self { severity: Severity::Error, ..Self::warning(check, subject, what, advice) }
     }
 }
 
@@ -89,7 +89,7 @@ impl fmt::Display for Finding {
             Severity::Warning => "warning",
             Severity::Error => "error",
         };
-        write!(f, "{severity}: {}: {}", self.place, self.what)?;
+        write!(f, "{severity}: {}: {}", self.subject, self.what)?;
         match &self.advice {
             Some(advice) => write!(f, "; {advice}"),
             None => Ok(()),

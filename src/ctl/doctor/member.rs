@@ -21,7 +21,7 @@ pub struct MemberFacts {
     pub status: Result<Value, String>,
     pub clock: Option<ClockReading>,
     /// The answer of `GET /liveness`: the HA loop makes progress. `None`: no answer.
-    is_alive: Option<bool>,
+    pub is_alive: Option<bool>,
     pub metrics: Metrics,
 }
 
@@ -37,8 +37,8 @@ impl MemberFacts {
 }
 
 /// Asks one member.
-pub async fn ask(context: &Context<'_>, member: &Member) -> MemberFacts {
-    let get = |path| context.members.quick(member, Method::GET, path, None);
+pub async fn fetch_facts(context: &Context<'_>, member: &Member) -> MemberFacts {
+    let get = |path| context.members.send(member, Method::GET, path, None);
     let status = async {
         let sent = chrono::Utc::now();
         let answer = get("patroni").await;
@@ -62,9 +62,9 @@ pub async fn ask(context: &Context<'_>, member: &Member) -> MemberFacts {
 }
 
 /// Judges the agents.
-pub fn judge(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding> {
+pub fn check_agents(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding> {
     let mut findings: Vec<Finding> =
-        members.iter().flat_map(|member| judge_one(view, member)).collect();
+        members.iter().flat_map(|member| check_member(view, member)).collect();
     if findings.is_empty() && !members.is_empty() {
         let what = format!("the REST APIs of all {} members answer", members.len());
         findings.push(Finding::good(Check::Member, "members", what));
@@ -72,7 +72,7 @@ pub fn judge(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding> {
     findings
 }
 
-fn judge_one(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
+fn check_member(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
     let name = &member.name;
     if let Err(why) = &member.status {
         let advice = "start its agent, or open the way to its REST API: balancers and other members need it, too";
@@ -169,7 +169,7 @@ pub(super) mod tests {
             (MemberFacts { is_alive: Some(false), ..good }, (Severity::Error, "stands still")),
             (answered("p1", json!({"dcs_last_seen": now - 31})), (Severity::Error, "for 31 s")),
         ] {
-            assert_told(&judge(&view, &[member]), &[expected]);
+            assert_told(&check_agents(&view, &[member]), &[expected]);
         }
     }
 }

@@ -19,17 +19,18 @@ pub fn check(data_dir: &Path) -> Vec<Finding> {
     let of_process = |pid: i32, file: &str| read_to_string(format!("/proc/{pid}/{file}")).ok();
     let guard =
         hathi_process::stat(postmaster.pid).and_then(|stat| of_process(stat.parent, "status"));
-    let swap = read_to_string("/proc/meminfo").ok().and_then(|text| number(&text, "SwapTotal:"));
-    let guard = guard.filter(|_| swap > Some(0)).and_then(|status| judge_guard(&status));
-    let group = of_process(postmaster.pid, "cgroup").and_then(|text| tightest(&text));
-    let group = group.map(|(used, limit)| judge_group(used, limit));
+    let swap =
+        read_to_string("/proc/meminfo").ok().and_then(|text| read_field(&text, "SwapTotal:"));
+    let guard = guard.filter(|_| swap > Some(0)).and_then(|status| check_guard_memory(&status));
+    let group = of_process(postmaster.pid, "cgroup").and_then(|text| tightest_limit(&text));
+    let group = group.map(|(used, limit)| check_control_group(used, limit));
     guard.into_iter().chain(group).collect()
 }
 
 /// Judges the guard of a machine that swaps, by its `/proc/<pid>/status`.
-fn judge_guard(status: &str) -> Option<Finding> {
+fn check_guard_memory(status: &str) -> Option<Finding> {
     let name = status.lines().next()?.strip_prefix("Name:")?.trim();
-    let (locked, resident) = (number(status, "VmLck:")?, number(status, "VmRSS:")?);
+    let (locked, resident) = (read_field(status, "VmLck:")?, read_field(status, "VmRSS:")?);
     (name == GUARD && locked < resident / 2).then(|| {
         let what = format!(
             "{locked} of {resident} kB of the guard are locked in memory: this machine swaps, and a guard that was \
@@ -41,14 +42,14 @@ fn judge_guard(status: &str) -> Option<Finding> {
 }
 
 /// Returns the number after this word at the beginning of a line.
-fn number(text: &str, word: &str) -> Option<u64> {
+fn read_field(text: &str, word: &str) -> Option<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(word))?;
     rest.split_whitespace().next()?.parse().ok()
 }
 
 /// Returns the bytes in use, and the limit, of the control group of this `/proc/<pid>/cgroup` that has the least left:
 /// its own or one around it. `None`: there is no limit.
-fn tightest(groups: &str) -> Option<(u64, u64)> {
+fn tightest_limit(groups: &str) -> Option<(u64, u64)> {
     let own = groups.lines().find_map(|line| line.strip_prefix("0::"))?;
     let own = Path::new(CONTROL_GROUPS).join(own.trim_start_matches('/'));
     let all = own.ancestors().take_while(|group| group.starts_with(CONTROL_GROUPS));
@@ -62,10 +63,10 @@ fn tightest(groups: &str) -> Option<(u64, u64)> {
 
 /// Returns the memory that the kernel cannot free without ending a process. The cache of files is not part of it.
 fn in_use(details: &str) -> Option<u64> {
-    Some(number(details, "anon ")?.saturating_add(number(details, "shmem ")?))
+    Some(read_field(details, "anon ")?.saturating_add(read_field(details, "shmem ")?))
 }
 
-fn judge_group(used: u64, limit: u64) -> Finding {
+fn check_control_group(used: u64, limit: u64) -> Finding {
     let percent = used.saturating_mul(100).checked_div(limit).unwrap_or(100);
     let what = format!(
         "PostgreSQL's control group uses {percent} % of the memory that it may have ({})",
@@ -94,12 +95,16 @@ mod tests {
                 "Name:\t{name}\nVmPeak:\t    9000 kB\nVmLck:\t    {locked} kB\nVmRSS:\t    3000 kB\n"
             )
         };
-        let told = judge_guard(&status(GUARD, 64)).expect("a finding");
+        let told = check_guard_memory(&status(GUARD, 64)).expect("a finding");
         assert_eq!(told.severity, Severity::Warning);
         assert!(told.to_string().contains("64 of 3000 kB"), "{told}");
-        assert_eq!(judge_guard(&status(GUARD, 2900)), None);
-        assert_eq!(judge_guard(&status("systemd", 0)), None, "PostgreSQL has no guard in pause");
-        assert_eq!(judge_guard(""), None);
+        assert_eq!(check_guard_memory(&status(GUARD, 2900)), None);
+        assert_eq!(
+            check_guard_memory(&status("systemd", 0)),
+            None,
+            "PostgreSQL has no guard in pause"
+        );
+        assert_eq!(check_guard_memory(""), None);
     }
 
     /// Proves CTL-378 (the control group).
@@ -110,9 +115,9 @@ mod tests {
         for (used, limit, severity) in
             [(89, 100, Severity::Good), (95, 100, Severity::Warning), (1, 0, Severity::Warning)]
         {
-            assert_eq!(judge_group(used, limit).severity, severity, "{used} of {limit}");
+            assert_eq!(check_control_group(used, limit).severity, severity, "{used} of {limit}");
         }
-        assert_eq!(tightest("1:cpu:/x\n"), None, "version 1");
+        assert_eq!(tightest_limit("1:cpu:/x\n"), None, "version 1");
         assert!(check(Path::new("/no-such-directory")).is_empty());
     }
 }

@@ -34,16 +34,16 @@ use std::time::Duration;
 const DISK_LIMIT: Duration = Duration::from_secs(10);
 
 /// Runs all checks. The worst findings come first.
-pub async fn examine(context: &Context<'_>, name: &str) -> Vec<Finding> {
-    let (name, view, mut findings) = dcs::read(context, name).await;
+pub async fn run_checks(context: &Context<'_>, name: &str) -> Vec<Finding> {
+    let (name, view, mut findings) = dcs::load_and_check(context, name).await;
     let (of_cluster, of_node) = tokio::join!(
         async {
             match &view {
-                Some(view) => cluster(context, &name, view).await,
+                Some(view) => check_cluster(context, &name, view).await,
                 None => Vec::new(),
             }
         },
-        this_node(context, &name, view.as_ref()),
+        check_this_node(context, &name, view.as_ref()),
     );
     findings.extend(of_cluster);
     findings.extend(of_node);
@@ -52,25 +52,29 @@ pub async fn examine(context: &Context<'_>, name: &str) -> Vec<Finding> {
 }
 
 /// Checks what the DCS and the members tell.
-async fn cluster(context: &Context<'_>, name: &str, view: &ClusterView) -> Vec<Finding> {
-    let asked = join_all(view.members.iter().map(|member| member::ask(context, member)));
-    let (members, seen) = tokio::join!(asked, balancer::ask(context, view));
-    let mut findings = replication::judge(view);
-    findings.extend(member::judge(view, &members));
-    findings.extend(postgres::judge(name, view, &members));
-    findings.extend(clock::judge(&members));
-    findings.extend(failover_slots::judge(view, &members));
-    findings.extend(fencing::judge(view, &members));
-    findings.extend(balancer::judge(view, &seen));
+async fn check_cluster(context: &Context<'_>, name: &str, view: &ClusterView) -> Vec<Finding> {
+    let requests = join_all(view.members.iter().map(|member| member::fetch_facts(context, member)));
+    let (members, health_checks) = tokio::join!(requests, balancer::probe_members(context, view));
+    let mut findings = replication::check_cluster(view);
+    findings.extend(member::check_agents(view, &members));
+    findings.extend(postgres::check_servers(name, view, &members));
+    findings.extend(clock::check_clocks(&members));
+    findings.extend(failover_slots::check_slots(view, &members));
+    findings.extend(fencing::check_members(view, &members));
+    findings.extend(balancer::check_routing(view, &health_checks));
     findings
 }
 
 /// Checks the configuration file, and the machine if the file is that of a node.
-async fn this_node(context: &Context<'_>, name: &str, view: Option<&ClusterView>) -> Vec<Finding> {
+async fn check_this_node(
+    context: &Context<'_>,
+    name: &str,
+    view: Option<&ClusterView>,
+) -> Vec<Finding> {
     let (local, mut findings) = node::load(context, view);
     let files = certificate::files(&context.config, local.as_ref());
     let certificates =
-        on_disk(Check::Certificate, move || certificate::check(&files, chrono::Utc::now()));
+        run_blocking(Check::Certificate, move || certificate::check(&files, chrono::Utc::now()));
     let Some(local) = local else {
         findings.extend(certificates.await);
         return findings;
@@ -79,20 +83,20 @@ async fn this_node(context: &Context<'_>, name: &str, view: Option<&ClusterView>
     findings.extend(view.and_then(|view| node::missing_record(&local, view)));
     let leads = view.is_some_and(|view| view.leader_name() == Some(&local.name));
     let data_dir = local.postgresql.data_dir.clone();
-    let running = data_dir.clone();
-    let watched = local.clone();
+    let postmaster_dir = data_dir.clone();
+    let node_config = local.clone();
     let all = tokio::join!(
         certificates,
         node::check(&local, view),
-        on_disk(Check::Fencing, move || fencing::check_node(&watched)),
-        on_disk(Check::Disk, move || {
+        run_blocking(Check::Fencing, move || fencing::check_node(&node_config)),
+        run_blocking(Check::Disk, move || {
             let mut findings = disk::check(&data_dir);
             if leads {
                 findings.extend(archive::check(&data_dir, std::time::SystemTime::now()));
             }
             findings
         }),
-        on_disk(Check::Memory, move || memory::check(&running)),
+        run_blocking(Check::Memory, move || memory::check(&postmaster_dir)),
     );
     let (certificates, node, fencing, disk, memory) = all;
     findings.extend([certificates, node, fencing, disk, memory].into_iter().flatten());
@@ -100,7 +104,7 @@ async fn this_node(context: &Context<'_>, name: &str, view: Option<&ClusterView>
 }
 
 /// Runs a check that blocks. A disk or a network file system that does not answer costs the time limit.
-async fn on_disk(
+async fn run_blocking(
     check: Check,
     work: impl FnOnce() -> Vec<Finding> + Send + 'static,
 ) -> Vec<Finding> {

@@ -2,7 +2,7 @@
 //! (CTL-383)
 
 use super::finding::{Check, Finding};
-use super::on_disk;
+use super::run_blocking;
 use crate::connection::Context;
 use hathi_config::{self as config, Local, Settings, Warning};
 use hathi_dcs::{ClusterView, Deadline};
@@ -17,7 +17,7 @@ const OF_A_NODE: &str = "postgresql";
 /// Loads the configuration of this node. `None`: there is none, or it cannot be used.
 pub fn load(context: &Context<'_>, view: Option<&ClusterView>) -> (Option<Local>, Vec<Finding>) {
     let path = context.config_file.as_deref();
-    let place = path.map_or("environment".to_owned(), |path| path.display().to_string());
+    let subject = path.map_or("environment".to_owned(), |path| path.display().to_string());
     let merged = config::merged(path, &context.environment);
     if !merged.is_ok_and(|document| document.contains_key(OF_A_NODE)) {
         let what =
@@ -27,34 +27,34 @@ pub fn load(context: &Context<'_>, view: Option<&ClusterView>) -> (Option<Local>
     match config::load(path, &context.environment) {
         Ok((local, warnings)) => {
             let has_config = view.is_some_and(|view| view.config.is_some());
-            let findings = judge_warnings(&place, &warnings, has_config);
+            let findings = check_warnings(&subject, &warnings, has_config);
             (Some(local), findings)
         }
         Err(error) => {
             let advice = "correct it: an agent would not start with it";
             let problems = error.problems.iter().map(|problem| {
-                Finding::error(Check::Configuration, &place, problem.to_string(), advice)
+                Finding::error(Check::Configuration, &subject, problem.to_string(), advice)
             });
             (None, problems.collect())
         }
     }
 }
 
-fn judge_warnings(place: &str, warnings: &[Warning], has_config: bool) -> Vec<Finding> {
+fn check_warnings(subject: &str, warnings: &[Warning], has_config: bool) -> Vec<Finding> {
     // `bootstrap.dcs` is for a new cluster only.
     let counts =
         |Warning(problem): &&Warning| !has_config || !problem.path.starts_with("bootstrap.dcs");
     let finding = |warning: &Warning| {
         // No change of the file ends this warning, and monitoring must be able to see 0.
         if warning.0.path == "redis" {
-            return Finding::good(Check::Configuration, place, warning.to_string());
+            return Finding::good(Check::Configuration, subject, warning.to_string());
         }
         let advice = "correct it, and reload the agent";
-        Finding::warning(Check::Configuration, place, warning.to_string(), advice)
+        Finding::warning(Check::Configuration, subject, warning.to_string(), advice)
     };
     let findings: Vec<Finding> = warnings.iter().filter(counts).map(finding).collect();
     if findings.is_empty() {
-        return vec![Finding::good(Check::Configuration, place, "is a valid configuration")];
+        return vec![Finding::good(Check::Configuration, subject, "is a valid configuration")];
     }
     findings
 }
@@ -75,7 +75,7 @@ pub async fn check(local: &Local, view: Option<&ClusterView>) -> Vec<Finding> {
     let of_postgres = postgres::PostgresSettings::from_config(local, &settings);
     let node = local.clone();
     let (mut findings, parameters) = tokio::join!(
-        on_disk(Check::Postgresql, move || requirements(&node, &settings)),
+        run_blocking(Check::Postgresql, move || check_requirements(&node, &settings)),
         postgres::objections(of_postgres, Deadline::in_ms(TRY_PARAMETERS_MS)),
     );
     findings.extend(parameters.into_iter().map(|what| {
@@ -86,7 +86,7 @@ pub async fn check(local: &Local, view: Option<&ClusterView>) -> Vec<Finding> {
 }
 
 /// Lists what a start of PostgreSQL lacks here. The messages say what to do.
-fn requirements(local: &Local, settings: &Settings) -> Vec<Finding> {
+fn check_requirements(local: &Local, settings: &Settings) -> Vec<Finding> {
     let advice = "without it PostgreSQL does not start on this node";
     let error = |what: String| Finding::error(Check::Postgresql, "this node", what, advice);
     let of_postgres = postgres::PostgresSettings::from_config(local, settings);
@@ -98,7 +98,7 @@ fn requirements(local: &Local, settings: &Settings) -> Vec<Finding> {
         findings.extend(postgres::release(&of_postgres).err().map(error));
     }
     let data_dir = &local.postgresql.data_dir;
-    let owner = std::fs::metadata(data_dir).ok().map(|found| found.uid());
+    let owner = std::fs::metadata(data_dir).ok().map(|metadata| metadata.uid());
     // What another user may do says nothing about the agent.
     if owner == Some(rustix::process::geteuid().as_raw()) {
         findings.extend(hathi_postgres::installation::check_data_dir(data_dir).map(error));
@@ -130,12 +130,12 @@ mod tests {
         };
         let all = [warning("restapi.x"), warning("bootstrap.dcs.ttll")];
         let (own, first) = ((Severity::Warning, "restapi.x: "), (Severity::Warning, "dcs.ttll: "));
-        assert_told(&judge_warnings("a.yml", &all, false), &[own, first]);
-        assert_told(&judge_warnings("a.yml", &all, true), &[own]);
+        assert_told(&check_warnings("a.yml", &all, false), &[own, first]);
+        assert_told(&check_warnings("a.yml", &all, true), &[own]);
         assert_told(
-            &judge_warnings("a.yml", &[warning("redis")], true),
+            &check_warnings("a.yml", &[warning("redis")], true),
             &[(Severity::Good, "redis")],
         );
-        assert_told(&judge_warnings("a.yml", &all[1..], true), &[(Severity::Good, "a.yml")]);
+        assert_told(&check_warnings("a.yml", &all[1..], true), &[(Severity::Good, "a.yml")]);
     }
 }

@@ -10,14 +10,14 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// Judges all servers of the cluster of this name.
-pub fn judge(cluster: &str, view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding> {
-    let mut findings: Vec<Finding> = versions(members).into_iter().collect();
+pub fn check_servers(cluster: &str, view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding> {
+    let mut findings: Vec<Finding> = check_versions(members).into_iter().collect();
     let ids = members.iter().filter_map(|member| {
         Some((&member.name, member.status("database_system_identifier")?.as_str()?))
     });
     let expected = view.initialize.as_deref().filter(|id| !id.is_empty());
-    let strangers = ids.filter(|(_, id)| expected.is_some_and(|expected| expected != *id));
-    findings.extend(strangers.map(|(name, id)| {
+    let foreign_members = ids.filter(|(_, id)| expected.is_some_and(|expected| expected != *id));
+    findings.extend(foreign_members.map(|(name, id)| {
         let what = format!("its data belong to another cluster (system identifier {id})");
         let advice = format!("copy the data anew: hathi ctl reinit {cluster} {name}");
         Finding::error(Check::Postgresql, name, what, advice)
@@ -47,7 +47,7 @@ pub fn judge(cluster: &str, view: &ClusterView, members: &[MemberFacts]) -> Vec<
 }
 
 /// Compares the versions. `None`: no member tells one.
-fn versions(members: &[MemberFacts]) -> Option<Finding> {
+fn check_versions(members: &[MemberFacts]) -> Option<Finding> {
     let mut versions: BTreeMap<u64, Vec<&MemberName>> = BTreeMap::new();
     for member in members {
         if let Some(version) = member.status("server_version").and_then(Value::as_u64) {
@@ -56,19 +56,21 @@ fn versions(members: &[MemberFacts]) -> Option<Finding> {
     }
     let newest = *versions.last_key_value()?.0;
     if versions.len() == 1 {
-        return Some(Finding::good(Check::Postgresql, "members", shown(newest)));
+        return Some(Finding::good(Check::Postgresql, "members", format_version(newest)));
     }
     let names = |names: &Vec<&MemberName>| {
         names.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ")
     };
-    let each = versions.iter().map(|(version, of)| format!("{} on {}", shown(*version), names(of)));
+    let each = versions
+        .iter()
+        .map(|(version, of)| format!("{} on {}", format_version(*version), names(of)));
     let what = format!("their versions differ: {}", each.collect::<Vec<_>>().join("; "));
     let advice = "update the older ones, replicas first";
     Some(Finding::warning(Check::Postgresql, "members", what, advice))
 }
 
 /// Formats `server_version_num`: 170002 is 17.2, 90624 is 9.6.24.
-fn shown(version: u64) -> String {
+fn format_version(version: u64) -> String {
     match version {
         100_000.. => format!("PostgreSQL {}.{}", version / 10_000, version % 10_000),
         _ => {
@@ -119,9 +121,9 @@ mod tests {
             ),
         ] {
             let members = [answered("p1", good.clone()), answered("p2", status)];
-            assert_told(&judge("demo", &cluster(&[]), &members), &expected);
+            assert_told(&check_servers("demo", &cluster(&[]), &members), &expected);
         }
-        assert_eq!(shown(90_624), "PostgreSQL 9.6.24");
+        assert_eq!(format_version(90_624), "PostgreSQL 9.6.24");
     }
 
     /// Proves CTL-386 (pending restarts): a restart that has failed on one member is not advised for the others.
@@ -132,7 +134,7 @@ mod tests {
         for (status, advice) in
             [(json!({}), "restart demo --rolling"), (failed, "restart no other member")]
         {
-            let findings = judge("demo", &view, &[answered("p1", status)]);
+            let findings = check_servers("demo", &view, &[answered("p1", status)]);
             assert_told(&findings, &[(Severity::Warning, advice)]);
         }
     }

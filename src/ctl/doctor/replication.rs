@@ -2,7 +2,7 @@
 
 use super::finding::{Check, Finding};
 use crate::model::cluster_health::{
-    is_synchronous, no_candidate, not_streaming, synchronous_standbys, vanished, working_leader,
+    candidate_problem, streaming_problems, synchronous_standbys, vanished_members, working_leader,
 };
 use crate::model::dynamic_settings;
 use crate::plan;
@@ -13,7 +13,7 @@ use hathi_dcs::ClusterView;
 const SLOT_LAG: u64 = 1 << 30;
 
 /// Judges the cluster.
-pub fn judge(view: &ClusterView) -> Vec<Finding> {
+pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
     let warning =
         |what: String, advice: &str| Finding::warning(Check::Replication, "cluster", what, advice);
     let mut findings = Vec::new();
@@ -23,12 +23,12 @@ pub fn judge(view: &ClusterView) -> Vec<Finding> {
             findings.push(Finding::error(Check::Replication, "cluster", why, advice));
         }
         Ok(leader) => {
-            let lagging = not_streaming(view);
+            let lagging = streaming_problems(view);
             let advice = "its agent's log tells why; hathi ctl reinit copies the data anew";
             findings.extend(lagging.into_iter().map(|what| warning(what, advice)));
             let advice = "change the tags, or add a replica";
-            findings.extend(no_candidate(view).map(|what| warning(what, advice)));
-            if is_synchronous(view) {
+            findings.extend(candidate_problem(view).map(|what| warning(what, advice)));
+            if dynamic_settings::is_synchronous(view) {
                 let advice = "commits are safe on fewer members, or wait: bring replicas back";
                 let missing = synchronous_standbys(view).err();
                 findings.extend(missing.map(|what| warning(what, advice)));
@@ -43,17 +43,17 @@ pub fn judge(view: &ClusterView) -> Vec<Finding> {
         }
     }
     let advice = "start its agent; if the member is gone for good, wait for member_slots_ttl";
-    findings.extend(vanished(view).into_iter().map(|what| warning(what, advice)));
+    findings.extend(vanished_members(view).into_iter().map(|what| warning(what, advice)));
     if dynamic_settings::is_paused(view) {
         let what = "it is paused: no replica takes over if the leader fails".to_owned();
         findings.push(warning(what, "hathi ctl resume"));
     }
-    findings.extend(slots(view));
+    findings.extend(check_slots(view));
     findings
 }
 
 /// Judges the slots that the leader publishes: those of members and the permanent ones. A lost slot is not among them.
-fn slots(view: &ClusterView) -> Vec<Finding> {
+fn check_slots(view: &ClusterView) -> Vec<Finding> {
     // Without slots the leader publishes none, and `--api-url` does not show them.
     if view.status.slots.is_empty() {
         return Vec::new();
@@ -117,7 +117,7 @@ mod tests {
             ),
             (vec![("members/p3", None)], vec![good, (Severity::Warning, "slot p3 has no record")]),
         ] {
-            assert_told(&judge(&cluster(&changes)), &expected);
+            assert_told(&check_cluster(&cluster(&changes)), &expected);
         }
     }
 
@@ -142,6 +142,6 @@ mod tests {
     }
 
     fn slots_of(changes: &[(&str, Option<Value>)]) -> Vec<Finding> {
-        slots(&cluster(changes))
+        check_slots(&cluster(changes))
     }
 }

@@ -40,7 +40,7 @@ pub fn working_leader(view: &ClusterView) -> Result<&Member, String> {
 }
 
 /// Returns a sentence for each replica that does not stream on the leader's timeline.
-pub fn not_streaming(view: &ClusterView) -> Vec<String> {
+pub fn streaming_problems(view: &ClusterView) -> Vec<String> {
     let leader = view.leader_member();
     let timeline = leader.and_then(|leader| leader.data.timeline);
     let replicas = view.members.iter().filter(|member| Some(&member.name) != view.leader_name());
@@ -84,7 +84,7 @@ pub fn synchronous_standbys(view: &ClusterView) -> Result<Vec<&MemberName>, Stri
     if !is_synchronous(view) {
         return Err("synchronous_mode is off in the dynamic configuration".to_owned());
     }
-    let wanted = dynamic_settings::read(view).synchronous_node_count.max(1);
+    let required = dynamic_settings::read(view).synchronous_node_count.max(1);
     let record = view.sync.as_ref().map(|stored| &stored.value);
     let record = record.filter(|record| record.leader.as_ref() == view.leader_name());
     let is_standby = |member: &&Member| {
@@ -94,16 +94,16 @@ pub fn synchronous_standbys(view: &ClusterView) -> Result<Vec<&MemberName>, Stri
     };
     let standbys: Vec<&MemberName> =
         view.members.iter().filter(is_standby).map(|member| &member.name).collect();
-    if standbys.len() >= wanted as usize {
+    if standbys.len() >= required as usize {
         Ok(standbys)
     } else {
-        Err(format!("{} of {wanted} synchronous standbys are there", standbys.len()))
+        Err(format!("{} of {required} synchronous standbys are there", standbys.len()))
     }
 }
 
 /// Returns a sentence for each member that vanished lately. The leader keeps the slots of such members for
 /// `member_slots_ttl`, 30 minutes by default.
-pub fn vanished(view: &ClusterView) -> Vec<String> {
+pub fn vanished_members(view: &ClusterView) -> Vec<String> {
     let is_gone = |slot: &&String| {
         let has_slot = |member: &Member| member.name.slot_name() == **slot;
         !view.members.iter().any(has_slot)
@@ -115,7 +115,7 @@ pub fn vanished(view: &ClusterView) -> Vec<String> {
 }
 
 /// Returns why no replica could take over; `None` if one could, or if there is none.
-pub fn no_candidate(view: &ClusterView) -> Option<String> {
+pub fn candidate_problem(view: &ClusterView) -> Option<String> {
     let mut replicas =
         view.members.iter().filter(|member| Some(&member.name) != view.leader_name()).peekable();
     replicas.peek()?;
@@ -196,7 +196,7 @@ pub(crate) mod tests {
     /// Proves CTL-363 (replicas), CTL-367 (`top`), CTL-375 (all-streaming, no-pending-restart).
     #[test]
     fn each_replica_that_lags_behind_is_named() {
-        assert!(not_streaming(&cluster(&[])).is_empty());
+        assert!(streaming_problems(&cluster(&[])).is_empty());
         let view = cluster(&[
             ("members/p2", Some(json!({"state": "starting"}))),
             (
@@ -209,7 +209,7 @@ pub(crate) mod tests {
             ),
         ]);
         assert_eq!(
-            not_streaming(&view),
+            streaming_problems(&view),
             [
                 "p2 does not stream (state: starting)",
                 "p3 streams on timeline 1, the leader is on 2",
@@ -219,7 +219,7 @@ pub(crate) mod tests {
         let progress = json!({"copied_bytes": 1, "total_bytes": 4, "remaining_seconds": 30});
         let copy = json!({"state": "creating replica", "copy_progress": progress});
         assert_eq!(
-            not_streaming(&cluster(&[("members/p2", Some(copy))])),
+            streaming_problems(&cluster(&[("members/p2", Some(copy))])),
             [
                 "p2 does not stream (state: creating replica, 25 % of 4 bytes copied, about 30 s left)"
             ]
@@ -260,13 +260,16 @@ pub(crate) mod tests {
     /// Proves CTL-363 (members that vanished, candidates).
     #[test]
     fn a_vanished_member_is_noticed() {
-        assert!(vanished(&cluster(&[])).is_empty());
-        let told = vanished(&cluster(&[("members/p3", None)]));
+        assert!(vanished_members(&cluster(&[])).is_empty());
+        let told = vanished_members(&cluster(&[("members/p3", None)]));
         assert!(told.len() == 1 && told[0].contains("slot p3"), "{told:?}");
-        assert_eq!(no_candidate(&cluster(&[])), None);
-        assert_eq!(no_candidate(&cluster(&[("members/p2", None), ("members/p3", None)])), None);
+        assert_eq!(candidate_problem(&cluster(&[])), None);
+        assert_eq!(
+            candidate_problem(&cluster(&[("members/p2", None), ("members/p3", None)])),
+            None
+        );
         let no = Some(json!({"tags": {"nofailover": true}}));
         let view = cluster(&[("members/p2", no.clone()), ("members/p3", no)]);
-        assert!(no_candidate(&view).is_some());
+        assert!(candidate_problem(&view).is_some());
     }
 }

@@ -20,12 +20,12 @@ pub fn describe(progress: &CopyProgress) -> String {
     match progress.remaining_seconds {
         // The files are there; the rest is WAL, whose amount is unknown.
         None | Some(0) => copied,
-        Some(seconds) => format!("{copied}, about {} left", duration(seconds)),
+        Some(seconds) => format!("{copied}, about {} left", format_duration(seconds)),
     }
 }
 
 /// Formats seconds in the unit that suits them.
-fn duration(seconds: u64) -> String {
+fn format_duration(seconds: u64) -> String {
     match seconds {
         0..100 => format!("{seconds} s"),
         100..6_000 => format!("{} min", (seconds + 30) / 60),

@@ -14,47 +14,55 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Shortest time for the answers of one member.
-const SHORTEST_ANSWER: Duration = Duration::from_millis(900);
+const MIN_REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 /// Pause before the members are asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns a view whose member records show what `/config` leaves pending. Members that do not tell what they have applied
 /// are not waited for: those of Patroni, and those that refuse the request.
 ///
 /// # Errors
 /// The DCS does not answer, or a member has not applied the configuration by `by`.
-pub async fn view(
+pub async fn load_view_when_applied(
     context: &Context<'_>,
     cluster: &Cluster,
     by: Deadline,
 ) -> Result<ClusterView, CtlError> {
     loop {
-        let view = cluster.view().await?;
+        let view = cluster.load_view().await?;
         let Some(config) = &view.config else { return Ok(view) };
-        let wanted = f64::from(config_hash::of(&config.value));
-        let asked = view.members.iter().map(|member| is_late(context, member, wanted, by));
-        match view.members.iter().zip(join_all(asked).await).find(|(_, is_late)| *is_late) {
-            None => return cluster.view().await,
+        let config_hash_value = f64::from(config_hash::of(&config.value));
+        let probe = view
+            .members
+            .iter()
+            .map(|member| is_config_pending(context, member, config_hash_value, by));
+        match view.members.iter().zip(join_all(probe).await).find(|(_, is_pending)| *is_pending) {
+            None => return cluster.load_view().await,
             Some((member, _)) if by.left().is_zero() => {
                 return Err(CtlError::refused(format!(
                     "{} has not applied the dynamic configuration yet; hathi ctl doctor tells whether it reaches the DCS",
                     member.name
                 )));
             }
-            Some(_) => tokio::time::sleep(ASK_AGAIN).await,
+            Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
 
 /// True if the member has not applied the configuration with this hash, or if its record does not show the result yet.
-async fn is_late(context: &Context<'_>, member: &Member, wanted: f64, by: Deadline) -> bool {
-    let asked = async {
+async fn is_config_pending(
+    context: &Context<'_>,
+    member: &Member,
+    config_hash_value: f64,
+    by: Deadline,
+) -> bool {
+    let probe = async {
         match Metrics::read(context, member).await.sum(config_hash::NAME) {
             None => false,
-            Some(hash) if hash != wanted => true,
+            Some(hash) if hash != config_hash_value => true,
             // The member behind `--api-url` learns of a new record some milliseconds after the DCS.
             Some(_) if context.api_url.is_some() => {
-                let answer = context.members.quick(member, Method::GET, "patroni", None).await;
+                let answer = context.members.send(member, Method::GET, "patroni", None).await;
                 let status = answer
                     .ok()
                     .and_then(|answer| serde_json::from_slice::<Value>(&answer.body).ok());
@@ -65,7 +73,7 @@ async fn is_late(context: &Context<'_>, member: &Member, wanted: f64, by: Deadli
             Some(_) => false,
         }
     };
-    timeout(by.left().max(SHORTEST_ANSWER), asked).await.unwrap_or_else(|_| {
+    timeout(by.left().max(MIN_REQUEST_TIMEOUT), probe).await.unwrap_or_else(|_| {
         context
             .console
             .warn(format!("{} does not answer; its record may be out of date", member.name));

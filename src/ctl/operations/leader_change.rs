@@ -5,7 +5,7 @@
 //!          └─► the member's answer                        └─► the DCS shows the new leader
 //! ```
 
-use crate::connection::{Cluster, Context, MemberError, unreachable};
+use crate::connection::{Cluster, Context, MemberError, dcs_error};
 use crate::model::{dynamic_settings, schedule};
 use crate::operations::replies::{body, reasons, steps_ms};
 use crate::outcome::CtlError;
@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
 /// Longest time that a member may work on the request while it answers others. It gives up much earlier.
-const LONGEST: Duration = Duration::from_secs(600);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// Text of a server that is too old for `/switchover`. (REST-352)
 const UNSUPPORTED: &str = "Server does not support this operation";
 
@@ -25,13 +25,13 @@ const UNSUPPORTED: &str = "Server does not support this operation";
 ///
 /// # Errors
 /// No member and no DCS took the request.
-pub async fn request(
+pub async fn request_and_wait(
     context: &Context<'_>,
     cluster: &Cluster,
     view: &ClusterView,
     request: &SwitchoverRequest,
 ) -> Result<OperatorReply, CtlError> {
-    let reply = match ask_members(context, cluster, view, request).await {
+    let reply = match send_to_members(context, cluster, view, request).await {
         Some(reply) => reply,
         None => write_to_dcs(context, cluster, request).await?,
     };
@@ -42,7 +42,7 @@ pub async fn request(
         "The {} is in progress; the DCS will show how it ends",
         request.action()
     ));
-    Ok(result(context, cluster, view, request).await.unwrap_or(reply))
+    Ok(wait_for_result(context, cluster, view, request).await.unwrap_or(reply))
 }
 
 /// True if the end of the request is not known yet. (CTL-190)
@@ -50,13 +50,13 @@ pub fn is_unknown(reply: &OperatorReply) -> bool {
     reply.text.contains("status unknown")
 }
 
-fn unknown(request: &SwitchoverRequest) -> OperatorReply {
+fn unknown_reply(request: &SwitchoverRequest) -> OperatorReply {
     OperatorReply::new(503, format!("{} status unknown", request.title()))
 }
 
 /// Asks one member after the other until one answers: first the leader, and without a leader the candidate.
 /// (CTL-188, CTL-366)
-async fn ask_members(
+async fn send_to_members(
     context: &Context<'_>,
     cluster: &Cluster,
     view: &ClusterView,
@@ -66,14 +66,14 @@ async fn ask_members(
     let first = view.leader_name().or(request.failover.candidate.as_ref());
     members.sort_by_key(|member| first != Some(&member.name));
     for member in members {
-        let error = match ask(context, member, request).await {
+        let error = match send_to_member(context, member, request).await {
             Ok(reply) => return Some(reply),
             Err(error) => error,
         };
         context.console.warn(error.to_string());
         // A second request would fail because of the first one.
         if error.may_have_acted
-            && let Some(reply) = lost_reply(cluster, view, request).await
+            && let Some(reply) = recover_lost_reply(cluster, view, request).await
         {
             return Some(reply);
         }
@@ -81,13 +81,21 @@ async fn ask_members(
     None
 }
 
-async fn ask(
+async fn send_to_member(
     context: &Context<'_>,
     member: &Member,
     request: &SwitchoverRequest,
 ) -> Result<OperatorReply, MemberError> {
-    let document = document(request);
-    let send = |path| context.members.patient(member, Method::POST, path, Some(&document), LONGEST);
+    let document = request_body(request);
+    let send = |path| {
+        context.members.send_long_running(
+            member,
+            Method::POST,
+            path,
+            Some(&document),
+            REQUEST_TIMEOUT,
+        )
+    };
     let mut answer = send(if request.switchover { "switchover" } else { "failover" }).await?;
     let is_old =
         answer.status == StatusCode::NOT_IMPLEMENTED && body(&answer).contains(UNSUPPORTED);
@@ -99,31 +107,31 @@ async fn ask(
 }
 
 /// Returns the body of the request. (CTL-188)
-fn document(request: &SwitchoverRequest) -> Value {
-    let wanted = &request.failover;
-    let mut document = json!({ "candidate": wanted.candidate });
-    if let Some(leader) = &wanted.leader {
+fn request_body(request: &SwitchoverRequest) -> Value {
+    let failover = &request.failover;
+    let mut document = json!({ "candidate": failover.candidate });
+    if let Some(leader) = &failover.leader {
         document["leader"] = leader.as_str().into();
     }
-    if let Some(at) = &wanted.scheduled_at {
+    if let Some(at) = &failover.scheduled_at {
         document["scheduled_at"] = timestamp::iso(at).into();
     }
     document
 }
 
 /// Returns the answer to a request whose own answer was lost, if the DCS shows that a member took it.
-async fn lost_reply(
+async fn recover_lost_reply(
     cluster: &Cluster,
     before: &ClusterView,
     request: &SwitchoverRequest,
 ) -> Option<OperatorReply> {
-    let now = cluster.view().await.ok()?;
+    let now = cluster.load_view().await.ok()?;
     let is_pending = now.pending_failover().is_some_and(|stored| stored.value == request.failover);
     match request.failover.scheduled_at {
         Some(_) => is_pending.then(|| OperatorReply::new(202, "Switchover scheduled")),
         None => {
             let has_moved = now.leader_name() != before.leader_name();
-            (is_pending || has_moved).then(|| unknown(request))
+            (is_pending || has_moved).then(|| unknown_reply(request))
         }
     }
 }
@@ -146,16 +154,16 @@ async fn write_to_dcs(
         .print_line(format!("{stamp} Could not {action} using Patroni api, falling back to DCS"));
     let written =
         cluster.dcs.write_failover(&request.failover, Expect::Anything, cluster.deadline()).await;
-    written.map_err(unreachable)?;
+    written.map_err(dcs_error)?;
     Ok(match scheduled_at {
         Some(_) => OperatorReply::new(202, "Switchover scheduled"),
-        None => unknown(request),
+        None => unknown_reply(request),
     })
 }
 
 /// Waits until the DCS shows how the request ended, as long as a member would wait. `None`: it does not show it.
 /// (CTL-366)
-async fn result(
+async fn wait_for_result(
     context: &Context<'_>,
     cluster: &Cluster,
     before: &ClusterView,
@@ -166,26 +174,30 @@ async fn result(
     let began = Instant::now();
     let mut changes = cluster.dcs.watch();
     // Between two steps of a new leader the request is gone and the leader not to be seen yet.
-    let mut dropped = 0;
+    let mut reads_without_request = 0;
     while began.elapsed() < limit {
-        if let Ok(now) = cluster.view().await {
+        if let Ok(now) = cluster.load_view().await {
             match now.leader_name() {
                 Some(leader) if Some(leader) != before.leader_name() => {
                     return Some(OperatorReply::new(200, request.success(leader)));
                 }
                 // A REST API shows scheduled requests only.
                 leader if leader == before.leader_name() && context.api_url.is_none() => {
-                    dropped = if now.pending_failover().is_none() { dropped + 1 } else { 0 };
+                    reads_without_request = if now.pending_failover().is_none() {
+                        reads_without_request + 1
+                    } else {
+                        0
+                    };
                 }
-                _ => dropped = 0,
+                _ => reads_without_request = 0,
             }
         }
-        if dropped > 1 {
+        if reads_without_request > 1 {
             let why = "the members dropped the request; the log of the leader tells why".to_owned();
             let text = format!("{} failed", request.title());
             return Some(OperatorReply::new(503, text).because([why]));
         }
-        let pause = Duration::from_millis(if dropped > 0 { 300 } else { 1_000 });
+        let pause = Duration::from_millis(if reads_without_request > 0 { 300 } else { 1_000 });
         let _ = tokio::time::timeout(pause, changes.next()).await;
     }
     None
@@ -217,7 +229,7 @@ mod tests {
                 scheduled_at,
             };
             let request = SwitchoverRequest { switchover: leader.is_some(), failover };
-            assert_eq!(document(&request).to_string(), expected);
+            assert_eq!(request_body(&request).to_string(), expected);
         }
     }
 }

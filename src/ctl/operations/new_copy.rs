@@ -17,9 +17,9 @@ use std::io::{IsTerminal, stderr};
 use std::time::{Duration, Instant};
 
 /// Time between two looks.
-const EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a member may be silent. Its agent goes on answering during a copy.
-const SILENCE: Duration = Duration::from_secs(30);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A member before its copy, and what it showed since.
 pub struct NewCopy<'a> {
@@ -32,7 +32,7 @@ pub struct NewCopy<'a> {
     state: String,
     /// As the member told it last.
     progress: Option<CopyProgress>,
-    silent_since: Option<Instant>,
+    unreachable_since: Option<Instant>,
 }
 
 /// What one look at a member says.
@@ -48,9 +48,9 @@ enum CopyState {
 
 impl<'a> NewCopy<'a> {
     /// Notes how the member is, before the request is sent.
-    pub async fn before(context: &Context<'_>, member: &'a Member) -> Self {
-        let look = join(get(context, member, "patroni"), get(context, member, "decisions?limit=1"));
-        let (status, decisions) = look.await;
+    pub async fn before_request(context: &Context<'_>, member: &'a Member) -> Self {
+        let poll = join(get(context, member, "patroni"), get(context, member, "decisions?limit=1"));
+        let (status, decisions) = poll.await;
         let decisions = decisions.unwrap_or_default();
         Self {
             member,
@@ -58,7 +58,7 @@ impl<'a> NewCopy<'a> {
             last_decision: decisions.pointer("/0/number").and_then(Value::as_u64).unwrap_or(0),
             state: String::new(),
             progress: None,
-            silent_since: None,
+            unreachable_since: None,
         }
     }
 
@@ -68,13 +68,13 @@ impl<'a> NewCopy<'a> {
         Some(format!("{}: {progress}", self.member.name))
     }
 
-    async fn look(&self, context: &Context<'_>) -> Result<CopyState, MemberError> {
+    async fn poll(&self, context: &Context<'_>) -> Result<CopyState, MemberError> {
         let (member, decisions) = (self.member, get(context, self.member, "decisions?limit=50"));
         let (status, decisions) = join(get(context, member, "patroni"), decisions).await;
-        Ok(self.judge(&status?, &decisions.unwrap_or_default()))
+        Ok(self.copy_state(&status?, &decisions.unwrap_or_default()))
     }
 
-    fn judge(&self, status: &Value, decisions: &Value) -> CopyState {
+    fn copy_state(&self, status: &Value, decisions: &Value) -> CopyState {
         let text = |key: &str| status.get(key).and_then(Value::as_str).unwrap_or_default();
         let start = start_of(status);
         let streams =
@@ -111,12 +111,12 @@ fn start_of(status: &Value) -> Option<String> {
 
 /// Reads a document. A member of Patroni answers with another one to what it does not know.
 async fn get(context: &Context<'_>, member: &Member, path: &str) -> Result<Value, MemberError> {
-    let answer = context.members.quick(member, Method::GET, path, None).await?;
+    let answer = context.members.send(member, Method::GET, path, None).await?;
     Ok(serde_json::from_slice(&answer.body).unwrap_or_default())
 }
 
 /// Waits until all copies are there or have failed, for `limit` at most.
-pub async fn wait(
+pub async fn wait_for_copies(
     context: &Context<'_>,
     mut copies: Vec<NewCopy<'_>>,
     limit: Option<Duration>,
@@ -137,10 +137,10 @@ pub async fn wait(
         }
         let ongoing = OngoingOperation::new(format!("{names}: the reinitialize goes on"));
         if limit.is_some_and(|limit| began.elapsed() >= limit) {
-            outcome = outcome.and(Outcome::Unknown);
+            outcome = outcome.worst(Outcome::Unknown);
             break;
         }
-        let states = join_all(copies.iter().map(|copy| copy.look(context))).await;
+        let states = join_all(copies.iter().map(|copy| copy.poll(context))).await;
         let mut left = Vec::new();
         for (mut copy, state) in copies.into_iter().zip(states) {
             let name = &copy.member.name;
@@ -155,12 +155,12 @@ pub async fn wait(
                     console.print_line(format!(
                         "Failed: reinitialize for member {name}, which tries it again: {why}"
                     ));
-                    outcome = outcome.and(Outcome::Failed);
+                    outcome = outcome.worst(Outcome::Failed);
                 }
                 Ok(CopyState::DataKept(why)) => {
                     status_line.clear();
                     console.print_line(format!("Failed: reinitialize for member {name}: {why}"));
-                    outcome = outcome.and(Outcome::Failed);
+                    outcome = outcome.worst(Outcome::Failed);
                 }
                 Ok(CopyState::Ongoing(state, progress)) => {
                     if copy.state != state && stderr().is_terminal() {
@@ -168,16 +168,18 @@ pub async fn wait(
                         console.print_notice(format!("  {name}: {state}"));
                     }
                     (copy.state, copy.progress) = (state, progress);
-                    copy.silent_since = None;
+                    copy.unreachable_since = None;
                     left.push(copy);
                 }
                 Err(error) => {
-                    if copy.silent_since.get_or_insert_with(Instant::now).elapsed() < SILENCE {
+                    if copy.unreachable_since.get_or_insert_with(Instant::now).elapsed()
+                        < UNREACHABLE_TIMEOUT
+                    {
                         left.push(copy);
                     } else {
                         status_line.clear();
                         console.print_notice(format!("Error: {error}"));
-                        outcome = outcome.and(Outcome::Unknown);
+                        outcome = outcome.worst(Outcome::Unknown);
                     }
                 }
             }
@@ -186,9 +188,9 @@ pub async fn wait(
         let progress: Vec<String> = copies.iter().filter_map(NewCopy::progress).collect();
         status_line.show(progress.join("; "));
         if !copies.is_empty() {
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        ongoing.ended();
+        ongoing.finish();
     }
     console.set_json_field("completed_members", completed);
     outcome
@@ -210,7 +212,7 @@ mod tests {
             last_decision: 7,
             state: String::new(),
             progress: None,
-            silent_since: None,
+            unreachable_since: None,
         };
         let ongoing = |state: &str| CopyState::Ongoing(state.to_owned(), None);
         let failed =
@@ -233,11 +235,11 @@ mod tests {
             let status = json!({
                 "state": state, "postmaster_start_time": start, "replication_state": replication
             });
-            assert_eq!(copy.judge(&status, &decisions), expected, "{status}");
+            assert_eq!(copy.copy_state(&status, &decisions), expected, "{status}");
         }
         let status = json!({"state": "creating replica", "copy_progress": {"copied_bytes": 9}});
         let progress = CopyProgress { copied_bytes: 9, ..CopyProgress::default() };
         let expected = CopyState::Ongoing("creating replica".to_owned(), Some(progress));
-        assert_eq!(copy.judge(&status, &json!([])), expected, "CTL-367");
+        assert_eq!(copy.copy_state(&status, &json!([])), expected, "CTL-367");
     }
 }

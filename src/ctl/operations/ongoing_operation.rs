@@ -1,6 +1,6 @@
 //! An operation that the cluster carries out by itself, also if the command ends before it. (CTL-361)
 
-/// Guard of a wait: dropped before [`OngoingOperation::ended`], as by Ctrl-C, it tells what goes on.
+/// Guard of a wait: dropped before [`OngoingOperation::finish`], as by Ctrl-C, it tells what goes on.
 #[derive(Debug)]
 pub struct OngoingOperation(Option<String>);
 
@@ -11,7 +11,7 @@ impl OngoingOperation {
     }
 
     /// The outcome is known.
-    pub fn ended(mut self) {
+    pub fn finish(mut self) {
         self.0 = None;
     }
 }

@@ -23,29 +23,29 @@ impl<'a> Replies<'a> {
     }
 
     /// Reports what a member did.
-    pub fn done(&mut self, member: &MemberName, text: &str) {
+    pub fn report_success(&mut self, member: &MemberName, text: &str) {
         self.console.print_line(text);
         self.add(Outcome::Done, member, None, text, &[]);
     }
 
     /// Reports a refusal in the words of `text`, and the reasons that the member gave.
-    pub fn failed(&mut self, member: &MemberName, answer: &HttpAnswer, text: &str) {
+    pub fn report_failure(&mut self, member: &MemberName, answer: &HttpAnswer, text: &str) {
         self.console.print_line(text);
         let reasons = reasons(answer);
-        note_reasons(self.console, &reasons);
+        print_reasons(self.console, &reasons);
         self.add(Outcome::Failed, member, Some(answer.status.as_u16()), text, &reasons);
     }
 
     /// Reports a refusal: `Failed: restart for member a, status code=503, (restart failed)`. (CTL-141)
-    pub fn refused(&mut self, action: &str, member: &Member, answer: &HttpAnswer) {
+    pub fn report_refusal(&mut self, action: &str, member: &Member, answer: &HttpAnswer) {
         let (name, code) = (&member.name, answer.status.as_u16());
         let text =
             format!("Failed: {action} for member {name}, status code={code}, ({})", body(answer));
-        self.failed(name, answer, &text);
+        self.report_failure(name, answer, &text);
     }
 
     /// Reports a member that did not answer. (CTL-352)
-    pub fn unanswered(&mut self, error: &MemberError) {
+    pub fn report_no_answer(&mut self, error: &MemberError) {
         let text = format!("Error: {error}");
         self.console.print_notice(&text);
         let outcome = if error.may_have_acted { Outcome::Unknown } else { Outcome::Failed };
@@ -53,18 +53,18 @@ impl<'a> Replies<'a> {
     }
 
     /// Takes the last reply back, because the member is asked again.
-    pub fn retract(&mut self) {
+    pub fn retract_last(&mut self) {
         self.members.pop();
     }
 
     /// Returns the outcome of the last reply.
-    pub fn last(&self) -> Outcome {
+    pub fn last_outcome(&self) -> Outcome {
         self.members.last().map_or(Outcome::Done, |(outcome, _)| *outcome)
     }
 
     /// Returns the outcome for all members.
     pub fn finish(self) -> Outcome {
-        let all = self.members.iter().fold(Outcome::Done, |all, (outcome, _)| all.and(*outcome));
+        let all = self.members.iter().fold(Outcome::Done, |all, (outcome, _)| all.worst(*outcome));
         let members: Vec<Value> = self.members.into_iter().map(|(_, member)| member).collect();
         self.console.set_json_field("members", members);
         all
@@ -121,7 +121,7 @@ pub fn steps_ms(answer: &HttpAnswer) -> Option<HandoverTimes> {
 }
 
 /// Prints reasons on stderr, where scripts that read the answer do not find them. (CTL-353)
-pub fn note_reasons(console: &Console, reasons: &[String]) {
+pub fn print_reasons(console: &Console, reasons: &[String]) {
     for reason in reasons {
         console.print_notice(format!("  {reason}"));
     }
@@ -171,17 +171,17 @@ mod tests {
         let lost =
             |may_have_acted| MemberError { member: name.clone(), why: "?".into(), may_have_acted };
         let mut replies = Replies::new(&console);
-        replies.done(&name, "ok");
-        replies.unanswered(&lost(true));
+        replies.report_success(&name, "ok");
+        replies.report_no_answer(&lost(true));
         assert_eq!(replies.finish(), Outcome::Unknown);
         let mut replies = Replies::new(&console);
-        replies.failed(&name, &answer(503, &[]), "no");
-        replies.unanswered(&lost(true));
-        replies.done(&name, "ok");
+        replies.report_failure(&name, &answer(503, &[]), "no");
+        replies.report_no_answer(&lost(true));
+        replies.report_success(&name, "ok");
         assert_eq!(replies.finish(), Outcome::Failed);
         let mut replies = Replies::new(&console);
-        replies.unanswered(&lost(false));
-        replies.retract();
+        replies.report_no_answer(&lost(false));
+        replies.retract_last();
         assert_eq!(replies.finish(), Outcome::Done);
     }
 }

@@ -72,7 +72,7 @@ pub fn select<'a>(
     role: RoleFilter,
     names: &[String],
 ) -> Result<Vec<&'a Member>, CtlError> {
-    among(console, cluster, view, role, names, &format!("'{}'", role.as_str()))
+    select_by_role_and_name(console, cluster, view, role, names, &format!("'{}'", role.as_str()))
 }
 
 /// As [`select`], for a command that acts on replicas only. (CTL-080, CTL-082)
@@ -85,10 +85,17 @@ pub fn select_replicas<'a>(
     view: &'a ClusterView,
     names: &[String],
 ) -> Result<Vec<&'a Member>, CtlError> {
-    among(console, cluster, view, RoleFilter::Replica, names, RoleFilter::Replica.as_str())
+    select_by_role_and_name(
+        console,
+        cluster,
+        view,
+        RoleFilter::Replica,
+        names,
+        RoleFilter::Replica.as_str(),
+    )
 }
 
-fn among<'a>(
+fn select_by_role_and_name<'a>(
     console: &Console,
     cluster: &str,
     view: &'a ClusterView,

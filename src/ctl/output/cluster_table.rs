@@ -79,10 +79,10 @@ fn table(
     let extra: Vec<_> = EXTRA
         .into_iter()
         .filter(|(_, field)| {
-            let says_something = |member: &&MemberDocument| {
+            let has_value = |member: &&MemberDocument| {
                 member.contains_key("host") && member.contains_key(*field)
             };
-            extended || members.iter().any(says_something)
+            extended || members.iter().any(has_value)
         })
         .collect();
     let with_port = needs_port(&members);
@@ -90,12 +90,12 @@ fn table(
         Layout::Members(_) => {
             members.iter().map(|member| (text_of(member, "name"), *member)).collect()
         }
-        Layout::Topology => in_topology(&members),
+        Layout::Topology => order_by_topology(&members),
     };
-    let rows = rows.into_iter().map(|(shown_name, member)| {
+    let rows = rows.into_iter().map(|(label, member)| {
         let cluster = if layout.is_pretty() { None } else { Some(Value::from(name)) };
         let fixed = [
-            shown_name.into(),
+            label.into(),
             host(member, with_port).into(),
             role(member).into(),
             text_of(member, "state").into(),
@@ -228,7 +228,7 @@ fn changes(reasons: &Value, hides_long: bool) -> String {
 }
 
 /// Orders the members as a tree, and returns each with its name as the tree shows it. (CTL-062)
-pub fn in_topology<'a>(members: &[&'a MemberDocument]) -> Vec<(String, &'a MemberDocument)> {
+pub fn order_by_topology<'a>(members: &[&'a MemberDocument]) -> Vec<(String, &'a MemberDocument)> {
     let leads = |member: &MemberDocument| text_of(member, "role").ends_with("leader");
     let leader = members.iter().copied().find(|member| leads(member));
     let leader_name = leader.map(|leader| text_of(leader, "name"));
@@ -240,9 +240,9 @@ pub fn in_topology<'a>(members: &[&'a MemberDocument]) -> Vec<(String, &'a Membe
     // The members below each one; `None` is the place of a leader that is missing.
     let mut below: BTreeMap<Option<String>, Vec<&MemberDocument>> = BTreeMap::new();
     for member in members.iter().copied().filter(|member| !leads(member)) {
-        let wanted = member.get("tags").and_then(|tags| tags.get("replicatefrom"));
-        let wanted = wanted.and_then(Value::as_str).map(str::to_owned);
-        let parent = wanted
+        let replicate_from = member.get("tags").and_then(|tags| tags.get("replicatefrom"));
+        let replicate_from = replicate_from.and_then(Value::as_str).map(str::to_owned);
+        let parent = replicate_from
             .filter(|parent| replicas.contains(parent) && *parent != text_of(member, "name"))
             .or_else(|| leader_name.clone());
         below.entry(parent).or_default().push(member);

@@ -26,7 +26,7 @@ impl StatusLine {
             // A terminal without a size reports 0 columns.
             let width = tcgetwinsize(stderr()).ok().map(|size| usize::from(size.ws_col));
             let width = width.filter(|width| *width > 0).unwrap_or(80);
-            self.draw(cut(&text, width - 1));
+            self.draw(truncate_to_width(&text, width - 1));
             self.text = text;
         }
     }
@@ -53,7 +53,7 @@ impl Drop for StatusLine {
 }
 
 /// Returns the beginning of the text that fits into so many columns.
-fn cut(text: &str, width: usize) -> &str {
+fn truncate_to_width(text: &str, width: usize) -> &str {
     let mut used = 0;
     let end = text.char_indices().find(|(_, c)| {
         used += c.width().unwrap_or(0);
@@ -75,7 +75,7 @@ mod tests {
             ("é", 1, "é"),
             ("", 0, ""),
         ] {
-            assert_eq!(cut(text, width), expected, "{text} in {width}");
+            assert_eq!(truncate_to_width(text, width), expected, "{text} in {width}");
         }
     }
 }

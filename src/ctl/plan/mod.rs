@@ -27,7 +27,7 @@ use std::io::{IsTerminal, stderr, stdout};
 use std::time::Duration;
 
 /// Time in which a member has to answer for the plan, as in a leader race. A plan waits for no member longer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Why a member is no candidate. (CTL-183)
 pub const FORBIDDEN_BY_TAGS: &str =
     "its tags forbid it to lead (nofailover, or failover_priority 0)";
@@ -51,7 +51,7 @@ pub enum PlannedOperation<'a> {
 
 /// Shows the plan to people and to readers of `--json`. Scripts that read `patronictl` see nothing of it: it goes to
 /// stderr, only if that is a terminal, and with `--force` only if stdout is one, too. (CTL-370)
-pub async fn show(
+pub async fn print_plan(
     context: &Context<'_>,
     view: &ClusterView,
     operation: PlannedOperation<'_>,
@@ -62,7 +62,7 @@ pub async fn show(
     if !console.is_json() && !has_reader {
         return;
     }
-    let Some(plan) = prepare(context, view, operation).await else { return };
+    let Some(plan) = build_plan(context, view, operation).await else { return };
     if console.is_json() {
         console.set_json_field("plan", serde_json::to_value(&plan).unwrap_or_default());
     } else {
@@ -76,11 +76,11 @@ pub async fn lines(
     view: &ClusterView,
     operation: PlannedOperation<'_>,
 ) -> Vec<String> {
-    prepare(context, view, operation).await.map(|plan| plan.lines()).unwrap_or_default()
+    build_plan(context, view, operation).await.map(|plan| plan.lines()).unwrap_or_default()
 }
 
 /// Asks all members and makes the plan. `None`: a restart that no commit waits for.
-async fn prepare(
+async fn build_plan(
     context: &Context<'_>,
     view: &ClusterView,
     operation: PlannedOperation<'_>,
@@ -90,7 +90,7 @@ async fn prepare(
     {
         return None;
     }
-    let reports = join_all(view.members.iter().map(|member| report(context, member))).await;
+    let reports = join_all(view.members.iter().map(|member| fetch_report(context, member))).await;
     Some(Plan::new(view, operation, &reports))
 }
 
@@ -117,10 +117,10 @@ struct MemberReport {
     decisions: Vec<LoggedDecision>,
 }
 
-async fn report(context: &Context<'_>, member: &Member) -> MemberReport {
+async fn fetch_report(context: &Context<'_>, member: &Member) -> MemberReport {
     let get = async |path: &str| -> Result<HttpAnswer, String> {
-        let request = context.members.quick(member, Method::GET, path, None);
-        match tokio::time::timeout(ANSWER_WITHIN, request).await {
+        let request = context.members.send(member, Method::GET, path, None);
+        match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
             Ok(answer) => answer.map_err(|error| error.why),
             Err(_) => Err("no answer in time".to_owned()),
         }
@@ -173,8 +173,8 @@ fn report_of_record(member: &Member) -> MemberReport {
 pub fn refusals_by_records(view: &ClusterView) -> Vec<(MemberName, Option<String>)> {
     let reports: Vec<_> = view.members.iter().map(report_of_record).collect();
     let request = SwitchoverRequest { switchover: true, failover: Failover::default() };
-    let judged = candidates(view, &request, &reports).into_iter();
-    judged.map(|candidate| (candidate.name, candidate.refusal)).collect()
+    let candidates = candidates(view, &request, &reports).into_iter();
+    candidates.map(|candidate| (candidate.name, candidate.refusal)).collect()
 }
 
 /// Returns all receivers of a member's WAL, by its status document.
@@ -405,7 +405,7 @@ fn candidates(
     };
     let record = view.sync.as_ref().filter(|_| dynamic_settings::is_synchronous(view));
     let others = reports.iter().filter(|report| Some(&report.name) != view.leader_name());
-    let judged = others.map(|report| {
+    let candidates = others.map(|report| {
         let name = &report.name;
         let is_forced =
             !request.is_switchover() && request.failover.candidate.as_ref() == Some(name);
@@ -423,7 +423,7 @@ fn candidates(
         let lacks_failover_slots = missing_failover_slots(view, name);
         Candidate { name: name.clone(), lag, refusal, lacks_failover_slots }
     });
-    judged.collect()
+    candidates.collect()
 }
 
 /// Returns the failover slots that the leader's record has and the member's has not. (PG-574)
@@ -446,9 +446,9 @@ fn next_leaders(
     }
     let priority =
         |name: &MemberName| view.member(name).map_or(0, |member| member.data.failover_priority());
-    let able = || candidates.iter().filter(|candidate| candidate.refusal.is_none());
-    let highest = able().map(|candidate| priority(&candidate.name)).max();
-    let first = able().filter(|candidate| Some(priority(&candidate.name)) == highest);
+    let eligible = || candidates.iter().filter(|candidate| candidate.refusal.is_none());
+    let highest = eligible().map(|candidate| priority(&candidate.name)).max();
+    let first = eligible().filter(|candidate| Some(priority(&candidate.name)) == highest);
     first.map(|candidate| candidate.name.clone()).collect()
 }
 

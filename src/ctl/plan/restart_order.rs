@@ -61,8 +61,9 @@ pub fn restart_order<'a>(
     let leads = |member: &Member| view.leader_name() == Some(&member.name);
     let standbys: Vec<&'a Member> =
         members.iter().copied().filter(|member| !leads(member)).collect();
-    let limits_of_leader =
-        |after| view.leader_member().map(|leader| limits(leader, after)).unwrap_or_default();
+    let limits_of_leader = |after| {
+        view.leader_member().map(|leader| pending_limits(leader, after)).unwrap_or_default()
+    };
     let (raised, lowered) = (limits_of_leader(Ordering::Greater), limits_of_leader(Ordering::Less));
     let restart = |member: &'a Member, reason: &str, still_pending: &[&'static str]| RestartStep {
         member,
@@ -79,7 +80,7 @@ pub fn restart_order<'a>(
         refuse_switchover(view, leader, &lowered)?;
     }
     let (up, down) = (raised.join(", "), lowered.join(", "));
-    let has = |member: &Member, after| !limits(member, after).is_empty();
+    let has = |member: &Member, after| !pending_limits(member, after).is_empty();
     let mut steps = Vec::new();
     if !raised.is_empty() {
         let reason = format!(
@@ -113,8 +114,9 @@ pub fn restart_order<'a>(
 
 /// True if all members wait for a restart for the same limits.
 pub fn have_same_limits_pending(view: &ClusterView) -> bool {
-    let changed =
-        |member: &Member| [Ordering::Greater, Ordering::Less].map(|after| limits(member, after));
+    let changed = |member: &Member| {
+        [Ordering::Greater, Ordering::Less].map(|after| pending_limits(member, after))
+    };
     let mut all = view.members.iter().map(changed);
     let first = all.next();
     all.all(|other| Some(other) == first)
@@ -122,7 +124,7 @@ pub fn have_same_limits_pending(view: &ClusterView) -> bool {
 
 /// Returns the limits whose value after a restart compares like `after` to the one in force. An unknown value (`?`)
 /// counts as the same.
-fn limits(member: &Member, after: Ordering) -> Vec<&'static str> {
+fn pending_limits(member: &Member, after: Ordering) -> Vec<&'static str> {
     let number = |text: &str| text.parse::<i64>().ok();
     let is_changed = |name: &str| {
         let change = member.data.pending_restart_reason.get(name);
@@ -142,7 +144,7 @@ fn refuse_standby_left_out(
 ) -> Result<(), String> {
     let is_left_out = |member: &&Member| !members.iter().any(|other| other.name == member.name);
     let needs_limit = |member: &&Member| {
-        limits(member, Ordering::Greater).iter().any(|name| raised.contains(name))
+        pending_limits(member, Ordering::Greater).iter().any(|name| raised.contains(name))
     };
     match view.members.iter().filter(is_left_out).find(needs_limit) {
         None => Ok(()),

@@ -8,9 +8,9 @@ use chrono::{DateTime, TimeDelta, Utc};
 use hathi_model::task::PLANNED_DEMOTION;
 
 /// Longest time that is taken for one operation. What lies further apart does not belong together.
-const LONGEST: TimeDelta = TimeDelta::minutes(5);
+const MAX_WRITE_STOP: TimeDelta = TimeDelta::minutes(5);
 /// How many operations are told.
-const NEWEST: usize = 3;
+const MAX_REPORTED: usize = 3;
 
 /// Returns the seconds from the demotion of one member until another one was a primary, the newest first. The clocks
 /// of the members differ by what their time service allows.
@@ -47,10 +47,10 @@ pub fn of_restarts(logs: &[&[LoggedDecision]]) -> Vec<f64> {
 }
 
 fn newest(mut stops: Vec<(DateTime<Utc>, DateTime<Utc>)>) -> Vec<f64> {
-    stops.retain(|(began, ended)| *ended - *began <= LONGEST);
+    stops.retain(|(began, ended)| *ended - *began <= MAX_WRITE_STOP);
     stops.sort_by_key(|(began, _)| std::cmp::Reverse(*began));
     let tenths = |time: TimeDelta| (time.num_milliseconds() as f64 / 100.0).ceil() / 10.0;
-    stops.into_iter().take(NEWEST).map(|(began, ended)| tenths(ended - began)).collect()
+    stops.into_iter().take(MAX_REPORTED).map(|(began, ended)| tenths(ended - began)).collect()
 }
 
 #[cfg(test)]

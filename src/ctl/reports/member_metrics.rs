@@ -11,7 +11,7 @@ pub struct Metrics(pub String);
 impl Metrics {
     /// Asks the member.
     pub async fn read(context: &Context<'_>, member: &Member) -> Self {
-        let answer = context.members.quick(member, Method::GET, "metrics", None).await;
+        let answer = context.members.send(member, Method::GET, "metrics", None).await;
         let page = answer.ok().filter(|answer| answer.status.is_success());
         Self(page.map(|page| String::from_utf8_lossy(&page.body).into_owned()).unwrap_or_default())
     }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::time::Duration;
 
 /// Time for which a command that shows the cluster waits for the problems of a member.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One problem.
 #[derive(Debug, Deserialize)]
@@ -30,16 +30,16 @@ pub fn of_status(status: &Value) -> Vec<ReportedProblem> {
 /// do not have them, because a DCS that refuses writes is one of the problems. (CTL-560)
 pub async fn of_cluster(context: &Context<'_>, view: &ClusterView) -> Vec<String> {
     let ask = async |member: &Member| {
-        let request = context.members.quick(member, Method::GET, "health", None);
-        let answer = tokio::time::timeout(ANSWER_WITHIN, request).await.ok()?.ok()?;
+        let request = context.members.send(member, Method::GET, "health", None);
+        let answer = tokio::time::timeout(REQUEST_TIMEOUT, request).await.ok()?.ok()?;
         let status: Value = serde_json::from_slice(&answer.body).ok()?;
         // Another server may have got the address. (HA-376)
-        let is_own = |at: &str, own: Option<&str>| {
+        let is_own = |at: &str, expected: Option<&str>| {
             status
                 .pointer(at)
                 .and_then(Value::as_str)
-                .zip(own)
-                .is_none_or(|(said, own)| said == own)
+                .zip(expected)
+                .is_none_or(|(reported, expected)| reported == expected)
         };
         let system_id = view.initialize.as_deref();
         let is_member = is_own("/patroni/name", Some(member.name.as_str()))

@@ -10,7 +10,7 @@ use std::path::Path;
 ///
 /// # Errors
 /// A file that cannot be read or holds no mapping, and a setting that is none.
-pub async fn applied(
+pub async fn apply_arguments(
     arguments: &EditConfigArguments,
     before: &Map<String, Value>,
 ) -> Result<Option<Map<String, Value>>, CtlError> {
@@ -23,11 +23,11 @@ pub async fn applied(
         return Err(CtlError::Usage(text.into()));
     }
     let mut document = match replace {
-        Some(file) => read("--replace", file).await?,
+        Some(file) => read_document("--replace", file).await?,
         None => before.clone(),
     };
     if let Some(file) = apply {
-        merge(&mut document, read("--apply", file).await?);
+        merge(&mut document, read_document("--apply", file).await?);
     }
     for setting in set {
         apply_setting(&mut document, setting, "")?;
@@ -39,7 +39,7 @@ pub async fn applied(
 }
 
 /// Reads a YAML file that holds a mapping; `-` is stdin.
-async fn read(option: &str, file: &str) -> Result<Map<String, Value>, CtlError> {
+async fn read_document(option: &str, file: &str) -> Result<Map<String, Value>, CtlError> {
     let name = if file == "-" { "standard input" } else { file };
     let path = file.to_owned();
     // stdin may keep the thread waiting, but not Ctrl-C.
@@ -112,8 +112,8 @@ fn set_path(map: &mut Map<String, Value>, path: &[&str], value: Value) {
 
 /// Returns the patch that turns one document into the other: null removes a key.
 pub fn patch(from: &Map<String, Value>, to: &Map<String, Value>) -> Map<String, Value> {
-    let gone = from.keys().filter(|key| !to.contains_key(*key));
-    let mut changes: Map<String, Value> = gone.map(|key| (key.clone(), Value::Null)).collect();
+    let removed = from.keys().filter(|key| !to.contains_key(*key));
+    let mut changes: Map<String, Value> = removed.map(|key| (key.clone(), Value::Null)).collect();
     for (key, new) in to {
         match (from.get(key), new) {
             (Some(old), new) if old == new => {}
@@ -216,16 +216,16 @@ mod tests {
             set: vec!["ttl=20".into()],
             pg: vec!["work_mem=4MB".into()],
             apply: file("apply", "{ttl: 10, gone: null, loop_wait: 5}"),
-            replace: file("replace", "{gone: 1, ttl: 5, postgresql: {use_slots: on}}"),
+            replace: file("replace", "{removed: 1, ttl: 5, postgresql: {use_slots: on}}"),
             force: false,
         };
-        let after = applied(&arguments, &map(json!({"old": 1}))).await.unwrap().unwrap();
+        let after = apply_arguments(&arguments, &map(json!({"old": 1}))).await.unwrap().unwrap();
         let expected = json!({
             "ttl": 20, "postgresql": {"use_slots": true, "parameters": {"work_mem": "4MB"}}, "loop_wait": 5
         });
         assert_eq!(Value::Object(after), expected);
         let list = EditConfigArguments { replace: file("list", "[1]"), ..arguments };
-        assert!(applied(&list, &Map::new()).await.is_err());
+        assert!(apply_arguments(&list, &Map::new()).await.is_err());
     }
 
     /// Proves CTL-374 (the merge): both changes are kept, and a collision is named.

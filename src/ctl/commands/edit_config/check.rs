@@ -27,17 +27,17 @@ pub struct CheckFindings {
 pub struct ConfigCheck {
     local: Option<Local>,
     /// An operator reads the remarks, and no member checks the change. Scripts for `patronictl` see no new line.
-    tells_of_unchecked: bool,
+    warns_if_unchecked: bool,
 }
 
 impl ConfigCheck {
     pub fn new(context: &Context<'_>, cluster_name: &str) -> Self {
         let loaded = config::load(context.config_file.as_deref(), &context.environment);
         let local = loaded.ok().map(|(local, _)| local);
-        let tells_of_unchecked = context.api_url.is_none() && std::io::stderr().is_terminal();
+        let warns_if_unchecked = context.api_url.is_none() && std::io::stderr().is_terminal();
         Self {
             local: local.filter(|local| local.scope.scope() == cluster_name),
-            tells_of_unchecked,
+            warns_if_unchecked,
         }
     }
 
@@ -47,11 +47,11 @@ impl ConfigCheck {
         before: &Map<String, Value>,
         after: &Map<String, Value>,
     ) -> CheckFindings {
-        let (mut new, old) = tokio::join!(self.all(after), self.all(before));
+        let (mut new, old) = tokio::join!(self.check_document(after), self.check_document(before));
         new.mistakes.retain(|text| !old.mistakes.contains(text));
         new.remarks.retain(|text| !old.remarks.contains(text));
-        new.remarks.extend(self.without_effect(before, after));
-        if self.tells_of_unchecked
+        new.remarks.extend(self.ineffective_parameters(before, after));
+        if self.warns_if_unchecked
             && self.local.is_none()
             && before.get("postgresql") != after.get("postgresql")
         {
@@ -61,7 +61,7 @@ impl ConfigCheck {
     }
 
     /// Names the changed parameters that the agent sets itself, and those that this node's file overrides.
-    fn without_effect(
+    fn ineffective_parameters(
         &self,
         before: &Map<String, Value>,
         after: &Map<String, Value>,
@@ -89,23 +89,23 @@ impl ConfigCheck {
         changed.filter_map(|(name, _)| remark(name.to_lowercase())).collect()
     }
 
-    async fn all(&self, document: &Map<String, Value>) -> CheckFindings {
-        let mut found = CheckFindings::default();
+    async fn check_document(&self, document: &Map<String, Value>) -> CheckFindings {
+        let mut findings = CheckFindings::default();
         for Objection { problem, is_mistake } in check_dynamic(self.local.as_ref(), document) {
-            let list = if is_mistake { &mut found.mistakes } else { &mut found.remarks };
+            let list = if is_mistake { &mut findings.mistakes } else { &mut findings.remarks };
             list.push(problem.to_string());
         }
         let slots = document.get("slots").and_then(Value::as_object).into_iter().flatten();
-        found
+        findings
             .mistakes
             .extend(slots.filter_map(|(name, value)| PermanentSlot::parse(name, value).err()));
         if let Some(local) = &self.local {
             let (settings, _) = config::effective(local, document);
             let settings = postgres::PostgresSettings::from_config(local, &settings);
             let by = Deadline::in_ms(TRY_PARAMETERS_MS);
-            found.mistakes.extend(postgres::objections(settings, by).await);
+            findings.mistakes.extend(postgres::objections(settings, by).await);
         }
-        found
+        findings
     }
 }
 
@@ -124,35 +124,35 @@ mod tests {
         node["postgresql"]["parameters"] = json!({"shared_buffers": "1GB"});
         std::fs::write(&file, node.to_string()).unwrap();
         let (local, _) = config::load(Some(&file), &config::Environment::default()).unwrap();
-        let check = ConfigCheck { local: Some(local), tells_of_unchecked: false };
+        let check = ConfigCheck { local: Some(local), warns_if_unchecked: false };
         let after = json!({"postgresql": {"parameters": {"port": 1, "shared_buffers": "2GB", "work_mem": "9MB"}}});
         let after = after.as_object().unwrap();
-        let remarks = check.without_effect(&Map::new(), after);
+        let remarks = check.ineffective_parameters(&Map::new(), after);
         assert_eq!(remarks.len(), 2, "{remarks:?}");
         assert!(
             remarks[0].contains("port: has no effect;")
                 && remarks[1].contains("node.yml:1 sets it"),
             "{remarks:?}"
         );
-        assert!(check.without_effect(after, after).is_empty());
+        assert!(check.ineffective_parameters(after, after).is_empty());
     }
 
     /// Proves CTL-360 (only what is new is held against a change) and CTL-306.
     #[tokio::test]
     async fn old_mistakes_do_not_stop_a_change() {
-        let check = ConfigCheck { local: None, tells_of_unchecked: false };
+        let check = ConfigCheck { local: None, warns_if_unchecked: false };
         let map = |value: Value| value.as_object().unwrap().clone();
         let before = map(json!({"ttll": 30}));
         let after = map(json!({
             "ttll": 30, "loop_wait": "x", "mine": 1, "slots": {"A-b": {"type": "physical"}}
         }));
-        let found = check.findings(&before, &after).await;
-        assert_eq!(found.mistakes.len(), 2, "{found:?}");
-        assert!(found.mistakes[0].starts_with("loop_wait: "), "{found:?}");
-        assert!(found.mistakes[1].starts_with("slots.A-b: "), "{found:?}");
-        assert_eq!(found.remarks, ["mine: unknown key, ignored"]);
+        let findings = check.findings(&before, &after).await;
+        assert_eq!(findings.mistakes.len(), 2, "{findings:?}");
+        assert!(findings.mistakes[0].starts_with("loop_wait: "), "{findings:?}");
+        assert!(findings.mistakes[1].starts_with("slots.A-b: "), "{findings:?}");
+        assert_eq!(findings.remarks, ["mine: unknown key, ignored"]);
         assert_eq!(check.findings(&after, &after).await, CheckFindings::default());
-        let told = ConfigCheck { local: None, tells_of_unchecked: true };
+        let told = ConfigCheck { local: None, warns_if_unchecked: true };
         let parameter = map(json!({"postgresql": {"parameters": {"work_mem": "abc"}}}));
         assert!(
             told.findings(&Map::new(), &parameter).await.remarks[0].contains("has not checked")

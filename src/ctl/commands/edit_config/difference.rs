@@ -15,23 +15,28 @@ use tokio::process::Command;
 const CONTEXT: usize = 3;
 
 /// Shows what changes.
-pub async fn show(console: &Console, before: &Map<String, Value>, after: &Map<String, Value>) {
+pub async fn print_difference(
+    console: &Console,
+    before: &Map<String, Value>,
+    after: &Map<String, Value>,
+) {
     let yaml = |document: &Map<String, Value>| to_sorted_yaml(&Value::Object(document.clone()));
-    let lines = unified(&yaml(before), &yaml(after));
+    let lines = unified_diff(&yaml(before), &yaml(after));
     if console.is_json() || !std::io::stdout().is_terminal() {
         return console.print_line(lines.join("\n"));
     }
-    let shown: Vec<_> = if wants_colours() { lines.iter().map(coloured).collect() } else { lines };
-    let text = shown.join("\n");
+    let lines: Vec<_> =
+        if wants_colours() { lines.iter().map(colour_line).collect() } else { lines };
+    let text = lines.join("\n");
     let (_, rows) = crossterm::terminal::size().unwrap_or((80, 24));
-    let is_long = shown.len() >= usize::from(rows);
+    let is_long = lines.len() >= usize::from(rows);
     // A pager is a convenience: without one the terminal scrolls.
-    if !is_long || page(console, &text).await.is_err() {
+    if !is_long || run_pager(console, &text).await.is_err() {
         console.print_line(text);
     }
 }
 
-fn coloured(line: &String) -> String {
+fn colour_line(line: &String) -> String {
     let colour = match line.as_bytes().first() {
         _ if line == "--- " || line == "+++ " => 33,
         Some(b'@') => 34,
@@ -43,8 +48,8 @@ fn coloured(line: &String) -> String {
 }
 
 /// Shows the text in `PAGER`, `less` or `more` until the operator leaves it.
-async fn page(console: &Console, text: &str) -> std::io::Result<()> {
-    let words = programs::chosen("PAGER", &["less", "more"]);
+async fn run_pager(console: &Console, text: &str) -> std::io::Result<()> {
+    let words = programs::find_program("PAGER", &["less", "more"]);
     let Some((program, arguments)) = words.as_deref().and_then(<[String]>::split_first) else {
         return Err(std::io::ErrorKind::NotFound.into());
     };
@@ -64,7 +69,7 @@ async fn page(console: &Console, text: &str) -> std::io::Result<()> {
 }
 
 /// Returns the lines of a unified difference with the headers `--- ` and `+++ `; none for equal texts.
-fn unified(old: &str, new: &str) -> Vec<String> {
+fn unified_diff(old: &str, new: &str) -> Vec<String> {
     let difference = TextDiff::from_lines(old, new);
     let text = difference.unified_diff().context_radius(CONTEXT).header("", "").to_string();
     text.lines().map(str::to_owned).collect()
@@ -77,7 +82,7 @@ mod tests {
     fn difference(old: &str, new: &str) -> String {
         let lines =
             |text: &str| text.split_whitespace().flat_map(|word| [word, "\n"]).collect::<String>();
-        unified(&lines(old), &lines(new)).join("\n")
+        unified_diff(&lines(old), &lines(new)).join("\n")
     }
 
     /// Proves CTL-216. Python's `difflib.unified_diff` gives these texts.

@@ -31,7 +31,7 @@ pub async fn edit(
         let text = "--json opens no editor: give the change by -s, -p, --apply or --replace";
         return Err(CtlError::refused(text));
     }
-    let program = programs::chosen("EDITOR", &["editor", "vi"]);
+    let program = programs::find_program("EDITOR", &["editor", "vi"]);
     let program = program.ok_or_else(|| {
         let text = "EDITOR environment variable is not set. editor or vi are not available";
         CtlError::refused(text)
@@ -39,16 +39,16 @@ pub async fn edit(
     let prefix = format!("{}-config-", cluster_name.replace('/', "-"));
     let file = tempfile::Builder::new().prefix(&prefix).suffix(".yaml").tempfile();
     let file = file.map_err(|why| CtlError::refused(format!("a temporary file: {why}")))?;
-    let broken =
+    let io_error =
         |why: std::io::Error| CtlError::refused(format!("{}: {why}", file.path().display()));
     let mut text = to_sorted_yaml(&Value::Object(before.clone()));
     let mut marks = String::new();
     loop {
-        std::fs::write(file.path(), format!("{marks}{text}")).map_err(broken)?;
-        open(console, &program, file.path()).await?;
-        let edited = std::fs::read_to_string(file.path()).map_err(broken)?;
+        std::fs::write(file.path(), format!("{marks}{text}")).map_err(io_error)?;
+        run_editor(console, &program, file.path()).await?;
+        let edited = std::fs::read_to_string(file.path()).map_err(io_error)?;
         let edited = without_marks(&edited);
-        let fault = match understood(&edited) {
+        let fault = match parse_document(&edited) {
             Ok(None) => return Ok(before.clone()),
             Ok(Some(document)) => {
                 let mistakes = match check {
@@ -64,26 +64,26 @@ pub async fn edit(
         };
         let is_given_up = !marks.is_empty() && edited == text;
         if is_given_up || !std::io::stdin().is_terminal() {
-            return Err(refused(&fault, file, &edited));
+            return Err(save_rejected_text(&fault, file, &edited));
         }
-        marks = fault.marked();
+        marks = fault.header_lines();
         text = edited;
     }
 }
 
 /// Runs the editor, which has the terminal meanwhile.
-async fn open(console: &Console, program: &[String], file: &Path) -> Result<(), CtlError> {
+async fn run_editor(console: &Console, program: &[String], file: &Path) -> Result<(), CtlError> {
     let Some((name, arguments)) = program.split_first() else { return Ok(()) };
     let _released = console.release_terminal();
     // The operator takes the time that he or she needs.
-    let ended = Command::new(name).args(arguments).arg(file).kill_on_drop(true).status().await;
-    let ended = ended.map_err(|why| {
+    let status = Command::new(name).args(arguments).arg(file).kill_on_drop(true).status().await;
+    let status = status.map_err(|why| {
         CtlError::refused(format!("the editor {name} does not start: {why}; set EDITOR"))
     })?;
-    if ended.success() {
+    if status.success() {
         return Ok(());
     }
-    let code = ended.code().or_else(|| ended.signal().map(|signal| -signal)).unwrap_or(1);
+    let code = status.code().or_else(|| status.signal().map(|signal| -signal)).unwrap_or(1);
     Err(CtlError::refused(format!("Editor exited with return code {code}")))
 }
 
@@ -97,11 +97,11 @@ struct TextFault {
 impl TextFault {
     /// Returns the lines that stand above the text when the editor opens again. They move the text down, and with it
     /// the line of the fault.
-    fn marked(&self) -> String {
+    fn header_lines(&self) -> String {
         let advice = "Correct it, or save it unchanged to give up. --force stores it as it is.";
         let below = self.texts.len() + 1;
-        let place = self.line.map(|line| format!("line {}: ", line + below)).unwrap_or_default();
-        let texts = self.texts.iter().map(|text| format!("{MARK}{place}{text}\n"));
+        let location = self.line.map(|line| format!("line {}: ", line + below)).unwrap_or_default();
+        let texts = self.texts.iter().map(|text| format!("{MARK}{location}{text}\n"));
         texts.collect::<String>() + MARK + advice + "\n"
     }
 }
@@ -111,7 +111,7 @@ fn without_marks(text: &str) -> String {
 }
 
 /// Returns the configuration; `None` if the file was emptied.
-fn understood(text: &str) -> Result<Option<Map<String, Value>>, TextFault> {
+fn parse_document(text: &str) -> Result<Option<Map<String, Value>>, TextFault> {
     match parse_yaml("", text) {
         Ok(Value::Null) => Ok(None),
         Ok(Value::Object(document)) => Ok(Some(document)),
@@ -130,16 +130,16 @@ fn understood(text: &str) -> Result<Option<Map<String, Value>>, TextFault> {
 }
 
 /// Keeps the text of the operator, and tells where.
-fn refused(fault: &TextFault, file: NamedTempFile, text: &str) -> CtlError {
-    let place = fault.line.map(|line| format!("line {line}: ")).unwrap_or_default();
+fn save_rejected_text(fault: &TextFault, file: NamedTempFile, text: &str) -> CtlError {
+    let location = fault.line.map(|line| format!("line {line}: ")).unwrap_or_default();
     let why = fault.texts.join("\n");
     let written = std::fs::write(file.path(), text);
-    match written.and_then(|()| file.into_temp_path().keep().map_err(|kept| kept.error)) {
+    match written.and_then(|()| file.into_temp_path().keep().map_err(|failure| failure.error)) {
         Ok(path) => CtlError::refused(format!(
-            "{place}{why}\nNothing is stored. Your text is kept in {}; --replace takes it once it is corrected",
+            "{location}{why}\nNothing is stored. Your text is kept in {}; --replace takes it once it is corrected",
             path.display()
         )),
-        Err(_) => CtlError::refused(format!("{place}{why}\nNothing is stored")),
+        Err(_) => CtlError::refused(format!("{location}{why}\nNothing is stored")),
     }
 }
 
@@ -151,9 +151,9 @@ mod tests {
     #[test]
     fn a_fault_is_told_in_the_file() {
         let text = "ttl: 30\nloop_wait: [1\n";
-        let Err(fault) = understood(text) else { panic!("it is no YAML") };
+        let Err(fault) = parse_document(text) else { panic!("it is no YAML") };
         let line = fault.line.unwrap();
-        let file = fault.marked() + text;
+        let file = fault.header_lines() + text;
         let named: usize = file.split(['!', ':']).nth(1).unwrap().trim()[5..].parse().unwrap();
         let lines = |text: &str, at: usize| text.lines().nth(at - 1).map(str::to_owned);
         assert_eq!(lines(&file, named), lines(text, line), "{file}");
@@ -164,9 +164,9 @@ mod tests {
     #[test]
     fn an_emptied_file_is_no_configuration() {
         for text in ["", "\n \n", "# only a comment\n"] {
-            assert!(matches!(understood(text), Ok(None)), "{text:?}");
+            assert!(matches!(parse_document(text), Ok(None)), "{text:?}");
         }
-        assert!(matches!(understood("{}"), Ok(Some(_))));
-        assert!(understood("[1]").is_err());
+        assert!(matches!(parse_document("{}"), Ok(Some(_))));
+        assert!(parse_document("[1]").is_err());
     }
 }

@@ -19,7 +19,7 @@ pub fn explain(
     let same = older.iter().take_while(|entry| entry.lock == decision.lock).count();
     let first = older.get(..same)?.last();
     let before = older.get(same..)?;
-    let (is_leader, answer) = by_lock(decision, first.unwrap_or(decision).since);
+    let (is_leader, answer) = explain_lock(decision, first.unwrap_or(decision).since);
     let mut reasons = vec![answer];
     reasons.extend(decision.reasons.iter().cloned());
     let cause = match is_leader {
@@ -63,7 +63,7 @@ pub fn knows_leader(
 
 /// Answers the question by what the member knew of the leader lock since that moment. The words are those of the
 /// decision log.
-fn by_lock(decision: &LoggedDecision, since: DateTime<Utc>) -> (Option<bool>, LoggedReason) {
+fn explain_lock(decision: &LoggedDecision, since: DateTime<Utc>) -> (Option<bool>, LoggedReason) {
     let lock = decision.lock.as_str();
     let owner = |words: &str| lock.strip_prefix(words).map(str::to_owned);
     if lock == "mine" {
@@ -138,10 +138,10 @@ pub(super) mod tests {
 
     fn told(log: &[LoggedDecision], second: Option<i64>) -> (Option<bool>, Vec<String>) {
         let at = second.and_then(|second| DateTime::from_timestamp(second, 0));
-        let explained = explain(&"b".into(), log, at).unwrap();
-        let reasons = explained.reasons.iter();
+        let explanations = explain(&"b".into(), log, at).unwrap();
+        let reasons = explanations.reasons.iter();
         (
-            explained.is_leader,
+            explanations.is_leader,
             reasons.map(|reason| format!("{} {}", reason.rule, reason.why)).collect(),
         )
     }
@@ -208,7 +208,7 @@ pub(super) mod tests {
             ("unseen", "replica", None, "HA-152", "does not know"),
         ] {
             let decision = LoggedDecision { role: role.to_owned(), ..entry(1, lock, "line", &[]) };
-            let (leads, answer) = by_lock(&decision, decision.since);
+            let (leads, answer) = explain_lock(&decision, decision.since);
             assert_eq!((leads, answer.rule.as_str()), (is_leader, rule), "{lock}");
             assert!(answer.why.contains(words), "{}", answer.why);
         }

@@ -20,8 +20,8 @@ pub fn explain(view: &ClusterView, name: &MemberName) -> Explanation {
         None => reason("HA-080", "is not the leader: no member holds the leader lock"),
     };
     let mut reasons = vec![answer];
-    reasons.extend(could_take_over(view, name));
-    let notes = record(view, name).into_iter().collect();
+    reasons.extend(take_over_verdict(view, name));
+    let notes = describe_record(view, name).into_iter().collect();
     let is_leader = Some(is_leader);
     let name = name.clone();
     Explanation { name, is_leader, source: Source::Dcs, reasons, notes, decision: None }
@@ -55,9 +55,9 @@ pub fn explain_past(view: &ClusterView, name: &MemberName, at: DateTime<Utc>) ->
 }
 
 /// Returns whether a member could take over now, and why not; `None` for the leader.
-pub fn could_take_over(view: &ClusterView, name: &MemberName) -> Option<LoggedReason> {
-    let judged = plan::refusals_by_records(view).into_iter().find(|(member, _)| member == name);
-    let (_, refusal) = judged?;
+pub fn take_over_verdict(view: &ClusterView, name: &MemberName) -> Option<LoggedReason> {
+    let entry = plan::refusals_by_records(view).into_iter().find(|(member, _)| member == name);
+    let (_, refusal) = entry?;
     let why = match refusal {
         None => "it could take over now".to_owned(),
         Some(why) => format!("it could not take over now: {why}"),
@@ -66,7 +66,7 @@ pub fn could_take_over(view: &ClusterView, name: &MemberName) -> Option<LoggedRe
 }
 
 /// Returns the record of a member in words.
-fn record(view: &ClusterView, name: &MemberName) -> Option<String> {
+fn describe_record(view: &ClusterView, name: &MemberName) -> Option<String> {
     let data = &view.member(name)?.data;
     let mut parts = vec![format!("state {}", data.state.map_or("unknown", State::as_str))];
     parts.extend(data.replication_state.clone());

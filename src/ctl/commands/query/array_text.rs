@@ -29,9 +29,9 @@ pub fn parse(text: &str) -> Option<Vec<ArrayElement>> {
 
 /// Reads up to the closing brace of the list.
 fn list(chars: &mut Peekable<Chars<'_>>, depth: usize) -> Option<Vec<ArrayElement>> {
-    let mut found = Vec::new();
+    let mut elements = Vec::new();
     if chars.next_if_eq(&'}').is_some() {
-        return Some(found);
+        return Some(elements);
     }
     loop {
         let element = match chars.peek()? {
@@ -42,7 +42,7 @@ fn list(chars: &mut Peekable<Chars<'_>>, depth: usize) -> Option<Vec<ArrayElemen
             }
             '"' => {
                 chars.next();
-                ArrayElement::Text(quoted(chars)?)
+                ArrayElement::Text(parse_quoted(chars)?)
             }
             _ => {
                 let mut text = String::new();
@@ -52,16 +52,16 @@ fn list(chars: &mut Peekable<Chars<'_>>, depth: usize) -> Option<Vec<ArrayElemen
                 if text == "NULL" { ArrayElement::Null } else { ArrayElement::Text(text) }
             }
         };
-        found.push(element);
+        elements.push(element);
         match chars.next()? {
             ',' => {}
-            '}' => return Some(found),
+            '}' => return Some(elements),
             _ => return None,
         }
     }
 }
 
-fn quoted(chars: &mut Peekable<Chars<'_>>) -> Option<String> {
+fn parse_quoted(chars: &mut Peekable<Chars<'_>>) -> Option<String> {
     let mut text = String::new();
     loop {
         match chars.next()? {

@@ -9,16 +9,17 @@ const EXACT_DIGITS: usize = 15;
 
 /// The type's name, or its number if it is none of PostgreSQL's own.
 pub fn type_name(type_oid: u32) -> String {
-    Type::from_oid(type_oid).map_or_else(|| type_oid.to_string(), |own| own.name().to_owned())
+    Type::from_oid(type_oid)
+        .map_or_else(|| type_oid.to_string(), |value_type| value_type.name().to_owned())
 }
 
 /// Returns a value that is not null.
 pub fn value(type_oid: u32, text: &str) -> Value {
-    Type::from_oid(type_oid).map_or_else(|| text.into(), |own| typed(&own, text))
+    Type::from_oid(type_oid).map_or_else(|| text.into(), |value_type| convert(&value_type, text))
 }
 
-fn typed(of: &Type, text: &str) -> Value {
-    let made = match *of {
+fn convert(of: &Type, text: &str) -> Value {
+    let converted = match *of {
         Type::BOOL => match text {
             "t" => Some(true.into()),
             "f" => Some(false.into()),
@@ -37,7 +38,7 @@ fn typed(of: &Type, text: &str) -> Value {
             _ => None,
         },
     };
-    made.unwrap_or_else(|| text.into())
+    converted.unwrap_or_else(|| text.into())
 }
 
 /// `None` for `NaN` and `Infinity`, which JSON does not have.
@@ -66,7 +67,7 @@ fn iso_time(text: &str) -> Option<Value> {
 fn array(of: &Type, list: Vec<ArrayElement>) -> Value {
     let element = |element| match element {
         ArrayElement::Null => Value::Null,
-        ArrayElement::Text(text) => typed(of, &text),
+        ArrayElement::Text(text) => convert(of, &text),
         ArrayElement::List(list) => array(of, list),
     };
     list.into_iter().map(element).collect()

@@ -6,18 +6,18 @@ use hathi_dcs::{Member, MemberName};
 
 /// Why the next step may not begin.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Doubt {
+pub enum Blocker {
     /// Time may remove the reason.
-    Passing(String),
+    Transient(String),
     /// Waiting does not help.
-    Lasting(String),
+    Permanent(String),
 }
 
-impl Doubt {
+impl Blocker {
     /// Returns the reason.
     pub fn into_text(self) -> String {
         match self {
-            Self::Passing(text) | Self::Lasting(text) => text,
+            Self::Transient(text) | Self::Permanent(text) => text,
         }
     }
 }
@@ -33,17 +33,19 @@ pub struct MemberAnswer<'a> {
 /// to `position`.
 ///
 /// # Errors
-/// The first doubt.
+/// The first blocker.
 pub fn check_cluster(
     answers: &[MemberAnswer<'_>],
     leader: &MemberName,
     position: u64,
-) -> Result<(), Doubt> {
+) -> Result<(), Blocker> {
     let leading = status_of(answers, leader)?;
     if !leading.leads() {
         return Err(match leading.streams() {
-            true => Doubt::Lasting(format!("{leader} is not the leader any more")),
-            false => Doubt::Passing(format!("{leader} does not lead (state: {})", leading.state())),
+            true => Blocker::Permanent(format!("{leader} is not the leader any more")),
+            false => {
+                Blocker::Transient(format!("{leader} does not lead (state: {})", leading.state()))
+            }
         });
     }
     for MemberAnswer { member, .. } in answers.iter().filter(|answer| answer.member.name != *leader)
@@ -52,7 +54,7 @@ pub fn check_cluster(
         let status = status_of(answers, name)?;
         let needs_no_stream = member.data.tag_is_truthy("nostream") && status.is_running();
         if !status.streams() && !needs_no_stream {
-            return Err(Doubt::Passing(format!(
+            return Err(Blocker::Transient(format!(
                 "{name} does not stream (state: {})",
                 status.state()
             )));
@@ -61,11 +63,11 @@ pub fn check_cluster(
             && own != leaders
         {
             let text = format!("{name} is on timeline {own}, and the leader is on {leaders}");
-            return Err(Doubt::Passing(text));
+            return Err(Blocker::Transient(text));
         }
         if status.position() < position {
             let text = format!("{name} has not yet replayed the WAL with the leader's new limits");
-            return Err(Doubt::Passing(text));
+            return Err(Blocker::Transient(text));
         }
     }
     Ok(())
@@ -78,12 +80,12 @@ pub fn check_cluster(
 pub fn check_new_leader(
     answers: &[MemberAnswer<'_>],
     old: &MemberName,
-) -> Result<MemberName, Doubt> {
+) -> Result<MemberName, Blocker> {
     let leads = |answer: &&MemberAnswer<'_>| {
         answer.member.name != *old && answer.status.as_ref().is_ok_and(MemberStatus::leads)
     };
     let leader = answers.iter().find(leads).map(|answer| answer.member.name.clone());
-    leader.ok_or_else(|| Doubt::Passing(format!("no member leads in place of {old}")))
+    leader.ok_or_else(|| Blocker::Transient(format!("no member leads in place of {old}")))
 }
 
 /// Checks that another server answers than the one that was started at `old_start`, and returns its WAL position.
@@ -94,13 +96,14 @@ pub fn check_restarted(
     answers: &[MemberAnswer<'_>],
     name: &MemberName,
     old_start: Option<&str>,
-) -> Result<u64, Doubt> {
+) -> Result<u64, Blocker> {
     let status = status_of(answers, name)?;
     match status.postmaster_start_time.as_deref() {
         Some(start) if Some(start) != old_start => Ok(status.position()),
-        _ => {
-            Err(Doubt::Passing(format!("{name} has not started again (state: {})", status.state())))
-        }
+        _ => Err(Blocker::Transient(format!(
+            "{name} has not started again (state: {})",
+            status.state()
+        ))),
     }
 }
 
@@ -112,13 +115,13 @@ pub fn check_restarted(
 pub fn check_parameters(
     answers: &[MemberAnswer<'_>],
     steps: &[RestartStep<'_>],
-) -> Result<(), Doubt> {
+) -> Result<(), Blocker> {
     for step in steps {
         let name = &step.member.name;
         let mut pending = status_of(answers, name)?.pending();
         pending.retain(|parameter| !step.still_pending.contains(parameter));
         if !pending.is_empty() {
-            return Err(Doubt::Lasting(format!(
+            return Err(Blocker::Permanent(format!(
                 "{name} has restarted, and waits for a restart again, for {}: its log tells why",
                 pending.join(", ")
             )));
@@ -130,11 +133,11 @@ pub fn check_parameters(
 fn status_of<'a>(
     answers: &'a [MemberAnswer<'_>],
     name: &MemberName,
-) -> Result<&'a MemberStatus, Doubt> {
+) -> Result<&'a MemberStatus, Blocker> {
     match answers.iter().find(|answer| answer.member.name == *name).map(|answer| &answer.status) {
         Some(Ok(status)) => Ok(status),
-        Some(Err(why)) => Err(Doubt::Passing(format!("{name} does not answer: {why}"))),
-        None => Err(Doubt::Lasting(format!("{name} is no member any more"))),
+        Some(Err(why)) => Err(Blocker::Transient(format!("{name} does not answer: {why}"))),
+        None => Err(Blocker::Permanent(format!("{name} is no member any more"))),
     }
 }
 
@@ -182,8 +185,8 @@ mod tests {
     #[test]
     fn the_whole_cluster_has_to_work() {
         let a = MemberName::from("a");
-        let passing = |text: &str| Err(Doubt::Passing(text.to_owned()));
-        let lasting = |text: &str| Err(Doubt::Lasting(text.to_owned()));
+        let passing = |text: &str| Err(Blocker::Transient(text.to_owned()));
+        let lasting = |text: &str| Err(Blocker::Permanent(text.to_owned()));
         for (member, changes, expected) in [
             (0, json!({}), Ok(())),
             (0, json!({"role": "master"}), Ok(())),
@@ -215,7 +218,7 @@ mod tests {
             assert_eq!(found, expected, "{changes}");
         }
         let behind = with(healthy(), |answers| check_cluster(answers, &a, 801));
-        assert!(matches!(behind, Err(Doubt::Passing(_))), "{behind:?}");
+        assert!(matches!(behind, Err(Blocker::Transient(_))), "{behind:?}");
     }
 
     /// Proves CTL-402: the old server is not taken for the new one, and a parameter that no restart changes ends the
@@ -224,11 +227,11 @@ mod tests {
     fn the_member_has_to_be_a_new_server_with_its_parameters() {
         let (a, b) = (MemberName::from("a"), MemberName::from("b"));
         let restarted = |start| with(healthy(), |answers| check_restarted(answers, &b, start));
-        assert!(matches!(restarted(Some("10:01")), Err(Doubt::Passing(_))));
+        assert!(matches!(restarted(Some("10:01")), Err(Blocker::Transient(_))));
         assert_eq!(restarted(Some("09:00")), Ok(800));
         let new_leader = |old| with(healthy(), |answers| check_new_leader(answers, old));
         assert_eq!(new_leader(&b), Ok(a.clone()));
-        assert!(matches!(new_leader(&a), Err(Doubt::Passing(_))));
+        assert!(matches!(new_leader(&a), Err(Blocker::Transient(_))));
         let member = Member { name: b, data: MemberData::default() };
         let mut documents = healthy();
         documents[1]["pending_restart"] = true.into();

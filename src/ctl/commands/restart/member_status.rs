@@ -39,7 +39,7 @@ impl MemberStatus {
     /// # Errors
     /// Why there is no answer, with the address.
     pub async fn read(context: &Context<'_>, member: &Member) -> Result<Self, String> {
-        let answer = context.members.quick(member, Method::GET, "patroni", None).await;
+        let answer = context.members.send(member, Method::GET, "patroni", None).await;
         let answer = answer.map_err(|error| error.why)?;
         serde_json::from_slice(&answer.body)
             .map_err(|_| "its answer is no status document".to_owned())

@@ -72,7 +72,7 @@ impl<'a> Progress<'a> {
     }
 
     /// The member has answered the request, or did not.
-    pub fn answered(&mut self, outcome: Outcome) {
+    pub fn record_outcome(&mut self, outcome: Outcome) {
         self.set(match outcome {
             Outcome::Done => StepResult::Restarted,
             Outcome::Unknown => StepResult::Unknown,
@@ -87,7 +87,7 @@ impl<'a> Progress<'a> {
     }
 
     /// Returns the steps up to the current one.
-    pub fn so_far(&self) -> &'a [RestartStep<'a>] {
+    pub fn steps_so_far(&self) -> &'a [RestartStep<'a>] {
         self.steps.get(..=self.current).unwrap_or(self.steps)
     }
 
@@ -103,11 +103,11 @@ impl<'a> Progress<'a> {
     }
 
     /// Returns the members with one of these results, each once, in their order.
-    fn names(&self, wanted: &[StepResult]) -> Vec<&str> {
+    fn names(&self, results: &[StepResult]) -> Vec<&str> {
         let mut names = Vec::new();
         for (step, result) in self.steps.iter().zip(&self.results) {
             let name = step.member.name.as_str();
-            if wanted.contains(result) && !names.contains(&name) {
+            if results.contains(result) && !names.contains(&name) {
                 names.push(name);
             }
         }
@@ -180,7 +180,7 @@ mod tests {
         let console = Console::silent();
         let mut progress = Progress::new(&console, "x", false, &steps);
         progress.begin();
-        progress.answered(Outcome::Done);
+        progress.record_outcome(Outcome::Done);
         progress.complete();
         progress.begin();
         let next = "  next: when `doctor` finds no error, ";
@@ -194,13 +194,13 @@ mod tests {
                 format!("{next}`restart x c a --rolling` restarts the rest"),
             ]
         );
-        progress.answered(Outcome::Done);
+        progress.record_outcome(Outcome::Done);
         let rest = progress.summary();
         assert_eq!(rest[2], "  restarted, but the check afterwards failed: c");
         assert_eq!(rest[4], format!("{next}`restart x a --rolling` restarts the rest"));
         progress.complete();
         assert!(progress.is_last());
-        progress.answered(Outcome::Failed);
+        progress.record_outcome(Outcome::Failed);
         assert_eq!(progress.document()[2]["result"], "failed");
         progress.complete();
         assert!(progress.summary().is_empty());

@@ -1,19 +1,19 @@
-//! Restarts one member after the other, and stops at the first doubt. (CTL-400 … CTL-403)
+//! Restarts one member after the other, and stops at the first blocker. (CTL-400 … CTL-403)
 //!
 //! ```text
 //!  records in the DCS ─► plan::restart_order ─► plan, question ─► for each step: restart or switchover ─► wait
 //!                                                                       ▲          │ the member has restarted
 //!                                                                       └──────────┤ its parameters are in force
 //!                                                                                  │ the whole cluster works
-//!                                                             summary ◄── doubt ───┘
+//!                                                             summary ◄── blocker ─┘
 //! ```
 
-use super::doubt::{
-    Doubt, MemberAnswer, check_cluster, check_new_leader, check_parameters, check_restarted,
+use super::blocker::{
+    Blocker, MemberAnswer, check_cluster, check_new_leader, check_parameters, check_restarted,
 };
 use super::member_status::MemberStatus;
 use super::progress::Progress;
-use super::{RestartArguments, body, restart_member};
+use super::{RestartArguments, request_body, restart_member};
 use crate::commands::switchover;
 use crate::connection::{Cluster, Context};
 use crate::model::cluster_health::working_leader;
@@ -36,17 +36,17 @@ use std::time::{Duration, Instant};
 /// Time in which the cluster has to work again after each restart, unless `--timeout` sets another one.
 const DEFAULT_LIMIT: Duration = Duration::from_secs(300);
 /// Time between two questions to all members.
-const EVERY: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The same at the beginning of a wait: most waits end within some tens of milliseconds.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Runs `restart --rolling`. (CTL-400)
 pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<Outcome, CtlError> {
     let console = context.console;
-    let limit = limit(arguments.timeout.as_deref())?;
+    let limit = parse_timeout(arguments.timeout.as_deref())?;
     let selected = &arguments.members;
-    let cluster = context.cluster(&selected.cluster_name).await?;
-    let view = informed_view(context, &cluster).await?;
+    let cluster = context.connect(&selected.cluster_name).await?;
+    let view = load_settled_view(context, &cluster).await?;
     let mut members =
         selection::select(console, &cluster.name, &view, selected.role, &selected.member_names)?;
     if arguments.pending {
@@ -64,17 +64,17 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
     let steps = restart_order(&view, &members, arguments.switchover).map_err(refusal)?;
     let mut restart =
         RollingRestart { context, cluster: &cluster, view: &view, limit, leader, position: 0 };
-    restart.refuse_doubt().await?;
-    show_plan(context, &view, &members, &steps, arguments.force).await;
+    restart.ensure_cluster_works().await?;
+    print_plan(context, &view, &members, &steps, arguments.force).await;
     selection::confirm(console, "restart", &members, arguments.force).await?;
     // The answer may have taken long.
-    restart.refuse_doubt().await?;
-    let body = body(arguments, None, String::new());
+    restart.ensure_cluster_works().await?;
+    let body = request_body(arguments, None, String::new());
     let mut replies = Replies::new(console);
     let mut progress = Progress::new(console, &cluster.name, arguments.switchover, &steps);
     let mut outcome = Outcome::Done;
     for step in &steps {
-        outcome = restart.carry_out(step, &body, &mut replies, &mut progress).await;
+        outcome = restart.run_step(step, &body, &mut replies, &mut progress).await;
         if outcome != Outcome::Done {
             break;
         }
@@ -88,22 +88,26 @@ pub async fn run(context: &Context<'_>, arguments: &RestartArguments) -> Result<
 
 /// Reads the cluster. If the members do not wait for the same limits, some may have restarted already. Or some have not
 /// read the changed configuration yet: these get the time for that, because the order depends on it. (CTL-400)
-async fn informed_view(context: &Context<'_>, cluster: &Cluster) -> Result<ClusterView, CtlError> {
+async fn load_settled_view(
+    context: &Context<'_>,
+    cluster: &Cluster,
+) -> Result<ClusterView, CtlError> {
     let began = Instant::now();
     let mut status_line = StatusLine::new(context.console);
     loop {
-        let view = applied_config::view(context, cluster, cluster.deadline()).await?;
+        let view =
+            applied_config::load_view_when_applied(context, cluster, cluster.deadline()).await?;
         let cycle = Duration::from_secs(u64::from(dynamic_settings::timing(&view).loop_wait) + 2);
         if have_same_limits_pending(&view) || began.elapsed() >= cycle {
             return Ok(view);
         }
         status_line.show("Waiting until all members know the changed parameters".to_owned());
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the time limit of `--timeout`, which is also that of each restart itself.
-fn limit(text: Option<&str>) -> Result<Duration, CtlError> {
+fn parse_timeout(text: Option<&str>) -> Result<Duration, CtlError> {
     let Some(text) = text else { return Ok(DEFAULT_LIMIT) };
     let limit = seconds(&Value::from(text)).map(|seconds| Duration::from_secs(seconds.into()));
     limit.ok_or_else(|| {
@@ -118,7 +122,7 @@ fn refusal(why: String) -> CtlError {
 }
 
 /// Prints the order with the reason for each place, and how long writes will stop. (CTL-401)
-async fn show_plan(
+async fn print_plan(
     context: &Context<'_>,
     view: &ClusterView,
     members: &[&Member],
@@ -131,13 +135,13 @@ async fn show_plan(
         console.print_line(format!("  {number}. {step}"));
     }
     let handover = steps.iter().find(|step| step.action == RestartAction::Switchover);
-    let request = handover.map(|step| request(&step.member.name));
+    let request = handover.map(|step| switchover_request(&step.member.name));
     let operation = match &request {
         Some(request) => PlannedOperation::LeaderChange(request),
         None => PlannedOperation::Restart(members),
     };
     if console.is_json() {
-        plan::show(context, view, operation, force).await;
+        plan::print_plan(context, view, operation, force).await;
         return;
     }
     let lines = plan::lines(context, view, operation).await;
@@ -149,7 +153,7 @@ async fn show_plan(
 }
 
 /// Makes the request that another member takes over from this leader.
-fn request(leader: &MemberName) -> SwitchoverRequest {
+fn switchover_request(leader: &MemberName) -> SwitchoverRequest {
     let failover = Failover { leader: Some(leader.clone()), ..Failover::default() };
     SwitchoverRequest { switchover: true, failover }
 }
@@ -171,7 +175,7 @@ struct RollingRestart<'a> {
 
 impl RollingRestart<'_> {
     /// Carries one step out, and waits until the cluster works as before.
-    async fn carry_out(
+    async fn run_step(
         &mut self,
         step: &RestartStep<'_>,
         body: &Value,
@@ -190,16 +194,16 @@ impl RollingRestart<'_> {
         let outcome = match step.action {
             RestartAction::Restart => {
                 restart_member(self.context, step.member, body, false, replies).await;
-                replies.last()
+                replies.last_outcome()
             }
             RestartAction::Switchover => self.switch_over(&step.member.name).await,
         };
-        progress.answered(outcome);
+        progress.record_outcome(outcome);
         if outcome != Outcome::Done {
             return outcome;
         }
-        let (so_far, is_last) = (progress.so_far(), progress.is_last());
-        match self.await_cluster(step, so_far, old_start.as_deref(), is_last).await {
+        let (steps_so_far, is_last) = (progress.steps_so_far(), progress.is_last());
+        match self.await_cluster(step, steps_so_far, old_start.as_deref(), is_last).await {
             Ok(()) => {
                 progress.complete();
                 Outcome::Done
@@ -212,9 +216,10 @@ impl RollingRestart<'_> {
     }
 
     async fn switch_over(&self, leader: &MemberName) -> Outcome {
-        let request = request(leader);
-        let ended = switchover::carry_out(self.context, self.cluster, self.view, &request).await;
-        ended.unwrap_or_else(|error| {
+        let request = switchover_request(leader);
+        let result =
+            switchover::send_and_report(self.context, self.cluster, self.view, &request).await;
+        result.unwrap_or_else(|error| {
             self.context.console.print_notice(format!("Error: {error}"));
             Outcome::Failed
         })
@@ -224,62 +229,62 @@ impl RollingRestart<'_> {
     /// one. (CTL-402)
     ///
     /// # Errors
-    /// The doubt that time did not remove.
+    /// The blocker that time did not remove.
     async fn await_cluster(
         &mut self,
         step: &RestartStep<'_>,
-        so_far: &[RestartStep<'_>],
+        steps_so_far: &[RestartStep<'_>],
         old_start: Option<&str>,
         is_last: bool,
     ) -> Result<(), String> {
         let name = &step.member.name;
         if step.action == RestartAction::Switchover {
-            self.leader = self.wait(|answers| check_new_leader(answers, name)).await?;
+            self.leader = self.poll_until(|answers| check_new_leader(answers, name)).await?;
         }
-        let position = self.wait(|answers| check_restarted(answers, name, old_start)).await?;
+        let position = self.poll_until(|answers| check_restarted(answers, name, old_start)).await?;
         if self.leader == *name && !is_last {
             self.position = position;
         }
-        self.wait(|answers| {
+        self.poll_until(|answers| {
             check_cluster(answers, &self.leader, self.position)?;
-            check_parameters(answers, so_far)
+            check_parameters(answers, steps_so_far)
         })
         .await
     }
 
     /// Asks all members again and again until a check succeeds.
-    async fn wait<T>(
+    async fn poll_until<T>(
         &self,
-        check: impl Fn(&[MemberAnswer<'_>]) -> Result<T, Doubt>,
+        check: impl Fn(&[MemberAnswer<'_>]) -> Result<T, Blocker>,
     ) -> Result<T, String> {
         let began = Instant::now();
         let mut status_line = StatusLine::new(self.context.console);
         loop {
-            let why = match check(&self.ask_members().await) {
-                Ok(found) => return Ok(found),
-                Err(Doubt::Lasting(why)) => return Err(why),
-                Err(Doubt::Passing(why)) => why,
+            let why = match check(&self.fetch_statuses().await) {
+                Ok(value) => return Ok(value),
+                Err(Blocker::Permanent(why)) => return Err(why),
+                Err(Blocker::Transient(why)) => why,
             };
             if began.elapsed() >= self.limit {
                 return Err(format!("{why}, also after {} s", self.limit.as_secs()));
             }
             status_line.show(format!("Waiting: {why}"));
-            tokio::time::sleep((began.elapsed() / 5).clamp(SHORTEST_PAUSE, EVERY)).await;
+            tokio::time::sleep((began.elapsed() / 5).clamp(MIN_POLL_INTERVAL, POLL_INTERVAL)).await;
         }
     }
 
     /// Refuses to begin while the cluster does not work.
-    async fn refuse_doubt(&self) -> Result<(), CtlError> {
-        let checked = check_cluster(&self.ask_members().await, &self.leader, 0);
-        checked.map_err(|doubt| {
+    async fn ensure_cluster_works(&self) -> Result<(), CtlError> {
+        let result = check_cluster(&self.fetch_statuses().await, &self.leader, 0);
+        result.map_err(|blocker| {
             refusal(format!(
                 "{}; first make all members work, if need be by a restart without --rolling",
-                doubt.into_text()
+                blocker.into_text()
             ))
         })
     }
 
-    async fn ask_members(&self) -> Vec<MemberAnswer<'_>> {
+    async fn fetch_statuses(&self) -> Vec<MemberAnswer<'_>> {
         let context = self.context;
         let answers = self.view.members.iter().map(|member| async move {
             MemberAnswer { member, status: MemberStatus::read(context, member).await }
@@ -295,9 +300,9 @@ mod tests {
     /// Proves CTL-402 (the time limit).
     #[test]
     fn the_time_limit_is_read_as_members_read_it() {
-        assert_eq!(limit(None), Ok(DEFAULT_LIMIT));
-        assert_eq!(limit(Some("90")), Ok(Duration::from_secs(90)));
-        assert_eq!(limit(Some("5min")), Ok(Duration::from_secs(300)));
-        assert!(matches!(limit(Some("soon")), Err(CtlError::Usage(_))));
+        assert_eq!(parse_timeout(None), Ok(DEFAULT_LIMIT));
+        assert_eq!(parse_timeout(Some("90")), Ok(Duration::from_secs(90)));
+        assert_eq!(parse_timeout(Some("5min")), Ok(Duration::from_secs(300)));
+        assert!(matches!(parse_timeout(Some("soon")), Err(CtlError::Usage(_))));
     }
 }

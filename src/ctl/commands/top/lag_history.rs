@@ -44,9 +44,9 @@ impl LagHistory {
         let newest = self.columns.back().map_or(0, |(number, _)| *number);
         for (number, lags) in &self.columns {
             let age = usize::try_from(newest - number).unwrap_or(usize::MAX).saturating_add(1);
-            let place = width.checked_sub(age).and_then(|place| bars.get_mut(place));
-            if let (Some(place), Some(lag)) = (place, lags.get(member)) {
-                *place = bar(*lag, limit);
+            let column = width.checked_sub(age).and_then(|column| bars.get_mut(column));
+            if let (Some(column), Some(lag)) = (column, lags.get(member)) {
+                *column = bar(*lag, limit);
             }
         }
         bars.into_iter().collect()

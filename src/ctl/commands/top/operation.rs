@@ -51,7 +51,7 @@ impl Operation {
     pub async fn plan(&self, context: &Context<'_>, view: &ClusterView) -> Vec<String> {
         match self {
             Self::Switchover { leader, candidate } => {
-                let request = request(leader, candidate);
+                let request = switchover_request(leader, candidate);
                 plan::lines(context, view, PlannedOperation::LeaderChange(&request)).await
             }
             Self::Restart(name) => {
@@ -63,7 +63,7 @@ impl Operation {
     }
 
     /// Sends the request, waits for its end, and returns what the command would print.
-    pub async fn carry_out(
+    pub async fn execute(
         &self,
         context: &Context<'_>,
         cluster: &Cluster,
@@ -71,9 +71,9 @@ impl Operation {
     ) -> Vec<String> {
         let console = Console::silent();
         let context = &context.with_console(&console);
-        let ended = match self {
+        let result = match self {
             Self::Switchover { leader, candidate } => {
-                switch_over(context, cluster, view, &request(leader, candidate)).await
+                switch_over(context, cluster, view, &switchover_request(leader, candidate)).await
             }
             Self::Restart(name) => {
                 let mut replies = Replies::new(&console);
@@ -93,12 +93,12 @@ impl Operation {
             }
         };
         let mut lines = console.take_lines();
-        lines.extend(ended.err().map(|error| format!("Error: {error}")));
+        lines.extend(result.err().map(|error| format!("Error: {error}")));
         lines
     }
 }
 
-fn request(leader: &MemberName, candidate: &MemberName) -> SwitchoverRequest {
+fn switchover_request(leader: &MemberName, candidate: &MemberName) -> SwitchoverRequest {
     let (leader, candidate) = (Some(leader.clone()), Some(candidate.clone()));
     SwitchoverRequest {
         switchover: true,
@@ -112,11 +112,11 @@ async fn switch_over(
     view: &ClusterView,
     request: &SwitchoverRequest,
 ) -> Result<(), CtlError> {
-    let reply = switchover::send(context, cluster, view, request).await?;
+    let reply = switchover::send_request(context, cluster, view, request).await?;
     context.console.print_line(match reply.status {
         200 | 202 => reply.text,
         status => format!("{}: {} ({status})", request.title(), reply.text),
     });
-    replies::note_reasons(context.console, &reply.reasons);
+    replies::print_reasons(context.console, &reply.reasons);
     Ok(())
 }

@@ -22,15 +22,15 @@ pub fn draw(frame: &mut Frame<'_>, state: &TopState) {
     let area = frame.area();
     let width = usize::from(area.width);
     let (health, attention) = state.attention();
-    let attention: Vec<String> = attention.iter().flat_map(|text| wrapped(text, width)).collect();
-    let foot = foot(state, width, usize::from(area.height) / 2);
+    let attention: Vec<String> = attention.iter().flat_map(|text| wrap_text(text, width)).collect();
+    let foot = footer_lines(state, width, usize::from(area.height) / 2);
     // Each part but the first and the last has a line above it.
     let parts = [state.rows.len() + 2, attention.len() + 1, foot.len()];
     let [head, members, notes, events, bottom] = areas(area, parts);
-    frame.render_widget(Paragraph::new(standing(state, health)), head);
+    frame.render_widget(Paragraph::new(header_line(state, health)), head);
     draw_members(frame, members, state);
     if !attention.is_empty() {
-        let lines = fitted(attention, usize::from(notes.height).saturating_sub(1));
+        let lines = truncate_lines(attention, usize::from(notes.height).saturating_sub(1));
         let lines: Vec<Line<'_>> = lines.into_iter().map(|line| line.yellow().into()).collect();
         frame.render_widget(Paragraph::new(lines).block(section("attention")), notes);
     }
@@ -58,7 +58,7 @@ fn section(title: &str) -> Block<'_> {
     Block::new().borders(Borders::TOP).title(format!(" {title} ")).border_style(Color::DarkGray)
 }
 
-fn standing(state: &TopState, health: Health) -> Line<'static> {
+fn header_line(state: &TopState, health: Health) -> Line<'static> {
     let (text, colour) = match (&state.outdated, health) {
         (Some(_), _) => ("out of date".to_owned(), Color::Red),
         (None, Health::Healthy) => (health::summary(&state.view), Color::Green),
@@ -70,7 +70,7 @@ fn standing(state: &TopState, health: Health) -> Line<'static> {
 }
 
 fn draw_members(frame: &mut Frame<'_>, area: Rect, state: &TopState) {
-    let longest = state.rows.iter().map(|row| row.shown_name.width()).max().unwrap_or(0);
+    let longest = state.rows.iter().map(|row| row.label.width()).max().unwrap_or(0);
     let name = longest.clamp(6, LONGEST_NAME);
     let fixed = name + WIDTHS.iter().sum::<usize>() + WIDTHS.len() + 1;
     let graph = usize::from(area.width).saturating_sub(fixed).min(MAX_COLUMNS);
@@ -82,18 +82,18 @@ fn draw_members(frame: &mut Frame<'_>, area: Rect, state: &TopState) {
         "state".to_owned(),
         " TL".to_owned(),
         "    lag".to_owned(),
-        format!("{minutes} min, █ {}", size(limit)),
+        format!("{minutes} min, █ {}", format_size(limit)),
     ];
     let rows = state.rows.iter().map(|row| {
         let graph = state.lags.graph(&row.name, limit, graph);
         let lag = match row.lag {
-            Some(lag) => size(lag),
+            Some(lag) => format_size(lag),
             None if row.is_leader => String::new(),
             None => "unknown".to_owned(),
         };
         let timeline = row.timeline.map(|timeline| timeline.to_string()).unwrap_or_default();
         Row::new([
-            row.shown_name.clone(),
+            row.label.clone(),
             row.role.clone(),
             row.state.clone(),
             format!("{timeline:>3}"),
@@ -112,8 +112,8 @@ fn draw_members(frame: &mut Frame<'_>, area: Rect, state: &TopState) {
         .header(Row::new(titles).style(Style::new().bold()))
         .row_highlight_style(Style::new().reversed())
         .block(Block::new().borders(Borders::TOP).border_style(Color::DarkGray));
-    let mut chosen = TableState::new().with_selected(state.position());
-    frame.render_stateful_widget(table, area, &mut chosen);
+    let mut selected = TableState::new().with_selected(state.selected_row());
+    frame.render_stateful_widget(table, area, &mut selected);
 }
 
 fn colour(row: &MemberRow, limit: u64) -> Color {
@@ -127,7 +127,7 @@ fn colour(row: &MemberRow, limit: u64) -> Color {
 
 fn event_lines(event: &TopEvent, width: usize) -> Vec<Line<'static>> {
     let indent = event.at.len().max(14) + 1;
-    let texts = wrapped(&event.text, width.saturating_sub(indent)).into_iter();
+    let texts = wrap_text(&event.text, width.saturating_sub(indent)).into_iter();
     let line = |(number, text): (usize, String)| {
         let at = if number == 0 { event.at.as_str() } else { "" };
         Line::from(vec![format!("{at:<indent$}").dark_gray(), text.into()])
@@ -136,7 +136,7 @@ fn event_lines(event: &TopEvent, width: usize) -> Vec<Line<'static>> {
 }
 
 /// Returns the last lines: the open question with its plan, the answer to the last key, or the keys.
-fn foot(state: &TopState, width: usize, longest: usize) -> Vec<Line<'static>> {
+fn footer_lines(state: &TopState, width: usize, longest: usize) -> Vec<Line<'static>> {
     let Some(question) = &state.question else {
         return vec![match &state.notice {
             Some(notice) => notice.clone().yellow().into(),
@@ -144,18 +144,19 @@ fn foot(state: &TopState, width: usize, longest: usize) -> Vec<Line<'static>> {
         }];
     };
     let plan = match &question.plan {
-        Some(plan) => plan.iter().flat_map(|line| wrapped(line, width)).collect(),
+        Some(plan) => plan.iter().flat_map(|line| wrap_text(line, width)).collect(),
         None => vec!["asking the members what it will do ...".to_owned()],
     };
     let rule: Line<'static> = "─".repeat(width).dark_gray().into();
-    let asked = wrapped(&format!("{}  y: yes   n: no", question.operation.question()), width);
-    let plan = fitted(plan, longest.saturating_sub(asked.len() + 1)).into_iter().map(Line::from);
-    let asked = asked.into_iter().map(|line| line.bold().into());
-    std::iter::once(rule).chain(plan).chain(asked).collect()
+    let prompt = wrap_text(&format!("{}  y: yes   n: no", question.operation.question()), width);
+    let plan =
+        truncate_lines(plan, longest.saturating_sub(prompt.len() + 1)).into_iter().map(Line::from);
+    let prompt = prompt.into_iter().map(|line| line.bold().into());
+    std::iter::once(rule).chain(plan).chain(prompt).collect()
 }
 
 /// Returns as many lines as fit, and tells that there are more.
-fn fitted(mut lines: Vec<String>, height: usize) -> Vec<String> {
+fn truncate_lines(mut lines: Vec<String>, height: usize) -> Vec<String> {
     if lines.len() > height {
         let more = lines.len() + 1 - height.max(1);
         lines.truncate(height.saturating_sub(1));
@@ -166,7 +167,7 @@ fn fitted(mut lines: Vec<String>, height: usize) -> Vec<String> {
 }
 
 /// Breaks a text at spaces. What follows is indented.
-fn wrapped(text: &str, width: usize) -> Vec<String> {
+fn wrap_text(text: &str, width: usize) -> Vec<String> {
     let mut lines = Vec::new();
     let mut line = String::new();
     for word in text.split_inclusive([' ', '\n']) {
@@ -181,7 +182,7 @@ fn wrapped(text: &str, width: usize) -> Vec<String> {
 }
 
 /// Formats a number of bytes in at most seven characters.
-fn size(bytes: u64) -> String {
+fn format_size(bytes: u64) -> String {
     let mut size = bytes as f64;
     let mut unit = "B";
     for larger in ["kB", "MB", "GB", "TB"] {
@@ -273,11 +274,11 @@ p1     Leader         running            2
         let record = json!({"state": "stopped", "role": "replica", "pending_restart": true});
         let degraded = cluster(&[("members/p3", Some(record))]);
         state.observe(Ok(degraded), Duration::from_secs(155));
-        state.press(TopKey::Down);
-        state.press(TopKey::Switchover);
+        state.handle_key(TopKey::Down);
+        state.handle_key(TopKey::Switchover);
         assert!(drawn(&state, 80, 24).contains("asking the members"));
         let long = "  p3 cannot lead: a reason that is much longer than what fits into one line of a terminal";
-        state.show_plan(vec!["Plan of the switchover:".to_owned(), long.to_owned()]);
+        state.set_plan(vec!["Plan of the switchover:".to_owned(), long.to_owned()]);
         let text = drawn(&state, 80, 24);
         let expected = format!(
             "{}\n{}",
@@ -304,8 +305,8 @@ Switch over from p1 to p2?  y: yes   n: no
     #[test]
     fn any_size_can_be_drawn_on() {
         let mut asking = state();
-        asking.press(TopKey::Restart);
-        asking.show_plan((0..30).map(|number| format!("line {number}")).collect());
+        asking.handle_key(TopKey::Restart);
+        asking.set_plan((0..30).map(|number| format!("line {number}")).collect());
         let empty = TopState::new("", ClusterView::default());
         for (width, height) in [(0, 0), (1, 1), (5, 3), (30, 7), (80, 10), (300, 90)] {
             drawn(&empty, width, height);
@@ -334,7 +335,7 @@ Switch over from p1 to p2?  y: yes   n: no
             (1_048_576, "1 MB"),
             (1_073_741_823, "1024 MB"),
         ] {
-            assert_eq!(size(bytes), expected);
+            assert_eq!(format_size(bytes), expected);
         }
     }
 }

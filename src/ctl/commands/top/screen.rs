@@ -34,14 +34,14 @@ impl Screen {
     /// # Errors
     /// The terminal takes no output.
     pub fn draw(&mut self, state: &TopState) -> Result<(), CtlError> {
-        let drawn = self.0.draw(|frame| {
+        let result = self.0.draw(|frame| {
             picture::draw(frame, state);
             if !wants_colours() {
                 remove_colours(frame.buffer_mut());
             }
         });
         let failed = |why| CtlError::refused(format!("the terminal cannot be drawn on: {why}"));
-        drawn.map(drop).map_err(failed)
+        result.map(drop).map_err(failed)
     }
 }
 
@@ -86,13 +86,13 @@ impl TopKey {
 }
 
 /// Reads keys on a thread of its own, because reading blocks. The thread ends with the process.
-pub fn keys() -> mpsc::Receiver<TopKey> {
+pub fn spawn_key_reader() -> mpsc::Receiver<TopKey> {
     let (sender, keys) = mpsc::channel(16);
-    tokio::task::spawn_blocking(move || while sender.blocking_send(read()).is_ok() {});
+    tokio::task::spawn_blocking(move || while sender.blocking_send(read_key()).is_ok() {});
     keys
 }
 
-fn read() -> TopKey {
+fn read_key() -> TopKey {
     match event::read() {
         Ok(Event::Key(key)) if key.kind != KeyEventKind::Release => TopKey::of(&key),
         Ok(_) => TopKey::Other,

@@ -43,7 +43,7 @@ pub enum TopKey {
 pub struct MemberRow {
     pub name: MemberName,
     /// The name with its place in the topology.
-    pub shown_name: String,
+    pub label: String,
     pub role: String,
     pub state: String,
     pub timeline: Option<u64>,
@@ -74,7 +74,7 @@ pub enum Step {
     Quit,
     /// Ask the members for the plan of this operation.
     Plan(Operation),
-    CarryOut(Operation),
+    Execute(Operation),
 }
 
 /// Everything that is drawn.
@@ -94,7 +94,7 @@ pub struct TopState {
     /// Operations that were sent and have not ended.
     pub ongoing: Vec<Operation>,
     /// By name, because a new leader changes the order.
-    chosen: Option<MemberName>,
+    selected: Option<MemberName>,
 }
 
 impl TopState {
@@ -104,12 +104,12 @@ impl TopState {
             cluster: cluster.to_owned(),
             rows: rows(cluster, &view),
             lags: LagHistory::default(),
-            events: view.history.entries.iter().rev().take(MAX_EVENTS).map(earlier).collect(),
+            events: view.history.entries.iter().rev().take(MAX_EVENTS).map(history_event).collect(),
             outdated: None,
             question: None,
             notice: None,
             ongoing: Vec::new(),
-            chosen: None,
+            selected: None,
             view,
         };
         state.add_lags(Duration::ZERO);
@@ -121,18 +121,18 @@ impl TopState {
         match view {
             Ok(view) => {
                 for text in changes::between(&self.view, &view).into_iter().rev() {
-                    self.tell(text);
+                    self.add_event(text);
                 }
                 self.rows = rows(&self.cluster, &view);
                 self.view = view;
                 if self.outdated.take().is_some() {
-                    self.tell("the cluster can be read again".to_owned());
+                    self.add_event("the cluster can be read again".to_owned());
                 }
                 self.add_lags(at);
             }
             Err(error) => {
                 if self.outdated.is_none() {
-                    self.tell("the cluster cannot be read".to_owned());
+                    self.add_event("the cluster cannot be read".to_owned());
                 }
                 self.outdated = Some(error.to_string());
             }
@@ -145,49 +145,51 @@ impl TopState {
         self.lags.add(at, lags);
     }
 
-    fn tell(&mut self, text: String) {
-        self.events.push_front(TopEvent { at: shown(&Local::now()), text });
+    fn add_event(&mut self, text: String) {
+        self.events.push_front(TopEvent { at: format_time(&Local::now()), text });
         self.events.truncate(MAX_EVENTS);
     }
 
     /// Returns the line of the chosen member.
-    pub fn position(&self) -> usize {
-        let is_chosen = |row: &MemberRow| Some(&row.name) == self.chosen.as_ref();
-        self.rows.iter().position(is_chosen).unwrap_or(0)
+    pub fn selected_row(&self) -> usize {
+        let is_selected = |row: &MemberRow| Some(&row.name) == self.selected.as_ref();
+        self.rows.iter().position(is_selected).unwrap_or(0)
     }
 
     /// Acts on a key. While a question is open, only its answer and the end of the program count.
-    pub fn press(&mut self, key: TopKey) -> Step {
+    pub fn handle_key(&mut self, key: TopKey) -> Step {
         self.notice = None;
         match (key, self.question.take()) {
             (TopKey::Quit, _) => Step::Quit,
             (TopKey::Yes, Some(question)) => {
                 self.ongoing.push(question.operation.clone());
-                Step::CarryOut(question.operation)
+                Step::Execute(question.operation)
             }
             (TopKey::No, _) | (TopKey::Yes | TopKey::Other, None) => Step::Continue,
             (_, Some(question)) => {
                 self.question = Some(question);
                 Step::Continue
             }
-            (TopKey::Up, None) => self.choose(self.position().saturating_sub(1)),
-            (TopKey::Down, None) => self.choose(self.position() + 1),
-            (TopKey::Switchover, None) => self.ask(self.switchover()),
+            (TopKey::Up, None) => self.select(self.selected_row().saturating_sub(1)),
+            (TopKey::Down, None) => self.select(self.selected_row() + 1),
+            (TopKey::Switchover, None) => self.open_question(self.switchover()),
             (TopKey::Restart, None) => {
-                let chosen = self.rows.get(self.position());
-                let restart = chosen.map(|row| Operation::Restart(row.name.clone()));
-                self.ask(restart.ok_or_else(|| "there is no member to restart".to_owned()))
+                let selected = self.rows.get(self.selected_row());
+                let restart = selected.map(|row| Operation::Restart(row.name.clone()));
+                self.open_question(
+                    restart.ok_or_else(|| "there is no member to restart".to_owned()),
+                )
             }
-            (TopKey::Pause, None) => self.ask(Ok(match is_paused(&self.view) {
+            (TopKey::Pause, None) => self.open_question(Ok(match is_paused(&self.view) {
                 true => Operation::Resume,
                 false => Operation::Pause,
             })),
         }
     }
 
-    fn choose(&mut self, position: usize) -> Step {
+    fn select(&mut self, position: usize) -> Step {
         if let Some(row) = self.rows.get(position) {
-            self.chosen = Some(row.name.clone());
+            self.selected = Some(row.name.clone());
         }
         Step::Continue
     }
@@ -197,8 +199,8 @@ impl TopState {
         let Some(leader) = self.view.leader_name() else {
             return Err("no leader could hand over: `failover` promotes a member".to_owned());
         };
-        let chosen = self.rows.get(self.position()).map(|row| &row.name);
-        match chosen.and_then(|name| self.view.member(name)) {
+        let selected = self.rows.get(self.selected_row()).map(|row| &row.name);
+        match selected.and_then(|name| self.view.member(name)) {
             None => Err("there is no member to switch over to".to_owned()),
             Some(member) if member.name == *leader => {
                 Err(format!("{leader} is the leader: choose another member with the arrows"))
@@ -213,8 +215,8 @@ impl TopState {
         }
     }
 
-    fn ask(&mut self, wanted: Result<Operation, String>) -> Step {
-        match wanted {
+    fn open_question(&mut self, request: Result<Operation, String>) -> Step {
+        match request {
             Ok(_) if self.ongoing.len() >= MAX_OPERATIONS => {
                 self.notice =
                     Some("too much is under way: wait for the end of something".to_owned());
@@ -232,7 +234,7 @@ impl TopState {
     }
 
     /// Adds the plan to the open question.
-    pub fn show_plan(&mut self, lines: Vec<String>) -> Step {
+    pub fn set_plan(&mut self, lines: Vec<String>) -> Step {
         if let Some(question) = &mut self.question {
             question.plan = Some(lines);
         }
@@ -240,12 +242,12 @@ impl TopState {
     }
 
     /// Notes the end of an operation, and what its command would have printed.
-    pub fn end(&mut self, operation: &Operation, lines: Vec<String>) -> Step {
-        if let Some(place) = self.ongoing.iter().position(|ongoing| ongoing == operation) {
-            self.ongoing.remove(place);
+    pub fn finish_operation(&mut self, operation: &Operation, lines: Vec<String>) -> Step {
+        if let Some(index) = self.ongoing.iter().position(|ongoing| ongoing == operation) {
+            self.ongoing.remove(index);
         }
         for line in lines.into_iter().rev() {
-            self.tell(line);
+            self.add_event(line);
         }
         Step::Continue
     }
@@ -253,23 +255,23 @@ impl TopState {
     /// Returns how the cluster is, and a sentence for everything that an operator should know: what is wrong, what is
     /// planned, and what is under way.
     pub fn attention(&self) -> (Health, Vec<String>) {
-        let (health, findings) = health::judge(&self.view);
+        let (health, findings) = health::assess_health(&self.view);
         let outdated = self.outdated.iter().map(|why| format!("this is out of date: {why}"));
         let ongoing = self.ongoing.iter().map(|operation| format!("under way: {operation}"));
-        let all = outdated.chain(ongoing).chain(findings).chain(pending(&self.view));
+        let all = outdated.chain(ongoing).chain(findings).chain(pending_operations(&self.view));
         (health, all.collect())
     }
 }
 
 /// Returns the time as events show it.
-fn shown(at: &DateTime<Local>) -> String {
+fn format_time(at: &DateTime<Local>) -> String {
     at.format("%m-%d %H:%M:%S").to_string()
 }
 
 /// Describes an earlier change of the leader.
-fn earlier(entry: &HistoryEntry) -> TopEvent {
+fn history_event(entry: &HistoryEntry) -> TopEvent {
     let at = entry.at.as_deref().and_then(|at| DateTime::parse_from_rfc3339(at).ok());
-    let at = at.map(|at| shown(&at.with_timezone(&Local))).unwrap_or_default();
+    let at = at.map(|at| format_time(&at.with_timezone(&Local))).unwrap_or_default();
     let text = match &entry.new_leader {
         Some(leader) => format!("{leader} became the leader, after timeline {}", entry.timeline),
         None => format!("timeline {} ended", entry.timeline),
@@ -278,7 +280,7 @@ fn earlier(entry: &HistoryEntry) -> TopEvent {
 }
 
 /// Returns a sentence for each restart and change of the leader that is needed, requested or scheduled.
-fn pending(view: &ClusterView) -> Vec<String> {
+fn pending_operations(view: &ClusterView) -> Vec<String> {
     let mut pending = pending_restarts(view);
     for member in &view.members {
         if let Some(restart) = &member.data.scheduled_restart {
@@ -287,11 +289,11 @@ fn pending(view: &ClusterView) -> Vec<String> {
         }
     }
     if let Some(stored) = view.pending_failover() {
-        let wanted = &stored.value;
-        let action = if wanted.leader.is_some() { "switchover" } else { "failover" };
-        let from = wanted.leader.as_ref().map(|name| format!(" from {name}")).unwrap_or_default();
-        let to = wanted.candidate.as_ref().map(|name| format!(" to {name}")).unwrap_or_default();
-        let when = match &wanted.scheduled_at {
+        let failover = &stored.value;
+        let action = if failover.leader.is_some() { "switchover" } else { "failover" };
+        let from = failover.leader.as_ref().map(|name| format!(" from {name}")).unwrap_or_default();
+        let to = failover.candidate.as_ref().map(|name| format!(" to {name}")).unwrap_or_default();
+        let when = match &failover.scheduled_at {
             Some(at) => format!("scheduled at {}", timestamp::shown(&timestamp::iso(at))),
             None => "requested".to_owned(),
         };
@@ -305,19 +307,19 @@ fn rows(cluster: &str, view: &ClusterView) -> Vec<MemberRow> {
     let document = api_document(cluster, view);
     let members = document.get("members").and_then(Value::as_array).into_iter().flatten();
     let members: Vec<&MemberDocument> = members.filter_map(Value::as_object).collect();
-    let mut ordered = cluster_table::in_topology(&members);
+    let mut ordered = cluster_table::order_by_topology(&members);
     // Members that name each other as their upstream have no place in the topology.
     for member in members {
         if !ordered.iter().any(|(_, known)| text_of(known, "name") == text_of(member, "name")) {
             ordered.push((text_of(member, "name"), member));
         }
     }
-    let row = |(shown_name, member): (String, &MemberDocument)| {
+    let row = |(label, member): (String, &MemberDocument)| {
         let name = MemberName::new(text_of(member, "name"));
         MemberRow {
             is_leader: view.leader_name() == Some(&name),
             name,
-            shown_name,
+            label,
             role: cluster_table::role(member),
             state: text_of(member, "state"),
             timeline: member.get("timeline").and_then(Value::as_u64),
@@ -337,22 +339,22 @@ mod tests {
     #[test]
     fn a_request_is_sent_after_a_yes() {
         let mut state = TopState::new("demo", cluster(&[]));
-        assert_eq!(state.press(TopKey::Switchover), Step::Continue);
+        assert_eq!(state.handle_key(TopKey::Switchover), Step::Continue);
         assert!(state.notice.as_ref().is_some_and(|text| text.starts_with("p1 is the leader")));
-        state.press(TopKey::Down);
+        state.handle_key(TopKey::Down);
         let switchover = Operation::Switchover { leader: "p1".into(), candidate: "p2".into() };
-        assert_eq!(state.press(TopKey::Switchover), Step::Plan(switchover.clone()));
-        assert_eq!(state.press(TopKey::Down), Step::Continue);
-        assert_eq!(state.press(TopKey::Other), Step::Continue);
-        state.show_plan(vec!["a plan".to_owned()]);
+        assert_eq!(state.handle_key(TopKey::Switchover), Step::Plan(switchover.clone()));
+        assert_eq!(state.handle_key(TopKey::Down), Step::Continue);
+        assert_eq!(state.handle_key(TopKey::Other), Step::Continue);
+        state.set_plan(vec!["a plan".to_owned()]);
         let plan = state.question.as_ref().and_then(|question| question.plan.clone());
         assert_eq!(plan, Some(vec!["a plan".to_owned()]));
-        assert_eq!(state.press(TopKey::Yes), Step::CarryOut(switchover.clone()));
-        assert_eq!((state.press(TopKey::Yes), state.ongoing.len()), (Step::Continue, 1));
+        assert_eq!(state.handle_key(TopKey::Yes), Step::Execute(switchover.clone()));
+        assert_eq!((state.handle_key(TopKey::Yes), state.ongoing.len()), (Step::Continue, 1));
         // The order changes with the leader, and the chosen member stays.
         state.observe(Ok(cluster(&[("leader", Some("p3".into()))])), Duration::ZERO);
-        assert_eq!(state.rows[state.position()].name.as_str(), "p2");
-        state.end(&switchover, vec!["first".to_owned(), "second".to_owned()]);
+        assert_eq!(state.rows[state.selected_row()].name.as_str(), "p2");
+        state.finish_operation(&switchover, vec!["first".to_owned(), "second".to_owned()]);
         assert_eq!((state.events[0].text.as_str(), state.ongoing.len()), ("first", 0));
     }
 
@@ -362,16 +364,19 @@ mod tests {
         let tags = json!({"state": "running", "tags": {"nofailover": true}});
         let paused = [("config", Some(json!({"pause": true}))), ("members/p2", Some(tags))];
         let mut state = TopState::new("demo", cluster(&paused));
-        assert_eq!(state.press(TopKey::Pause), Step::Plan(Operation::Resume));
-        assert_eq!((state.press(TopKey::No), state.question.is_none()), (Step::Continue, true));
-        state.press(TopKey::Down);
-        assert_eq!(state.press(TopKey::Switchover), Step::Continue);
+        assert_eq!(state.handle_key(TopKey::Pause), Step::Plan(Operation::Resume));
+        assert_eq!(
+            (state.handle_key(TopKey::No), state.question.is_none()),
+            (Step::Continue, true)
+        );
+        state.handle_key(TopKey::Down);
+        assert_eq!(state.handle_key(TopKey::Switchover), Step::Continue);
         assert!(state.notice.as_ref().is_some_and(|text| text.contains("nofailover")));
-        assert_eq!(state.press(TopKey::Restart), Step::Plan(Operation::Restart("p2".into())));
-        assert_eq!(state.press(TopKey::Quit), Step::Quit);
+        assert_eq!(state.handle_key(TopKey::Restart), Step::Plan(Operation::Restart("p2".into())));
+        assert_eq!(state.handle_key(TopKey::Quit), Step::Quit);
         let mut empty = TopState::new("demo", ClusterView::default());
         for key in [TopKey::Up, TopKey::Down, TopKey::Switchover, TopKey::Restart] {
-            assert_eq!(empty.press(key), Step::Continue);
+            assert_eq!(empty.handle_key(key), Step::Continue);
         }
     }
 
@@ -388,13 +393,13 @@ mod tests {
         });
         let view = cluster(&[("members/p2", Some(record)), ("failover", Some(failover))]);
         assert_eq!(
-            pending(&view),
+            pending_operations(&view),
             [
                 "p2 needs a restart for a parameter",
                 "p2 restarts at 2027-01-01 10:00:00+00:00",
                 "switchover from p1 to p2 is scheduled at 2027-01-02 10:00:00+00:00",
             ]
         );
-        assert_eq!(pending(&cluster(&[])), Vec::<String>::new());
+        assert_eq!(pending_operations(&cluster(&[])), Vec::<String>::new());
     }
 }
