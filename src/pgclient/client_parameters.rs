@@ -45,9 +45,9 @@ const NOT_SUPPORTED: [(&str, &[&str]); 5] = [
 ];
 
 /// Parameters that choose and verify the server's and the client's certificate.
-const OF_TLS: [&str; 5] = ["sslmode", "sslcert", "sslkey", "sslpassword", "sslrootcert"];
+const TLS_PARAMETERS: [&str; 5] = ["sslmode", "sslcert", "sslkey", "sslpassword", "sslrootcert"];
 /// Parameters that the server itself reads at the login.
-const OF_SESSION: [&str; 4] = ["application_name", "datestyle", "timezone", "geqo"];
+const SESSION_PARAMETERS: [&str; 4] = ["application_name", "datestyle", "timezone", "geqo"];
 
 /// Directories of the system's service file, besides `PGSYSCONFDIR`: those of Debian and of Red Hat.
 const SERVICE_DIRECTORIES: [&str; 2] = ["/etc/postgresql-common", "/etc/sysconfig/pgsql"];
@@ -89,29 +89,30 @@ impl ClientParameters {
     ///
     /// # Errors
     /// As there.
-    pub fn read_with(environment: &Environment, given: &Conninfo) -> Result<Self, String> {
-        let of = |name: &str| environment.get(name).filter(|value| !value.is_empty());
-        let home = of("HOME").map(PathBuf::from);
+    pub fn read_with(environment: &Environment, conninfo: &Conninfo) -> Result<Self, String> {
+        let env_value = |name: &str| environment.get(name).filter(|value| !value.is_empty());
+        let home = env_value("HOME").map(PathBuf::from);
         let mut values: BTreeMap<String, String> = VARIABLES
             .iter()
-            .filter_map(|(variable, key)| Some(((*key).to_owned(), of(variable)?.clone())))
+            .filter_map(|(variable, key)| Some(((*key).to_owned(), env_value(variable)?.clone())))
             .collect();
-        if let Some(service) = given.0.get("service").or_else(|| of("PGSERVICE")) {
-            let own = match of("PGSERVICEFILE") {
+        if let Some(service) = conninfo.0.get("service").or_else(|| env_value("PGSERVICE")) {
+            let user_file = match env_value("PGSERVICEFILE") {
                 Some(file) => Some(PathBuf::from(file)),
                 None => home.as_ref().map(|home| home.join(".pg_service.conf")),
             };
-            let directories = of("PGSYSCONFDIR").map(String::as_str).into_iter();
+            let directories = env_value("PGSYSCONFDIR").map(String::as_str).into_iter();
             let directories = directories.chain(SERVICE_DIRECTORIES);
-            let shared = directories.map(|directory| Path::new(directory).join("pg_service.conf"));
-            let texts = own.into_iter().chain(shared).map(std::fs::read_to_string);
-            let found = texts.flatten().find_map(|text| read_service(&text, service));
-            let found = found.ok_or_else(|| {
+            let system_files =
+                directories.map(|directory| Path::new(directory).join("pg_service.conf"));
+            let texts = user_file.into_iter().chain(system_files).map(std::fs::read_to_string);
+            let definition = texts.flatten().find_map(|text| read_service(&text, service));
+            let definition = definition.ok_or_else(|| {
                 format!("PGSERVICE: the definition of service {service:?} is not found")
             })?;
-            values.extend(found);
+            values.extend(definition);
         }
-        values.extend(given.0.clone());
+        values.extend(conninfo.0.clone());
         for (key, harmless) in NOT_SUPPORTED {
             if let Some(value) = values.get(key).filter(|value| !harmless.contains(&value.as_str()))
             {
@@ -136,24 +137,25 @@ impl ClientParameters {
     pub fn targets(
         &self,
         address: &ServerAddress,
-        given: &GivenLogin,
+        command_line: &GivenLogin,
     ) -> (Vec<ClientTarget>, Vec<String>) {
         let value = |key: &str| self.values.get(key).cloned();
-        let user = given.user.clone().or_else(|| value("user"));
+        let user = command_line.user.clone().or_else(|| value("user"));
         let user = user.unwrap_or_else(operating_system_user);
-        let dbname = given.dbname.clone().or_else(|| value("dbname"));
+        let dbname = command_line.dbname.clone().or_else(|| value("dbname"));
         let dbname = dbname.unwrap_or_else(|| user.clone());
-        let password = given.password.clone().or_else(|| value("password"));
-        let options = OF_TLS.iter().filter_map(|key| Some(((*key).to_owned(), value(key)?)));
+        let password = command_line.password.clone().or_else(|| value("password"));
+        let options =
+            TLS_PARAMETERS.iter().filter_map(|key| Some(((*key).to_owned(), value(key)?)));
         let login = Login {
             username: Some(user.clone()),
             password,
             options: options.collect(),
             ..Login::default()
         };
-        let session = OF_SESSION.iter().filter_map(|key| {
-            let own = given.fallback_application_name.clone();
-            let default = (*key == "application_name").then_some(own);
+        let session = SESSION_PARAMETERS.iter().filter_map(|key| {
+            let fallback = command_line.fallback_application_name.clone();
+            let default = (*key == "application_name").then_some(fallback);
             Some((*key, value(key).or(default)?))
         });
         let session: Vec<_> = session.collect();
@@ -165,8 +167,8 @@ impl ClientParameters {
                 && let Some(passfile) = &self.passfile
             {
                 let port = connect.port.to_string();
-                let wanted = [connect.host.as_str(), &port, &dbname, &user];
-                match read_passfile(passfile, wanted) {
+                let target = [connect.host.as_str(), &port, &dbname, &user];
+                match read_passfile(passfile, target) {
                     Ok(password) => connect.login.password = password,
                     Err(warning) => warnings.push(warning),
                 }
@@ -182,8 +184,9 @@ fn read_service(text: &str, service: &str) -> Option<BTreeMap<String, String>> {
     let header = format!("[{service}]");
     let mut lines = text.lines().map(str::trim).skip_while(|line| *line != header);
     lines.next()?;
-    let own = lines.take_while(|line| !line.starts_with('['));
-    let pairs = own.filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('='));
+    let section = lines.take_while(|line| !line.starts_with('['));
+    let pairs =
+        section.filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('='));
     Some(pairs.map(|(key, value)| (key.trim().to_owned(), value.trim().to_owned())).collect())
 }
 
@@ -192,30 +195,31 @@ fn read_service(text: &str, service: &str) -> Option<BTreeMap<String, String>> {
 ///
 /// # Errors
 /// A warning: the file exists and is not used.
-fn read_passfile(path: &Path, wanted: [&str; 4]) -> Result<Option<String>, String> {
-    let Ok(found) = std::fs::metadata(path) else { return Ok(None) };
-    let shown = path.display();
-    if !found.is_file() {
-        return Err(format!("password file {shown} is no plain file, and is not used"));
+fn read_passfile(path: &Path, target: [&str; 4]) -> Result<Option<String>, String> {
+    let Ok(metadata) = std::fs::metadata(path) else { return Ok(None) };
+    let file = path.display();
+    if !metadata.is_file() {
+        return Err(format!("password file {file} is no plain file, and is not used"));
     }
-    if found.permissions().mode() & 0o077 != 0 {
+    if metadata.permissions().mode() & 0o077 != 0 {
         return Err(format!(
-            "password file {shown} is not used, because others may read it: chmod 600 {shown}"
+            "password file {file} is not used, because others may read it: chmod 600 {file}"
         ));
     }
     let text = std::fs::read_to_string(path)
-        .map_err(|why| format!("password file {shown} cannot be read: {why}"))?;
+        .map_err(|why| format!("password file {file} cannot be read: {why}"))?;
     let lines = text.lines().filter(|line| !line.starts_with('#'));
     Ok(lines.map(split_fields).find_map(|fields| {
         let [host, port, dbname, user, password, ..] = fields.as_slice() else { return None };
-        let given = [host, port, dbname, user];
-        let is_socket = wanted[0].starts_with('/');
-        let fits = given.iter().zip(wanted).enumerate().all(|(at, (field, wanted))| {
-            field.is_any
-                || field.text == wanted
-                || at == 0 && is_socket && field.text == "localhost"
-        });
-        fits.then(|| password.text.clone())
+        let line_fields = [host, port, dbname, user];
+        let is_socket = target[0].starts_with('/');
+        let is_match =
+            line_fields.iter().zip(target).enumerate().all(|(index, (field, target))| {
+                field.is_any
+                    || field.text == target
+                    || index == 0 && is_socket && field.text == "localhost"
+            });
+        is_match.then(|| password.text.clone())
     }))
 }
 
@@ -275,9 +279,10 @@ mod tests {
     #[test]
     fn the_command_line_comes_before_the_variables() {
         let plain = GivenLogin::default();
-        let own = parameters(&[("PGUSER", "ann"), ("PGPASSWORD", "x"), ("PGSSLMODE", "require")]);
-        let own = own.unwrap();
-        let (targets, _) = own.targets(&address(), &plain);
+        let section =
+            parameters(&[("PGUSER", "ann"), ("PGPASSWORD", "x"), ("PGSSLMODE", "require")]);
+        let section = section.unwrap();
+        let (targets, _) = section.targets(&address(), &plain);
         let connect = &targets[0].connect;
         assert_eq!((connect.host.as_str(), connect.port), ("10.0.0.1", 5433));
         assert_eq!(connect.dbname, "ann", "libpq's default is the user's name");
@@ -290,7 +295,7 @@ mod tests {
             password: Some("y".into()),
             fallback_application_name: "Patroni ctl".into(),
         };
-        let (targets, _) = own.targets(&address(), &given);
+        let (targets, _) = section.targets(&address(), &given);
         let connect = &targets[0].connect;
         assert_eq!(connect.login.username.as_deref(), Some("bob"));
         assert_eq!(
@@ -313,13 +318,14 @@ mod tests {
         let text =
             "# mine\n[other]\nuser=x\n\n[shop]\nuser = ann\ndbname=shop\n# no=1\n[last]\nuser=z\n";
         let file = private(directory.path(), "services", text);
-        let of = |service| {
+        let env_value = |service| {
             parameters(&[("PGSERVICEFILE", &file), ("PGSERVICE", service), ("PGUSER", "bob")])
         };
-        let shop = of("shop").unwrap().targets(&address(), &GivenLogin::default()).0.remove(0);
+        let shop =
+            env_value("shop").unwrap().targets(&address(), &GivenLogin::default()).0.remove(0);
         assert_eq!(shop.connect.login.username.as_deref(), Some("ann"));
         assert_eq!(shop.connect.dbname, "shop");
-        assert!(of("nowhere").is_err());
+        assert!(env_value("nowhere").is_err());
     }
 
     /// Proves CFG-142 (the connection string comes before a service, and a service before the variables).
@@ -331,8 +337,8 @@ mod tests {
         let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let dsn = Conninfo::from_dsn("service=shop port=2").unwrap();
         let read = ClientParameters::read_with(&variables.into(), &dsn).unwrap();
-        let found = ["user", "host", "port", "dbname"].map(|key| read.value(key));
-        assert_eq!(found, [Some("ann"), Some("db1"), Some("2"), Some("x")]);
+        let metadata = ["user", "host", "port", "dbname"].map(|key| read.value(key));
+        assert_eq!(metadata, [Some("ann"), Some("db1"), Some("2"), Some("x")]);
     }
 
     /// Proves CTL-071 (the password file).
@@ -342,9 +348,9 @@ mod tests {
         let text = "# 10.0.0.1:5433:a:ann:no\n10.0.0.1:1:*:*:no\n10.0.0.1:5433:b:ann:for b\n*:*:*:ann:p\\:\\\\q\n";
         let file = private(directory.path(), "pass", text);
         let password = |user: &str, dbname: &str| {
-            let own = parameters(&[("PGPASSFILE", &file), ("PGUSER", user)]).unwrap();
+            let section = parameters(&[("PGPASSFILE", &file), ("PGUSER", user)]).unwrap();
             let given = GivenLogin { dbname: Some(dbname.to_owned()), ..GivenLogin::default() };
-            let (mut targets, warnings) = own.targets(&address(), &given);
+            let (mut targets, warnings) = section.targets(&address(), &given);
             (targets.remove(0).connect.login.password, warnings.len())
         };
         assert_eq!(password("ann", "b"), (Some("for b".into()), 0));
@@ -366,8 +372,8 @@ mod tests {
         let address = ServerAddress { host: "::1".into(), ..address() };
         let text = passfile(&address, &login).unwrap();
         let file = private(directory.path(), "pass", &text);
-        let found = read_passfile(Path::new(&file), ["::1", "5433", "any", "a:b"]);
-        assert_eq!(found, Ok(Some("\\x:*".to_owned())));
+        let metadata = read_passfile(Path::new(&file), ["::1", "5433", "any", "a:b"]);
+        assert_eq!(metadata, Ok(Some("\\x:*".to_owned())));
     }
 
     /// Proves CTL-373 (nothing that makes a connection safer is left out silently).

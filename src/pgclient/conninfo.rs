@@ -80,7 +80,7 @@ const KEY_ORDER: [&str; 21] = [
 ];
 
 /// True if a server or client of this major version knows the key.
-fn known(key: &str, major: u32) -> bool {
+fn is_supported(key: &str, major: u32) -> bool {
     match key {
         "sslcrldir" => major >= 14,
         "sslnegotiation" => major >= 17,
@@ -126,7 +126,7 @@ impl Conninfo {
 
     /// Returns the text for a server or tool of this major version. (PG-212)
     pub fn to_text(&self, major: u32) -> String {
-        let parts = KEY_ORDER.iter().filter(|key| known(key, major)).filter_map(|key| {
+        let parts = KEY_ORDER.iter().filter(|key| is_supported(key, major)).filter_map(|key| {
             let value = self.0.get(*key)?;
             Some(format!("{key}={}", escape(value)))
         });
@@ -147,8 +147,8 @@ impl Conninfo {
         let decode = |text: &str| {
             percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
         };
-        let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
-        let (authority, dbname) = place.split_once('/').unwrap_or((place, ""));
+        let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (authority, dbname) = location.split_once('/').unwrap_or((location, ""));
         let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
         let (hosts, ports): (Vec<_>, Vec<_>) = hosts.split(',').map(split_host_port).unzip();
@@ -169,12 +169,12 @@ impl Conninfo {
 
     /// Reads libpq's text form; `None` if it is malformed.
     pub fn parse(text: &str) -> Option<Self> {
-        let mut found = BTreeMap::new();
+        let mut values = BTreeMap::new();
         let mut chars = text.chars().peekable();
         loop {
             while chars.next_if(|c| c.is_whitespace()).is_some() {}
             if chars.peek().is_none() {
-                return Some(Self(found));
+                return Some(Self(values));
             }
             let mut key = String::new();
             while let Some(c) = chars.next_if(|c| *c != '=' && !c.is_whitespace()) {
@@ -197,7 +197,7 @@ impl Conninfo {
                     Some(c) => value.push(c),
                 }
             }
-            found.insert(key, value);
+            values.insert(key, value);
         }
     }
 }

@@ -10,7 +10,7 @@ pub mod conninfo;
 mod login;
 pub mod session;
 pub mod statements;
-pub mod tls;
+mod tls;
 pub mod wire;
 
 pub use login::Login;

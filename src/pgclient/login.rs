@@ -17,9 +17,9 @@ pub struct Login {
 
 impl std::fmt::Debug for Login {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut shown = f.debug_struct("Login");
-        shown.field("username", &self.username).field("has_password", &self.password.is_some());
-        shown.field("options", &self.options.keys()).finish()
+        let mut fields = f.debug_struct("Login");
+        fields.field("username", &self.username).field("has_password", &self.password.is_some());
+        fields.field("options", &self.options.keys()).finish()
     }
 }
 

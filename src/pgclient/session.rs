@@ -146,11 +146,11 @@ impl Session {
 
     async fn open_with_password(target: &ConnectTarget, by: Deadline) -> Result<Self, SqlError> {
         match Self::log_in(target, by).await {
-            Err(SqlError::Server { code, message }) if may_be_of_a_trigger(&code) => {
+            Err(SqlError::Server { code, message }) if may_come_from_login_trigger(&code) => {
                 let options = format!("{} -c event_triggers=off", target.options);
-                let around = ConnectTarget { options, ..target.clone() };
+                let without_triggers = ConnectTarget { options, ..target.clone() };
                 // Only a superuser may do this, and only since PostgreSQL 17.
-                let opened = Self::log_in(&around, by).await;
+                let opened = Self::log_in(&without_triggers, by).await;
                 opened.map_err(|_| SqlError::Server { code, message })
             }
             other => other,
@@ -175,18 +175,18 @@ impl Session {
         }
         let tls = TlsOptions::new(&target.host, &target.login).map_err(SqlError::Other)?;
         config.ssl_mode(tls.mode);
-        let waited = by.left();
+        let timeout = by.left();
         let connect = config.connect(tls.connector.clone());
-        let limited = tokio::time::timeout(waited, connect).await;
-        let (client, connection) = limited.map_err(|_| timed_out(waited))??;
-        let lifting = without_time_limits(connection.parameter("server_version"));
+        let timed = tokio::time::timeout(timeout, connect).await;
+        let (client, connection) = timed.map_err(|_| timed_out(timeout))??;
+        let lift_limits = without_time_limits(connection.parameter("server_version"));
         let driver = tokio::spawn(async move {
             // The next query reports the error.
             let _ = connection.await;
         });
         let session = Self { client, tls: tls.connector, driver };
-        if !lifting.is_empty() {
-            session.run(&lifting, by).await?;
+        if !lift_limits.is_empty() {
+            session.run(&lift_limits, by).await?;
         }
         Ok(session)
     }
@@ -198,10 +198,10 @@ impl Session {
     /// Runs statements and returns the rows of all of them. After an error that is not the server's own
     /// answer, the session must be dropped.
     pub async fn rows(&self, sql: &str, by: Deadline) -> Result<Vec<SimpleQueryRow>, SqlError> {
-        let waited = by.left();
+        let timeout = by.left();
         let cancel = self.client.cancel_token();
         let tls = self.tls.clone();
-        match tokio::time::timeout(waited, self.client.simple_query(sql)).await {
+        match tokio::time::timeout(timeout, self.client.simple_query(sql)).await {
             Ok(messages) => Ok(messages?
                 .into_iter()
                 .filter_map(|message| match message {
@@ -216,7 +216,7 @@ impl Session {
                     let limit = Duration::from_secs(1);
                     let _ = tokio::time::timeout(limit, cancel.cancel_query(tls)).await;
                 });
-                Err(timed_out(waited))
+                Err(timed_out(timeout))
             }
         }
     }
@@ -235,7 +235,7 @@ impl Session {
 /// True if an event trigger for logins may have raised this error. Such a trigger affects the agent as
 /// well. Other codes are the server's own: no such user or database, no free resources, shutting down.
 /// (PG-523)
-fn may_be_of_a_trigger(code: &str) -> bool {
+fn may_come_from_login_trigger(code: &str) -> bool {
     !["28", "3D", "53", "57"].iter().any(|class| code.starts_with(class))
 }
 
@@ -243,24 +243,24 @@ fn may_be_of_a_trigger(code: &str) -> bool {
 fn without_time_limits(version: Option<&str>) -> String {
     let digits = version.and_then(|text| text.split(|c: char| !c.is_ascii_digit()).next());
     let major: u32 = digits.and_then(|digits| digits.parse().ok()).unwrap_or(0);
-    let known = NEWER_TIME_LIMITS.iter().filter(|(_, since)| major >= *since);
-    known.map(|(name, _)| format!("SET {name} = 0;")).collect()
+    let supported = NEWER_TIME_LIMITS.iter().filter(|(_, since)| major >= *since);
+    supported.map(|(name, _)| format!("SET {name} = 0;")).collect()
 }
 
-fn timed_out(waited: Duration) -> SqlError {
-    SqlError::TimedOut { waited_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX) }
+fn timed_out(timeout: Duration) -> SqlError {
+    SqlError::TimedOut { waited_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX) }
 }
 
 /// Returns the user that libpq would log in as. (PG-324)
 pub fn operating_system_user() -> String {
     let uid = rustix::process::geteuid().as_raw().to_string();
     let passwd = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let own = passwd.lines().find_map(|line| {
+    let name_of_uid = passwd.lines().find_map(|line| {
         let mut fields = line.split(':');
         let name = fields.next()?;
         (fields.nth(1)? == uid).then(|| name.to_owned())
     });
-    own.or_else(|| std::env::var("USER").ok()).unwrap_or_else(|| "postgres".into())
+    name_of_uid.or_else(|| std::env::var("USER").ok()).unwrap_or_else(|| "postgres".into())
 }
 
 /// Text as an SQL literal, whatever `standard_conforming_strings` is.

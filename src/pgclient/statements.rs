@@ -17,11 +17,11 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 /// Maximum size of all results together in bytes: they are kept in memory.
-const ANSWER_LIMIT: usize = 1 << 30;
+const MAX_RESULT_BYTES: usize = 1 << 30;
 /// Time limit of the connection for a cancel request.
-const CANCEL: Duration = Duration::from_secs(1);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time limit for the end of a session.
-const GOODBYE: Duration = Duration::from_secs(1);
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A column of a result.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,21 +79,21 @@ impl StatementSession {
 
     async fn log_in(target: &ClientTarget, by: Deadline) -> Result<Self, SqlError> {
         let connect = &target.connect;
-        let own = [("database", connect.dbname.as_str()), ("options", connect.options.as_str())];
+        let basic = [("database", connect.dbname.as_str()), ("options", connect.options.as_str())];
         let session = target.session.iter().map(|(name, value)| (*name, value.as_str()));
         let parameters: Vec<_> =
-            own.into_iter().chain(session).filter(|(_, value)| !value.is_empty()).collect();
-        within(by, WireConnection::open(connect, &parameters, ANSWER_LIMIT)).await.map(Self)
+            basic.into_iter().chain(session).filter(|(_, value)| !value.is_empty()).collect();
+        within(by, WireConnection::open(connect, &parameters, MAX_RESULT_BYTES)).await.map(Self)
     }
 
     /// Ends the session in the way that PostgreSQL expects, so that it logs no lost connection.
     pub async fn close(mut self) {
-        let goodbye = self.0.send(|out| {
+        let terminate = self.0.send(|out| {
             frontend::terminate(out);
             Ok(())
         });
         // The server ends the session in any case.
-        let _ = tokio::time::timeout(GOODBYE, goodbye).await;
+        let _ = tokio::time::timeout(TERMINATE_TIMEOUT, terminate).await;
     }
 
     /// Runs the statements. An error of the server is part of the answer.
@@ -112,7 +112,7 @@ impl StatementSession {
                 Message::RowDescription(body) => current.columns = Some(columns(&body)?),
                 Message::DataRow(body) => {
                     size += body.buffer().len();
-                    if size > ANSWER_LIMIT {
+                    if size > MAX_RESULT_BYTES {
                         let text = "the answer is longer than 1 GiB: add a LIMIT, or use psql";
                         return Err(SqlError::Other(text.into()));
                     }
@@ -180,7 +180,7 @@ impl CancelOnDrop {
         frontend::cancel_request(self.key.0, self.key.1, &mut request);
         match &self.peer {
             PeerAddress::Tcp(address) => {
-                TcpStream::connect_timeout(address, CANCEL)?.write_all(&request)
+                TcpStream::connect_timeout(address, CANCEL_TIMEOUT)?.write_all(&request)
             }
             PeerAddress::Socket(path) => UnixStream::connect(path)?.write_all(&request),
         }

@@ -17,14 +17,14 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream};
 
 /// TLS mode and connector for a connection to `host` as `login`.
-pub struct TlsOptions {
-    pub mode: SslMode,
-    pub connector: Connector,
+pub(crate) struct TlsOptions {
+    pub(crate) mode: SslMode,
+    pub(crate) connector: Connector,
 }
 
 /// Opens TLS connections, for `tokio-postgres` and for the replication protocol.
 #[derive(Clone)]
-pub struct Connector {
+pub(crate) struct Connector {
     config: Arc<ClientConfig>,
     name: Option<ServerName<'static>>,
 }
@@ -34,7 +34,7 @@ impl TlsOptions {
     ///
     /// # Errors
     /// A certificate or key file cannot be used, or `sslmode` is unknown.
-    pub fn new(host: &str, login: &Login) -> Result<Self, String> {
+    pub(crate) fn new(host: &str, login: &Login) -> Result<Self, String> {
         let option = |name: &str| login.options.get(name).map(String::as_str);
         let (mode, verify) = match option("sslmode").unwrap_or("prefer") {
             _ if host.starts_with('/') => (SslMode::Disable, Verify::Nothing),
@@ -48,20 +48,22 @@ impl TlsOptions {
             other => return Err(format!("unknown sslmode {other:?}")),
         };
         // Files that libpq finds by itself. (PG-320)
-        let own = |name: &str| {
-            let found = Path::new(&std::env::var_os("HOME")?).join(".postgresql").join(name);
-            found.exists().then_some(found)
+        let default_file = |name: &str| {
+            let path = Path::new(&std::env::var_os("HOME")?).join(".postgresql").join(name);
+            path.exists().then_some(path)
         };
-        let given = |key: &str| option(key).filter(|file| !file.is_empty()).map(PathBuf::from);
+        let configured_file =
+            |key: &str| option(key).filter(|file| !file.is_empty()).map(PathBuf::from);
         let wants_root = verify != Verify::Nothing;
-        let root = given("sslrootcert").or_else(|| own("root.crt").filter(|_| wants_root));
+        let root = configured_file("sslrootcert")
+            .or_else(|| default_file("root.crt").filter(|_| wants_root));
         // Since release 16 the value `system` stands for the authorities of the operating system.
         let system = root.as_deref() == Some(Path::new("system"));
         if wants_root && root.is_none() {
             return Err("sslmode verify-ca and verify-full need sslrootcert".into());
         }
-        let certificate = given("sslcert").or_else(|| own("postgresql.crt"));
-        let key = given("sslkey").or_else(|| own("postgresql.key"));
+        let certificate = configured_file("sslcert").or_else(|| default_file("postgresql.crt"));
+        let key = configured_file("sslkey").or_else(|| default_file("postgresql.key"));
         let files = ClientFiles {
             verify: if system { Verify::Name } else { verify },
             authorities: root.as_deref().filter(|_| !system),
@@ -110,7 +112,7 @@ where
 
 impl Connector {
     /// TLS over a stream whose server has agreed to it.
-    pub async fn handshake<S>(self, stream: S) -> Result<Encrypted<S>, std::io::Error>
+    pub(crate) async fn handshake<S>(self, stream: S) -> Result<Encrypted<S>, std::io::Error>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -121,7 +123,7 @@ impl Connector {
 }
 
 /// A stream inside TLS.
-pub struct Encrypted<S>(tokio_rustls::client::TlsStream<S>);
+pub(crate) struct Encrypted<S>(tokio_rustls::client::TlsStream<S>);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream for Encrypted<S> {
     /// Not offered: SCRAM works without it, and `channel_binding=require` is refused by the client.

@@ -33,7 +33,7 @@ const COPY_BOTH_RESPONSE: u8 = b'W';
 
 /// The address to which a connection leads, after the name was resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PeerAddress {
+pub(crate) enum PeerAddress {
     Tcp(SocketAddr),
     Socket(PathBuf),
 }
@@ -44,9 +44,9 @@ pub struct WireConnection {
     buffer: BytesMut,
     /// Maximum size of a message in bytes, so that another program on the port cannot fill the memory.
     limit: usize,
-    pub peer: PeerAddress,
+    pub(crate) peer: PeerAddress,
     /// Process and secret of this session, which a cancel request names.
-    pub cancel_key: Option<(i32, i32)>,
+    pub(crate) cancel_key: Option<(i32, i32)>,
 }
 
 impl WireConnection {
@@ -90,9 +90,9 @@ impl WireConnection {
             }
         }
         let buffer = BytesMut::new();
-        let mut made = Self { stream, buffer, limit, peer, cancel_key: None };
-        made.log_in(target, parameters).await?;
-        Ok(made)
+        let mut connection = Self { stream, buffer, limit, peer, cancel_key: None };
+        connection.log_in(target, parameters).await?;
+        Ok(connection)
     }
 
     async fn log_in(
@@ -105,8 +105,8 @@ impl WireConnection {
             let text = "the server asks for a password, and none is given";
             target.login.password.clone().ok_or_else(|| SqlError::Other(text.into()))
         };
-        let own = [("user", user.as_str()), ("client_encoding", "UTF8")];
-        let all = own.into_iter().chain(parameters.iter().copied());
+        let basic = [("user", user.as_str()), ("client_encoding", "UTF8")];
+        let all = basic.into_iter().chain(parameters.iter().copied());
         self.send(|out| frontend::startup_message(all, out)).await?;
         let mut scram: Option<ScramSha256> = None;
         loop {
@@ -121,28 +121,28 @@ impl WireConnection {
                     self.send(|out| frontend::password_message(hash.as_bytes(), out)).await?;
                 }
                 Message::AuthenticationSasl(body) => {
-                    let known = body.mechanisms().any(|name| Ok(name == SCRAM_SHA_256));
-                    if !known.map_err(broken)? {
+                    let offers_scram = body.mechanisms().any(|name| Ok(name == SCRAM_SHA_256));
+                    if !offers_scram.map_err(broken)? {
                         return Err(SqlError::Other("no common way to log in".into()));
                     }
                     let binding = ChannelBinding::unsupported();
-                    let started = ScramSha256::new(password()?.as_bytes(), binding);
-                    let first = started.message().to_vec();
-                    scram = Some(started);
+                    let exchange = ScramSha256::new(password()?.as_bytes(), binding);
+                    let first = exchange.message().to_vec();
+                    scram = Some(exchange);
                     let step = |out: &mut BytesMut| {
                         frontend::sasl_initial_response(SCRAM_SHA_256, &first, out)
                     };
                     self.send(step).await?;
                 }
                 Message::AuthenticationSaslContinue(body) => {
-                    let started = scram.as_mut().ok_or_else(unexpected)?;
-                    started.update(body.data()).map_err(broken)?;
-                    let answer = started.message().to_vec();
-                    self.send(|out| frontend::sasl_response(&answer, out)).await?;
+                    let exchange = scram.as_mut().ok_or_else(unexpected)?;
+                    exchange.update(body.data()).map_err(broken)?;
+                    let response = exchange.message().to_vec();
+                    self.send(|out| frontend::sasl_response(&response, out)).await?;
                 }
                 Message::AuthenticationSaslFinal(body) => {
-                    let started = scram.as_mut().ok_or_else(unexpected)?;
-                    started.finish(body.data()).map_err(broken)?;
+                    let exchange = scram.as_mut().ok_or_else(unexpected)?;
+                    exchange.finish(body.data()).map_err(broken)?;
                 }
                 Message::BackendKeyData(body) => {
                     self.cancel_key = Some((body.process_id(), body.secret_key()));
@@ -185,12 +185,12 @@ impl WireConnection {
                     let length: [u8; 4] = length.try_into().map_err(|_| unexpected())?;
                     // The tag does not count.
                     let length = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
-                    let whole = length.saturating_add(1);
-                    if whole > self.limit {
+                    let total_length = length.saturating_add(1);
+                    if total_length > self.limit {
                         return Err(unexpected());
                     }
-                    if self.buffer.len() >= whole {
-                        self.buffer.advance(whole);
+                    if self.buffer.len() >= total_length {
+                        self.buffer.advance(total_length);
                         return Ok(());
                     }
                     self.receive().await?;
@@ -229,12 +229,12 @@ async fn connect(host: &str, port: u16) -> Result<(Box<dyn WireStream>, PeerAddr
     let stream = tokio::net::TcpStream::connect((host, port)).await.map_err(no_response)?;
     let peer = stream.peer_addr().map_err(no_response)?;
     // Without it a lost machine is noticed later.
-    let _ = notice_lost_peer(&stream);
+    let _ = enable_keepalive(&stream);
     Ok((Box::new(stream), PeerAddress::Tcp(peer)))
 }
 
 /// Makes a read fail if the server's machine vanishes while the server works on a request.
-fn notice_lost_peer(stream: &tokio::net::TcpStream) -> std::io::Result<()> {
+fn enable_keepalive(stream: &tokio::net::TcpStream) -> std::io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
     sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
@@ -262,7 +262,7 @@ pub fn cells(row: &DataRowBody) -> Result<Vec<Option<String>>, SqlError> {
     row.ranges().map(cell).collect().map_err(broken)
 }
 
-pub fn broken(why: std::io::Error) -> SqlError {
+pub(crate) fn broken(why: std::io::Error) -> SqlError {
     SqlError::Other(why.to_string())
 }
 
@@ -284,28 +284,28 @@ pub struct ServerMessage {
 
 impl ServerMessage {
     pub fn new(mut fields: ErrorFields<'_>) -> Self {
-        let mut made = Self::default();
+        let mut message = Self::default();
         while let Ok(Some(field)) = fields.next() {
             let text = String::from_utf8_lossy(field.value_bytes()).into_owned();
             match field.type_() {
-                b'S' => made.severity = text,
-                b'C' => made.code = text,
-                b'M' => made.message = text,
-                b'D' => made.detail = Some(text),
-                b'H' => made.hint = Some(text),
+                b'S' => message.severity = text,
+                b'C' => message.code = text,
+                b'M' => message.message = text,
+                b'D' => message.detail = Some(text),
+                b'H' => message.hint = Some(text),
                 _ => {}
             }
         }
-        made
+        message
     }
 }
 
 impl From<ServerMessage> for SqlError {
-    fn from(said: ServerMessage) -> Self {
-        if said.code == "57P03" {
-            Self::Rejecting(said.message)
+    fn from(error: ServerMessage) -> Self {
+        if error.code == "57P03" {
+            Self::Rejecting(error.message)
         } else {
-            Self::Server { code: said.code, message: said.message }
+            Self::Server { code: error.code, message: error.message }
         }
     }
 }
