@@ -13,7 +13,7 @@ use std::path::Path;
 pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
     let environment = environment();
     let loaded = config::load(path, &environment);
-    let (local, warnings) = loaded.inspect_err(|error| checks::show(&error.warnings))?;
+    let (local, warnings) = loaded.inspect_err(|error| checks::print_warnings(&error.warnings))?;
     let (settings, _) = config::effective(&local, &local.first_dynamic());
     let is_replacement = hathi_agent::is_replacement();
     if is_replacement {
@@ -21,7 +21,7 @@ pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
         // SAFETY: nothing has opened a socket yet.
         unsafe { hathi_api::inherited::adopt(local.restapi.listen.port) };
     } else {
-        checks::before_start(&local, &settings)?;
+        checks::check_before_start(&local, &settings)?;
     }
     let (_log, control) = logging::start_changeable(&local.log).context("log.dir")?;
     if is_replacement {
@@ -52,7 +52,7 @@ pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
         .context("the runtime cannot be started")?;
     let source = (path.map(Path::to_path_buf), environment);
     let control = std::sync::Arc::new(control);
-    let ended = core.block_on(hathi_agent::run(local, source, api.handle().clone(), control));
+    let result = core.block_on(hathi_agent::run(local, source, api.handle().clone(), control));
     api.shutdown_timeout(std::time::Duration::from_secs(1));
-    ended.map_err(Into::into)
+    result.map_err(Into::into)
 }

@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::net::{TcpListener, ToSocketAddrs};
 
 /// Prints warnings to stderr, for commands that a person runs. The agent logs them instead.
-pub fn show(warnings: &[Warning]) {
+pub fn print_warnings(warnings: &[Warning]) {
     for warning in warnings {
         eprintln!("warning: {warning}");
     }
@@ -16,10 +16,10 @@ pub fn show(warnings: &[Warning]) {
 ///
 /// # Errors
 /// The first problem, in one line.
-pub fn before_start(local: &Local, settings: &config::Settings) -> anyhow::Result<()> {
+pub fn check_before_start(local: &Local, settings: &config::Settings) -> anyhow::Result<()> {
     let postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
     hathi_postgres::preflight(&postgres).map_err(anyhow::Error::msg)?;
-    match own_ports(local).into_iter().next() {
+    match agent_port_problems(local).into_iter().next() {
         Some(problem) => Err(anyhow::Error::msg(problem)),
         None => Ok(()),
     }
@@ -38,17 +38,17 @@ pub fn obstacles(local: &Local, settings: &config::Settings) -> Vec<String> {
 
 /// Checks every port of this node. The port of a PostgreSQL that already runs in the data directory
 /// is not checked.
-pub fn ports(local: &Local) -> Vec<String> {
-    let mut problems = own_ports(local);
+pub fn port_problems(local: &Local) -> Vec<String> {
+    let mut problems = agent_port_problems(local);
     if !local.postgresql.data_dir.join("postmaster.pid").exists() {
-        problems.extend(listen("postgresql.listen", &local.postgresql.listen));
+        problems.extend(listen_problem("postgresql.listen", &local.postgresql.listen));
     }
     problems
 }
 
 /// Checks that no other PostgreSQL has the Unix socket of this one. Debian's own has, after a plain installation.
 /// (CFG-513)
-pub fn sockets(local: &Local, settings: &config::Settings) -> Option<String> {
+pub fn socket_conflict(local: &Local, settings: &config::Settings) -> Option<String> {
     let postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
     postgres.socket_locks().iter().find_map(|lock| {
         let other = hathi_process::other_socket_owner(&postgres.data_dir, lock)?;
@@ -62,14 +62,14 @@ pub fn sockets(local: &Local, settings: &config::Settings) -> Option<String> {
 }
 
 /// Checks the ports that this process itself will listen on.
-fn own_ports(local: &Local) -> Vec<String> {
+fn agent_port_problems(local: &Local) -> Vec<String> {
     let mut problems = Vec::new();
-    problems.extend(listen("restapi.listen", &local.restapi.listen));
+    problems.extend(listen_problem("restapi.listen", &local.restapi.listen));
     match &local.dcs {
         DcsSection::Raft(raft) => {
             let hosts = vec![raft.bind_addr.host.clone()];
             let address = Listen { hosts, port: raft.bind_addr.port };
-            problems.extend(listen("raft.bind_addr", &address));
+            problems.extend(listen_problem("raft.bind_addr", &address));
         }
         DcsSection::Etcd3(_)
         | DcsSection::Consul(_)
@@ -80,33 +80,33 @@ fn own_ports(local: &Local) -> Vec<String> {
     problems
 }
 
-fn listen(key: &str, wanted: &Listen) -> Option<String> {
-    wanted.hosts.iter().find_map(|host| listen_on(key, host, wanted.port))
+fn listen_problem(key: &str, listen: &Listen) -> Option<String> {
+    listen.hosts.iter().find_map(|host| bind_problem(key, host, listen.port))
 }
 
 /// Checks a port by binding it for a moment. It connects to nothing.
-fn listen_on(key: &str, host: &str, port: u16) -> Option<String> {
+fn bind_problem(key: &str, host: &str, port: u16) -> Option<String> {
     let name = if matches!(host, "*" | "") { "0.0.0.0" } else { host };
-    let shown = format!("{key} {host}:{port}");
+    let label = format!("{key} {host}:{port}");
     let addresses = match (name, port).to_socket_addrs() {
         Ok(addresses) => addresses,
-        Err(error) => return Some(format!("{shown}: {error}; correct the host name")),
+        Err(error) => return Some(format!("{label}: {error}; correct the host name")),
     };
     for address in addresses {
         match TcpListener::bind(address).map_err(|error| error.kind()) {
             Ok(_) => {}
             Err(ErrorKind::AddrInUse) => {
                 return Some(format!(
-                    "{shown}: the port is in use; stop what listens there or choose another port"
+                    "{label}: the port is in use; stop what listens there or choose another port"
                 ));
             }
             Err(ErrorKind::AddrNotAvailable) if host == "localhost" => {}
             Err(ErrorKind::AddrNotAvailable) => {
                 return Some(format!(
-                    "{shown}: this machine does not have that address; correct it"
+                    "{label}: this machine does not have that address; correct it"
                 ));
             }
-            Err(kind) => return Some(format!("{shown}: cannot listen there: {kind}")),
+            Err(kind) => return Some(format!("{label}: cannot listen there: {kind}")),
         }
     }
     None

@@ -11,12 +11,12 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
 
 /// Stands where only the operator knows the value, as in Patroni's files.
-pub const UNKNOWN: &str = "#FIXME";
+pub const PLACEHOLDER: &str = "#FIXME";
 /// The sections of other stores than the embedded one.
 const OTHER_STORES: [&str; 7] =
     ["consul", "etcd", "etcd3", "exhibitor", "kubernetes", "redis", "zookeeper"];
 /// An address for documentation (RFC 5737). No packet is sent there.
-const SOMEWHERE_ELSE: &str = "198.51.100.1:9";
+const DOCUMENTATION_ADDRESS: &str = "198.51.100.1:9";
 
 /// The comments above the sections.
 const COMMENTS: [(&str, &str); 6] = [
@@ -36,15 +36,15 @@ const COMMENTS: [(&str, &str); 6] = [
 
 /// This machine as other nodes see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ThisNode {
+pub struct LocalHost {
     pub name: String,
     pub address: String,
 }
 
-impl ThisNode {
+impl LocalHost {
     /// Returns the host name and its address. On Debian the name has an address that only this machine can use; then the
     /// address is the one from which this machine reaches others.
-    pub fn find() -> Self {
+    pub fn detect() -> Self {
         let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let addresses = (name.as_str(), 0).to_socket_addrs().into_iter().flatten();
         let addresses: Vec<IpAddr> = addresses.map(|address| address.ip()).collect();
@@ -55,14 +55,14 @@ impl ThisNode {
     }
 
     /// Returns this node's address with a port.
-    pub fn at(&self, port: u16) -> String {
+    pub fn address_with_port(&self, port: u16) -> String {
         Address { host: self.address.clone(), port }.to_string()
     }
 }
 
 fn address_of_default_route() -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-    socket.connect(SOMEWHERE_ELSE).ok()?;
+    socket.connect(DOCUMENTATION_ADDRESS).ok()?;
     let address = socket.local_addr().ok()?.ip();
     (!address.is_loopback() && !address.is_unspecified()).then_some(address)
 }
@@ -76,17 +76,17 @@ pub struct PostgresqlSections {
 /// Returns a whole configuration, with the `PATRONI_*` variables merged over it. Its store is the embedded one with its
 /// files in `raft_dir`, unless the variables have another.
 pub fn document(
-    node: &ThisNode,
+    node: &LocalHost,
     scope: &str,
     raft_dir: &Path,
     of_postgresql: PostgresqlSections,
-    given: Map<String, Value>,
+    from_environment: Map<String, Value>,
 ) -> Map<String, Value> {
     let mut raft = json!({
-        "self_addr": node.at(2222), "bind_addr": "0.0.0.0:2222", "partner_addrs": [],
-        "data_dir": raft_dir, "password": UNKNOWN,
+        "self_addr": node.address_with_port(2222), "bind_addr": "0.0.0.0:2222", "partner_addrs": [],
+        "data_dir": raft_dir, "password": PLACEHOLDER,
     });
-    if given.keys().any(|key| OTHER_STORES.contains(&key.as_str())) {
+    if from_environment.keys().any(|key| OTHER_STORES.contains(&key.as_str())) {
         raft = Value::Null;
     }
     let sections = [
@@ -94,7 +94,7 @@ pub fn document(
         ("namespace", json!("service")),
         ("name", json!(node.name)),
         ("log", json!({"level": "INFO"})),
-        ("restapi", json!({"listen": "*:8008", "connect_address": node.at(8008)})),
+        ("restapi", json!({"listen": "*:8008", "connect_address": node.address_with_port(8008)})),
         ("raft", raft),
         ("bootstrap", of_postgresql.bootstrap),
         ("postgresql", of_postgresql.postgresql),
@@ -105,10 +105,10 @@ pub fn document(
         ),
     ];
     let sections = sections.into_iter().filter(|(_, section)| !section.is_null());
-    let mut whole: Map<String, Value> =
+    let mut document: Map<String, Value> =
         sections.map(|(key, section)| (key.to_owned(), section)).collect();
-    config::merge(&mut whole, given);
-    whole
+    config::merge(&mut document, from_environment);
+    document
 }
 
 /// Returns the text of a configuration, with a comment above each section.
@@ -124,51 +124,55 @@ pub fn text(document: &Map<String, Value>) -> String {
 }
 
 /// Returns the configuration as others may read it, with the paths that are missing there. A password becomes
-/// [`UNKNOWN`]. A command, a parameter or a list of rules that contains a secret is left out.
+/// [`PLACEHOLDER`]. A command, a parameter or a list of rules that contains a secret is left out.
 pub fn without_secrets(document: Map<String, Value>) -> (Map<String, Value>, Vec<String>) {
-    let mut left_out = Vec::new();
-    let shown = hide("", document, &mut left_out);
-    (shown, left_out)
+    let mut omitted = Vec::new();
+    let public = remove_secrets("", document, &mut omitted);
+    (public, omitted)
 }
 
-fn hide(parent: &str, map: Map<String, Value>, left_out: &mut Vec<String>) -> Map<String, Value> {
-    let mut shown = Map::new();
+fn remove_secrets(
+    parent: &str,
+    map: Map<String, Value>,
+    omitted: &mut Vec<String>,
+) -> Map<String, Value> {
+    let mut public = Map::new();
     for (key, value) in map {
         let path = if parent.is_empty() { key.clone() } else { format!("{parent}.{key}") };
         let value = match value {
-            Value::Object(inner) => Value::Object(hide(&path, inner, left_out)),
+            Value::Object(inner) => Value::Object(remove_secrets(&path, inner, omitted)),
             value if config::masked(&path, &value) == value => value,
-            Value::String(_) if key.contains("password") => json!(UNKNOWN),
+            Value::String(_) if key.contains("password") => json!(PLACEHOLDER),
             _ => {
-                left_out.push(path);
+                omitted.push(path);
                 continue;
             }
         };
-        shown.insert(key, value);
+        public.insert(key, value);
     }
-    shown
+    public
 }
 
-/// Lists the paths that still have [`UNKNOWN`].
-pub fn unknown_values(document: &Map<String, Value>) -> Vec<String> {
-    let mut found = Vec::new();
+/// Lists the paths that still have [`PLACEHOLDER`].
+pub fn placeholder_paths(document: &Map<String, Value>) -> Vec<String> {
+    let mut paths = Vec::new();
     for (key, value) in document {
         match value {
             Value::Object(inner) => {
-                found.extend(unknown_values(inner).iter().map(|path| format!("{key}.{path}")));
+                paths.extend(placeholder_paths(inner).iter().map(|path| format!("{key}.{path}")));
             }
-            value if value == UNKNOWN => found.push(key.clone()),
+            value if value == PLACEHOLDER => paths.push(key.clone()),
             _ => {}
         }
     }
-    found
+    paths
 }
 
 /// Fails if this file exists and must not be replaced.
 ///
 /// # Errors
 /// One line that names the file.
-pub fn check_place(file: &Path, force: bool) -> anyhow::Result<()> {
+pub fn check_output_path(file: &Path, force: bool) -> anyhow::Result<()> {
     if file.is_dir() {
         bail!("{}: is a directory; name a file in it", file.display());
     }
@@ -189,10 +193,10 @@ pub fn write(
     force: bool,
     owner: Option<(u32, u32)>,
 ) -> anyhow::Result<()> {
-    check_place(file, force)?;
+    check_output_path(file, force)?;
     let directory = file.parent().filter(|directory| !directory.as_os_str().is_empty());
     let directory = directory.unwrap_or(Path::new("."));
-    let written = || -> std::io::Result<()> {
+    let write_file = || -> std::io::Result<()> {
         let missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
         for new in directory.ancestors().take_while(missing).collect::<Vec<_>>().iter().rev() {
             std::fs::create_dir_all(new)?;
@@ -213,7 +217,7 @@ pub fn write(
         };
         Ok(())
     };
-    match written() {
+    match write_file() {
         Err(why) if why.kind() == ErrorKind::PermissionDenied => bail!(
             "{}: this user may not write to {}; name a file in another directory",
             file.display(),
@@ -227,8 +231,8 @@ pub fn write(
 mod tests {
     use super::*;
 
-    fn node() -> ThisNode {
-        ThisNode { name: "db1".into(), address: "10.0.0.1".into() }
+    fn node() -> LocalHost {
+        LocalHost { name: "db1".into(), address: "10.0.0.1".into() }
     }
 
     /// Proves CFG-138: only the owner reads the file, and an existing one stays unless it may be replaced.
@@ -253,10 +257,11 @@ mod tests {
     /// Proves CFG-139 (ours): the embedded store gives way to the one that the environment names.
     #[test]
     fn there_is_one_store() {
-        let sections = |given: Value| {
+        let sections = |from_environment: Value| {
             let of_postgresql = PostgresqlSections { bootstrap: json!({}), postgresql: json!({}) };
-            let given = given.as_object().cloned().unwrap_or_default();
-            let document = document(&node(), "main", Path::new("/raft"), of_postgresql, given);
+            let from_environment = from_environment.as_object().cloned().unwrap_or_default();
+            let document =
+                document(&node(), "main", Path::new("/raft"), of_postgresql, from_environment);
             document
                 .keys()
                 .filter(|key| ["raft", "zookeeper"].contains(&key.as_str()))
@@ -279,19 +284,19 @@ mod tests {
                 "parameters": {"ssl_passphrase_command": "echo geheim", "work_mem": "4MB"},
             },
         });
-        let (shown, left_out) = without_secrets(document.as_object().cloned().unwrap());
+        let (public, omitted) = without_secrets(document.as_object().cloned().unwrap());
         let expected = json!({
             "restapi": {"authentication": {"username": "ann", "password": "#FIXME"}},
             "postgresql": {"parameters": {"work_mem": "4MB"}},
         });
-        assert_eq!(Value::Object(shown), expected);
-        assert_eq!(left_out, ["postgresql.pg_hba", "postgresql.parameters.ssl_passphrase_command"]);
+        assert_eq!(Value::Object(public), expected);
+        assert_eq!(omitted, ["postgresql.pg_hba", "postgresql.parameters.ssl_passphrase_command"]);
     }
 
     #[test]
     fn this_node_has_a_name_and_an_address() {
-        let node = ThisNode::find();
+        let node = LocalHost::detect();
         assert!(!node.name.is_empty());
-        assert!(Address::parse(&node.at(8008), None).is_some(), "{node:?}");
+        assert!(Address::parse(&node.address_with_port(8008), None).is_some(), "{node:?}");
     }
 }

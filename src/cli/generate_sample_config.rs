@@ -1,7 +1,9 @@
 //! `hathi generate-sample-config [FILE]`: the configuration of the first node of a new cluster, to be completed by
 //! an operator. (CFG-138, CFG-139)
 
-use super::configuration_file::{self, PostgresqlSections, ThisNode, UNKNOWN, without_secrets};
+use super::configuration_file::{
+    self, LocalHost, PLACEHOLDER, PostgresqlSections, without_secrets,
+};
 use super::environment;
 use hathi_config as config;
 use serde_json::{Map, Value, json};
@@ -25,8 +27,9 @@ pub struct GenerateSampleConfigArgs {
 /// The file exists, or cannot be written.
 pub fn run(args: &GenerateSampleConfigArgs) -> anyhow::Result<()> {
     // Without any variable there is nothing to merge.
-    let given = config::merged(None, &environment()).unwrap_or_default();
-    let sample = sample(&ThisNode::find(), newest_programs(Path::new(DEBIAN_PROGRAMS)), given);
+    let from_environment = config::merged(None, &environment()).unwrap_or_default();
+    let sample =
+        sample(&LocalHost::detect(), newest_bin_dir(Path::new(DEBIAN_PROGRAMS)), from_environment);
     match &args.file {
         None => print!("{}", configuration_file::text(&without_secrets(sample).0)),
         Some(file) => {
@@ -38,11 +41,11 @@ pub fn run(args: &GenerateSampleConfigArgs) -> anyhow::Result<()> {
 
 /// Returns the sample. `given` is merged over it.
 fn sample(
-    node: &ThisNode,
+    node: &LocalHost,
     bin_dir: Option<PathBuf>,
-    given: Map<String, Value>,
+    from_environment: Map<String, Value>,
 ) -> Map<String, Value> {
-    let login = |name: &str| json!({"username": name, "password": UNKNOWN});
+    let login = |name: &str| json!({"username": name, "password": PLACEHOLDER});
     let bootstrap = json!({
         "dcs": {
             "ttl": 30, "loop_wait": 10, "retry_timeout": 10, "maximum_lag_on_failover": 1_048_576,
@@ -59,7 +62,7 @@ fn sample(
         "initdb": [{"encoding": "UTF8"}, "data-checksums"],
     });
     let mut postgresql = json!({
-        "listen": "*:5432", "connect_address": node.at(5432), "data_dir": "/var/lib/postgresql/main",
+        "listen": "*:5432", "connect_address": node.address_with_port(5432), "data_dir": "/var/lib/postgresql/main",
         "bin_dir": bin_dir,
         "parameters": {"password_encryption": "scram-sha-256"},
         "authentication": {
@@ -72,11 +75,11 @@ fn sample(
     }
     let sections = PostgresqlSections { bootstrap, postgresql };
     let raft_dir = Path::new("/var/lib/hathi/raft");
-    configuration_file::document(node, "main", raft_dir, sections, given)
+    configuration_file::document(node, "main", raft_dir, sections, from_environment)
 }
 
 /// Returns the programs of the newest version that is installed.
-fn newest_programs(packages: &Path) -> Option<PathBuf> {
+fn newest_bin_dir(packages: &Path) -> Option<PathBuf> {
     let versions = std::fs::read_dir(packages).ok()?.flatten();
     let number = |path: &PathBuf| path.file_name()?.to_str()?.parse::<u32>().ok();
     let newest = versions.map(|entry| entry.path()).filter(|path| number(path).is_some());
@@ -95,10 +98,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("node.yml");
         let node =
-            |address: &str| ThisNode { name: "node-1".to_owned(), address: address.to_owned() };
+            |address: &str| LocalHost { name: "node-1".to_owned(), address: address.to_owned() };
         let bin_dir = Some(PathBuf::from("/pg/bin"));
-        let given = json!({"scope": "orders"}).as_object().cloned().unwrap();
-        let text = configuration_file::text(&sample(&node("10.0.0.1"), bin_dir, given));
+        let from_environment = json!({"scope": "orders"}).as_object().cloned().unwrap();
+        let text = configuration_file::text(&sample(&node("10.0.0.1"), bin_dir, from_environment));
         std::fs::write(&file, &text).unwrap();
         let environment = [("HOME".to_owned(), "/home/x".to_owned())].into();
         let (local, warnings) = config::load(Some(&file), &environment).unwrap();
@@ -119,10 +122,10 @@ mod tests {
     #[test]
     fn the_newest_programs_are_named() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(newest_programs(dir.path()), None);
+        assert_eq!(newest_bin_dir(dir.path()), None);
         for name in ["9", "15", "17", "common"] {
             std::fs::create_dir(dir.path().join(name)).unwrap();
         }
-        assert_eq!(newest_programs(dir.path()), Some(dir.path().join("17/bin")));
+        assert_eq!(newest_bin_dir(dir.path()), Some(dir.path().join("17/bin")));
     }
 }

@@ -25,7 +25,7 @@ pub fn run(args: &ReplayArgs) -> ExitCode {
         }
     };
     match replay(&bytes) {
-        Ok(replayed) => show(&replayed, args.calls),
+        Ok(replayed) => print_replay(&replayed, args.calls),
         Err(why) => {
             eprintln!("hathi replay: {}: {why}", args.file.display());
             ExitCode::FAILURE
@@ -43,31 +43,31 @@ fn read(args: &ReplayArgs) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn show(replayed: &ReplayedCycle, calls: bool) -> ExitCode {
+fn print_replay(replayed: &ReplayedCycle, calls: bool) -> ExitCode {
     if calls {
         for RecordedCall { name, asked, answer } in &replayed.calls {
             println!("{name} {asked} -> {answer}");
         }
     }
-    tell(&replayed.recorded);
+    print_result(&replayed.recorded);
     if replayed.is_identical() {
         println!("replayed: the same (recorded by hathi {})", replayed.version);
         return ExitCode::SUCCESS;
     }
     println!("replayed: ANOTHER decision than that of hathi {}:", replayed.version);
-    tell(&replayed.replayed);
+    print_result(&replayed.replayed);
     ExitCode::FAILURE
 }
 
-fn tell(came: &RecordedResult) {
-    println!("{}", came.line);
-    for reason in &came.reasons {
+fn print_result(result: &RecordedResult) {
+    println!("{}", result.line);
+    for reason in &result.reasons {
         println!("  {}: {}", reason.rule, reason.why);
     }
-    if let Some(task) = &came.task {
+    if let Some(task) = &result.task {
         println!("  starts: {task:?}");
     }
-    if let Some(exit) = &came.exit {
+    if let Some(exit) = &result.exit {
         println!("  ends: {exit:?}");
     }
 }

@@ -37,7 +37,7 @@ pub fn run(args: &RouteArgs) -> anyhow::Result<()> {
     let source = Source { file: PathBuf::from(&args.source), environment: environment() };
     let (settings, warnings) = source.read().inspect_err(|error| {
         if let route::RouterError::Configuration(error) = error {
-            checks::show(&error.warnings);
+            checks::print_warnings(&error.warnings);
         }
     })?;
     let (_log, control) = logging::start_changeable(&settings.log).context("log.dir")?;

@@ -11,12 +11,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 /// Time limit for a server of the DCS to accept a connection.
-const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for DNS to list the servers.
-const RESOLVE_LIMIT: Duration = Duration::from_secs(5);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time limit for PostgreSQL to check its parameters, in milliseconds.
-const PARAMETER_CHECK_LIMIT_MS: u64 = 10_000;
+const PARAMETER_CHECK_TIMEOUT_MS: u64 = 10_000;
 
 #[derive(Debug, Default, clap::Args)]
 pub struct ValidateConfigArgs {
@@ -43,25 +43,25 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
     let (local, warnings) = match config::load(path, &environment) {
         Ok(loaded) => loaded,
         Err(error) => {
-            checks::show(&error.warnings);
+            checks::print_warnings(&error.warnings);
             eprintln!("{error}");
             return ExitCode::FAILURE;
         }
     };
     let (settings, _) = config::effective(&local, &local.first_dynamic());
-    checks::show(&warnings);
-    for (key, address) in loopbacks(&local) {
+    checks::print_warnings(&warnings);
+    for (key, address) in loopback_addresses(&local) {
         eprintln!("warning: {key}: other machines cannot use {address} to reach this one");
     }
     for key in
-        config::merged(path, &environment).iter().flat_map(configuration_file::unknown_values)
+        config::merged(path, &environment).iter().flat_map(configuration_file::placeholder_paths)
     {
-        eprintln!("warning: {key}: is still {}; fill it in", configuration_file::UNKNOWN);
+        eprintln!("warning: {key}: is still {}; fill it in", configuration_file::PLACEHOLDER);
     }
-    for objection in parameters(&local, &settings) {
+    for objection in rejected_parameters(&local, &settings) {
         eprintln!("warning: {objection}");
     }
-    let problems = problems(&local, &settings, args);
+    let problems = find_problems(&local, &settings, args);
     for problem in &problems {
         eprintln!("{problem}");
     }
@@ -89,17 +89,17 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
 }
 
 /// Lists the parameters that PostgreSQL rejects, if it is installed here. (CFG-463, PG-192)
-fn parameters(local: &Local, settings: &config::Settings) -> Vec<String> {
+fn rejected_parameters(local: &Local, settings: &config::Settings) -> Vec<String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let Ok(runtime) = runtime else { return Vec::new() };
     let settings = hathi_postgres::PostgresSettings::from_config(local, settings);
     runtime
-        .block_on(hathi_postgres::objections(settings, Deadline::in_ms(PARAMETER_CHECK_LIMIT_MS)))
+        .block_on(hathi_postgres::objections(settings, Deadline::in_ms(PARAMETER_CHECK_TIMEOUT_MS)))
 }
 
 /// Lists addresses that other machines cannot use. They are no errors, because a test set-up may
 /// consist of a single machine. (CFG-098, CFG-161, CFG-340)
-fn loopbacks(local: &Local) -> Vec<(&'static str, Address)> {
+fn loopback_addresses(local: &Local) -> Vec<(&'static str, Address)> {
     let mut addresses = vec![
         ("restapi.connect_address", local.restapi.connect_address.clone()),
         ("postgresql.connect_address", local.postgresql.connect_address.clone()),
@@ -119,7 +119,11 @@ fn loopbacks(local: &Local) -> Vec<(&'static str, Address)> {
     addresses
 }
 
-fn problems(local: &Local, settings: &config::Settings, args: &ValidateConfigArgs) -> Vec<String> {
+fn find_problems(
+    local: &Local,
+    settings: &config::Settings,
+    args: &ValidateConfigArgs,
+) -> Vec<String> {
     let mut problems = hathi_postgres::installation::check_binaries(local, settings);
     let mut installed = None;
     if problems.is_empty() {
@@ -129,7 +133,7 @@ fn problems(local: &Local, settings: &config::Settings, args: &ValidateConfigArg
             Err(problem) => problems.push(problem),
         }
     }
-    problems.extend(data_dir(&local.postgresql.data_dir, installed));
+    problems.extend(data_dir_problem(&local.postgresql.data_dir, installed));
     problems.extend(checks::obstacles(local, settings));
     if let Some(problem) = checks::own_login(local, settings) {
         if local.postgresql.data_dir.join("PG_VERSION").exists() {
@@ -139,33 +143,33 @@ fn problems(local: &Local, settings: &config::Settings, args: &ValidateConfigArg
         }
     }
     if !args.ignore_listen_port {
-        problems.extend(checks::ports(local));
-        problems.extend(checks::sockets(local, settings));
+        problems.extend(checks::port_problems(local));
+        problems.extend(checks::socket_conflict(local, settings));
     }
     if !args.no_connect {
-        problems.extend(store(&local.dcs));
+        problems.extend(dcs_problem(&local.dcs));
     }
     problems
 }
 
 /// Checks that the data directory is missing, empty, or of the major version that is installed.
 /// (CFG-163)
-fn data_dir(dir: &Path, installed: Option<u32>) -> Option<String> {
-    let shown = format!("postgresql.data_dir {}", dir.display());
+fn data_dir_problem(dir: &Path, installed: Option<u32>) -> Option<String> {
+    let label = format!("postgresql.data_dir {}", dir.display());
     let Ok(mut entries) = std::fs::read_dir(dir) else {
         return hathi_postgres::installation::check_data_dir(dir);
     };
     entries.next()?.ok()?;
     let Ok(version) = std::fs::read_to_string(dir.join("PG_VERSION")) else {
-        return Some(format!("{shown}: is not empty and holds no PG_VERSION; name another one"));
+        return Some(format!("{label}: is not empty and holds no PG_VERSION; name another one"));
     };
     if !dir.join("pg_wal").is_dir() && !dir.join("pg_xlog").is_dir() {
-        return Some(format!("{shown}: has no pg_wal; it is no whole data directory"));
+        return Some(format!("{label}: has no pg_wal; it is no whole data directory"));
     }
     let (version, installed) = (version.trim(), installed?);
     (version != installed.to_string()).then(|| {
         format!(
-            "{shown}: is of version {version}, and PostgreSQL {installed} is installed; correct \
+            "{label}: is of version {version}, and PostgreSQL {installed} is installed; correct \
              postgresql.bin_dir"
         )
     })
@@ -173,56 +177,57 @@ fn data_dir(dir: &Path, installed: Option<u32>) -> Option<String> {
 
 /// Checks that at least one server of the DCS answers. (CFG-124) The embedded store is left out:
 /// its other members may not run yet.
-fn store(section: &DcsSection) -> Option<String> {
+fn dcs_problem(section: &DcsSection) -> Option<String> {
     let servers = match section {
         DcsSection::Raft(_) => return None,
         // Only the Pod in which the agent will run knows the address of its API server.
         DcsSection::Kubernetes(_) => return None,
-        DcsSection::Etcd3(etcd) if etcd.srv.is_some() => return etcd_by_dns(etcd),
+        DcsSection::Etcd3(etcd) if etcd.srv.is_some() => return etcd_srv_problem(etcd),
         DcsSection::Etcd3(etcd) => &etcd.hosts,
         DcsSection::Consul(consul) => &consul.hosts,
         DcsSection::ZooKeeper(zookeeper) => &zookeeper.hosts,
         DcsSection::Redis(redis) => &redis.hosts,
     };
-    if servers.iter().any(answers) {
+    if servers.iter().any(accepts_connection) {
         return None;
     }
-    let (name, all) = (section.name(), listed(servers));
+    let (name, all) = (section.name(), join_addresses(servers));
     Some(format!("{name}: no server accepts a connection ({all}); start it or correct the hosts"))
 }
 
-fn answers(server: &Address) -> bool {
+fn accepts_connection(server: &Address) -> bool {
     let addresses = (server.host.as_str(), server.port).to_socket_addrs();
     let mut addresses = addresses.into_iter().flatten();
-    addresses.any(|address| TcpStream::connect_timeout(&address, CONNECT_LIMIT).is_ok())
+    addresses.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
 }
 
-fn listed(servers: &[Address]) -> String {
+fn join_addresses(servers: &[Address]) -> String {
     servers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// As [`store`], for servers that DNS lists. If DNS lists none, the configured hosts are used.
+/// As [`dcs_problem`], for servers that DNS lists. If DNS lists none, the configured hosts are used.
 /// (CFG-303)
-fn etcd_by_dns(etcd: &Etcd3Section) -> Option<String> {
+fn etcd_srv_problem(etcd: &Etcd3Section) -> Option<String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let named = match runtime {
-        Ok(runtime) => runtime.block_on(hathi_stores::named_by_dns(etcd, RESOLVE_LIMIT)),
+    let resolved = match runtime {
+        Ok(runtime) => runtime.block_on(hathi_stores::named_by_dns(etcd, RESOLVE_TIMEOUT)),
         Err(why) => Err(why.to_string()),
     };
-    let urls = match named {
+    let urls = match resolved {
         Ok(urls) => urls,
         Err(why) if etcd.hosts.is_empty() => return Some(format!("etcd3: {why}")),
         Err(why) => {
             eprintln!("warning: etcd3: {why}; the hosts are used");
-            let silent = !etcd.hosts.iter().any(answers);
-            let all = listed(&etcd.hosts);
-            return silent.then(|| format!("etcd3: no host accepts a connection either ({all})"));
+            let is_unreachable = !etcd.hosts.iter().any(accepts_connection);
+            let all = join_addresses(&etcd.hosts);
+            return is_unreachable
+                .then(|| format!("etcd3: no host accepts a connection either ({all})"));
         }
     };
-    let places = urls.iter().filter_map(|url| url.split_once("://"));
+    let url_parts = urls.iter().filter_map(|url| url.split_once("://"));
     let servers: Vec<Address> =
-        places.filter_map(|(_, place)| Address::parse(place, None)).collect();
-    let all = listed(&servers);
-    (!servers.iter().any(answers))
+        url_parts.filter_map(|(_, authority)| Address::parse(authority, None)).collect();
+    let all = join_addresses(&servers);
+    (!servers.iter().any(accepts_connection))
         .then(|| format!("etcd3: no server that DNS names accepts a connection ({all})"))
 }

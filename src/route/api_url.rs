@@ -25,7 +25,7 @@ impl ApiUrl {
     }
 
     /// Returns the URL of a path, which has no leading slash.
-    pub fn at(&self, path: &str) -> String {
+    pub fn with_path(&self, path: &str) -> String {
         format!("{}/{path}", self.0)
     }
 
@@ -37,8 +37,8 @@ impl ApiUrl {
     /// The port of the REST API.
     pub fn port(&self) -> u16 {
         let address = self.0.split("://").nth(1).unwrap_or_default();
-        let implied = if self.is_https() { 443 } else { 80 };
-        Address::parse(address, Some(implied)).map_or(implied, |address| address.port)
+        let default_port = if self.is_https() { 443 } else { 80 };
+        Address::parse(address, Some(default_port)).map_or(default_port, |address| address.port)
     }
 }
 

@@ -41,7 +41,7 @@ enum Expected {
 /// Each line is a moment in milliseconds, what arrives, and the status after it.
 type Transcript = Vec<(u64, Step, Expected)>;
 
-fn seen(status: &ClusterStatus) -> Expected {
+fn summarize(status: &ClusterStatus) -> Expected {
     match (status.is_known, &status.primary) {
         (false, None) => Expected::Unknown,
         (true, None) => Expected::NoPrimary,
@@ -140,19 +140,19 @@ fn one_server_at_most_gets_writes() {
         ),
     ];
     for (name, steps) in cases {
-        let mut choice = ServerChoice::new(LagLimit::default());
+        let mut selector = ServerSelector::new(LagLimit::default());
         for (number, (at, step, expected)) in steps.into_iter().enumerate() {
             let now = Millis(1_000_000 + at);
             match step {
                 Report(member, writes, timeline) => {
-                    choice.report(says(member, writes, timeline), now)
+                    selector.record_report(says(member, writes, timeline), now)
                 }
-                Confirm(member) => choice.confirm(&MemberName::from(member), now),
+                Confirm(member) => selector.confirm_report(&MemberName::from(member), now),
                 Nothing => {}
             }
-            let Chosen { status, again_at } = choice.choose(now);
-            assert_eq!(seen(&status), expected, "{name}, step {number}: {status:?}");
-            assert!(again_at.is_none_or(|at| at > now), "{name}, step {number}");
+            let Selection { status, next_change_at } = selector.select_servers(now);
+            assert_eq!(summarize(&status), expected, "{name}, step {number}: {status:?}");
+            assert!(next_change_at.is_none_or(|at| at > now), "{name}, step {number}");
         }
     }
 }
@@ -160,42 +160,42 @@ fn one_server_at_most_gets_writes() {
 /// Proves CTL-506: the caller learns when time alone changes the status.
 #[test]
 fn the_next_change_has_a_moment() {
-    let mut choice = ServerChoice::new(LagLimit::default());
-    assert_eq!(choice.choose(Millis(5)).again_at, None);
-    choice.report(says("a", true, 3), Millis(10));
-    let first = choice.choose(Millis(10));
-    let at = first.again_at.unwrap();
-    assert_eq!(choice.choose(Millis(at.0 - 1)).status, first.status);
-    assert_eq!(seen(&choice.choose(at).status), Expected::Unknown);
+    let mut selector = ServerSelector::new(LagLimit::default());
+    assert_eq!(selector.select_servers(Millis(5)).next_change_at, None);
+    selector.record_report(says("a", true, 3), Millis(10));
+    let first = selector.select_servers(Millis(10));
+    let at = first.next_change_at.unwrap();
+    assert_eq!(selector.select_servers(Millis(at.0 - 1)).status, first.status);
+    assert_eq!(summarize(&selector.select_servers(at).status), Expected::Unknown);
 }
 
 /// Proves CTL-505 (a cluster without its DCS, in pause or in failsafe mode): the primary is what it says it is, and
 /// the members remain known.
 #[test]
 fn an_outage_of_the_dcs_changes_nothing() {
-    let mut choice = ServerChoice::new(LagLimit::default());
-    choice.report(says("b", false, 3), Millis(0));
-    choice.report(says("a", true, 3), Millis(0));
-    let before = choice.choose(Millis(0)).status;
+    let mut selector = ServerSelector::new(LagLimit::default());
+    selector.record_report(says("b", false, 3), Millis(0));
+    selector.record_report(says("a", true, 3), Millis(0));
+    let before = selector.select_servers(Millis(0)).status;
     for name in ["a", "b"] {
         let report = says(name, name == "a", 3);
-        choice.report(Report { members: Vec::new(), ..report }, Millis(1));
+        selector.record_report(Report { members: Vec::new(), ..report }, Millis(1));
     }
-    assert_eq!(choice.choose(Millis(1)).status, before);
+    assert_eq!(selector.select_servers(Millis(1)).status, before);
     assert_eq!(before.members.len(), 3);
     // A member that leaves the cluster is no server any more.
     let mut report = says("a", true, 3);
     report.members.retain(|member| member.name.as_str() != "c");
-    choice.report(report, Millis(2));
-    assert_eq!(choice.choose(Millis(2)).status.members.len(), 2);
+    selector.record_report(report, Millis(2));
+    assert_eq!(selector.select_servers(Millis(2)).status.members.len(), 2);
 }
 
 /// Proves CTL-507.
 #[test]
 fn replicas_leave_and_return_by_their_lag() {
-    let mut choice = ServerChoice::new(LagLimit { maximum: 100, return_after_ms: 1000 });
-    choice.report(says("a", true, 3), Millis(0));
-    choice.report(says("c", false, 3), Millis(0));
+    let mut selector = ServerSelector::new(LagLimit { maximum: 100, return_after_ms: 1000 });
+    selector.record_report(says("a", true, 3), Millis(0));
+    selector.record_report(says("c", false, 3), Millis(0));
     for (at, lag, expected) in [
         (0, Some(100), "bc"),
         (10, Some(101), "c"),
@@ -210,17 +210,17 @@ fn replicas_leave_and_return_by_their_lag() {
         (2020, Some(90), "bc"),
     ] {
         let now = Millis(at);
-        choice.report(Report { lag, ..says("b", false, 3) }, now);
-        let replicas = choice.choose(now).status.replicas;
+        selector.record_report(Report { lag, ..says("b", false, 3) }, now);
+        let replicas = selector.select_servers(now).status.replicas;
         let names: String = replicas.iter().map(|server| server.name.as_str()).collect();
         assert_eq!(names, expected, "at {at}");
     }
     // All lag: old rows are better than none.
     for name in ["b", "c"] {
-        choice.report(Report { lag: Some(999), ..says(name, false, 3) }, Millis(3000));
+        selector.record_report(Report { lag: Some(999), ..says(name, false, 3) }, Millis(3000));
     }
-    assert_eq!(choice.choose(Millis(3000)).status.replicas.len(), 2);
+    assert_eq!(selector.select_servers(Millis(3000)).status.replicas.len(), 2);
     // A standby that is no replica for clients, such as one with the tag noloadbalance.
-    choice.report(Report { reads: false, ..says("c", false, 3) }, Millis(3000));
-    assert_eq!(choice.choose(Millis(3000)).status.replicas.len(), 1);
+    selector.record_report(Report { reads: false, ..says("c", false, 3) }, Millis(3000));
+    assert_eq!(selector.select_servers(Millis(3000)).status.replicas.len(), 1);
 }

@@ -42,6 +42,6 @@ pub struct Switchover {
 
 /// A driver has paused its clients for this switchover, so that the old leader need not wait any longer. (REST-502)
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Paused {
+pub struct PauseNotice {
     pub switchover: String,
 }

@@ -1,7 +1,7 @@
 //! Reads server-sent events from the pieces in which they arrive. (CTL-503)
 
 /// The largest event that is read, in bytes. One with a hundred members has some twenty thousand.
-pub const EVENT_LIMIT: usize = 256 * 1024;
+pub const MAX_EVENT_BYTES: usize = 256 * 1024;
 
 /// One message of the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,9 +14,9 @@ pub enum StreamMessage {
     KeepAlive,
 }
 
-/// The server sent more than [`EVENT_LIMIT`] bytes without the end of an event. The stream cannot be read further.
+/// The server sent more than [`MAX_EVENT_BYTES`] bytes without the end of an event. The stream cannot be read further.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("an event is larger than {EVENT_LIMIT} bytes")]
+#[error("an event is larger than {MAX_EVENT_BYTES} bytes")]
 pub struct EventTooLarge;
 
 /// What has arrived of the message that is not complete yet.
@@ -36,18 +36,18 @@ impl EventReader {
     ///
     /// # Errors
     /// See [`EventTooLarge`]; messages before the large one are lost.
-    pub fn read(&mut self, piece: &[u8]) -> Result<Vec<StreamMessage>, EventTooLarge> {
+    pub fn read(&mut self, chunk: &[u8]) -> Result<Vec<StreamMessage>, EventTooLarge> {
         let mut messages = Vec::new();
-        for part in piece.split_inclusive(|byte| *byte == b'\n') {
+        for part in chunk.split_inclusive(|byte| *byte == b'\n') {
             self.size += part.len();
-            if self.size > EVENT_LIMIT {
+            if self.size > MAX_EVENT_BYTES {
                 return Err(EventTooLarge);
             }
             self.line.extend_from_slice(part);
             if part.ends_with(b"\n") {
                 let line = std::mem::take(&mut self.line);
                 messages.extend(
-                    self.complete(String::from_utf8_lossy(&line).trim_end_matches(['\r', '\n'])),
+                    self.parse_line(String::from_utf8_lossy(&line).trim_end_matches(['\r', '\n'])),
                 );
             }
         }
@@ -55,7 +55,7 @@ impl EventReader {
     }
 
     /// Takes one line, and returns the message that it completes.
-    fn complete(&mut self, line: &str) -> Option<StreamMessage> {
+    fn parse_line(&mut self, line: &str) -> Option<StreamMessage> {
         if line.is_empty() {
             self.size = 0;
             let name = std::mem::take(&mut self.name);
@@ -98,7 +98,7 @@ mod tests {
         for size in 1..=text.len() {
             let mut reader = EventReader::default();
             let pieces = text.as_bytes().chunks(size);
-            let read: Vec<_> = pieces.flat_map(|piece| reader.read(piece).unwrap()).collect();
+            let read: Vec<_> = pieces.flat_map(|chunk| reader.read(chunk).unwrap()).collect();
             assert_eq!(read, expected, "pieces of {size} bytes");
         }
     }
@@ -108,11 +108,11 @@ mod tests {
     fn an_event_has_a_limit() {
         let mut reader = EventReader::default();
         let small = format!("data: {}\n\n", "x".repeat(1000));
-        for _ in 0..2 * EVENT_LIMIT / small.len() {
+        for _ in 0..2 * MAX_EVENT_BYTES / small.len() {
             assert_eq!(reader.read(small.as_bytes()).unwrap().len(), 1);
         }
         let endless = [b'x'; 1000];
-        let fits = EVENT_LIMIT / endless.len();
+        let fits = MAX_EVENT_BYTES / endless.len();
         assert!((0..fits).all(|_| reader.read(&endless) == Ok(Vec::new())));
         assert_eq!(reader.read(&endless), Err(EventTooLarge));
     }

@@ -3,7 +3,7 @@
 //! ```text
 //!  /events of every member ─► members ─► ClusterStatus ─┬─► haproxy    runtime socket
 //!                                ▲                      └─► pgbouncer  console, file of databases
-//!                                └────── Paused ◄────────────────┘
+//!                                └──── PauseNotice ◄─────────────┘
 //! ```
 //! The router is no part of the cluster. It needs no access to the DCS, and it carries no data of clients. The
 //! balancer's own checks remain in force, and remain alone when the router ends. (docs/spec/router.md)

@@ -14,22 +14,22 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 /// How long a member may take to answer a request, and to send its first event.
-const ANSWER_LIMIT_MS: u64 = 3_000;
+const RESPONSE_TIMEOUT_MS: u64 = 3_000;
 /// How long a stream may be silent. The agents send a comment every 5 s.
-const SILENCE_LIMIT_MS: u64 = 10_000;
+const SILENCE_TIMEOUT_MS: u64 = 10_000;
 /// The time between two requests to a member without events.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long such a member is asked only whether it accepts clients. Patroni reads the DCS to answer `GET /cluster`.
 const DOCUMENTS_VALID_MS: u64 = 10_000;
 /// The time after which such a member may have been updated, and is asked for events again.
-const POLLED_MS: u64 = 60_000;
+const POLL_PERIOD_MS: u64 = 60_000;
 /// The pause before the first attempt to reconnect, and the longest one; it doubles.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(3);
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(3);
 
 /// What arrived from a member.
 #[derive(Debug)]
-pub struct News {
+pub struct MemberUpdate {
     /// Where it was asked.
     pub url: ApiUrl,
     /// `None`: the last report is still true.
@@ -45,195 +45,203 @@ pub struct MemberFollower {
     pub scope: String,
     /// The name under which this router registers as one that pauses its clients. (REST-502)
     pub pauses_as: Option<String>,
-    pub news: mpsc::Sender<News>,
+    pub updates: mpsc::Sender<MemberUpdate>,
 }
 
 /// Why a connection, or a time of polling, ended.
 #[derive(Debug)]
-enum Ended {
+enum EndReason {
     /// The member does not answer, or cannot be used.
     Lost(String),
     /// It answers, but has no events for balancers.
     NoEvents(String),
-    /// It was polled for [`POLLED_MS`].
-    Polled,
+    /// It was polled for [`POLL_PERIOD_MS`].
+    PollPeriodOver,
 }
 
 /// What was last logged about the member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Logged {
+enum LoggedState {
     Nothing,
-    Follows,
-    Polls,
+    Streaming,
+    Polling,
     Lost,
 }
 
 impl MemberFollower {
     /// Follows the member until the future is dropped.
     pub async fn follow(self) {
-        let (mut logged, mut pause) = (Logged::Nothing, FIRST_PAUSE);
-        let mut answers = Answers::default();
+        let (mut logged, mut backoff) = (LoggedState::Nothing, MIN_BACKOFF);
+        let mut poll_state = PollState::default();
         loop {
-            let began = boottime();
-            let ended = match self.stream(&mut logged).await {
-                Ended::NoEvents(why) => self.poll(&mut answers, &mut logged, &why).await,
-                ended @ (Ended::Lost(_) | Ended::Polled) => ended,
+            let started_at = boottime();
+            let end_reason = match self.read_events(&mut logged).await {
+                EndReason::NoEvents(why) => self.poll(&mut poll_state, &mut logged, &why).await,
+                end_reason @ (EndReason::Lost(_) | EndReason::PollPeriodOver) => end_reason,
             };
-            let Ended::Lost(why) = ended else { continue };
-            if logged == Logged::Lost {
+            let EndReason::Lost(why) = end_reason else { continue };
+            if logged == LoggedState::Lost {
                 tracing::debug!("{}: {why}", self.url);
             } else {
                 tracing::warn!("{}: {why}; it is tried again", self.url);
-                logged = Logged::Lost;
+                logged = LoggedState::Lost;
             }
             // A connection that lasted was a good one: the agent may be back in a moment.
-            if boottime().since(began) > SILENCE_LIMIT_MS {
-                pause = FIRST_PAUSE;
+            if boottime().since(started_at) > SILENCE_TIMEOUT_MS {
+                backoff = MIN_BACKOFF;
             }
-            sleep(pause).await;
-            pause = LONGEST_PAUSE.min(pause * 2);
+            sleep(backoff).await;
+            backoff = MAX_BACKOFF.min(backoff * 2);
         }
     }
 
     /// Reads the member's events until the connection ends. (CTL-502, CTL-503)
-    async fn stream(&self, logged: &mut Logged) -> Ended {
+    async fn read_events(&self, logged: &mut LoggedState) -> EndReason {
         let mut path = "events?select=traffic".to_owned();
         if let Some(name) = &self.pauses_as {
             path = format!("{path}&pauses={name}");
         }
-        let by = Deadline::in_ms(ANSWER_LIMIT_MS);
-        let mut stream = match self.client.open(&self.url.at(&path), by).await {
+        let by = Deadline::in_ms(RESPONSE_TIMEOUT_MS);
+        let mut stream = match self.client.open(&self.url.with_path(&path), by).await {
             Ok(stream) => stream,
-            Err(error) => return Ended::Lost(reason(&error)),
+            Err(error) => return EndReason::Lost(describe_error(&error)),
         };
         if !is_event_stream(&stream) {
-            return Ended::NoEvents(format!("it answers {} to /events", stream.status.as_u16()));
+            return EndReason::NoEvents(format!(
+                "it answers {} to /events",
+                stream.status.as_u16()
+            ));
         }
         let mut reader = EventReader::default();
-        let mut silent_at = by;
+        let mut silence_deadline = by;
         let mut has_reported = false;
         loop {
-            let piece = match timeout(silent_at.left(), stream.next()).await {
-                Ok(Some(Ok(piece))) => piece,
-                Ok(Some(Err(error))) => return Ended::Lost(reason(&error)),
-                Ok(None) => return Ended::Lost("it ended its events".to_owned()),
-                Err(_) => return Ended::Lost("it is silent".to_owned()),
+            let chunk = match timeout(silence_deadline.left(), stream.next()).await {
+                Ok(Some(Ok(chunk))) => chunk,
+                Ok(Some(Err(error))) => return EndReason::Lost(describe_error(&error)),
+                Ok(None) => return EndReason::Lost("it ended its events".to_owned()),
+                Err(_) => return EndReason::Lost("it is silent".to_owned()),
             };
             // After a suspend, or when this process was stopped, what waited in the socket is out of date.
-            if silent_at.left().is_zero() {
-                return Ended::Lost("its events were not read for too long".to_owned());
+            if silence_deadline.left().is_zero() {
+                return EndReason::Lost("its events were not read for too long".to_owned());
             }
-            let messages = match reader.read(&piece) {
+            let messages = match reader.read(&chunk) {
                 Ok(messages) => messages,
-                Err(error) => return Ended::NoEvents(error.to_string()),
+                Err(error) => return EndReason::NoEvents(error.to_string()),
             };
             if messages.is_empty() {
                 continue;
             }
             let is_alive_only = messages.iter().all(|message| *message == StreamMessage::KeepAlive);
             // Only the last report matters if several arrive together.
-            let report = match messages.into_iter().rev().find_map(traffic) {
-                Some(data) => match Report::of_event(&data) {
+            let report = match messages.into_iter().rev().find_map(traffic_data) {
+                Some(data) => match Report::from_event(&data) {
                     Ok(report) => Some(report),
-                    Err(why) => return Ended::NoEvents(why),
+                    Err(why) => return EndReason::NoEvents(why),
                 },
                 None if has_reported => None,
                 None if is_alive_only => continue,
-                None => return Ended::NoEvents("it has no events for balancers".to_owned()),
+                None => return EndReason::NoEvents("it has no events for balancers".to_owned()),
             };
-            if let Some(Err(ended)) = report.as_ref().map(|report| self.check(report)) {
-                return ended;
+            if let Some(Err(end_reason)) = report.as_ref().map(|report| self.check_scope(report)) {
+                return end_reason;
             }
-            if !has_reported && *logged != Logged::Follows {
+            if !has_reported && *logged != LoggedState::Streaming {
                 tracing::info!("follows {}", self.url);
-                if let Some(objection) = objection(&stream) {
-                    tracing::warn!("{}: {objection}", self.url);
+                if let Some(warning) = warning_header(&stream) {
+                    tracing::warn!("{}: {warning}", self.url);
                 }
-                *logged = Logged::Follows;
+                *logged = LoggedState::Streaming;
             }
             has_reported = true;
-            silent_at = Deadline::in_ms(SILENCE_LIMIT_MS);
-            self.send(report).await;
+            silence_deadline = Deadline::in_ms(SILENCE_TIMEOUT_MS);
+            self.send_update(report).await;
         }
     }
 
     /// Asks the member for some time what it is. `why`: the reason for which it is not followed by its events.
     /// (CTL-504)
-    async fn poll(&self, answers: &mut Answers, logged: &mut Logged, why: &str) -> Ended {
-        let until = boottime().plus(POLLED_MS);
-        answers.read_at = None;
+    async fn poll(
+        &self,
+        poll_state: &mut PollState,
+        logged: &mut LoggedState,
+        why: &str,
+    ) -> EndReason {
+        let until = boottime().plus(POLL_PERIOD_MS);
+        poll_state.read_at = None;
         while boottime() < until {
-            let report = match self.ask(answers).await {
+            let report = match self.poll_once(poll_state).await {
                 Ok(report) => report,
-                Err(ended) => return ended,
+                Err(end_reason) => return end_reason,
             };
-            if *logged != Logged::Polls {
+            if *logged != LoggedState::Polling {
                 tracing::info!("{}: {why}; it is asked every second instead", self.url);
-                *logged = Logged::Polls;
+                *logged = LoggedState::Polling;
             }
-            self.send(report).await;
+            self.send_update(report).await;
             sleep(POLL_INTERVAL).await;
         }
-        Ended::Polled
+        EndReason::PollPeriodOver
     }
 
     /// Returns a report if the member was asked for more than whether it accepts clients.
-    async fn ask(&self, answers: &mut Answers) -> Result<Option<Report>, Ended> {
-        let writes = self.says_yes("primary").await?;
-        let reads = !writes && self.says_yes("replica").await?;
-        let is_new = |at: Millis| boottime().since(at) < DOCUMENTS_VALID_MS;
-        if answers.accepts == (writes, reads) && answers.read_at.is_some_and(is_new) {
+    async fn poll_once(&self, poll_state: &mut PollState) -> Result<Option<Report>, EndReason> {
+        let writes = self.has_role("primary").await?;
+        let reads = !writes && self.has_role("replica").await?;
+        let is_fresh = |at: Millis| boottime().since(at) < DOCUMENTS_VALID_MS;
+        if poll_state.accepts == (writes, reads) && poll_state.read_at.is_some_and(is_fresh) {
             return Ok(None);
         }
         let status = self.request(Method::GET, "patroni").await?;
         let cluster = self.request(Method::GET, "cluster").await?;
         // Without the DCS a member does not know its cluster, and may lead it all the same.
         if cluster.status == StatusCode::OK {
-            answers.cluster = cluster.body;
+            poll_state.cluster = cluster.body;
         }
-        let report = Report::of_answers(&status.body, &answers.cluster, (writes, reads))
-            .map_err(Ended::Lost)?;
-        self.check(&report)?;
-        (answers.accepts, answers.read_at) = ((writes, reads), Some(boottime()));
+        let report = Report::from_responses(&status.body, &poll_state.cluster, (writes, reads))
+            .map_err(EndReason::Lost)?;
+        self.check_scope(&report)?;
+        (poll_state.accepts, poll_state.read_at) = ((writes, reads), Some(boottime()));
         Ok(Some(report))
     }
 
-    async fn says_yes(&self, role: &str) -> Result<bool, Ended> {
+    async fn has_role(&self, role: &str) -> Result<bool, EndReason> {
         Ok(self.request(Method::OPTIONS, role).await?.status == StatusCode::OK)
     }
 
-    async fn request(&self, method: Method, path: &str) -> Result<HttpAnswer, Ended> {
-        let by = Deadline::in_ms(ANSWER_LIMIT_MS);
-        let answer = self.client.send(method, &self.url.at(path), None, by).await;
-        match answer {
+    async fn request(&self, method: Method, path: &str) -> Result<HttpAnswer, EndReason> {
+        let by = Deadline::in_ms(RESPONSE_TIMEOUT_MS);
+        let response = self.client.send(method, &self.url.with_path(path), None, by).await;
+        match response {
             // An answer that waited while this process was stopped is out of date.
             Ok(_) if by.left().is_zero() => {
-                Err(Ended::Lost("its answer was read too late".to_owned()))
+                Err(EndReason::Lost("its answer was read too late".to_owned()))
             }
-            Ok(answer) => Ok(answer),
-            Err(error) => Err(Ended::Lost(reason(&error))),
+            Ok(response) => Ok(response),
+            Err(error) => Err(EndReason::Lost(describe_error(&error))),
         }
     }
 
     /// Refuses the reports of another cluster: its member may have got the address of one of ours. (CTL-500)
-    fn check(&self, report: &Report) -> Result<(), Ended> {
+    fn check_scope(&self, report: &Report) -> Result<(), EndReason> {
         if report.scope == self.scope {
             return Ok(());
         }
         let Report { name, scope, .. } = report;
-        Err(Ended::Lost(format!("{name} belongs to cluster {scope}, not to {}", self.scope)))
+        Err(EndReason::Lost(format!("{name} belongs to cluster {scope}, not to {}", self.scope)))
     }
 
     /// Waits while there is more news than the router can read: the member's own buffers hold the rest.
-    async fn send(&self, report: Option<Report>) {
+    async fn send_update(&self, report: Option<Report>) {
         // An error means that the router ends.
-        let _ = self.news.send(News { url: self.url.clone(), report }).await;
+        let _ = self.updates.send(MemberUpdate { url: self.url.clone(), report }).await;
     }
 }
 
 /// The last answers of a member that is polled.
 #[derive(Debug, Default)]
-struct Answers {
+struct PollState {
     /// Whether it accepts writers and readers.
     accepts: (bool, bool),
     cluster: Bytes,
@@ -242,7 +250,7 @@ struct Answers {
 }
 
 /// Returns the data of a member's report.
-fn traffic(message: StreamMessage) -> Option<String> {
+fn traffic_data(message: StreamMessage) -> Option<String> {
     match message {
         StreamMessage::Event { name, data } => (name == "traffic").then_some(data),
         StreamMessage::KeepAlive => None,
@@ -250,7 +258,7 @@ fn traffic(message: StreamMessage) -> Option<String> {
 }
 
 /// Returns why a member does not wait for our paused clients, if it says so. (REST-502)
-fn objection(stream: &HttpStream) -> Option<String> {
+fn warning_header(stream: &HttpStream) -> Option<String> {
     stream.headers.get(WARNING).map(|text| String::from_utf8_lossy(text.as_bytes()).into_owned())
 }
 
@@ -261,7 +269,7 @@ fn is_event_stream(stream: &HttpStream) -> bool {
 }
 
 /// The cause alone; the caller names the address.
-fn reason(error: &HttpError) -> String {
+fn describe_error(error: &HttpError) -> String {
     match error {
         HttpError::Url { .. } => "this is no address of a REST API".to_owned(),
         HttpError::NotConnected { why, .. } | HttpError::Unreachable { why, .. } => why.clone(),

@@ -1,15 +1,15 @@
 //! Follows all members of the cluster at once, and publishes what follows from their reports. (CTL-502)
 //!
 //! ```text
-//!  MemberFollower, one for each REST API ── News ──► Members ── ServerChoice ──► ClusterStatus ──► drivers
-//!          ▲                                           │  ▲
-//!          └────────── starts and ends them ───────────┘  └── Paused ◄── the driver of PgBouncer
+//!  MemberFollower, one for each REST API ─ MemberUpdate ─► Members ─ ServerSelector ─► ClusterStatus ─► drivers
+//!          ▲                                                 │  ▲
+//!          └────────── starts and ends them ─────────────────┘  └── PauseNotice ◄── the driver of PgBouncer
 //! ```
 
 use super::api_url::ApiUrl;
-use super::choice::{Chosen, REPORT_VALID_MS, ServerChoice};
-use super::cluster_status::{ClusterStatus, Paused, Server};
-use super::member::{MemberFollower, News};
+use super::choice::{REPORT_VALID_MS, Selection, ServerSelector};
+use super::cluster_status::{ClusterStatus, PauseNotice, Server};
+use super::member::{MemberFollower, MemberUpdate};
 use super::settings::RouterSettings;
 use hathi_dcs::{BoottimeTimer, Deadline, MemberName, Millis, boottime};
 use hathi_process::systemd::notify;
@@ -24,12 +24,12 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 /// How long a connection to a member may take.
-const CONNECT_LIMIT: Duration = Duration::from_secs(2);
-/// News that waits to be read. The followers wait when there is more.
-const QUEUE: usize = 64;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Updates that wait to be read. The followers wait when there are more.
+const UPDATE_QUEUE_LENGTH: usize = 64;
 /// Attempts to tell the old leader that the clients are paused, and the time limit of each.
-const PAUSED_ATTEMPTS: u32 = 5;
-const PAUSED_LIMIT_MS: u64 = 1_000;
+const PAUSE_NOTICE_ATTEMPTS: u32 = 5;
+const PAUSE_NOTICE_TIMEOUT_MS: u64 = 1_000;
 /// The moment at which nothing is due, in milliseconds from now.
 const IDLE_MS: u64 = 3_600_000;
 
@@ -37,22 +37,22 @@ const IDLE_MS: u64 = 3_600_000;
 pub struct Members {
     settings: watch::Receiver<Arc<RouterSettings>>,
     status: watch::Sender<Arc<ClusterStatus>>,
-    paused: mpsc::Receiver<Paused>,
+    pause_notices: mpsc::Receiver<PauseNotice>,
     clients: MemberClients,
-    choice: ServerChoice,
+    selector: ServerSelector,
     /// The tasks below, and those that tell an old leader of paused clients.
     tasks: JoinSet<()>,
-    followed: BTreeMap<ApiUrl, Followed>,
+    followers: BTreeMap<ApiUrl, FollowerTask>,
     /// The member that answered at each address, also after it is no longer followed there.
     names: BTreeMap<ApiUrl, MemberName>,
-    sender: mpsc::Sender<News>,
-    news: mpsc::Receiver<News>,
+    sender: mpsc::Sender<MemberUpdate>,
+    updates: mpsc::Receiver<MemberUpdate>,
 }
 
-struct Followed {
+struct FollowerTask {
     task: AbortHandle,
     /// When it sent the last news.
-    heard: Option<Millis>,
+    updated_at: Option<Millis>,
 }
 
 impl Members {
@@ -63,21 +63,21 @@ impl Members {
     pub fn new(
         mut settings: watch::Receiver<Arc<RouterSettings>>,
         status: watch::Sender<Arc<ClusterStatus>>,
-        paused: mpsc::Receiver<Paused>,
+        pause_notices: mpsc::Receiver<PauseNotice>,
     ) -> Result<Self, SettingsError> {
         let current = settings.borrow_and_update().clone();
-        let (sender, news) = mpsc::channel(QUEUE);
+        let (sender, updates) = mpsc::channel(UPDATE_QUEUE_LENGTH);
         Ok(Self {
             clients: MemberClients::new(&current)?,
-            choice: ServerChoice::new(current.replicas),
+            selector: ServerSelector::new(current.replicas),
             settings,
             status,
-            paused,
+            pause_notices,
             tasks: JoinSet::new(),
-            followed: BTreeMap::new(),
+            followers: BTreeMap::new(),
             names: BTreeMap::new(),
             sender,
-            news,
+            updates,
         })
     }
 
@@ -89,35 +89,35 @@ impl Members {
         let mut timer = BoottimeTimer::new()?;
         loop {
             let now = boottime();
-            let Chosen { status, again_at } = self.choice.choose(now);
-            self.publish(status);
-            self.follow_listed(now);
+            let Selection { status, next_change_at } = self.selector.select_servers(now);
+            self.publish_status(status);
+            self.sync_followers(now);
             tokio::select! {
-                Some(news) = self.news.recv() => self.note(news),
-                Some(paused) = self.paused.recv() => self.tell_old_leader(paused),
+                Some(update) = self.updates.recv() => self.record_update(update),
+                Some(notice) = self.pause_notices.recv() => self.send_pause_notice(notice),
                 Some(_) = self.tasks.join_next() => {}
                 changed = self.settings.changed() => match changed {
                     Ok(()) => self.reload(),
                     Err(_) => return Ok(()),
                 },
-                () = timer.at(again_at.unwrap_or(now.plus(IDLE_MS))) => {}
+                () = timer.at(next_change_at.unwrap_or(now.plus(IDLE_MS))) => {}
             }
         }
     }
 
-    fn note(&mut self, News { url, report }: News) {
+    fn record_update(&mut self, MemberUpdate { url, report }: MemberUpdate) {
         // A task that was ended may have left news behind.
-        let Some(followed) = self.followed.get_mut(&url) else { return };
+        let Some(follower) = self.followers.get_mut(&url) else { return };
         let now = boottime();
-        followed.heard = Some(now);
+        follower.updated_at = Some(now);
         match report {
             Some(report) => {
                 self.names.insert(url, report.name.clone());
-                self.choice.report(report, now);
+                self.selector.record_report(report, now);
             }
             None => {
                 if let Some(name) = self.names.get(&url) {
-                    self.choice.confirm(name, now);
+                    self.selector.confirm_report(name, now);
                 }
             }
         }
@@ -136,32 +136,32 @@ impl Members {
         };
         let old = std::mem::replace(&mut self.clients, clients).settings;
         if old.scope != new.scope {
-            self.choice = ServerChoice::new(new.replicas);
+            self.selector = ServerSelector::new(new.replicas);
             self.names.clear();
         }
-        self.choice.set_limit(new.replicas);
-        for (_, followed) in std::mem::take(&mut self.followed) {
-            followed.task.abort();
+        self.selector.set_lag_limit(new.replicas);
+        for (_, follower) in std::mem::take(&mut self.followers) {
+            follower.task.abort();
         }
     }
 
     /// Begins to follow the members that joined, and ends it for those that left. (CTL-502)
-    fn follow_listed(&mut self, now: Millis) {
-        let wanted = self.wanted(now);
+    fn sync_followers(&mut self, now: Millis) {
+        let urls = self.urls_to_follow(now);
         let configured = &self.clients.settings.members;
-        self.names.retain(|url, _| wanted.contains(url) || configured.contains(url));
-        self.followed.retain(|url, followed| {
-            let stays = wanted.contains(url) && !followed.task.is_finished();
-            if !stays {
-                followed.task.abort();
+        self.names.retain(|url, _| urls.contains(url) || configured.contains(url));
+        self.followers.retain(|url, follower| {
+            let is_needed = urls.contains(url) && !follower.task.is_finished();
+            if !is_needed {
+                follower.task.abort();
             }
-            stays
+            is_needed
         });
-        for url in wanted {
-            if self.followed.contains_key(&url) {
+        for url in urls {
+            if self.followers.contains_key(&url) {
                 continue;
             }
-            let client = match self.clients.of(&url) {
+            let client = match self.clients.client_for(&url) {
                 Ok(client) => client,
                 Err(why) => {
                     tracing::error!("{url} is not followed: {why}");
@@ -174,40 +174,40 @@ impl Members {
                 client,
                 scope: settings.scope.clone(),
                 pauses_as: settings.pgbouncer.is_some().then(router_name),
-                news: self.sender.clone(),
+                updates: self.sender.clone(),
             };
             let task = self.tasks.spawn(follower.follow());
-            self.followed.insert(url, Followed { task, heard: None });
+            self.followers.insert(url, FollowerTask { task, updated_at: None });
         }
     }
 
     /// Returns the addresses to follow: those that the members publish, and those of the settings. One of the settings
     /// is left out while its member answers at its published address.
-    fn wanted(&self, now: Millis) -> BTreeSet<ApiUrl> {
-        let listed = self.choice.listed().values();
+    fn urls_to_follow(&self, now: Millis) -> BTreeSet<ApiUrl> {
+        let listed = self.selector.listed_members().values();
         let published: BTreeMap<ApiUrl, &MemberName> = listed
             .filter_map(|member| Some((ApiUrl::parse(member.api_url.as_deref()?)?, &member.name)))
             .collect();
-        let answers = |url: &ApiUrl| {
-            let heard = self.followed.get(url).and_then(|followed| followed.heard);
-            heard.is_some_and(|heard| now.since(heard) < REPORT_VALID_MS)
+        let is_responding = |url: &ApiUrl| {
+            let updated_at = self.followers.get(url).and_then(|follower| follower.updated_at);
+            updated_at.is_some_and(|updated_at| now.since(updated_at) < REPORT_VALID_MS)
         };
         let is_needed = |configured: &&ApiUrl| {
             let Some(name) = self.names.get(*configured) else { return true };
             let mut others = published.iter().filter(|(url, _)| url != configured);
-            !others.any(|(url, member)| *member == name && answers(url))
+            !others.any(|(url, member)| *member == name && is_responding(url))
         };
         let configured = self.clients.settings.members.iter().filter(is_needed);
         configured.chain(published.keys()).cloned().collect()
     }
 
-    fn publish(&self, status: ClusterStatus) {
+    fn publish_status(&self, status: ClusterStatus) {
         let before = self.status.borrow().clone();
         if *before == status {
             return;
         }
-        let line = describe(&status);
-        if line != describe(&before) {
+        let line = status_line(&status);
+        if line != status_line(&before) {
             tracing::info!("{line}");
             notify(&[NotifyState::Status(&line)]);
         }
@@ -215,26 +215,27 @@ impl Members {
     }
 
     /// Tells the old leader that it need not wait for our clients any longer. (CTL-508)
-    fn tell_old_leader(&mut self, paused: Paused) {
+    fn send_pause_notice(&mut self, notice: PauseNotice) {
         let status = self.status.borrow().clone();
-        let switchover = status.switchover.as_ref().filter(|one| one.id == paused.switchover);
+        let switchover =
+            status.switchover.as_ref().filter(|switchover| switchover.id == notice.switchover);
         let Some(switchover) = switchover else { return };
-        let at = self
+        let leader = self
             .names
             .iter()
-            .find(|(url, name)| **name == switchover.from && self.followed.contains_key(*url));
-        let Some((url, _)) = at else { return };
-        let Ok(client) = self.clients.of(url) else { return };
-        let url = url.at("switchover/paused");
-        let body = json!({"switchover": paused.switchover, "router": router_name()});
+            .find(|(url, name)| **name == switchover.from && self.followers.contains_key(*url));
+        let Some((url, _)) = leader else { return };
+        let Ok(client) = self.clients.client_for(url) else { return };
+        let url = url.with_path("switchover/paused");
+        let body = json!({"switchover": notice.switchover, "router": router_name()});
         self.tasks.spawn(async move {
-            for _ in 0..PAUSED_ATTEMPTS {
-                let by = Deadline::in_ms(PAUSED_LIMIT_MS);
+            for _ in 0..PAUSE_NOTICE_ATTEMPTS {
+                let by = Deadline::in_ms(PAUSE_NOTICE_TIMEOUT_MS);
                 match client.post(&url, &body, by).await {
                     // Most members do not wait: `router_pause_timeout` is 0 by default.
-                    Ok(answer) => {
-                        let text = String::from_utf8_lossy(&answer.body);
-                        tracing::debug!("{url}: {} {}", answer.status.as_u16(), text.trim_end());
+                    Ok(response) => {
+                        let text = String::from_utf8_lossy(&response.body);
+                        tracing::debug!("{url}: {} {}", response.status.as_u16(), text.trim_end());
                         return;
                     }
                     Err(why) => tracing::warn!("{why}"),
@@ -254,24 +255,24 @@ struct MemberClients {
 
 impl MemberClients {
     fn new(settings: &Arc<RouterSettings>) -> Result<Self, SettingsError> {
-        let plain = ClientSettings::of_tool(&settings.ctl, false, CONNECT_LIMIT).without_tls();
+        let plain = ClientSettings::of_tool(&settings.ctl, false, CONNECT_TIMEOUT).without_tls();
         let mut clients =
             Self { settings: settings.clone(), plain: HttpClient::new(&plain)?, tls: None };
         // Mistakes in the files are found now and not at the first use.
         if let Some(url) = settings.members.iter().find(|url| url.is_https()) {
-            clients.of(url)?;
+            clients.client_for(url)?;
         }
         Ok(clients)
     }
 
-    fn of(&mut self, url: &ApiUrl) -> Result<HttpClient, SettingsError> {
+    fn client_for(&mut self, url: &ApiUrl) -> Result<HttpClient, SettingsError> {
         if !url.is_https() {
             return Ok(self.plain.clone());
         }
         if let Some(client) = &self.tls {
             return Ok(client.clone());
         }
-        let settings = ClientSettings::of_tool(&self.settings.ctl, false, CONNECT_LIMIT);
+        let settings = ClientSettings::of_tool(&self.settings.ctl, false, CONNECT_TIMEOUT);
         Ok(self.tls.insert(HttpClient::new(&settings)?).clone())
     }
 }
@@ -286,7 +287,7 @@ fn router_name() -> String {
 }
 
 /// The status in one line, for the log and for systemd.
-fn describe(status: &ClusterStatus) -> String {
+fn status_line(status: &ClusterStatus) -> String {
     if !status.is_known {
         return "the cluster is not visible: HAProxy's own checks decide, PgBouncer keeps its servers".to_owned();
     }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::event_stream::EVENT_LIMIT;
+use crate::event_stream::MAX_EVENT_BYTES;
 use crate::settings;
 use hathi_test_support::wait::PATIENCE;
 use serde_json::Value;
@@ -14,7 +14,7 @@ struct Script {
     /// Sent on `/events` when it changes, and to each new client; `None`: 404.
     events: Option<String>,
     /// The answers to all other requests, by path; a missing one is 503.
-    answers: BTreeMap<&'static str, Value>,
+    is_responding: BTreeMap<&'static str, Value>,
     /// Every connection is closed.
     is_gone: bool,
 }
@@ -23,13 +23,13 @@ struct Script {
 struct ScriptedMember {
     address: String,
     script: watch::Sender<Script>,
-    seen: Seen,
+    traffic: Traffic,
     task: tokio::task::JoinHandle<()>,
 }
 
 /// What the clients of a member did.
 #[derive(Clone, Default)]
-struct Seen {
+struct Traffic {
     /// Whole requests, in the order in which their answers began.
     requests: Arc<Mutex<Vec<String>>>,
     /// Clients that read events.
@@ -47,15 +47,15 @@ impl ScriptedMember {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (script, of_clients) = watch::channel(Script::default());
-        let seen = Seen::default();
-        let noted = seen.clone();
+        let traffic = Traffic::default();
+        let recorded = traffic.clone();
         let task = tokio::spawn(async move {
             let mut clients = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
-                clients.spawn(serve(stream, of_clients.clone(), noted.clone()));
+                clients.spawn(serve(stream, of_clients.clone(), recorded.clone()));
             }
         });
-        Self { address, script, seen, task }
+        Self { address, script, traffic, task }
     }
 
     fn says(&self, event: &str) {
@@ -64,9 +64,9 @@ impl ScriptedMember {
 
     /// Waits until clients have sent so many requests that begin with this text.
     async fn is_asked(&self, times: usize, text: &str) -> String {
-        let found = async {
+        let poll = async {
             loop {
-                let requests = self.seen.requests.lock().unwrap().clone();
+                let requests = self.traffic.requests.lock().unwrap().clone();
                 let mut matching = requests.into_iter().filter(|request| request.starts_with(text));
                 if let Some(request) = matching.nth(times - 1) {
                     return request;
@@ -74,19 +74,19 @@ impl ScriptedMember {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(PATIENCE, found)
+        timeout(PATIENCE, poll)
             .await
             .unwrap_or_else(|_| panic!("not {times} times asked for {text}"))
     }
 
     async fn has_listeners(&self, count: usize) {
-        let mut listeners = self.seen.listeners.subscribe();
+        let mut listeners = self.traffic.listeners.subscribe();
         let reached = listeners.wait_for(|now| *now == count);
         timeout(PATIENCE, reached).await.expect("listeners").unwrap();
     }
 }
 
-async fn serve(mut stream: TcpStream, mut script: watch::Receiver<Script>, seen: Seen) {
+async fn serve(mut stream: TcpStream, mut script: watch::Receiver<Script>, traffic: Traffic) {
     let request = read_request(&mut stream).await;
     let path = request.split(' ').nth(1).unwrap_or_default().to_owned();
     let now = script.borrow_and_update().clone();
@@ -94,7 +94,7 @@ async fn serve(mut stream: TcpStream, mut script: watch::Receiver<Script>, seen:
         return;
     }
     let Some(first) = now.events.filter(|_| path.starts_with("/events")) else {
-        let body = now.answers.get(path.as_str()).map(Value::to_string);
+        let body = now.is_responding.get(path.as_str()).map(Value::to_string);
         let head = match body {
             Some(_) => "200 OK",
             None if path.starts_with("/events") => "404 Not Found",
@@ -102,12 +102,12 @@ async fn serve(mut stream: TcpStream, mut script: watch::Receiver<Script>, seen:
         };
         let text = format!("HTTP/1.0 {head}\r\n\r\n{}", body.unwrap_or_default());
         let _ = stream.write_all(text.as_bytes()).await;
-        return seen.requests.lock().unwrap().push(request);
+        return traffic.requests.lock().unwrap().push(request);
     };
     let head = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n";
     let _ = stream.write_all(format!("{head}{first}").as_bytes()).await;
-    seen.requests.lock().unwrap().push(request);
-    seen.listeners.send_modify(|count| *count += 1);
+    traffic.requests.lock().unwrap().push(request);
+    traffic.listeners.send_modify(|count| *count += 1);
     let mut rest = [0; 16];
     loop {
         tokio::select! {
@@ -123,7 +123,7 @@ async fn serve(mut stream: TcpStream, mut script: watch::Receiver<Script>, seen:
             },
         }
     }
-    seen.listeners.send_modify(|count| *count -= 1);
+    traffic.listeners.send_modify(|count| *count -= 1);
 }
 
 /// Reads the head, and the body if its length is given.
@@ -159,7 +159,7 @@ fn event(name: &str, writes: bool, timeline: u32, members: &[(&str, &ScriptedMem
 /// The router's view of these members.
 struct Router {
     status: watch::Receiver<Arc<ClusterStatus>>,
-    paused: mpsc::Sender<Paused>,
+    pause_notices: mpsc::Sender<PauseNotice>,
     /// Its end would end the router.
     _settings: watch::Sender<Arc<RouterSettings>>,
     task: tokio::task::JoinHandle<io::Result<()>>,
@@ -172,7 +172,7 @@ impl Drop for Router {
 }
 
 impl Router {
-    fn of(members: &[&ScriptedMember]) -> Self {
+    fn client_for(members: &[&ScriptedMember]) -> Self {
         let file = tempfile::NamedTempFile::new().unwrap();
         let addresses: Vec<&str> = members.iter().map(|member| member.address.as_str()).collect();
         let yaml =
@@ -181,9 +181,9 @@ impl Router {
         let (loaded, _) = settings::load(file.path(), &Default::default()).unwrap();
         let (settings, in_use) = watch::channel(Arc::new(loaded));
         let (sender, status) = watch::channel(Arc::default());
-        let (paused, pauses) = mpsc::channel(1);
+        let (pause_notices, pauses) = mpsc::channel(1);
         let task = tokio::spawn(Members::new(in_use, sender, pauses).unwrap().run());
-        Self { status, paused, _settings: settings, task }
+        Self { status, pause_notices, _settings: settings, task }
     }
 
     async fn sees(
@@ -191,13 +191,17 @@ impl Router {
         what: &str,
         is_it: impl Fn(&ClusterStatus) -> bool,
     ) -> Arc<ClusterStatus> {
-        let seen = timeout(PATIENCE, self.status.wait_for(|status| is_it(status))).await;
-        seen.unwrap_or_else(|_| panic!("{what}: never")).unwrap().clone()
+        let traffic = timeout(PATIENCE, self.status.wait_for(|status| is_it(status))).await;
+        traffic.unwrap_or_else(|_| panic!("{what}: never")).unwrap().clone()
     }
 
     async fn sees_primary(&mut self, name: &str) {
         let is_it = |status: &ClusterStatus| {
-            status.is_known && status.primary.as_ref().is_some_and(|one| one.name.as_str() == name)
+            status.is_known
+                && status
+                    .primary
+                    .as_ref()
+                    .is_some_and(|switchover| switchover.name.as_str() == name)
         };
         self.sees(name, is_it).await;
     }
@@ -211,7 +215,7 @@ async fn two_members_claim_writes() {
     let both = [("a", &a), ("b", &b)];
     a.says(&event("a", true, 3, &both));
     b.says(&event("b", true, 4, &both));
-    let mut router = Router::of(&[&a, &b]);
+    let mut router = Router::client_for(&[&a, &b]);
     router.sees("no primary", |status| status.is_known && status.primary.is_none()).await;
     a.says(&event("a", false, 3, &both));
     router.sees_primary("b").await;
@@ -225,7 +229,7 @@ async fn a_silent_cluster_is_unknown() {
     let both = [("a", &a), ("b", &b)];
     a.says(&event("a", true, 3, &both));
     b.says(&event("b", false, 3, &both));
-    let mut router = Router::of(&[&a, &b]);
+    let mut router = Router::client_for(&[&a, &b]);
     router.sees("both", |status| status.primary.is_some() && status.replicas.len() == 1).await;
     a.says("");
     b.script.send_modify(|script| script.is_gone = true);
@@ -245,7 +249,7 @@ async fn members_come_and_go() {
     let whole = event("a", true, 3, &[("a", &a), ("b", &b)]);
     let (first, rest) = whole.split_at(40);
     a.says(first);
-    let mut router = Router::of(&[&a]);
+    let mut router = Router::client_for(&[&a]);
     a.is_asked(1, "GET /events?select=traffic&pauses=").await;
     a.says(rest);
     router.sees("both", |status| status.primary.is_some() && status.replicas.len() == 1).await;
@@ -269,20 +273,22 @@ async fn members_without_usable_events_are_polled() {
     let cluster = json!({"members": [member("a"), member("b")]});
     let status = |name: &str| json!({"timeline": 3, "patroni": {"name": name, "scope": "main"}});
     let (a, b) = (ScriptedMember::new().await, ScriptedMember::new().await);
-    let answers = |name: &str| [("/patroni", status(name)), ("/cluster", cluster.clone())];
+    let is_responding = |name: &str| [("/patroni", status(name)), ("/cluster", cluster.clone())];
     a.script.send_modify(|script| {
-        script.answers = answers("a").into_iter().chain([("/primary", json!({}))]).collect();
+        script.is_responding =
+            is_responding("a").into_iter().chain([("/primary", json!({}))]).collect();
     });
     b.script.send_modify(|script| {
-        script.answers = answers("b").into_iter().chain([("/replica", json!({}))]).collect();
-        script.events = Some(format!("data: {}", "x".repeat(EVENT_LIMIT)));
+        script.is_responding =
+            is_responding("b").into_iter().chain([("/replica", json!({}))]).collect();
+        script.events = Some(format!("data: {}", "x".repeat(MAX_EVENT_BYTES)));
     });
-    let mut router = Router::of(&[&a, &b]);
+    let mut router = Router::client_for(&[&a, &b]);
     let both = |status: &ClusterStatus| status.primary.is_some() && status.replicas.len() == 1;
     router.sees("both", both).await;
     // The primary steps down: the next question tells.
     a.script.send_modify(|script| {
-        script.answers.remove("/primary");
+        script.is_responding.remove("/primary");
     });
     router.sees("no primary", |status| status.is_known && status.primary.is_none()).await;
 }
@@ -293,11 +299,11 @@ async fn the_old_leader_learns_of_paused_clients() {
     let a = ScriptedMember::new().await;
     let switchover = r#""switchover":{"id":"7-a","from":"a","to":null}"#;
     a.says(&event("a", true, 3, &[("a", &a)]).replace(r#""switchover":null"#, switchover));
-    let mut router = Router::of(&[&a]);
+    let mut router = Router::client_for(&[&a]);
     router.sees("the switchover", |status| status.switchover.is_some()).await;
     // One that is over is of no interest.
-    router.paused.send(Paused { switchover: "6-a".to_owned() }).await.unwrap();
-    router.paused.send(Paused { switchover: "7-a".to_owned() }).await.unwrap();
+    router.pause_notices.send(PauseNotice { switchover: "6-a".to_owned() }).await.unwrap();
+    router.pause_notices.send(PauseNotice { switchover: "7-a".to_owned() }).await.unwrap();
     let request = a.is_asked(1, "POST /switchover/paused").await;
     let (_, body) = request.split_once("\r\n\r\n").unwrap();
     let body: Value = serde_json::from_str(body).unwrap();

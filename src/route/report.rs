@@ -45,7 +45,7 @@ impl Report {
     ///
     /// # Errors
     /// What is wrong with it.
-    pub fn of_event(data: &str) -> Result<Self, String> {
+    pub fn from_event(data: &str) -> Result<Self, String> {
         serde_json::from_str(data).map_err(|why| format!("its report is not understood: {why}"))
     }
 
@@ -54,7 +54,7 @@ impl Report {
     ///
     /// # Errors
     /// What is missing.
-    pub fn of_answers(
+    pub fn from_responses(
         status: &[u8],
         cluster: &[u8],
         (writes, reads): (bool, bool),
@@ -117,12 +117,12 @@ mod tests {
         let spec = include_str!("../../docs/spec/router.md");
         let example =
             spec.split("```json").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
-        let report = Report::of_event(example).unwrap();
+        let report = Report::from_event(example).unwrap();
         assert_eq!((report.writes, report.reads, report.lag), (true, false, None));
         assert_eq!(report.timeline, Some(Timeline(3)));
         assert_eq!(report.switchover.unwrap().to, Some(MemberName::from("node2")));
         assert_eq!(report.members[0].server().unwrap().port, 5432);
-        assert!(Report::of_event("{\"name\": 1}").unwrap_err().contains("not understood"));
+        assert!(Report::from_event("{\"name\": 1}").unwrap_err().contains("not understood"));
     }
 
     /// Proves CTL-504: the answers of Patroni 4.1.5 make the same report.
@@ -131,19 +131,19 @@ mod tests {
         let golden = include_str!("../../tests/golden/rest/01-fresh/rest.json");
         let golden: Value = serde_json::from_str(golden).unwrap();
         let body = |name: &str| golden["bodies"][name].as_str().unwrap().as_bytes().to_vec();
-        let report = Report::of_answers(&body("b5"), &body("b2"), (false, true)).unwrap();
+        let report = Report::from_responses(&body("b5"), &body("b2"), (false, true)).unwrap();
         assert_eq!((report.name.as_str(), report.scope.as_str()), ("beta", "golden"));
         assert_eq!((report.host.as_deref(), report.port), (Some("127.0.0.1"), Some(22433)));
         assert_eq!(report.lag, Some(0));
         assert_eq!((report.timeline, report.members.len()), (Some(Timeline(1)), 3));
-        let primary = Report::of_answers(&body("b1"), &body("b2"), (true, false)).unwrap();
+        let primary = Report::from_responses(&body("b1"), &body("b2"), (true, false)).unwrap();
         assert_eq!((primary.name.as_str(), primary.writes, primary.lag), ("alpha", true, None));
         for (status, cluster, expected) in [
             ("", "{}", "/patroni is no JSON"),
             ("{}", "{}", "/patroni has no name"),
             ("{}", "", "/cluster is no JSON"),
         ] {
-            let read = Report::of_answers(status.as_bytes(), cluster.as_bytes(), (true, false));
+            let read = Report::from_responses(status.as_bytes(), cluster.as_bytes(), (true, false));
             assert!(read.unwrap_err().starts_with(expected), "{status}");
         }
     }
@@ -177,8 +177,8 @@ mod tests {
         ) {
             let status = format!(r#"{{"patroni": {own}, "timeline": {timeline}}}"#);
             let cluster = format!(r#"{{"members": [{member}]}}"#);
-            let _ = Report::of_answers(status.as_bytes(), cluster.as_bytes(), (true, false));
-            let _ = Report::of_event(&status);
+            let _ = Report::from_responses(status.as_bytes(), cluster.as_bytes(), (true, false));
+            let _ = Report::from_event(&status);
         }
     }
 }

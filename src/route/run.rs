@@ -1,6 +1,6 @@
 //! Runs the router: the members, a driver for each balancer, and the signals. (CTL-509)
 
-use super::cluster_status::{ClusterStatus, Paused};
+use super::cluster_status::{ClusterStatus, PauseNotice};
 use super::members::Members;
 use super::settings::{HaproxySettings, PgbouncerSettings, RouterSettings};
 use super::{haproxy, pgbouncer, settings};
@@ -20,13 +20,13 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 /// How long a driver may take to hand its balancer back.
-const HAND_BACK_LIMIT: Duration = Duration::from_secs(5);
+const DRIVER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the start may wait for the cluster.
-const READY_LIMIT: Duration = Duration::from_secs(5);
+const READY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after the start, a reload and a change of the cluster at which memory is given back that only they needed.
 const MEMORY_TRIM_DELAY: Duration = Duration::from_secs(3);
 /// Paused clients that are not yet reported.
-const PAUSED_QUEUE: usize = 8;
+const PAUSE_NOTICE_QUEUE_LENGTH: usize = 8;
 
 /// Reason why the router ended: one line for the operator.
 #[derive(Debug, thiserror::Error)]
@@ -69,7 +69,7 @@ impl Source {
 /// A problem that the operator has to solve, or a part that ended by itself. The balancers are handed back first.
 pub async fn run(
     source: Source,
-    first: RouterSettings,
+    initial_settings: RouterSettings,
     log: Arc<dyn LogControl>,
 ) -> Result<(), RouterError> {
     let system =
@@ -78,28 +78,29 @@ pub async fn run(
     let mut interrupt = signal(SignalKind::interrupt()).map_err(system("SIGINT"))?;
     let mut hangup = signal(SignalKind::hangup()).map_err(system("SIGHUP"))?;
 
-    let (settings, in_use) = watch::channel(Arc::new(first));
-    let (publish, status) = watch::channel(Arc::default());
-    let (paused, pauses) = mpsc::channel(PAUSED_QUEUE);
-    let mut members = tokio::spawn(Members::new(in_use, publish, pauses)?.run());
+    let (settings, settings_receiver) = watch::channel(Arc::new(initial_settings));
+    let (status_sender, status) = watch::channel(Arc::default());
+    let (paused, pause_notices) = mpsc::channel(PAUSE_NOTICE_QUEUE_LENGTH);
+    let mut members =
+        tokio::spawn(Members::new(settings_receiver, status_sender, pause_notices)?.run());
     let mut drivers = Drivers { status, paused, haproxy: None, pgbouncer: None };
     drivers.apply(&settings.borrow().clone()).await;
     let databases_file = drivers.pgbouncer.as_ref().map(|driver| &driver.settings.databases_file);
-    let mut ready = Box::pin(ready(drivers.status.clone(), databases_file.cloned()));
+    let mut ready = Box::pin(wait_until_ready(drivers.status.clone(), databases_file.cloned()));
     let mut is_ready = false;
 
-    let watchdog = sd_notify::watchdog_enabled().filter(|patience| !patience.is_zero());
+    let watchdog = sd_notify::watchdog_enabled().filter(|interval| !interval.is_zero());
     let mut trim = Box::pin(sleep(MEMORY_TRIM_DELAY));
     let mut is_trimmed = false;
     let mut changes = drivers.status.clone();
-    let ended = loop {
+    let result = loop {
         tokio::select! {
             _ = terminate.recv() => break Ok(()),
             _ = interrupt.recv() => break Ok(()),
             _ = hangup.recv() => {
                 let now = NotifyState::monotonic_usec_now().ok();
-                let begins: Vec<_> = [NotifyState::Reloading].into_iter().chain(now).collect();
-                notify(&begins);
+                let states: Vec<_> = [NotifyState::Reloading].into_iter().chain(now).collect();
+                notify(&states);
                 if let Some(changed) = reload(&source, &*log) {
                     drivers.apply(&changed).await;
                     settings.send_replace(changed);
@@ -113,7 +114,7 @@ pub async fn run(
                 trim = Box::pin(sleep(MEMORY_TRIM_DELAY));
                 is_trimmed = false;
             }
-            () = alive(watchdog) => {}
+            () = ping_watchdog(watchdog) => {}
             () = &mut ready, if !is_ready => {
                 notify(&[NotifyState::Ready]);
                 is_ready = true;
@@ -123,33 +124,36 @@ pub async fn run(
                 memory_trim::give_back_program_text();
                 is_trimmed = true;
             }
-            what = drivers.ended() => break Err(stopped(what)),
-            how = &mut members => break Err(match how {
+            what = drivers.wait_for_exit() => break Err(unexpected_exit(what)),
+            joined = &mut members => break Err(match joined {
                 Ok(Err(why)) => system("timer")(why),
-                Ok(Ok(())) | Err(_) => stopped("the part that follows the members"),
+                Ok(Ok(())) | Err(_) => unexpected_exit("the part that follows the members"),
             }),
         }
     };
     notify(&[NotifyState::Stopping]);
-    drivers.hand_back().await;
+    drivers.stop_all().await;
     members.abort();
-    ended
+    result
 }
 
 /// Waits until the balancers know where writes go, so that systemd may start what comes after the router, but not
-/// longer than [`READY_LIMIT`]: the cluster may be down. PgBouncer does not start without the file that it includes.
-async fn ready(mut status: watch::Receiver<Arc<ClusterStatus>>, databases_file: Option<PathBuf>) {
-    let known = async {
+/// longer than [`READY_TIMEOUT`]: the cluster may be down. PgBouncer does not start without the file that it includes.
+async fn wait_until_ready(
+    mut status: watch::Receiver<Arc<ClusterStatus>>,
+    databases_file: Option<PathBuf>,
+) {
+    let wait = async {
         let _ = status.wait_for(|status| status.is_known).await;
         while databases_file.as_ref().is_some_and(|file| !file.exists()) {
             sleep(Duration::from_millis(20)).await;
         }
     };
-    let _ = timeout(READY_LIMIT, known).await;
+    let _ = timeout(READY_TIMEOUT, wait).await;
 }
 
 /// A part that ends by itself has a defect. systemd starts the router again.
-fn stopped(what: &'static str) -> RouterError {
+fn unexpected_exit(what: &'static str) -> RouterError {
     RouterError::System { what, why: "ended unexpectedly; the log has the cause".to_owned() }
 }
 
@@ -173,11 +177,11 @@ fn reload(source: &Source, log: &dyn LogControl) -> Option<Arc<RouterSettings>> 
 }
 
 /// Tells systemd's watchdog from time to time that the router works. Never returns without one.
-async fn alive(watchdog: Option<Duration>) {
+async fn ping_watchdog(watchdog: Option<Duration>) {
     match watchdog {
-        Some(patience) => {
+        Some(interval) => {
             notify(&[NotifyState::Watchdog]);
-            sleep(patience / 3).await;
+            sleep(interval / 3).await;
         }
         None => pending().await,
     }
@@ -186,7 +190,7 @@ async fn alive(watchdog: Option<Duration>) {
 /// The drivers of the balancers that the settings name.
 struct Drivers {
     status: watch::Receiver<Arc<ClusterStatus>>,
-    paused: mpsc::Sender<Paused>,
+    paused: mpsc::Sender<PauseNotice>,
     haproxy: Option<Driver<HaproxySettings>>,
     pgbouncer: Option<Driver<PgbouncerSettings>>,
 }
@@ -194,41 +198,43 @@ struct Drivers {
 /// A running driver.
 struct Driver<S> {
     settings: S,
-    end: watch::Sender<bool>,
+    shutdown: watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
 impl Drivers {
-    /// Starts the drivers of new sections, and anew those of changed ones.
+    /// Starts the drivers of new sections, and starts those of changed ones again.
     async fn apply(&mut self, settings: &RouterSettings) {
         if self.haproxy.as_ref().map(|driver| &driver.settings) != settings.haproxy.as_ref() {
-            hand_back(&mut self.haproxy).await;
+            stop_driver(&mut self.haproxy).await;
             self.haproxy = settings.haproxy.clone().map(|section| {
                 let status = self.status.clone();
-                Driver::start(section, |section, end| haproxy::drive(section, status, end))
+                Driver::start(section, |section, shutdown| {
+                    haproxy::drive(section, status, shutdown)
+                })
             });
         }
         if self.pgbouncer.as_ref().map(|driver| &driver.settings) != settings.pgbouncer.as_ref() {
-            hand_back(&mut self.pgbouncer).await;
+            stop_driver(&mut self.pgbouncer).await;
             self.pgbouncer = settings.pgbouncer.clone().map(|section| {
                 let (status, paused) = (self.status.clone(), self.paused.clone());
-                Driver::start(section, |section, end| {
-                    pgbouncer::drive(section, status, paused, end)
+                Driver::start(section, |section, shutdown| {
+                    pgbouncer::drive(section, status, paused, shutdown)
                 })
             });
         }
     }
 
     /// Completes when a driver ends by itself, and returns what it drove.
-    async fn ended(&mut self) -> &'static str {
+    async fn wait_for_exit(&mut self) -> &'static str {
         tokio::select! {
-            () = ended(&mut self.haproxy) => "the driver of HAProxy",
-            () = ended(&mut self.pgbouncer) => "the driver of PgBouncer",
+            () = wait_for_exit(&mut self.haproxy) => "the driver of HAProxy",
+            () = wait_for_exit(&mut self.pgbouncer) => "the driver of PgBouncer",
         }
     }
 
-    async fn hand_back(&mut self) {
-        tokio::join!(hand_back(&mut self.haproxy), hand_back(&mut self.pgbouncer));
+    async fn stop_all(&mut self) {
+        tokio::join!(stop_driver(&mut self.haproxy), stop_driver(&mut self.pgbouncer));
     }
 }
 
@@ -237,13 +243,13 @@ impl<S: Clone> Driver<S> {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let (end, is_ending) = watch::channel(false);
-        let task = tokio::spawn(drive(settings.clone(), is_ending));
-        Self { settings, end, task }
+        let (shutdown, shutdown_receiver) = watch::channel(false);
+        let task = tokio::spawn(drive(settings.clone(), shutdown_receiver));
+        Self { settings, shutdown, task }
     }
 }
 
-async fn ended<S>(driver: &mut Option<Driver<S>>) {
+async fn wait_for_exit<S>(driver: &mut Option<Driver<S>>) {
     match driver {
         Some(driver) => {
             if let Err(why) = (&mut driver.task).await {
@@ -255,10 +261,10 @@ async fn ended<S>(driver: &mut Option<Driver<S>>) {
 }
 
 /// Leaves the balancer to its own checks, if there is a driver.
-async fn hand_back<S>(driver: &mut Option<Driver<S>>) {
+async fn stop_driver<S>(driver: &mut Option<Driver<S>>) {
     let Some(mut driver) = driver.take() else { return };
-    driver.end.send_replace(true);
-    if !driver.task.is_finished() && timeout(HAND_BACK_LIMIT, &mut driver.task).await.is_err() {
+    driver.shutdown.send_replace(true);
+    if !driver.task.is_finished() && timeout(DRIVER_STOP_TIMEOUT, &mut driver.task).await.is_err() {
         tracing::error!("a balancer did not answer and could not be handed back");
         driver.task.abort();
     }

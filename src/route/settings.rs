@@ -152,11 +152,11 @@ fn read(root: &Reader<'_>) -> Option<RouterSettings> {
 }
 
 fn members(list: &Reader<'_>) -> Vec<ApiUrl> {
-    let mut found = Vec::new();
+    let mut urls = Vec::new();
     for text in list.texts() {
         match ApiUrl::parse(&text) {
-            Some(url) if found.contains(&url) => {}
-            Some(url) => found.push(url),
+            Some(url) if urls.contains(&url) => {}
+            Some(url) => urls.push(url),
             None => list.fail(format!(
                 "is {text:?}, the host:port of a member's REST API is expected, or https://host:port"
             )),
@@ -165,7 +165,7 @@ fn members(list: &Reader<'_>) -> Vec<ApiUrl> {
     if !list.is_given() {
         list.fail("is not defined; name the REST API of one member or more, as host:port");
     }
-    found
+    urls
 }
 
 fn lag_limit(section: &Reader<'_>) -> LagLimit {
@@ -187,7 +187,7 @@ fn haproxy(section: &Reader<'_>) -> HaproxySettings {
     let mut sockets = Vec::new();
     for text in socket.texts() {
         match runtime_socket(&text) {
-            Some(found) => sockets.push(found),
+            Some(parsed) => sockets.push(parsed),
             None => socket.fail(format!(
                 "is {text:?}, the path of HAProxy's runtime socket is expected, or its host:port"
             )),

@@ -35,7 +35,7 @@ impl ClusterStatus {
     }
 
     /// True if there is a leader and all other members stream.
-    pub fn ready(&self) -> bool {
+    pub fn is_ready(&self) -> bool {
         self.leader().is_some_and(|leader| {
             leader.state == "running"
                 && self
@@ -92,7 +92,7 @@ impl ClusterStatus {
 }
 
 /// Updates a member from the document of /cluster.
-pub fn from_cluster(member: &mut MemberStatus, view: &Value) {
+pub fn update_from_cluster(member: &mut MemberStatus, view: &Value) {
     let listed = view["members"].as_array().into_iter().flatten();
     let Some(entry) = listed.into_iter().find(|m| m["name"] == member.name.as_str()) else {
         return;
@@ -137,7 +137,7 @@ mod tests {
                 member("node2", "replica", "streaming", 1),
             ],
         };
-        assert!(before.ready());
+        assert!(before.is_ready());
         let mut after = before.clone();
         after.members[0] =
             MemberStatus { name: "node1".into(), agent: Some(2), ..MemberStatus::default() };
@@ -145,7 +145,7 @@ mod tests {
         let changes = after.changes_since(&before);
         assert_eq!(changes[0], "node2 became leader, timeline 2");
         assert!(changes.contains(&"node1: PostgreSQL is down".to_owned()), "{changes:?}");
-        assert!(!after.ready());
+        assert!(!after.is_ready());
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! `hathi demo --json`: prints one document for programs that use the cluster.
 
-use super::watch::{ClusterWatch, OBSERVATION_INTERVAL};
-use super::{EndSignals, READY_LIMIT};
+use super::watch::{ClusterWatch, POLL_INTERVAL};
+use super::{EndSignals, READY_TIMEOUT};
 use crate::cli::demo::layout::{ClusterLayout, REPLICATION_USER, SCOPE, SUPERUSER};
 use crate::cli::demo::supervisor::Supervisor;
 use anyhow::bail;
@@ -16,7 +16,7 @@ pub async fn run(
     layout: &ClusterLayout,
     supervisor: &mut Supervisor,
     watch: &mut ClusterWatch,
-    end: &mut EndSignals,
+    signals: &mut EndSignals,
 ) -> anyhow::Result<()> {
     let started = Instant::now();
     let mut is_printed = false;
@@ -24,17 +24,19 @@ pub async fn run(
         for event in watch.observe(supervisor).await {
             tracing::info!("{}", event.what);
         }
-        if !is_printed && watch.status.ready() {
+        if !is_printed && watch.status.is_ready() {
             println!("{}", document(layout, watch));
             is_printed = true;
         }
-        if !is_printed && started.elapsed() > READY_LIMIT {
+        if !is_printed && started.elapsed() > READY_TIMEOUT {
             let logs = layout.dir.display();
-            bail!("the cluster is not ready after {READY_LIMIT:?}; the agents' logs are in {logs}");
+            bail!(
+                "the cluster is not ready after {READY_TIMEOUT:?}; the agents' logs are in {logs}"
+            );
         }
         tokio::select! {
-            () = end.wanted() => return Ok(()),
-            () = tokio::time::sleep(OBSERVATION_INTERVAL) => {}
+            () = signals.received() => return Ok(()),
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }
@@ -44,14 +46,14 @@ fn document(layout: &ClusterLayout, watch: &ClusterWatch) -> Value {
         .nodes
         .iter()
         .zip(&watch.status.members)
-        .map(|(node, seen)| {
+        .map(|(node, member)| {
             json!({
                 "name": node.name,
-                "role": seen.role,
-                "state": seen.state,
-                "timeline": seen.timeline,
-                "agent_pid": seen.agent,
-                "postmaster_pid": seen.postmaster,
+                "role": member.role,
+                "state": member.state,
+                "timeline": member.timeline,
+                "agent_pid": member.agent,
+                "postmaster_pid": member.postmaster,
                 "postgresql": {"host": "127.0.0.1", "port": node.pg_port},
                 "rest": {
                     "host": "127.0.0.1", "port": node.rest_port,

@@ -58,7 +58,7 @@ pub struct ClusterLayout {
     pub run_as: Option<RunAs>,
     keep: bool,
     /// True if the demo created the directory itself, not only what is in it.
-    made: bool,
+    owns_directory: bool,
 }
 
 pub const SCOPE: &str = "demo";
@@ -73,9 +73,9 @@ impl ClusterLayout {
     pub fn prepare(args: &DemoArgs) -> anyhow::Result<Self> {
         let bin_dir = program::postgres_bin_dir(args.bin_dir.as_deref())?;
         let run_as = program::run_as()?;
-        let ports = ports(args)?;
+        let ports = choose_ports(args)?;
         let haproxy = args.haproxy.then(balancer::find_haproxy).transpose()?;
-        let (dir, made) = directory(args.dir.as_deref())?;
+        let (dir, owns_directory) = create_cluster_directory(args.dir.as_deref())?;
         let balancer = haproxy.zip(ports.last()).map(|(program, port)| BalancerPlan {
             program,
             dir: dir.join("haproxy"),
@@ -92,18 +92,23 @@ impl ClusterLayout {
             command: program::command_line_name(),
             run_as,
             keep: args.keep,
-            made,
+            owns_directory,
         };
-        if let Err(e) = layout.fill(args, &bin_dir, &ports) {
+        if let Err(e) = layout.create_node_files(args, &bin_dir, &ports) {
             layout.keep = false;
-            layout.finish(false);
+            layout.clean_up(false);
             return Err(e);
         }
         Ok(layout)
     }
 
-    fn fill(&mut self, args: &DemoArgs, bin_dir: &Path, ports: &[u16]) -> anyhow::Result<()> {
-        self.give(&self.dir)?;
+    fn create_node_files(
+        &mut self,
+        args: &DemoArgs,
+        bin_dir: &Path,
+        ports: &[u16],
+    ) -> anyhow::Result<()> {
+        self.chown_to_cluster_user(&self.dir)?;
         self.program = program::runnable_by(self.run_as.as_ref(), &self.dir)?;
         self.nodes = (0..usize::from(args.nodes))
             .map(|i| {
@@ -129,7 +134,7 @@ impl ClusterLayout {
 
     fn create_directory(&self, dir: &Path) -> anyhow::Result<()> {
         std::fs::create_dir(dir).with_context(|| format!("{} cannot be created", dir.display()))?;
-        self.give(dir)
+        self.chown_to_cluster_user(dir)
     }
 
     /// Writes a file that only the cluster's user may read.
@@ -140,12 +145,12 @@ impl ClusterLayout {
         std::fs::write(file, text)
             .with_context(|| format!("{} cannot be written", file.display()))?;
         set_private(file)?;
-        self.give(file)
+        self.chown_to_cluster_user(file)
     }
 
     /// Returns the text of one node's file: a small, complete example of what an agent needs.
-    fn yaml(&self, which: usize, bin_dir: &Path, etcd: Option<&str>) -> String {
-        let node = &self.nodes[which];
+    fn yaml(&self, index: usize, bin_dir: &Path, etcd: Option<&str>) -> String {
+        let node = &self.nodes[index];
         let store = match etcd {
             Some(hosts) => format!("etcd3:\n  hosts: {hosts}\n"),
             None => {
@@ -193,7 +198,7 @@ impl ClusterLayout {
         )
     }
 
-    fn give(&self, path: &Path) -> anyhow::Result<()> {
+    fn chown_to_cluster_user(&self, path: &Path) -> anyhow::Result<()> {
         let Some(user) = &self.run_as else { return Ok(()) };
         std::os::unix::fs::chown(path, Some(user.uid), Some(user.gid))
             .with_context(|| format!("{} cannot be given to {}", path.display(), user.name))
@@ -211,7 +216,7 @@ impl ClusterLayout {
     }
 
     /// Removes what was created, unless it is to be kept. Returns the directory if it still exists.
-    pub fn finish(&self, failed: bool) -> Option<PathBuf> {
+    pub fn clean_up(&self, failed: bool) -> Option<PathBuf> {
         if self.keep {
             return Some(self.dir.clone());
         }
@@ -219,7 +224,7 @@ impl ClusterLayout {
             // The agents' logs are needed to find the cause.
             return Some(self.dir.clone());
         }
-        let removed = if self.made {
+        let removed = if self.owns_directory {
             std::fs::remove_dir_all(&self.dir)
         } else {
             let of_balancer = self.balancer.iter().map(|balancer| &balancer.dir);
@@ -244,13 +249,13 @@ fn set_private(file: &Path) -> anyhow::Result<()> {
         .with_context(|| format!("{}: the mode cannot be set", file.display()))
 }
 
-fn directory(wanted: Option<&Path>) -> anyhow::Result<(PathBuf, bool)> {
-    let Some(wanted) = wanted else {
+fn create_cluster_directory(requested: Option<&Path>) -> anyhow::Result<(PathBuf, bool)> {
+    let Some(requested) = requested else {
         let dir = tempfile::Builder::new().prefix("hathi-demo-").tempdir();
         return Ok((dir.context("no temporary directory can be created")?.keep(), true));
     };
-    let dir = std::path::absolute(wanted)
-        .with_context(|| format!("{} is no usable path", wanted.display()))?;
+    let dir = std::path::absolute(requested)
+        .with_context(|| format!("{} is no usable path", requested.display()))?;
     match std::fs::read_dir(&dir) {
         Ok(mut entries) => {
             ensure!(
@@ -274,27 +279,28 @@ fn directory(wanted: Option<&Path>) -> anyhow::Result<(PathBuf, bool)> {
 const PORT_RANGE: std::ops::Range<u16> = 15430..31000;
 
 /// Chooses three ports for each node: PostgreSQL, REST, the embedded store. HAProxy's port follows, if it is wanted.
-fn ports(args: &DemoArgs) -> anyhow::Result<Vec<u16>> {
+fn choose_ports(args: &DemoArgs) -> anyhow::Result<Vec<u16>> {
     let nodes = args.nodes;
-    let from = |base: u16| -> Vec<u16> {
+    let ports_from = |base: u16| -> Vec<u16> {
         (0..nodes)
             .flat_map(|i| [base + i, base + 10 + i, base + 20 + i])
             .chain(args.haproxy.then_some(base + 19))
             .collect()
     };
-    let usable = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).map(drop);
+    let try_bind = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).map(drop);
     let Some(base) = args.port_base else {
         return PORT_RANGE
             .step_by(50)
-            .map(from)
-            .find(|all| all.iter().all(|p| usable(p).is_ok()))
+            .map(ports_from)
+            .find(|ports| ports.iter().all(|p| try_bind(p).is_ok()))
             .context("no free ports on 127.0.0.1");
     };
     let last = u16::MAX - 20 - nodes;
     ensure!(base >= 1024 && base <= last, "--port-base {base}: must lie between 1024 and {last}");
-    let all = from(base);
-    for port in &all {
-        usable(port).with_context(|| format!("--port-base {base}: port {port} cannot be used"))?;
+    let ports = ports_from(base);
+    for port in &ports {
+        try_bind(port)
+            .with_context(|| format!("--port-base {base}: port {port} cannot be used"))?;
     }
-    Ok(all)
+    Ok(ports)
 }

@@ -53,7 +53,7 @@ pub struct DemoArgs {
 }
 
 /// Time limit for the first election, initdb and the clones.
-const READY_LIMIT: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs the demo to its end.
 ///
@@ -68,18 +68,18 @@ pub fn run(args: &DemoArgs) -> anyhow::Result<()> {
 }
 
 async fn demo(args: &DemoArgs) -> anyhow::Result<()> {
-    let mut end = EndSignals::listen()?;
+    let mut signals = EndSignals::listen()?;
     let layout = layout::ClusterLayout::prepare(args)?;
     let balancer = layout.balancer.as_ref().map(|plan| balancer::Balancer::start(&layout, plan));
-    let balancer = balancer.transpose().inspect_err(|_| drop(layout.finish(false)))?;
+    let balancer = balancer.transpose().inspect_err(|_| drop(layout.clean_up(false)))?;
     let mut supervisor = supervisor::Supervisor::start(&layout)?;
     let mut watch = watch::ClusterWatch::new(&layout);
     let outcome = if args.json {
-        document::run(&layout, &mut supervisor, &mut watch, &mut end).await
+        document::run(&layout, &mut supervisor, &mut watch, &mut signals).await
     } else if std::io::stdout().is_terminal() && std::io::stdin().is_terminal() {
-        view::run(&layout, &mut supervisor, &mut watch, &mut end).await
+        view::run(&layout, &mut supervisor, &mut watch, &mut signals).await
     } else {
-        plain::run(&mut supervisor, &mut watch, &mut end).await
+        plain::run(&mut supervisor, &mut watch, &mut signals).await
     };
     // The agents are stopped in any case. The first error is the one to report.
     if !args.json {
@@ -90,8 +90,8 @@ async fn demo(args: &DemoArgs) -> anyhow::Result<()> {
     }
     let stopped = supervisor.stop(&layout).await;
     let failed = outcome.is_err();
-    let left = layout.finish(failed);
-    if let Some(directory) = left.filter(|_| !args.json || failed) {
+    let remaining_directory = layout.clean_up(failed);
+    if let Some(directory) = remaining_directory.filter(|_| !args.json || failed) {
         eprintln!("kept: {}", directory.display());
     }
     outcome.and(stopped)
@@ -107,16 +107,16 @@ struct EndSignals {
 impl EndSignals {
     fn listen() -> anyhow::Result<Self> {
         use tokio::signal::unix::{SignalKind, signal};
-        let to = |kind| signal(kind).context("signals cannot be received");
+        let subscribe = |kind| signal(kind).context("signals cannot be received");
         Ok(Self {
-            interrupt: to(SignalKind::interrupt())?,
-            terminate: to(SignalKind::terminate())?,
-            hangup: to(SignalKind::hangup())?,
+            interrupt: subscribe(SignalKind::interrupt())?,
+            terminate: subscribe(SignalKind::terminate())?,
+            hangup: subscribe(SignalKind::hangup())?,
         })
     }
 
     /// Resolves when the first of them arrives. May be dropped and awaited again.
-    async fn wanted(&mut self) {
+    async fn received(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}

@@ -1,7 +1,7 @@
 //! The demo without a terminal: one line per event.
 
 use super::EndSignals;
-use super::watch::{ClusterWatch, OBSERVATION_INTERVAL};
+use super::watch::{ClusterWatch, POLL_INTERVAL};
 use crate::cli::demo::supervisor::Supervisor;
 
 /// Prints events until a signal ends the demo.
@@ -11,20 +11,20 @@ use crate::cli::demo::supervisor::Supervisor;
 pub async fn run(
     supervisor: &mut Supervisor,
     watch: &mut ClusterWatch,
-    end: &mut EndSignals,
+    signals: &mut EndSignals,
 ) -> anyhow::Result<()> {
     let mut was_ready = false;
     loop {
         for event in watch.observe(supervisor).await {
             println!("{} {}", event.at, event.what);
         }
-        if !was_ready && watch.status.ready() {
+        if !was_ready && watch.status.is_ready() {
             was_ready = true;
             println!("ready: {} members", watch.status.members.len());
         }
         tokio::select! {
-            () = end.wanted() => return Ok(()),
-            () = tokio::time::sleep(OBSERVATION_INTERVAL) => {}
+            () = signals.received() => return Ok(()),
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }

@@ -49,11 +49,15 @@ pub fn run_as() -> anyhow::Result<Option<RunAs>> {
 ///
 /// # Errors
 /// No directory has all of them.
-pub fn postgres_bin_dir(wanted: Option<&Path>) -> anyhow::Result<PathBuf> {
-    let complete =
+pub fn postgres_bin_dir(requested: Option<&Path>) -> anyhow::Result<PathBuf> {
+    let has_programs =
         |dir: &Path| ["postgres", "initdb", "pg_ctl"].iter().all(|p| dir.join(p).exists());
-    if let Some(dir) = wanted {
-        ensure!(complete(dir), "--bin-dir {}: no postgres, initdb and pg_ctl there", dir.display());
+    if let Some(dir) = requested {
+        ensure!(
+            has_programs(dir),
+            "--bin-dir {}: no postgres, initdb and pg_ctl there",
+            dir.display()
+        );
         return std::path::absolute(dir).context("--bin-dir is no usable path");
     }
     let mut versions: Vec<(u32, PathBuf)> = std::fs::read_dir("/usr/lib/postgresql")
@@ -61,14 +65,14 @@ pub fn postgres_bin_dir(wanted: Option<&Path>) -> anyhow::Result<PathBuf> {
         .flatten()
         .flatten()
         .filter_map(|e| Some((e.file_name().to_str()?.parse().ok()?, e.path().join("bin"))))
-        .filter(|(_, dir)| complete(dir))
+        .filter(|(_, dir)| has_programs(dir))
         .collect();
     versions.sort();
     if let Some((_, newest)) = versions.pop() {
         return Ok(newest);
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
-    match std::env::split_paths(&path).find(|dir| complete(dir)) {
+    match std::env::split_paths(&path).find(|dir| has_programs(dir)) {
         Some(dir) => Ok(dir),
         None => bail!(
             "no PostgreSQL found (looked below /usr/lib/postgresql and in the PATH): install it \
@@ -82,29 +86,30 @@ pub fn postgres_bin_dir(wanted: Option<&Path>) -> anyhow::Result<PathBuf> {
 /// # Errors
 /// The executable cannot be copied.
 pub fn runnable_by(user: Option<&RunAs>, dir: &Path) -> anyhow::Result<PathBuf> {
-    let own = std::env::current_exe().context("this executable's path is unknown")?;
+    let executable = std::env::current_exe().context("this executable's path is unknown")?;
     if user.is_none() {
-        return Ok(own);
+        return Ok(executable);
     }
     let mut probe = Command::new("test");
-    probe.arg("-x").arg(&own).stdin(Stdio::null());
+    probe.arg("-x").arg(&executable).stdin(Stdio::null());
     if become_user(&mut probe, user).status().is_ok_and(|s| s.success()) {
-        return Ok(own);
+        return Ok(executable);
     }
     let copy = dir.join("hathi");
-    std::fs::copy(&own, &copy).with_context(|| format!("{} cannot be written", copy.display()))?;
+    std::fs::copy(&executable, &copy)
+        .with_context(|| format!("{} cannot be written", copy.display()))?;
     Ok(copy)
 }
 
 /// Returns what calls this program in another terminal: `hathi` if that is found there, else its path.
 pub fn command_line_name() -> String {
-    let Ok(own) = std::env::current_exe() else { return "hathi".to_owned() };
+    let Ok(executable) = std::env::current_exe() else { return "hathi".to_owned() };
     let path = std::env::var_os("PATH").unwrap_or_default();
     let first =
         std::env::split_paths(&path).map(|dir| dir.join("hathi")).find(|file| file.exists());
     match first.and_then(|file| file.canonicalize().ok()) {
-        Some(found) if found == own => "hathi".to_owned(),
-        Some(_) | None => own.display().to_string(),
+        Some(resolved) if resolved == executable => "hathi".to_owned(),
+        Some(_) | None => executable.display().to_string(),
     }
 }
 

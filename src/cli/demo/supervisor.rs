@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 const RESTART_DELAY: Duration = Duration::from_secs(3);
 /// Time limit for a regular stop, in which PostgreSQL writes a checkpoint. After it the processes
 /// are killed.
-const STOP_LIMIT: Duration = Duration::from_secs(40);
+const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[derive(Debug)]
 enum AgentProcess {
@@ -33,13 +33,13 @@ struct SupervisedAgent {
 #[derive(Debug)]
 pub struct Supervisor {
     agents: Vec<SupervisedAgent>,
-    command: Commander,
+    launcher: AgentLauncher,
 }
 
 /// A change of an agent's process since the last check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProcessChange {
-    Ended { node: String, how: String, again_in: Duration },
+    Ended { node: String, exit_status: String, restart_in: Duration },
     Started { node: String, pid: u32 },
     NotStarted { node: String, why: String },
 }
@@ -50,10 +50,11 @@ impl Supervisor {
     /// # Errors
     /// One agent did not start. The others are killed again.
     pub fn start(layout: &ClusterLayout) -> anyhow::Result<Self> {
-        let command = Commander { program: layout.program.clone(), run_as: layout.run_as.clone() };
-        let mut supervisor = Self { agents: Vec::new(), command };
+        let launcher =
+            AgentLauncher { program: layout.program.clone(), run_as: layout.run_as.clone() };
+        let mut supervisor = Self { agents: Vec::new(), launcher };
         for node in &layout.nodes {
-            match supervisor.command.spawn(node) {
+            match supervisor.launcher.spawn(node) {
                 Ok(child) => {
                     supervisor.agents.push(SupervisedAgent {
                         node: node.clone(),
@@ -62,7 +63,7 @@ impl Supervisor {
                 }
                 Err(e) => {
                     supervisor.agents.iter_mut().for_each(SupervisedAgent::kill);
-                    layout.finish(false);
+                    layout.clean_up(false);
                     return Err(e);
                 }
             }
@@ -86,13 +87,17 @@ impl Supervisor {
             match &mut agent.state {
                 AgentProcess::Running(child) => {
                     if let Ok(Some(status)) = child.try_wait() {
-                        let how = in_words(status);
-                        changes.push(ProcessChange::Ended { node, how, again_in: RESTART_DELAY });
+                        let exit_status = describe_exit(status);
+                        changes.push(ProcessChange::Ended {
+                            node,
+                            exit_status,
+                            restart_in: RESTART_DELAY,
+                        });
                         agent.state = AgentProcess::Down { until: Instant::now() + RESTART_DELAY };
                     }
                 }
                 AgentProcess::Down { until } if *until <= Instant::now() => {
-                    match self.command.spawn(&agent.node) {
+                    match self.launcher.spawn(&agent.node) {
                         Ok(child) => {
                             changes.push(ProcessChange::Started { node, pid: child.id() });
                             agent.state = AgentProcess::Running(child);
@@ -110,7 +115,7 @@ impl Supervisor {
     }
 
     /// SIGTERM to every agent, which stops its PostgreSQL and ends; whatever is left after
-    /// [`STOP_LIMIT`], PostgreSQL included, is killed.
+    /// [`STOP_TIMEOUT`], PostgreSQL included, is killed.
     ///
     /// # Errors
     /// Names the nodes that had to be killed.
@@ -122,13 +127,15 @@ impl Supervisor {
             }
         }
         let started = Instant::now();
-        while self.agents.iter_mut().any(SupervisedAgent::runs) && started.elapsed() < STOP_LIMIT {
+        while self.agents.iter_mut().any(SupervisedAgent::is_running)
+            && started.elapsed() < STOP_TIMEOUT
+        {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        let mut late = Vec::new();
+        let mut killed_nodes = Vec::new();
         for agent in &mut self.agents {
-            if agent.runs() {
-                late.push(agent.node.name.clone());
+            if agent.is_running() {
+                killed_nodes.push(agent.node.name.clone());
             }
             agent.kill();
         }
@@ -146,14 +153,14 @@ impl Supervisor {
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        let names = late.join(", ");
-        ensure!(late.is_empty(), "{names}: still running after {STOP_LIMIT:?}, killed");
+        let names = killed_nodes.join(", ");
+        ensure!(killed_nodes.is_empty(), "{names}: still running after {STOP_TIMEOUT:?}, killed");
         Ok(())
     }
 }
 
 impl SupervisedAgent {
-    fn runs(&mut self) -> bool {
+    fn is_running(&mut self) -> bool {
         match &mut self.state {
             AgentProcess::Running(child) => matches!(child.try_wait(), Ok(None)),
             AgentProcess::Down { .. } => false,
@@ -169,12 +176,12 @@ impl SupervisedAgent {
 }
 
 #[derive(Debug)]
-struct Commander {
+struct AgentLauncher {
     program: std::path::PathBuf,
     run_as: Option<crate::cli::demo::program::RunAs>,
 }
 
-impl Commander {
+impl AgentLauncher {
     fn spawn(&self, node: &NodePlan) -> anyhow::Result<Child> {
         logged_command(&self.program, &node.log(), self.run_as.as_ref())?
             .arg(node.file())
@@ -191,7 +198,7 @@ fn signal(pid: u32, signal: Signal) {
     }
 }
 
-fn in_words(status: ExitStatus) -> String {
+fn describe_exit(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit code {code}"),
         (None, Some(number)) => format!("killed by signal {number}"),

@@ -2,7 +2,7 @@
 //! from `watch`.
 
 use super::EndSignals;
-use super::watch::{ClusterWatch, HistoryEvent, OBSERVATION_INTERVAL};
+use super::watch::{ClusterWatch, HistoryEvent, POLL_INTERVAL};
 use crate::cli::demo::cluster_status::{ClusterStatus, MemberStatus};
 use crate::cli::demo::layout::{ClusterLayout, NodePlan, SUPERUSER};
 use crate::cli::demo::supervisor::Supervisor;
@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 const MAX_EVENTS: usize = 200;
 /// Height of the commands to try, with their title; constant, so that nothing moves while there is
 /// no leader.
-const ADVICE_HEIGHT: u16 = 7;
+const COMMANDS_HEIGHT: u16 = 7;
 
 /// Runs until q, Ctrl-C or a signal; restores the terminal in any case.
 ///
@@ -33,11 +33,11 @@ pub async fn run(
     layout: &ClusterLayout,
     supervisor: &mut Supervisor,
     watch: &mut ClusterWatch,
-    end: &mut EndSignals,
+    signals: &mut EndSignals,
 ) -> anyhow::Result<()> {
     let mut terminal = ratatui::try_init().context("the terminal cannot be used")?;
     let is_over = Arc::new(AtomicBool::new(false));
-    let mut keys = keys(is_over.clone());
+    let mut keys = spawn_key_reader(is_over.clone());
     let mut events: VecDeque<HistoryEvent> = VecDeque::new();
     let outcome = loop {
         for event in watch.observe(supervisor).await {
@@ -48,12 +48,12 @@ pub async fn run(
             break Err(e).context("the terminal cannot be drawn on");
         }
         tokio::select! {
-            () = end.wanted() => break Ok(()),
+            () = signals.received() => break Ok(()),
             key = keys.recv() => match key {
                 Some(ViewKey::Quit) | None => break Ok(()),
                 Some(ViewKey::Redraw) => {}
             },
-            () = tokio::time::sleep(OBSERVATION_INTERVAL) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     };
     is_over.store(true, Ordering::Relaxed);
@@ -68,7 +68,7 @@ enum ViewKey {
 
 /// Reads the keyboard on a thread of its own: reading blocks. It ends within a tenth of a second
 /// after `is_over`.
-fn keys(is_over: Arc<AtomicBool>) -> mpsc::Receiver<ViewKey> {
+fn spawn_key_reader(is_over: Arc<AtomicBool>) -> mpsc::Receiver<ViewKey> {
     let (sender, receiver) = mpsc::channel(8);
     std::thread::spawn(move || {
         while !is_over.load(Ordering::Relaxed) {
@@ -102,20 +102,21 @@ fn draw(
     events: &VecDeque<HistoryEvent>,
 ) {
     let status = &watch.status;
-    let advice = advice(layout, status);
+    let commands = suggested_commands(layout, status);
     let members = layout.nodes.len() as u16 + 2;
-    let [head, client, table, history, advice_area, foot] = Layout::vertical([
+    let [head, client, table, history, commands_area, foot] = Layout::vertical([
         Constraint::Length(1),
         Constraint::Length(layout.balancer.is_some().into()),
         Constraint::Length(members),
         Constraint::Min(4),
-        Constraint::Length(ADVICE_HEIGHT),
+        Constraint::Length(COMMANDS_HEIGHT),
         Constraint::Length(1),
     ])
     .areas(frame.area());
     draw_head(frame, head, layout, status);
     if let Some(balancer) = &layout.balancer {
-        let (port, writes, errors) = (balancer.port, watch.written.writes, watch.written.errors);
+        let (port, writes, errors) =
+            (balancer.port, watch.writer_status.writes, watch.writer_status.errors);
         let line = format!(
             "a client behind HAProxy (127.0.0.1:{port})   writes {writes}   errors {errors}"
         );
@@ -130,10 +131,10 @@ fn draw(
         .collect();
     frame.render_widget(Paragraph::new(lines).block(section("events")), history);
     // No borders at the sides and no wrapping: these lines are there to be copied.
-    let lines: Vec<Line<'_>> = advice.into_iter().map(Line::from).collect();
+    let lines: Vec<Line<'_>> = commands.into_iter().map(Line::from).collect();
     frame.render_widget(
         Paragraph::new(lines).block(section("commands to try in another terminal")),
-        advice_area,
+        commands_area,
     );
     let help = format!("q stops the cluster   {}", layout.dir.display());
     frame.render_widget(Paragraph::new(help.dark_gray()), foot);
@@ -145,11 +146,11 @@ fn section(title: &str) -> Block<'_> {
 
 fn draw_head(frame: &mut Frame<'_>, area: Rect, layout: &ClusterLayout, status: &ClusterStatus) {
     let summary = match status.leader() {
-        Some(leader) if status.ready() => format!("{} leads, all others stream", leader.name),
+        Some(leader) if status.is_ready() => format!("{} leads, all others stream", leader.name),
         Some(leader) => format!("{} leads", leader.name),
         None => "no leader yet".to_owned(),
     };
-    let style = if status.ready() { Color::Green } else { Color::Yellow };
+    let style = if status.is_ready() { Color::Green } else { Color::Yellow };
     let line = Line::from(vec![
         "hathi demo".bold(),
         format!("   store {}   ", layout.store).into(),
@@ -162,8 +163,8 @@ fn draw_members(frame: &mut Frame<'_>, area: Rect, layout: &ClusterLayout, statu
     let titles = ["member", "role", "state", "TL", "lag", "port", "REST", "agent", "postmaster"];
     let rows = layout.nodes.iter().map(|node| {
         let unknown = MemberStatus { name: node.name.clone(), ..MemberStatus::default() };
-        let seen = status.members.iter().find(|m| m.name == node.name).unwrap_or(&unknown);
-        row(node, seen)
+        let member = status.members.iter().find(|m| m.name == node.name).unwrap_or(&unknown);
+        row(node, member)
     });
     let widths = [6, 12, 16, 3, 8, 5, 5, 7, 10].map(Constraint::Length);
     let table = Table::new(rows, widths)
@@ -172,14 +173,14 @@ fn draw_members(frame: &mut Frame<'_>, area: Rect, layout: &ClusterLayout, statu
     frame.render_widget(table, area);
 }
 
-fn row<'a>(node: &NodePlan, seen: &MemberStatus) -> Row<'a> {
+fn row<'a>(node: &NodePlan, member: &MemberStatus) -> Row<'a> {
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
-    let state = match (seen.state.as_str(), seen.agent) {
+    let state = match (member.state.as_str(), member.agent) {
         ("", None) => "agent down".to_owned(),
         ("", Some(_)) => "no answer".to_owned(),
         (state, _) => state.to_owned(),
     };
-    let colour = match (seen.role.as_str(), seen.state.as_str()) {
+    let colour = match (member.role.as_str(), member.state.as_str()) {
         ("leader", "running") => Color::Green,
         (_, "streaming") => Color::Reset,
         (_, "") => Color::Red,
@@ -187,20 +188,20 @@ fn row<'a>(node: &NodePlan, seen: &MemberStatus) -> Row<'a> {
     };
     Row::new([
         node.name.clone(),
-        if seen.role.is_empty() { "-".to_owned() } else { seen.role.clone() },
+        if member.role.is_empty() { "-".to_owned() } else { member.role.clone() },
         state,
-        or_dash(seen.timeline.map(|t| t.to_string())),
-        or_dash(seen.lag.clone()),
+        or_dash(member.timeline.map(|t| t.to_string())),
+        or_dash(member.lag.clone()),
         node.pg_port.to_string(),
         node.rest_port.to_string(),
-        or_dash(seen.agent.map(|p| p.to_string())),
-        or_dash(seen.postmaster.map(|p| p.to_string())),
+        or_dash(member.agent.map(|p| p.to_string())),
+        or_dash(member.postmaster.map(|p| p.to_string())),
     ])
     .style(Style::new().fg(colour))
 }
 
 /// Returns commands to copy, with the current pids and ports.
-fn advice(layout: &ClusterLayout, status: &ClusterStatus) -> Vec<String> {
+fn suggested_commands(layout: &ClusterLayout, status: &ClusterStatus) -> Vec<String> {
     let mut lines = Vec::new();
     let Some(leader) = status.leader() else { return lines };
     let Some(node) = layout.nodes.iter().find(|n| n.name == leader.name) else { return lines };

@@ -1,7 +1,7 @@
 //! Reads the state of the cluster a few times a second through the agents' REST API, and turns
 //! changes into events with a time.
 
-use crate::cli::demo::cluster_status::{ClusterStatus, MemberStatus, from_cluster};
+use crate::cli::demo::cluster_status::{ClusterStatus, MemberStatus, update_from_cluster};
 use crate::cli::demo::layout::{ClusterLayout, NodePlan};
 use crate::cli::demo::supervisor::{ProcessChange, Supervisor};
 use crate::cli::demo::writer::{self, WriterStatus};
@@ -14,9 +14,9 @@ use serde_json::Value;
 use std::time::Duration;
 
 /// Time between two observations.
-pub const OBSERVATION_INTERVAL: Duration = Duration::from_millis(250);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time limit for an answer: an agent on the same machine is faster.
-const ANSWER_LIMIT: Duration = Duration::from_millis(800);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(800);
 /// Number of missed answers in a row after which an agent counts as silent.
 const MAX_MISSED_ANSWERS: u32 = 4;
 
@@ -33,10 +33,10 @@ pub struct ClusterWatch {
     client: Client<HttpConnector, Empty<Bytes>>,
     pub status: ClusterStatus,
     /// Number of observations in a row that each agent did not answer.
-    silent: Vec<u32>,
+    missed_responses: Vec<u32>,
     writer: Option<tokio::sync::watch::Receiver<WriterStatus>>,
     /// What the client behind HAProxy has seen, if there is one.
-    pub written: WriterStatus,
+    pub writer_status: WriterStatus,
 }
 
 impl ClusterWatch {
@@ -46,48 +46,50 @@ impl ClusterWatch {
             nodes: layout.nodes.clone(),
             client,
             status: ClusterStatus::default(),
-            silent: vec![0; layout.nodes.len()],
+            missed_responses: vec![0; layout.nodes.len()],
             writer: layout.balancer.as_ref().map(|balancer| writer::start(layout, balancer.port)),
-            written: WriterStatus::default(),
+            writer_status: WriterStatus::default(),
         }
     }
 
     /// Restarts agents if necessary, asks all of them for their state, and returns what changed.
     pub async fn observe(&mut self, supervisor: &mut Supervisor) -> Vec<HistoryEvent> {
         let mut events: Vec<String> =
-            supervisor.restart_ended().into_iter().map(in_words).collect();
+            supervisor.restart_ended().into_iter().map(describe_change).collect();
         let (this, nodes) = (&*self, self.nodes.clone());
-        let asked = nodes.iter().map(|n| async move {
-            let (own, all) = tokio::join!(this.ask(n, "/patroni"), this.ask(n, "/cluster"));
-            (n, own, all)
+        let requests = nodes.iter().map(|n| async move {
+            let (status, cluster) =
+                tokio::join!(this.get_json(n, "/patroni"), this.get_json(n, "/cluster"));
+            (n, status, cluster)
         });
-        let answers = join_all(asked).await;
+        let responses = join_all(requests).await;
         // The leader's own view is the newest: its status is written last.
-        let cluster = answers
+        let cluster = responses
             .iter()
-            .filter_map(|(_, own, all)| Some((own.as_ref()?, all.as_ref()?)))
-            .max_by_key(|(own, _)| own["role"] == "primary")
-            .map(|(_, all)| all.clone());
+            .filter_map(|(_, status, cluster)| Some((status.as_ref()?, cluster.as_ref()?)))
+            .max_by_key(|(status, _)| status["role"] == "primary")
+            .map(|(_, cluster)| cluster.clone());
         let mut members = Vec::new();
-        for (i, (node, own, _)) in answers.iter().enumerate() {
+        for (i, (node, status, _)) in responses.iter().enumerate() {
             let mut member = MemberStatus {
                 name: node.name.clone(),
                 agent: supervisor.pid(&node.name),
                 postmaster: node.postmaster(),
                 ..MemberStatus::default()
             };
-            self.silent[i] = if own.is_some() { 0 } else { self.silent[i].saturating_add(1) };
-            if let (Some(own), Some(cluster)) = (own, &cluster) {
-                member.timeline = own["timeline"].as_u64();
-                from_cluster(&mut member, cluster);
-            } else if self.silent[i] < MAX_MISSED_ANSWERS
+            self.missed_responses[i] =
+                if status.is_some() { 0 } else { self.missed_responses[i].saturating_add(1) };
+            if let (Some(status), Some(cluster)) = (status, &cluster) {
+                member.timeline = status["timeline"].as_u64();
+                update_from_cluster(&mut member, cluster);
+            } else if self.missed_responses[i] < MAX_MISSED_ANSWERS
                 && let Some(last) = self.status.members.get(i)
             {
                 let (agent, postmaster) = (member.agent, member.postmaster);
                 member = MemberStatus { agent, postmaster, ..last.clone() };
             } else if let Some(cluster) = &cluster {
                 // The agent does not answer, but the others still know whether it holds the lock.
-                from_cluster(&mut member, cluster);
+                update_from_cluster(&mut member, cluster);
                 member.state.clear();
                 member.lag = None;
             }
@@ -97,28 +99,34 @@ impl ClusterWatch {
         events.extend(now.changes_since(&self.status));
         self.status = now;
         if let Some(writer) = &self.writer {
-            let before = std::mem::replace(&mut self.written, writer.borrow().clone());
-            events.extend((before.event != self.written.event).then(|| self.written.event.clone()));
+            let before = std::mem::replace(&mut self.writer_status, writer.borrow().clone());
+            events.extend(
+                (before.event != self.writer_status.event)
+                    .then(|| self.writer_status.event.clone()),
+            );
         }
         let at = chrono::Local::now().format("%H:%M:%S").to_string();
         events.into_iter().map(|what| HistoryEvent { at: at.clone(), what }).collect()
     }
 
-    async fn ask(&self, node: &NodePlan, path: &str) -> Option<Value> {
+    async fn get_json(&self, node: &NodePlan, path: &str) -> Option<Value> {
         let uri = format!("http://127.0.0.1:{}{path}", node.rest_port).parse().ok()?;
-        let answer = async {
+        let request = async {
             let reply = self.client.get(uri).await.ok()?;
             let body = Limited::new(reply.into_body(), 1 << 20).collect().await.ok()?;
             serde_json::from_slice(&body.to_bytes()).ok()
         };
-        tokio::time::timeout(ANSWER_LIMIT, answer).await.ok()?
+        tokio::time::timeout(RESPONSE_TIMEOUT, request).await.ok()?
     }
 }
 
-fn in_words(change: ProcessChange) -> String {
+fn describe_change(change: ProcessChange) -> String {
     match change {
-        ProcessChange::Ended { node, how, again_in } => {
-            format!("{node}: the agent ended ({how}); started again in {} s", again_in.as_secs())
+        ProcessChange::Ended { node, exit_status, restart_in } => {
+            format!(
+                "{node}: the agent ended ({exit_status}); started again in {} s",
+                restart_in.as_secs()
+            )
         }
         ProcessChange::Started { node, pid } => format!("{node}: the agent runs again, pid {pid}"),
         ProcessChange::NotStarted { node, why } => {

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 /// Pause between two writes.
 const PAUSE: Duration = Duration::from_millis(20);
 /// Time limit in milliseconds for one write with its login. HAProxy lets a new connection wait for 10 s.
-const WRITE_LIMIT_MS: u64 = 12_000;
+const WRITE_TIMEOUT_MS: u64 = 12_000;
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS demo_writes AS SELECT 0::bigint AS writes";
 /// Changes one row, so that a demo that runs for days fills no disk.
 const WRITE: &str = "UPDATE demo_writes SET writes = writes + 1 RETURNING inet_server_port()";
@@ -48,8 +48,8 @@ async fn run(target: ConnectTarget, nodes: Vec<NodePlan>, status: watch::Sender<
     let (mut session, mut last_write) = (None, None::<Instant>);
     while !status.is_closed() {
         let is_new_session = session.is_none();
-        let written = write(&target, &mut session).await;
-        status.send_modify(|status| match written {
+        let result = write(&target, &mut session).await;
+        status.send_modify(|status| match result {
             Ok(port) => {
                 status.writes += 1;
                 let before = last_write.replace(Instant::now());
@@ -74,16 +74,16 @@ async fn write(
     target: &ConnectTarget,
     session: &mut Option<Session>,
 ) -> Result<Option<u16>, SqlError> {
-    let by = Deadline::in_ms(WRITE_LIMIT_MS);
-    let open = match session.take() {
-        Some(open) => open,
+    let by = Deadline::in_ms(WRITE_TIMEOUT_MS);
+    let connected = match session.take() {
+        Some(connected) => connected,
         None => {
             let new = Session::open(target, by).await?;
             new.run(TABLE, by).await?;
             new
         }
     };
-    let row = open.row(WRITE, by).await?;
-    *session = Some(open);
+    let row = connected.row(WRITE, by).await?;
+    *session = Some(connected);
     Ok(row.get(0).and_then(|port| port.parse().ok()))
 }

@@ -13,7 +13,7 @@ use std::io::IsTerminal;
 use std::path::Path;
 
 /// Time limit of a login, in milliseconds.
-const LOGIN_LIMIT_MS: u64 = 10_000;
+const LOGIN_TIMEOUT_MS: u64 = 10_000;
 /// The session reads catalogs only. Its options hide values of the server, which `RunningServer` finds in the files.
 const SESSION_OPTIONS: &str = "-c statement_timeout=30000 -c search_path=pg_catalog";
 
@@ -47,7 +47,7 @@ const DSN_KEYS: [&str; 22] = [
 pub struct Connection {
     pub session: Session,
     /// The host and port, for messages.
-    pub place: String,
+    pub endpoint: String,
     /// The login that succeeded. The agent will use it, too.
     pub login: Login,
     /// The session goes through a Unix socket.
@@ -59,9 +59,9 @@ pub struct Connection {
 /// # Errors
 /// One line: the place, the reason, and what to do.
 pub async fn open(dsn: Option<&str>, environment: &Environment) -> anyhow::Result<Connection> {
-    let given = given(dsn)?;
+    let conninfo = parse_dsn(dsn)?;
     let parameters =
-        ClientParameters::read_with(environment, &given).map_err(|why| anyhow!(why))?;
+        ClientParameters::read_with(environment, &conninfo).map_err(|why| anyhow!(why))?;
     let value = |key: &str| parameters.value(key).map(str::to_owned);
     let port = value("port").unwrap_or_else(|| "5432".to_owned());
     let host = value("host").or_else(|| value("hostaddr"));
@@ -79,56 +79,57 @@ pub async fn open(dsn: Option<&str>, environment: &Environment) -> anyhow::Resul
         for warning in warnings {
             eprintln!("warning: {warning}");
         }
-        let mut failed = anyhow!("no host is named");
-        let mut asks = None;
+        let mut last_error = anyhow!("no host is named");
+        let mut user_without_password = None;
         for mut target in targets {
             target.connect.options = SESSION_OPTIONS.to_owned();
             let connect = &target.connect;
-            let place = format!("{}, port {}", connect.host, connect.port);
+            let endpoint = format!("{}, port {}", connect.host, connect.port);
             let by_socket = connect.host.starts_with('/');
-            match Session::open(connect, Deadline::in_ms(LOGIN_LIMIT_MS)).await {
+            match Session::open(connect, Deadline::in_ms(LOGIN_TIMEOUT_MS)).await {
                 Ok(session) => {
                     let login = target.connect.login;
-                    return Ok(Connection { session, place, login, by_socket });
+                    return Ok(Connection { session, endpoint, login, by_socket });
                 }
                 Err(error) => {
                     let user = connect.login.username.clone().unwrap_or_default();
                     if is_missing_password(&error) {
-                        asks = Some(user);
+                        user_without_password = Some(user);
                     }
                     let advice = advice(&error, by_socket);
-                    failed = anyhow!("PostgreSQL at {place}: {error}{advice}");
+                    last_error = anyhow!("PostgreSQL at {endpoint}: {error}{advice}");
                 }
             }
         }
-        match asks.filter(|_| password.is_none() && std::io::stdin().is_terminal()) {
+        match user_without_password.filter(|_| password.is_none() && std::io::stdin().is_terminal())
+        {
             Some(user) => {
                 let question = format!("Password for user {user}");
                 password = Some(Console::default().ask_hidden(&question).await?);
             }
-            None => return Err(failed),
+            None => return Err(last_error),
         }
     }
 }
 
 /// Reads the connection string. A misspelt name must not lead to another server.
-fn given(dsn: Option<&str>) -> anyhow::Result<Conninfo> {
+fn parse_dsn(dsn: Option<&str>) -> anyhow::Result<Conninfo> {
     let Some(text) = dsn else { return Ok(Conninfo::default()) };
     let form =
         "--dsn: \"host=HOST port=5432 user=USER\" or postgresql://USER@HOST:5432/ is expected";
-    let given = Conninfo::from_dsn(text).context(form)?;
-    if let Some(key) = given.0.keys().find(|key| !DSN_KEYS.contains(&key.as_str())) {
+    let conninfo = Conninfo::from_dsn(text).context(form)?;
+    if let Some(key) = conninfo.0.keys().find(|key| !DSN_KEYS.contains(&key.as_str())) {
         bail!("--dsn: {key} is not known here; leave it out, or correct it");
     }
-    Ok(given)
+    Ok(conninfo)
 }
 
 /// Returns libpq's directory of sockets, or `/tmp` if only that one has a socket for this port.
 fn socket_directory(port: &str) -> String {
-    let usual = default_socket_directory();
+    let default = default_socket_directory();
     let has_socket =
         |directory: &str| Path::new(directory).join(format!(".s.PGSQL.{port}")).exists();
-    if !has_socket(&usual) && has_socket("/tmp") { "/tmp".to_owned() } else { usual }
+    if !has_socket(&default) && has_socket("/tmp") { "/tmp".to_owned() } else { default }
 }
 
 /// True if the server wants a password and none is known.
@@ -158,12 +159,12 @@ mod tests {
     /// Proves CFG-144: a connection string with a mistake is refused.
     #[test]
     fn a_misspelt_connection_string_is_named() {
-        assert_eq!(given(Some("host=/run/x port=5433")).unwrap().0["port"], "5433");
-        assert_eq!(given(None).unwrap(), Conninfo::default());
+        assert_eq!(parse_dsn(Some("host=/run/x port=5433")).unwrap().0["port"], "5433");
+        assert_eq!(parse_dsn(None).unwrap(), Conninfo::default());
         for (dsn, word) in
             [("prot=5433", "prot"), ("db1", "--dsn"), ("postgresql://a/?prot=1", "prot")]
         {
-            let error = given(Some(dsn)).unwrap_err().to_string();
+            let error = parse_dsn(Some(dsn)).unwrap_err().to_string();
             assert!(error.contains(word), "{error}");
         }
     }

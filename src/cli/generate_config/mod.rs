@@ -8,17 +8,17 @@
 mod connection;
 mod taken_over;
 
-use super::configuration_file::{self, ThisNode};
+use super::configuration_file::{self, LocalHost};
 use super::environment;
 use anyhow::{Context, bail};
 use hathi_config as config;
 use hathi_dcs::Deadline;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use taken_over::TakenOver;
+use taken_over::Takeover;
 
 /// Time limit for all queries, in milliseconds.
-const READ_LIMIT_MS: u64 = 60_000;
+const READ_TIMEOUT_MS: u64 = 60_000;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct GenerateConfigArgs {
@@ -38,7 +38,7 @@ pub struct GenerateConfigArgs {
 /// The file exists, the server cannot be read or runs elsewhere, or the file cannot be written. There is no new file then.
 pub fn run(args: &GenerateConfigArgs) -> anyhow::Result<()> {
     if let Some(file) = &args.file {
-        configuration_file::check_place(file, args.force)?;
+        configuration_file::check_output_path(file, args.force)?;
     }
     let environment = environment();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -46,27 +46,34 @@ pub fn run(args: &GenerateConfigArgs) -> anyhow::Result<()> {
         let connection = connection::open(args.dsn.as_deref(), &environment).await?;
         let read = hathi_postgres::RunningServer::read(
             &connection.session,
-            Deadline::in_ms(READ_LIMIT_MS),
+            Deadline::in_ms(READ_TIMEOUT_MS),
         );
-        let server = read.await.with_context(|| format!("PostgreSQL at {}", connection.place))?;
+        let server =
+            read.await.with_context(|| format!("PostgreSQL at {}", connection.endpoint))?;
         anyhow::Ok((server, connection.login, connection.by_socket))
     })?;
     let data_dir = server.data_dir.clone();
-    if !runs_here(&data_dir, server.pid) {
-        let shown = data_dir.display();
-        bail!("PostgreSQL in {shown} does not run on this machine; run this command where it runs");
+    if !runs_locally(&data_dir, server.pid) {
+        let path = data_dir.display();
+        bail!("PostgreSQL in {path} does not run on this machine; run this command where it runs");
     }
-    let node = ThisNode::find();
+    let node = LocalHost::detect();
     let unit = systemd_unit(server.pid);
-    let taken_over = TakenOver { server, login, by_socket, node, unit };
+    let takeover = Takeover { server, login, by_socket, node, unit };
     // Without any variable there is nothing to merge.
-    let given = config::merged(None, &environment).unwrap_or_default();
+    let from_environment = config::merged(None, &environment).unwrap_or_default();
     match &args.file {
-        None => print!("{}", taken_over.text(given, false)),
+        None => print!("{}", takeover.text(from_environment, false)),
         Some(file) => {
             // The agent will run as the user that owns the data.
-            let owner = std::fs::metadata(&data_dir).ok().map(|found| (found.uid(), found.gid()));
-            configuration_file::write(file, &taken_over.text(given, true), args.force, owner)?;
+            let owner =
+                std::fs::metadata(&data_dir).ok().map(|metadata| (metadata.uid(), metadata.gid()));
+            configuration_file::write(
+                file,
+                &takeover.text(from_environment, true),
+                args.force,
+                owner,
+            )?;
         }
     }
     Ok(())
@@ -74,7 +81,7 @@ pub fn run(args: &GenerateConfigArgs) -> anyhow::Result<()> {
 
 /// True if this directory and this process exist here. A user who may not look into the directory still sees that it
 /// exists.
-fn runs_here(data_dir: &Path, pid: i32) -> bool {
+fn runs_locally(data_dir: &Path, pid: i32) -> bool {
     let is_missing = std::fs::metadata(data_dir)
         .is_err_and(|why| why.kind() != std::io::ErrorKind::PermissionDenied);
     !is_missing && hathi_process::ProcessId::of(pid).is_some()
@@ -109,8 +116,8 @@ mod tests {
     fn a_server_elsewhere_is_recognised() {
         let dir = tempfile::tempdir().unwrap();
         let pid = i32::try_from(std::process::id()).unwrap();
-        assert!(runs_here(dir.path(), pid));
-        assert!(!runs_here(&dir.path().join("none"), pid));
-        assert!(!runs_here(dir.path(), i32::MAX));
+        assert!(runs_locally(dir.path(), pid));
+        assert!(!runs_locally(&dir.path().join("none"), pid));
+        assert!(!runs_locally(dir.path(), i32::MAX));
     }
 }

@@ -2,7 +2,7 @@
 //! (CFG-142, CFG-143)
 
 use crate::cli::configuration_file::{
-    self, PostgresqlSections, ThisNode, UNKNOWN, without_secrets,
+    self, LocalHost, PLACEHOLDER, PostgresqlSections, without_secrets,
 };
 use hathi_config::{self as config, Address, RECOVERY_PARAMETERS};
 use hathi_pgclient::Login;
@@ -23,7 +23,7 @@ const SET_ELSEWHERE: [&str; 8] = [
 ];
 
 /// Recovery parameters that a member keeps in whatever role. The agent sets the others.
-const KEPT_RECOVERY: [&str; 4] = [
+const PRESERVED_RECOVERY_PARAMETERS: [&str; 4] = [
     "archive_cleanup_command",
     "recovery_end_command",
     "recovery_min_apply_delay",
@@ -31,7 +31,7 @@ const KEPT_RECOVERY: [&str; 4] = [
 ];
 
 /// Parameters that describe a machine, not the cluster: with the same value another node may not start, or be slow.
-const OF_MACHINE: [&str; 19] = [
+const MACHINE_PARAMETERS: [&str; 19] = [
     "dynamic_library_path",
     "dynamic_shared_memory_type",
     "effective_cache_size",
@@ -57,13 +57,13 @@ const OF_MACHINE: [&str; 19] = [
 const COMMENT_WIDTH: usize = 110;
 
 /// A running server, and how the agent will reach it.
-pub struct TakenOver {
+pub struct Takeover {
     pub server: RunningServer,
     /// The superuser's login that worked just now.
     pub login: Login,
     /// That login went through a Unix socket.
     pub by_socket: bool,
-    pub node: ThisNode,
+    pub node: LocalHost,
     /// The systemd service that started the server.
     pub unit: Option<String>,
 }
@@ -72,33 +72,38 @@ pub struct TakenOver {
 #[derive(Default)]
 struct Notes {
     todo: Vec<String>,
-    known: Vec<String>,
+    remarks: Vec<String>,
 }
 
-impl TakenOver {
+impl Takeover {
     /// Returns the file, with notes at its beginning. `given` is merged over it. `is_private`: only the user who may know
     /// the secrets will read it.
-    pub fn text(&self, given: Map<String, Value>, is_private: bool) -> String {
+    pub fn text(&self, from_environment: Map<String, Value>, is_private: bool) -> String {
         let mut notes = Notes::default();
         let sections = PostgresqlSections {
             bootstrap: self.bootstrap(&mut notes),
             postgresql: self.postgresql(&mut notes),
         };
-        let raft_dir = beside(&self.server.data_dir, "raft");
-        let document =
-            configuration_file::document(&self.node, &self.scope(), &raft_dir, sections, given);
-        let (document, left_out) = match is_private {
+        let raft_dir = sibling_path(&self.server.data_dir, "raft");
+        let document = configuration_file::document(
+            &self.node,
+            &self.scope(),
+            &raft_dir,
+            sections,
+            from_environment,
+        );
+        let (document, omitted) = match is_private {
             true => (document, Vec::new()),
             false => without_secrets(document),
         };
-        self.note_what_is_open(&document, &left_out, &mut notes);
+        self.add_todo_notes(&document, &omitted, &mut notes);
         let scope = document.get("scope").map(config::python_text).unwrap_or_default();
-        self.note_what_differs(&scope, &mut notes);
+        self.add_difference_notes(&scope, &mut notes);
         let (major, data_dir) = (self.server.major, self.server.data_dir.display());
         let mut text =
             comment("", &format!("Taken from the running PostgreSQL {major} in {data_dir}."));
         for (title, notes) in
-            [("Before the agent starts:", notes.todo), ("Good to know:", notes.known)]
+            [("Before the agent starts:", notes.todo), ("Good to know:", notes.remarks)]
         {
             if !notes.is_empty() {
                 text.push_str(&comment("", title));
@@ -123,7 +128,7 @@ impl TakenOver {
         postgresql.insert("use_slots".into(), true.into());
         postgresql.insert("parameters".into(), self.shared_parameters(notes).into());
         for (key, rules) in self.managed_rules() {
-            if fits_every_node(rules) {
+            if can_be_shared(rules) {
                 postgresql.insert(key.into(), json!(rules));
             }
         }
@@ -150,7 +155,7 @@ impl TakenOver {
             "data_dir": server.data_dir,
             "bin_dir": server.bin_dir,
         });
-        let (directory, base_name) = self.place_of_configuration();
+        let (directory, base_name) = self.config_dir_and_base_name();
         match (&directory, &base_name) {
             (Some(directory), Some(base_name)) => {
                 if *directory != server.data_dir {
@@ -176,9 +181,9 @@ impl TakenOver {
         }
         section["parameters"] = own.into();
         for (key, rules) in self.managed_rules() {
-            if !fits_every_node(rules) {
+            if !can_be_shared(rules) {
                 section[key] = json!(rules);
-                notes.known.push(format!(
+                notes.remarks.push(format!(
                     "{key} stands in the section postgresql, because its lines name files of this node or contain \
                      secrets, and everyone who can read the cluster's settings would see them"
                 ));
@@ -188,7 +193,7 @@ impl TakenOver {
     }
 
     /// Returns directory and name of postgresql.conf, if the agent can write a file of that name.
-    fn place_of_configuration(&self) -> (Option<PathBuf>, Option<String>) {
+    fn config_dir_and_base_name(&self) -> (Option<PathBuf>, Option<String>) {
         let file = &self.server.config_file;
         let name = file.file_name().and_then(|name| name.to_str()?.strip_suffix(".conf"));
         (file.parent().map(Path::to_owned).filter(|_| name.is_some()), name.map(str::to_owned))
@@ -196,7 +201,7 @@ impl TakenOver {
 
     /// True if this file is where the agent writes pg_hba.conf or pg_ident.conf.
     fn is_managed(&self, file: &Path) -> bool {
-        let directory = self.place_of_configuration().0;
+        let directory = self.config_dir_and_base_name().0;
         let directory = directory.as_deref().unwrap_or(&self.server.data_dir);
         ["pg_hba.conf", "pg_ident.conf"].iter().any(|name| directory.join(name) == file)
     }
@@ -214,13 +219,13 @@ impl TakenOver {
     }
 
     /// Returns the parameters that are set and for which `wanted` is true, as YAML would write them.
-    fn parameters(&self, wanted: fn(&str, &str) -> bool) -> Map<String, Value> {
+    fn parameters(&self, is_included: fn(&str, &str) -> bool) -> Map<String, Value> {
         let set = self.server.parameters.iter().filter(|(name, value)| {
             let recovery = RECOVERY_PARAMETERS.contains(&name.as_str());
-            let is_agents = recovery && !KEPT_RECOVERY.contains(&name.as_str());
-            !is_agents && !SET_ELSEWHERE.contains(&name.as_str()) && wanted(name, value)
+            let is_agents = recovery && !PRESERVED_RECOVERY_PARAMETERS.contains(&name.as_str());
+            !is_agents && !SET_ELSEWHERE.contains(&name.as_str()) && is_included(name, value)
         });
-        set.map(|(name, value)| (name.clone(), plain(value))).collect()
+        set.map(|(name, value)| (name.clone(), yaml_scalar(value))).collect()
     }
 
     /// Returns the parameters of the whole cluster. Values that no cluster may have are left out with a note.
@@ -229,14 +234,14 @@ impl TakenOver {
         shared.retain(|name, value| {
             let Some(used) = config::shared_value(name, value) else { return true };
             let now = config::python_text(value);
-            let fits = used == now;
-            if !fits {
+            let is_unchanged = used == now;
+            if !is_unchanged {
                 let at_once = name == "wal_keep_size";
                 let when =
                     if at_once { "as soon as the agent runs" } else { "from the next restart on" };
-                notes.known.push(format!("{name} is {now}; a cluster needs {used}, {when}"));
+                notes.remarks.push(format!("{name} is {now}; a cluster needs {used}, {when}"));
             }
-            fits
+            is_unchanged
         });
         shared
     }
@@ -257,51 +262,46 @@ impl TakenOver {
             );
         }
         let is_any = |host: &&str| ["*", "0.0.0.0", "::"].contains(host);
-        let special = listens.iter().find(|host| !is_any(host) && !is_local(host));
-        special.map_or_else(|| self.node.address.clone(), |host| (*host).to_owned())
+        let specific = listens.iter().find(|host| !is_any(host) && !is_local(host));
+        specific.map_or_else(|| self.node.address.clone(), |host| (*host).to_owned())
     }
 
     /// Returns the login of the standbys: that of this standby, or a role that exists for it.
     fn replication_login(&self, notes: &mut Notes) -> Value {
         let server = &self.server;
         if let Some(upstream) = &server.upstream_login {
-            let password = upstream.password.clone().unwrap_or_else(|| UNKNOWN.to_owned());
+            let password = upstream.password.clone().unwrap_or_else(|| PLACEHOLDER.to_owned());
             return json!({"username": upstream.username, "password": password});
         }
-        let usual = "replicator".to_owned();
+        let default = "replicator".to_owned();
         let name = match server.replication_roles.as_slice() {
             [one] => one.clone(),
-            several if several.contains(&usual) => usual,
+            several if several.contains(&default) => default,
             _ => {
                 notes.todo.push(format!(
-                    "make the role with which the standbys log in: CREATE ROLE {usual} LOGIN REPLICATION PASSWORD '…'"
+                    "make the role with which the standbys log in: CREATE ROLE {default} LOGIN REPLICATION PASSWORD '…'"
                 ));
-                usual
+                default
             }
         };
-        json!({"username": name, "password": UNKNOWN})
+        json!({"username": name, "password": PLACEHOLDER})
     }
 
     /// Notes what only the operator can do.
-    fn note_what_is_open(
-        &self,
-        document: &Map<String, Value>,
-        left_out: &[String],
-        notes: &mut Notes,
-    ) {
-        let open = configuration_file::unknown_values(document);
+    fn add_todo_notes(&self, document: &Map<String, Value>, omitted: &[String], notes: &mut Notes) {
+        let placeholders = configuration_file::placeholder_paths(document);
         let mut first = Vec::new();
         if self.server.is_standby {
             first.push("this server is a standby: start the agent of its primary first".to_owned());
         }
-        if !open.is_empty() {
-            first.push(format!("replace {UNKNOWN} in {}", open.join(", ")));
+        if !placeholders.is_empty() {
+            first.push(format!("replace {PLACEHOLDER} in {}", placeholders.join(", ")));
         }
-        if !left_out.is_empty() {
+        if !omitted.is_empty() {
             first.push(format!(
                 "{} would show a secret here and is missing; name a file in place of the standard output to have \
                  everything",
-                left_out.join(", ")
+                omitted.join(", ")
             ));
         }
         if document.contains_key("raft") {
@@ -339,38 +339,39 @@ impl TakenOver {
     }
 
     /// Notes what is different from what the operator may expect.
-    fn note_what_differs(&self, scope: &str, notes: &mut Notes) {
+    fn add_difference_notes(&self, scope: &str, notes: &mut Notes) {
         let server = &self.server;
-        let known = &mut notes.known;
+        let remarks = &mut notes.remarks;
         if scope != server.cluster_name {
             let now = &server.cluster_name;
-            known.push(format!("cluster_name is '{now}', and '{scope}' from the next restart on"));
+            remarks
+                .push(format!("cluster_name is '{now}', and '{scope}' from the next restart on"));
         }
         for (name, value) in &server.waiting {
             let now = server.parameters.get(name).map_or("its default", String::as_str);
-            known.push(format!(
+            remarks.push(format!(
                 "{name} is {now}; your files say {value}, which is not in force and is not taken over"
             ));
         }
         if !server.unread_files.is_empty() {
-            known.push(format!(
+            remarks.push(format!(
                 "{} changed after PostgreSQL read it last; the values here are those in force",
                 server.unread_files.join(", ")
             ));
         }
         // The agent removes the recovery parameters there.
-        let by_hand = server.of_alter_system.iter().map(String::as_str);
-        let by_hand: Vec<&str> =
-            by_hand.filter(|name| !RECOVERY_PARAMETERS.contains(name)).collect();
-        if !by_hand.is_empty() {
-            known.push(format!(
+        let altered = server.of_alter_system.iter().map(String::as_str);
+        let altered: Vec<&str> =
+            altered.filter(|name| !RECOVERY_PARAMETERS.contains(name)).collect();
+        if !altered.is_empty() {
+            remarks.push(format!(
                 "{} was set by ALTER SYSTEM, which beats every configuration; after ALTER SYSTEM RESET the value here \
                  counts",
-                by_hand.join(", ")
+                altered.join(", ")
             ));
         }
         if !server.slots.is_empty() {
-            known.push(
+            remarks.push(
                 "the replication slots are left alone (ignore_slots); drop those that no reader needs any more, or they \
                  keep WAL for ever"
                     .to_owned(),
@@ -378,7 +379,7 @@ impl TakenOver {
         }
         if server.parameters.get("synchronous_standby_names").is_some_and(|names| !names.is_empty())
         {
-            known.push(
+            remarks.push(
                 "synchronous_standby_names has to name members, or commits wait for ever; better remove it when the \
                  standbys are members, and switch synchronous_mode on"
                     .to_owned(),
@@ -388,7 +389,7 @@ impl TakenOver {
 }
 
 /// Returns a path beside the data directory: `/srv/pg/main` and `raft` give `/srv/pg/main-raft`.
-fn beside(data_dir: &Path, what: &str) -> PathBuf {
+fn sibling_path(data_dir: &Path, what: &str) -> PathBuf {
     let name = data_dir.file_name().unwrap_or_default().to_string_lossy();
     data_dir.with_file_name(format!("{name}-{what}"))
 }
@@ -398,7 +399,7 @@ fn belongs_to_machine(name: &str, value: &str) -> bool {
     let name = name.to_lowercase();
     let ends = ["_file", "_files", "_dir", "_directory", "_directories", "_command"];
     let is_secret = config::masked(&name, &json!(value)) != json!(value);
-    OF_MACHINE.contains(&name.as_str())
+    MACHINE_PARAMETERS.contains(&name.as_str())
         || ends.iter().any(|end| name.ends_with(end))
         || name == "ssl"
         || name.starts_with("ssl_")
@@ -406,7 +407,7 @@ fn belongs_to_machine(name: &str, value: &str) -> bool {
 }
 
 /// True if these lines mean the same on every node and may be read by everyone who reads `/config`.
-fn fits_every_node(rules: &[String]) -> bool {
+fn can_be_shared(rules: &[String]) -> bool {
     rules.iter().all(|rule| {
         let names_file = rule.starts_with("include")
             || rule
@@ -417,7 +418,7 @@ fn fits_every_node(rules: &[String]) -> bool {
 }
 
 /// Returns a number as a number, if that does not change its text: `0600` stays text.
-fn plain(value: &str) -> Value {
+fn yaml_scalar(value: &str) -> Value {
     let number = value.parse::<i64>().ok().filter(|number| number.to_string() == value);
     number.map_or_else(|| value.into(), Value::from)
 }
@@ -458,7 +459,7 @@ mod tests {
     use super::*;
 
     /// A server as a Debian package starts it, with settings that each mean something.
-    fn debian() -> TakenOver {
+    fn debian() -> Takeover {
         let parameters = [
             ("TimeZone", "Asia/Kolkata"),
             ("archive_command", "push %p"),
@@ -506,11 +507,11 @@ mod tests {
             ..RunningServer::default()
         };
         let username = Some("postgres".to_owned());
-        TakenOver {
+        Takeover {
             server,
             login: Login { username, password: Some("geheim".into()), ..Login::default() },
             by_socket: true,
-            node: ThisNode { name: "db1".into(), address: "10.0.0.1".into() },
+            node: LocalHost { name: "db1".into(), address: "10.0.0.1".into() },
             unit: Some("postgresql@17-main.service".into()),
         }
     }
@@ -529,17 +530,17 @@ mod tests {
     /// Proves CFG-142, CFG-143 (ours): the file is valid without a warning, and an agent uses each value as it is now.
     #[test]
     fn an_agent_keeps_every_setting() {
-        let taken = debian();
-        let text = taken.text(Map::new(), true);
+        let takeover = debian();
+        let text = takeover.text(Map::new(), true);
         let (local, settings) = load(&text);
         let used = &settings.postgresql.parameters;
-        for (name, value) in &taken.server.parameters {
+        for (name, value) in &takeover.server.parameters {
             if !SET_ELSEWHERE.contains(&name.as_str()) {
                 assert_eq!(used.get(&name.to_lowercase()), Some(value), "{name}\n{text}");
             }
         }
-        assert_eq!(settings.postgresql.pg_hba, taken.server.pg_hba);
-        assert_eq!(settings.postgresql.pg_ident, taken.server.pg_ident);
+        assert_eq!(settings.postgresql.pg_hba, takeover.server.pg_hba);
+        assert_eq!(settings.postgresql.pg_ident, takeover.server.pg_ident);
         assert_eq!(settings.ignore_slots, [json!({"name": "reports", "type": "logical"})]);
         let own = &local.postgresql;
         assert_eq!((own.listen.hosts_text().as_str(), own.listen.port), ("*", 5433));
@@ -555,32 +556,32 @@ mod tests {
     /// others can be changed for the whole cluster.
     #[test]
     fn what_belongs_to_the_machine_stays_there() {
-        let mut taken = debian();
-        let places = |taken: &TakenOver| {
-            let (local, _) = load(&taken.text(Map::new(), true));
+        let mut takeover = debian();
+        let places = |takeover: &Takeover| {
+            let (local, _) = load(&takeover.text(Map::new(), true));
             let dynamic = Value::Object(local.first_dynamic());
             let has = |pointer: &str| dynamic.pointer(pointer).is_some();
             let parameter = |name: &str| has(&format!("/postgresql/parameters/{name}"));
             let shared = ["work_mem", "shared_buffers", "archive_command", "ssl"].map(parameter);
             (shared, has("/postgresql/pg_hba"), has("/postgresql/pg_ident"))
         };
-        assert_eq!(places(&taken), ([true, false, false, false], true, true));
+        assert_eq!(places(&takeover), ([true, false, false, false], true, true));
         for rule in [
             "host all all samenet ldap ldapbindpasswd=geheim",
             "include_dir rules",
             "host shop @clerks samenet md5",
         ] {
-            taken.server.pg_hba.push(rule.into());
-            assert_eq!(places(&taken), ([true, false, false, false], false, true), "{rule}");
-            taken.server.pg_hba.pop();
+            takeover.server.pg_hba.push(rule.into());
+            assert_eq!(places(&takeover), ([true, false, false, false], false, true), "{rule}");
+            takeover.server.pg_hba.pop();
         }
     }
 
     /// Proves CFG-142 (ours): the operator reads what is to be done and what is different.
     #[test]
     fn the_notes_name_what_matters() {
-        type Change = fn(&mut TakenOver);
-        let usual: [(Change, &str); 15] = [
+        type Change = fn(&mut Takeover);
+        let default: [(Change, &str); 15] = [
             (
                 |_| {},
                 "replace #FIXME in raft.password, postgresql.authentication.replication.password",
@@ -618,10 +619,10 @@ mod tests {
                 "has to name members",
             ),
         ];
-        for (change, expected) in usual {
-            let mut taken = debian();
-            change(&mut taken);
-            let text = taken.text(Map::new(), true);
+        for (change, expected) in default {
+            let mut takeover = debian();
+            change(&mut takeover);
+            let text = takeover.text(Map::new(), true);
             load(&text);
             let notes: Vec<&str> = text.lines().take_while(|line| line.starts_with('#')).collect();
             assert!(notes.iter().all(|line| line.chars().count() <= COMMENT_WIDTH), "{notes:#?}");
@@ -634,10 +635,10 @@ mod tests {
     /// Proves CFG-142 (ours): the standard output has no secret, and what remains is valid.
     #[test]
     fn the_standard_output_has_no_secret() {
-        let mut taken = debian();
-        taken.server.pg_hba.push("host all all all ldap ldapbindpasswd=geheim".into());
-        assert!(taken.text(Map::new(), true).contains("geheim"));
-        let text = taken.text(Map::new(), false);
+        let mut takeover = debian();
+        takeover.server.pg_hba.push("host all all all ldap ldapbindpasswd=geheim".into());
+        assert!(takeover.text(Map::new(), true).contains("geheim"));
+        let text = takeover.text(Map::new(), false);
         assert!(!text.contains("geheim"), "{text}");
         assert!(text.contains("postgresql.pg_hba would show a secret here"), "{text}");
         assert!(
@@ -649,11 +650,11 @@ mod tests {
     /// Proves CFG-142: other places of the files, and the login of a standby.
     #[test]
     fn unusual_places_are_kept() {
-        let mut taken = debian();
-        taken.server.config_file = "/srv/conf/orders.conf".into();
-        taken.server.upstream_login =
+        let mut takeover = debian();
+        takeover.server.config_file = "/srv/conf/orders.conf".into();
+        takeover.server.upstream_login =
             Some(Login { username: Some("copy".into()), password: None, ..Login::default() });
-        let (local, settings) = load(&taken.text(Map::new(), true));
+        let (local, settings) = load(&takeover.text(Map::new(), true));
         let own = &local.postgresql;
         assert_eq!(
             (own.config_dir.as_path(), own.config_base_name.as_str()),
@@ -663,9 +664,9 @@ mod tests {
         let hba_file = settings.postgresql.parameters.get("hba_file").map(String::as_str);
         assert_eq!(hba_file, Some("/etc/postgresql/17/main/pg_hba.conf"));
         assert!(settings.postgresql.pg_hba.is_empty(), "the agent does not write that file");
-        taken.server.config_file = "/srv/conf/orders".into();
-        let (local, settings) = load(&taken.text(Map::new(), true));
-        assert_eq!(local.postgresql.config_dir, taken.server.data_dir);
+        takeover.server.config_file = "/srv/conf/orders".into();
+        let (local, settings) = load(&takeover.text(Map::new(), true));
+        assert_eq!(local.postgresql.config_dir, takeover.server.data_dir);
         assert_eq!(settings.postgresql.custom_conf.as_deref(), Some("/srv/conf/orders"));
     }
 }

@@ -89,17 +89,17 @@ pub fn run(args: &InitArgs) -> anyhow::Result<()> {
         .enable_all()
         .build()
         .context("the runtime cannot be started")?;
-    let ended = runtime.block_on(async {
+    let result = runtime.block_on(async {
         tokio::select! {
             biased;
             // Dropping a question gives the terminal its echo back.
             Ok(()) = tokio::signal::ctrl_c() => bail!("interrupted; nothing was written"),
-            ended = initialize(args) => ended,
+            result = initialize(args) => result,
         }
     });
     // A thread may still wait for an answer.
     runtime.shutdown_background();
-    ended
+    result
 }
 
 async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
@@ -141,7 +141,7 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     check_reachable(&file, user.as_ref())?;
     configuration_file::write(&file, &text, false, user.as_ref().map(|user| (user.uid, user.gid)))?;
     show_next_steps(&plan, &secret, &file, user.as_ref());
-    if plan.starts {
+    if plan.starts_service {
         // The agent is not ready before the other members of the embedded store run.
         systemctl(&["enable", "--now", "--no-block", &format!("hathi@{}", plan.cluster)])
             .with_context(|| {
@@ -166,7 +166,7 @@ fn directory(args: &InitArgs, user: Option<&RunAs>) -> anyhow::Result<PathBuf> {
 /// True if systemd can run the agent with the file that will be written.
 fn can_start(args: &InitArgs) -> bool {
     let directory = args.directory.as_ref().and_then(|path| path.canonicalize().ok());
-    let is_below = |place: &&str| directory.as_ref().is_some_and(|path| path.starts_with(place));
+    let is_below = |prefix: &&str| directory.as_ref().is_some_and(|path| path.starts_with(prefix));
     args.file.is_none()
         && !READ_ONLY_FOR_THE_SERVICE.iter().any(is_below)
         && rustix::process::geteuid().is_root()
@@ -175,7 +175,7 @@ fn can_start(args: &InitArgs) -> bool {
 }
 
 fn systemctl(words: &[&str]) -> anyhow::Result<()> {
-    succeeded(&Command::new("systemctl").args(words).output().context("systemctl")?)
+    ensure_success(&Command::new("systemctl").args(words).output().context("systemctl")?)
 }
 
 /// Runs `validate-config` as the user of the agent, for whom the permissions have to be right. Only that user and root
@@ -187,11 +187,11 @@ fn validate(text: &str, user: Option<&RunAs>) -> anyhow::Result<()> {
     // Drops the line number, because the operator has not seen the text. The message still names the key.
     let without_line = |why: anyhow::Error| {
         let why = why.to_string();
-        let place =
+        let located =
             why.strip_prefix("PATRONI_CONFIGURATION").and_then(|rest| rest.split_once(": "));
-        anyhow::Error::msg(place.map_or(why.as_str(), |(_, problem)| problem).to_owned())
+        anyhow::Error::msg(located.map_or(why.as_str(), |(_, problem)| problem).to_owned())
     };
-    succeeded(&output).map_err(without_line).context("nothing was written")
+    ensure_success(&output).map_err(without_line).context("nothing was written")
 }
 
 /// Checks that the user of the agent may enter the directories of the file that exist already. (PKG-044)
@@ -212,9 +212,9 @@ fn check_reachable(file: &Path, user: Option<&RunAs>) -> anyhow::Result<()> {
 }
 
 /// Fails with the first problem that a failed program named.
-fn succeeded(output: &Output) -> anyhow::Result<()> {
-    let said = String::from_utf8_lossy(&output.stderr);
-    let problem = said.lines().find(|line| !line.starts_with("warning: "));
+fn ensure_success(output: &Output) -> anyhow::Result<()> {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let problem = stderr.lines().find(|line| !line.starts_with("warning: "));
     ensure!(
         output.status.success(),
         problem.map_or_else(|| output.status.to_string(), str::to_owned)
@@ -235,7 +235,7 @@ fn show_next_steps(plan: &NodePlan<'_>, secret: &ClusterSecret, file: &Path, use
             "warning: with two nodes the built-in store stops when either one fails; use three",
         );
     }
-    if !plan.starts {
+    if !plan.starts_service {
         let start = match user {
             Some(_) if can_start(plan.args) => {
                 format!("systemctl enable --now --no-block hathi@{}", plan.cluster)

@@ -26,7 +26,7 @@ pub struct NodePlan<'a> {
     pub bin_dir: PathBuf,
     /// The parent of the data directory.
     pub directory: PathBuf,
-    pub starts: bool,
+    pub starts_service: bool,
 }
 
 impl NodePlan<'_> {
@@ -118,7 +118,7 @@ impl NodePlan<'_> {
             ("--raft-port", port(self.args.raft_port, RAFT_PORT)),
         ];
         let mut words = vec!["hathi", "init", "--join", "--yes"];
-        words.extend(self.starts.then_some("--start"));
+        words.extend(self.starts_service.then_some("--start"));
         for (option, value) in &options {
             words.extend(value.iter().flat_map(|value| [*option, value.as_str()]));
         }

@@ -3,7 +3,7 @@
 use super::plan::{EMBEDDED, NodePlan};
 use super::secret::ClusterSecret;
 use super::{InitArgs, can_start};
-use crate::cli::configuration_file::ThisNode;
+use crate::cli::configuration_file::LocalHost;
 use crate::cli::demo::program;
 use anyhow::{Context, ensure};
 use hathi_ctl::console::Console;
@@ -22,44 +22,60 @@ pub async fn plan(args: &InitArgs, directory: PathBuf) -> anyhow::Result<NodePla
     for network in &args.clients {
         ensure!(is_network(network), "--clients: {network:?} is no network such as 10.0.0.0/24");
     }
-    let cluster = answer(args, &args.cluster, "Name of the cluster", "main", parse_cluster).await?;
-    let found = if args.address.is_none() { ThisNode::find().address } else { String::new() };
+    let cluster =
+        option_or_prompt(args, &args.cluster, "Name of the cluster", "main", parse_cluster).await?;
+    let detected_address =
+        if args.address.is_none() { LocalHost::detect().address } else { String::new() };
     let own = |text: &str| parse_address("--address", text);
-    let address = answer(args, &args.address, "IP address of this node", &found, own).await?;
+    let address =
+        option_or_prompt(args, &args.address, "IP address of this node", &detected_address, own)
+            .await?;
     let others = |text: &str| parse_others(text, address);
     let others =
-        answer(args, &args.others, "IP addresses of the other nodes", NONE, others).await?;
+        option_or_prompt(args, &args.others, "IP addresses of the other nodes", NONE, others)
+            .await?;
 
     let question = format!("Store ({}; raft is built in)", STORES.join(", "));
-    let store = answer(args, &args.store, &question, EMBEDDED, parse_store).await?;
+    let store = option_or_prompt(args, &args.store, &question, EMBEDDED, parse_store).await?;
     let store_hosts = if store == EMBEDDED {
         ensure!(args.store_hosts.is_none(), "--store-hosts: name their kind with --store");
         Vec::new()
     } else {
         let hosts = |text: &str| {
-            let hosts = Some(items(text)).filter(|hosts| !hosts.is_empty());
+            let hosts = Some(split_list(text)).filter(|hosts| !hosts.is_empty());
             hosts.with_context(|| format!("--store-hosts: name the servers of {store}"))
         };
-        answer(args, &args.store_hosts, "Its servers (HOST:PORT, ...)", NONE, hosts).await?
+        option_or_prompt(args, &args.store_hosts, "Its servers (HOST:PORT, ...)", NONE, hosts)
+            .await?
     };
 
     let console = Console::default();
     let may_ask = !args.yes && can_start(args);
-    let starts =
+    let starts_service =
         args.start || may_ask && console.confirm("Start the agent now, and at each boot?").await?;
-    Ok(NodePlan { args, cluster, address, others, store, store_hosts, bin_dir, directory, starts })
+    Ok(NodePlan {
+        args,
+        cluster,
+        address,
+        others,
+        store,
+        store_hosts,
+        bin_dir,
+        directory,
+        starts_service,
+    })
 }
 
 /// Returns the value of an option, or else the answer to a question. A person at a terminal is asked again after a
 /// mistake.
-async fn answer<T>(
+async fn option_or_prompt<T>(
     args: &InitArgs,
-    given: &Option<String>,
+    option: &Option<String>,
     question: &str,
     default: &str,
     parse: impl Fn(&str) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    if let Some(text) = given.as_deref().or(args.yes.then_some(default)) {
+    if let Some(text) = option.as_deref().or(args.yes.then_some(default)) {
         return parse(text);
     }
     let console = Console::default();
@@ -85,7 +101,7 @@ fn parse_cluster(name: &str) -> anyhow::Result<String> {
 
 fn parse_others(list: &str, own: IpAddr) -> anyhow::Result<Vec<IpAddr>> {
     let mut others = Vec::new();
-    for other in items(list) {
+    for other in split_list(list) {
         let other = parse_address("--others", &other)?;
         ensure!(
             other != own && !others.contains(&other),
@@ -120,7 +136,7 @@ pub async fn secret(cluster: &str) -> anyhow::Result<ClusterSecret> {
     ClusterSecret::parse(&text, cluster)
 }
 
-fn items(list: &str) -> Vec<String> {
+fn split_list(list: &str) -> Vec<String> {
     list.split([',', ' ']).filter(|item| !["", NONE].contains(item)).map(str::to_owned).collect()
 }
 

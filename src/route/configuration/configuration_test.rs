@@ -23,7 +23,7 @@ fn cluster(members: &[(&str, &str, &str)], settings: Option<&str>) -> Cluster {
 }
 
 fn members_of(body: &str) -> Result<(String, Vec<Member>), String> {
-    members(body.as_bytes())
+    parse_members(body.as_bytes())
 }
 
 /// Proves CTL-510: HAProxy accepts what is printed, without a warning.
@@ -56,8 +56,8 @@ fn haproxy_accepts_its_configuration() {
         std::fs::write(&file, &text).unwrap();
         let checked =
             Command::new("/usr/sbin/haproxy").args(["-c", "-f"]).arg(&file).output().unwrap();
-        let said = String::from_utf8_lossy(&checked.stderr);
-        assert!(checked.status.success() && !said.contains("[WARNING]"), "{said}\n{text}");
+        let stderr = String::from_utf8_lossy(&checked.stderr);
+        assert!(checked.status.success() && !stderr.contains("[WARNING]"), "{stderr}\n{text}");
     }
     // A name that is not known yet is a warning: HAProxy starts all the same.
     let named =

@@ -19,15 +19,16 @@ pub(super) fn configuration(cluster: &Cluster) -> String {
             RuntimeSocket::Tcp(address) => address.to_string(),
         },
     );
-    let name =
-        |configured: Option<&String>, usual: &str| configured.cloned().unwrap_or(usual.to_owned());
+    let name = |configured: Option<&String>, default: &str| {
+        configured.cloned().unwrap_or(default.to_owned())
+    };
     let writes = name(settings.and_then(|haproxy| haproxy.writes.as_ref()), "writes");
     let reads = name(settings.and_then(|haproxy| haproxy.reads.as_ref()), "reads");
-    let (scope, file) = (&cluster.scope, cluster.router_file("#", "haproxy"));
+    let (scope, file) = (&cluster.scope, cluster.router_file_comment("#", "haproxy"));
     let names = cluster.members.iter().filter(|member| !has_address(member));
     let resolvers = if names.count() > 0 { RESOLVERS } else { "" };
-    let members = servers(cluster);
-    let servers = format!("{members}{}", spare_servers(cluster));
+    let members = server_lines(cluster);
+    let servers = format!("{members}{}", spare_server_lines(cluster));
     let limit = cluster.settings.as_ref().map(|settings| settings.replicas).unwrap_or_default();
     let (lag, rise) = (limit.maximum, (limit.return_after_ms / 500).max(1));
     format!(
@@ -97,7 +98,7 @@ resolvers system
 ";
 
 /// Returns the lines of the members, which are the same in all sections.
-fn servers(cluster: &Cluster) -> String {
+fn server_lines(cluster: &Cluster) -> String {
     let mut lines = String::new();
     for member in &cluster.members {
         let server = &member.server;
@@ -107,17 +108,18 @@ fn servers(cluster: &Cluster) -> String {
         };
         let resolved =
             if has_address(member) { "" } else { " resolvers system init-addr last,libc,none" };
-        let (name, port, check) = (server_name(&server.name), server.port, check(cluster, member));
+        let (name, port, check) =
+            (server_name(&server.name), server.port, check_options(cluster, member));
         let _ = writeln!(lines, "    server {name} {host}:{port} {check}{resolved}");
     }
     lines
 }
 
-fn spare_servers(cluster: &Cluster) -> String {
+fn spare_server_lines(cluster: &Cluster) -> String {
     let mut lines = String::new();
     // New members usually have the ports of the others.
-    if let Some(like) = cluster.members.first() {
-        let (port, check) = (like.server.port, check(cluster, like));
+    if let Some(model_member) = cluster.members.first() {
+        let (port, check) = (model_member.server.port, check_options(cluster, model_member));
         let _ = writeln!(
             lines,
             "    # `hathi route` gives these to members that join later.\n    \
@@ -132,7 +134,7 @@ fn has_address(member: &Member) -> bool {
 }
 
 /// Returns how HAProxy reaches the REST API of a member.
-fn check(cluster: &Cluster, member: &Member) -> String {
+fn check_options(cluster: &Cluster, member: &Member) -> String {
     let port = member.api.port();
     if !member.api.is_https() {
         return format!("check port {port}");
@@ -143,7 +145,8 @@ fn check(cluster: &Cluster, member: &Member) -> String {
         None => "verify none".to_owned(),
     };
     // HAProxy wants the certificate and its key in one file.
-    let own = ctl.and_then(|ctl| ctl.certfile.as_ref());
-    let own = own.map_or_else(String::new, |file| format!(" crt {}", file.display()));
-    format!("check port {port} check-ssl {trust}{own}")
+    let certificate = ctl.and_then(|ctl| ctl.certfile.as_ref());
+    let certificate =
+        certificate.map_or_else(String::new, |file| format!(" crt {}", file.display()));
+    format!("check port {port} check-ssl {trust}{certificate}")
 }

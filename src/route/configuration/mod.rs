@@ -16,8 +16,8 @@ use serde::Deserialize;
 use std::path::Path;
 use std::time::Duration;
 
-const CONNECT_LIMIT: Duration = Duration::from_secs(2);
-const ANSWER_LIMIT_MS: u64 = 5_000;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT_MS: u64 = 5_000;
 
 /// The programs whose configuration can be printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -84,7 +84,7 @@ pub async fn print(
             (None, vec![url.ok_or_else(|| PrintError::Source(source.to_owned()))?])
         }
     };
-    let cluster = ask(settings, &members).await?;
+    let cluster = fetch_cluster(settings, &members).await?;
     Ok(match balancer {
         Balancer::Haproxy => haproxy::configuration(&cluster),
         Balancer::Pgbouncer => pgbouncer::configuration(&cluster),
@@ -92,18 +92,23 @@ pub async fn print(
 }
 
 /// Asks one member after the other what the cluster consists of.
-async fn ask(settings: Option<RouterSettings>, urls: &[ApiUrl]) -> Result<Cluster, PrintError> {
+async fn fetch_cluster(
+    settings: Option<RouterSettings>,
+    urls: &[ApiUrl],
+) -> Result<Cluster, PrintError> {
     let ctl = settings.as_ref().map(|settings| settings.ctl.clone()).unwrap_or_default();
-    let client = HttpClient::new(&ClientSettings::of_tool(&ctl, false, CONNECT_LIMIT))?;
+    let client = HttpClient::new(&ClientSettings::of_tool(&ctl, false, CONNECT_TIMEOUT))?;
     let mut reasons = Vec::new();
     for url in urls {
-        let url = url.at("cluster");
-        match client.get(&url, Deadline::in_ms(ANSWER_LIMIT_MS)).await {
-            Ok(answer) if answer.status == StatusCode::OK => match members(&answer.body) {
-                Ok((scope, members)) => return Ok(Cluster { scope, members, settings }),
-                Err(why) => reasons.push(format!("{url}: {why}")),
-            },
-            Ok(answer) => reasons.push(format!("{url}: {}", answer.status)),
+        let url = url.with_path("cluster");
+        match client.get(&url, Deadline::in_ms(RESPONSE_TIMEOUT_MS)).await {
+            Ok(response) if response.status == StatusCode::OK => {
+                match parse_members(&response.body) {
+                    Ok((scope, members)) => return Ok(Cluster { scope, members, settings }),
+                    Err(why) => reasons.push(format!("{url}: {why}")),
+                }
+            }
+            Ok(response) => reasons.push(format!("{url}: {}", response.status)),
             Err(why) => reasons.push(why.to_string()),
         }
     }
@@ -111,16 +116,16 @@ async fn ask(settings: Option<RouterSettings>, urls: &[ApiUrl]) -> Result<Cluste
 }
 
 /// Reads the answer to `GET /cluster`: the cluster's name, and its members.
-fn members(body: &[u8]) -> Result<(String, Vec<Member>), String> {
+fn parse_members(body: &[u8]) -> Result<(String, Vec<Member>), String> {
     let document: ClusterDocument = serde_json::from_slice(body)
         .map_err(|why| format!("the answer is not understood: {why}"))?;
-    let usable = |member: &ListedMember| {
+    let to_member = |member: &ListedMember| {
         Some(Member { server: member.server()?, api: ApiUrl::parse(member.api_url.as_deref()?)? })
     };
     if document.scope.contains(char::is_control) {
         return Err(format!("{:?} is no name of a cluster", document.scope));
     }
-    let mut members: Vec<Member> = document.members.iter().filter_map(usable).collect();
+    let mut members: Vec<Member> = document.members.iter().filter_map(to_member).collect();
     members.sort();
     match members.is_empty() {
         true => Err("the cluster has no members yet".to_owned()),
@@ -130,7 +135,7 @@ fn members(body: &[u8]) -> Result<(String, Vec<Member>), String> {
 
 impl Cluster {
     /// Returns the router's file for this cluster as comments; nothing if the operator has that file already.
-    fn router_file(&self, comment: &str, balancer: &str) -> String {
+    fn router_file_comment(&self, comment: &str, balancer: &str) -> String {
         if self.settings.is_some() {
             return String::new();
         }

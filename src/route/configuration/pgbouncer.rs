@@ -9,7 +9,8 @@ pub(super) fn configuration(cluster: &Cluster) -> String {
     let PgbouncerSettings { admin, databases_file, .. } = configured.unwrap_or_default();
     let socket_dir = if admin.host.starts_with('/') { &admin.host } else { "/var/run/postgresql" };
     let (scope, port, user) = (&cluster.scope, admin.port, &admin.user);
-    let (file, databases) = (cluster.router_file(";;", "pgbouncer"), databases_file.display());
+    let (file, databases) =
+        (cluster.router_file_comment(";;", "pgbouncer"), databases_file.display());
     format!(
         "\
 ;; PgBouncer for the PostgreSQL cluster {scope}.

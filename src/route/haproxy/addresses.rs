@@ -7,30 +7,30 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 /// Time limit for one name.
-const LOOKUP_LIMIT: Duration = Duration::from_secs(2);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an answer is used. The router waits for no name when the primary changes.
 const VALID_MS: u64 = 30_000;
 
 /// What the names meant when they were looked up last.
 #[derive(Debug, Default)]
 pub struct Addresses {
-    known: BTreeMap<String, Vec<IpAddr>>,
-    looked_up: Option<Millis>,
+    by_host: BTreeMap<String, Vec<IpAddr>>,
+    resolved_at: Option<Millis>,
 }
 
 impl Addresses {
     /// True if `host`, a name or an address, leads to `address`, as far as it is known.
-    pub fn leads_to(&self, host: &str, address: IpAddr) -> bool {
+    pub fn resolves_to(&self, host: &str, address: IpAddr) -> bool {
         match host.parse::<IpAddr>() {
-            Ok(own) => own == address,
-            Err(_) => self.known.get(host).is_some_and(|known| known.contains(&address)),
+            Ok(literal) => literal == address,
+            Err(_) => self.by_host.get(host).is_some_and(|by_host| by_host.contains(&address)),
         }
     }
 
     /// Returns one address of `host`.
     pub fn first(&self, host: &str) -> Option<IpAddr> {
-        let known = || self.known.get(host)?.first().copied();
-        host.parse().ok().or_else(known)
+        let by_host = || self.by_host.get(host)?.first().copied();
+        host.parse().ok().or_else(by_host)
     }
 
     /// Looks the names of these members up, if that was not done lately. Returns whether an answer is new.
@@ -40,29 +40,30 @@ impl Addresses {
             .map(|member| &member.host)
             .filter(|host| host.parse::<IpAddr>().is_err())
             .collect();
-        let is_new = names.iter().any(|name| !self.known.contains_key(*name));
-        let is_old = self.looked_up.is_none_or(|at| boottime().since(at) >= VALID_MS);
-        if names.is_empty() || !(is_new || is_old) {
+        let is_new = names.iter().any(|name| !self.by_host.contains_key(*name));
+        let is_expired = self.resolved_at.is_none_or(|at| boottime().since(at) >= VALID_MS);
+        if names.is_empty() || !(is_new || is_expired) {
             return false;
         }
-        let found = futures::future::join_all(names.into_iter().map(|name| look_up(name))).await;
-        self.looked_up = Some(boottime());
-        let before = self.known.clone();
-        for (name, addresses) in found {
+        let resolved =
+            futures::future::join_all(names.into_iter().map(|name| resolve_host(name))).await;
+        self.resolved_at = Some(boottime());
+        let before = self.by_host.clone();
+        for (name, addresses) in resolved {
             // A name server that does not answer changes nothing.
-            if !addresses.is_empty() || !self.known.contains_key(&name) {
-                self.known.insert(name, addresses);
+            if !addresses.is_empty() || !self.by_host.contains_key(&name) {
+                self.by_host.insert(name, addresses);
             }
         }
-        self.known.retain(|name, _| members.iter().any(|member| member.host == *name));
-        self.known != before
+        self.by_host.retain(|name, _| members.iter().any(|member| member.host == *name));
+        self.by_host != before
     }
 }
 
-async fn look_up(name: &str) -> (String, Vec<IpAddr>) {
-    let found = tokio::time::timeout(LOOKUP_LIMIT, tokio::net::lookup_host((name, 0))).await;
-    let mut addresses: Vec<IpAddr> = match found {
-        Ok(Ok(found)) => found.map(|address| address.ip()).collect(),
+async fn resolve_host(name: &str) -> (String, Vec<IpAddr>) {
+    let resolved = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name, 0))).await;
+    let mut addresses: Vec<IpAddr> = match resolved {
+        Ok(Ok(resolved)) => resolved.map(|address| address.ip()).collect(),
         Ok(Err(_)) | Err(_) => Vec::new(),
     };
     addresses.sort_unstable();
@@ -83,11 +84,11 @@ mod tests {
     async fn names_are_looked_up_once() {
         let mut addresses = Addresses::default();
         let local = "127.0.0.1".parse().unwrap();
-        assert!(addresses.leads_to("127.0.0.1", local));
-        assert!(!addresses.leads_to("localhost", local));
+        assert!(addresses.resolves_to("127.0.0.1", local));
+        assert!(!addresses.resolves_to("localhost", local));
         let members = [member("localhost"), member("10.0.0.1"), member("nowhere.invalid")];
         assert!(addresses.refresh(&members).await);
-        assert!(addresses.leads_to("localhost", local));
+        assert!(addresses.resolves_to("localhost", local));
         assert_eq!(addresses.first("nowhere.invalid"), None);
         assert_eq!(addresses.first("10.0.0.1"), "10.0.0.1".parse().ok());
         assert!(!addresses.refresh(&members).await);

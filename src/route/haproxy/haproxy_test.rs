@@ -134,8 +134,8 @@ impl Router {
             writes: Some(WRITES.to_owned()),
             reads: Some(READS.to_owned()),
         };
-        let ((status, seen), (end, ends)) = (watch::channel(first), watch::channel(false));
-        Self { status, end, task: tokio::spawn(drive(settings, seen, ends)) }
+        let ((status, receiver), (end, ends)) = (watch::channel(first), watch::channel(false));
+        Self { status, end, task: tokio::spawn(drive(settings, receiver, ends)) }
     }
 
     /// Starts a router while a is the primary, and waits until it has seen every HAProxy.
@@ -236,15 +236,16 @@ async fn a_reload_brings_no_refused_server_back() {
     let haproxy = Haproxy::start(&options).await;
     let settings =
         HaproxySettings { sockets: Vec::new(), writes: Some(WRITES.to_owned()), reads: None };
-    let (_status, seen) = watch::channel(status(&members, Some("a")));
-    let now = seen.borrow().clone();
+    let (_status, receiver) = watch::channel(status(&members, Some("a")));
+    let now = receiver.borrow().clone();
     let mut driver = SocketDriver::new(RuntimeSocket::Unix(haproxy.socket()), settings);
-    driver.told = Some(Told { process: view_of(&haproxy).process, status: now.clone() });
+    driver.applied =
+        Some(AppliedStatus { process: view_of(&haproxy).process, status: now.clone() });
     members[0].writes.store(false, Ordering::SeqCst);
     haproxy.reload().await;
     haproxy.has_up(WRITES, &[]).await;
     for _ in 0..2 {
-        driver.tell(&now, &seen).await.unwrap();
+        driver.synchronize(&now, &receiver).await.unwrap();
     }
     assert_eq!(haproxy.up(WRITES), Ok(Vec::new()));
 }
@@ -276,12 +277,12 @@ async fn two_routers_agree() {
     let sockets: Vec<&Haproxy> = both.iter().collect();
     let second = Router::started(&sockets, &members).await;
     let first = Router::start(&sockets, status(&members, Some("a")));
-    let told = |haproxy: &Haproxy| {
+    let count_commands = |haproxy: &Haproxy| {
         let log = haproxy.log();
         let lines = log.lines().filter(|line| line.contains(" is UP, changed from CLI"));
         lines.filter(|line| line.contains("Server writes/")).count()
     };
-    let before = both.each_ref().map(told);
+    let before = both.each_ref().map(count_commands);
     for (number, primary) in ["b", "c", "a", "b"].into_iter().enumerate() {
         // One router learns of it later, when the other has done the work. It may still be at that when the next
         // change comes, so it learns of that one first.
@@ -289,7 +290,7 @@ async fn two_routers_agree() {
             router.status.send_replace(status(&members, Some(primary)));
             haproxy_all_up(&both, primary).await;
         }
-        assert_eq!(both.each_ref().map(told), before.map(|count| count + number + 1));
+        assert_eq!(both.each_ref().map(count_commands), before.map(|count| count + number + 1));
     }
 }
 
@@ -305,10 +306,11 @@ async fn half_of_another_routers_line_is_not_undone() {
     let relay = UnixListener::bind(&socket).unwrap();
     let settings =
         HaproxySettings { sockets: Vec::new(), writes: Some(WRITES.to_owned()), reads: None };
-    let (_status, seen) = watch::channel(status(&members, Some("a")));
-    let now = seen.borrow().clone();
+    let (_status, receiver) = watch::channel(status(&members, Some("a")));
+    let now = receiver.borrow().clone();
     let mut driver = SocketDriver::new(RuntimeSocket::Unix(socket), settings);
-    driver.told = Some(Told { process: view_of(&haproxy).process, status: now.clone() });
+    driver.applied =
+        Some(AppliedStatus { process: view_of(&haproxy).process, status: now.clone() });
     driver.changing_until = Millis(u64::MAX);
     haproxy.command("set server writes/a health down").unwrap();
     let relaying = async {
@@ -322,7 +324,7 @@ async fn half_of_another_routers_line_is_not_undone() {
         }
     };
     tokio::select! {
-        told = driver.tell(&now, &seen) => told.unwrap(),
+        result = driver.synchronize(&now, &receiver) => result.unwrap(),
         () = relaying => {}
     }
     let up = view_of(&haproxy).servers.into_iter().filter(|server| server.is_up);
@@ -330,8 +332,8 @@ async fn half_of_another_routers_line_is_not_undone() {
 }
 
 fn view_of(haproxy: &Haproxy) -> HaproxyView {
-    let questions = view::questions([&WRITES.to_owned()].into_iter()).join("; ");
-    HaproxyView::parse(&haproxy.command(&questions).unwrap()).unwrap()
+    let show_commands = view::show_commands([&WRITES.to_owned()].into_iter()).join("; ");
+    HaproxyView::parse(&haproxy.command(&show_commands).unwrap()).unwrap()
 }
 
 async fn haproxy_all_up(all: &[Haproxy], primary: &str) {
@@ -391,10 +393,10 @@ async fn a_socket_that_refuses_is_told() {
         HaproxySettings { sockets: Vec::new(), writes: Some(WRITES.to_owned()), reads: None };
     let mut driver = SocketDriver::new(RuntimeSocket::Unix(haproxy.socket()), settings.clone());
     let (_sender, receiver) = watch::channel(Arc::default());
-    let refused = driver.tell(&status(&members, Some("b")), &receiver).await;
+    let refused = driver.synchronize(&status(&members, Some("b")), &receiver).await;
     assert_eq!(refused.unwrap_err(), "the socket needs `level admin`");
     driver.settings.writes = Some("nothing".to_owned());
-    let missing = driver.tell(&status(&members, Some("b")), &receiver).await;
+    let missing = driver.synchronize(&status(&members, Some("b")), &receiver).await;
     let missing = missing.unwrap_err();
     assert!(
         missing.contains("lacks the section ") && missing.contains("haproxy.writes"),

@@ -28,12 +28,12 @@ use tokio::task::JoinSet;
 use view::{HaproxyView, Process};
 
 /// Time limit for one exchange with HAProxy, which answers within a millisecond.
-const ANSWER_LIMIT_MS: u64 = 1_000;
+const RESPONSE_TIMEOUT_MS: u64 = 1_000;
 /// How long after a change a check may be under way that is older. After that the checks decide.
 const CHANGING_MS: u64 = 2_000;
 /// Time between two looks at HAProxy right after a change, and later. A look finds a reloaded HAProxy.
-const QUICK_LOOK: Duration = Duration::from_millis(50);
-const LOOK: Duration = Duration::from_secs(1);
+const QUICK_SYNC_INTERVAL: Duration = Duration::from_millis(50);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// The router stood still if it wakes up so much too late, in milliseconds. Then it does not know the cluster.
 const STANDSTILL_MS: u64 = 1_000;
 
@@ -42,7 +42,7 @@ const STANDSTILL_MS: u64 = 1_000;
 pub async fn drive(
     settings: HaproxySettings,
     status: watch::Receiver<Arc<ClusterStatus>>,
-    mut end: watch::Receiver<bool>,
+    mut shutdown: watch::Receiver<bool>,
 ) {
     let mut tasks = JoinSet::new();
     for socket in &settings.sockets {
@@ -50,7 +50,7 @@ pub async fn drive(
         tasks.spawn(driver.run(status.clone()));
     }
     // Dropping the tasks ends them. An error means that the router ends.
-    let _ = end.wait_for(|ends| *ends).await;
+    let _ = shutdown.wait_for(|is_requested| *is_requested).await;
 }
 
 /// One HAProxy.
@@ -58,7 +58,7 @@ struct SocketDriver {
     socket: RuntimeSocket,
     settings: HaproxySettings,
     addresses: Addresses,
-    told: Option<Told>,
+    applied: Option<AppliedStatus>,
     /// Until when checks may be under way that are older than the last change.
     changing_until: Millis,
     /// The last problem, so that each is logged once.
@@ -67,7 +67,7 @@ struct SocketDriver {
 
 /// What one process of HAProxy was told last.
 #[derive(Clone)]
-struct Told {
+struct AppliedStatus {
     process: Process,
     status: Arc<ClusterStatus>,
 }
@@ -78,7 +78,7 @@ impl SocketDriver {
             socket,
             settings,
             addresses: Addresses::default(),
-            told: None,
+            applied: None,
             changing_until: Millis(0),
             problem: None,
         }
@@ -87,22 +87,22 @@ impl SocketDriver {
     /// Runs until the future is dropped or the router ends.
     async fn run(mut self, mut status: watch::Receiver<Arc<ClusterStatus>>) {
         loop {
-            let now = status.borrow_and_update().clone();
-            if now.is_known {
-                self.look(&now, &status).await;
+            let cluster = status.borrow_and_update().clone();
+            if cluster.is_known {
+                self.synchronize_and_log(&cluster, &status).await;
             }
             let is_quick = self.problem.is_none() && boottime() < self.changing_until;
-            let pause = if is_quick { QUICK_LOOK } else { LOOK };
+            let pause = if is_quick { QUICK_SYNC_INTERVAL } else { SYNC_INTERVAL };
             let due = boottime().plus(u64::try_from(pause.as_millis()).unwrap_or(0));
             tokio::select! {
                 biased;
                 changed = status.changed() => if changed.is_err() { return },
                 // Answers change what the router knows of HAProxy's servers.
-                true = self.addresses.refresh(&now.members), if now.is_known => {}
-                () = tokio::time::sleep(pause), if now.is_known => {
+                true = self.addresses.refresh(&cluster.members), if cluster.is_known => {}
+                () = tokio::time::sleep(pause), if cluster.is_known => {
                     if boottime().since(due) > STANDSTILL_MS {
                         // The members are heard again first.
-                        let _ = tokio::time::timeout(LOOK, status.changed()).await;
+                        let _ = tokio::time::timeout(SYNC_INTERVAL, status.changed()).await;
                     }
                 }
             }
@@ -110,12 +110,12 @@ impl SocketDriver {
     }
 
     /// Compares HAProxy with the cluster, and tells it what is missing.
-    async fn look(
+    async fn synchronize_and_log(
         &mut self,
-        now: &Arc<ClusterStatus>,
+        cluster: &Arc<ClusterStatus>,
         status: &watch::Receiver<Arc<ClusterStatus>>,
     ) {
-        let problem = self.tell(now, status).await.err();
+        let problem = self.synchronize(cluster, status).await.err();
         if problem != self.problem {
             match &problem {
                 Some(why) => {
@@ -127,18 +127,19 @@ impl SocketDriver {
         }
     }
 
-    async fn tell(
+    async fn synchronize(
         &mut self,
-        now: &Arc<ClusterStatus>,
+        cluster: &Arc<ClusterStatus>,
         status: &watch::Receiver<Arc<ClusterStatus>>,
     ) -> Result<(), String> {
-        let view = self.view().await?;
-        let told = self.told.clone();
+        let view = self.read_view().await?;
+        let applied = self.applied.clone();
         // A reload is no news: all servers are up then, and one that is down was refused by a check that may know more
         // than the router. (CTL-527)
-        let is_new = told.as_ref().is_none_or(|told| told.status.primary != now.primary);
-        let same_process = told.as_ref().filter(|told| told.process == view.process);
-        let before = same_process.map(|told| &*told.status);
+        let is_new =
+            applied.as_ref().is_none_or(|applied| applied.status.primary != cluster.primary);
+        let same_process = applied.as_ref().filter(|applied| applied.process == view.process);
+        let before = same_process.map(|applied| &*applied.status);
         if is_new {
             self.changing_until = boottime().plus(CHANGING_MS);
         }
@@ -151,13 +152,13 @@ impl SocketDriver {
             writes: self.settings.writes.as_deref(),
             reads: self.settings.reads.as_deref(),
         };
-        let plan = |view| plan::commands(view, backends, now, before, phase, &self.addresses);
+        let plan = |view| plan::commands(view, backends, cluster, before, phase, &self.addresses);
         let mut commands = plan(&view);
         if phase != Phase::New && !commands.is_empty() {
             // HAProxy answers between two commands of another router's line, when one server is down and the next
             // not up yet. So only what a second view confirms is corrected. (CTL-528)
-            let second = self.view().await?;
-            let confirmed = plan(&second);
+            let second_view = self.read_view().await?;
+            let confirmed = plan(&second_view);
             commands.retain(|command| confirmed.contains(command));
         }
         if !commands.is_empty() {
@@ -166,12 +167,12 @@ impl SocketDriver {
                 return Ok(());
             }
             let lines: Vec<String> = commands.iter().flat_map(Command::lines).collect();
-            let answer = self.ask(&lines).await?;
-            if answer.contains("Permission denied") {
+            let response = self.send_commands(&lines).await?;
+            if response.contains("Permission denied") {
                 return Err("the socket needs `level admin`".to_owned());
             }
-            let primary = now.primary.as_ref().map(|primary| &primary.name);
-            let is_for_primary = |command: &Command| matches!(command, Command::Lend { member, .. } if Some(member) == primary);
+            let primary = cluster.primary.as_ref().map(|primary| &primary.name);
+            let is_for_primary = |command: &Command| matches!(command, Command::AssignSpare { member, .. } if Some(member) == primary);
             if commands.iter().any(is_for_primary) {
                 // A spare server begins as down, although no check has refused it.
                 self.changing_until = boottime().plus(CHANGING_MS);
@@ -179,9 +180,10 @@ impl SocketDriver {
             let commands: Vec<String> = commands.iter().map(Command::to_string).collect();
             tracing::info!("HAProxy at {}: {}", self.socket, commands.join(", "));
         }
-        let lacking = plan::lacking_server(&view, backends, now, &self.addresses);
-        self.told = Some(Told { process: view.process, status: now.clone() });
-        match lacking {
+        let unrouted_primary =
+            plan::primary_without_server(&view, backends, cluster, &self.addresses);
+        self.applied = Some(AppliedStatus { process: view.process, status: cluster.clone() });
+        match unrouted_primary {
             // A spare server appears at the next look.
             Some(server) if commands.is_empty() => Err(format!(
                 "no server leads to {} at {}:{}, which accepts writes; add it to the configuration",
@@ -191,10 +193,11 @@ impl SocketDriver {
         }
     }
 
-    async fn view(&self) -> Result<HaproxyView, String> {
+    async fn read_view(&self) -> Result<HaproxyView, String> {
         let backends = [&self.settings.writes, &self.settings.reads];
-        let answer = self.ask(&view::questions(backends.into_iter().flatten())).await?;
-        HaproxyView::parse(&answer).map_err(|why| {
+        let response =
+            self.send_commands(&view::show_commands(backends.into_iter().flatten())).await?;
+        HaproxyView::parse(&response).map_err(|why| {
             if !why.starts_with("Can't find") {
                 return why;
             }
@@ -206,10 +209,10 @@ impl SocketDriver {
         })
     }
 
-    async fn ask(&self, commands: &[String]) -> Result<String, String> {
-        let by = Deadline::in_ms(ANSWER_LIMIT_MS);
-        let answer = runtime_socket::exchange(&self.socket, commands, by).await;
-        answer.map_err(|why| why.to_string())
+    async fn send_commands(&self, commands: &[String]) -> Result<String, String> {
+        let by = Deadline::in_ms(RESPONSE_TIMEOUT_MS);
+        let response = runtime_socket::exchange(&self.socket, commands, by).await;
+        response.map_err(|why| why.to_string())
     }
 }
 

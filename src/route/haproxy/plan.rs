@@ -44,7 +44,7 @@ pub enum Command {
         server: ServerId,
     },
     /// Gives a spare server to a member. It stays down until its health check succeeds, or the router says more.
-    Lend {
+    AssignSpare {
         server: ServerId,
         member: MemberName,
         address: IpAddr,
@@ -53,7 +53,7 @@ pub enum Command {
         api_port: Option<u16>,
     },
     /// Takes a spare server back from a member that left the cluster.
-    TakeBack {
+    ReleaseSpare {
         server: ServerId,
     },
 }
@@ -78,13 +78,13 @@ impl Command {
                 format!("shutdown sessions server {}", server.0),
             ],
             // A server that leaves maintenance counts as up.
-            Self::Lend { server, address, port, api_port, .. } => {
+            Self::AssignSpare { server, address, port, api_port, .. } => {
                 let check = api_port.map(|port| format!("check-port {port}"));
-                let place = [format!("addr {address} port {port}")].into_iter().chain(check);
-                let all = place.chain(["state ready", "health down"].map(str::to_owned));
-                all.map(|change| format!("set server {} {change}", server.0)).collect()
+                let endpoint = [format!("addr {address} port {port}")].into_iter().chain(check);
+                let changes = endpoint.chain(["state ready", "health down"].map(str::to_owned));
+                changes.map(|change| format!("set server {} {change}", server.0)).collect()
             }
-            Self::TakeBack { server } => vec![
+            Self::ReleaseSpare { server } => vec![
                 format!("set server {} state maint", server.0),
                 format!("set server {} addr 0.0.0.0", server.0),
             ],
@@ -98,10 +98,10 @@ impl fmt::Display for Command {
         match self {
             Self::Up { server } => write!(f, "{} up", server.0),
             Self::Down { server } => write!(f, "{} down", server.0),
-            Self::Lend { server, member, address, port, .. } => {
+            Self::AssignSpare { server, member, address, port, .. } => {
                 write!(f, "{} is {member} ({address} port {port})", server.0)
             }
-            Self::TakeBack { server } => write!(f, "{} is spare again", server.0),
+            Self::ReleaseSpare { server } => write!(f, "{} is spare again", server.0),
         }
     }
 }
@@ -110,50 +110,55 @@ impl fmt::Display for Command {
 pub fn commands(
     view: &HaproxyView,
     backends: Backends<'_>,
-    now: &ClusterStatus,
+    cluster: &ClusterStatus,
     before: Option<&ClusterStatus>,
     phase: Phase,
     addresses: &Addresses,
 ) -> Vec<Command> {
-    if !now.is_known {
+    if !cluster.is_known {
         return Vec::new(); // CTL-526
     }
     let servers = |backend: Option<&str>| {
-        let own =
+        let in_backend =
             view.servers.iter().filter(move |server| Some(server.backend.as_str()) == backend);
-        let found = own.map(|server| (server, member_of(server, &now.members, addresses)));
-        found.collect::<Vec<_>>()
+        let mapped =
+            in_backend.map(|server| (server, member_of(server, &cluster.members, addresses)));
+        mapped.collect::<Vec<_>>()
     };
     let (writes, reads) = (servers(backends.writes), servers(backends.reads));
-    let mut commands = writing(&writes, now, phase);
-    commands.extend(reading(&reads, now, before));
-    commands.extend(spares(&writes, now, addresses));
-    commands.extend(spares(&reads, now, addresses));
+    let mut commands = write_backend_commands(&writes, cluster, phase);
+    commands.extend(read_backend_commands(&reads, cluster, before));
+    commands.extend(spare_commands(&writes, cluster, addresses));
+    commands.extend(spare_commands(&reads, cluster, addresses));
     commands
 }
 
 /// Returns the primary if no server of the backend for writes leads to it. Then clients that write have no server.
-pub fn lacking_server<'a>(
+pub fn primary_without_server<'a>(
     view: &HaproxyView,
     backends: Backends<'_>,
-    now: &'a ClusterStatus,
+    cluster: &'a ClusterStatus,
     addresses: &Addresses,
 ) -> Option<&'a Server> {
-    let (backend, primary) = (backends.writes?, now.primary.as_ref()?);
-    let leads_there = |server: &BackendServer| {
-        let member = member_of(server, &now.members, addresses);
+    let (backend, primary) = (backends.writes?, cluster.primary.as_ref()?);
+    let leads_to_primary = |server: &BackendServer| {
+        let member = member_of(server, &cluster.members, addresses);
         server.backend == backend && member == Some(&primary.name)
     };
-    (!view.servers.iter().any(leads_there)).then_some(primary)
+    (!view.servers.iter().any(leads_to_primary)).then_some(primary)
 }
 
 /// A server, and the member that it leads to.
-type Found<'a> = (&'a BackendServer, Option<&'a MemberName>);
+type MappedServer<'a> = (&'a BackendServer, Option<&'a MemberName>);
 
 /// Returns the changes in the backend for writes. Servers go down before another one comes up. (CTL-522)
-fn writing(servers: &[Found<'_>], now: &ClusterStatus, phase: Phase) -> Vec<Command> {
+fn write_backend_commands(
+    servers: &[MappedServer<'_>],
+    cluster: &ClusterStatus,
+    phase: Phase,
+) -> Vec<Command> {
     let managed = || servers.iter().filter(|(server, _)| server.is_managed());
-    let primary = now.primary.as_ref().map(|primary| &primary.name);
+    let primary = cluster.primary.as_ref().map(|primary| &primary.name);
     let is_primary = |member: &Option<&MemberName>| member.is_some() && *member == primary;
     let up = managed().filter(|(server, _)| server.is_up).count();
     let (closes_others, opens) = match phase {
@@ -161,55 +166,60 @@ fn writing(servers: &[Found<'_>], now: &ClusterStatus, phase: Phase) -> Vec<Comm
         Phase::Changing => (up > 1, up == 0),
         Phase::Settled => (up > 1, false),
     };
-    let wrong =
+    let to_close =
         managed().filter(|(server, member)| closes_others && server.is_up && !is_primary(member));
-    let right = managed().filter(|(server, member)| opens && !server.is_up && is_primary(member));
-    let down = wrong.map(|(server, _)| Command::Down { server: ServerId::of(server) });
-    down.chain(right.map(|(server, _)| Command::Up { server: ServerId::of(server) })).collect()
+    let to_open = managed().filter(|(server, member)| opens && !server.is_up && is_primary(member));
+    let down = to_close.map(|(server, _)| Command::Down { server: ServerId::of(server) });
+    down.chain(to_open.map(|(server, _)| Command::Up { server: ServerId::of(server) })).collect()
 }
 
 /// Returns the changes in the backend for reads: a new replica goes up at once. (CTL-524)
 ///
 /// HAProxy's checks alone take one out. They may have another limit for the lag or none, or allow the primary: what the
 /// router takes out they would put back a moment later, without its sessions.
-fn reading(
-    servers: &[Found<'_>],
-    now: &ClusterStatus,
+fn read_backend_commands(
+    servers: &[MappedServer<'_>],
+    cluster: &ClusterStatus,
     before: Option<&ClusterStatus>,
 ) -> Vec<Command> {
     let Some(before) = before else { return Vec::new() };
     let is_in =
         |list: &[Server], member: &MemberName| list.iter().any(|server| server.name == *member);
     let has_joined =
-        |member: &MemberName| is_in(&now.replicas, member) && !is_in(&before.replicas, member);
-    let joined = servers.iter().filter(|(server, member)| {
+        |member: &MemberName| is_in(&cluster.replicas, member) && !is_in(&before.replicas, member);
+    let new_replicas = servers.iter().filter(|(server, member)| {
         server.is_managed() && !server.is_up && member.is_some_and(has_joined)
     });
-    joined.map(|(server, _)| Command::Up { server: ServerId::of(server) }).collect()
+    new_replicas.map(|(server, _)| Command::Up { server: ServerId::of(server) }).collect()
 }
 
 /// Gives spare servers to members without a server, and takes those of former members back. (CTL-525)
-fn spares(servers: &[Found<'_>], now: &ClusterStatus, addresses: &Addresses) -> Vec<Command> {
-    let is_former = |(server, member): &&Found<'_>| {
+fn spare_commands(
+    servers: &[MappedServer<'_>],
+    cluster: &ClusterStatus,
+    addresses: &Addresses,
+) -> Vec<Command> {
+    let is_former = |(server, member): &&MappedServer<'_>| {
         // HAProxy's check says that it is gone: the list of members may lack one that still serves clients.
-        server.control == Control::LentSpare && member.is_none() && !server.is_up
+        server.control == Control::AssignedSpare && member.is_none() && !server.is_up
     };
-    let taken_back = servers.iter().filter(is_former);
-    let taken_back =
-        taken_back.map(|(server, _)| Command::TakeBack { server: ServerId::of(server) });
-    let has_server =
-        |member: &Server| servers.iter().any(|(_, found)| *found == Some(&member.name));
-    let new = now.members.iter().filter(|member| !has_server(member));
+    let released = servers.iter().filter(is_former);
+    let released =
+        released.map(|(server, _)| Command::ReleaseSpare { server: ServerId::of(server) });
+    let has_server = |member: &Server| {
+        servers.iter().any(|(_, mapped_member)| *mapped_member == Some(&member.name))
+    };
+    let new = cluster.members.iter().filter(|member| !has_server(member));
     let new = new.filter_map(|member| Some((member, addresses.first(&member.host)?)));
     let free = servers.iter().filter(|(server, _)| server.control == Control::Spare);
-    let lent = free.zip(new).map(|((server, _), (member, address))| Command::Lend {
+    let assigned = free.zip(new).map(|((server, _), (member, address))| Command::AssignSpare {
         server: ServerId::of(server),
         member: member.name.clone(),
         address,
         port: member.port,
         api_port: member.api_port,
     });
-    taken_back.chain(lent).collect()
+    released.chain(assigned).collect()
 }
 
 /// Returns the member that a server leads to. (CTL-523)
@@ -221,19 +231,19 @@ fn member_of<'a>(
     members: &'a [Server],
     addresses: &Addresses,
 ) -> Option<&'a MemberName> {
-    let is_there = |member: &&Server| {
+    let is_on_host = |member: &&Server| {
         let by_address =
-            server.address.is_some_and(|address| addresses.leads_to(&member.host, address));
+            server.address.is_some_and(|address| addresses.resolves_to(&member.host, address));
         by_address || server.host.as_ref() == Some(&member.host)
     };
     let same_port = |member: &&Server| member.port == server.port;
-    let by_place = members.iter().find(|member| same_port(member) && is_there(member));
+    let by_endpoint = members.iter().find(|member| same_port(member) && is_on_host(member));
     let by_name = || members.iter().find(|member| server_name(&member.name) == server.name);
     let by_machine = || {
-        let mut there = members.iter().filter(is_there);
-        there.next().filter(|_| there.next().is_none())
+        let mut on_host = members.iter().filter(is_on_host);
+        on_host.next().filter(|_| on_host.next().is_none())
     };
-    by_place.or_else(by_name).or_else(by_machine).map(|member| &member.name)
+    by_endpoint.or_else(by_name).or_else(by_machine).map(|member| &member.name)
 }
 
 /// The name of a member's server. HAProxy does not accept every character.

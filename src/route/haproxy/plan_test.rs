@@ -47,7 +47,7 @@ fn view(writes: &str, reads: &str) -> HaproxyView {
 
 const BACKENDS: Backends<'_> = Backends { writes: Some("w"), reads: Some("r") };
 
-fn told(
+fn planned(
     view: &HaproxyView,
     now: &ClusterStatus,
     before: Option<&ClusterStatus>,
@@ -78,8 +78,8 @@ fn one_server_at_most_gets_writes() {
         for (phase, expected) in
             [(Phase::New, new), (Phase::Changing, changing), (Phase::Settled, settled)]
         {
-            assert_eq!(told(&view, &now, None, phase), expected, "{up}, {primary}, {phase:?}");
-            assert_eq!(told(&view, &unknown, None, phase), "", "{up}, {primary}, {phase:?}");
+            assert_eq!(planned(&view, &now, None, phase), expected, "{up}, {primary}, {phase:?}");
+            assert_eq!(planned(&view, &unknown, None, phase), "", "{up}, {primary}, {phase:?}");
         }
     }
 }
@@ -118,8 +118,8 @@ fn a_new_replica_gets_readers_at_once() {
         ("", None, "bc", ""),
     ] {
         let before = before.map(|replicas| status("a", replicas));
-        let told = told(&view("a", up), &status("a", now), before.as_ref(), Phase::Settled);
-        assert_eq!(told, expected, "{up}, {now}");
+        let actual = planned(&view("a", up), &status("a", now), before.as_ref(), Phase::Settled);
+        assert_eq!(actual, expected, "{up}, {now}");
     }
 }
 
@@ -131,7 +131,7 @@ fn what_belongs_to_the_operator_stays() {
         server.control = Control::Other;
     }
     let before = status("a", "b");
-    assert_eq!(told(&view, &status("b", "c"), Some(&before), Phase::New), "");
+    assert_eq!(planned(&view, &status("b", "c"), Some(&before), Phase::New), "");
 }
 
 /// Proves CTL-525.
@@ -149,15 +149,15 @@ fn members_come_and_go() {
     };
     view.servers.extend([spare("spare1"), spare("spare2")]);
     let mut now = status("a", "bc");
-    assert_eq!(told(&view, &now, None, Phase::Settled), "");
+    assert_eq!(planned(&view, &now, None, Phase::Settled), "");
     now.members = list("abcd");
     let lacking = |primary: &str| {
         let now = ClusterStatus { members: list("abcd"), ..status(primary, "") };
-        lacking_server(&view, BACKENDS, &now, &Addresses::default())
+        primary_without_server(&view, BACKENDS, &now, &Addresses::default())
             .map(|server| server.name.clone())
     };
     assert_eq!((lacking("a"), lacking("d")), (None, Some(MemberName::from("d"))));
-    assert_eq!(told(&view, &now, None, Phase::Settled), "r/spare1 is d (10.0.0.4 port 5432)");
+    assert_eq!(planned(&view, &now, None, Phase::Settled), "r/spare1 is d (10.0.0.4 port 5432)");
     let lend = commands(&view, BACKENDS, &now, None, Phase::Settled, &Addresses::default());
     let expected = [
         "set server r/spare1 addr 10.0.0.4 port 5432",
@@ -168,12 +168,13 @@ fn members_come_and_go() {
     assert_eq!(lend[0].lines(), expected);
 
     let lent = &mut view.servers[6];
-    (lent.control, lent.address, lent.is_up) = (Control::LentSpare, "10.0.0.4".parse().ok(), true);
-    assert_eq!(told(&view, &now, None, Phase::Settled), "");
+    (lent.control, lent.address, lent.is_up) =
+        (Control::AssignedSpare, "10.0.0.4".parse().ok(), true);
+    assert_eq!(planned(&view, &now, None, Phase::Settled), "");
     now.members = list("abc");
-    assert_eq!(told(&view, &now, None, Phase::Settled), "", "it still serves clients");
+    assert_eq!(planned(&view, &now, None, Phase::Settled), "", "it still serves clients");
     view.servers[6].is_up = false;
-    assert_eq!(told(&view, &now, None, Phase::Settled), "r/spare1 is spare again");
+    assert_eq!(planned(&view, &now, None, Phase::Settled), "r/spare1 is spare again");
 }
 
 /// Proves CTL-523.
@@ -213,7 +214,7 @@ fn servers_are_found_by_address_name_or_machine() {
         (server("x", Some("10.0.0.5"), None, 5433), Some("f")),
         (server("x", Some("192.0.2.3"), None, 5432), None),
     ] {
-        let found = member_of(&server, &members, &Addresses::default());
-        assert_eq!(found.map(MemberName::as_str), expected, "{server:?}");
+        let member = member_of(&server, &members, &Addresses::default());
+        assert_eq!(member.map(MemberName::as_str), expected, "{server:?}");
     }
 }

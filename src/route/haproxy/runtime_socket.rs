@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 
 /// The largest answer that is read, in bytes: some ten thousand servers.
-const ANSWER_LIMIT: u64 = 4 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Reason why HAProxy gave no answer. The caller tries again; whether the commands took effect shows the next answer.
 #[derive(Debug, thiserror::Error)]
@@ -23,7 +23,7 @@ pub enum SocketError {
     Broken(io::Error),
     #[error("no answer in time")]
     TimedOut,
-    #[error("the answer is longer than {ANSWER_LIMIT} bytes")]
+    #[error("the answer is longer than {MAX_RESPONSE_BYTES} bytes")]
     TooLong,
 }
 
@@ -38,39 +38,40 @@ pub async fn exchange(
     by: Deadline,
 ) -> Result<String, SocketError> {
     let line = format!("{}\n", commands.join("; "));
-    let talking = async {
+    let request = async {
         match socket {
             RuntimeSocket::Unix(path) => {
                 let stream = UnixStream::connect(path).await.map_err(SocketError::NotConnected)?;
-                talk(stream, &line).await
+                send_and_receive(stream, &line).await
             }
             RuntimeSocket::Tcp(address) => {
-                let place = (address.host.as_str(), address.port);
-                let stream = TcpStream::connect(place).await.map_err(SocketError::NotConnected)?;
-                talk(stream, &line).await
+                let endpoint = (address.host.as_str(), address.port);
+                let stream =
+                    TcpStream::connect(endpoint).await.map_err(SocketError::NotConnected)?;
+                send_and_receive(stream, &line).await
             }
         }
     };
-    match tokio::time::timeout(by.left(), talking).await {
+    match tokio::time::timeout(by.left(), request).await {
         Ok(Ok(_)) if by.left().is_zero() => Err(SocketError::TimedOut),
-        Ok(answer) => answer,
+        Ok(response) => response,
         Err(_) => Err(SocketError::TimedOut),
     }
 }
 
 /// HAProxy closes the connection after the last answer.
-async fn talk(
+async fn send_and_receive(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     line: &str,
 ) -> Result<String, SocketError> {
     stream.write_all(line.as_bytes()).await.map_err(SocketError::Broken)?;
-    let mut answer = Vec::new();
-    let read = stream.take(ANSWER_LIMIT + 1).read_to_end(&mut answer).await;
+    let mut response = Vec::new();
+    let read = stream.take(MAX_RESPONSE_BYTES + 1).read_to_end(&mut response).await;
     read.map_err(SocketError::Broken)?;
-    if answer.len() as u64 > ANSWER_LIMIT {
+    if response.len() as u64 > MAX_RESPONSE_BYTES {
         return Err(SocketError::TooLong);
     }
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
 impl fmt::Display for RuntimeSocket {
@@ -111,9 +112,9 @@ mod tests {
             client.write_all(b"two\n").await.unwrap();
             String::from_utf8(line).unwrap()
         };
-        let (answer, line) = tokio::join!(exchange(&socket, &commands, in_time()), server);
+        let (response, line) = tokio::join!(exchange(&socket, &commands, in_time()), server);
         assert_eq!(
-            (answer.unwrap().as_str(), line.as_str()),
+            (response.unwrap().as_str(), line.as_str()),
             ("one\ntwo\n", "show info; show stat\n")
         );
 
@@ -125,7 +126,7 @@ mod tests {
             let (mut client, _) = listener.accept().await.unwrap();
             while client.write_all(&[b'x'; 65536]).await.is_ok() {}
         };
-        let (answer, ()) = tokio::join!(exchange(&socket, &commands, in_time()), endless);
-        assert!(matches!(answer, Err(SocketError::TooLong)), "{answer:?}");
+        let (response, ()) = tokio::join!(exchange(&socket, &commands, in_time()), endless);
+        assert!(matches!(response, Err(SocketError::TooLong)), "{response:?}");
     }
 }

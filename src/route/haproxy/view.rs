@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 /// The commands whose answers [`HaproxyView::parse`] reads, for these backends.
-pub fn questions<'a>(backends: impl Iterator<Item = &'a String>) -> Vec<String> {
+pub fn show_commands<'a>(backends: impl Iterator<Item = &'a String>) -> Vec<String> {
     let servers = backends.map(|backend| format!("show servers state {backend}"));
     ["show info".to_owned()].into_iter().chain(servers).collect()
 }
@@ -49,7 +49,7 @@ pub enum Control {
     /// A spare server: configured with `disabled` and without an address.
     Spare,
     /// A spare server that the router, this one or an earlier one, gave to a member.
-    LentSpare,
+    AssignedSpare,
 }
 
 // Bits of `srv_admin_state`.
@@ -65,14 +65,14 @@ const CHECK_CONFIGURED: u32 = 0x02;
 const CHECK_ENABLED: u32 = 0x04;
 
 impl HaproxyView {
-    /// Reads the answers to [`questions`].
+    /// Reads the answers to [`show_commands`].
     ///
     /// # Errors
     /// HAProxy refuses, or a backend does not exist: its own words.
-    pub fn parse(answer: &str) -> Result<Self, String> {
+    pub fn parse(response: &str) -> Result<Self, String> {
         let mut view = Self::default();
         let mut columns: Vec<&str> = Vec::new();
-        for line in answer.lines().map(str::trim).filter(|line| !line.is_empty()) {
+        for line in response.lines().map(str::trim).filter(|line| !line.is_empty()) {
             if let Some(header) = line.strip_prefix("# be_id") {
                 columns = ["be_id"].into_iter().chain(header.split_whitespace()).collect();
             } else if let Some(pid) = line.strip_prefix("Pid: ") {
@@ -88,7 +88,7 @@ impl HaproxyView {
             }
         }
         match view.process.pid.is_empty() {
-            true => Err(format!("unexpected: {}", answer.lines().next().unwrap_or("nothing"))),
+            true => Err(format!("unexpected: {}", response.lines().next().unwrap_or("nothing"))),
             false => Ok(view),
         }
     }
@@ -98,8 +98,8 @@ impl BackendServer {
     fn parse(columns: &[&str], line: &str) -> Option<Self> {
         let values: Vec<&str> = line.split_whitespace().collect();
         let column = |name: &str| {
-            let at = columns.iter().position(|column| *column == name)?;
-            values.get(at).copied()
+            let index = columns.iter().position(|column| *column == name)?;
+            values.get(index).copied()
         };
         let number = |name: &str| column(name)?.parse::<u32>().ok();
         let address = column("srv_addr")?.parse::<IpAddr>().ok();
@@ -109,10 +109,11 @@ impl BackendServer {
         let has_address = address.is_some_and(|address| !address.is_unspecified());
         let control = match admin & !NAME_CHANGED {
             0 if is_checked => Control::Check,
-            CONFIGURED_DISABLED if is_checked && has_address => Control::LentSpare,
-            both if both == CONFIGURED_DISABLED | FORCED_MAINTENANCE
-                && is_checked
-                && !has_address =>
+            CONFIGURED_DISABLED if is_checked && has_address => Control::AssignedSpare,
+            state
+                if state == CONFIGURED_DISABLED | FORCED_MAINTENANCE
+                    && is_checked
+                    && !has_address =>
             {
                 Control::Spare
             }
@@ -132,7 +133,7 @@ impl BackendServer {
     /// True if the router may say whether the server is up.
     pub fn is_managed(&self) -> bool {
         match self.control {
-            Control::Check | Control::LentSpare => true,
+            Control::Check | Control::AssignedSpare => true,
             Control::Other | Control::Spare => false,
         }
     }
@@ -163,7 +164,7 @@ mod tests {
         let view = HaproxyView::parse(ANSWER).unwrap();
         let expected = Process { pid: "3716".into(), started: "1797928614".into() };
         assert_eq!(view.process, expected);
-        let seen: Vec<_> =
+        let actual: Vec<_> =
             view.servers.iter().map(|s| (s.name.as_str(), s.is_up, s.control)).collect();
         let expected = [
             ("n1", true, Control::Check),
@@ -172,10 +173,10 @@ mod tests {
             ("maintained", false, Control::Other),
             ("socket", true, Control::Check),
             ("spare1", false, Control::Spare),
-            ("spare2", true, Control::LentSpare),
+            ("spare2", true, Control::AssignedSpare),
             ("disabled", false, Control::Other),
         ];
-        assert_eq!(seen, expected);
+        assert_eq!(actual, expected);
         assert_eq!(view.servers[0].host.as_deref(), Some("localhost"));
         assert_eq!((view.servers[1].address, view.servers[1].port), ("::1".parse().ok(), 21102));
         assert_eq!((view.servers[4].address, view.servers[5].address), (None, None));
@@ -184,14 +185,14 @@ mod tests {
     /// Proves CTL-521 (an answer that is none).
     #[test]
     fn refusals_are_told_in_haproxys_words() {
-        for (answer, expected) in [
+        for (response, expected) in [
             ("Pid: 1\n\nCan't find backend.\n\n", "Can't find backend."),
             ("Permission denied\n\n", "Permission denied"),
             ("", "unexpected: nothing"),
             ("hello\n", "unexpected: hello"),
             ("Pid: 1\n1\n# be_id be_name\n2 writes\n", "unexpected: 2 writes"),
         ] {
-            assert_eq!(HaproxyView::parse(answer).unwrap_err(), expected);
+            assert_eq!(HaproxyView::parse(response).unwrap_err(), expected);
         }
     }
 }

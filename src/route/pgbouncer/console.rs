@@ -14,7 +14,7 @@ use postgres_protocol::message::frontend;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The largest answer that is read, in bytes: some ten thousand databases.
-const ANSWER_LIMIT: usize = 4 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
 
 /// A row by the names of its columns, which differ between the releases of PgBouncer.
 pub type Row = BTreeMap<String, String>;
@@ -43,7 +43,7 @@ impl Console {
             options: String::new(),
         };
         let database = [("database", "pgbouncer")];
-        within(by, WireConnection::open(&target, &database, ANSWER_LIMIT)).await.map(Self)
+        within(by, WireConnection::open(&target, &database, MAX_RESPONSE_BYTES)).await.map(Self)
     }
 
     /// Runs one command and returns its rows.
@@ -94,7 +94,7 @@ impl Console {
                     Err(why) => return Err(why),
                 }
             }
-            let paused = self.paused(by).await?;
+            let paused = self.paused_databases(by).await?;
             if !databases.iter().any(|name| paused.contains(name)) {
                 return Ok(());
             }
@@ -106,18 +106,18 @@ impl Console {
     ///
     /// # Errors
     /// As for [`Self::run`].
-    pub async fn databases_with_quiet_ones(&mut self, by: Deadline) -> Result<Vec<Row>, SqlError> {
-        let mut known = self.run("SHOW DATABASES", by).await?;
+    pub async fn databases_including_idle(&mut self, by: Deadline) -> Result<Vec<Row>, SqlError> {
+        let mut databases = self.run("SHOW DATABASES", by).await?;
         let pools = self.run("SHOW POOLS", by).await?;
         let names = pools.iter().filter_map(|pool| pool.get("database"));
-        let mut quiet: BTreeSet<&String> = names.collect();
+        let mut idle: BTreeSet<&String> = names.collect();
         // The list may lose them again before it is read.
         for _ in 0..3 {
-            quiet.retain(|name| known.iter().all(|row| row.get("name") != Some(name)));
-            if quiet.is_empty() {
+            idle.retain(|name| databases.iter().all(|row| row.get("name") != Some(name)));
+            if idle.is_empty() {
                 break;
             }
-            for name in &quiet {
+            for name in &idle {
                 // It has no connection that this could close.
                 match self.run(&format!("RECONNECT {}", identifier(name)), by).await {
                     Ok(_) | Err(SqlError::Server { .. }) => {}
@@ -125,15 +125,14 @@ impl Console {
                 }
             }
             let rows = self.run("SHOW DATABASES", by).await?.into_iter();
-            known.extend(
-                rows.filter(|row| row.get("name").is_some_and(|name| quiet.contains(name))),
-            );
+            databases
+                .extend(rows.filter(|row| row.get("name").is_some_and(|name| idle.contains(name))));
         }
-        Ok(known)
+        Ok(databases)
     }
 
     /// Returns the names of the paused databases.
-    async fn paused(&mut self, by: Deadline) -> Result<BTreeSet<String>, SqlError> {
+    async fn paused_databases(&mut self, by: Deadline) -> Result<BTreeSet<String>, SqlError> {
         let databases = self.run("SHOW DATABASES", by).await?;
         let is_paused = |row: &Row| row.get("paused").is_some_and(|paused| paused == "1");
         let paused = databases.into_iter().filter(is_paused);

@@ -33,7 +33,7 @@ pub fn text(
         return Err(format!("{:?}, the address of {}, is not usable", primary.host, primary.name));
     }
     let writes = (primary.host.clone(), primary.port);
-    let reads = places_for_reads(replicas).unwrap_or_else(|| writes.clone());
+    let reads = hosts_for_reads(replicas).unwrap_or_else(|| writes.clone());
     let mut text = HEADER.to_owned();
     for (name, pool) in databases {
         let (host, port) = if pool.reads { &reads } else { &writes };
@@ -58,7 +58,7 @@ pub fn writes_to_all(databases: &BTreeMap<String, PoolSettings>) -> bool {
 
 /// Returns the hosts as one list, between whose members PgBouncer alternates. It takes one port for all of them, so those
 /// with the most common port are listed.
-fn places_for_reads(replicas: &[Server]) -> Option<(String, u16)> {
+fn hosts_for_reads(replicas: &[Server]) -> Option<(String, u16)> {
     let mut hosts: BTreeMap<u16, Vec<&str>> = BTreeMap::new();
     for replica in replicas.iter().filter(|replica| is_host(&replica.host)) {
         hosts.entry(replica.port).or_default().push(&replica.host);
@@ -86,7 +86,8 @@ pub fn replace(path: &Path, text: &str) -> io::Result<bool> {
     }
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let temporary = path.with_file_name(format!(".{name}.{}.hathi", std::process::id()));
-    let replaced = write(path, &temporary, text).and_then(|()| std::fs::rename(&temporary, path));
+    let replaced =
+        write_temporary(path, &temporary, text).and_then(|()| std::fs::rename(&temporary, path));
     if replaced.is_err() {
         // A failed attempt must leave no temporary file.
         let _ = std::fs::remove_file(&temporary);
@@ -94,24 +95,24 @@ pub fn replace(path: &Path, text: &str) -> io::Result<bool> {
     replaced.map(|()| true)
 }
 
-fn write(path: &Path, temporary: &Path, text: &str) -> io::Result<()> {
+fn write_temporary(path: &Path, temporary: &Path, text: &str) -> io::Result<()> {
     match std::fs::remove_file(temporary) {
         Err(why) if why.kind() != io::ErrorKind::NotFound => return Err(why),
         Ok(()) | Err(_) => {}
     }
-    let like = match std::fs::metadata(path) {
+    let mode_and_owner = match std::fs::metadata(path) {
         Ok(old) => (old.mode() & 0o777, old.uid(), old.gid()),
         Err(_) => std::fs::metadata(directory(path)).map(|dir| (MODE, dir.uid(), dir.gid()))?,
     };
     let mut options = std::fs::OpenOptions::new();
     let mut file = options.write(true).create_new(true).mode(0o600).open(temporary)?;
-    let own = file.metadata()?;
-    if (own.uid(), own.gid()) != (like.1, like.2) {
+    let metadata = file.metadata()?;
+    if (metadata.uid(), metadata.gid()) != (mode_and_owner.1, mode_and_owner.2) {
         // Only root may give a file away. PgBouncer reads it all the same if the group or the mode allows it.
-        let _ = fchown(&file, Some(like.1), Some(like.2))
-            .or_else(|_| fchown(&file, None, Some(like.2)));
+        let _ = fchown(&file, Some(mode_and_owner.1), Some(mode_and_owner.2))
+            .or_else(|_| fchown(&file, None, Some(mode_and_owner.2)));
     }
-    file.set_permissions(std::fs::Permissions::from_mode(like.0))?;
+    file.set_permissions(std::fs::Permissions::from_mode(mode_and_owner.0))?;
     file.write_all(text.as_bytes())
 }
 

@@ -2,8 +2,8 @@
 //! CTL-551)
 //!
 //! ```text
-//!  ClusterStatus ─► Need ─┬─ Pause ──► PAUSE, until all transactions have ended ──► Paused
-//!                         └─ Serve ──► databases_file ─► RELOAD ─► RESUME
+//!  ClusterStatus ─► ClientAction ─┬─ Pause ──► PAUSE, until all transactions have ended ──► PauseNotice
+//!                                 └─ Serve ──► databases_file ─► RELOAD ─► RESUME
 //!
 //!  pause_limit, pause_record: a pause ends in time even if the router does not end it
 //! ```
@@ -16,15 +16,15 @@ mod pause_record;
 
 pub use pause_limit::{COMMAND as END_PAUSE_COMMAND, run as end_pause};
 
-use super::cluster_status::{ClusterStatus, Paused, Server};
+use super::cluster_status::{ClusterStatus, PauseNotice, Server};
 use super::settings::{AdminConsole, PgbouncerSettings};
 use console::{Console, Row};
 use databases_file::MARKER;
 use futures::future::{BoxFuture, FutureExt, try_join_all};
 use hathi_dcs::{Deadline, boottime};
 use hathi_pgclient::session::{SqlError, identifier};
-use need::Need;
-use pause_limit::{PauseLimit, PauseOrder, Start, passed, start_process};
+use need::ClientAction;
+use pause_limit::{PauseLimiter, PauseOrder, SpawnLimiter, sleep_until, spawn_limiter_process};
 use pause_record::PauseRecord;
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -33,7 +33,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
 /// Time limit for the commands after one change, in milliseconds.
-const ANSWER_LIMIT_MS: u64 = 2_000;
+const RESPONSE_TIMEOUT_MS: u64 = 2_000;
 /// Pause before the next attempt, if PgBouncer does not answer or cannot load the file.
 const RETRY_PAUSE_MS: u64 = 250;
 /// `server_login_retry` while PgBouncer looks for the new server, in seconds.
@@ -42,29 +42,29 @@ const QUICK_LOGIN_RETRY: &str = "0.1";
 const QUICK_LOGINS_MS: u64 = 2_000;
 /// The longest name of a database that the console accepts in quotes, in bytes. A refused `PAUSE` would end the pause of
 /// all databases.
-const LONGEST_NAME: usize = 61;
+const MAX_NAME_BYTES: usize = 61;
 
 /// Drives PgBouncer until `end` becomes true, or the router ends. No client is paused then.
 pub async fn drive(
     settings: PgbouncerSettings,
     status: watch::Receiver<Arc<ClusterStatus>>,
-    paused: mpsc::Sender<Paused>,
-    end: watch::Receiver<bool>,
+    pause_notices: mpsc::Sender<PauseNotice>,
+    shutdown: watch::Receiver<bool>,
 ) {
-    Driver::new(settings, paused, start_process).run(status, end).await;
+    Driver::new(settings, pause_notices, spawn_limiter_process).run(status, shutdown).await;
 }
 
 struct Driver {
     settings: PgbouncerSettings,
-    paused: mpsc::Sender<Paused>,
-    start_limit: Start,
+    pause_notices: mpsc::Sender<PauseNotice>,
+    spawn_limiter: SpawnLimiter,
     pause: Option<Pause>,
     /// The last pause reached its time limit. There is no other one before a server accepted writes again.
     is_pause_spent: bool,
     /// The switchover that was reported to the old leader.
-    reported: Option<String>,
+    reported_switchover: Option<String>,
     /// What PgBouncer has loaded, and the server for writes in it. `None`: that has to be done (again).
-    loaded: Option<String>,
+    loaded_text: Option<String>,
     /// A server accepted writes since this router started.
     has_served: bool,
     /// The operator's `server_login_retry`, and when it applies again.
@@ -79,19 +79,23 @@ struct Pause {
     /// The `PAUSE` of each database, until all transactions have ended.
     pausing: Option<BoxFuture<'static, Result<(), SqlError>>>,
     /// `None`: no client waits, or an earlier router began the pause.
-    limit: Option<PauseLimit>,
+    limiter: Option<PauseLimiter>,
 }
 
 impl Driver {
-    fn new(settings: PgbouncerSettings, paused: mpsc::Sender<Paused>, start_limit: Start) -> Self {
+    fn new(
+        settings: PgbouncerSettings,
+        pause_notices: mpsc::Sender<PauseNotice>,
+        spawn_limiter: SpawnLimiter,
+    ) -> Self {
         Self {
             settings,
-            paused,
-            start_limit,
+            pause_notices,
+            spawn_limiter,
             pause: None,
             is_pause_spent: false,
-            reported: None,
-            loaded: None,
+            reported_switchover: None,
+            loaded_text: None,
             has_served: false,
             login_retry: None,
             problem: None,
@@ -101,21 +105,21 @@ impl Driver {
     async fn run(
         mut self,
         mut status: watch::Receiver<Arc<ClusterStatus>>,
-        mut end: watch::Receiver<bool>,
+        mut shutdown: watch::Receiver<bool>,
     ) {
-        self.begin();
+        self.take_over_files();
         loop {
-            let now = status.borrow_and_update().clone();
-            let done = self.step(&now).await;
-            let is_failed = done.is_err();
-            self.tell(done.err());
-            let due = self.due(is_failed);
+            let cluster = status.borrow_and_update().clone();
+            let result = self.apply_status(&cluster).await;
+            let is_failed = result.is_err();
+            self.log_problem(result.err());
+            let due = self.next_step_at(is_failed);
             tokio::select! {
                 biased;
-                _ = end.wait_for(|ends| *ends) => break,
+                _ = shutdown.wait_for(|is_requested| *is_requested) => break,
                 changed = status.changed() => if changed.is_err() { break },
-                done = all_paused(&mut self.pause) => self.note_pause(done),
-                () = until(due) => {}
+                result = wait_until_paused(&mut self.pause) => self.record_pause_result(result),
+                () = sleep_until_due(due) => {}
             }
         }
         self.restore_login_retry(true).await;
@@ -128,18 +132,18 @@ impl Driver {
     }
 
     /// Takes over what an earlier router left, and makes sure that PgBouncer can start.
-    fn begin(&mut self) {
+    fn take_over_files(&mut self) {
         let file = &self.settings.databases_file;
         if let Some(mut record) = PauseRecord::read(file) {
             tracing::info!("an earlier router left a pause of {}", record.databases.join(", "));
             record.until = record.until.earlier(Deadline(boottime().plus(self.pause_ms())));
-            self.pause = Some(Pause { record, pausing: None, limit: None });
+            self.pause = Some(Pause { record, pausing: None, limiter: None });
         }
         if file.exists() {
             return;
         }
         if let Err(why) = databases_file::replace(file, &databases_file::without_servers()) {
-            self.tell(Some(format!("{}: {why}", file.display())));
+            self.log_problem(Some(format!("{}: {why}", file.display())));
         }
     }
 
@@ -151,45 +155,46 @@ impl Driver {
     ///
     /// # Errors
     /// One line for the log; the next step tries again.
-    async fn step(&mut self, now: &ClusterStatus) -> Result<(), String> {
+    async fn apply_status(&mut self, cluster: &ClusterStatus) -> Result<(), String> {
         self.restore_login_retry(false).await;
-        let is_over = self.pause.as_ref().is_some_and(|pause| pause.record.until.left().is_zero());
-        if is_over {
-            self.resume().await.map_err(|why| self.explain(&why))?;
+        let is_pause_expired =
+            self.pause.as_ref().is_some_and(|pause| pause.record.until.left().is_zero());
+        if is_pause_expired {
+            self.resume().await.map_err(|why| self.describe_error(&why))?;
             self.is_pause_spent = true;
             tracing::warn!("PgBouncer's clients go on: pause_timeout is over");
         }
-        match Need::of(now) {
-            Need::Unknown => Ok(()),
-            Need::PauseFor { switchover } => {
-                self.loaded = None;
-                self.pause(now).await?;
-                self.report(switchover);
+        match ClientAction::of(cluster) {
+            ClientAction::Unknown => Ok(()),
+            ClientAction::PauseFor { switchover } => {
+                self.loaded_text = None;
+                self.start_pause(cluster).await?;
+                self.send_pause_notice(switchover);
                 Ok(())
             }
-            Need::Pause => {
-                self.loaded = None;
+            ClientAction::Pause => {
+                self.loaded_text = None;
                 // A router that is started again and again would pause the clients each time.
-                if self.has_served { self.pause(now).await } else { Ok(()) }
+                if self.has_served { self.start_pause(cluster).await } else { Ok(()) }
             }
-            Need::Serve(primary) => self.serve(primary, &now.replicas).await,
+            ClientAction::Serve(primary) => self.route_clients(primary, &cluster.replicas).await,
         }
     }
 
     /// Begins to pause the clients that write, if they are not paused.
-    async fn pause(&mut self, now: &ClusterStatus) -> Result<(), String> {
+    async fn start_pause(&mut self, cluster: &ClusterStatus) -> Result<(), String> {
         if self.pause.is_some() || self.is_pause_spent || self.settings.pause_timeout.is_zero() {
             return Ok(());
         }
-        let by = Deadline::in_ms(ANSWER_LIMIT_MS);
-        let databases = databases_to_pause(&self.settings, &now.members, by).await;
-        let databases = databases.map_err(|why| self.explain(&why))?;
+        let by = Deadline::in_ms(RESPONSE_TIMEOUT_MS);
+        let databases = databases_to_pause(&self.settings, &cluster.members, by).await;
+        let databases = databases.map_err(|why| self.describe_error(&why))?;
         let until = Deadline(boottime().plus(self.pause_ms()));
-        let limit = match databases.is_empty() {
+        let limiter = match databases.is_empty() {
             true => None,
             false => {
                 let order = PauseOrder::new(&self.settings.admin, &databases, until);
-                Some(PauseLimit::start(self.start_limit, &order).await?)
+                Some(PauseLimiter::start(self.spawn_limiter, &order).await?)
             }
         };
         let record = PauseRecord { until, databases };
@@ -199,15 +204,15 @@ impl Driver {
         }
         let pausing = pause_all(self.settings.admin.clone(), record.databases.clone(), until);
         let pausing = Some(pausing.boxed());
-        self.pause = Some(Pause { record, pausing, limit });
+        self.pause = Some(Pause { record, pausing, limiter });
         Ok(())
     }
 
     /// Notes that all transactions have ended, or why a database cannot be paused.
-    fn note_pause(&mut self, done: Result<(), SqlError>) {
+    fn record_pause_result(&mut self, result: Result<(), SqlError>) {
         let Some(pause) = &mut self.pause else { return };
         pause.pausing = None;
-        match done {
+        match result {
             Ok(()) => {
                 tracing::info!("PgBouncer's clients wait: {}", pause.record.databases.join(", "));
             }
@@ -222,30 +227,30 @@ impl Driver {
     }
 
     /// Tells the old leader that it need not wait any longer, when that is so.
-    fn report(&mut self, switchover: &str) {
+    fn send_pause_notice(&mut self, switchover: &str) {
         let is_ready = match &self.pause {
             Some(pause) => pause.pausing.is_none() && !pause.record.until.left().is_zero(),
             None => self.settings.pause_timeout.is_zero(),
         };
-        if is_ready && self.reported.as_deref() != Some(switchover) {
+        if is_ready && self.reported_switchover.as_deref() != Some(switchover) {
             // A full queue has reports of earlier switchovers only. The old leader waits a bounded time.
-            let _ = self.paused.try_send(Paused { switchover: switchover.to_owned() });
-            self.reported = Some(switchover.to_owned());
+            let _ = self.pause_notices.try_send(PauseNotice { switchover: switchover.to_owned() });
+            self.reported_switchover = Some(switchover.to_owned());
         }
     }
 
     /// Leads the clients to these servers, and lets them go on.
-    async fn serve(&mut self, primary: &Server, replicas: &[Server]) -> Result<(), String> {
+    async fn route_clients(&mut self, primary: &Server, replicas: &[Server]) -> Result<(), String> {
         let text = databases_file::text(&self.settings.databases, primary, replicas)?;
-        if self.loaded.as_ref() == Some(&text) && self.pause.is_none() {
+        if self.loaded_text.as_ref() == Some(&text) && self.pause.is_none() {
             return Ok(());
         }
         let file = self.settings.databases_file.clone();
         let replaced = databases_file::replace(&file, &text);
         let is_changed = replaced.map_err(|why| format!("{}: {why}", file.display()))?;
-        let by = Deadline::in_ms(ANSWER_LIMIT_MS);
-        self.load(primary, by).await?;
-        self.resume().await.map_err(|why| self.explain(&why))?;
+        let by = Deadline::in_ms(RESPONSE_TIMEOUT_MS);
+        self.reload_and_verify(primary, by).await?;
+        self.resume().await.map_err(|why| self.describe_error(&why))?;
         if is_changed {
             tracing::info!(
                 "PgBouncer's clients write to {} ({}:{})",
@@ -260,30 +265,34 @@ impl Driver {
                 }
             });
         }
-        (self.loaded, self.has_served, self.is_pause_spent) = (Some(text), true, false);
+        (self.loaded_text, self.has_served, self.is_pause_spent) = (Some(text), true, false);
         Ok(())
     }
 
     /// Makes PgBouncer read the file, and try the new server at once.
-    async fn load(&mut self, primary: &Server, by: Deadline) -> Result<(), String> {
-        let load = async {
+    async fn reload_and_verify(&mut self, primary: &Server, by: Deadline) -> Result<(), String> {
+        let reload = async {
             let mut console = Console::open(&self.settings.admin, by).await?;
             console.run("RELOAD", by).await?;
-            let known = console.run("SHOW DATABASES", by).await?;
+            let databases = console.run("SHOW DATABASES", by).await?;
             let config = console.run("SHOW CONFIG", by).await?;
             // After a refused connection PgBouncer lets all clients wait for 15 s, and RECONNECT does not end that.
             console.run(&format!("SET server_login_retry = '{QUICK_LOGIN_RETRY}'"), by).await?;
-            Ok::<_, SqlError>((known, config))
+            Ok::<_, SqlError>((databases, config))
         };
-        let (known, config) = load.await.map_err(|why| self.explain(&why))?;
+        let (databases, config) = reload.await.map_err(|why| self.describe_error(&why))?;
         let retry =
             config.iter().find(|row| row.get("key").is_some_and(|key| key == "server_login_retry"));
         if let Some(value) = retry.and_then(|row| row.get("value")) {
             self.login_retry = Some((value.clone(), Deadline::in_ms(QUICK_LOGINS_MS)));
         }
         let paused = self.pause.iter().flat_map(|pause| &pause.record.databases);
-        let stays = |name: &&String| find(&known, name).is_some_and(|row| !leads_to(row, primary));
-        for name in paused.filter(|name| !self.settings.databases.contains_key(*name)).filter(stays)
+        let leads_elsewhere = |name: &&String| {
+            find_database(&databases, name).is_some_and(|row| !leads_to(row, primary))
+        };
+        for name in paused
+            .filter(|name| !self.settings.databases.contains_key(*name))
+            .filter(leads_elsewhere)
         {
             tracing::warn!(
                 "PgBouncer's database {name} does not lead to {}, which accepts writes; if it should, remove its line \
@@ -297,7 +306,9 @@ impl Driver {
         let mut names = for_writes
             .filter(|(name, _)| has_marker || *name != "*")
             .map(|(name, _)| if name == "*" { MARKER } else { name.as_str() });
-        match names.find(|name| !find(&known, name).is_some_and(|row| leads_to(row, primary))) {
+        match names
+            .find(|name| !find_database(&databases, name).is_some_and(|row| leads_to(row, primary)))
+        {
             None => Ok(()),
             Some(name) => Err(format!(
                 "PgBouncer did not load {}: its database {name} does not lead to {}; see PgBouncer's log, and \
@@ -313,7 +324,7 @@ impl Driver {
         let Some(pause) = &mut self.pause else { return Ok(()) };
         // Closes the sessions whose PAUSE still waits.
         pause.pausing = None;
-        let by = Deadline::in_ms(ANSWER_LIMIT_MS);
+        let by = Deadline::in_ms(RESPONSE_TIMEOUT_MS);
         let resumed = async {
             let mut console = Console::open(&self.settings.admin, by).await?;
             console.resume(&pause.record.databases, by).await
@@ -324,8 +335,8 @@ impl Driver {
             Err(why) => return Err(why),
         }
         PauseRecord::remove(&self.settings.databases_file);
-        if let Some(limit) = self.pause.take().and_then(|pause| pause.limit) {
-            tokio::spawn(limit.dismiss());
+        if let Some(limiter) = self.pause.take().and_then(|pause| pause.limiter) {
+            tokio::spawn(limiter.dismiss());
         }
         Ok(())
     }
@@ -334,7 +345,7 @@ impl Driver {
     async fn restore_login_retry(&mut self, is_ending: bool) {
         let is_due = |(_, at): &mut (String, Deadline)| is_ending || at.left().is_zero();
         let Some((value, _)) = self.login_retry.take_if(is_due) else { return };
-        let by = Deadline::in_ms(ANSWER_LIMIT_MS);
+        let by = Deadline::in_ms(RESPONSE_TIMEOUT_MS);
         let restored = async {
             let mut console = Console::open(&self.settings.admin, by).await?;
             console.run(&format!("SET server_login_retry = '{value}'"), by).await
@@ -346,7 +357,7 @@ impl Driver {
     }
 
     /// Returns when the next step is due without any news.
-    fn due(&self, is_failed: bool) -> Option<Deadline> {
+    fn next_step_at(&self, is_failed: bool) -> Option<Deadline> {
         let retry = is_failed.then(|| Deadline::in_ms(RETRY_PAUSE_MS));
         let pause = self.pause.as_ref().map(|pause| pause.record.until);
         let login = self.login_retry.as_ref().map(|(_, at)| *at);
@@ -354,7 +365,7 @@ impl Driver {
         retry.into_iter().chain(pause.filter(|_| !is_failed)).chain(login).min()
     }
 
-    fn tell(&mut self, problem: Option<String>) {
+    fn log_problem(&mut self, problem: Option<String>) {
         if problem != self.problem {
             match &problem {
                 Some(why) => tracing::warn!("{why}"),
@@ -364,7 +375,7 @@ impl Driver {
         }
     }
 
-    fn explain(&self, why: &SqlError) -> String {
+    fn describe_error(&self, why: &SqlError) -> String {
         let AdminConsole { host, port, user, .. } = &self.settings.admin;
         format!("PgBouncer's console at {host}, port {port}, as {user}: {why}")
     }
@@ -379,15 +390,15 @@ async fn databases_to_pause(
 ) -> Result<Vec<String>, SqlError> {
     let fallback = databases_file::writes_to_all(&settings.databases);
     let mut console = Console::open(&settings.admin, by).await?;
-    let known = match fallback {
-        true => console.databases_with_quiet_ones(by).await?,
+    let databases = match fallback {
+        true => console.databases_including_idle(by).await?,
         false => console.run("SHOW DATABASES", by).await?,
     };
     // Another router writes its record before it pauses.
     let record = PauseRecord::read(&settings.databases_file);
     let mut names: BTreeSet<String> = record.into_iter().flat_map(|it| it.databases).collect();
-    for row in &known {
-        let Some(name) = row.get("name").filter(|name| name.len() <= LONGEST_NAME) else {
+    for row in &databases {
+        let Some(name) = row.get("name").filter(|name| name.len() <= MAX_NAME_BYTES) else {
             continue;
         };
         let writes = match settings.databases.get(name) {
@@ -404,8 +415,8 @@ async fn databases_to_pause(
 }
 
 /// Returns the row of a database in the answer to `SHOW DATABASES`.
-fn find<'a>(known: &'a [Row], database: &str) -> Option<&'a Row> {
-    known.iter().find(|row| row.get("name").is_some_and(|name| name == database))
+fn find_database<'a>(databases: &'a [Row], database: &str) -> Option<&'a Row> {
+    databases.iter().find(|row| row.get("name").is_some_and(|name| name == database))
 }
 
 /// True if a row of `SHOW DATABASES` names this server.
@@ -429,16 +440,16 @@ async fn pause_all(
 }
 
 /// Completes when every client waits, or one database cannot be paused. Otherwise it never does.
-async fn all_paused(pause: &mut Option<Pause>) -> Result<(), SqlError> {
+async fn wait_until_paused(pause: &mut Option<Pause>) -> Result<(), SqlError> {
     match pause.as_mut().and_then(|pause| pause.pausing.as_mut()) {
         Some(pausing) => pausing.await,
         None => pending().await,
     }
 }
 
-async fn until(due: Option<Deadline>) {
+async fn sleep_until_due(due: Option<Deadline>) {
     match due {
-        Some(due) => passed(due).await,
+        Some(due) => sleep_until(due).await,
         None => pending().await,
     }
 }

@@ -3,7 +3,7 @@
 use crate::cluster_status::{ClusterStatus, Server};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need<'a> {
+pub enum ClientAction<'a> {
     /// The router does not see the cluster: everything stays.
     Unknown,
     /// The primary is about to stop, and the old leader waits until its clients are paused.
@@ -14,17 +14,17 @@ pub enum Need<'a> {
     Serve(&'a Server),
 }
 
-impl<'a> Need<'a> {
+impl<'a> ClientAction<'a> {
     pub fn of(status: &'a ClusterStatus) -> Self {
-        let announced = status.switchover.as_ref();
-        match (&status.primary, announced) {
+        let switchover = status.switchover.as_ref();
+        match (&status.primary, switchover) {
             _ if !status.is_known => Self::Unknown,
-            (Some(primary), Some(announced)) if primary.name == announced.from => {
-                Self::PauseFor { switchover: &announced.id }
+            (Some(primary), Some(switchover)) if primary.name == switchover.from => {
+                Self::PauseFor { switchover: &switchover.id }
             }
             // The old leader may not have seen the next one yet.
             (Some(primary), Some(_) | None) => Self::Serve(primary),
-            (None, Some(announced)) => Self::PauseFor { switchover: &announced.id },
+            (None, Some(switchover)) => Self::PauseFor { switchover: &switchover.id },
             (None, None) => Self::Pause,
         }
     }
@@ -46,14 +46,14 @@ mod tests {
             port: 5432,
         };
         let (a, b) = (server("a"), server("b"));
-        let announced = Need::PauseFor { switchover: "1-a" };
+        let switchover = ClientAction::PauseFor { switchover: "1-a" };
         for (primary, switchover, expected) in [
-            (Some(&a), false, Need::Serve(&a)),
-            (Some(&a), true, announced),
-            (None, true, announced),
-            (Some(&b), true, Need::Serve(&b)),
-            (Some(&b), false, Need::Serve(&b)),
-            (None, false, Need::Pause),
+            (Some(&a), false, ClientAction::Serve(&a)),
+            (Some(&a), true, switchover),
+            (None, true, switchover),
+            (Some(&b), true, ClientAction::Serve(&b)),
+            (Some(&b), false, ClientAction::Serve(&b)),
+            (None, false, ClientAction::Pause),
         ] {
             let switchover = switchover.then(|| Switchover {
                 id: "1-a".to_owned(),
@@ -66,9 +66,9 @@ mod tests {
                 switchover,
                 ..ClusterStatus::default()
             };
-            assert_eq!(Need::of(&known), expected, "{known:?}");
+            assert_eq!(ClientAction::of(&known), expected, "{known:?}");
             let unknown = ClusterStatus { is_known: false, ..known };
-            assert_eq!(Need::of(&unknown), Need::Unknown);
+            assert_eq!(ClientAction::of(&unknown), ClientAction::Unknown);
         }
     }
 }

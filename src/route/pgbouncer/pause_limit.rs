@@ -27,15 +27,15 @@ use tokio::process::{Child, Command};
 /// The name of the command that runs the process. It is for the router alone.
 pub const COMMAND: &str = "end-pause";
 /// Time limit for the start of the process and its login, in milliseconds.
-const START_LIMIT_MS: u64 = 3_000;
+const START_TIMEOUT_MS: u64 = 3_000;
 /// Time limit for one attempt to let the clients go on, in milliseconds.
-const ATTEMPT_LIMIT_MS: u64 = 2_000;
+const ATTEMPT_TIMEOUT_MS: u64 = 2_000;
 /// Pause between two attempts. They go on for as long as PgBouncer runs.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(200);
 /// How long the process may take to end.
-const END_LIMIT: Duration = Duration::from_secs(1);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The largest [`PauseOrder`], in bytes. Its size is written first.
-const ORDER_LIMIT: u32 = 1024 * 1024;
+const MAX_ORDER_BYTES: u32 = 1024 * 1024;
 
 /// What the process has to know. It comes through a socket, because a command line would show the password.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,10 +73,10 @@ impl PauseOrder {
 }
 
 /// Starts the process with its end of the connection. Tests have a task in its place.
-pub type Start = fn(StdUnixStream) -> io::Result<Option<Child>>;
+pub type SpawnLimiter = fn(StdUnixStream) -> io::Result<Option<Child>>;
 
 /// Starts this program as the process, also after its file was replaced.
-pub fn start_process(link: StdUnixStream) -> io::Result<Option<Child>> {
+pub fn spawn_limiter_process(link: StdUnixStream) -> io::Result<Option<Child>> {
     let mut command = Command::new("/proc/self/exe");
     // Ctrl-C in a terminal is for the router, which ends the pause itself.
     command.arg(COMMAND).stdin(Stdio::from(OwnedFd::from(link))).process_group(0);
@@ -84,22 +84,22 @@ pub fn start_process(link: StdUnixStream) -> io::Result<Option<Child>> {
 }
 
 /// The router's side. Dropped, it lets the process end the pause.
-pub struct PauseLimit {
+pub struct PauseLimiter {
     link: UnixStream,
     process: Option<Child>,
 }
 
-impl PauseLimit {
+impl PauseLimiter {
     /// Starts the process, and waits until it could end a pause.
     ///
     /// # Errors
     /// One line for the log. No client may be paused.
-    pub async fn start(start: Start, order: &PauseOrder) -> Result<Self, String> {
-        let begin = async {
-            let (own, other) = StdUnixStream::pair()?;
-            own.set_nonblocking(true)?;
-            let mut link = UnixStream::from_std(own)?;
-            let process = start(other)?;
+    pub async fn start(start: SpawnLimiter, order: &PauseOrder) -> Result<Self, String> {
+        let handshake = async {
+            let (router_end, limiter_end) = StdUnixStream::pair()?;
+            router_end.set_nonblocking(true)?;
+            let mut link = UnixStream::from_std(router_end)?;
+            let process = start(limiter_end)?;
             let order = serde_json::to_vec(order)?;
             link.write_u32(u32::try_from(order.len()).map_err(io::Error::other)?).await?;
             link.write_all(&order).await?;
@@ -107,9 +107,9 @@ impl PauseLimit {
             link.read_u8().await?;
             Ok(Self { link, process })
         };
-        let limited = tokio::time::timeout(Duration::from_millis(START_LIMIT_MS), begin).await;
+        let timed = tokio::time::timeout(Duration::from_millis(START_TIMEOUT_MS), handshake).await;
         let started: io::Result<Self> =
-            limited.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+            timed.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         started
             .map_err(|why| format!("the process that would limit the pause does not start: {why}"))
     }
@@ -122,7 +122,7 @@ impl PauseLimit {
                 let _ = process.wait().await;
             }
         };
-        let is_late = tokio::time::timeout(END_LIMIT, end).await.is_err();
+        let is_late = tokio::time::timeout(EXIT_TIMEOUT, end).await.is_err();
         if let Some(process) = self.process.as_mut().filter(|_| is_late) {
             let _ = process.start_kill();
         }
@@ -131,11 +131,11 @@ impl PauseLimit {
 
 /// The process itself. The router is at the other end of the standard input.
 pub fn run() -> ExitCode {
-    let done = io::stdin().as_fd().try_clone_to_owned().and_then(|link| {
+    let result = io::stdin().as_fd().try_clone_to_owned().and_then(|link| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(limit_pause(StdUnixStream::from(link)))
     });
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
             eprintln!("hathi {COMMAND}: {why}; it is started by `hathi route`");
@@ -152,23 +152,23 @@ pub async fn limit_pause(link: StdUnixStream) -> io::Result<()> {
     link.set_nonblocking(true)?;
     let mut link = UnixStream::from_std(link)?;
     let length = link.read_u32().await?;
-    if length > ORDER_LIMIT {
+    if length > MAX_ORDER_BYTES {
         return Err(io::ErrorKind::InvalidData.into());
     }
     let mut order = vec![0; usize::try_from(length).map_err(io::Error::other)?];
     link.read_exact(&mut order).await?;
     let order: PauseOrder = serde_json::from_slice(&order)?;
     let admin = order.admin();
-    let opened = Console::open(&admin, Deadline::in_ms(START_LIMIT_MS)).await;
+    let opened = Console::open(&admin, Deadline::in_ms(START_TIMEOUT_MS)).await;
     let mut console = Some(opened.map_err(io::Error::other)?);
     link.write_u8(1).await?;
     tokio::select! {
         // No byte: the router is gone.
         dismissed = link.read_u8() => if dismissed.is_ok() { return Ok(()) },
-        () = passed(Deadline(order.until)) => {}
+        () = sleep_until(Deadline(order.until)) => {}
     }
     loop {
-        let by = Deadline::in_ms(ATTEMPT_LIMIT_MS);
+        let by = Deadline::in_ms(ATTEMPT_TIMEOUT_MS);
         let resumed = async {
             let mut session = match console.take() {
                 Some(session) => session,
@@ -185,9 +185,9 @@ pub async fn limit_pause(link: StdUnixStream) -> io::Result<()> {
 }
 
 /// Waits for a moment on the clock that also runs while the machine is suspended.
-pub async fn passed(moment: Deadline) {
+pub async fn sleep_until(deadline: Deadline) {
     const STEP: Duration = Duration::from_secs(1);
-    while !moment.left().is_zero() {
-        tokio::time::sleep(moment.left().min(STEP)).await;
+    while !deadline.left().is_zero() {
+        tokio::time::sleep(deadline.left().min(STEP)).await;
     }
 }

@@ -98,7 +98,7 @@ fn start_task(link: std::os::unix::net::UnixStream) -> io::Result<Option<tokio::
 struct Router {
     status: watch::Sender<Arc<ClusterStatus>>,
     end: watch::Sender<bool>,
-    paused: mpsc::Receiver<Paused>,
+    paused: mpsc::Receiver<PauseNotice>,
     task: JoinHandle<()>,
 }
 
@@ -125,11 +125,11 @@ fn settings(pgbouncer: &Pgbouncer, pause_timeout: Duration) -> PgbouncerSettings
 
 impl Router {
     fn start(settings: PgbouncerSettings, first: ClusterStatus) -> Self {
-        let ((status, seen), (end, ends)) =
+        let ((status, receiver), (end, ends)) =
             (watch::channel(Arc::new(first)), watch::channel(false));
         let (sender, paused) = mpsc::channel(8);
         let driver = Driver::new(settings, sender, start_task);
-        Self { status, end, paused, task: tokio::spawn(driver.run(seen, ends)) }
+        Self { status, end, paused, task: tokio::spawn(driver.run(receiver, ends)) }
     }
 
     fn set(&self, status: ClusterStatus) {
@@ -162,11 +162,11 @@ async fn asks(session: &Session, query: &str) -> String {
 
 async fn has_paused(pgbouncer: &Pgbouncer, expected: &[&str]) {
     let what = format!("{expected:?} are paused");
-    let seen = wait::until(&what, || async {
+    let wait = wait::until(&what, || async {
         let paused = pgbouncer.paused().await?;
         if paused == expected { Ok(()) } else { Err(format!("{paused:?}")) }
     });
-    seen.await.unwrap_or_else(|why| panic!("{why}\n{}", pgbouncer.log()));
+    wait.await.unwrap_or_else(|why| panic!("{why}\n{}", pgbouncer.log()));
 }
 
 /// Proves CTL-540 … CTL-544 on a real PgBouncer: a transaction ends where it began, a query waits for the new primary, and
@@ -184,7 +184,7 @@ async fn clients_wait_for_the_new_primary() {
     assert!(router.paused.try_recv().is_err(), "a transaction is under way");
     let waits = tokio::spawn(async move { asks(&second, "SELECT").await });
     assert_eq!(asks(&first, "COMMIT").await, "a");
-    assert_eq!(router.paused.recv().await, Some(Paused { switchover: "1-a".to_owned() }));
+    assert_eq!(router.paused.recv().await, Some(PauseNotice { switchover: "1-a".to_owned() }));
     router.set(status(None, Some(&a)));
     drop(a);
     assert!(!waits.is_finished());
@@ -434,7 +434,7 @@ async fn a_switchover_ends_no_pause_of_an_operator() {
 /// Repeats a step as the running driver does: a busy machine may miss its time limit.
 async fn takes(driver: &mut Driver, status: &ClusterStatus) {
     let by = std::time::Instant::now() + PATIENCE;
-    while let Err(why) = driver.step(status).await {
+    while let Err(why) = driver.apply_status(status).await {
         assert!(std::time::Instant::now() < by, "{why}");
     }
 }
@@ -474,9 +474,9 @@ async fn a_file_that_is_not_loaded_is_told() {
         ..settings(&pgbouncer, PATIENCE)
     };
     let mut driver = Driver::new(settings, mpsc::channel(1).0, start_task);
-    let refused = driver.step(&status(Some(&a), None)).await.unwrap_err();
+    let refused = driver.apply_status(&status(Some(&a), None)).await.unwrap_err();
     assert!(refused.contains("did not load") && refused.contains("database postgres"), "{refused}");
     driver.settings.databases = BTreeMap::from([("*".to_owned(), PoolSettings::default())]);
-    let refused = driver.step(&status(Some(&a), None)).await.unwrap_err();
+    let refused = driver.apply_status(&status(Some(&a), None)).await.unwrap_err();
     assert!(refused.contains("did not load"), "{refused}");
 }
