@@ -11,7 +11,6 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 pub mod api_url;
-mod choice;
 pub mod cluster_status;
 pub mod configuration;
 mod event_stream;
@@ -21,6 +20,7 @@ mod members;
 pub mod pgbouncer;
 mod report;
 mod run;
+mod selection;
 pub mod settings;
 
 pub use run::{RouterError, Source, run};

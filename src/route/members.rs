@@ -7,9 +7,9 @@
 //! ```
 
 use super::api_url::ApiUrl;
-use super::choice::{REPORT_VALID_MS, Selection, ServerSelector};
 use super::cluster_status::{ClusterStatus, PauseNotice, Server};
 use super::member::{MemberFollower, MemberUpdate};
+use super::selection::{REPORT_VALID_MS, Selection, ServerSelector};
 use super::settings::RouterSettings;
 use hathi_dcs::{BoottimeTimer, Deadline, MemberName, Millis, boottime};
 use hathi_process::systemd::notify;

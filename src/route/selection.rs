@@ -227,5 +227,5 @@ impl ServerSelector {
 }
 
 #[cfg(test)]
-#[path = "choice_test.rs"]
+#[path = "selection_test.rs"]
 mod tests;

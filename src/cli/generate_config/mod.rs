@@ -2,11 +2,11 @@
 //! restart and with every setting as it is. (CFG-142 … CFG-144)
 //!
 //! ```text
-//!  --dsn, PG* ─► connection ─► RunningServer ─► taken_over: sections and notes ─► configuration_file
+//!  --dsn, PG* ─► connection ─► RunningServer ─► takeover: sections and notes ─► configuration_file
 //! ```
 
 mod connection;
-mod taken_over;
+mod takeover;
 
 use super::configuration_file::{self, LocalHost};
 use super::environment;
@@ -15,7 +15,7 @@ use hathi_config as config;
 use hathi_dcs::Deadline;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use taken_over::Takeover;
+use takeover::Takeover;
 
 /// Time limit for all queries, in milliseconds.
 const READ_TIMEOUT_MS: u64 = 60_000;

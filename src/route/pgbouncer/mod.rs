@@ -8,9 +8,9 @@
 //!  pause_limit, pause_record: a pause ends in time even if the router does not end it
 //! ```
 
+mod client_action;
 mod console;
 mod databases_file;
-mod need;
 mod pause_limit;
 mod pause_record;
 
@@ -18,12 +18,12 @@ pub use pause_limit::{COMMAND as END_PAUSE_COMMAND, run as end_pause};
 
 use super::cluster_status::{ClusterStatus, PauseNotice, Server};
 use super::settings::{AdminConsole, PgbouncerSettings};
+use client_action::ClientAction;
 use console::{Console, Row};
 use databases_file::MARKER;
 use futures::future::{BoxFuture, FutureExt, try_join_all};
 use hathi_dcs::{Deadline, boottime};
 use hathi_pgclient::session::{SqlError, identifier};
-use need::ClientAction;
 use pause_limit::{PauseLimiter, PauseOrder, SpawnLimiter, sleep_until, spawn_limiter_process};
 use pause_record::PauseRecord;
 use std::collections::BTreeSet;
