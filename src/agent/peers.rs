@@ -9,7 +9,8 @@ use hathi_model::peers::{FailsafeReply, FailsafeRequest};
 use hathi_model::ports::Peers;
 use hathi_postgres::PageLsnClient;
 use hathi_rest::client::{HttpAnswer, HttpClient, endpoint};
-use hathi_rest::status::read;
+use hathi_rest::reply::RefusedSettings;
+use hathi_rest::status::{StatusDocument, parse_probe};
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
@@ -51,9 +52,7 @@ impl HttpPeers {
         if answer.status != http::StatusCode::OK {
             return None;
         }
-        let body: Value = serde_json::from_slice(&answer.body).ok()?;
-        let refused = body.get("refused")?.as_array()?;
-        refused.iter().map(|text| text.as_str().map(str::to_owned)).collect()
+        Some(serde_json::from_slice::<RefusedSettings>(&answer.body).ok()?.refused)
     }
 }
 
@@ -76,23 +75,20 @@ impl HttpPeers {
         by: Deadline,
     ) -> Option<MemberPasswords> {
         let url = member.api_url.as_deref()?;
-        let ask = async |url: &str| -> Option<Value> {
+        let ask = async |url: &str| -> Option<StatusDocument> {
             let answer = self.client().get(url, by).await.ok()?;
             Some(serde_json::from_slice(&answer.body).unwrap_or_default())
         };
-        let status = ask(url).await?;
-        let awaited = status.get("awaited_passwords").and_then(Value::as_array);
-        let awaited: Vec<String> =
-            awaited.into_iter().flatten().filter_map(|user| Some(user.as_str()?.into())).collect();
+        let StatusDocument { awaited_passwords: awaited, role, .. } = ask(url).await?;
         if !awaited.is_empty() {
             return Some(MemberPasswords::Awaited(awaited));
         }
-        if status.get("role").is_some_and(|role| role == "uninitialized") {
+        if role == "uninitialized" {
             return Some(MemberPasswords::WithoutData);
         }
         // Patroni answers with its status document, whatever the path. (REST-033)
         let other = ask(&endpoint(url, "settings")?).await?;
-        Some(match other.get("patroni") {
+        Some(match other.patroni {
             Some(_) => MemberPasswords::OfPatroni,
             None => MemberPasswords::Awaited(awaited),
         })
@@ -131,7 +127,7 @@ impl Peers for HttpPeers {
                 let client = self.client();
                 async move {
                     let probe = match client.get(&url, by).await {
-                        Ok(answer) => read(&answer.body),
+                        Ok(answer) => parse_probe(&answer.body),
                         Err(why) => Probe::Unreachable(why.to_string()),
                     };
                     (name, probe)

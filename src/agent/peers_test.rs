@@ -38,7 +38,7 @@ fn http(body: &str) -> Vec<u8> {
 fn a_status_document_is_read() {
     let replica = r#"{"state": "running", "role": "replica", "xlog": {"received_location": 7, "replayed_location": 9, "paused": false}, "timeline": 3, "tags": {"nofailover": true, "failover_priority": 2}, "watchdog_failed": true}"#;
     assert_eq!(
-        read(replica.as_bytes()),
+        parse_probe(replica.as_bytes()),
         Probe::Answered(PeerStatus {
             in_recovery: true,
             lsn: Lsn(9),
@@ -50,7 +50,9 @@ fn a_status_document_is_read() {
         })
     );
     let old_primary = r#"{"role": "master", "wal": {"location": 5}, "timeline": null}"#;
-    let Probe::Answered(primary) = read(old_primary.as_bytes()) else { panic!("it answered") };
+    let Probe::Answered(primary) = parse_probe(old_primary.as_bytes()) else {
+        panic!("it answered")
+    };
     assert_eq!((primary.in_recovery, primary.lsn, primary.timeline), (false, Lsn(5), Timeline(0)));
     for without in [
         r#"{"state": "stopped", "role": "replica"}"#,
@@ -60,7 +62,7 @@ fn a_status_document_is_read() {
         "",
         "<html>",
     ] {
-        assert!(matches!(read(without.as_bytes()), Probe::Unreachable(_)), "{without}");
+        assert!(matches!(parse_probe(without.as_bytes()), Probe::Unreachable(_)), "{without}");
     }
 }
 
@@ -224,7 +226,7 @@ fn a_missing_certificate_is_reported() {
 proptest! {
     #[test]
     fn no_answer_panics(body in prop::collection::vec(any::<u8>(), 0..200)) {
-        let _ = read(&body);
+        let _ = parse_probe(&body);
     }
 
     #[test]
@@ -234,7 +236,7 @@ proptest! {
         tags in r#"(\{"nofailover": ("x"|[0-9]|null)\}|\[\]|null)"#,
     ) {
         let body = format!(r#"{{"xlog": {xlog}, "timeline": {timeline}, "tags": {tags}}}"#);
-        let _ = read(body.as_bytes());
+        let _ = parse_probe(body.as_bytes());
     }
 }
 
@@ -276,5 +278,5 @@ fn a_member_without_a_server_tells_its_wal_and_its_name() {
         identity: PeerIdentity { scope: text("s"), name: text("n"), system_id: text("77") },
         ..PeerStatus::default()
     };
-    assert_eq!(read(stopped.as_bytes()), Probe::Stopped(expected));
+    assert_eq!(parse_probe(stopped.as_bytes()), Probe::Stopped(expected));
 }

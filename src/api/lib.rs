@@ -14,7 +14,9 @@
 //! * `server`: accepts connections, limits them, checks access, and reloads its configuration.
 //! * [`routes`]: one file per group of endpoints. A handler is a function of its request and the
 //!   snapshot.
-//! * `render`: the status document, Patroni's JSON format, and the cache of rendered responses.
+//! * `context`: what the server hands to every route.
+//! * `render`: fills the status document, and caches the rendered responses. The types of the documents are in
+//!   [`hathi_rest`].
 //! * `metrics`: `/metrics`, and the counters of the server and of the agent behind it.
 //! * [`snapshot`], [`command`], [`settings`]: the interface to the agent. What the API answers
 //!   from, what it asks for, and how it is configured.
@@ -23,6 +25,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 pub mod command;
+mod context;
 mod metrics;
 mod pausing_routers;
 mod render;
@@ -37,7 +40,8 @@ mod tests;
 pub use crate::command::{AgentCommand, ConfigOutcome};
 pub use crate::metrics::agent_metrics::AgentMetrics;
 pub use crate::pausing_routers::PausingRouters;
+pub use crate::server::error::ApiError;
 pub use crate::server::listen::ListenError;
-pub use crate::server::{ApiError, ApiHandle, ApiServer, inherited, serve};
+pub use crate::server::{ApiHandle, ApiServer, inherited, serve};
 pub use settings::{Credentials, RestConfig, ServerTokens, VerifyClient};
 pub use snapshot::{ShownSyncMode, Snapshot};

@@ -8,7 +8,7 @@
 use crate::metrics::agent_metrics::AgentMetrics;
 use crate::pausing_routers::PausingRouters;
 use hathi_dcs::{
-    ClusterView, Failsafe, Lsn, MemberName, Millis, Timeline, Timing, boottime, is_on,
+    ClusterView, Failsafe, Lsn, MemberName, Millis, Role, Timeline, Timing, boottime, is_on,
 };
 use hathi_ha::failsafe::promise::PromiseGuard;
 use hathi_ha::recording::decision_log::DecisionLog;
@@ -19,6 +19,7 @@ use hathi_model::problem::Problem;
 use hathi_model::settings::HaSettings;
 use hathi_model::status::LoopStatus;
 use hathi_model::task::PLANNED_DEMOTION;
+use hathi_rest::cluster::ClusterDocument;
 use serde_json::{Map, Value};
 use std::sync::Arc;
 
@@ -281,6 +282,19 @@ impl Snapshot {
     /// True if this node may act as the leader at `now`.
     pub fn holds_lease(&self, now: Millis) -> bool {
         self.leader_until.is_some_and(|until| now < until)
+    }
+
+    /// True if the HA loop makes progress or is paused. PostgreSQL's health does not matter. (REST-065)
+    pub fn is_loop_alive(&self, now: Millis) -> bool {
+        let ttls = if self.postgres.role == Role::Primary && self.postgres.alive { 1 } else { 2 };
+        self.paused || now < self.next_cycle.plus(self.timing.ttl_ms() * ttls)
+    }
+
+    /// Returns the document of `/cluster`. The configuration of the view counts here; without one, the active one.
+    pub(crate) fn cluster_document(&self, view: &ClusterView) -> ClusterDocument {
+        let config = view.config.as_ref().map_or(&*self.dynamic, |stored| &stored.value);
+        let switchover = self.handover.clone().map(Into::into); // REST-500
+        ClusterDocument { switchover, ..ClusterDocument::new(&self.scope, view, config) }
     }
 
     /// True while failsafe mode lets this primary continue without the DCS, or while this member

@@ -66,7 +66,7 @@ pub use local::{
 pub use log_control::LogControl;
 pub use masking::MASK;
 pub use masking::masked;
-pub use numbers::{BaseUnit, boolean, integer, python_text, size_text};
+pub use numbers::{BaseUnit, boolean, integer, parse_size, python_text, size_text};
 pub use parameters::{AGENT_PARAMETERS, RECOVERY_PARAMETERS, shared_value};
 pub use postgresql::LOGIN_OPTIONS;
 pub use reader::Reader;

@@ -31,12 +31,29 @@ pub fn integer(value: &Value, base: BaseUnit) -> Option<i64> {
             Some(value) => Some(value),
             None => round(number.as_f64()?),
         },
-        Value::String(text) => integer_text(text, base),
+        Value::String(text) => integer_text(text, |value, unit| scaled(value, unit, base)),
         Value::Null | Value::Bool(_) | Value::Array(_) | Value::Object(_) => None,
     }
 }
 
-fn integer_text(text: &str, base: BaseUnit) -> Option<i64> {
+/// Reads a size in a request, such as that of `lag=16MB`, in bytes. It differs from a setting in three ways: a fraction
+/// of a unit is rounded in the next smaller unit, a value beyond 64 bits counts as the largest, and `1.` and `0X1` are
+/// no numbers. (REST-060)
+pub fn parse_size(text: &str) -> Option<i64> {
+    let has_digit = |fraction: &str| fraction.starts_with(|c: char| c.is_ascii_digit());
+    if text.contains('X') || !text.split('.').skip(1).all(has_digit) {
+        return None;
+    }
+    integer_text(text, |value, unit| {
+        let factor = scaled(1.0, unit, BaseUnit::Bytes)?;
+        let smaller = (factor / 1024).max(1);
+        let rounded = (value * (factor / smaller) as f64).round_ties_even();
+        rounded.is_finite().then(|| (rounded as i64).saturating_mul(smaller))
+    })
+}
+
+/// Reads a number and its unit. `scale` makes the result of both, unless the text is a plain decimal integer.
+fn integer_text(text: &str, scale: impl Fn(f64, &str) -> Option<i64>) -> Option<i64> {
     let text = text.trim();
     let (negative, body) = match text.strip_prefix('-') {
         Some(rest) => (true, rest),
@@ -46,19 +63,19 @@ fn integer_text(text: &str, base: BaseUnit) -> Option<i64> {
     if let Some(hex) = body.strip_prefix("0x").or_else(|| body.strip_prefix("0X")) {
         let end = hex.find(|c: char| !c.is_ascii_hexdigit()).unwrap_or(hex.len());
         let value = i64::from_str_radix(&hex[..end], 16).ok()?;
-        return scaled(signed(value as f64), &hex[end..], base);
+        return scale(signed(value as f64), &hex[end..]);
     }
     let whole = body.find(|c: char| !c.is_ascii_digit()).unwrap_or(body.len());
     let octal = whole > 1 && body.starts_with('0') && !body[whole..].starts_with(['.', 'e', 'E']);
     if octal {
         let value = i64::from_str_radix(&body[..whole], 8).ok()?;
-        return scaled(signed(value as f64), &body[whole..], base);
+        return scale(signed(value as f64), &body[whole..]);
     }
     let end = decimal_end(body)?;
     let plain = &body[..end];
     match plain.parse::<i64>() {
         Ok(value) if body[end..].trim().is_empty() => Some(if negative { -value } else { value }),
-        Ok(_) | Err(_) => scaled(signed(plain.parse().ok()?), &body[end..], base),
+        Ok(_) | Err(_) => scale(signed(plain.parse().ok()?), &body[end..]),
     }
 }
 
@@ -158,6 +175,7 @@ pub fn size_text(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proptest::prelude::*;
     use serde_json::json;
 
     /// Proves CFG-023 and PG-195 (integers).
@@ -226,6 +244,65 @@ mod tests {
             (json!(null), "None"),
         ] {
             assert_eq!(python_text(&value), expected);
+        }
+    }
+
+    /// Proves REST-060.
+    #[test]
+    fn sizes_as_the_table_says() {
+        for (text, bytes) in [
+            ("1048576", Some(1_048_576)),
+            ("16kB", Some(16_384)),
+            ("64MB", Some(67_108_864)),
+            ("1GB", Some(1_073_741_824)),
+            ("1TB", Some(1_099_511_627_776)),
+            ("4097.5kB", Some(4_195_840)),
+            ("1.5MB", Some(1_572_864)),
+            (".5MB", Some(524_288)),
+            ("1e3kB", Some(1_024_000)),
+            ("0x10", Some(16)),
+            ("010", Some(8)),
+            ("0", Some(0)),
+            (" 16 kB ", Some(16_384)),
+            ("5B", Some(5)),
+            ("0.5", Some(0)),
+            ("1.5", Some(2)),
+            ("2.5", Some(2)),
+            ("-1", Some(-1)),
+            ("99999999999999999999", Some(i64::MAX)),
+            ("10mb", None),
+            ("10KB", None),
+            ("10K", None),
+            ("1PB", None),
+            ("1MBx", None),
+            ("abc", None),
+            ("08", None),
+            ("1_000", None),
+            ("1e400", None),
+            ("", None),
+            ("-", None),
+            (".", None),
+            ("1.", None),
+            ("ä", None),
+        ] {
+            assert_eq!(parse_size(text), bytes, "{text:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn no_size_text_panics(text in ".{0,24}") {
+            let _ = parse_size(&text);
+        }
+
+        #[test]
+        fn no_size_number_panics(text in "[-+]?[0-9.eEx]{0,40} ?[kMGTB]{0,2}") {
+            let _ = parse_size(&text);
+        }
+
+        #[test]
+        fn whole_sizes_are_themselves(n in 1_i64..) {
+            prop_assert_eq!(parse_size(&n.to_string()), Some(n));
         }
     }
 }

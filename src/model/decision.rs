@@ -9,7 +9,6 @@ use crate::testing::branch_coverage;
 use chrono::{DateTime, Utc};
 use hathi_dcs::{ClusterView, MemberName, Millis};
 use hathi_dcs::{Role, State};
-use serde::{Serialize, Serializer};
 use std::sync::Arc;
 
 /// The leader lock, as this cycle concludes from the DCS and from its own lease.
@@ -118,7 +117,7 @@ impl std::fmt::Debug for Recording {
 }
 
 /// One cycle, or several equal ones in a row.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug)]
 pub struct DecisionEntry {
     /// The number of the last cycle in this entry, counted from 1 since the agent started.
     pub number: u64,
@@ -142,13 +141,8 @@ pub struct DecisionEntry {
     pub started: Option<String>,
     /// The reason why the agent ends, if it does.
     pub exit: Option<String>,
-    /// Bytes that `/decisions/<number>/recording` would send; `null`: not kept.
-    #[serde(rename = "recording_bytes", serialize_with = "length")]
+    /// What `/decisions/<number>/recording` sends; `None`: it is not kept.
     pub recording: Option<Recording>,
-}
-
-fn length<S: Serializer>(recording: &Option<Recording>, serializer: S) -> Result<S::Ok, S::Error> {
-    recording.as_ref().map(Recording::len).serialize(serializer)
 }
 
 impl DecisionEntry {

@@ -1,101 +1,154 @@
 //! The document of `GET /cluster`. `hathi ctl` makes the same one from the DCS. (REST-160)
 
-use hathi_dcs::{ClusterView, Lsn, Member, is_on, timestamp};
+use crate::document::document;
+use crate::status::{ParameterChange, pending_restart_reason};
+use crate::traffic::AnnouncedSwitchover;
+use hathi_dcs::{ClusterView, CopyProgress, Lsn, Member, is_on, timestamp};
+use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
 
-/// Describes the cluster `scope`, whose dynamic configuration is `config`.
-pub fn document(
-    scope: &str,
-    view: &ClusterView,
-    config: &Map<String, Value>,
-) -> Map<String, Value> {
-    let members: Vec<Value> =
-        view.members.iter().map(|member| member_of(view, config, member).into()).collect();
-    let mut out = Map::new();
-    out.insert("members".into(), members.into());
-    if is_on(config.get("pause")) {
-        out.insert("pause".into(), true.into());
+document! {
+    /// All members, as the DCS knows them.
+    pub struct ClusterDocument {
+        #[serde(serialize_with = "serialize_members")]
+        members: Vec<MemberDocument>,
+        pause?: bool,
+        scheduled_switchover?: Option<ScheduledSwitchover>,
+        switchover?: Option<AnnouncedSwitchover>,
+        #[cfg_attr(test, schemars(required))]
+        scope: Option<String>,
+        /// With `slots=true`: the position of each slot. (REST-531)
+        slots?: Option<BTreeMap<String, u64>>,
+        /// With `slots=true`: the members' slots that are retained.
+        retain_slots?: Option<Vec<String>>,
     }
-    if let Some(stored) = view.pending_failover()
-        && let Some(at) = &stored.value.scheduled_at
-    {
-        let mut scheduled = Map::new();
-        scheduled.insert("at".into(), timestamp::iso(at).into());
-        if let Some(from) = &stored.value.leader {
-            scheduled.insert("from".into(), from.as_str().into());
-        }
-        if let Some(to) = &stored.value.candidate {
-            scheduled.insert("to".into(), to.as_str().into());
-        }
-        out.insert("scheduled_switchover".into(), scheduled.into());
-    }
-    out.insert("scope".into(), scope.into());
-    out
 }
 
-fn member_of(
-    view: &ClusterView,
-    config: &Map<String, Value>,
-    member: &Member,
-) -> Map<String, Value> {
-    let data = &member.data;
-    let leads = view.leader_name() == Some(&member.name);
-    let role = role_of(view, config, member);
-    let mut out = Map::new();
-    let mut put = |key: &str, value: Value| {
-        out.insert(key.to_owned(), value);
-    };
-    put("name", member.name.as_str().into());
-    put("role", role.into());
-    let state = data.state.map_or("", |state| state.as_str());
-    let streaming = data.replication_state.as_deref().filter(|_| role != "leader");
-    put("state", streaming.unwrap_or(state).into());
-    put("api_url", data.api_url.as_deref().into());
-    if let Some((host, port)) = data.conn_url.as_deref().and_then(host_and_port) {
-        put("host", host.into());
-        put("port", port.into());
+document! {
+    /// A change of the leader that waits for its time.
+    pub struct ScheduledSwitchover {
+        at: String,
+        from?: Option<String>,
+        to?: Option<String>,
     }
-    if let Some(timeline) = data.timeline {
-        put("timeline", timeline.0.into());
+}
+
+document! {
+    /// One member. The leader has no positions and no lags.
+    pub struct MemberDocument {
+        name: String,
+        #[cfg_attr(test, schemars(extend(
+            "enum" = ["leader", "standby_leader", "sync_standby", "quorum_standby", "replica"]
+        )))]
+        role: String,
+        state: String,
+        api_url: Option<String>,
+        host?: Option<String>,
+        port?: Option<u16>,
+        timeline?: Option<u32>,
+        pending_restart?: bool,
+        pending_restart_reason?: BTreeMap<String, ParameterChange>,
+        #[cfg_attr(test, schemars(extend("type" = "object")))]
+        scheduled_restart?: Option<Value>,
+        tags?: Map<String, Value>,
+        #[cfg_attr(test, schemars(with = "crate::schema_test::CopyProgress"))]
+        copy_progress?: Option<CopyProgress>,
+        receive_lag?: Option<Lag>,
+        receive_lsn?: Option<String>,
+        replay_lag?: Option<Lag>,
+        replay_lsn?: Option<String>,
+        lag?: Option<Lag>,
+        lsn?: Option<String>,
+        /// With `slots=true`: the failover slots with which consumers can continue here.
+        failover_slots?: Option<Vec<String>>,
     }
-    if data.pending_restart {
-        put("pending_restart", true.into());
+}
+
+/// How many bytes a member is behind the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(inline))]
+pub enum Lag {
+    #[serde(rename = "unknown")]
+    Unknown,
+    #[serde(untagged)]
+    Bytes(u64),
+}
+
+impl Lag {
+    /// Returns the lag if it is known.
+    pub fn bytes(self) -> Option<u64> {
+        if let Self::Bytes(bytes) = self { Some(bytes) } else { None }
     }
-    if !data.pending_restart_reason.is_empty() {
-        put("pending_restart_reason", json!(data.pending_restart_reason));
-    }
-    if let Some(restart) = &data.scheduled_restart {
-        put("scheduled_restart", restart.clone());
-    }
-    if !data.tags.is_empty() {
-        put("tags", data.tags.clone().into());
-    }
-    if let Some(progress) = &data.copy_progress {
-        put("copy_progress", json!(progress)); // REST-478
-    }
-    if !leads {
-        let leader_lsn = view.status.optime;
-        for (name, lsn) in
-            [("receive_", data.receive_lsn), ("replay_", data.replay_lsn), ("", data.lsn())]
-        {
-            let (lag_key, lsn_key) = (format!("{name}lag"), format!("{name}lsn"));
-            match lsn {
-                Some(lsn) => {
-                    put(&lag_key, lag(leader_lsn, lsn).into());
-                    put(&lsn_key, lsn.to_string().into());
-                }
-                None => {
-                    put(&lsn_key, "unknown".into());
-                    put(&lag_key, "unknown".into());
-                }
+}
+
+/// Writes the keys in Patroni's order, in which an unknown position comes before its lag, and a known one after it.
+fn serialize_members<S: Serializer>(members: &[MemberDocument], out: S) -> Result<S::Ok, S::Error> {
+    out.collect_seq(members.iter().map(|member| {
+        let Value::Object(object) = json!(member) else { return Map::new() };
+        let mut entries: Vec<_> = object.into_iter().collect();
+        for at in (1..entries.len()).rev() {
+            if entries[at - 1].0.ends_with("lag") && entries[at - 1].1 == "unknown" {
+                entries.swap(at - 1, at);
             }
         }
-    }
-    out
+        entries.into_iter().collect()
+    }))
 }
 
-fn lag(leader: Lsn, member: Lsn) -> u64 {
-    leader.0.saturating_sub(member.0)
+impl ClusterDocument {
+    /// Describes the cluster `scope`, whose dynamic configuration is `config`.
+    pub fn new(scope: &str, view: &ClusterView, config: &Map<String, Value>) -> Self {
+        let scheduled_switchover = view.pending_failover().and_then(|failover| {
+            Some(ScheduledSwitchover {
+                at: timestamp::iso(failover.value.scheduled_at.as_ref()?),
+                from: failover.value.leader.as_ref().map(ToString::to_string),
+                to: failover.value.candidate.as_ref().map(ToString::to_string),
+            })
+        });
+        Self {
+            members: view.members.iter().map(|member| member_of(view, config, member)).collect(),
+            pause: is_on(config.get("pause")),
+            scheduled_switchover,
+            scope: Some(scope.to_owned()),
+            ..Self::default()
+        }
+    }
+}
+
+fn member_of(view: &ClusterView, config: &Map<String, Value>, member: &Member) -> MemberDocument {
+    let data = &member.data;
+    let role = role_of(view, config, member);
+    let state = data.state.map_or("", |state| state.as_str());
+    let replication_state = data.replication_state.as_deref().filter(|_| role != "leader");
+    let (host, port) = data.conn_url.as_deref().and_then(host_and_port).unzip();
+    let is_leader = view.leader_name() == Some(&member.name);
+    let lag = |lsn: Lsn| Lag::Bytes(view.status.optime.0.saturating_sub(lsn.0));
+    let lag = |lsn: Option<Lsn>| (!is_leader).then(|| lsn.map_or(Lag::Unknown, lag));
+    let position = |lsn: Option<Lsn>| {
+        (!is_leader).then(|| lsn.map_or_else(|| "unknown".to_owned(), |lsn| lsn.to_string()))
+    };
+    MemberDocument {
+        name: member.name.to_string(),
+        role: role.to_owned(),
+        state: replication_state.unwrap_or(state).to_owned(),
+        api_url: data.api_url.clone(),
+        host,
+        port,
+        timeline: data.timeline.map(|timeline| timeline.0),
+        pending_restart: data.pending_restart,
+        pending_restart_reason: pending_restart_reason(&data.pending_restart_reason),
+        scheduled_restart: data.scheduled_restart.clone(),
+        tags: data.tags.clone(),
+        copy_progress: data.copy_progress, // REST-478
+        receive_lag: lag(data.receive_lsn),
+        receive_lsn: position(data.receive_lsn),
+        replay_lag: lag(data.replay_lsn),
+        replay_lsn: position(data.replay_lsn),
+        lag: lag(data.lsn()),
+        lsn: position(data.lsn()),
+        failover_slots: None,
+    }
 }
 
 fn role_of(view: &ClusterView, config: &Map<String, Value>, member: &Member) -> &'static str {

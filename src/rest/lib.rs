@@ -1,6 +1,9 @@
 //! What both ends of the REST API share: its documents, and the client by which members, `hathi ctl` and
 //! `hathi route` reach a member.
 //!
+//! Each document is one type, which the server fills and the readers parse. The schemas in src/api/openapi.json are
+//! derived from these types: after a change, run the tests of this crate with `UPDATE_OPENAPI=1`.
+//!
 //! This crate never listens and never decides: it has no warp and no HA loop.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
@@ -9,9 +12,16 @@ pub mod client;
 pub mod cluster;
 pub mod config_hash;
 pub mod config_patch;
+pub mod decision;
+mod document;
 pub mod python_json;
+pub mod reply;
 pub mod restart;
 pub mod status;
+pub mod traffic;
+
+#[cfg(test)]
+mod schema_test;
 
 use http::HeaderName;
 

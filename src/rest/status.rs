@@ -1,56 +1,174 @@
-//! The status document of a member, as the other members read it.
+//! The status document of a member: the body of `GET /patroni` and of the health checks. (REST-082 … REST-100)
 
-use hathi_dcs::{Lsn, MemberData, Timeline};
+use crate::document::document;
+use hathi_dcs::{CopyProgress, Lsn, MemberData, PendingChange, Timeline};
 use hathi_model::peers::{PeerIdentity, PeerStatus, Probe};
 use serde_json::{Map, Value};
+use std::collections::BTreeMap;
 
-/// Reads a status document; the status code does not matter. A member without WAL positions cannot
+document! {
+    /// One member and its PostgreSQL.
+    pub struct StatusDocument {
+        state: String,
+        /// Absent unless PostgreSQL answers.
+        postmaster_start_time?: Option<String>,
+        role: String,
+        /// As `server_version_num` counts it: 160004.
+        server_version?: Option<u32>,
+        xlog?: Option<WalPositions>,
+        /// Another name of `xlog`, which is only read.
+        #[cfg_attr(test, schemars(skip))]
+        wal?: Option<WalPositions>,
+        sync_standby?: bool,
+        quorum_standby?: bool,
+        /// Present together with `xlog`; null if it is unknown.
+        #[cfg_attr(test, schemars(extend("nullable" = true)))]
+        timeline?: Option<Option<u32>>,
+        #[cfg_attr(test, schemars(extend("enum" = ["streaming", "in archive recovery"])))]
+        replication_state?: Option<String>,
+        /// The rows of `pg_stat_replication`.
+        #[cfg_attr(test, schemars(extend("items" = {"type": "object"})))]
+        replication?: Vec<Value>,
+        pause?: bool,
+        cluster_unlocked?: bool,
+        failsafe_mode_is_active?: bool,
+        /// The last successful read of the DCS, in seconds since the epoch.
+        #[cfg_attr(test, schemars(required))]
+        dcs_last_seen: Option<i64>,
+        tags?: Map<String, Value>,
+        database_system_identifier?: Option<String>,
+        pending_restart?: bool,
+        /// The parameters that wait for a restart, by name.
+        pending_restart_reason?: BTreeMap<String, ParameterChange>,
+        /// The configured values that this PostgreSQL refuses. (REST-477)
+        refused_settings?: Vec<String>,
+        /// The slots that belong to no member and are not declared. (REST-479)
+        unknown_slots?: Vec<String>,
+        /// The users whose configured password is not in force yet. (REST-480)
+        #[cfg_attr(test, schemars(extend("items" = {"enum": ["superuser", "replication", "rewind"]})))]
+        awaited_passwords?: Vec<String>,
+        #[cfg_attr(test, schemars(required))]
+        patroni: Option<AgentIdentity>,
+        #[cfg_attr(test, schemars(extend("type" = "object", "required" = ["schedule"])))]
+        scheduled_restart?: Option<Value>,
+        watchdog_failed?: bool,
+        /// The end of the WAL on the disk, while PostgreSQL does not run. (REST-540)
+        wal_end?: Option<WalEnd>,
+        /// Why its own data keep this member from leading.
+        ineligible?: Option<String>,
+        /// The leader lacks WAL of this member, and is on no later timeline.
+        diverged?: bool,
+        #[cfg_attr(test, schemars(with = "crate::schema_test::CopyProgress"))]
+        copy_progress?: Option<CopyProgress>,
+        /// Why the last copy over existing data was a delta copy, or a full one. (PG-636)
+        copy_choice?: Option<String>,
+        /// Why the last copy failed. (REST-520)
+        copy_failure?: Option<String>,
+        /// What needs an operator on this member. (REST-521)
+        problems?: Vec<ProblemDocument>,
+    }
+}
+
+document! {
+    /// WAL positions in bytes. A primary has only `location`, and a standby all the others.
+    pub struct WalPositions {
+        location?: Option<u64>,
+        received_location?: Option<u64>,
+        replayed_location?: Option<u64>,
+        #[cfg_attr(test, schemars(extend("nullable" = true)))]
+        replayed_timestamp?: Option<Option<String>>,
+        paused?: Option<bool>,
+    }
+}
+
+document! {
+    /// The end of the WAL on the disk.
+    pub struct WalEnd {
+        timeline: u32,
+        location: u64,
+    }
+}
+
+document! {
+    /// The agent that answers. Old versions of Patroni send only some of the keys.
+    pub struct AgentIdentity {
+        #[cfg_attr(test, schemars(required))]
+        version: Option<String>,
+        #[cfg_attr(test, schemars(required))]
+        scope: Option<String>,
+        #[cfg_attr(test, schemars(required))]
+        name: Option<String>,
+    }
+}
+
+document! {
+    /// The value in force, and the value after a restart.
+    pub struct ParameterChange {
+        old_value: String,
+        new_value: String,
+    }
+}
+
+document! {
+    /// A condition that lasts until an operator removes its cause.
+    pub struct ProblemDocument {
+        kind: String,
+        what: String,
+        advice: String,
+    }
+}
+
+/// Returns the value of `pending_restart_reason`.
+pub fn pending_restart_reason(
+    changes: &BTreeMap<String, PendingChange>,
+) -> BTreeMap<String, ParameterChange> {
+    let changes = changes.clone().into_iter().map(|(parameter, change)| {
+        (parameter, ParameterChange { old_value: change.old_value, new_value: change.new_value })
+    });
+    changes.collect()
+}
+
+/// Reads a status document for the leader race; the status code does not matter. A member without WAL positions cannot
 /// take part in the race. (REST-346)
-pub fn read(body: &[u8]) -> Probe {
-    let Ok(Value::Object(document)) = serde_json::from_slice(body) else {
+pub fn parse_probe(body: &[u8]) -> Probe {
+    let document = serde_json::from_slice(body).and_then(|mut object: Map<String, Value>| {
+        // An empty object means that the query failed. A position that cannot be read is of a server that runs.
+        object.retain(|key, value| {
+            !matches!(key.as_str(), "wal" | "xlog") || !value.as_object().is_some_and(Map::is_empty)
+        });
+        serde_json::from_value::<StatusDocument>(object.into())
+    });
+    let Ok(document) = document else {
         return Probe::Unreachable("the answer is no status document".to_owned());
     };
-    let wal = ["wal", "xlog"].iter().find_map(|key| {
-        document.get(*key).and_then(Value::as_object).filter(|wal| !wal.is_empty())
-    });
+    let (role, wal) = (document.role.as_str(), document.wal.or(document.xlog));
+    let timeline = document.timeline.flatten().unwrap_or(0);
     // Only hathi tells the end of the WAL of a server that does not run.
-    let stopped = document.get("wal_end").and_then(Value::as_object).filter(|_| wal.is_none());
-    let text = |value: Option<&Value>| value.and_then(Value::as_str).map(str::to_owned);
-    let ineligible = text(document.get("ineligible")).map(|why| format!("{why:.300}"));
-    let nothing = Map::new();
-    let Some(wal) = wal.or(stopped).or(ineligible.as_ref().map(|_| &nothing)) else {
-        let state = document.get("state").and_then(Value::as_str).unwrap_or("unknown");
-        return Probe::Unreachable(format!("its PostgreSQL has no position (state: {state})"));
+    let (in_recovery, lsn, timeline) = match (&wal, document.wal_end) {
+        (Some(wal), _) => (
+            wal.location.unwrap_or(0) == 0 && !matches!(role, "primary" | "master"),
+            wal.location.max(wal.received_location).max(wal.replayed_location).unwrap_or(0),
+            timeline,
+        ),
+        (None, Some(end)) => (role == "replica", end.location, end.timeline),
+        (None, None) if document.ineligible.is_some() => (role == "replica", 0, timeline),
+        (None, None) => {
+            let state = if document.state.is_empty() { "unknown" } else { &document.state };
+            return Probe::Unreachable(format!("its PostgreSQL has no position (state: {state})"));
+        }
     };
-    let runs = stopped.is_none() && !wal.is_empty();
-    let lsn = |key: &str| wal.get(key).and_then(Value::as_u64).map_or(Lsn(0), Lsn);
-    let location = lsn("location");
-    let says_primary = document
-        .get("role")
-        .and_then(Value::as_str)
-        .is_some_and(|role| role == "primary" || role == "master");
-    let in_recovery = match runs {
-        true => location == Lsn(0) && !says_primary,
-        false => document.get("role").is_some_and(|role| role == "replica"),
-    };
-    let timeline = stopped.unwrap_or(&document).get("timeline").and_then(Value::as_u64);
-    let tags = document.get("tags").and_then(Value::as_object).cloned().unwrap_or_default();
-    let tags = MemberData { tags, ..MemberData::default() };
-    let agent = |key: &str| text(document.get("patroni").and_then(|agent| agent.get(key)));
+    let tags = MemberData { tags: document.tags, ..MemberData::default() };
+    let AgentIdentity { scope, name, .. } = document.patroni.unwrap_or_default();
     let status = PeerStatus {
         in_recovery,
-        lsn: location.max(lsn("received_location")).max(lsn("replayed_location")),
-        timeline: Timeline(timeline.and_then(|n| u32::try_from(n).ok()).unwrap_or(0)),
+        lsn: Lsn(lsn),
+        timeline: Timeline(timeline),
         nofailover: tags.nofailover(),
         failover_priority: tags.failover_priority(),
-        watchdog_failed: document.get("watchdog_failed").and_then(Value::as_bool).unwrap_or(false),
-        ineligible,
-        is_diverged: document.get("diverged").and_then(Value::as_bool).unwrap_or(false),
-        identity: PeerIdentity {
-            scope: agent("scope"),
-            name: agent("name"),
-            system_id: text(document.get("database_system_identifier")),
-        },
+        watchdog_failed: document.watchdog_failed,
+        ineligible: document.ineligible.map(|why| format!("{why:.300}")),
+        is_diverged: document.diverged,
+        identity: PeerIdentity { scope, name, system_id: document.database_system_identifier },
     };
-    if runs { Probe::Answered(status) } else { Probe::Stopped(status) }
+    if wal.is_some() { Probe::Answered(status) } else { Probe::Stopped(status) }
 }

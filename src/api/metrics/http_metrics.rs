@@ -1,11 +1,9 @@
 //! Metrics of the REST API itself, for `/metrics`. (REST-469)
 
-use crate::routes::{is_readable, segments};
 use http::StatusCode;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -17,25 +15,8 @@ const HEALTH_LABEL: &str = "health";
 /// Label of requests that no route answers.
 const OTHER_LABEL: &str = "other";
 
-/// The labels of the endpoints, in the order of `/metrics`.
-static ENDPOINTS: LazyLock<Vec<&'static str>> =
-    LazyLock::new(|| segments().chain([HEALTH_LABEL, OTHER_LABEL]).collect());
-
 /// Upper bounds in milliseconds; the last bucket has none.
 const BUCKET_BOUNDS_MS: [u64; 8] = [1, 5, 10, 50, 100, 500, 1000, 5000];
-
-/// Finds the endpoint under which a request is counted: an index for [`HttpMetrics::answered`].
-pub fn endpoint(readable: bool, path: &str) -> usize {
-    let segment = path.trim_start_matches('/').split('/').next().unwrap_or_default();
-    let label = match readable {
-        true if is_readable(segment) => segment,
-        true => HEALTH_LABEL,
-        false if segment != HEALTH_LABEL => segment,
-        false => OTHER_LABEL,
-    };
-    let known = ENDPOINTS.iter().position(|name| *name == label);
-    known.unwrap_or(ENDPOINTS.len() - 1)
-}
 
 #[derive(Debug, Default)]
 struct EndpointCounters {
@@ -47,7 +28,10 @@ struct EndpointCounters {
 /// The metrics of the REST API, shared by all connections.
 #[derive(Debug)]
 pub struct HttpMetrics {
-    endpoints: Vec<EndpointCounters>,
+    /// By label, in the order of `/metrics`.
+    endpoints: Vec<(&'static str, EndpointCounters)>,
+    /// True if a route of its own answers readers of this first segment of a path.
+    has_route: fn(&str) -> bool,
     unreadable_lags: AtomicU64,
     warned: Mutex<BTreeSet<String>>,
     /// Connections open now.
@@ -56,22 +40,36 @@ pub struct HttpMetrics {
     pub dropped: AtomicU64,
 }
 
-impl Default for HttpMetrics {
-    fn default() -> Self {
+impl HttpMetrics {
+    /// `segments`: the first segments of the paths of all routes.
+    pub fn new(segments: impl Iterator<Item = &'static str>, has_route: fn(&str) -> bool) -> Self {
+        let labels = segments.chain([HEALTH_LABEL, OTHER_LABEL]);
         Self {
-            endpoints: ENDPOINTS.iter().map(|_| EndpointCounters::default()).collect(),
+            endpoints: labels.map(|label| (label, EndpointCounters::default())).collect(),
+            has_route,
             unreadable_lags: AtomicU64::default(),
             warned: Mutex::default(),
             open: AtomicU64::default(),
             dropped: AtomicU64::default(),
         }
     }
-}
 
-impl HttpMetrics {
+    /// Finds the endpoint under which a request is counted: an index for [`Self::answered`].
+    pub fn endpoint_index(&self, readable: bool, path: &str) -> usize {
+        let segment = path.trim_start_matches('/').split('/').next().unwrap_or_default();
+        let label = match readable {
+            true if (self.has_route)(segment) => segment,
+            true => HEALTH_LABEL,
+            false if segment != HEALTH_LABEL => segment,
+            false => OTHER_LABEL,
+        };
+        let index = self.endpoints.iter().position(|(name, _)| *name == label);
+        index.unwrap_or(self.endpoints.len() - 1)
+    }
+
     /// Records one response and the time it took.
     pub fn answered(&self, endpoint: usize, status: StatusCode, took: Duration) {
-        let Some(endpoint) = self.endpoints.get(endpoint) else { return };
+        let Some((_, endpoint)) = self.endpoints.get(endpoint) else { return };
         *endpoint.codes.lock().entry(status.as_u16()).or_default() += 1;
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let bucket = BUCKET_BOUNDS_MS.iter().position(|bound| micros <= bound * 1000);
@@ -118,7 +116,7 @@ impl HttpMetrics {
         let name = "hathi_rest_responses_total";
         let _ = writeln!(out, "# HELP {name} Answers of the REST API by endpoint and status.");
         let _ = writeln!(out, "# TYPE {name} counter");
-        for (endpoint, kept) in ENDPOINTS.iter().zip(&self.endpoints) {
+        for (endpoint, kept) in &self.endpoints {
             let codes = kept.codes.lock();
             for (code, count) in codes.iter() {
                 let more = format!("endpoint=\"{endpoint}\",code=\"{code}\"");
@@ -131,7 +129,7 @@ impl HttpMetrics {
         let name = "hathi_rest_response_seconds";
         let _ = writeln!(out, "# HELP {name} Time from the whole header to the answer.");
         let _ = writeln!(out, "# TYPE {name} histogram");
-        for (endpoint, kept) in ENDPOINTS.iter().zip(&self.endpoints) {
+        for (endpoint, kept) in &self.endpoints {
             let mut count = 0;
             let bounds = BUCKET_BOUNDS_MS.iter().map(|ms| seconds(ms * 1000));
             let mut lines = String::new();
@@ -178,7 +176,8 @@ mod tests {
             (false, "/nosuch", "other"),
             (false, "/health", "other"),
         ] {
-            assert_eq!(ENDPOINTS[endpoint(readable, path)], name, "{path}");
+            let metrics = crate::routes::http_metrics();
+            assert_eq!(metrics.endpoints[metrics.endpoint_index(readable, path)].0, name, "{path}");
         }
     }
 

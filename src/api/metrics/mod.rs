@@ -4,76 +4,38 @@
 pub mod agent_metrics;
 pub mod http_metrics;
 
+use crate::context::ApiContext;
 use crate::render::response;
 use crate::render::response_cache::RenderedResponses;
 use crate::render::status_document::{Positions, is_unlocked};
-use crate::routes::ApiContext;
 use crate::routes::read_request::{ReadRequest, readable_under};
-use bytes::Bytes;
 use hathi_dcs::{Millis, Role, State, boottime, timestamp};
 use hathi_model::problem::Problem;
 use hathi_model::settings::EMULATED_VERSION;
 use hathi_rest::config_hash;
 use http::StatusCode;
-use parking_lot::Mutex;
 use std::fmt::{Display, Write};
-use std::sync::Arc;
 use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let context = context.clone();
-    let last = Arc::new(LastPage::default());
     readable_under("metrics")
         .map(move |asked: ReadRequest| {
             let now = boottime();
             let prepared = context.responses.at(now);
             context.responses.refresh_if_stale(&prepared, now);
-            let body = last.page(&prepared, now, || {
-                let labels = labels(&prepared);
-                let mut body = render(&prepared, now);
-                own(&prepared, now, &labels, &mut body);
-                prepared.snapshot.agent_metrics.render(&labels, &mut body);
-                render_problems(&prepared.snapshot.problems, &labels, &mut body);
-                config_hash::render(prepared.snapshot.config_hash, &labels, &mut body);
-                context.http_metrics.render(&labels, &mut body);
-                body
-            });
+            let labels = labels(&prepared);
+            let mut body = render(&prepared, now);
+            own(&prepared, now, &labels, &mut body);
+            prepared.snapshot.agent_metrics.render(&labels, &mut body);
+            render_problems(&prepared.snapshot.problems, &labels, &mut body);
+            config_hash::render(prepared.snapshot.config_hash, &labels, &mut body);
+            context.http_metrics.render(&labels, &mut body);
             response::for_method(&asked.method, response::plain(StatusCode::OK, body))
         })
         .boxed()
-}
-
-/// The greatest age of the counters on the page, in milliseconds.
-const MAX_PAGE_AGE_MS: u64 = 100;
-
-/// The last page, shared by requests that arrive at about the same time: rendering it costs far
-/// more than sending it. A page is never reused after anything but counters changed.
-#[derive(Debug, Default)]
-struct LastPage(Mutex<Option<(Arc<RenderedResponses>, Millis, Bytes)>>);
-
-impl LastPage {
-    fn page(
-        &self,
-        of: &Arc<RenderedResponses>,
-        now: Millis,
-        make: impl FnOnce() -> String,
-    ) -> Bytes {
-        let mut last = self.0.lock();
-        match &*last {
-            Some((made_of, at, page))
-                if Arc::ptr_eq(made_of, of) && now.since(*at) < MAX_PAGE_AGE_MS =>
-            {
-                page.clone()
-            }
-            Some(_) | None => {
-                let page = Bytes::from(make());
-                *last = Some((Arc::clone(of), now, page.clone()));
-                page
-            }
-        }
-    }
 }
 
 fn labels(prepared: &RenderedResponses) -> String {

@@ -8,10 +8,11 @@ use hyper::ext::ReasonPhrase;
 use serde::Serialize;
 use warp::reply::Response;
 
-use crate::render::handover;
 use hathi_model::command::OperatorReply;
 use hathi_model::handover::HandoverTimes;
 use hathi_rest::python_json;
+use hathi_rest::reply::AnswerDocument;
+use hathi_rest::traffic::SwitchoverSteps;
 
 /// Marks an answer that carries the extra headers of the configuration. (REST-302)
 #[derive(Clone, Copy, Debug)]
@@ -61,11 +62,12 @@ pub fn in_requested_form(asked: &HeaderMap, mut response: Response) -> Response 
     if !prefers_json(asked) {
         return response;
     }
-    let mut body = serde_json::json!({ "message": answer.text, "reasons": answer.reasons });
-    if let Some(times) = answer.times {
-        body["steps_ms"] = handover::steps(times).into();
-        body["without_writes_ms"] = times.without_writes_ms().into();
-    }
+    let body = AnswerDocument {
+        message: &answer.text,
+        reasons: &answer.reasons,
+        steps_ms: answer.times.map(SwitchoverSteps),
+        without_writes_ms: answer.times.map(HandoverTimes::without_writes_ms),
+    };
     let mut converted = json(response.status(), &body);
     warn(&mut converted, &answer.reasons);
     add_timing(&mut converted, answer.times);

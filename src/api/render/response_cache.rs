@@ -4,7 +4,6 @@
 use crate::command::AgentCommand;
 use crate::render::status_document;
 use crate::render::status_document::PostgresStatus;
-use crate::routes::cluster;
 use crate::snapshot::Snapshot;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -66,7 +65,7 @@ impl RenderedResponses {
             .get_or_init(|| {
                 let view = self.key.view_is_valid.then_some(self.snapshot.view.as_ref()).flatten();
                 view.map(|(view, _)| {
-                    Bytes::from(python_json::text(&cluster::render(&self.snapshot, view)))
+                    Bytes::from(python_json::text(&self.snapshot.cluster_document(view)))
                 })
             })
             .clone()

@@ -1,13 +1,14 @@
 //! The status document: what every health check and `/patroni` show of this node. (section 4 of
 //! docs/spec/rest-api.md)
 
-use crate::routes::probes;
 use crate::snapshot::{ShownSyncMode, Snapshot};
 use hathi_dcs::{Lsn, Millis, Role, State, Timeline, timestamp};
 use hathi_ha::rules::timeline_origin;
-use hathi_model::observation::{ServerDetails, ServerStatus, StandbyStatus};
+use hathi_model::observation::{ServerStatus, StandbyStatus};
 use hathi_model::settings::EMULATED_VERSION;
-use serde_json::{Map, Value, json};
+use hathi_rest::status::{
+    AgentIdentity, ProblemDocument, StatusDocument, WalEnd, WalPositions, pending_restart_reason,
+};
 
 /// PostgreSQL as the document shows it. The health checks use the same values. (REST-040)
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,7 +100,7 @@ impl PostgresStatus {
 fn is_long_lost(snapshot: &Snapshot, now: Millis) -> bool {
     let ended =
         snapshot.leader_until.is_some_and(|until| now > until.plus(snapshot.timing.ttl_ms()));
-    ended && !probes::is_alive(snapshot, now)
+    ended && !snapshot.is_loop_alive(now)
 }
 
 /// The WAL positions of a standby. (REST-087)
@@ -135,133 +136,72 @@ fn is_listed(snapshot: &Snapshot, now: Millis) -> bool {
         })
 }
 
-/// Renders the document, with its keys in the order that clients know. (REST-082 … REST-100, REST-478)
-pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> Map<String, Value> {
+/// Fills the document. (REST-082 … REST-100, REST-478)
+pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> StatusDocument {
     let seen = &snapshot.postgres;
-    let details = seen.details.as_ref().filter(|_| pg_status.positions != Positions::Unknown);
-    let mut doc = Map::new();
-    let mut put = |key: &str, value: Value| {
-        doc.insert(key.to_owned(), value);
-    };
-    put("state", pg_status.state_text().into());
-    if let Some(ServerDetails { postmaster_start_time, .. }) = details
-        && !postmaster_start_time.is_empty()
-    {
-        put("postmaster_start_time", timestamp::shown(postmaster_start_time).into());
-    }
-    put("role", pg_status.role.as_str().into());
-    if let Some(ServerDetails { server_version, .. }) = details {
-        put("server_version", (*server_version).into());
-    }
+    let has_positions = pg_status.positions != Positions::Unknown;
+    let details = seen.details.as_ref().filter(|_| has_positions);
+    let start_time = details.map(|details| details.postmaster_start_time.as_str());
+    let replayed_at = details.and_then(|details| details.replayed_timestamp.as_deref());
     let timeline =
-        match timeline_origin::shared_timeline(pg_status.timeline, snapshot.abandoned_timeline) {
-            Timeline(0) => Value::Null,
-            Timeline(known) => known.into(),
-        };
-    match pg_status.positions {
-        Positions::Unknown => {}
+        timeline_origin::shared_timeline(pg_status.timeline, snapshot.abandoned_timeline);
+    let xlog = match pg_status.positions {
+        Positions::Unknown => None,
         Positions::Primary { location } => {
-            put("xlog", json!({ "location": location.0 }));
-            put("timeline", timeline);
+            Some(WalPositions { location: Some(location.0), ..WalPositions::default() })
         }
-        Positions::Standby { received, replayed, paused } => {
-            let at = details.and_then(|details| details.replayed_timestamp.as_deref());
-            put(
-                "xlog",
-                json!({
-                    "received_location": received.0,
-                    "replayed_location": replayed.0,
-                    "replayed_timestamp": at.map(timestamp::shown),
-                    "paused": paused,
-                }),
-            );
-            if pg_status.sync_standby {
-                put("sync_standby", true.into());
-            }
-            if pg_status.quorum_standby {
-                put("quorum_standby", true.into());
-            }
-            put("timeline", timeline);
-        }
-    }
-    if let Some(state) = pg_status.replication_state {
-        put("replication_state", state.into());
-    }
-    if let Some(ServerDetails { replication, .. }) = details
-        && !replication.is_empty()
-    {
-        put("replication", replication.clone().into());
-    }
-    if snapshot.shows_pause(now) {
-        put("pause", true.into());
-    }
-    if is_unlocked(snapshot, now) {
-        put("cluster_unlocked", true.into());
-    }
-    if snapshot.failsafe_active(now) {
-        put("failsafe_mode_is_active", true.into());
-    }
-    put("dcs_last_seen", snapshot.dcs_last_seen.into());
-    if !snapshot.tags.is_empty() {
-        put("tags", snapshot.tags.clone().into());
-    }
-    if let Some(id) = &seen.system_id {
-        put("database_system_identifier", id.as_str().into());
-    }
-    if !seen.pending_restart.is_empty() {
-        put("pending_restart", true.into());
-        let reasons = seen.pending_restart.iter().map(|(parameter, change)| {
-            let change = json!({ "old_value": change.old_value, "new_value": change.new_value });
-            (parameter.clone(), change)
-        });
-        put("pending_restart_reason", Value::Object(reasons.collect()));
-    }
-    if !snapshot.refused_settings.is_empty() {
-        put("refused_settings", snapshot.refused_settings.clone().into());
-    }
-    if !snapshot.unknown_slots.is_empty() {
-        put("unknown_slots", snapshot.unknown_slots.clone().into()); // REST-479
-    }
-    if !snapshot.awaited_passwords.is_empty() {
-        put("awaited_passwords", snapshot.awaited_passwords.clone().into()); // REST-480
-    }
-    put(
-        "patroni",
-        json!({
-            "version": EMULATED_VERSION,
-            "scope": snapshot.scope,
-            "name": snapshot.me.as_str(),
+        Positions::Standby { received, replayed, paused } => Some(WalPositions {
+            location: None,
+            received_location: Some(received.0),
+            replayed_location: Some(replayed.0),
+            replayed_timestamp: Some(replayed_at.map(timestamp::shown)),
+            paused: Some(paused),
         }),
-    );
-    if let Some(restart) = &snapshot.scheduled_restart {
-        put("scheduled_restart", restart.clone());
+    };
+    let wal_end = seen.storage.wal_end.filter(|_| !has_positions);
+    let problems = snapshot.problems.iter().map(|problem| ProblemDocument {
+        kind: problem.kind.as_str().to_owned(),
+        what: problem.what.clone(),
+        advice: problem.advice.to_owned(),
+    });
+    StatusDocument {
+        state: pg_status.state_text().to_owned(),
+        postmaster_start_time: start_time.filter(|time| !time.is_empty()).map(timestamp::shown),
+        role: pg_status.role.as_str().to_owned(),
+        server_version: details.map(|details| details.server_version),
+        xlog,
+        wal: None,
+        sync_standby: pg_status.sync_standby,
+        quorum_standby: pg_status.quorum_standby,
+        timeline: has_positions.then_some((timeline.0 > 0).then_some(timeline.0)),
+        replication_state: pg_status.replication_state.map(str::to_owned),
+        replication: details.map(|details| details.replication.clone()).unwrap_or_default(),
+        pause: snapshot.shows_pause(now),
+        cluster_unlocked: is_unlocked(snapshot, now),
+        failsafe_mode_is_active: snapshot.failsafe_active(now),
+        dcs_last_seen: Some(snapshot.dcs_last_seen),
+        tags: snapshot.tags.clone(),
+        database_system_identifier: seen.system_id.as_ref().map(|id| id.as_str().to_owned()),
+        pending_restart: !seen.pending_restart.is_empty(),
+        pending_restart_reason: pending_restart_reason(&seen.pending_restart),
+        refused_settings: snapshot.refused_settings.clone(),
+        unknown_slots: snapshot.unknown_slots.clone(),
+        awaited_passwords: snapshot.awaited_passwords.iter().map(ToString::to_string).collect(),
+        patroni: Some(AgentIdentity {
+            version: Some(EMULATED_VERSION.to_owned()),
+            scope: Some(snapshot.scope.clone()),
+            name: Some(snapshot.me.to_string()),
+        }),
+        scheduled_restart: snapshot.scheduled_restart.clone(),
+        watchdog_failed: snapshot.watchdog_failed,
+        wal_end: wal_end.map(|end| WalEnd { timeline: end.timeline.0, location: end.lsn.0 }),
+        ineligible: snapshot.ineligible.clone(),
+        diverged: snapshot.is_diverged,
+        copy_progress: seen.copy_progress,
+        copy_choice: seen.copy_choice.clone(),
+        copy_failure: seen.copy_failure.clone(),
+        problems: problems.collect(),
     }
-    if snapshot.watchdog_failed {
-        put("watchdog_failed", true.into());
-    }
-    // For the gates of the other members. (REST-540)
-    if let Some(end) = seen.storage.wal_end.filter(|_| pg_status.positions == Positions::Unknown) {
-        put("wal_end", json!({ "timeline": end.timeline.0, "location": end.lsn.0 }));
-    }
-    if let Some(why) = &snapshot.ineligible {
-        put("ineligible", why.clone().into());
-    }
-    if snapshot.is_diverged {
-        put("diverged", true.into());
-    }
-    if let Some(progress) = &seen.copy_progress {
-        put("copy_progress", json!(progress)); // REST-478
-    }
-    if let Some(choice) = &seen.copy_choice {
-        put("copy_choice", choice.clone().into()); // PG-636
-    }
-    if let Some(why) = &seen.copy_failure {
-        put("copy_failure", why.clone().into()); // REST-520
-    }
-    if !snapshot.problems.is_empty() {
-        put("problems", json!(snapshot.problems)); // REST-521
-    }
-    doc
 }
 
 /// True if the cluster has no leader, as far as this node knows. (REST-092)

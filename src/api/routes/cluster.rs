@@ -1,14 +1,14 @@
 //! `GET /cluster`: all members as the last view has them. (REST-160)
 
-use crate::render::{handover, response};
-use crate::routes::ApiContext;
+use crate::context::ApiContext;
+use crate::render::response;
 use crate::routes::read_request::{ReadRequest, readable_under};
 use crate::snapshot::Snapshot;
 use hathi_dcs::{ClusterView, boottime, is_on};
-use hathi_rest::cluster::document;
+use hathi_rest::cluster::ClusterDocument;
 use hathi_rest::python_json;
 use http::StatusCode;
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
@@ -37,28 +37,14 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         .boxed()
 }
 
-/// Renders the document. The configuration of the view counts here; without one, the active one.
-pub fn render(snapshot: &Snapshot, view: &ClusterView) -> Map<String, Value> {
-    let config = view.config.as_ref().map_or(&*snapshot.dynamic, |stored| &stored.value);
-    let mut document = document(&snapshot.scope, view, config);
-    if let Some(handover) = &snapshot.handover {
-        // `scope` stays the last key. (REST-160)
-        let scope = document.shift_remove("scope");
-        document.insert("switchover".into(), handover::announced(handover)); // REST-500
-        document.extend(scope.map(|scope| ("scope".to_owned(), scope)));
+/// Returns the document with what the DCS knows of slots. (REST-531)
+fn with_slots(snapshot: &Snapshot, view: &ClusterView) -> ClusterDocument {
+    let mut document = snapshot.cluster_document(view);
+    for (entry, member) in document.members.iter_mut().zip(&view.members) {
+        entry.failover_slots = Some(member.data.failover_slots.clone());
     }
-    document
-}
-
-/// Renders the document with what the DCS knows of slots. (REST-531)
-fn with_slots(snapshot: &Snapshot, view: &ClusterView) -> Map<String, Value> {
-    let mut document = render(snapshot, view);
-    let members = document.get_mut("members").and_then(Value::as_array_mut).into_iter().flatten();
-    for (shown, member) in members.zip(&view.members) {
-        shown["failover_slots"] = json!(member.data.failover_slots);
-    }
-    let slots = view.status.slots.iter().map(|(name, lsn)| (name.clone(), lsn.0.into()));
-    document.insert("slots".into(), Value::Object(slots.collect()));
-    document.insert("retain_slots".into(), json!(view.status.retain_slots));
+    let slots = view.status.slots.iter().map(|(name, lsn)| (name.clone(), lsn.0));
+    document.slots = Some(slots.collect());
+    document.retain_slots = Some(view.status.retain_slots.clone());
     document
 }

@@ -2,8 +2,8 @@
 //! agent. (REST-162 … REST-165, REST-465, REST-477)
 
 use crate::command::{AgentCommand, ConfigOutcome};
+use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::ApiContext;
 use crate::routes::cluster::NO_VIEW;
 use crate::routes::read_request::{Query, ReadRequest, readable_under};
 use crate::routes::write_request::{BodyPolicy, route, send_command};

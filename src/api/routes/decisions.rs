@@ -2,12 +2,13 @@
 //! `GET /decisions/<number>/recording`: the recording of one cycle, for `hathi replay`. (REST-471,
 //! HA-320)
 
+use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::ApiContext;
 use crate::routes::read_request::{ReadRequest, readable_under};
 use bytes::Bytes;
 use hathi_dcs::boottime;
 use hathi_ha::recording::decision_log::DecisionLog;
+use hathi_rest::decision::DecisionDocument;
 use http::StatusCode;
 use warp::Filter;
 use warp::filters::BoxedFilter;
@@ -38,17 +39,17 @@ fn respond(asked: &ReadRequest, decision_log: &DecisionLog) -> Response {
                     return response::text(StatusCode::BAD_REQUEST, "limit is not a number");
                 }
             };
-            let decisions: Vec<_> = decision_log.last(limit);
-            response::json(
-                StatusCode::OK,
-                &decisions.iter().map(|kept| &**kept).collect::<Vec<_>>(),
-            )
+            let entries = decision_log.last(limit);
+            let documents = entries.iter().map(|entry| DecisionDocument::from(&**entry));
+            response::json(StatusCode::OK, &documents.collect::<Vec<_>>())
         }
         (Some(number), what, None) => {
             let found = number.parse().ok().and_then(|number| decision_log.find(number));
             match (found, what) {
                 (None, _) => response::text(StatusCode::NOT_FOUND, "this decision is not kept"),
-                (Some(decision), None) => response::json(StatusCode::OK, &*decision),
+                (Some(decision), None) => {
+                    response::json(StatusCode::OK, &DecisionDocument::from(&*decision))
+                }
                 (Some(decision), Some("recording")) => match &decision.recording {
                     Some(recording) => response::json_bytes(
                         StatusCode::OK,

@@ -10,13 +10,13 @@
 //! comment is sent as a keep-alive. `?select=traffic` asks for the events of
 //! [`traffic`](crate::routes::traffic) instead.
 
+use crate::context::ApiContext;
 use crate::pausing_routers::Registration;
 use crate::render::response;
 use crate::render::response_cache::{RenderedResponses, ResponseCache};
-use crate::routes::ApiContext;
 use crate::routes::read_request::{ReadRequest, readable_under};
 use crate::routes::traffic;
-use crate::routes::traffic::TrafficListener;
+use crate::routes::traffic::{TrafficCache, TrafficListener};
 use crate::server::access::RequestOrigin;
 use crate::snapshot::Snapshot;
 use bytes::Bytes;
@@ -39,9 +39,6 @@ use warp::filters::BoxedFilter;
 use warp::reply::Response;
 use warp::{Filter, Reply};
 
-/// Maximum number of clients at the same time. They are open browser pages; routers have a limit of
-/// their own.
-pub const MAX_LISTENERS: usize = 32;
 /// Interval of the keep-alive comments, and the longest delay after which an expired deadline is
 /// reported.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -53,14 +50,14 @@ const MAX_DECISIONS: usize = 50;
 const MAX_ROUTER_NAME_BYTES: usize = 64;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
-    let context = context.clone();
+    let (context, traffic) = (context.clone(), Arc::<TrafficCache>::default());
     readable_under("events")
         .and(warp::ext::optional::<RequestOrigin>())
         .and(warp::header::headers_cloned())
         .then(move |asked: ReadRequest, peer, headers: HeaderMap| {
-            let context = context.clone();
+            let (context, traffic) = (context.clone(), traffic.clone());
             async move {
-                let response = respond(&context, &asked, peer, &headers).await;
+                let response = respond(&context, traffic, &asked, peer, &headers).await;
                 response::for_method(&asked.method, response)
             }
         })
@@ -69,6 +66,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
 
 async fn respond(
     context: &ApiContext,
+    traffic: Arc<TrafficCache>,
     asked: &ReadRequest,
     peer: Option<RequestOrigin>,
     headers: &HeaderMap,
@@ -92,7 +90,7 @@ async fn respond(
                 }
                 Some(_) | None => (None, None),
             };
-            let listener = TrafficListener::new(context, permit, registration);
+            let listener = TrafficListener::new(context, traffic, permit, registration);
             let mut response = answer(traffic::events(listener));
             response.extensions_mut().insert(response::KeepsItsPlace);
             response::warn(&mut response, objection.as_slice());

@@ -2,9 +2,9 @@
 //! promise. [`hathi_ha::failsafe::promise`] decides whether the promise is given and what it binds
 //! this member to. (REST-250 … REST-252)
 
+use crate::context::ApiContext;
 use crate::render::response;
 use crate::render::status_document::Positions;
-use crate::routes::ApiContext;
 use crate::routes::read_request::{ReadRequest, readable_under};
 use crate::routes::write_request::{BodyPolicy, JsonObject, route};
 use hathi_dcs::{Lsn, Millis, boottime};

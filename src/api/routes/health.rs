@@ -1,13 +1,13 @@
 //! The health checks: one rule per path, answered from memory. (section 3 of docs/spec/rest-api.md)
 
+use crate::context::ApiContext;
 use crate::metrics::http_metrics::HttpMetrics;
-use crate::render::byte_size;
 use crate::render::response;
 use crate::render::response_cache::RenderedResponses;
 use crate::render::status_document::{Positions, PostgresStatus};
 use crate::routes::read_request::{Query, ReadRequest, readable};
-use crate::routes::{ApiContext, is_readable};
 use crate::snapshot::Snapshot;
+use hathi_config::parse_size;
 use hathi_dcs::{Millis, Role, State, boottime, is_truthy};
 use hathi_model::observation::ServerStatus;
 use http::{Method, StatusCode};
@@ -17,9 +17,9 @@ use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
 /// Answers every readable path that has no route of its own. (REST-032, REST-033)
-pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
+pub fn routes(context: &ApiContext, has_route: fn(&str) -> bool) -> BoxedFilter<(Response,)> {
     let context = context.clone();
-    readable(|first| !is_readable(first))
+    readable(move |first| !has_route(first))
         .map(move |asked: ReadRequest| {
             let now = boottime();
             let prepared = context.responses.at(now);
@@ -228,7 +228,7 @@ fn replica_ok(input: &HealthInput<'_>) -> bool {
 /// is no limit. (REST-061)
 fn is_lagging(input: &HealthInput<'_>) -> bool {
     let Some(text) = input.query.get("lag") else { return false };
-    let Some(limit) = byte_size::parse(text) else {
+    let Some(limit) = parse_size(text) else {
         input.http_metrics.unreadable_lag(text);
         return false;
     };

@@ -1,7 +1,7 @@
 //! `GET /history`: the end of each timeline, from the last view. (REST-161)
 
+use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::ApiContext;
 use crate::routes::cluster::NO_VIEW;
 use crate::routes::read_request::{ReadRequest, readable_under};
 use hathi_dcs::boottime;

@@ -21,29 +21,12 @@ pub mod traffic;
 pub mod ui;
 pub mod write_request;
 
-use crate::metrics;
-use crate::metrics::http_metrics::HttpMetrics;
+use crate::context::ApiContext;
+use crate::metrics::{self, http_metrics::HttpMetrics};
 use crate::render::response;
-use crate::render::response_cache::ResponseCache;
-use crate::server::ReloadableConfig;
-use std::sync::Arc;
-use tokio::sync::watch;
 use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
-
-/// State that all routes share.
-#[derive(Clone, Debug)]
-pub struct ApiContext {
-    pub responses: Arc<ResponseCache>,
-    /// The configuration since the last reload.
-    pub current: watch::Receiver<ReloadableConfig>,
-    pub http_metrics: Arc<HttpMetrics>,
-    pub limits: Arc<write_request::WriteLimits>,
-    pub traffic: Arc<traffic::TrafficCache>,
-    /// True as soon as the shutdown has begun.
-    pub closing: watch::Receiver<bool>,
-}
 
 /// A group of endpoints that one file answers.
 struct RouteGroup {
@@ -91,11 +74,16 @@ pub fn segments() -> impl Iterator<Item = &'static str> {
     reads.chain(ROUTE_GROUPS.iter().flat_map(|group| group.writes)).copied()
 }
 
+/// Returns the counters for these endpoints.
+pub(crate) fn http_metrics() -> HttpMetrics {
+    HttpMetrics::new(segments(), is_readable)
+}
+
 /// Builds the filter tree. The health checks come first, because they are asked most.
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let groups = ROUTE_GROUPS.iter().map(|group| (group.routes)(context));
     groups
-        .fold(health::routes(context), |tree, group| tree.or(group).unify().boxed())
+        .fold(health::routes(context, is_readable), |tree, group| tree.or(group).unify().boxed())
         // Every other request, before any access check. (REST-006)
         .or(warp::method().map(|method: http::Method| response::unsupported(&method)))
         .unify()

@@ -3,8 +3,8 @@
 //! and ignored, as by Patroni where no groups are configured. The access checks are those of every
 //! other change. (REST-255, REST-459)
 
+use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::ApiContext;
 use crate::routes::write_request::{BodyPolicy, route};
 use http::{Method, StatusCode};
 use warp::Filter;

@@ -1,8 +1,8 @@
 //! `GET /openapi.json`: the description of this API. src/api/tests/openapi.rs compares it with the
 //! routes, and tests/e2e/rest/schema.rs with a live agent.
 
+use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::ApiContext;
 use crate::routes::read_request::{ReadRequest, readable_under};
 use bytes::Bytes;
 use http::StatusCode;

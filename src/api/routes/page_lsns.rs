@@ -1,8 +1,8 @@
 //! `POST /page_lsns`: the LSNs of pages on this member, for the audit of another member's delta copy. (REST-530)
 
 use crate::command::AgentCommand;
+use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::ApiContext;
 use crate::routes::write_request::{BodyPolicy, route, send_command};
 use http::{Method, StatusCode};
 use warp::filters::BoxedFilter;

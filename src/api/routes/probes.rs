@@ -1,13 +1,13 @@
 //! `/liveness` and `/readiness`: whether the HA loop makes progress, and whether traffic may be
 //! sent to this node.
 
+use crate::context::ApiContext;
+use crate::render::response;
 use crate::render::status_document::Positions;
-use crate::render::{byte_size, response};
-use crate::routes::ApiContext;
 use crate::routes::health::{HealthInput, NodeRoles};
 use crate::routes::read_request::{ReadRequest, readable_under};
-use crate::snapshot::Snapshot;
-use hathi_dcs::{Millis, Role, State, boottime};
+use hathi_config::parse_size;
+use hathi_dcs::{State, boottime};
 use http::StatusCode;
 use warp::Filter;
 use warp::filters::BoxedFilter;
@@ -18,7 +18,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let live = context.clone();
     let liveness = readable_under("liveness").map(move |_: ReadRequest| {
         let now = boottime();
-        reply(is_alive(&live.responses.at(now).snapshot, now))
+        reply(live.responses.at(now).snapshot.is_loop_alive(now))
     });
     let readiness = readable_under("readiness").map(move |asked: ReadRequest| {
         let now = boottime();
@@ -31,13 +31,6 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
 
 fn reply(yes: bool) -> Response {
     response::bare(if yes { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE })
-}
-
-/// True if the HA loop makes progress or is paused. PostgreSQL's health does not matter. (REST-065)
-pub fn is_alive(snapshot: &Snapshot, now: Millis) -> bool {
-    let seen = &snapshot.postgres;
-    let patience = if seen.role == Role::Primary && seen.alive { 1 } else { 2 };
-    snapshot.paused || now < snapshot.next_cycle.plus(snapshot.timing.ttl_ms() * patience)
 }
 
 /// True if traffic may be sent to this node. The first row that applies decides. (REST-066)
@@ -61,7 +54,7 @@ pub fn is_ready(input: &HealthInput<'_>) -> bool {
         Positions::Standby { replayed, .. } => replayed,
     };
     let wanted = query.get("lag");
-    let limit = wanted.and_then(byte_size::parse);
+    let limit = wanted.and_then(parse_size);
     if let (Some(text), None) = (wanted, limit) {
         http_metrics.unreadable_lag(text);
     }

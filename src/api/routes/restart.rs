@@ -2,8 +2,8 @@
 //! does the rest. (REST-220 … REST-225, REST-245, REST-246, REST-458)
 
 use crate::command::AgentCommand;
+use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::ApiContext;
 use crate::routes::switchover::schedule;
 use crate::routes::write_request::{BodyPolicy, JsonObject, route, send_command};
 use chrono::{DateTime, Utc};

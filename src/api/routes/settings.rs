@@ -6,11 +6,11 @@
 //! change something.
 
 use crate::command::AgentCommand;
+use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::ApiContext;
 use crate::routes::write_request::{BodyPolicy, route, send_command};
+use hathi_rest::reply::RefusedSettings;
 use http::{Method, StatusCode};
-use serde_json::json;
 use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
@@ -27,7 +27,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         |context, document| async move {
             let command = |reply| AgentCommand::JudgeConfig { document, reply };
             match send_command(&context, ANSWER_LIMIT_MS, command).await {
-                Ok(refused) => response::json(StatusCode::OK, &json!({ "refused": refused })),
+                Ok(refused) => response::json(StatusCode::OK, &RefusedSettings { refused }),
                 Err(busy) => busy,
             }
         },

@@ -2,8 +2,8 @@
 //! new observation. All other clients get one from a moment ago, which costs PostgreSQL nothing.
 //! (REST-346, REST-452)
 
+use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::ApiContext;
 use crate::routes::read_request::{ReadRequest, readable_under};
 use http::{HeaderValue, StatusCode};
 use warp::Filter;

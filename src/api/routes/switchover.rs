@@ -2,9 +2,9 @@
 //! needs the DCS is up to the agent. (REST-190, REST-194, REST-240)
 
 use crate::command::AgentCommand;
+use crate::context::ApiContext;
 use crate::pausing_routers::Acknowledgement;
 use crate::render::response;
-use crate::routes::ApiContext;
 use crate::routes::read_request::PAUSED;
 use crate::routes::write_request::{BodyPolicy, JsonObject, route, send_command};
 use chrono::{DateTime, FixedOffset, Utc};
@@ -12,7 +12,9 @@ use hathi_dcs::timestamp;
 use hathi_dcs::timestamp::ParsedTimestamp;
 use hathi_dcs::{Failover, MemberName, boottime};
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
+use hathi_rest::traffic::ClientsPaused;
 use http::{Method, StatusCode};
+use serde::Deserialize;
 use serde_json::{Map, Value};
 use warp::Filter;
 use warp::filters::BoxedFilter;
@@ -56,17 +58,16 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     manual.or(reload).unify().or(sigterm).unify().boxed()
 }
 
-/// Notes that a router has paused its clients: `{"switchover": ID, "router": NAME}`. (REST-502)
+/// Notes that a router has paused its clients. (REST-502)
 fn acknowledge(context: &ApiContext, body: &JsonObject) -> OperatorReply {
-    let text = |key: &str| body.get(key).and_then(Value::as_str);
-    let (Some(id), Some(router)) = (text("switchover"), text("router")) else {
+    let Ok(ClientsPaused { switchover: id, router }) = ClientsPaused::deserialize(body) else {
         let text = "expected: {\"switchover\": its id, \"router\": the name that is registered}";
         return OperatorReply::new(400, text);
     };
     let snapshot = context.responses.at(boottime()).snapshot.clone();
     let is_announced = snapshot.handover.as_ref().is_some_and(|handover| handover.id == id);
     let result = match is_announced {
-        true => snapshot.pausing_routers.acknowledge(id, router),
+        true => snapshot.pausing_routers.acknowledge(&id, &router),
         false => Acknowledgement::NotAnnounced,
     };
     match result {

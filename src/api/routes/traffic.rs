@@ -7,53 +7,41 @@
 //! The document is made once for each change, whatever the number of listeners. A listener wakes when the agent
 //! publishes something, and when the next deadline of the snapshot passes.
 
+use crate::context::ApiContext;
 use crate::pausing_routers::Registration;
-use crate::render::handover;
 use crate::render::response_cache::RenderedResponses;
 use crate::render::status_document::Positions;
-use crate::routes::ApiContext;
 use crate::routes::events::{KEEP_ALIVE_INTERVAL, event};
 use crate::routes::health::{HealthCheck, HealthInput, check};
 use crate::routes::read_request::Query;
 use crate::snapshot::Snapshot;
 use bytes::Bytes;
 use futures::{Stream, stream};
-use hathi_dcs::{ClusterView, Lsn, Millis, Timeline, boottime};
+use hathi_dcs::{Lsn, Millis, boottime};
 use hathi_ha::rules::timeline_origin;
-use hathi_ha::switchover::completed::CompletedHandover;
+use hathi_ha::switchover::completed::{CompletedHandover, HandoverMember};
 use hathi_rest::cluster::host_and_port;
 use hathi_rest::python_json;
+use hathi_rest::traffic::{
+    CompletedSwitchover, ListedMember, SwitchoverMember, SwitchoverSteps, TrafficDocument,
+};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
-/// Maximum number of routers that listen at the same time. Their connections count for
-/// `restapi.max_connections`, too. (REST-507)
-pub const MAX_ROUTERS: usize = 128;
 /// Minimum time in milliseconds between two events of which only `lag` differs. It changes with every write.
 const LAG_INTERVAL_MS: u64 = 1_000;
 /// Interval of the comments to a router for which a switchover waits. The second write to a router that died shows its
 /// end, and the switchover goes on.
 const AWAITED_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The document of the event without `lag`, as far as it changes.
-#[derive(Debug, PartialEq)]
-struct TrafficStatus {
-    address: Option<(String, u16)>,
-    writes: bool,
-    reads: bool,
-    timeline: Timeline,
-    switchover: Option<Value>,
-    members: Value,
-}
-
 /// One state of the document, shared by all listeners.
 #[derive(Debug)]
 struct TrafficEvent {
-    status: TrafficStatus,
+    /// The document without `lag`.
+    status: TrafficDocument,
     /// The replay lag of a standby in bytes.
     lag: Option<u64>,
     made_at: Millis,
@@ -87,7 +75,7 @@ impl TrafficCache {
             Some(cached) => Some(cached.event.clone()),
             None => None,
         };
-        let status = TrafficStatus::of(&prepared, now, context);
+        let status = document_without_lag(&prepared, now, context);
         let lag = lag(&prepared, now);
         let mut until = prepared.snapshot.next_change(now);
         let event = match old.filter(|old| old.status == status) {
@@ -98,39 +86,41 @@ impl TrafficCache {
                 until = Some(until.map_or(due, |until| until.min(due)));
                 old
             }
-            Some(_) | None => Arc::new(TrafficEvent::new(&prepared.snapshot, status, lag, now)),
+            Some(_) | None => Arc::new(TrafficEvent::new(status, lag, now)),
         };
         *cached = Some(CachedEvent { of: prepared, until, event: event.clone() });
         (event, until)
     }
 }
 
-impl TrafficStatus {
-    fn of(prepared: &RenderedResponses, now: Millis, context: &ApiContext) -> Self {
-        let (snapshot, pg_status) = (&prepared.snapshot, &prepared.pg_status);
-        let query = Query::default();
-        let http_metrics = &context.http_metrics;
-        let input = HealthInput { query: &query, snapshot, pg_status, now, http_metrics };
-        let timeline = pg_status.timeline;
-        Self {
-            address: host_and_port(&snapshot.conn_url),
-            writes: check(HealthCheck::Primary, &input),
-            reads: check(HealthCheck::Replica, &input),
-            timeline: timeline_origin::shared_timeline(timeline, snapshot.abandoned_timeline),
-            switchover: snapshot.handover.as_ref().map(handover::announced),
-            members: snapshot.last_view.as_deref().map_or(json!([]), members),
-        }
-    }
-}
-
-/// The members of a view, as clients and routers reach them.
-fn members(view: &ClusterView) -> Value {
-    let members = view.members.iter().map(|member| {
+fn document_without_lag(
+    prepared: &RenderedResponses,
+    now: Millis,
+    context: &ApiContext,
+) -> TrafficDocument {
+    let (snapshot, pg_status) = (&prepared.snapshot, &prepared.pg_status);
+    let query = Query::default();
+    let http_metrics = &context.http_metrics;
+    let input = HealthInput { query: &query, snapshot, pg_status, now, http_metrics };
+    let (host, port) = host_and_port(&snapshot.conn_url).unzip();
+    let timeline =
+        timeline_origin::shared_timeline(pg_status.timeline, snapshot.abandoned_timeline);
+    let members = snapshot.last_view.iter().flat_map(|view| &view.members).map(|member| {
         let (host, port) = member.data.conn_url.as_deref().and_then(host_and_port).unzip();
-        let api_url = member.data.api_url.as_deref();
-        json!({ "name": member.name.as_str(), "host": host, "port": port, "api_url": api_url })
+        ListedMember { name: member.name.clone(), host, port, api_url: member.data.api_url.clone() }
     });
-    members.collect()
+    TrafficDocument {
+        name: snapshot.me.clone(),
+        scope: snapshot.scope.clone(),
+        host,
+        port,
+        writes: check(HealthCheck::Primary, &input),
+        reads: check(HealthCheck::Replica, &input),
+        timeline: Some(timeline),
+        lag: None,
+        switchover: snapshot.handover.clone().map(Into::into),
+        members: members.collect(),
+    }
 }
 
 /// The replay lag of a standby in bytes; `None`: unknown, or no standby.
@@ -141,20 +131,8 @@ fn lag(prepared: &RenderedResponses, now: Millis) -> Option<u64> {
 }
 
 impl TrafficEvent {
-    fn new(snapshot: &Snapshot, status: TrafficStatus, lag: Option<u64>, now: Millis) -> Self {
-        let (host, port) = status.address.clone().unzip();
-        let document = json!({
-            "name": snapshot.me.as_str(),
-            "scope": snapshot.scope,
-            "host": host,
-            "port": port,
-            "writes": status.writes,
-            "reads": status.reads,
-            "timeline": status.timeline,
-            "lag": lag,
-            "switchover": status.switchover,
-            "members": status.members,
-        });
+    fn new(status: TrafficDocument, lag: Option<u64>, now: Millis) -> Self {
+        let document = TrafficDocument { lag, ..status.clone() };
         let mut text = String::new();
         event(&mut text, "traffic", &python_json::text(&document));
         Self { status, lag, made_at: now, text }
@@ -169,6 +147,7 @@ impl TrafficEvent {
 /// One router, and what was last sent to it.
 pub struct TrafficListener {
     context: ApiContext,
+    cache: Arc<TrafficCache>,
     published: watch::Receiver<Arc<Snapshot>>,
     closing: watch::Receiver<bool>,
     registration: Option<Registration>,
@@ -181,6 +160,7 @@ impl TrafficListener {
     /// `registration`: a switchover waits until this router has paused its clients.
     pub fn new(
         context: &ApiContext,
+        cache: Arc<TrafficCache>,
         permit: OwnedSemaphorePermit,
         registration: Option<Registration>,
     ) -> Self {
@@ -188,6 +168,7 @@ impl TrafficListener {
         let completed = published.borrow().completed_handover.clone();
         Self {
             context: context.clone(),
+            cache,
             published,
             closing: context.closing.clone(),
             registration,
@@ -204,7 +185,7 @@ impl TrafficListener {
             // Whatever is published from here on wakes the wait below.
             self.published.borrow_and_update();
             let now = boottime();
-            let (event, until) = self.context.traffic.at(&self.context, now);
+            let (event, until) = self.cache.at(&self.context, now);
             if let Some(news) = self.news(event) {
                 return Some(news);
             }
@@ -246,7 +227,20 @@ pub fn completed_event(
     if let Some(done) = &now
         && known.as_ref().is_none_or(|known| known.id != done.id)
     {
-        event(&mut out, "switchover", &python_json::text(&handover::completed(done)));
+        let member = |member: &HandoverMember| {
+            let (host, port) = member.conn_url.as_deref().and_then(host_and_port).unzip();
+            SwitchoverMember { name: member.name.to_string(), host, port }
+        };
+        let document = CompletedSwitchover {
+            id: done.id.clone(),
+            at: done.at.clone(),
+            reason: done.reason.clone(),
+            from: member(&done.from),
+            to: member(&done.to),
+            steps_ms: SwitchoverSteps(done.times),
+            without_writes_ms: done.times.without_writes_ms(),
+        };
+        event(&mut out, "switchover", &python_json::text(&document));
     }
     *known = now;
     out

@@ -1,8 +1,8 @@
 //! `GET /ui`: one page that shows the cluster to people, on a telephone, too. The page only reads,
 //! and needs nothing from other hosts. (REST-474)
 
+use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::ApiContext;
 use crate::routes::read_request::{ReadRequest, readable_under};
 use bytes::Bytes;
 use http::StatusCode;

@@ -3,14 +3,12 @@
 //! REST-270, REST-468)
 
 use crate::command::AgentCommand;
+use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::ApiContext;
-use crate::routes::events::MAX_LISTENERS;
 use crate::routes::read_request::writes;
-use crate::routes::traffic::MAX_ROUTERS;
-use crate::server::ReloadableConfig;
 use crate::server::access::{AccessDenied, RequestOrigin};
 use crate::server::connection_limit::ConnectionState;
+use crate::server::reloadable_config::ReloadableConfig;
 use crate::snapshot::Snapshot;
 use bytes::{Buf, Bytes, BytesMut};
 use futures::{Stream, StreamExt};
@@ -22,7 +20,7 @@ use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 use warp::Filter;
 use warp::filters::BoxedFilter;
 use warp::reply::Response;
@@ -32,34 +30,8 @@ pub const BODY_LIMIT: usize = 1024 * 1024;
 /// Bodies up to this size are always read. Larger ones are read only a few at a time, so that
 /// clients cannot fill the memory of a database server.
 const SMALL_BODY_BYTES: usize = 64 * 1024;
-const MAX_LARGE_BODIES: usize = 8;
-/// Commands in progress at the same time; fewer than the agent executes at once
-/// (`agent::command_handler`).
-const MAX_COMMANDS: usize = 24;
 /// Time limit for reading and discarding the rest of an unwanted body.
 const DRAIN_LIMIT: Duration = Duration::from_millis(200);
-
-/// Limits of what is in progress at the same time.
-#[derive(Debug)]
-pub struct WriteLimits {
-    large_bodies: Semaphore,
-    commands: Semaphore,
-    /// Clients of `/events`.
-    pub listeners: Arc<Semaphore>,
-    /// Clients of `/events?select=traffic`.
-    pub routers: Arc<Semaphore>,
-}
-
-impl Default for WriteLimits {
-    fn default() -> Self {
-        Self {
-            large_bodies: Semaphore::new(MAX_LARGE_BODIES),
-            commands: Semaphore::new(MAX_COMMANDS),
-            listeners: Arc::new(Semaphore::new(MAX_LISTENERS)),
-            routers: Arc::new(Semaphore::new(MAX_ROUTERS)),
-        }
-    }
-}
 
 /// The object that a client sent; empty if the route expects none.
 pub type JsonObject = Map<String, Value>;

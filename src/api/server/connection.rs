@@ -1,12 +1,11 @@
 //! Accepts connections, serves their requests, and closes them in time. (REST-450, REST-451)
 
-use crate::metrics::http_metrics;
 use crate::metrics::http_metrics::HttpMetrics;
 use crate::render::response;
 use crate::routes::read_request::is_readable;
-use crate::server::ReloadableConfig;
 use crate::server::access::RequestOrigin;
 use crate::server::connection_limit::{ConnectionLimit, ConnectionSlot};
+use crate::server::reloadable_config::ReloadableConfig;
 use crate::server::tls;
 use crate::server::unix_socket::LocalSocket;
 use crate::server::write_timeout::{Transport, WriteTimeout};
@@ -263,7 +262,7 @@ async fn serve_connection<S, IO>(
         let began = Instant::now();
         with_path(request.uri_mut());
         let readable = is_readable(request.method());
-        let endpoint = http_metrics::endpoint(readable, request.uri().path());
+        let endpoint = context.http_metrics.endpoint_index(readable, request.uri().path());
         // Requests are logged at debug level only. (REST-009)
         let logged = tracing::enabled!(tracing::Level::DEBUG)
             .then(|| (request.method().clone(), request.uri().clone()));
@@ -368,7 +367,7 @@ mod tests {
             watch::channel(ReloadableConfig::of(&config).expect("a configuration"));
         let (closing, closed) = watch::channel(false);
         let (alive, all_gone) = mpsc::channel(1);
-        let http_metrics = Arc::new(HttpMetrics::default());
+        let http_metrics = Arc::new(crate::routes::http_metrics());
         let connections = ConnectionLimit::new(most, Arc::clone(&http_metrics));
         let (service, pipelining, weak) =
             (InvalidRequest, PipeliningLimit::default(), alive.downgrade());

@@ -135,7 +135,7 @@ mod tests {
     /// Proves REST-451 (the order of eviction: idle connections before readers, commands never).
     #[tokio::test]
     async fn the_longest_idle_connection_is_evicted() {
-        let connections = ConnectionLimit::new(2, Arc::default());
+        let connections = ConnectionLimit::new(2, Arc::new(crate::routes::http_metrics()));
         let goes = |slot: &ConnectionSlot| slot.state.evicted().now_or_never().is_some();
         let first = connections.admit().expect("room");
         let second = connections.admit().expect("room");

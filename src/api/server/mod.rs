@@ -4,27 +4,27 @@
 pub mod access;
 pub mod connection;
 pub mod connection_limit;
+pub mod error;
 pub mod inherited;
 pub mod listen;
+pub mod reloadable_config;
 pub mod response_headers;
 pub mod tls;
 pub mod unix_socket;
 pub mod write_timeout;
 
 use crate::command::AgentCommand;
-use crate::metrics::http_metrics::HttpMetrics;
+use crate::context::ApiContext;
 use crate::render::response_cache::ResponseCache;
-use crate::routes::{ApiContext, routes};
-use crate::server::access::Access;
+use crate::routes::routes;
 use crate::server::connection::{ConnectionContext, PipeliningLimit, Routes, SHUTDOWN_GRACE};
 use crate::server::connection_limit::ConnectionLimit;
+use crate::server::error::ApiError;
 use crate::server::listen::ListenError;
-use crate::server::response_headers::ResponseHeaders;
-use crate::server::tls::TlsError;
+use crate::server::reloadable_config::ReloadableConfig;
 use crate::server::unix_socket::LocalSocket;
 use crate::settings::RestConfig;
 use crate::snapshot::Snapshot;
-use rustls::ServerConfig;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -33,19 +33,6 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-
-/// Reason why the API does not start: one line for the operator.
-#[derive(Debug, thiserror::Error)]
-pub enum ApiError {
-    #[error(transparent)]
-    Listen(#[from] ListenError),
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    #[error("restapi: {header:?} is not a valid extra header")]
-    Header { header: String },
-    #[error("the REST API does not run any more")]
-    Ended,
-}
 
 /// A server that is bound and does not serve yet.
 #[derive(Debug)]
@@ -75,34 +62,6 @@ impl ApiHandle {
         let (reply, outcome) = oneshot::channel();
         self.changes.send((config, reply)).await.map_err(|_| ApiError::Ended)?;
         outcome.await.map_err(|_| ApiError::Ended)?
-    }
-}
-
-/// The part of the configuration that a reload replaces.
-#[derive(Clone, Debug)]
-pub struct ReloadableConfig {
-    pub access: Arc<Access>,
-    pub response_headers: Arc<ResponseHeaders>,
-    pub tls: Option<Arc<ServerConfig>>,
-    pub handshake_timeout: Duration,
-    pub request_timeout: Duration,
-}
-
-impl ReloadableConfig {
-    /// Prepares this part of the configuration. Reads the certificate's files.
-    ///
-    /// # Errors
-    /// The certificate or a header cannot be used.
-    pub fn of(config: &RestConfig) -> Result<Self, ApiError> {
-        Ok(Self {
-            access: Arc::new(Access::new(config)),
-            response_headers: Arc::new(
-                ResponseHeaders::new(config).map_err(|header| ApiError::Header { header })?,
-            ),
-            tls: tls::load(config)?,
-            handshake_timeout: config.handshake_timeout,
-            request_timeout: config.request_timeout,
-        })
     }
 }
 
@@ -165,7 +124,7 @@ impl ApiServer {
         shutdown: impl Future<Output = ()>,
     ) {
         let Self { listeners: bound, local, config, current, handle: _handle, mut changes } = self;
-        let http_metrics = Arc::new(HttpMetrics::default());
+        let http_metrics = Arc::new(crate::routes::http_metrics());
         let (put, current) = watch::channel(current);
         let (closing, closed) = watch::channel(false);
         let (alive, mut all_gone) = mpsc::channel::<()>(1);
@@ -174,7 +133,6 @@ impl ApiServer {
             current: current.clone(),
             http_metrics: Arc::clone(&http_metrics),
             limits: Arc::default(),
-            traffic: Arc::default(),
             closing: closed.clone(),
         };
         let connection_context = Arc::new(ConnectionContext {

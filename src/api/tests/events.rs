@@ -3,7 +3,7 @@
 use super::decisions::add;
 use super::{Served, WAIT_LIMIT, observation, primary, standby, view};
 use crate::Snapshot;
-use crate::routes::events::MAX_LISTENERS;
+use crate::context::MAX_LISTENERS;
 use hathi_dcs::{Role, boottime};
 use hathi_model::observation::ServerStatus;
 use std::sync::Arc;

@@ -4,8 +4,6 @@
 
 use super::openapi::obedient;
 use super::{map, primary, replica};
-use crate::metrics::http_metrics::HttpMetrics;
-use crate::render::byte_size;
 use crate::render::status_document::PostgresStatus;
 use crate::routes::health::{HealthCheck, HealthInput, check};
 use crate::routes::probes::is_ready;
@@ -13,6 +11,7 @@ use crate::routes::read_request::Query;
 use crate::routes::restart::read_restart;
 use crate::routes::{switchover, write_request};
 use chrono::Utc;
+use hathi_config::parse_size;
 use hathi_dcs::{boottime, timestamp};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -129,9 +128,9 @@ const NUMBERS: &[&str] = &[
 fn sizes() {
     let known = &["16MB", "1048576", "0x10", "010", "1e3kB", ".5MB", "4097.5kB", "-1", "1 TB", ""];
     run(changed(known, NUMBERS), |text| {
-        let bytes = byte_size::parse(&text);
+        let bytes = parse_size(&text);
         if !text.is_empty() && bytes.is_some() {
-            assert_eq!(byte_size::parse(&format!(" {text} ")), bytes, "{text:?}");
+            assert_eq!(parse_size(&format!(" {text} ")), bytes, "{text:?}");
         }
     });
 }
@@ -156,7 +155,7 @@ fn queries() {
     ];
     let mut tagged = replica();
     tagged.tags = map(r#"{"a": "b", "x": 1.4, "y": [1, 2], "z": {"a": null}, "": "v", "t": true}"#);
-    let http_metrics = HttpMetrics::default();
+    let http_metrics = crate::routes::http_metrics();
     run(changed(known, pieces), |raw| {
         let query = Query::parse(&raw);
         let now = boottime();

@@ -2,10 +2,9 @@
 
 use super::{observation, primary, replica, standby, view};
 use crate::Snapshot;
-use crate::metrics::http_metrics::HttpMetrics;
 use crate::render::status_document::{Positions, PostgresStatus};
 use crate::routes::health::{HealthCheck, HealthInput, check};
-use crate::routes::probes::{is_alive, is_ready};
+use crate::routes::probes::is_ready;
 use crate::routes::read_request::Query;
 use hathi_dcs::{Lsn, Role, State, Timeline, boottime};
 use hathi_model::observation::{ServerStatus, StandbyStatus};
@@ -28,12 +27,13 @@ const COLUMNS: [&str; 13] = [
 ];
 
 fn code(snapshot: &Snapshot, path: &str, query: &str) -> u16 {
-    let (now, http_metrics, query) = (boottime(), HttpMetrics::default(), Query::parse(query));
+    let (now, http_metrics, query) =
+        (boottime(), crate::routes::http_metrics(), Query::parse(query));
     let pg_status = &PostgresStatus::of(snapshot, now);
     let input =
         HealthInput { query: &query, snapshot, pg_status, now, http_metrics: &http_metrics };
     let yes = match path {
-        "/liveness" => is_alive(snapshot, now),
+        "/liveness" => snapshot.is_loop_alive(now),
         "/readiness" => is_ready(&input),
         path => check(HealthCheck::of(path), &input),
     };

@@ -171,10 +171,9 @@ async fn an_unreadable_lag_is_counted() {
     assert!(metrics.contains("endpoint=\"health\",code=\"200\"} 3"), "{metrics}");
 }
 
-/// Proves REST-120 (current values), while the counters of REST-469 may be a moment old: simultaneous
-/// requests get one page, but never one from before PostgreSQL's death, and new counts are shown soon.
+/// Proves REST-120, REST-469 (current values): no page is from before PostgreSQL's death, or lacks an earlier request.
 #[tokio::test]
-async fn a_page_of_metrics_is_made_once_a_moment() {
+async fn a_page_of_metrics_is_current() {
     let served = Served::new(primary()).await;
     let mut talk = served.connect().await;
     let mut page = async || talk.ask("GET", "/metrics", "", b"").await.expect("an answer").body;
@@ -183,11 +182,7 @@ async fn a_page_of_metrics_is_made_once_a_moment() {
     dead.postgres = observation(Role::Primary, ServerStatus::Down);
     served.snapshots.send_replace(Arc::new(dead));
     assert!(page().await.contains("patroni_postgres_running{scope=\"demo\",name=\"a\"} 0\n"));
-    let counted = "endpoint=\"metrics\",code=\"200\"} ";
-    let began = Instant::now();
-    while !page().await.lines().any(|line| line.contains(counted) && !line.ends_with(" 1")) {
-        assert!(began.elapsed() < super::WAIT_LIMIT, "the counters stand still");
-    }
+    assert!(page().await.contains("endpoint=\"metrics\",code=\"200\"} 2\n"));
 }
 
 /// Proves PG-147: a position on a timeline that the cluster left does not count in an election.

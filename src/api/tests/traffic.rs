@@ -2,11 +2,10 @@
 
 use super::events::EventClient;
 use super::{Served, WAIT_LIMIT, observation, primary, replica, standby, view};
-use crate::metrics::http_metrics::HttpMetrics;
+use crate::context::MAX_ROUTERS;
 use crate::render::status_document::PostgresStatus;
 use crate::routes::health::{HealthCheck, HealthInput, check};
 use crate::routes::read_request::Query;
-use crate::routes::traffic::MAX_ROUTERS;
 use crate::{AgentCommand, Credentials, RestConfig, Snapshot};
 use hathi_dcs::{Lsn, Millis, Role, boottime};
 use hathi_model::command::OperatorReply;
@@ -135,7 +134,7 @@ proptest! {
         let config = if paused { r#"{"pause": true}"# } else { "{}" };
         snapshot.dynamic = Arc::new(super::map(config));
         snapshot.view = Some((view(&[("leader", "a"), ("config", config)]), Millis(read)));
-        let (query, http_metrics) = (Query::default(), HttpMetrics::default());
+        let (query, http_metrics) = (Query::default(), crate::routes::http_metrics());
         let served = |now: Millis| {
             let pg_status = PostgresStatus::of(&snapshot, now);
             let input = HealthInput {

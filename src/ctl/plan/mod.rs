@@ -131,8 +131,9 @@ async fn fetch_report(context: &Context<'_>, member: &Member) -> MemberReport {
     let decisions = decisions.ok().filter(|answer| answer.status.is_success());
     MemberReport {
         name: member.name.clone(),
-        probe: status
-            .map_or_else(Probe::Unreachable, |answer| hathi_rest::status::read(&answer.body)),
+        probe: status.map_or_else(Probe::Unreachable, |answer| {
+            hathi_rest::status::parse_probe(&answer.body)
+        }),
         receivers: receivers(&document),
         unknown_slots: reported_problem::unknown_slots(&document),
         decisions: decisions

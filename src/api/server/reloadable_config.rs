@@ -1,0 +1,38 @@
+//! The part of the configuration that connections and routes read, and that a reload replaces. (REST-453)
+
+use crate::server::access::Access;
+use crate::server::error::ApiError;
+use crate::server::response_headers::ResponseHeaders;
+use crate::server::tls;
+use crate::settings::RestConfig;
+use rustls::ServerConfig;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The part of the configuration that a reload replaces.
+#[derive(Clone, Debug)]
+pub struct ReloadableConfig {
+    pub access: Arc<Access>,
+    pub response_headers: Arc<ResponseHeaders>,
+    pub tls: Option<Arc<ServerConfig>>,
+    pub handshake_timeout: Duration,
+    pub request_timeout: Duration,
+}
+
+impl ReloadableConfig {
+    /// Prepares this part of the configuration. Reads the certificate's files.
+    ///
+    /// # Errors
+    /// The certificate or a header cannot be used.
+    pub fn of(config: &RestConfig) -> Result<Self, ApiError> {
+        Ok(Self {
+            access: Arc::new(Access::new(config)),
+            response_headers: Arc::new(
+                ResponseHeaders::new(config).map_err(|header| ApiError::Header { header })?,
+            ),
+            tls: tls::load(config)?,
+            handshake_timeout: config.handshake_timeout,
+            request_timeout: config.request_timeout,
+        })
+    }
+}
