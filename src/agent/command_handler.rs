@@ -13,7 +13,7 @@ use hathi_model::command::OperatorReply;
 use hathi_model::event::Event;
 use hathi_model::ports::{Configuration, Ports};
 use hathi_postgres::LocalPostgres;
-use hathi_rest::config_patch::merged;
+use hathi_rest::config_patch::apply_patch;
 use serde_json::{Map, Value};
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -76,7 +76,7 @@ impl CommandHandler {
                 self.show_change(matches!(outcome, ConfigOutcome::Stored { .. })).await;
                 let _ = reply.send(outcome);
             }
-            AgentCommand::JudgeConfig { document, reply } => {
+            AgentCommand::CheckConfig { document, reply } => {
                 let by = Deadline::in_ms(PARAMETER_CHECK_LIMIT_MS);
                 let found = self.configuration.objections(&document, by).await;
                 let _ = reply.send(found.by_postgres);
@@ -187,7 +187,7 @@ impl CommandHandler {
             Err(error) => return ConfigOutcome::Failed(error.to_string()),
         };
         let Some(current) = view.config.clone() else { return ConfigOutcome::Missing };
-        let Some(new) = merged(&current.value, patch) else {
+        let Some(new) = apply_patch(&current.value, patch) else {
             return ConfigOutcome::Stored { document: current.value, objections: Vec::new() };
         };
         let asked = (!force).then_some(&view);

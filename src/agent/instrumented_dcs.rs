@@ -44,7 +44,11 @@ impl DcsMiddleware for InstrumentedDcs {
     ) -> Result<T, DcsError> {
         let began = Instant::now();
         let outcome = work.await;
-        self.agent_metrics.store(operation, outcome.as_ref().err().map(kind), began.elapsed());
+        self.agent_metrics.record_dcs_request(
+            operation,
+            outcome.as_ref().err().map(kind),
+            began.elapsed(),
+        );
         self.failures.note(operation, outcome.as_ref().err(), hathi_dcs::boottime());
         outcome
     }

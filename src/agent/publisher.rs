@@ -102,10 +102,10 @@ impl Publisher {
 
     /// Counts a decision for `/metrics`. (REST-469)
     fn count(&self, decision: &DecisionEntry) {
-        self.agent_metrics.cycle(Duration::from_millis(decision.took_ms));
+        self.agent_metrics.record_cycle(Duration::from_millis(decision.took_ms));
         if let Some(task) = &decision.started {
             let rule = decision.reasons.first().map_or("none", |reason| reason.rule);
-            self.agent_metrics.task(task, rule);
+            self.agent_metrics.record_task(task, rule);
         }
     }
 
@@ -124,7 +124,7 @@ impl Publisher {
     /// Returns the hash of the `/config` whose effect this cycle has observed. A cycle observes PostgreSQL before it applies
     /// a change, so another cycle has to publish what waits for a restart. (REST-522)
     fn observed_config(&self, view: &ClusterView) -> Option<u32> {
-        let read = config_hash::of(&view.config.as_ref()?.value);
+        let read = config_hash::compute(&view.config.as_ref()?.value);
         let before = self.last_config.swap(read, Ordering::Relaxed);
         if before != read {
             self.events.post(Event::Poke("a new configuration"));
@@ -142,7 +142,7 @@ impl Publisher {
             ended = snapshot.own_handover_since(before.as_deref());
         });
         if let Some(done) = ended {
-            self.agent_metrics.handover(done.times); // REST-506
+            self.agent_metrics.record_handover(done.times); // REST-506
             let steps: Vec<_> =
                 done.times.steps().map(|(step, ms)| format!("{} {ms} ms", step.as_str())).collect();
             tracing::info!(
@@ -298,7 +298,7 @@ impl Publish for Publisher {
             anew
         };
         self.change(|snapshot| {
-            snapshot.set_seen(&seen);
+            snapshot.set_loop_status(&seen);
             snapshot.config_hash = config_hash.unwrap_or(snapshot.config_hash);
             if read_anew {
                 snapshot.dcs_last_seen = Utc::now().timestamp();

@@ -28,10 +28,10 @@ impl Routers for FollowingRouters {
     }
 
     async fn paused(&self, id: &str, by: Deadline) -> bool {
-        if tokio::time::timeout(by.left(), self.pausing.all_paused(id)).await.is_ok() {
+        if tokio::time::timeout(by.left(), self.pausing.wait_until_paused(id)).await.is_ok() {
             return true;
         }
-        let missing = self.pausing.missing(id).join(", ");
+        let missing = self.pausing.unpaused_routers(id).join(", ");
         tracing::warn!("these routers have not paused their clients in time: {missing}");
         false
     }

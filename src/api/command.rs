@@ -21,7 +21,7 @@ pub enum AgentCommand {
     PutConfig { document: Map<String, Value>, force: bool, reply: oneshot::Sender<ConfigOutcome> },
     /// Return what this member's PostgreSQL refuses of a dynamic configuration, one sentence for each value.
     /// Nothing changes. (REST-477)
-    JudgeConfig { document: Map<String, Value>, reply: oneshot::Sender<Vec<String>> },
+    CheckConfig { document: Map<String, Value>, reply: oneshot::Sender<Vec<String>> },
     /// Read the LSNs of the pages that the request names. (REST-530)
     ReadPageLsns {
         request: Map<String, Value>,

@@ -96,7 +96,7 @@ impl PausingRouters {
     }
 
     /// Returns the connected routers that have not paused their clients for this handover.
-    pub fn missing(&self, id: &str) -> Vec<String> {
+    pub fn unpaused_routers(&self, id: &str) -> Vec<String> {
         let state = self.lock();
         let paused = state.announced.as_ref().filter(|(announced, _)| announced == id);
         let has_paused = |name: &&String| paused.is_some_and(|(_, paused)| paused.contains(*name));
@@ -104,12 +104,12 @@ impl PausingRouters {
     }
 
     /// Waits until every connected router has paused its clients for this handover.
-    pub async fn all_paused(&self, id: &str) {
+    pub async fn wait_until_paused(&self, id: &str) {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             // A change between the check and the wait must not be missed.
             changed.as_mut().enable();
-            if self.missing(id).is_empty() {
+            if self.unpaused_routers(id).is_empty() {
                 return;
             }
             changed.await;
@@ -126,7 +126,7 @@ mod tests {
     #[tokio::test]
     async fn connected_routers_are_waited_for() {
         let routers = Arc::new(PausingRouters::default());
-        let all = |id: &str| routers.all_paused(id).now_or_never().is_some();
+        let all = |id: &str| routers.wait_until_paused(id).now_or_never().is_some();
         routers.announce(Some("1"));
         assert!(all("1"), "none is connected");
         let (a, b) = (routers.register("a"), routers.register("b"));
@@ -135,11 +135,11 @@ mod tests {
         assert_eq!(routers.acknowledge("0", "a"), Acknowledgement::NotAnnounced);
         assert_eq!(routers.acknowledge("1", "c"), Acknowledgement::NotRegistered);
         assert_eq!(routers.acknowledge("1", "a"), Acknowledgement::Counted);
-        assert_eq!(routers.missing("1"), ["b"]);
+        assert_eq!(routers.unpaused_routers("1"), ["b"]);
         assert!(!a.is_awaited() && !again.is_awaited() && b.is_awaited());
         let waiting = tokio::spawn({
             let routers = Arc::clone(&routers);
-            async move { routers.all_paused("1").await }
+            async move { routers.wait_until_paused("1").await }
         });
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished());

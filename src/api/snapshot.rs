@@ -61,7 +61,7 @@ pub struct Snapshot {
     /// The last view and when the DCS returned it; `None` since a read failed.
     pub view: Option<(Arc<ClusterView>, Millis)>,
     /// Start of the read that returned `view`. The result of an earlier read does not replace it.
-    pub view_asked: Millis,
+    pub view_read_began_at: Millis,
     /// The `/failsafe` record of the last successful read; it outlives the view. (REST-250)
     pub failsafe: Option<Failsafe>,
     /// Seconds since the epoch, wall clock, of the last successful read of the DCS; 0 before the
@@ -144,7 +144,7 @@ impl Snapshot {
             failover_priority: 1,
             dynamic: Arc::new(Map::new()),
             view: None,
-            view_asked: Millis(0),
+            view_read_began_at: Millis(0),
             failsafe: None,
             dcs_last_seen: 0,
             postgres,
@@ -208,25 +208,25 @@ impl Snapshot {
 
     /// Takes over the status that a cycle published; its observation of PostgreSQL only if no newer
     /// one is known. (REST-452)
-    pub fn set_seen(&mut self, seen: &LoopStatus) {
+    pub fn set_loop_status(&mut self, status: &LoopStatus) {
         // After a failed read the cycle has the view of an earlier one.
-        let read = seen.view.as_ref().map_or(seen.observed_at, |(_, at)| *at);
-        self.set_view(seen.view.clone(), read.min(seen.observed_at));
-        self.set_postgres(&seen.postgres, seen.observed_at);
-        self.leader_until = seen.leader_until;
-        self.failsafe_until = seen.failsafe_until;
-        self.demoting = seen.demoting;
-        self.next_cycle = seen.next_cycle;
-        self.task = seen.task;
-        self.watchdog_failed = seen.watchdog_failed;
-        self.abandoned_timeline = seen.abandoned_timeline;
-        self.ineligible.clone_from(&seen.ineligible);
-        self.is_diverged = seen.is_diverged;
-        self.overdue.clone_from(&seen.overdue);
-        self.unknown_slots.clone_from(&seen.unknown_slots);
-        self.scheduled_restart = seen.scheduled_restart.clone().map(without_start_time);
+        let read_at = status.view.as_ref().map_or(status.observed_at, |(_, at)| *at);
+        self.set_view(status.view.clone(), read_at.min(status.observed_at));
+        self.set_postgres(&status.postgres, status.observed_at);
+        self.leader_until = status.leader_until;
+        self.failsafe_until = status.failsafe_until;
+        self.demoting = status.demoting;
+        self.next_cycle = status.next_cycle;
+        self.task = status.task;
+        self.watchdog_failed = status.watchdog_failed;
+        self.abandoned_timeline = status.abandoned_timeline;
+        self.ineligible.clone_from(&status.ineligible);
+        self.is_diverged = status.is_diverged;
+        self.overdue.clone_from(&status.overdue);
+        self.unknown_slots.clone_from(&status.unknown_slots);
+        self.scheduled_restart = status.scheduled_restart.clone().map(without_start_time);
         // No member took over, and this one leads again.
-        if self.leads_in_view() && seen.task != Some(PLANNED_DEMOTION) {
+        if self.leads_in_view() && status.task != Some(PLANNED_DEMOTION) {
             self.handover = None;
         }
     }
@@ -237,39 +237,41 @@ impl Snapshot {
     }
 
     /// Takes over what a new view shows of planned changes of the leader. (REST-500, REST-504)
-    fn see_handover(&mut self, view: &ClusterView) {
+    fn update_handovers(&mut self, view: &ClusterView) {
         if view.leader_name().is_some_and(|leader| *leader != self.me) {
             self.handover = None;
         }
         // What the first view shows ended before this agent ran.
         let Some(before) = &self.last_view else { return };
-        let known = completed(before).into_iter().map(|done| done.id);
-        let known: Vec<_> =
-            known.chain(self.completed_handover.iter().map(|done| done.id.clone())).collect();
-        if let Some(done) = completed(view).filter(|done| !known.contains(&done.id)) {
-            self.completed_handover = Some(Arc::new(done));
+        let known_ids = completed(before).into_iter().map(|handover| handover.id);
+        let known_ids: Vec<_> = known_ids
+            .chain(self.completed_handover.iter().map(|handover| handover.id.clone()))
+            .collect();
+        if let Some(handover) = completed(view).filter(|handover| !known_ids.contains(&handover.id))
+        {
+            self.completed_handover = Some(Arc::new(handover));
         }
     }
 
-    /// Takes over a view whose read began at `asked`, unless the known one is from a later read. (REST-475)
-    pub fn set_view(&mut self, view: Option<(Arc<ClusterView>, Millis)>, asked: Millis) {
-        if asked < self.view_asked {
+    /// Takes over a view whose read began at `read_began_at`, unless the known one is from a later read. (REST-475)
+    pub fn set_view(&mut self, view: Option<(Arc<ClusterView>, Millis)>, read_began_at: Millis) {
+        if read_began_at < self.view_read_began_at {
             return;
         }
         if let Some((view, _)) = &view {
             self.failsafe = view.failsafe.clone();
-            self.see_handover(view);
+            self.update_handovers(view);
             self.last_view = Some(view.clone());
         }
         self.view = view;
-        self.view_asked = asked;
+        self.view_read_began_at = read_began_at;
     }
 
-    /// Takes over an observation that began at `began`, unless a newer one is known.
-    pub fn set_postgres(&mut self, seen: &Observation, began: Millis) {
-        if self.observed_at <= began {
-            self.postgres = seen.clone();
-            self.observed_at = began;
+    /// Takes over an observation that began at `began_at`, unless a newer one is known.
+    pub fn set_postgres(&mut self, observation: &Observation, began_at: Millis) {
+        if self.observed_at <= began_at {
+            self.postgres = observation.clone();
+            self.observed_at = began_at;
         }
     }
 
@@ -321,9 +323,9 @@ impl Snapshot {
         &self,
         before: Option<&CompletedHandover>,
     ) -> Option<Arc<CompletedHandover>> {
-        let done = self.completed_handover.as_ref()?;
-        let is_new = before.is_none_or(|before| before.id != done.id);
-        (is_new && done.from.name == self.me).then(|| done.clone())
+        let handover = self.completed_handover.as_ref()?;
+        let is_new = before.is_none_or(|before| before.id != handover.id);
+        (is_new && handover.from.name == self.me).then(|| handover.clone())
     }
 
     /// Returns the next moment after `now` at which an answer may change although nothing is published: the lease ends,
@@ -350,9 +352,9 @@ impl Snapshot {
 }
 
 /// Removes `postmaster_start_time`: the status document shows only the request. (REST-099)
-fn without_start_time(mut planned: Value) -> Value {
-    if let Value::Object(map) = &mut planned {
+fn without_start_time(mut restart: Value) -> Value {
+    if let Value::Object(map) = &mut restart {
         map.shift_remove("postmaster_start_time");
     }
-    planned
+    restart
 }

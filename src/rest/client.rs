@@ -49,7 +49,7 @@ pub struct ClientSettings {
 impl ClientSettings {
     /// The settings of a program that is no member. Certificates of members are verified unless `insecure` or
     /// `ctl.insecure`; with a client certificate those two only leave the host's name unchecked. (CTL-021, CTL-022)
-    pub fn of_tool(ctl: &Ctl, insecure: bool, connect_timeout: Duration) -> Self {
+    pub fn for_tool(ctl: &Ctl, insecure: bool, connect_timeout: Duration) -> Self {
         let verify = match (insecure || ctl.insecure, ctl.certfile.is_some()) {
             (false, _) => Verify::Name,
             (true, true) => Verify::Chain,
@@ -214,7 +214,7 @@ impl HttpClient {
     ) -> Result<HttpAnswer, HttpError> {
         let request = self.request(method, url, body)?;
         let exchange = async { complete(self.exchange(url, request).await?).await };
-        in_time(url, by, exchange).await
+        within_deadline(url, by, exchange).await
     }
 
     /// Sends a GET request, and returns as soon as the response begins, by `by`.
@@ -223,7 +223,7 @@ impl HttpClient {
     /// As [`Self::send`].
     pub async fn open(&self, url: &str, by: Deadline) -> Result<HttpStream, HttpError> {
         let request = self.request(Method::GET, url, None)?;
-        in_time(url, by, self.exchange(url, request)).await
+        within_deadline(url, by, self.exchange(url, request)).await
     }
 
     fn request(
@@ -290,7 +290,7 @@ async fn complete(response: HttpStream) -> Result<HttpAnswer, HttpError> {
     }
 }
 
-async fn in_time<T>(
+async fn within_deadline<T>(
     url: &str,
     by: Deadline,
     work: impl Future<Output = Result<T, HttpError>>,

@@ -157,13 +157,13 @@ fn role_of(view: &ClusterView, config: &Map<String, Value>, member: &Member) -> 
         return if standby_cluster { "standby_leader" } else { "leader" };
     }
     let mode = config.get("synchronous_mode");
-    let listed = view.sync.as_ref().is_some_and(|sync| {
+    let is_listed = view.sync.as_ref().is_some_and(|sync| {
         sync.value
             .voters
             .iter()
             .any(|name| name.as_str().eq_ignore_ascii_case(member.name.as_str()))
     });
-    if standby_cluster || !listed || !is_on(mode) {
+    if standby_cluster || !is_listed || !is_on(mode) {
         "replica"
     } else if mode.and_then(Value::as_str).is_some_and(|text| text.eq_ignore_ascii_case("quorum")) {
         "quorum_standby"

@@ -4,10 +4,10 @@ use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 use std::fmt::Write;
 
-pub const NAME: &str = "hathi_config_hash";
+pub const METRIC_NAME: &str = "hathi_config_hash";
 
 /// Returns the value for this document. The order of its keys does not count.
-pub fn of(config: &Map<String, Value>) -> u32 {
+pub fn compute(config: &Map<String, Value>) -> u32 {
     let mut sorted = Value::Object(config.clone());
     sorted.sort_all_objects();
     let digest = Sha256::digest(sorted.to_string());
@@ -17,5 +17,8 @@ pub fn of(config: &Map<String, Value>) -> u32 {
 pub fn render(hash: u32, labels: &str, page: &mut String) {
     let help =
         "Hash of the dynamic configuration that this member has applied; 0 before the first.";
-    let _ = writeln!(page, "# HELP {NAME} {help}\n# TYPE {NAME} gauge\n{NAME}{{{labels}}} {hash}");
+    let _ = writeln!(
+        page,
+        "# HELP {METRIC_NAME} {help}\n# TYPE {METRIC_NAME} gauge\n{METRIC_NAME}{{{labels}}} {hash}"
+    );
 }

@@ -7,21 +7,21 @@ use serde_json::{Map, Value};
 ///
 /// Null deletes, objects merge into objects, everything else replaces. A value that differs in type
 /// only (`"20"` for `20`) is a change. (REST-163, REST-470)
-pub fn merged(
+pub fn apply_patch(
     current: &Map<String, Value>,
     patch: &Map<String, Value>,
 ) -> Option<Map<String, Value>> {
     let mut config = current.clone();
-    apply(&mut config, patch).then_some(config)
+    merge_into(&mut config, patch).then_some(config)
 }
 
-fn apply(config: &mut Map<String, Value>, patch: &Map<String, Value>) -> bool {
+fn merge_into(config: &mut Map<String, Value>, patch: &Map<String, Value>) -> bool {
     let mut changed = false;
     for (key, value) in patch {
         changed |= match (config.get_mut(key), value) {
             (None, Value::Null) => false,
             (Some(_), Value::Null) => config.shift_remove(key).is_some(),
-            (Some(Value::Object(into)), Value::Object(from)) => apply(into, from),
+            (Some(Value::Object(into)), Value::Object(from)) => merge_into(into, from),
             (Some(old), new) if old == new => false,
             (Some(_) | None, new) => {
                 config.insert(key.clone(), new.clone());
@@ -68,10 +68,10 @@ mod tests {
             ),
             (json!({"postgresql": "text"}), Some(json!({"ttl": 20, "postgresql": "text", "x": 1}))),
         ] {
-            let got = merged(&map(current.clone()), &map(patch.clone())).map(Value::Object);
+            let got = apply_patch(&map(current.clone()), &map(patch.clone())).map(Value::Object);
             assert_eq!(got, expected, "{patch}");
         }
-        let keys: Vec<_> = merged(&map(current), &map(json!({"ttl": 30, "new": 1})))
+        let keys: Vec<_> = apply_patch(&map(current), &map(json!({"ttl": 30, "new": 1})))
             .map(|config| config.keys().cloned().collect())
             .unwrap_or_default();
         assert_eq!(keys, ["ttl", "postgresql", "x", "new"], "the order stays");

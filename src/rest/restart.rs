@@ -7,7 +7,7 @@ use serde_json::Value;
 ///
 /// # Errors
 /// The refusal for the client, which operators' tools print, too.
-pub fn version(value: &Value) -> Result<u32, OperatorReply> {
+pub fn parse_version(value: &Value) -> Result<u32, OperatorReply> {
     let text = match value {
         Value::String(text) => text.clone(),
         other => other.to_string(),
@@ -28,7 +28,7 @@ pub fn version(value: &Value) -> Result<u32, OperatorReply> {
 
 /// Reads a time above zero in seconds: a number, or a text with a unit; halves round to even. Operators' tools read
 /// their options with it, too.
-pub fn seconds(value: &Value) -> Option<u32> {
+pub fn parse_timeout(value: &Value) -> Option<u32> {
     let (number, factor) = match value {
         Value::Number(number) => (number.as_f64()?, 1.0),
         Value::String(text) => {

@@ -255,7 +255,7 @@ struct MemberClients {
 
 impl MemberClients {
     fn new(settings: &Arc<RouterSettings>) -> Result<Self, SettingsError> {
-        let plain = ClientSettings::of_tool(&settings.ctl, false, CONNECT_TIMEOUT).without_tls();
+        let plain = ClientSettings::for_tool(&settings.ctl, false, CONNECT_TIMEOUT).without_tls();
         let mut clients =
             Self { settings: settings.clone(), plain: HttpClient::new(&plain)?, tls: None };
         // Mistakes in the files are found now and not at the first use.
@@ -272,7 +272,7 @@ impl MemberClients {
         if let Some(client) = &self.tls {
             return Ok(client.clone());
         }
-        let settings = ClientSettings::of_tool(&self.settings.ctl, false, CONNECT_TIMEOUT);
+        let settings = ClientSettings::for_tool(&self.settings.ctl, false, CONNECT_TIMEOUT);
         Ok(self.tls.insert(HttpClient::new(&settings)?).clone())
     }
 }

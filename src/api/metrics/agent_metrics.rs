@@ -9,7 +9,7 @@ use std::fmt::Write;
 use std::time::Duration;
 
 /// Limit of different pairs of task and rule; the code has fewer.
-const MAX_PAIRS: usize = 200;
+const MAX_TASK_SERIES: usize = 200;
 
 #[derive(Debug, Default)]
 struct RequestTimes {
@@ -43,12 +43,17 @@ pub struct AgentMetrics {
 
 impl AgentMetrics {
     /// Records one cycle of the HA loop.
-    pub fn cycle(&self, took: Duration) {
+    pub fn record_cycle(&self, took: Duration) {
         self.cycles.lock().add(took);
     }
 
     /// Records one DCS request. `error`: the kind of error, if it failed.
-    pub fn store(&self, operation: &'static str, error: Option<&'static str>, took: Duration) {
+    pub fn record_dcs_request(
+        &self,
+        operation: &'static str,
+        error: Option<&'static str>,
+        took: Duration,
+    ) {
         self.store.lock().entry(operation).or_default().add(took);
         if let Some(kind) = error {
             *self.errors.lock().entry((operation, kind)).or_default() += 1;
@@ -57,16 +62,16 @@ impl AgentMetrics {
 
     /// Records the start of a task (a promotion, a demotion, a restart …) and the rule that
     /// demanded it.
-    pub fn task(&self, name: &str, rule: &'static str) {
+    pub fn record_task(&self, name: &str, rule: &'static str) {
         let mut tasks = self.tasks.lock();
-        if tasks.len() < MAX_PAIRS {
+        if tasks.len() < MAX_TASK_SERIES {
             *tasks.entry((name.to_owned(), rule)).or_default() += 1;
         }
     }
 
     /// Records a planned change of the leader that has ended. Only its old leader does, so that the sum over
     /// all members counts each change once. (REST-506)
-    pub fn handover(&self, times: HandoverTimes) {
+    pub fn record_handover(&self, times: HandoverTimes) {
         for (step, (_, ms)) in self.handovers.lock().iter_mut().zip(times.steps()) {
             step.add(Duration::from_millis(ms));
         }
@@ -74,42 +79,47 @@ impl AgentMetrics {
 
     /// Appends these metrics to the page.
     pub fn render(&self, labels: &str, out: &mut String) {
-        let head = |out: &mut String, name: &str, kind: &str, help: &str| {
+        let write_header = |out: &mut String, name: &str, kind: &str, help: &str| {
             let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
         };
-        let timed = |out: &mut String, name: &str, labels: &str, timed: &RequestTimes| {
-            let (sum, count) = (seconds(timed.micros), timed.count);
+        let write_summary = |out: &mut String, name: &str, labels: &str, times: &RequestTimes| {
+            let (sum, count) = (seconds(times.micros), times.count);
             let _ = writeln!(out, "{name}_sum{{{labels}}} {sum}\n{name}_count{{{labels}}} {count}");
         };
         let cycles = self.cycles.lock();
-        head(out, "hathi_ha_cycle_seconds", "summary", "Duration of one cycle of the HA loop.");
-        timed(out, "hathi_ha_cycle_seconds", labels, &cycles);
+        write_header(
+            out,
+            "hathi_ha_cycle_seconds",
+            "summary",
+            "Duration of one cycle of the HA loop.",
+        );
+        write_summary(out, "hathi_ha_cycle_seconds", labels, &cycles);
         let name = "hathi_ha_cycle_seconds_longest";
-        head(out, name, "gauge", "Longest cycle since the agent started.");
+        write_header(out, name, "gauge", "Longest cycle since the agent started.");
         let _ = writeln!(out, "{name}{{{labels}}} {}", seconds(cycles.longest));
         drop(cycles);
 
         let store = self.store.lock();
-        head(
+        write_header(
             out,
             "hathi_dcs_request_seconds",
             "summary",
             "Duration of requests to the DCS, failed or not.",
         );
-        for (operation, all) in store.iter() {
+        for (operation, times) in store.iter() {
             let labels = format!("{labels},operation=\"{operation}\"");
-            timed(out, "hathi_dcs_request_seconds", &labels, all);
+            write_summary(out, "hathi_dcs_request_seconds", &labels, times);
         }
         let name = "hathi_dcs_request_seconds_longest";
-        head(out, name, "gauge", "Longest request to the DCS since the agent started.");
-        for (operation, all) in store.iter() {
-            let longest = seconds(all.longest);
+        write_header(out, name, "gauge", "Longest request to the DCS since the agent started.");
+        for (operation, times) in store.iter() {
+            let longest = seconds(times.longest);
             let _ = writeln!(out, "{name}{{{labels},operation=\"{operation}\"}} {longest}");
         }
         drop(store);
 
         let name = "hathi_dcs_errors_total";
-        head(out, name, "counter", "Failed requests to the DCS, by kind of error.");
+        write_header(out, name, "counter", "Failed requests to the DCS, by kind of error.");
         for ((operation, kind), count) in self.errors.lock().iter() {
             let more = format!("operation=\"{operation}\",error=\"{kind}\"");
             let _ = writeln!(out, "{name}{{{labels},{more}}} {count}");
@@ -117,7 +127,7 @@ impl AgentMetrics {
         let name = "hathi_tasks_total";
         let help =
             "Promotions, demotions and other long tasks begun, by the rule that wanted them.";
-        head(out, name, "counter", help);
+        write_header(out, name, "counter", help);
         for ((task, rule), count) in self.tasks.lock().iter() {
             let more = format!("task=\"{task}\",rule=\"{rule}\"");
             let _ = writeln!(out, "{name}{{{labels},{more}}} {count}");
@@ -126,9 +136,9 @@ impl AgentMetrics {
         let name = "hathi_switchover_step_seconds";
         let help =
             "Duration of each step of the planned changes of the leader that this node began.";
-        head(out, name, "summary", help);
-        for (step, all) in HandoverStep::ALL.into_iter().zip(self.handovers.lock().iter()) {
-            timed(out, name, &format!("{labels},step=\"{}\"", step.as_str()), all);
+        write_header(out, name, "summary", help);
+        for (step, times) in HandoverStep::ALL.into_iter().zip(self.handovers.lock().iter()) {
+            write_summary(out, name, &format!("{labels},step=\"{}\"", step.as_str()), times);
         }
     }
 }

@@ -21,7 +21,7 @@ const BUCKET_BOUNDS_MS: [u64; 8] = [1, 5, 10, 50, 100, 500, 1000, 5000];
 #[derive(Debug, Default)]
 struct EndpointCounters {
     codes: Mutex<BTreeMap<u16, u64>>,
-    within: [AtomicU64; BUCKET_BOUNDS_MS.len() + 1],
+    buckets: [AtomicU64; BUCKET_BOUNDS_MS.len() + 1],
     micros: AtomicU64,
 }
 
@@ -32,8 +32,8 @@ pub struct HttpMetrics {
     endpoints: Vec<(&'static str, EndpointCounters)>,
     /// True if a route of its own answers readers of this first segment of a path.
     has_route: fn(&str) -> bool,
-    unreadable_lags: AtomicU64,
-    warned: Mutex<BTreeSet<String>>,
+    invalid_lags: AtomicU64,
+    logged_values: Mutex<BTreeSet<String>>,
     /// Connections open now.
     pub open: AtomicU64,
     /// Connections dropped to make room for new ones.
@@ -47,14 +47,14 @@ impl HttpMetrics {
         Self {
             endpoints: labels.map(|label| (label, EndpointCounters::default())).collect(),
             has_route,
-            unreadable_lags: AtomicU64::default(),
-            warned: Mutex::default(),
+            invalid_lags: AtomicU64::default(),
+            logged_values: Mutex::default(),
             open: AtomicU64::default(),
             dropped: AtomicU64::default(),
         }
     }
 
-    /// Finds the endpoint under which a request is counted: an index for [`Self::answered`].
+    /// Finds the endpoint under which a request is counted: an index for [`Self::record_response`].
     pub fn endpoint_index(&self, readable: bool, path: &str) -> usize {
         let segment = path.trim_start_matches('/').split('/').next().unwrap_or_default();
         let label = match readable {
@@ -68,35 +68,35 @@ impl HttpMetrics {
     }
 
     /// Records one response and the time it took.
-    pub fn answered(&self, endpoint: usize, status: StatusCode, took: Duration) {
+    pub fn record_response(&self, endpoint: usize, status: StatusCode, took: Duration) {
         let Some((_, endpoint)) = self.endpoints.get(endpoint) else { return };
         *endpoint.codes.lock().entry(status.as_u16()).or_default() += 1;
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let bucket = BUCKET_BOUNDS_MS.iter().position(|bound| micros <= bound * 1000);
-        endpoint.within[bucket.unwrap_or(BUCKET_BOUNDS_MS.len())].fetch_add(1, Ordering::Relaxed);
+        endpoint.buckets[bucket.unwrap_or(BUCKET_BOUNDS_MS.len())].fetch_add(1, Ordering::Relaxed);
         endpoint.micros.fetch_add(micros, Ordering::Relaxed);
     }
 
     /// Counts an invalid `lag`, and logs each value once. (REST-466)
-    pub fn unreadable_lag(&self, text: &str) {
-        self.unreadable_lags.fetch_add(1, Ordering::Relaxed);
+    pub fn record_invalid_lag(&self, text: &str) {
+        self.invalid_lags.fetch_add(1, Ordering::Relaxed);
         let text: String = text.chars().take(40).collect();
-        let mut warned = self.warned.lock();
-        if warned.len() < MAX_LOGGED_VALUES && warned.insert(text.clone()) {
+        let mut logged_values = self.logged_values.lock();
+        if logged_values.len() < MAX_LOGGED_VALUES && logged_values.insert(text.clone()) {
             tracing::warn!(lag = text, "invalid `lag` in health check, ignored");
         }
     }
 
     /// Appends these metrics to the page, after Patroni's block.
     pub fn render(&self, labels: &str, out: &mut String) {
-        self.render_answers(labels, out);
+        self.render_responses(labels, out);
         self.render_times(labels, out);
         for (name, kind, help, value) in [
             (
                 "hathi_rest_invalid_lag_total",
                 "counter",
                 "Health checks with an invalid lag parameter.",
-                &self.unreadable_lags,
+                &self.invalid_lags,
             ),
             ("hathi_rest_open_connections", "gauge", "Open connections.", &self.open),
             (
@@ -112,15 +112,15 @@ impl HttpMetrics {
         }
     }
 
-    fn render_answers(&self, labels: &str, out: &mut String) {
+    fn render_responses(&self, labels: &str, out: &mut String) {
         let name = "hathi_rest_responses_total";
         let _ = writeln!(out, "# HELP {name} Answers of the REST API by endpoint and status.");
         let _ = writeln!(out, "# TYPE {name} counter");
-        for (endpoint, kept) in &self.endpoints {
-            let codes = kept.codes.lock();
+        for (endpoint, counters) in &self.endpoints {
+            let codes = counters.codes.lock();
             for (code, count) in codes.iter() {
-                let more = format!("endpoint=\"{endpoint}\",code=\"{code}\"");
-                let _ = writeln!(out, "{name}{{{labels},{more}}} {count}");
+                let series_labels = format!("endpoint=\"{endpoint}\",code=\"{code}\"");
+                let _ = writeln!(out, "{name}{{{labels},{series_labels}}} {count}");
             }
         }
     }
@@ -129,20 +129,20 @@ impl HttpMetrics {
         let name = "hathi_rest_response_seconds";
         let _ = writeln!(out, "# HELP {name} Time from the whole header to the answer.");
         let _ = writeln!(out, "# TYPE {name} histogram");
-        for (endpoint, kept) in &self.endpoints {
+        for (endpoint, counters) in &self.endpoints {
             let mut count = 0;
             let bounds = BUCKET_BOUNDS_MS.iter().map(|ms| seconds(ms * 1000));
             let mut lines = String::new();
-            for (within, bound) in kept.within.iter().zip(bounds.chain(["+Inf".to_owned()])) {
-                count += within.load(Ordering::Relaxed);
-                let more = format!("endpoint=\"{endpoint}\",le=\"{bound}\"");
-                let _ = writeln!(lines, "{name}_bucket{{{labels},{more}}} {count}");
+            for (buckets, bound) in counters.buckets.iter().zip(bounds.chain(["+Inf".to_owned()])) {
+                count += buckets.load(Ordering::Relaxed);
+                let series_labels = format!("endpoint=\"{endpoint}\",le=\"{bound}\"");
+                let _ = writeln!(lines, "{name}_bucket{{{labels},{series_labels}}} {count}");
             }
             if count > 0 {
-                let more = format!("{labels},endpoint=\"{endpoint}\"");
-                let sum = seconds(kept.micros.load(Ordering::Relaxed));
-                let _ = writeln!(out, "{lines}{name}_sum{{{more}}} {sum}");
-                let _ = writeln!(out, "{name}_count{{{more}}} {count}");
+                let series_labels = format!("{labels},endpoint=\"{endpoint}\"");
+                let sum = seconds(counters.micros.load(Ordering::Relaxed));
+                let _ = writeln!(out, "{lines}{name}_sum{{{series_labels}}} {sum}");
+                let _ = writeln!(out, "{name}_count{{{series_labels}}} {count}");
             }
         }
     }

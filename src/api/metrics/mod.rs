@@ -8,7 +8,7 @@ use crate::context::ApiContext;
 use crate::render::response;
 use crate::render::response_cache::RenderedResponses;
 use crate::render::status_document::{Positions, is_unlocked};
-use crate::routes::read_request::{ReadRequest, readable_under};
+use crate::routes::read_request::{ReadRequest, read_requests_under};
 use hathi_dcs::{Millis, Role, State, boottime, timestamp};
 use hathi_model::problem::Problem;
 use hathi_model::settings::EMULATED_VERSION;
@@ -21,26 +21,26 @@ use warp::reply::Response;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let context = context.clone();
-    readable_under("metrics")
-        .map(move |asked: ReadRequest| {
+    read_requests_under("metrics")
+        .map(move |request: ReadRequest| {
             let now = boottime();
-            let prepared = context.responses.at(now);
-            context.responses.refresh_if_stale(&prepared, now);
-            let labels = labels(&prepared);
-            let mut body = render(&prepared, now);
-            own(&prepared, now, &labels, &mut body);
-            prepared.snapshot.agent_metrics.render(&labels, &mut body);
-            render_problems(&prepared.snapshot.problems, &labels, &mut body);
-            config_hash::render(prepared.snapshot.config_hash, &labels, &mut body);
+            let rendered = context.responses.at(now);
+            context.responses.refresh_if_stale(&rendered, now);
+            let labels = labels(&rendered);
+            let mut body = render(&rendered, now);
+            render_lease(&rendered, now, &labels, &mut body);
+            rendered.snapshot.agent_metrics.render(&labels, &mut body);
+            render_problems(&rendered.snapshot.problems, &labels, &mut body);
+            config_hash::render(rendered.snapshot.config_hash, &labels, &mut body);
             context.http_metrics.render(&labels, &mut body);
-            response::for_method(&asked.method, response::plain(StatusCode::OK, body))
+            response::for_method(&request.method, response::plain(StatusCode::OK, body))
         })
         .boxed()
 }
 
-fn labels(prepared: &RenderedResponses) -> String {
+fn labels(rendered: &RenderedResponses) -> String {
     let escape = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-    let snapshot = &prepared.snapshot;
+    let snapshot = &rendered.snapshot;
     format!("scope=\"{}\",name=\"{}\"", escape(&snapshot.scope), escape(snapshot.me.as_str()))
 }
 
@@ -66,10 +66,10 @@ impl MetricsPage {
         self.put_with(kind, name, help, "", value);
     }
 
-    fn put_with(&mut self, kind: &str, name: &str, help: &str, more: &str, value: impl Display) {
+    fn put_with(&mut self, kind: &str, name: &str, help: &str, comment: &str, value: impl Display) {
         let Self { labels, text } = self;
         let _ = writeln!(text, "# HELP {name} {help}");
-        text.push_str(more);
+        text.push_str(comment);
         let _ = writeln!(text, "# TYPE {name} {kind}\n{name}{{{labels}}} {value}");
     }
 
@@ -77,16 +77,16 @@ impl MetricsPage {
         self.put("gauge", name, help, value);
     }
 
-    fn flag(&mut self, name: &str, help: &str, yes: bool) {
-        self.gauge(name, help, u8::from(yes));
+    fn flag(&mut self, name: &str, help: &str, value: bool) {
+        self.gauge(name, help, u8::from(value));
     }
 }
 
 /// Patroni's block, in its order.
-pub fn render(prepared: &RenderedResponses, now: Millis) -> String {
-    let (snapshot, pg_status) = (&prepared.snapshot, &prepared.pg_status);
-    let known = pg_status.positions != Positions::Unknown;
-    let details = snapshot.postgres.details.as_ref().filter(|_| known);
+pub fn render(rendered: &RenderedResponses, now: Millis) -> String {
+    let (snapshot, pg_status) = (&rendered.snapshot, &rendered.pg_status);
+    let has_positions = pg_status.positions != Positions::Unknown;
+    let details = snapshot.postgres.details.as_ref().filter(|_| has_positions);
     let (location, received, replayed, paused) = match pg_status.positions {
         Positions::Unknown => (0, 0, 0, false),
         Positions::Primary { location } => (location.0, 0, 0, false),
@@ -97,8 +97,12 @@ pub fn render(prepared: &RenderedResponses, now: Millis) -> String {
     let replayed_at =
         details.and_then(|details| details.replayed_timestamp.as_deref()).filter(|_| is_standby);
 
-    let mut page = MetricsPage { labels: labels(prepared), text: String::with_capacity(6000) };
-    page.gauge("patroni_version", "Patroni semver without periods.", padded(EMULATED_VERSION));
+    let mut page = MetricsPage { labels: labels(rendered), text: String::with_capacity(6000) };
+    page.gauge(
+        "patroni_version",
+        "Patroni semver without periods.",
+        padded_version(EMULATED_VERSION),
+    );
     page.flag(
         "patroni_postgres_running",
         "Value is 1 if Postgres is running, 0 otherwise.",
@@ -226,7 +230,7 @@ pub fn render(prepared: &RenderedResponses, now: Millis) -> String {
         "gauge",
         "patroni_postgres_state",
         "Numeric representation of Postgres state.",
-        &states(),
+        &state_values_comment(),
         pg_status.state.map_or(-1, State::metric_index),
     );
     page.gauge(
@@ -238,7 +242,7 @@ pub fn render(prepared: &RenderedResponses, now: Millis) -> String {
 }
 
 /// The comment line that lists the number of each state. (REST-121)
-fn states() -> String {
+fn state_values_comment() -> String {
     let names: Vec<String> = State::ALL
         .iter()
         .map(|state| format!("{}={}", state.metric_index(), metric_name(*state)))
@@ -267,7 +271,7 @@ fn metric_name(state: State) -> &'static str {
 }
 
 /// Formats the version `4.1.5` as `040105`.
-fn padded(version: &str) -> String {
+fn padded_version(version: &str) -> String {
     version.split('.').map(|part| format!("{part:0>2}")).collect()
 }
 
@@ -284,14 +288,14 @@ fn epoch(text: Option<&str>) -> String {
 }
 
 /// Appends our own metrics of the lease.
-fn own(prepared: &RenderedResponses, now: Millis, labels: &str, out: &mut String) {
+fn render_lease(rendered: &RenderedResponses, now: Millis, labels: &str, out: &mut String) {
     let name = "hathi_lease_seconds_left";
-    let left = prepared.snapshot.leader_until.map_or(0, |until| until.since(now));
+    let left = rendered.snapshot.leader_until.map_or(0, |until| until.since(now));
     let _ = writeln!(out, "# HELP {name} Seconds for which this node may still lead.");
     let _ =
         writeln!(out, "# TYPE {name} gauge\n{name}{{{labels}}} {}.{:03}", left / 1000, left % 1000);
     let name = "hathi_ttl_seconds";
-    let ttl = prepared.snapshot.timing.ttl;
+    let ttl = rendered.snapshot.timing.ttl;
     let _ = writeln!(out, "# HELP {name} The ttl in force, at most what the DCS supports.");
     let _ = writeln!(out, "# TYPE {name} gauge\n{name}{{{labels}}} {ttl}");
 }

@@ -21,11 +21,11 @@ pub struct WithConfiguredHeaders;
 /// Marks an endless answer whose connection keeps its place while there are others that wait for
 /// their client. (REST-507)
 #[derive(Clone, Copy, Debug)]
-pub struct KeepsItsPlace;
+pub struct ExemptFromEviction;
 
 /// A JSON document that is already rendered.
 pub fn json_bytes(status: StatusCode, body: Bytes) -> Response {
-    normal(status, HeaderValue::from_static("application/json"), body)
+    with_content_type(status, HeaderValue::from_static("application/json"), body)
 }
 
 /// A value as JSON in Patroni's format.
@@ -35,42 +35,42 @@ pub fn json<T: Serialize + ?Sized>(status: StatusCode, value: &T) -> Response {
 
 /// A sentence for people. Clients of this API expect `text/html`. (REST-003)
 pub fn text(status: StatusCode, body: impl Into<Bytes>) -> Response {
-    normal(status, HeaderValue::from_static("text/html"), body.into())
+    with_content_type(status, HeaderValue::from_static("text/html"), body.into())
 }
 
 /// Text for programs, as `text/plain`.
 pub fn plain(status: StatusCode, body: impl Into<Bytes>) -> Response {
-    normal(status, HeaderValue::from_static("text/plain"), body.into())
+    with_content_type(status, HeaderValue::from_static("text/plain"), body.into())
 }
 
 /// Response to an operator's command. The sentence alone is the body, because scripts compare it;
-/// the reasons are in `Warning` headers. [`in_requested_form`] puts both into the body for a
+/// the reasons are in `Warning` headers. [`negotiate_content`] puts both into the body for a
 /// client that wants JSON. (REST-463)
-pub fn command_response(answer: OperatorReply) -> Response {
-    let status = StatusCode::from_u16(answer.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let mut response = text(status, answer.text.clone());
-    warn(&mut response, &answer.reasons);
-    add_timing(&mut response, answer.times);
-    response.extensions_mut().insert(answer);
+pub fn command_response(reply: OperatorReply) -> Response {
+    let status = StatusCode::from_u16(reply.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let mut response = text(status, reply.text.clone());
+    add_warnings(&mut response, &reply.reasons);
+    add_timing(&mut response, reply.times);
+    response.extensions_mut().insert(reply);
     response
 }
 
 /// Converts the response to an operator's command into JSON if the client prefers that. Every other
 /// response stays as it is. (REST-463)
-pub fn in_requested_form(asked: &HeaderMap, mut response: Response) -> Response {
-    let Some(answer) = response.extensions_mut().remove::<OperatorReply>() else { return response };
-    if !prefers_json(asked) {
+pub fn negotiate_content(request_headers: &HeaderMap, mut response: Response) -> Response {
+    let Some(reply) = response.extensions_mut().remove::<OperatorReply>() else { return response };
+    if !prefers_json(request_headers) {
         return response;
     }
     let body = AnswerDocument {
-        message: &answer.text,
-        reasons: &answer.reasons,
-        steps_ms: answer.times.map(SwitchoverSteps),
-        without_writes_ms: answer.times.map(HandoverTimes::without_writes_ms),
+        message: &reply.text,
+        reasons: &reply.reasons,
+        steps_ms: reply.times.map(SwitchoverSteps),
+        without_writes_ms: reply.times.map(HandoverTimes::without_writes_ms),
     };
     let mut converted = json(response.status(), &body);
-    warn(&mut converted, &answer.reasons);
-    add_timing(&mut converted, answer.times);
+    add_warnings(&mut converted, &reply.reasons);
+    add_timing(&mut converted, reply.times);
     converted
 }
 
@@ -87,9 +87,9 @@ fn add_timing(response: &mut Response, times: Option<HandoverTimes>) {
 
 /// True if the client prefers JSON to text. Many clients name both, or everything, without a
 /// preference.
-fn prefers_json(asked: &HeaderMap) -> bool {
+fn prefers_json(request_headers: &HeaderMap) -> bool {
     let (mut json, mut text) = (0.0_f32, 0.0_f32);
-    let values = asked.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    let values = request_headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
     for range in values.flat_map(|value| value.split(',')) {
         let mut parts = range.split(';').map(str::trim);
         let kind = parts.next().unwrap_or_default().to_ascii_lowercase();
@@ -109,14 +109,14 @@ fn prefers_json(asked: &HeaderMap) -> bool {
 const MAX_WARNINGS: usize = 8;
 
 /// Adds the reasons as `Warning` headers. (REST-463, REST-465)
-pub fn warn(response: &mut Response, reasons: &[String]) {
+pub fn add_warnings(response: &mut Response, reasons: &[String]) {
     for reason in reasons.iter().take(MAX_WARNINGS) {
-        response.headers_mut().append(WARNING, warning(reason));
+        response.headers_mut().append(WARNING, warning_header(reason));
     }
 }
 
 /// Formats `299 hathi "text"`. Characters that a header cannot carry become question marks.
-fn warning(text: &str) -> HeaderValue {
+fn warning_header(text: &str) -> HeaderValue {
     let quoted: String = text
         .chars()
         .take(200)
@@ -130,7 +130,7 @@ fn warning(text: &str) -> HeaderValue {
         .unwrap_or(HeaderValue::from_static("299 hathi \"see the log\""))
 }
 
-fn normal(status: StatusCode, kind: HeaderValue, body: Bytes) -> Response {
+fn with_content_type(status: StatusCode, kind: HeaderValue, body: Bytes) -> Response {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, kind);
@@ -139,33 +139,33 @@ fn normal(status: StatusCode, kind: HeaderValue, body: Bytes) -> Response {
 }
 
 /// A response with nothing but the status. (REST-004)
-pub fn bare(status: StatusCode) -> Response {
+pub fn status_only(status: StatusCode) -> Response {
     let mut response = Response::new(Bytes::new().into());
     *response.status_mut() = status;
     response
 }
 
 /// The error page, byte for byte as clients know it. (REST-002)
-pub fn page(status: StatusCode) -> Response {
+pub fn error_page(status: StatusCode) -> Response {
     let message = status.canonical_reason().unwrap_or("Error").to_owned();
-    page_with(status, &message)
+    error_page_with(status, &message)
 }
 
 /// The response to a method that is not supported. (REST-006)
-pub fn unsupported(method: &Method) -> Response {
+pub fn unsupported_method(method: &Method) -> Response {
     // A method may be any token; it comes from the client and goes into HTML.
-    let method = escape(method.as_str());
+    let method = escape_html(method.as_str());
     let message = format!("Unsupported method ('{method}')");
-    let mut response = page_with(StatusCode::NOT_IMPLEMENTED, &message);
+    let mut response = error_page_with(StatusCode::NOT_IMPLEMENTED, &message);
     if let Ok(phrase) = ReasonPhrase::try_from(Bytes::from(message)) {
         response.extensions_mut().insert(phrase);
     }
     response
 }
 
-fn page_with(status: StatusCode, message: &str) -> Response {
+fn error_page_with(status: StatusCode, message: &str) -> Response {
     let code = status.as_u16();
-    let why = explanation(status);
+    let why = status_explanation(status);
     let body = format!(
         "<!DOCTYPE HTML>\n<html lang=\"en\">\n    <head>\n        <meta charset=\"utf-8\">\n        \
          <title>Error response</title>\n    </head>\n    <body>\n        <h1>Error response</h1>\n        \
@@ -180,11 +180,11 @@ fn page_with(status: StatusCode, message: &str) -> Response {
     response
 }
 
-fn escape(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
-fn explanation(status: StatusCode) -> &'static str {
+fn status_explanation(status: StatusCode) -> &'static str {
     match status.as_u16() {
         400 => "Bad request syntax or unsupported method",
         408 => "Request timed out; try again later",
@@ -202,7 +202,7 @@ fn explanation(status: StatusCode) -> &'static str {
 
 /// Adapts the response of GET to the method: OPTIONS keeps only the status. (REST-004, REST-454)
 pub fn for_method(method: &Method, response: Response) -> Response {
-    if *method == Method::OPTIONS { bare(response.status()) } else { response }
+    if *method == Method::OPTIONS { status_only(response.status()) } else { response }
 }
 
 #[cfg(test)]
@@ -223,9 +223,9 @@ mod tests {
             ("application/json;q=0", false),
             ("", false),
         ] {
-            let mut asked = HeaderMap::new();
-            asked.insert(ACCEPT, HeaderValue::from_static(accept));
-            assert_eq!(prefers_json(&asked), json, "{accept}");
+            let mut request_headers = HeaderMap::new();
+            request_headers.insert(ACCEPT, HeaderValue::from_static(accept));
+            assert_eq!(prefers_json(&request_headers), json, "{accept}");
         }
         assert!(!prefers_json(&HeaderMap::new()));
     }

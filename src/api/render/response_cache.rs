@@ -44,7 +44,7 @@ pub struct RenderedResponses {
 /// Everything that the rendering depends on, besides the snapshot's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct RenderKey {
-    looked_at: Millis,
+    observed_at: Millis,
     view_is_valid: bool,
     failsafe: bool,
 }
@@ -75,7 +75,7 @@ impl RenderedResponses {
 impl RenderKey {
     fn of(effective: &Snapshot, now: Millis) -> Self {
         Self {
-            looked_at: effective.observed_at,
+            observed_at: effective.observed_at,
             view_is_valid: effective.valid_view(now).is_some(),
             failsafe: effective.failsafe_active(now),
         }
@@ -110,7 +110,7 @@ pub struct ResponseCache {
     requested_at: Mutex<Millis>,
     /// Number of commands answered so far. The effect of a command is only visible to an
     /// observation that begins later.
-    commands_done: AtomicU64,
+    completed_commands: AtomicU64,
     /// Number of these commands that the completed observations cover.
     covered_commands: AtomicU64,
 }
@@ -127,7 +127,7 @@ impl ResponseCache {
             newest_observation: Mutex::new(None),
             in_flight: Mutex::new(None),
             requested_at: Mutex::new(Millis(0)),
-            commands_done: AtomicU64::new(0),
+            completed_commands: AtomicU64::new(0),
             covered_commands: AtomicU64::new(0),
         })
     }
@@ -146,17 +146,17 @@ impl ResponseCache {
     pub fn at(&self, now: Millis) -> Arc<RenderedResponses> {
         let published = self.published.borrow().clone();
         let mut cached = self.cached.lock();
-        if let Some((of, prepared)) = &*cached
-            && Arc::ptr_eq(of, &published)
-            && prepared.key == RenderKey::of(&prepared.snapshot, now)
-            && !self.has_newer_observation(prepared.snapshot.observed_at)
+        if let Some((source, rendered)) = &*cached
+            && Arc::ptr_eq(source, &published)
+            && rendered.key == RenderKey::of(&rendered.snapshot, now)
+            && !self.has_newer_observation(rendered.snapshot.observed_at)
         {
-            return prepared.clone();
+            return rendered.clone();
         }
         let effective = self.with_newest_observation(&published);
-        let prepared = Arc::new(RenderedResponses::of(effective, now));
-        *cached = Some((published, prepared.clone()));
-        prepared
+        let rendered = Arc::new(RenderedResponses::of(effective, now));
+        *cached = Some((published, rendered.clone()));
+        rendered
     }
 
     fn has_newer_observation(&self, than: Millis) -> bool {
@@ -177,53 +177,54 @@ impl ResponseCache {
 
     /// Starts an observation in the background if the last one is old. The caller does not wait;
     /// the next request sees the result. (REST-452)
-    pub fn refresh_if_stale(self: &Arc<Self>, prepared: &RenderedResponses, now: Millis) {
-        if now.since(prepared.snapshot.observed_at) > MAX_POSITION_AGE_MS
+    pub fn refresh_if_stale(self: &Arc<Self>, rendered: &RenderedResponses, now: Millis) {
+        if now.since(rendered.snapshot.observed_at) > MAX_POSITION_AGE_MS
             && now.since(*self.requested_at.lock()) > MAX_POSITION_AGE_MS
         {
-            drop(self.observe(now));
+            drop(self.start_observation(now));
         }
     }
 
     /// Records that a command was carried out, or may have been.
-    pub fn command_done(&self) {
-        self.commands_done.fetch_add(1, Ordering::AcqRel);
+    pub fn record_command_done(&self) {
+        self.completed_commands.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Returns responses that are at most 50 ms old and include the effect of every answered
     /// command, and everything that the agent noticed. The first request after an idle period waits
     /// for a new observation; under load, observations run in the background. (REST-452)
-    pub async fn recent(self: &Arc<Self>) -> Arc<RenderedResponses> {
+    pub async fn after_recent_observation(self: &Arc<Self>) -> Arc<RenderedResponses> {
         let now = boottime();
-        let prepared = self.at(now);
-        let commands = self.commands_done.load(Ordering::Acquire);
-        let age = now.since(prepared.snapshot.observed_at);
+        let rendered = self.at(now);
+        let commands = self.completed_commands.load(Ordering::Acquire);
+        let age = now.since(rendered.snapshot.observed_at);
         // If PostgreSQL does not answer, one request has already waited for it, and later ones need
         // not.
-        let silent = matches!(prepared.snapshot.postgres.server, ServerStatus::Unresponsive(_));
-        let bound = if silent { MAX_POSITION_AGE_MS } else { MAX_AGE_MS };
-        if self.covered_commands.load(Ordering::Acquire) >= commands && age <= bound {
+        let is_unresponsive =
+            matches!(rendered.snapshot.postgres.server, ServerStatus::Unresponsive(_));
+        let max_age_ms = if is_unresponsive { MAX_POSITION_AGE_MS } else { MAX_AGE_MS };
+        if self.covered_commands.load(Ordering::Acquire) >= commands && age <= max_age_ms {
             if age >= REFRESH_INTERVAL_MS {
-                drop(self.observe(now));
+                drop(self.start_observation(now));
             }
-            return prepared;
+            return rendered;
         }
-        match self.under_way() {
-            Some((seen, end)) if seen >= commands => self.within_deadline(end).await,
-            Some(_) | None => self.fresh().await,
+        match self.refresh_in_flight() {
+            Some((covered, end)) if covered >= commands => self.within_deadline(end).await,
+            Some(_) | None => self.after_new_observation().await,
         }
     }
 
     /// Returns responses from an observation that began after this call; after the deadline, from
     /// what is known then. For clients that decide by them: other members in a leader race.
     /// (REST-346)
-    pub async fn fresh(self: &Arc<Self>) -> Arc<RenderedResponses> {
+    pub async fn after_new_observation(self: &Arc<Self>) -> Arc<RenderedResponses> {
         self.within_deadline(async {
             // PostgreSQL may have answered the observation in progress before this call.
-            if let Some((_, end)) = self.under_way() {
+            if let Some((_, end)) = self.refresh_in_flight() {
                 end.await;
             }
-            self.observe(boottime()).await;
+            self.start_observation(boottime()).await;
         })
         .await
     }
@@ -238,22 +239,22 @@ impl ResponseCache {
     }
 
     /// The observation in progress: how many commands it covers, and its end.
-    fn under_way(&self) -> Option<(u64, RefreshDone)> {
+    fn refresh_in_flight(&self) -> Option<(u64, RefreshDone)> {
         let in_flight = self.in_flight.lock();
         let refresh = in_flight.as_ref().filter(|refresh| !refresh.task.is_finished())?;
         Some((refresh.commands, refresh.end.clone()))
     }
 
     /// Starts an observation, or joins the one in progress.
-    fn observe(self: &Arc<Self>, now: Millis) -> RefreshDone {
+    fn start_observation(self: &Arc<Self>, now: Millis) -> RefreshDone {
         let mut in_flight = self.in_flight.lock();
-        if let Some(under_way) = &*in_flight
-            && !under_way.task.is_finished()
+        if let Some(refresh) = &*in_flight
+            && !refresh.task.is_finished()
         {
-            return under_way.end.clone();
+            return refresh.end.clone();
         }
         *self.requested_at.lock() = now;
-        let commands = self.commands_done.load(Ordering::Acquire);
+        let commands = self.completed_commands.load(Ordering::Acquire);
         // An observation that begins in the same millisecond as the published one is still the
         // later one.
         let now = now.max(self.published.borrow().observed_at.plus(1));
@@ -273,11 +274,11 @@ impl ResponseCache {
 
     async fn request_observation(&self, now: Millis, commands: u64) {
         let (reply, answer) = oneshot::channel();
-        let ask = async {
+        let request = async {
             self.commands.send(AgentCommand::FreshStatus { reply }).await.ok()?;
             answer.await.ok()
         };
-        if let Ok(Some(observation)) = tokio::time::timeout(OBSERVATION_LIMIT, ask).await {
+        if let Ok(Some(observation)) = tokio::time::timeout(OBSERVATION_LIMIT, request).await {
             let mut newest_observation = self.newest_observation.lock();
             // Two observations within one millisecond still need different times.
             let at = newest_observation.as_ref().map_or(now, |(_, before)| now.max(before.plus(1)));

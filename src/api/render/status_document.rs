@@ -42,19 +42,19 @@ pub enum Positions {
 impl PostgresStatus {
     /// Derives the values from a snapshot as of `now`.
     pub fn of(snapshot: &Snapshot, now: Millis) -> Self {
-        let seen = &snapshot.postgres;
-        let lost = is_long_lost(snapshot, now);
-        let answers = seen.state.answers() && !lost;
+        let observation = &snapshot.postgres;
+        let is_stale = is_stale_primary(snapshot, now);
+        let answers = observation.state.answers() && !is_stale;
         let mut pg_status = Self {
-            state: Some(seen.state),
-            role: if lost { Role::Demoted } else { seen.role },
+            state: Some(observation.state),
+            role: if is_stale { Role::Demoted } else { observation.role },
             positions: Positions::Unknown,
             timeline: Timeline(0),
             replication_state: None,
             sync_standby: false,
             quorum_standby: false,
         };
-        match &seen.server {
+        match &observation.server {
             ServerStatus::Primary { timeline, lsn } if answers => {
                 pg_status.role = Role::Primary;
                 pg_status.timeline = *timeline;
@@ -73,17 +73,17 @@ impl PostgresStatus {
             | ServerStatus::Down
             | ServerStatus::Starting
             | ServerStatus::Unresponsive(_) => {
-                if seen.state == State::Running {
+                if observation.state == State::Running {
                     pg_status.state = None;
                 }
             }
         }
         if pg_status.role == Role::Replica && pg_status.positions != Positions::Unknown {
-            let listed = is_listed(snapshot, now);
+            let is_synchronous = is_listed_in_sync_key(snapshot, now);
             match snapshot.synchronous {
                 ShownSyncMode::Off => {}
-                ShownSyncMode::Priority => pg_status.sync_standby = listed,
-                ShownSyncMode::Quorum => pg_status.quorum_standby = listed,
+                ShownSyncMode::Priority => pg_status.sync_standby = is_synchronous,
+                ShownSyncMode::Quorum => pg_status.quorum_standby = is_synchronous,
             }
         }
         pg_status
@@ -97,10 +97,10 @@ impl PostgresStatus {
 /// True for a primary whose lease ended more than a ttl ago and whose HA loop has made no progress
 /// since. Its last observation of PostgreSQL is outdated, and members in a leader race must not
 /// wait for it. (HA-312)
-fn is_long_lost(snapshot: &Snapshot, now: Millis) -> bool {
-    let ended =
+fn is_stale_primary(snapshot: &Snapshot, now: Millis) -> bool {
+    let has_lease_ended =
         snapshot.leader_until.is_some_and(|until| now > until.plus(snapshot.timing.ttl_ms()));
-    ended && !snapshot.is_loop_alive(now)
+    has_lease_ended && !snapshot.is_loop_alive(now)
 }
 
 /// The WAL positions of a standby. (REST-087)
@@ -126,7 +126,7 @@ pub(crate) fn replication_state_of(standby: &StandbyStatus) -> Option<&'static s
 }
 
 /// True if `/sync` lists this node among the synchronous standbys. (REST-088)
-fn is_listed(snapshot: &Snapshot, now: Millis) -> bool {
+fn is_listed_in_sync_key(snapshot: &Snapshot, now: Millis) -> bool {
     !snapshot.standby_cluster
         && snapshot.valid_view(now).and_then(|view| view.sync.as_ref()).is_some_and(|sync| {
             sync.value
@@ -138,9 +138,9 @@ fn is_listed(snapshot: &Snapshot, now: Millis) -> bool {
 
 /// Fills the document. (REST-082 … REST-100, REST-478)
 pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> StatusDocument {
-    let seen = &snapshot.postgres;
+    let observation = &snapshot.postgres;
     let has_positions = pg_status.positions != Positions::Unknown;
-    let details = seen.details.as_ref().filter(|_| has_positions);
+    let details = observation.details.as_ref().filter(|_| has_positions);
     let start_time = details.map(|details| details.postmaster_start_time.as_str());
     let replayed_at = details.and_then(|details| details.replayed_timestamp.as_deref());
     let timeline =
@@ -158,7 +158,7 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
             paused: Some(paused),
         }),
     };
-    let wal_end = seen.storage.wal_end.filter(|_| !has_positions);
+    let wal_end = observation.storage.wal_end.filter(|_| !has_positions);
     let problems = snapshot.problems.iter().map(|problem| ProblemDocument {
         kind: problem.kind.as_str().to_owned(),
         what: problem.what.clone(),
@@ -181,9 +181,9 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
         failsafe_mode_is_active: snapshot.failsafe_active(now),
         dcs_last_seen: Some(snapshot.dcs_last_seen),
         tags: snapshot.tags.clone(),
-        database_system_identifier: seen.system_id.as_ref().map(|id| id.as_str().to_owned()),
-        pending_restart: !seen.pending_restart.is_empty(),
-        pending_restart_reason: pending_restart_reason(&seen.pending_restart),
+        database_system_identifier: observation.system_id.as_ref().map(|id| id.as_str().to_owned()),
+        pending_restart: !observation.pending_restart.is_empty(),
+        pending_restart_reason: pending_restart_reason(&observation.pending_restart),
         refused_settings: snapshot.refused_settings.clone(),
         unknown_slots: snapshot.unknown_slots.clone(),
         awaited_passwords: snapshot.awaited_passwords.iter().map(ToString::to_string).collect(),
@@ -197,9 +197,9 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
         wal_end: wal_end.map(|end| WalEnd { timeline: end.timeline.0, location: end.lsn.0 }),
         ineligible: snapshot.ineligible.clone(),
         diverged: snapshot.is_diverged,
-        copy_progress: seen.copy_progress,
-        copy_choice: seen.copy_choice.clone(),
-        copy_failure: seen.copy_failure.clone(),
+        copy_progress: observation.copy_progress,
+        copy_choice: observation.copy_choice.clone(),
+        copy_failure: observation.copy_failure.clone(),
         problems: problems.collect(),
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::read_request::{ReadRequest, readable_under};
+use crate::routes::read_request::{ReadRequest, read_requests_under};
 use crate::snapshot::Snapshot;
 use hathi_dcs::{ClusterView, boottime, is_on};
 use hathi_rest::cluster::ClusterDocument;
@@ -14,13 +14,13 @@ use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
 /// Response text while the DCS does not answer. (REST-457)
-pub const NO_VIEW: &str = "the state of the cluster is unknown: the DCS does not answer";
+pub const NO_VIEW_MESSAGE: &str = "the state of the cluster is unknown: the DCS does not answer";
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let context = context.clone();
-    readable_under("cluster")
-        .map(move |asked: ReadRequest| {
-            let (now, wants_slots) = (boottime(), asked.query.get("slots").map(Value::from));
+    read_requests_under("cluster")
+        .map(move |request: ReadRequest| {
+            let (now, wants_slots) = (boottime(), request.query.get("slots").map(Value::from));
             let rendered = context.responses.at(now);
             let body = if is_on(wants_slots.as_ref()) {
                 let view = rendered.snapshot.valid_view(now);
@@ -30,9 +30,9 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
             };
             let response = match body {
                 Some(body) => response::json_bytes(StatusCode::OK, body),
-                None => response::text(StatusCode::SERVICE_UNAVAILABLE, NO_VIEW),
+                None => response::text(StatusCode::SERVICE_UNAVAILABLE, NO_VIEW_MESSAGE),
             };
-            response::for_method(&asked.method, response)
+            response::for_method(&request.method, response)
         })
         .boxed()
 }

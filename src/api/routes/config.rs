@@ -4,8 +4,8 @@
 use crate::command::{AgentCommand, ConfigOutcome};
 use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::cluster::NO_VIEW;
-use crate::routes::read_request::{Query, ReadRequest, readable_under};
+use crate::routes::cluster::NO_VIEW_MESSAGE;
+use crate::routes::read_request::{Query, ReadRequest, read_requests_under};
 use crate::routes::write_request::{BodyPolicy, route, send_command};
 use hathi_dcs::boottime;
 use http::{Method, StatusCode};
@@ -16,25 +16,25 @@ use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
-    let reading = context.clone();
-    let read = readable_under("config").map(move |asked: ReadRequest| {
-        let response = show(&reading);
-        response::for_method(&asked.method, response)
+    let read_context = context.clone();
+    let read = read_requests_under("config").map(move |request: ReadRequest| {
+        let response = read_config(&read_context);
+        response::for_method(&request.method, response)
     });
-    let forced = is_forced().and(writes(context, true)).boxed();
-    read.or(forced).unify().or(writes(context, false)).unify().boxed()
+    let forced_writes = with_force().and(write_routes(context, true)).boxed();
+    read.or(forced_writes).unify().or(write_routes(context, false)).unify().boxed()
 }
 
 /// The requests that change the configuration.
-fn writes(context: &ApiContext, force: bool) -> BoxedFilter<(Response,)> {
+fn write_routes(context: &ApiContext, force: bool) -> BoxedFilter<(Response,)> {
     let patch = route(
         context,
         Method::PATCH,
         "config",
         BodyPolicy::Document,
         move |context, document| async move {
-            let make = |reply| AgentCommand::PatchConfig { document, force, reply };
-            change(&context, true, make).await
+            let make_command = |reply| AgentCommand::PatchConfig { document, force, reply };
+            change_config(&context, true, make_command).await
         },
     );
     let put = route(
@@ -43,51 +43,51 @@ fn writes(context: &ApiContext, force: bool) -> BoxedFilter<(Response,)> {
         "config",
         BodyPolicy::Document,
         move |context, document| async move {
-            let make = |reply| AgentCommand::PutConfig { document, force, reply };
-            change(&context, false, make).await
+            let make_command = |reply| AgentCommand::PutConfig { document, force, reply };
+            change_config(&context, false, make_command).await
         },
     );
     patch.or(put).unify().boxed()
 }
 
 /// Accepts requests with `?force=true`. (REST-477)
-fn is_forced() -> BoxedFilter<()> {
+fn with_force() -> BoxedFilter<()> {
     warp::query::raw()
         .and_then(|query: String| {
             let force = Query::parse(&query).get("force").map(Value::from);
-            let is_wanted = force.is_some_and(|value| hathi_dcs::is_on(Some(&value)));
-            std::future::ready(if is_wanted { Ok(()) } else { Err(warp::reject::not_found()) })
+            let is_forced = force.is_some_and(|value| hathi_dcs::is_on(Some(&value)));
+            std::future::ready(if is_forced { Ok(()) } else { Err(warp::reject::not_found()) })
         })
         .untuple_one()
         .boxed()
 }
 
 /// Answers `GET /config`. (REST-162)
-fn show(context: &ApiContext) -> Response {
+fn read_config(context: &ApiContext) -> Response {
     let now = boottime();
     match context.responses.at(now).snapshot.valid_view(now) {
-        None => response::text(StatusCode::SERVICE_UNAVAILABLE, NO_VIEW),
+        None => response::text(StatusCode::SERVICE_UNAVAILABLE, NO_VIEW_MESSAGE),
         Some(view) => match &view.config {
             Some(config) => response::json(StatusCode::OK, &config.value),
-            None => response::page(StatusCode::BAD_GATEWAY),
+            None => response::error_page(StatusCode::BAD_GATEWAY),
         },
     }
 }
 
-async fn change(
+async fn change_config(
     context: &ApiContext,
     merge: bool,
-    make: impl FnOnce(oneshot::Sender<ConfigOutcome>) -> AgentCommand,
+    make_command: impl FnOnce(oneshot::Sender<ConfigOutcome>) -> AgentCommand,
 ) -> Response {
     let timing = context.responses.at(boottime()).snapshot.timing;
     // A fresh read and a write, each within the DCS's `retry_timeout`, PostgreSQL's check of the
     // parameters between them, here and on the other members, and another read.
-    let patience = 2 * timing.retry_timeout_ms() + 15_000;
-    match send_command(context, patience, make).await {
+    let timeout_ms = 2 * timing.retry_timeout_ms() + 15_000;
+    match send_command(context, timeout_ms, make_command).await {
         Err(busy) => busy,
         Ok(ConfigOutcome::Stored { document, objections }) => {
             let mut response = response::json(StatusCode::OK, &document);
-            response::warn(&mut response, &objections);
+            response::add_warnings(&mut response, &objections);
             response
         }
         Ok(ConfigOutcome::Refused(objections)) => response::text(
@@ -101,15 +101,15 @@ async fn change(
                 reasons.join("; ")
             ),
         ),
-        Ok(ConfigOutcome::Missing) => response::page(StatusCode::SERVICE_UNAVAILABLE),
-        Ok(ConfigOutcome::Conflict) => response::page(StatusCode::CONFLICT),
+        Ok(ConfigOutcome::Missing) => response::error_page(StatusCode::SERVICE_UNAVAILABLE),
+        Ok(ConfigOutcome::Conflict) => response::error_page(StatusCode::CONFLICT),
         Ok(ConfigOutcome::Failed(why)) if merge => response::text(
             StatusCode::SERVICE_UNAVAILABLE,
             format!("the configuration was not changed as far as we know: {why}"),
         ),
         Ok(ConfigOutcome::Failed(why)) => {
             tracing::warn!(why, "PUT /config: the DCS did not store the configuration");
-            response::page(StatusCode::BAD_GATEWAY)
+            response::error_page(StatusCode::BAD_GATEWAY)
         }
     }
 }

@@ -4,7 +4,7 @@
 
 use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::read_request::{ReadRequest, readable_under};
+use crate::routes::read_request::{ReadRequest, read_requests_under};
 use bytes::Bytes;
 use hathi_dcs::boottime;
 use hathi_ha::recording::decision_log::DecisionLog;
@@ -19,20 +19,21 @@ const DEFAULT_LIMIT: usize = 20;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let context = context.clone();
-    readable_under("decisions")
-        .map(move |asked: ReadRequest| {
-            let response = respond(&asked, &context.responses.at(boottime()).snapshot.decision_log);
-            response::for_method(&asked.method, response)
+    read_requests_under("decisions")
+        .map(move |request: ReadRequest| {
+            let response =
+                respond(&request, &context.responses.at(boottime()).snapshot.decision_log);
+            response::for_method(&request.method, response)
         })
         .boxed()
 }
 
-fn respond(asked: &ReadRequest, decision_log: &DecisionLog) -> Response {
-    let rest = asked.path.trim_matches('/').strip_prefix("decisions").unwrap_or_default();
+fn respond(request: &ReadRequest, decision_log: &DecisionLog) -> Response {
+    let rest = request.path.trim_matches('/').strip_prefix("decisions").unwrap_or_default();
     let mut parts = rest.split('/').filter(|part| !part.is_empty());
     match (parts.next(), parts.next(), parts.next()) {
         (None, _, _) => {
-            let limit = match asked.query.get("limit").map(str::parse) {
+            let limit = match request.query.get("limit").map(str::parse) {
                 None => DEFAULT_LIMIT,
                 Some(Ok(limit)) => limit,
                 Some(Err(_)) => {
@@ -43,9 +44,9 @@ fn respond(asked: &ReadRequest, decision_log: &DecisionLog) -> Response {
             let documents = entries.iter().map(|entry| DecisionDocument::from(&**entry));
             response::json(StatusCode::OK, &documents.collect::<Vec<_>>())
         }
-        (Some(number), what, None) => {
-            let found = number.parse().ok().and_then(|number| decision_log.find(number));
-            match (found, what) {
+        (Some(number), suffix, None) => {
+            let entry = number.parse().ok().and_then(|number| decision_log.find(number));
+            match (entry, suffix) {
                 (None, _) => response::text(StatusCode::NOT_FOUND, "this decision is not kept"),
                 (Some(decision), None) => {
                     response::json(StatusCode::OK, &DecisionDocument::from(&*decision))
@@ -57,9 +58,9 @@ fn respond(asked: &ReadRequest, decision_log: &DecisionLog) -> Response {
                     ),
                     None => response::text(StatusCode::NOT_FOUND, "its recording is not kept"),
                 },
-                (Some(_), Some(_)) => response::page(StatusCode::NOT_FOUND),
+                (Some(_), Some(_)) => response::error_page(StatusCode::NOT_FOUND),
             }
         }
-        (Some(_), _, Some(_)) => response::page(StatusCode::NOT_FOUND),
+        (Some(_), _, Some(_)) => response::error_page(StatusCode::NOT_FOUND),
     }
 }

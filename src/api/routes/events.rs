@@ -14,7 +14,7 @@ use crate::context::ApiContext;
 use crate::pausing_routers::Registration;
 use crate::render::response;
 use crate::render::response_cache::{RenderedResponses, ResponseCache};
-use crate::routes::read_request::{ReadRequest, readable_under};
+use crate::routes::read_request::{ReadRequest, read_requests_under};
 use crate::routes::traffic;
 use crate::routes::traffic::{TrafficCache, TrafficListener};
 use crate::server::access::RequestOrigin;
@@ -51,14 +51,14 @@ const MAX_ROUTER_NAME_BYTES: usize = 64;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let (context, traffic) = (context.clone(), Arc::<TrafficCache>::default());
-    readable_under("events")
+    read_requests_under("events")
         .and(warp::ext::optional::<RequestOrigin>())
         .and(warp::header::headers_cloned())
-        .then(move |asked: ReadRequest, peer, headers: HeaderMap| {
+        .then(move |request: ReadRequest, peer, headers: HeaderMap| {
             let (context, traffic) = (context.clone(), traffic.clone());
             async move {
-                let response = respond(&context, traffic, &asked, peer, &headers).await;
-                response::for_method(&asked.method, response)
+                let response = respond(&context, traffic, &request, peer, &headers).await;
+                response::for_method(&request.method, response)
             }
         })
         .boxed()
@@ -67,23 +67,23 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
 async fn respond(
     context: &ApiContext,
     traffic: Arc<TrafficCache>,
-    asked: &ReadRequest,
+    request: &ReadRequest,
     peer: Option<RequestOrigin>,
     headers: &HeaderMap,
 ) -> Response {
-    match asked.query.get("select") {
+    match request.query.get("select") {
         None => match Arc::clone(&context.limits.listeners).try_acquire_owned() {
-            Ok(permit) => answer(events(Listener::new(context, permit))),
-            Err(_) => full(),
+            Ok(permit) => event_stream_response(events(Listener::new(context, permit))),
+            Err(_) => too_many_listeners(),
         },
         Some("traffic") => {
             let Ok(permit) = Arc::clone(&context.limits.routers).try_acquire_owned() else {
-                return full();
+                return too_many_listeners();
             };
-            let (registration, objection) = match asked.query.get("pauses") {
+            let (registration, warning) = match request.query.get("pauses") {
                 // Only a GET gets the events, and so may answer for its clients.
-                Some(name) if asked.method == Method::GET => {
-                    match register(context, name, peer, headers).await {
+                Some(name) if request.method == Method::GET => {
+                    match register_router(context, name, peer, headers).await {
                         Ok(registration) => (Some(registration), None),
                         Err(why) => (None, Some(why)),
                     }
@@ -91,9 +91,9 @@ async fn respond(
                 Some(_) | None => (None, None),
             };
             let listener = TrafficListener::new(context, traffic, permit, registration);
-            let mut response = answer(traffic::events(listener));
-            response.extensions_mut().insert(response::KeepsItsPlace);
-            response::warn(&mut response, objection.as_slice());
+            let mut response = event_stream_response(traffic::events(listener));
+            response.extensions_mut().insert(response::ExemptFromEviction);
+            response::add_warnings(&mut response, warning.as_slice());
             response
         }
         Some(other) => {
@@ -103,11 +103,11 @@ async fn respond(
     }
 }
 
-fn full() -> Response {
+fn too_many_listeners() -> Response {
     response::text(StatusCode::SERVICE_UNAVAILABLE, "too many listen already")
 }
 
-fn answer(
+fn event_stream_response(
     events: impl Stream<Item = Result<Bytes, Infallible>> + Send + Sync + 'static,
 ) -> Response {
     let mut response = warp::reply::stream(events).into_response();
@@ -123,7 +123,7 @@ fn answer(
 ///
 /// # Errors
 /// The reason why no switchover waits for it. It gets the events all the same.
-async fn register(
+async fn register_router(
     context: &ApiContext,
     name: &str,
     peer: Option<RequestOrigin>,
@@ -143,7 +143,7 @@ async fn register(
     let access = context.current.borrow().access.clone();
     match access.check("events", peer, headers, &snapshot).await {
         Ok(()) => Ok(snapshot.pausing_routers.register(name)),
-        Err(refused) => Err(refuse(refused.text())),
+        Err(denial) => Err(refuse(denial.text())),
     }
 }
 
@@ -194,43 +194,43 @@ impl Listener {
     }
 
     /// Returns the events since the last call; a comment if there are none.
-    fn news(&mut self) -> Bytes {
+    fn render_new_events(&mut self) -> Bytes {
         let now = boottime();
-        let prepared = self.responses.at(now);
-        let decisions = prepared.snapshot.decision_log.last(MAX_DECISIONS);
-        let seen = LastSent {
-            cluster: prepared.cluster(),
-            status: python_json::text(&status(&prepared, now)),
+        let rendered = self.responses.at(now);
+        let decisions = rendered.snapshot.decision_log.last(MAX_DECISIONS);
+        let current = LastSent {
+            cluster: rendered.cluster(),
+            status: python_json::text(&status_summary(&rendered, now)),
             cycle: decisions.first().map_or(0, |newest| newest.number),
         };
         let mut out = String::new();
-        if self.last_sent.as_ref().is_none_or(|last_sent| last_sent.cluster != seen.cluster) {
-            let document = seen.cluster.as_deref().unwrap_or(b"null");
+        if self.last_sent.as_ref().is_none_or(|last_sent| last_sent.cluster != current.cluster) {
+            let document = current.cluster.as_deref().unwrap_or(b"null");
             event(&mut out, "cluster", &String::from_utf8_lossy(document));
         }
-        if self.last_sent.as_ref().is_none_or(|last_sent| last_sent.status != seen.status) {
-            event(&mut out, "status", &seen.status);
+        if self.last_sent.as_ref().is_none_or(|last_sent| last_sent.status != current.status) {
+            event(&mut out, "status", &current.status);
         }
         // A new client can read earlier decisions from /decisions. A cycle that repeats the
         // decision of one that was already sent is not sent again.
         if let Some(last_sent) = &self.last_sent {
-            for decision in decisions.iter().rev().filter(|one| one.first() > last_sent.cycle) {
-                event(&mut out, "decision", &python_json::text(&brief(decision)));
+            for decision in decisions.iter().rev().filter(|entry| entry.first() > last_sent.cycle) {
+                event(&mut out, "decision", &python_json::text(&decision_summary(decision)));
             }
         }
-        let completed = prepared.snapshot.completed_handover.clone();
-        out.push_str(&traffic::completed_event(&mut self.completed, completed));
+        let completed = rendered.snapshot.completed_handover.clone();
+        out.push_str(&traffic::render_completed_switchover(&mut self.completed, completed));
         if out.is_empty() {
             out.push_str(":\n\n");
         }
-        self.last_sent = Some(seen);
+        self.last_sent = Some(current);
         Bytes::from(out)
     }
 }
 
 fn events(listener: Listener) -> impl Stream<Item = Result<Bytes, Infallible>> + Send + Sync {
     stream::unfold(listener, |mut listener| async move {
-        listener.wait().await.then(|| (Ok(listener.news()), listener))
+        listener.wait().await.then(|| (Ok(listener.render_new_events()), listener))
     })
 }
 
@@ -239,8 +239,8 @@ pub fn event(out: &mut String, name: &str, data: &str) {
     let _ = write!(out, "event: {name}\ndata: {data}\n\n");
 }
 
-fn status(prepared: &RenderedResponses, now: Millis) -> serde_json::Value {
-    let (snapshot, pg_status) = (&prepared.snapshot, &prepared.pg_status);
+fn status_summary(rendered: &RenderedResponses, now: Millis) -> serde_json::Value {
+    let (snapshot, pg_status) = (&rendered.snapshot, &rendered.pg_status);
     json!({
         "name": snapshot.me.as_str(),
         "scope": snapshot.scope,
@@ -257,7 +257,7 @@ fn status(prepared: &RenderedResponses, now: Millis) -> serde_json::Value {
     })
 }
 
-fn brief(decision: &DecisionEntry) -> serde_json::Value {
+fn decision_summary(decision: &DecisionEntry) -> serde_json::Value {
     json!({
         "number": decision.number,
         "at": decision.at,

@@ -1,11 +1,11 @@
 //! `/failsafe`: shows the record of the DCS, and answers a primary that lost the DCS and asks for a
-//! promise. [`hathi_ha::failsafe::promise`] decides whether the promise is given and what it binds
+//! promise. [`hathi_ha::failsafe::answer_failsafe_request`] decides whether the promise is given and what it binds
 //! this member to. (REST-250 … REST-252)
 
 use crate::context::ApiContext;
 use crate::render::response;
 use crate::render::status_document::Positions;
-use crate::routes::read_request::{ReadRequest, readable_under};
+use crate::routes::read_request::{ReadRequest, read_requests_under};
 use crate::routes::write_request::{BodyPolicy, JsonObject, route};
 use hathi_dcs::{Lsn, Millis, boottime};
 use hathi_model::peers::FailsafeRequest;
@@ -16,29 +16,30 @@ use warp::filters::BoxedFilter;
 use warp::reply::Response;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
-    let reading = context.clone();
-    let read = readable_under("failsafe").map(move |asked: ReadRequest| {
-        let response = match &reading.responses.at(boottime()).snapshot.failsafe {
+    let read_context = context.clone();
+    let read = read_requests_under("failsafe").map(move |request: ReadRequest| {
+        let response = match &read_context.responses.at(boottime()).snapshot.failsafe {
             Some(record) => response::json(StatusCode::OK, record),
-            None => response::page(StatusCode::BAD_GATEWAY),
+            None => response::error_page(StatusCode::BAD_GATEWAY),
         };
-        response::for_method(&asked.method, response)
+        response::for_method(&request.method, response)
     });
     // With failsafe mode off, the body is not parsed.
-    let expects =
+    let body_policy =
         BodyPolicy::DocumentUnless(|now| (!now.failsafe_mode).then_some(StatusCode::BAD_GATEWAY));
-    let write = route(context, Method::POST, "failsafe", expects, |context, document| async move {
-        promise(&context, &document, boottime())
-    });
+    let write =
+        route(context, Method::POST, "failsafe", body_policy, |context, document| async move {
+            answer_failsafe_request(&context, &document, boottime())
+        });
     read.or(write).unify().boxed()
 }
 
 /// Answers a primary that asks for a failsafe promise. (HA-157)
-fn promise(context: &ApiContext, document: &JsonObject, now: Millis) -> Response {
-    let prepared = context.responses.at(now);
-    let (snapshot, pg_status) = (&prepared.snapshot, &prepared.pg_status);
-    let me = serde_json::json!({"scope": snapshot.scope, "name": snapshot.me.as_str()});
-    if document.get("to").is_some_and(|to| *to != me) {
+fn answer_failsafe_request(context: &ApiContext, document: &JsonObject, now: Millis) -> Response {
+    let rendered = context.responses.at(now);
+    let (snapshot, pg_status) = (&rendered.snapshot, &rendered.pg_status);
+    let identity = serde_json::json!({"scope": snapshot.scope, "name": snapshot.me.as_str()});
+    if document.get("to").is_some_and(|to| *to != identity) {
         return response::text(StatusCode::INTERNAL_SERVER_ERROR, "Not the member that is meant"); // HA-376
     }
     if snapshot.postgres.is_primary || matches!(pg_status.positions, Positions::Primary { .. }) {
@@ -47,10 +48,10 @@ fn promise(context: &ApiContext, document: &JsonObject, now: Millis) -> Response
     if snapshot.holds_lease(now) {
         return response::text(StatusCode::INTERNAL_SERVER_ERROR, "Holding the leader key");
     }
-    let Some(call) = FailsafeRequest::parse(document) else {
+    let Some(failsafe_request) = FailsafeRequest::parse(document) else {
         return response::text(StatusCode::BAD_REQUEST, "name, conn_url and api_url are required");
     };
-    match snapshot.promise_guard.accept(call, snapshot.timing.ttl_ms(), now) {
+    match snapshot.promise_guard.accept(failsafe_request, snapshot.timing.ttl_ms(), now) {
         Ok(()) => {
             let mut response = response::text(StatusCode::OK, "Accepted");
             let lsn = match pg_status.positions {

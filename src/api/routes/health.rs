@@ -20,18 +20,18 @@ use warp::reply::Response;
 pub fn routes(context: &ApiContext, has_route: fn(&str) -> bool) -> BoxedFilter<(Response,)> {
     let context = context.clone();
     readable(move |first| !has_route(first))
-        .map(move |asked: ReadRequest| {
+        .map(move |request: ReadRequest| {
             let now = boottime();
-            let prepared = context.responses.at(now);
-            let rule = HealthCheck::of(&asked.path);
-            if asked.method == Method::GET || rule.needs_positions() {
-                context.responses.refresh_if_stale(&prepared, now);
+            let rendered = context.responses.at(now);
+            let rule = HealthCheck::of(&request.path);
+            if request.method == Method::GET || rule.needs_positions() {
+                context.responses.refresh_if_stale(&rendered, now);
             }
-            let healthy = check(rule, &HealthInput::new(&asked, &prepared, now, &context));
+            let healthy = check(rule, &HealthInput::new(&request, &rendered, now, &context));
             let status = if healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
             response::for_method(
-                &asked.method,
-                response::json_bytes(status, prepared.document.clone()),
+                &request.method,
+                response::json_bytes(status, rendered.document.clone()),
             )
         })
         .boxed()
@@ -139,15 +139,19 @@ impl NodeRoles {
 /// True if PostgreSQL would accept writes. The lease alone is not enough: PostgreSQL must run as a
 /// primary, and stay one. A query that timed out does not prove the opposite. (REST-455, REST-490)
 fn serves_writes(snapshot: &Snapshot) -> bool {
-    let seen = &snapshot.postgres;
-    let is_primary = match &seen.server {
+    let observation = &snapshot.postgres;
+    let is_primary = match &observation.server {
         ServerStatus::Primary { .. } => true,
-        ServerStatus::Unresponsive(_) => seen.is_primary,
+        ServerStatus::Unresponsive(_) => observation.is_primary,
         ServerStatus::Down | ServerStatus::Starting | ServerStatus::Standby(_) => false,
     };
     // The last observation may be older than the stop.
-    let stops = snapshot.stopping_at.is_some_and(|at| snapshot.observed_at <= at);
-    is_primary && seen.alive && seen.state == State::Running && !snapshot.demoting && !stops
+    let is_stopping = snapshot.stopping_at.is_some_and(|at| snapshot.observed_at <= at);
+    is_primary
+        && observation.alive
+        && observation.state == State::Running
+        && !snapshot.demoting
+        && !is_stopping
 }
 
 /// Everything that the answer of a health check or of `/readiness` depends on.
@@ -183,7 +187,7 @@ impl<'a> HealthInput<'a> {
 pub fn check(rule: HealthCheck, input: &HealthInput<'_>) -> bool {
     let HealthInput { query, snapshot, pg_status, now, .. } = *input;
     let roles = NodeRoles::of(snapshot, pg_status, now);
-    let replica = || roles.may_be_replica && replica_ok(input);
+    let replica = || roles.may_be_replica && serves_reads(input);
     let view = snapshot.valid_view(now).is_some();
     let tags = || tags_match(query, snapshot);
     match rule {
@@ -212,7 +216,7 @@ pub fn check(rule: HealthCheck, input: &HealthInput<'_>) -> bool {
 }
 
 /// True if this node may serve reads as a replica. (REST-043, REST-360)
-fn replica_ok(input: &HealthInput<'_>) -> bool {
+fn serves_reads(input: &HealthInput<'_>) -> bool {
     let HealthInput { query, snapshot, pg_status, .. } = *input;
     pg_status.role == Role::Replica
         && pg_status.state == Some(State::Running)
@@ -221,7 +225,7 @@ fn replica_ok(input: &HealthInput<'_>) -> bool {
         && !is_lagging(input)
         && query
             .get("replication_state")
-            .is_none_or(|wanted| pg_status.replication_state == Some(wanted))
+            .is_none_or(|expected| pg_status.replication_state == Some(expected))
 }
 
 /// True if this node is further behind the leader than `lag` allows. (REST-042) An unreadable limit
@@ -229,7 +233,7 @@ fn replica_ok(input: &HealthInput<'_>) -> bool {
 fn is_lagging(input: &HealthInput<'_>) -> bool {
     let Some(text) = input.query.get("lag") else { return false };
     let Some(limit) = parse_size(text) else {
-        input.http_metrics.unreadable_lag(text);
+        input.http_metrics.record_invalid_lag(text);
         return false;
     };
     let replayed = match input.pg_status.positions {
@@ -242,12 +246,12 @@ fn is_lagging(input: &HealthInput<'_>) -> bool {
 
 /// Every `tag_<name>=<value>` must be one of this node's tags. (REST-055)
 fn tags_match(query: &Query, snapshot: &Snapshot) -> bool {
-    query.iter().all(|(key, wanted)| match key.strip_prefix("tag_") {
+    query.iter().all(|(key, expected)| match key.strip_prefix("tag_") {
         None => true,
         Some(name) => match snapshot.tags.get(name) {
             None | Some(Value::Null) => false,
-            Some(Value::String(text)) => text == wanted,
-            Some(other) => hathi_rest::python_json::text(other).to_lowercase() == wanted,
+            Some(Value::String(text)) => text == expected,
+            Some(other) => hathi_rest::python_json::text(other).to_lowercase() == expected,
         },
     })
 }

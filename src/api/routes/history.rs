@@ -2,8 +2,8 @@
 
 use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::cluster::NO_VIEW;
-use crate::routes::read_request::{ReadRequest, readable_under};
+use crate::routes::cluster::NO_VIEW_MESSAGE;
+use crate::routes::read_request::{ReadRequest, read_requests_under};
 use hathi_dcs::boottime;
 use http::StatusCode;
 use warp::Filter;
@@ -12,14 +12,14 @@ use warp::reply::Response;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let context = context.clone();
-    readable_under("history")
-        .map(move |asked: ReadRequest| {
+    read_requests_under("history")
+        .map(move |request: ReadRequest| {
             let now = boottime();
             let response = match context.responses.at(now).snapshot.valid_view(now) {
                 Some(view) => response::json(StatusCode::OK, &view.history.to_value()),
-                None => response::text(StatusCode::SERVICE_UNAVAILABLE, NO_VIEW),
+                None => response::text(StatusCode::SERVICE_UNAVAILABLE, NO_VIEW_MESSAGE),
             };
-            response::for_method(&asked.method, response)
+            response::for_method(&request.method, response)
         })
         .boxed()
 }

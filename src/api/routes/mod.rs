@@ -85,7 +85,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     groups
         .fold(health::routes(context, is_readable), |tree, group| tree.or(group).unify().boxed())
         // Every other request, before any access check. (REST-006)
-        .or(warp::method().map(|method: http::Method| response::unsupported(&method)))
+        .or(warp::method().map(|method: http::Method| response::unsupported_method(&method)))
         .unify()
         .boxed()
 }

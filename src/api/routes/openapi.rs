@@ -3,7 +3,7 @@
 
 use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::read_request::{ReadRequest, readable_under};
+use crate::routes::read_request::{ReadRequest, read_requests_under};
 use bytes::Bytes;
 use http::StatusCode;
 use warp::Filter;
@@ -13,10 +13,10 @@ use warp::reply::Response;
 pub const DESCRIPTION: &str = include_str!("../openapi.json");
 
 pub fn routes(_: &ApiContext) -> BoxedFilter<(Response,)> {
-    readable_under("openapi.json")
-        .map(|asked: ReadRequest| {
+    read_requests_under("openapi.json")
+        .map(|request: ReadRequest| {
             let body = Bytes::from_static(DESCRIPTION.as_bytes());
-            response::for_method(&asked.method, response::json_bytes(StatusCode::OK, body))
+            response::for_method(&request.method, response::json_bytes(StatusCode::OK, body))
         })
         .boxed()
 }

@@ -5,7 +5,7 @@ use crate::context::ApiContext;
 use crate::render::response;
 use crate::render::status_document::Positions;
 use crate::routes::health::{HealthInput, NodeRoles};
-use crate::routes::read_request::{ReadRequest, readable_under};
+use crate::routes::read_request::{ReadRequest, read_requests_under};
 use hathi_config::parse_size;
 use hathi_dcs::{State, boottime};
 use http::StatusCode;
@@ -15,22 +15,22 @@ use warp::reply::Response;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let context = context.clone();
-    let live = context.clone();
-    let liveness = readable_under("liveness").map(move |_: ReadRequest| {
+    let liveness_context = context.clone();
+    let liveness = read_requests_under("liveness").map(move |_: ReadRequest| {
         let now = boottime();
-        reply(live.responses.at(now).snapshot.is_loop_alive(now))
+        probe_response(liveness_context.responses.at(now).snapshot.is_loop_alive(now))
     });
-    let readiness = readable_under("readiness").map(move |asked: ReadRequest| {
+    let readiness = read_requests_under("readiness").map(move |request: ReadRequest| {
         let now = boottime();
-        let prepared = context.responses.at(now);
-        context.responses.refresh_if_stale(&prepared, now);
-        reply(is_ready(&HealthInput::new(&asked, &prepared, now, &context)))
+        let rendered = context.responses.at(now);
+        context.responses.refresh_if_stale(&rendered, now);
+        probe_response(is_ready(&HealthInput::new(&request, &rendered, now, &context)))
     });
     liveness.or(readiness).unify().boxed()
 }
 
-fn reply(yes: bool) -> Response {
-    response::bare(if yes { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE })
+fn probe_response(is_healthy: bool) -> Response {
+    response::status_only(if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE })
 }
 
 /// True if traffic may be sent to this node. The first row that applies decides. (REST-066)
@@ -53,10 +53,10 @@ pub fn is_ready(input: &HealthInput<'_>) -> bool {
         Positions::Standby { received, .. } if query.get("mode") == Some("write") => received,
         Positions::Standby { replayed, .. } => replayed,
     };
-    let wanted = query.get("lag");
-    let limit = wanted.and_then(parse_size);
-    if let (Some(text), None) = (wanted, limit) {
-        http_metrics.unreadable_lag(text);
+    let lag_text = query.get("lag");
+    let limit = lag_text.and_then(parse_size);
+    if let (Some(text), None) = (lag_text, limit) {
+        http_metrics.record_invalid_lag(text);
     }
     let limit = limit.map_or(i128::from(snapshot.maximum_lag_on_failover), i128::from);
     // The boundary is inclusive. (REST-067)

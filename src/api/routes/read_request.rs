@@ -24,24 +24,24 @@ fn first_segment(path: &str) -> &str {
 }
 
 /// The only endpoint of two segments. Whatever else stands below `/switchover` is `/switchover` itself.
-pub const PAUSED: &str = "switchover/paused";
+pub const PAUSED_ENDPOINT: &str = "switchover/paused";
 
 /// Returns the endpoint of a request that changes something. (REST-031)
-fn written_endpoint(path: &str) -> &str {
-    let own = path.trim_start_matches('/');
-    if own == PAUSED { own } else { first_segment(path) }
+fn write_endpoint(path: &str) -> &str {
+    let endpoint = path.trim_start_matches('/');
+    if endpoint == PAUSED_ENDPOINT { endpoint } else { first_segment(path) }
 }
 
-/// Accepts GET, HEAD and OPTIONS if `is_ours` accepts the first segment of the path. Every route is
+/// Accepts GET, HEAD and OPTIONS if `accepts_segment` accepts the first segment of the path. Every route is
 /// tried in turn, so the request is parsed only after the route is known to match.
 pub fn readable(
-    is_ours: impl Fn(&str) -> bool + Clone + Send + Sync + 'static,
+    accepts_segment: impl Fn(&str) -> bool + Clone + Send + Sync + 'static,
 ) -> BoxedFilter<(ReadRequest,)> {
     warp::method()
         .and(warp::path::full())
         .and_then(move |method: Method, path: FullPath| {
-            let ours = is_readable(&method) && is_ours(first_segment(path.as_str()));
-            std::future::ready(if ours {
+            let is_match = is_readable(&method) && accepts_segment(first_segment(path.as_str()));
+            std::future::ready(if is_match {
                 Ok::<_, Rejection>((method, path))
             } else {
                 Err(warp::reject::not_found())
@@ -50,25 +50,25 @@ pub fn readable(
         .untuple_one()
         .and(warp::query::raw().or(warp::any().map(String::new)).unify())
         .map(|method: Method, path: FullPath, query: String| {
-            let path = collapse(path.as_str()).to_owned();
+            let path = collapse_leading_slashes(path.as_str()).to_owned();
             ReadRequest { method, path, query: Query::parse(&query) }
         })
         .boxed()
 }
 
 /// Accepts GET, HEAD and OPTIONS on paths that begin with this segment. (REST-031)
-pub fn readable_under(segment: &'static str) -> BoxedFilter<(ReadRequest,)> {
+pub fn read_requests_under(segment: &'static str) -> BoxedFilter<(ReadRequest,)> {
     readable(move |first| first == segment)
 }
 
-/// Accepts this method on this endpoint: a first segment, or [`PAUSED`]. Extracts nothing from the
+/// Accepts this method on this endpoint: a first segment, or [`PAUSED_ENDPOINT`]. Extracts nothing from the
 /// request.
 pub fn writes(method: Method, endpoint: &'static str) -> BoxedFilter<()> {
     warp::method()
         .and(warp::path::full())
-        .and_then(move |asked: Method, path: FullPath| {
-            let hit = asked == method && written_endpoint(path.as_str()) == endpoint;
-            std::future::ready(if hit { Ok(()) } else { Err(warp::reject::not_found()) })
+        .and_then(move |request_method: Method, path: FullPath| {
+            let is_match = request_method == method && write_endpoint(path.as_str()) == endpoint;
+            std::future::ready(if is_match { Ok(()) } else { Err(warp::reject::not_found()) })
         })
         .untuple_one()
         .boxed()
@@ -80,7 +80,7 @@ pub fn is_readable(method: &Method) -> bool {
 }
 
 /// `//x` is `/x`. (REST-030)
-fn collapse(path: &str) -> &str {
+fn collapse_leading_slashes(path: &str) -> &str {
     let slashes = path.len() - path.trim_start_matches('/').len();
     &path[slashes.saturating_sub(1)..]
 }
@@ -95,7 +95,7 @@ impl Query {
         for part in raw.split('&') {
             let Some((key, value)) = part.split_once('=') else { continue };
             if !value.is_empty() {
-                pairs.push((decode(key), decode(value)));
+                pairs.push((decode_form_value(key), decode_form_value(value)));
             }
         }
         Self(pairs)
@@ -115,7 +115,7 @@ impl Query {
     }
 }
 
-fn decode(text: &str) -> String {
+fn decode_form_value(text: &str) -> String {
     let spaced = Bytes::from(text.replace('+', " "));
     percent_decode(&spaced).decode_utf8_lossy().into_owned()
 }
@@ -144,7 +144,7 @@ mod tests {
         for (sent, kept) in
             [("/a", "/a"), ("//a//b", "/a//b"), ("/", "/"), ("///", "/"), ("*", "*")]
         {
-            assert_eq!(collapse(sent), kept);
+            assert_eq!(collapse_leading_slashes(sent), kept);
         }
         for (path, segment) in [
             ("/patroni/", "patroni"),

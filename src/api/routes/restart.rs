@@ -4,14 +4,14 @@
 use crate::command::AgentCommand;
 use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::switchover::schedule;
+use crate::routes::switchover::parse_schedule;
 use crate::routes::write_request::{BodyPolicy, JsonObject, route, send_command};
 use chrono::{DateTime, Utc};
 use hathi_dcs::{Role, boottime, is_on, timestamp};
 use hathi_model::command::MemberCommand;
 use hathi_model::command::OperatorReply;
 use hathi_model::command::RestartConditions;
-use hathi_rest::restart::{seconds, version};
+use hathi_rest::restart::{parse_timeout, parse_version};
 use http::Method;
 use serde_json::{Map, Value};
 use warp::Filter;
@@ -27,14 +27,19 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         route(context, Method::POST, "restart", BodyPolicy::Optional, |context, body| async move {
             let now = boottime();
             let paused = context.responses.at(now).snapshot.shows_pause(now);
-            match read_restart(&body, paused, Utc::now()) {
-                Ok(command) => ask(&context, command, RESTART_LIMIT_MS).await,
+            match parse_restart(&body, paused, Utc::now()) {
+                Ok(command) => send_member_command(&context, command, RESTART_LIMIT_MS).await,
                 Err(refusal) => response::command_response(refusal),
             }
         });
     let deletion =
         route(context, Method::DELETE, "restart", BodyPolicy::Nothing, |context, _| async move {
-            ask(&context, MemberCommand::CancelRestart, quick(&context)).await
+            send_member_command(
+                &context,
+                MemberCommand::CancelRestart,
+                command_timeout_ms(&context),
+            )
+            .await
         });
     let reinitialize = route(
         context,
@@ -42,8 +47,8 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         "reinitialize",
         BodyPolicy::Optional,
         |context, body| async move {
-            let patience = quick(&context);
-            ask(&context, read_reinitialize(&body), patience).await
+            let timeout_ms = command_timeout_ms(&context);
+            send_member_command(&context, parse_reinitialize(&body), timeout_ms).await
         },
     );
     restart.or(deletion).unify().or(reinitialize).unify().boxed()
@@ -51,14 +56,17 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
 
 /// Time limit for the other commands, in milliseconds: a cycle may be running, or a task may have
 /// to be cancelled first.
-fn quick(context: &ApiContext) -> u64 {
+fn command_timeout_ms(context: &ApiContext) -> u64 {
     2 * context.responses.at(boottime()).snapshot.timing.retry_timeout_ms() + 20_000
 }
 
-async fn ask(context: &ApiContext, command: MemberCommand, patience_ms: u64) -> Response {
-    match send_command(context, patience_ms, |reply| AgentCommand::Member { command, reply }).await
-    {
-        Ok(answer) => response::command_response(answer),
+async fn send_member_command(
+    context: &ApiContext,
+    command: MemberCommand,
+    timeout_ms: u64,
+) -> Response {
+    match send_command(context, timeout_ms, |reply| AgentCommand::Member { command, reply }).await {
+        Ok(reply) => response::command_response(reply),
         Err(busy) => busy,
     }
 }
@@ -68,7 +76,7 @@ async fn ask(context: &ApiContext, command: MemberCommand, patience_ms: u64) -> 
 ///
 /// # Errors
 /// The refusal for the client.
-pub fn read_restart(
+pub fn parse_restart(
     body: &JsonObject,
     paused: bool,
     now: DateTime<Utc>,
@@ -80,21 +88,21 @@ pub fn read_restart(
     let mut request = Map::new();
     let mut at = None;
     for (key, value) in body {
-        let mut shown = value.clone();
+        let mut normalized = value.clone();
         match key.as_str() {
             "schedule" => {
-                let moment = schedule("restart", value, now)?;
-                shown = timestamp::iso(&moment).into();
-                at = Some(moment);
+                let scheduled_at = parse_schedule("restart", value, now)?;
+                normalized = timestamp::iso(&scheduled_at).into();
+                at = Some(scheduled_at);
             }
-            "role" => conditions.role = Some(role(value)?),
-            "postgres_version" => conditions.older_than = Some(version(value)?),
+            "role" => conditions.role = Some(parse_role(value)?),
+            "postgres_version" => conditions.older_than = Some(parse_version(value)?),
             "timeout" => {
-                let timeout = seconds(value).ok_or_else(|| {
+                let timeout = parse_timeout(value).ok_or_else(|| {
                     OperatorReply::new(400, "Timeout should be a positive number of seconds")
                 })?;
                 conditions.timeout = Some(timeout);
-                shown = timeout.into();
+                normalized = timeout.into();
             }
             "restart_pending" => conditions.pending = is_on(Some(value)),
             other => {
@@ -102,7 +110,7 @@ pub fn read_restart(
                 return Err(OperatorReply::new(400, text));
             }
         }
-        request.insert(key.clone(), shown);
+        request.insert(key.clone(), normalized);
     }
     Ok(match at {
         Some(at) => MemberCommand::ScheduleRestart { at, conditions, request },
@@ -112,7 +120,7 @@ pub fn read_restart(
 
 /// Reads the body of a reinitialize request. (REST-245) `from-leader`, as the documentation spells
 /// the key, is accepted, too. (REST-458)
-fn read_reinitialize(body: &JsonObject) -> MemberCommand {
+fn parse_reinitialize(body: &JsonObject) -> MemberCommand {
     let from_leader = ["from_leader", "from-leader"].iter().any(|key| is_on(body.get(*key)));
     MemberCommand::Reinitialize {
         force: is_on(body.get("force")),
@@ -121,7 +129,7 @@ fn read_reinitialize(body: &JsonObject) -> MemberCommand {
     }
 }
 
-fn role(value: &Value) -> Result<Role, OperatorReply> {
+fn parse_role(value: &Value) -> Result<Role, OperatorReply> {
     match value.as_str() {
         Some("primary") => Ok(Role::Primary),
         Some("standby_leader") => Ok(Role::StandbyLeader),

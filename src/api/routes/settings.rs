@@ -25,7 +25,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         "settings",
         BodyPolicy::Document,
         |context, document| async move {
-            let command = |reply| AgentCommand::JudgeConfig { document, reply };
+            let command = |reply| AgentCommand::CheckConfig { document, reply };
             match send_command(&context, ANSWER_LIMIT_MS, command).await {
                 Ok(refused) => response::json(StatusCode::OK, &RefusedSettings { refused }),
                 Err(busy) => busy,
@@ -34,20 +34,20 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     );
     [Method::GET, Method::HEAD, Method::OPTIONS]
         .into_iter()
-        .fold(refusals, |tree, method| tree.or(show(context, method)).unify().boxed())
+        .fold(refusals, |tree, method| tree.or(read_route(context, method)).unify().boxed())
 }
 
-fn show(context: &ApiContext, method: Method) -> BoxedFilter<(Response,)> {
-    let asked = method.clone();
+fn read_route(context: &ApiContext, method: Method) -> BoxedFilter<(Response,)> {
+    let route_method = method.clone();
     route(context, method, "settings", BodyPolicy::Nothing, move |context, _| {
-        let method = asked.clone();
+        let method = route_method.clone();
         async move {
             let command = |reply| AgentCommand::ShowSettings { reply };
-            let answer = match send_command(&context, ANSWER_LIMIT_MS, command).await {
+            let response = match send_command(&context, ANSWER_LIMIT_MS, command).await {
                 Ok(settings) => response::json(StatusCode::OK, &settings),
                 Err(busy) => busy,
             };
-            response::for_method(&method, answer)
+            response::for_method(&method, response)
         }
     })
 }

@@ -4,7 +4,7 @@
 
 use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::read_request::{ReadRequest, readable_under};
+use crate::routes::read_request::{ReadRequest, read_requests_under};
 use http::{HeaderValue, StatusCode};
 use warp::Filter;
 use warp::filters::BoxedFilter;
@@ -12,17 +12,17 @@ use warp::reply::Response;
 
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let context = context.clone();
-    readable_under("patroni")
+    read_requests_under("patroni")
         .and(from_member())
-        .then(move |asked: ReadRequest, from_member: bool| {
+        .then(move |request: ReadRequest, from_member: bool| {
             let context = context.clone();
             async move {
-                let prepared = match from_member {
-                    true => context.responses.fresh().await,
-                    false => context.responses.recent().await,
+                let rendered = match from_member {
+                    true => context.responses.after_new_observation().await,
+                    false => context.responses.after_recent_observation().await,
                 };
-                let response = response::json_bytes(StatusCode::OK, prepared.document.clone());
-                response::for_method(&asked.method, response)
+                let response = response::json_bytes(StatusCode::OK, rendered.document.clone());
+                response::for_method(&request.method, response)
             }
         })
         .boxed()

@@ -5,7 +5,7 @@ use crate::command::AgentCommand;
 use crate::context::ApiContext;
 use crate::pausing_routers::Acknowledgement;
 use crate::render::response;
-use crate::routes::read_request::PAUSED;
+use crate::routes::read_request::PAUSED_ENDPOINT;
 use crate::routes::write_request::{BodyPolicy, JsonObject, route, send_command};
 use chrono::{DateTime, FixedOffset, Utc};
 use hathi_dcs::timestamp;
@@ -50,16 +50,19 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let sigterm = route(context, Method::POST, "sigterm", BodyPolicy::Nothing, |_, _| async move {
         response::text(StatusCode::ACCEPTED, "shutdown scheduled")
     });
-    let paused =
-        route(context, Method::POST, PAUSED, BodyPolicy::Document, |context, body| async move {
-            response::command_response(acknowledge(&context, &body))
-        });
+    let paused = route(
+        context,
+        Method::POST,
+        PAUSED_ENDPOINT,
+        BodyPolicy::Document,
+        |context, body| async move { response::command_response(acknowledge_pause(&context, &body)) },
+    );
     let manual = switchover.or(failover).unify().or(deletion).unify().or(paused).unify();
     manual.or(reload).unify().or(sigterm).unify().boxed()
 }
 
 /// Notes that a router has paused its clients. (REST-502)
-fn acknowledge(context: &ApiContext, body: &JsonObject) -> OperatorReply {
+fn acknowledge_pause(context: &ApiContext, body: &JsonObject) -> OperatorReply {
     let Ok(ClientsPaused { switchover: id, router }) = ClientsPaused::deserialize(body) else {
         let text = "expected: {\"switchover\": its id, \"router\": the name that is registered}";
         return OperatorReply::new(400, text);
@@ -92,10 +95,10 @@ async fn change_leader(context: &ApiContext, switchover: bool, document: &JsonOb
     let timing = snapshot.timing;
     // The longest time that the agent needs (`AgentCommand::Manual`), and five seconds for the
     // transport.
-    let waits = 2 * timing.loop_wait_ms().max(10_000);
-    let patience = waits + timing.retry_timeout_ms() + 5000;
-    match send_command(context, patience, |reply| AgentCommand::Manual { request, reply }).await {
-        Ok(answer) => response::command_response(answer),
+    let wait_ms = 2 * timing.loop_wait_ms().max(10_000);
+    let timeout_ms = wait_ms + timing.retry_timeout_ms() + 5000;
+    match send_command(context, timeout_ms, |reply| AgentCommand::Manual { request, reply }).await {
+        Ok(reply) => response::command_response(reply),
         Err(busy) => busy,
     }
 }
@@ -111,12 +114,12 @@ pub fn parse(
     now: DateTime<Utc>,
 ) -> Result<SwitchoverRequest, OperatorReply> {
     let refuse = |status: u16, text: &str| Err(OperatorReply::new(status, text));
-    let leader = name(body.get("leader"))?;
-    let candidate = match name(body.get("candidate"))? {
+    let leader = parse_member_name(body.get("leader"))?;
+    let candidate = match parse_member_name(body.get("candidate"))? {
         Some(candidate) => Some(candidate),
-        None => name(body.get("member"))?,
+        None => parse_member_name(body.get("member"))?,
     };
-    let scheduled = given(body.get("scheduled_at"));
+    let scheduled = non_empty(body.get("scheduled_at"));
     if !switchover && candidate.is_none() {
         return refuse(400, "Failover could be performed only to a specific candidate");
     }
@@ -129,7 +132,7 @@ pub fn parse(
         Some(_) if paused => {
             return refuse(400, "Can't schedule switchover in the paused state");
         }
-        Some(value) => Some(schedule("switchover", value, now)?),
+        Some(value) => Some(parse_schedule("switchover", value, now)?),
     };
     Ok(SwitchoverRequest { switchover, failover: Failover { leader, candidate, scheduled_at } })
 }
@@ -139,7 +142,7 @@ pub fn parse(
 ///
 /// # Errors
 /// The refusal for the client.
-pub(crate) fn schedule(
+pub(crate) fn parse_schedule(
     action: &str,
     value: &Value,
     now: DateTime<Utc>,
@@ -162,7 +165,7 @@ pub(crate) fn schedule(
 }
 
 /// Filters out empty values, which count as absent.
-fn given(value: Option<&Value>) -> Option<&Value> {
+fn non_empty(value: Option<&Value>) -> Option<&Value> {
     value.filter(|value| match value {
         Value::Null | Value::Bool(false) => false,
         Value::Bool(true) => true,
@@ -174,8 +177,8 @@ fn given(value: Option<&Value>) -> Option<&Value> {
 }
 
 /// Reads a member's name; anything but text is refused instead of guessed at. (REST-457)
-fn name(value: Option<&Value>) -> Result<Option<MemberName>, OperatorReply> {
-    match given(value) {
+fn parse_member_name(value: Option<&Value>) -> Result<Option<MemberName>, OperatorReply> {
+    match non_empty(value) {
         None => Ok(None),
         Some(Value::String(name)) => Ok(Some(MemberName(name.clone()))),
         Some(other) => {
@@ -187,10 +190,10 @@ fn name(value: Option<&Value>) -> Result<Option<MemberName>, OperatorReply> {
 /// Deletes a scheduled switchover. (REST-194)
 async fn delete_schedule(context: &ApiContext) -> Response {
     let timing = context.responses.at(boottime()).snapshot.timing;
-    let patience = 2 * timing.retry_timeout_ms() + 2000;
-    match send_command(context, patience, |reply| AgentCommand::DeleteSchedule { reply }).await {
-        Ok(OperatorReply { status: 409, .. }) => response::page(StatusCode::CONFLICT),
-        Ok(answer) => response::command_response(answer),
+    let timeout_ms = 2 * timing.retry_timeout_ms() + 2000;
+    match send_command(context, timeout_ms, |reply| AgentCommand::DeleteSchedule { reply }).await {
+        Ok(OperatorReply { status: 409, .. }) => response::error_page(StatusCode::CONFLICT),
+        Ok(reply) => response::command_response(reply),
         Err(busy) => busy,
     }
 }

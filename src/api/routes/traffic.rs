@@ -44,7 +44,7 @@ struct TrafficEvent {
     status: TrafficDocument,
     /// The replay lag of a standby in bytes.
     lag: Option<u64>,
-    made_at: Millis,
+    created_at: Millis,
     text: String,
 }
 
@@ -54,7 +54,7 @@ pub struct TrafficCache(Mutex<Option<CachedEvent>>);
 
 #[derive(Debug)]
 struct CachedEvent {
-    of: Arc<RenderedResponses>,
+    source: Arc<RenderedResponses>,
     /// The time from which it has to be compared again.
     until: Option<Millis>,
     event: Arc<TrafficEvent>,
@@ -64,20 +64,20 @@ impl TrafficCache {
     /// Returns the event for the state as of `now`, and the next moment at which it may change by itself. The same
     /// event as before means that nothing changed.
     fn at(&self, context: &ApiContext, now: Millis) -> (Arc<TrafficEvent>, Option<Millis>) {
-        let prepared = context.responses.at(now);
+        let rendered = context.responses.at(now);
         let mut cached = self.0.lock();
         let old = match &*cached {
-            Some(CachedEvent { of, until, event })
-                if Arc::ptr_eq(of, &prepared) && until.is_none_or(|until| now < until) =>
+            Some(CachedEvent { source, until, event })
+                if Arc::ptr_eq(source, &rendered) && until.is_none_or(|until| now < until) =>
             {
                 return (event.clone(), *until);
             }
             Some(cached) => Some(cached.event.clone()),
             None => None,
         };
-        let status = document_without_lag(&prepared, now, context);
-        let lag = lag(&prepared, now);
-        let mut until = prepared.snapshot.next_change(now);
+        let status = document_without_lag(&rendered, now, context);
+        let lag = replay_lag(&rendered, now);
+        let mut until = rendered.snapshot.next_change(now);
         let event = match old.filter(|old| old.status == status) {
             Some(old) if old.lag == lag => old,
             // The lag changes with every write.
@@ -88,17 +88,17 @@ impl TrafficCache {
             }
             Some(_) | None => Arc::new(TrafficEvent::new(status, lag, now)),
         };
-        *cached = Some(CachedEvent { of: prepared, until, event: event.clone() });
+        *cached = Some(CachedEvent { source: rendered, until, event: event.clone() });
         (event, until)
     }
 }
 
 fn document_without_lag(
-    prepared: &RenderedResponses,
+    rendered: &RenderedResponses,
     now: Millis,
     context: &ApiContext,
 ) -> TrafficDocument {
-    let (snapshot, pg_status) = (&prepared.snapshot, &prepared.pg_status);
+    let (snapshot, pg_status) = (&rendered.snapshot, &rendered.pg_status);
     let query = Query::default();
     let http_metrics = &context.http_metrics;
     let input = HealthInput { query: &query, snapshot, pg_status, now, http_metrics };
@@ -124,9 +124,9 @@ fn document_without_lag(
 }
 
 /// The replay lag of a standby in bytes; `None`: unknown, or no standby.
-fn lag(prepared: &RenderedResponses, now: Millis) -> Option<u64> {
-    let Positions::Standby { replayed, .. } = prepared.pg_status.positions else { return None };
-    let leader = prepared.snapshot.leader_lsn(now);
+fn replay_lag(rendered: &RenderedResponses, now: Millis) -> Option<u64> {
+    let Positions::Standby { replayed, .. } = rendered.pg_status.positions else { return None };
+    let leader = rendered.snapshot.leader_lsn(now);
     (leader > Lsn(0)).then(|| leader.0.saturating_sub(replayed.0))
 }
 
@@ -135,12 +135,12 @@ impl TrafficEvent {
         let document = TrafficDocument { lag, ..status.clone() };
         let mut text = String::new();
         event(&mut text, "traffic", &python_json::text(&document));
-        Self { status, lag, made_at: now, text }
+        Self { status, lag, created_at: now, text }
     }
 
     /// The time from which another lag alone is worth an event.
     fn lag_is_due(&self) -> Millis {
-        self.made_at.plus(LAG_INTERVAL_MS)
+        self.created_at.plus(LAG_INTERVAL_MS)
     }
 }
 
@@ -151,7 +151,7 @@ pub struct TrafficListener {
     published: watch::Receiver<Arc<Snapshot>>,
     closing: watch::Receiver<bool>,
     registration: Option<Registration>,
-    sent: Option<Arc<TrafficEvent>>,
+    last_sent: Option<Arc<TrafficEvent>>,
     completed: Option<Arc<CompletedHandover>>,
     _permit: OwnedSemaphorePermit,
 }
@@ -172,7 +172,7 @@ impl TrafficListener {
             published,
             closing: context.closing.clone(),
             registration,
-            sent: None,
+            last_sent: None,
             completed,
             _permit: permit,
         }
@@ -180,69 +180,69 @@ impl TrafficListener {
 
     /// Waits for news, and returns them; a comment if there are none for a while. `None`: the shutdown has begun.
     async fn next(&mut self) -> Option<Bytes> {
-        let asleep = tokio::time::Instant::now();
+        let waiting_since = tokio::time::Instant::now();
         loop {
             // Whatever is published from here on wakes the wait below.
             self.published.borrow_and_update();
             let now = boottime();
             let (event, until) = self.cache.at(&self.context, now);
-            if let Some(news) = self.news(event) {
-                return Some(news);
+            if let Some(events) = self.render_new_events(event) {
+                return Some(events);
             }
             let is_awaited = self.published.borrow().handover.is_some()
                 && self.registration.as_ref().is_some_and(Registration::is_awaited);
             let interval = if is_awaited { AWAITED_INTERVAL } else { KEEP_ALIVE_INTERVAL };
-            let silence = interval.saturating_sub(asleep.elapsed());
-            if silence.is_zero() {
+            let until_keep_alive = interval.saturating_sub(waiting_since.elapsed());
+            if until_keep_alive.is_zero() {
                 return Some(Bytes::from_static(b":\n\n"));
             }
             let change = until.map(|until| Duration::from_millis(until.since(now)));
             tokio::select! {
                 changed = self.published.changed() => changed.ok()?,
                 _ = self.closing.changed() => return None,
-                () = tokio::time::sleep(change.map_or(silence, |change| change.min(silence))) => {}
+                () = tokio::time::sleep(change.map_or(until_keep_alive, |change| change.min(until_keep_alive))) => {}
             }
         }
     }
 
     /// Returns what this router has not been told yet.
-    fn news(&mut self, event: Arc<TrafficEvent>) -> Option<Bytes> {
+    fn render_new_events(&mut self, event: Arc<TrafficEvent>) -> Option<Bytes> {
         let mut out = String::new();
-        if self.sent.as_ref().is_none_or(|sent| !Arc::ptr_eq(sent, &event)) {
+        if self.last_sent.as_ref().is_none_or(|last_sent| !Arc::ptr_eq(last_sent, &event)) {
             out.push_str(&event.text);
-            self.sent = Some(event);
+            self.last_sent = Some(event);
         }
         let completed = self.published.borrow().completed_handover.clone();
-        out.push_str(&completed_event(&mut self.completed, completed));
+        out.push_str(&render_completed_switchover(&mut self.completed, completed));
         (!out.is_empty()).then(|| Bytes::from(out))
     }
 }
 
-/// Returns the event for a planned change of the leader that has ended since `known`; else nothing. (REST-504)
-pub fn completed_event(
-    known: &mut Option<Arc<CompletedHandover>>,
+/// Returns the event for a planned change of the leader that has ended since `last_sent`; else nothing. (REST-504)
+pub fn render_completed_switchover(
+    last_sent: &mut Option<Arc<CompletedHandover>>,
     now: Option<Arc<CompletedHandover>>,
 ) -> String {
     let mut out = String::new();
-    if let Some(done) = &now
-        && known.as_ref().is_none_or(|known| known.id != done.id)
+    if let Some(handover) = &now
+        && last_sent.as_ref().is_none_or(|last_sent| last_sent.id != handover.id)
     {
         let member = |member: &HandoverMember| {
             let (host, port) = member.conn_url.as_deref().and_then(host_and_port).unzip();
             SwitchoverMember { name: member.name.to_string(), host, port }
         };
         let document = CompletedSwitchover {
-            id: done.id.clone(),
-            at: done.at.clone(),
-            reason: done.reason.clone(),
-            from: member(&done.from),
-            to: member(&done.to),
-            steps_ms: SwitchoverSteps(done.times),
-            without_writes_ms: done.times.without_writes_ms(),
+            id: handover.id.clone(),
+            at: handover.at.clone(),
+            reason: handover.reason.clone(),
+            from: member(&handover.from),
+            to: member(&handover.to),
+            steps_ms: SwitchoverSteps(handover.times),
+            without_writes_ms: handover.times.without_writes_ms(),
         };
         event(&mut out, "switchover", &python_json::text(&document));
     }
-    *known = now;
+    *last_sent = now;
     out
 }
 
@@ -250,6 +250,6 @@ pub fn events(
     listener: TrafficListener,
 ) -> impl Stream<Item = Result<Bytes, Infallible>> + Send + Sync {
     stream::unfold(listener, |mut listener| async move {
-        listener.next().await.map(|news| (Ok(news), listener))
+        listener.next().await.map(|events| (Ok(events), listener))
     })
 }

@@ -3,7 +3,7 @@
 
 use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::read_request::{ReadRequest, readable_under};
+use crate::routes::read_request::{ReadRequest, read_requests_under};
 use bytes::Bytes;
 use http::StatusCode;
 use http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS};
@@ -20,14 +20,14 @@ const CONTENT_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; scr
                       frame-ancestors 'none'";
 
 pub fn routes(_: &ApiContext) -> BoxedFilter<(Response,)> {
-    readable_under("ui")
-        .map(|asked: ReadRequest| {
+    read_requests_under("ui")
+        .map(|request: ReadRequest| {
             let mut response = response::text(StatusCode::OK, Bytes::from_static(PAGE.as_bytes()));
             let headers = response.headers_mut();
             headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/html;charset=utf-8"));
             headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_POLICY));
             headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-            response::for_method(&asked.method, response)
+            response::for_method(&request.method, response)
         })
         .boxed()
 }

@@ -55,7 +55,7 @@ pub fn route<H, F>(
     context: &ApiContext,
     method: Method,
     endpoint: &'static str,
-    expects: BodyPolicy,
+    body_policy: BodyPolicy,
     handler: H,
 ) -> BoxedFilter<(Response,)>
 where
@@ -75,13 +75,22 @@ where
                   body| {
                 let (context, handler) = (context.clone(), handler.clone());
                 async move {
-                    match enter(&context, endpoint, expects, peer, &headers, body).await {
+                    match authorize_and_read_body(
+                        &context,
+                        endpoint,
+                        body_policy,
+                        peer,
+                        &headers,
+                        body,
+                    )
+                    .await
+                    {
                         Ok(document) => {
                             if let Some(state) = state {
                                 state.begin_write();
                             }
                             let response = handler(context.clone(), document).await;
-                            response::in_requested_form(&headers, response)
+                            response::negotiate_content(&headers, response)
                         }
                         Err(refusal) => refusal,
                     }
@@ -91,10 +100,10 @@ where
         .boxed()
 }
 
-async fn enter<B: Buf>(
+async fn authorize_and_read_body<B: Buf>(
     context: &ApiContext,
     endpoint: &'static str,
-    expects: BodyPolicy,
+    body_policy: BodyPolicy,
     peer: Option<RequestOrigin>,
     headers: &HeaderMap,
     body: impl Stream<Item = Result<B, warp::Error>>,
@@ -102,25 +111,25 @@ async fn enter<B: Buf>(
     let mut body = pin!(body);
     let snapshot = context.responses.at(boottime()).snapshot.clone();
     let ReloadableConfig { access, request_timeout, .. } = context.current.borrow().clone();
-    if let Err(refused) = access.check(endpoint, peer, headers, &snapshot).await {
-        drain(body).await;
-        return Err(refusal(refused));
+    if let Err(denial) = access.check(endpoint, peer, headers, &snapshot).await {
+        drain_body(body).await;
+        return Err(denial_response(denial));
     }
-    let early = match expects {
+    let early_status = match body_policy {
         BodyPolicy::Nothing => {
-            drain(body).await;
+            drain_body(body).await;
             return Ok(JsonObject::new());
         }
-        BodyPolicy::Optional if is_absent(headers) => {
-            drain(body).await;
+        BodyPolicy::Optional if has_no_body(headers) => {
+            drain_body(body).await;
             return Ok(JsonObject::new());
         }
         BodyPolicy::Document | BodyPolicy::Optional => None,
         BodyPolicy::DocumentUnless(answers) => answers(&snapshot),
     };
-    let document = match early {
+    let document = match early_status {
         Some(status) => Err(status),
-        None => match announced(headers) {
+        None => match content_length(headers) {
             Ok(length) => {
                 let read = async {
                     // The semaphore is never closed: a permit becomes free, or the request times
@@ -129,16 +138,16 @@ async fn enter<B: Buf>(
                         true => context.limits.large_bodies.acquire().await.ok(),
                         false => None,
                     };
-                    collect(body.as_mut(), length).await
+                    read_body(body.as_mut(), length).await
                 };
                 match tokio::time::timeout(request_timeout, read).await {
-                    Ok(read) => read.and_then(|bytes| match expects {
+                    Ok(read) => read.and_then(|bytes| match body_policy {
                         BodyPolicy::Optional => parse_object(&bytes),
                         BodyPolicy::Document
                         | BodyPolicy::DocumentUnless(_)
                         | BodyPolicy::Nothing => parse(&bytes),
                     }),
-                    Err(_) => return Err(response::page(StatusCode::REQUEST_TIMEOUT)),
+                    Err(_) => return Err(response::error_page(StatusCode::REQUEST_TIMEOUT)),
                 }
             }
             Err(status) => Err(status),
@@ -147,15 +156,15 @@ async fn enter<B: Buf>(
     match document {
         Ok(document) => Ok(document),
         Err(status) => {
-            drain(body).await;
-            Err(response::page(status))
+            drain_body(body).await;
+            Err(response::error_page(status))
         }
     }
 }
 
-fn refusal(refused: AccessDenied) -> Response {
-    let mut response = response::text(refused.status(), refused.text());
-    if refused.asks_for_credentials() {
+fn denial_response(denial: AccessDenied) -> Response {
+    let mut response = response::text(denial.status(), denial.text());
+    if denial.asks_for_credentials() {
         let realm = http::HeaderValue::from_static("Basic realm=\"Patroni\"");
         response.headers_mut().insert(http::header::WWW_AUTHENTICATE, realm);
     }
@@ -164,7 +173,7 @@ fn refusal(refused: AccessDenied) -> Response {
 
 /// Returns the length that the client announced. A body without one is not read. (REST-020,
 /// REST-021, REST-467)
-fn announced(headers: &HeaderMap) -> Result<usize, StatusCode> {
+fn content_length(headers: &HeaderMap) -> Result<usize, StatusCode> {
     let length = headers.get(CONTENT_LENGTH).ok_or(StatusCode::LENGTH_REQUIRED)?;
     let length = length.to_str().ok().and_then(|text| text.trim().parse::<u64>().ok());
     match length.map(usize::try_from) {
@@ -174,7 +183,7 @@ fn announced(headers: &HeaderMap) -> Result<usize, StatusCode> {
     }
 }
 
-async fn collect<B: Buf>(
+async fn read_body<B: Buf>(
     mut body: impl Stream<Item = Result<B, warp::Error>> + Unpin,
     length: usize,
 ) -> Result<Bytes, StatusCode> {
@@ -191,7 +200,7 @@ async fn collect<B: Buf>(
 }
 
 /// True if the request has no body: its length is missing or zero. (REST-020, REST-021)
-fn is_absent(headers: &HeaderMap) -> bool {
+fn has_no_body(headers: &HeaderMap) -> bool {
     headers
         .get(CONTENT_LENGTH)
         .is_none_or(|length| length.to_str().is_ok_and(|text| matches!(text.trim(), "" | "0")))
@@ -214,7 +223,7 @@ pub fn parse(bytes: &[u8]) -> Result<JsonObject, StatusCode> {
 
 /// Reads what is already on its way. Otherwise closing the connection would reset it, and the
 /// client would lose the answer.
-async fn drain<B: Buf>(mut body: impl Stream<Item = Result<B, warp::Error>> + Unpin) {
+async fn drain_body<B: Buf>(mut body: impl Stream<Item = Result<B, warp::Error>> + Unpin) {
     let _ = tokio::time::timeout(DRAIN_LIMIT, async {
         let mut left = 4 * BODY_LIMIT;
         while let Some(Ok(part)) = body.next().await {
@@ -234,8 +243,8 @@ async fn drain<B: Buf>(mut body: impl Stream<Item = Result<B, warp::Error>> + Un
 /// the agent did not take or answer the command and the outcome is unknown.
 pub async fn send_command<T>(
     context: &ApiContext,
-    patience_ms: u64,
-    make: impl FnOnce(oneshot::Sender<T>) -> AgentCommand,
+    timeout_ms: u64,
+    make_command: impl FnOnce(oneshot::Sender<T>) -> AgentCommand,
 ) -> Result<T, Response> {
     let Ok(_permit) = context.limits.commands.try_acquire() else {
         return Err(response::text(
@@ -245,11 +254,11 @@ pub async fn send_command<T>(
     };
     let (reply, outcome) = oneshot::channel();
     let work = async {
-        context.responses.commands().send(make(reply)).await.ok()?;
+        context.responses.commands().send(make_command(reply)).await.ok()?;
         outcome.await.ok()
     };
-    let outcome = tokio::time::timeout(Duration::from_millis(patience_ms), work).await;
-    context.responses.command_done();
+    let outcome = tokio::time::timeout(Duration::from_millis(timeout_ms), work).await;
+    context.responses.record_command_done();
     match outcome {
         Ok(Some(outcome)) => Ok(outcome),
         Ok(None) => {

@@ -67,7 +67,7 @@ const RESOLVE_LIMIT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Access {
     /// The base64 text that must follow `Basic `.
-    expected: Option<String>,
+    expected_credentials: Option<String>,
     networks: Vec<AddressRange>,
     names: Vec<String>,
     include_members: bool,
@@ -79,10 +79,9 @@ pub struct Access {
 
 impl Access {
     pub fn new(config: &RestConfig) -> Self {
-        let expected = config
-            .credentials
-            .as_ref()
-            .map(|given| STANDARD.encode(format!("{}:{}", given.username, given.password)));
+        let expected_credentials = config.credentials.as_ref().map(|credentials| {
+            STANDARD.encode(format!("{}:{}", credentials.username, credentials.password))
+        });
         let (mut networks, mut names) = (Vec::new(), Vec::new());
         for entry in &config.allowlist {
             match AddressRange::parse(entry) {
@@ -95,7 +94,7 @@ impl Access {
             VerifyClient::Optional | VerifyClient::Required => true,
         };
         Self {
-            expected,
+            expected_credentials,
             networks,
             names,
             include_members: config.allowlist_include_members,
@@ -121,11 +120,15 @@ impl Access {
         {
             return Err(AccessDenied::Certificate);
         }
-        let Some(expected) = &self.expected else { return Ok(()) };
-        let given = headers.get(AUTHORIZATION).ok_or(AccessDenied::NoCredentials)?;
-        let given =
-            given.as_bytes().strip_prefix(b"Basic ").ok_or(AccessDenied::WrongCredentials)?;
-        if same(given, expected.as_bytes()) { Ok(()) } else { Err(AccessDenied::WrongCredentials) }
+        let Some(expected_credentials) = &self.expected_credentials else { return Ok(()) };
+        let credentials = headers.get(AUTHORIZATION).ok_or(AccessDenied::NoCredentials)?;
+        let credentials =
+            credentials.as_bytes().strip_prefix(b"Basic ").ok_or(AccessDenied::WrongCredentials)?;
+        if constant_time_eq(credentials, expected_credentials.as_bytes()) {
+            Ok(())
+        } else {
+            Err(AccessDenied::WrongCredentials)
+        }
     }
 
     async fn address_is_allowed(
@@ -134,11 +137,11 @@ impl Access {
         peer: Option<RequestOrigin>,
         snapshot: &Snapshot,
     ) -> bool {
-        let listed = !self.networks.is_empty() || !self.names.is_empty();
+        let has_allowlist = !self.networks.is_empty() || !self.names.is_empty();
         // A leader without a DCS must reach every member: the member list alone does not restrict
         // this path.
-        let members_only = self.include_members && !listed;
-        if (!listed && !self.include_members) || (members_only && endpoint == "failsafe") {
+        let members_only = self.include_members && !has_allowlist;
+        if (!has_allowlist && !self.include_members) || (members_only && endpoint == "failsafe") {
             return true;
         }
         let Some(RequestOrigin { address, .. }) = peer else { return false };
@@ -176,32 +179,33 @@ impl Access {
             return vec![address.to_canonical()];
         }
         let now = boottime();
-        let known = self.resolved.lock().get(host).cloned();
-        if let Some((at, addresses)) = &known
+        let cached = self.resolved.lock().get(host).cloned();
+        if let Some((at, addresses)) = &cached
             && now.since(*at) < NAME_LIFETIME_MS
         {
             return addresses.clone();
         }
         let lookup = tokio::net::lookup_host((host, 0));
         match tokio::time::timeout(RESOLVE_LIMIT, lookup).await {
-            Ok(Ok(found)) => {
-                let found: Vec<IpAddr> = found.map(|addr| addr.ip().to_canonical()).collect();
-                self.resolved.lock().insert(host.to_owned(), (now, found.clone()));
-                found
+            Ok(Ok(addresses)) => {
+                let addresses: Vec<IpAddr> =
+                    addresses.map(|addr| addr.ip().to_canonical()).collect();
+                self.resolved.lock().insert(host.to_owned(), (now, addresses.clone()));
+                addresses
             }
             failed => {
                 if let Ok(Err(why)) = failed {
                     tracing::warn!(host, %why, "allow-list: the name cannot be resolved");
                 }
                 // The addresses of the last successful lookup are better than none.
-                known.map(|(_, addresses)| addresses).unwrap_or_default()
+                cached.map(|(_, addresses)| addresses).unwrap_or_default()
             }
         }
     }
 }
 
 /// Compares in a time that does not depend on where the texts differ. (REST-278)
-fn same(a: &[u8], b: &[u8]) -> bool {
+fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
     let differing = a.iter().zip(b).fold(0, |bits, (x, y)| bits | (x ^ y));
     std::hint::black_box(differing) == 0 && a.len() == b.len()
 }
@@ -280,9 +284,9 @@ mod tests {
 
     #[test]
     fn comparing_is_exact() {
-        assert!(same(b"abc", b"abc"));
+        assert!(constant_time_eq(b"abc", b"abc"));
         for other in [&b"abd"[..], b"ab", b"abcd", b""] {
-            assert!(!same(b"abc", other));
+            assert!(!constant_time_eq(b"abc", other));
         }
     }
 }

@@ -98,7 +98,7 @@ impl fmt::Display for PeerLabel {
 }
 
 /// Accepts connections on all listeners until the returned set is shut down.
-pub fn open<S: Routes>(
+pub fn spawn_tcp_acceptors<S: Routes>(
     context: &Arc<ConnectionContext<S>>,
     listeners: Vec<TcpListener>,
 ) -> JoinSet<()> {
@@ -123,8 +123,8 @@ pub fn open<S: Routes>(
     accepting
 }
 
-/// As [`open`], for the unix socket.
-pub fn open_local<S: Routes>(
+/// As [`spawn_tcp_acceptors`], for the unix socket.
+pub fn spawn_unix_acceptor<S: Routes>(
     context: &Arc<ConnectionContext<S>>,
     socket: Option<LocalSocket>,
 ) -> JoinSet<()> {
@@ -174,7 +174,7 @@ impl<S: Routes> ConnectionContext<S> {
     /// a client behind a burst has to wait until the burst is accepted.
     async fn yield_when_full(&self, accepted: &mut usize) {
         *accepted += 1;
-        if *accepted >= self.connections.most() / 8 && self.connections.is_full() {
+        if *accepted >= self.connections.max_connections() / 8 && self.connections.is_full() {
             *accepted = 0;
             tokio::task::yield_now().await;
         }
@@ -188,9 +188,9 @@ impl<S: Routes> ConnectionContext<S> {
         let (Some(slot), Some(alive)) = (self.connections.admit(), self.alive.upgrade()) else {
             return;
         };
-        let serving = serve(Arc::clone(self), slot);
+        let connection = serve(Arc::clone(self), slot);
         tokio::spawn(async move {
-            serving.await;
+            connection.await;
             drop(alive);
         });
     }
@@ -198,10 +198,10 @@ impl<S: Routes> ConnectionContext<S> {
 
 /// Gives a path to a request target without one, such as `GET primary` or `CONNECT host:1`: the
 /// target is taken for the path, as by Patroni. warp needs a path.
-fn with_path(uri: &mut Uri) {
+fn ensure_path(uri: &mut Uri) {
     if uri.path_and_query().is_none() {
-        let given = uri.authority().map_or("", |authority| authority.as_str());
-        *uri = format!("/{given}").parse().unwrap_or_default();
+        let authority = uri.authority().map_or("", |authority| authority.as_str());
+        *uri = format!("/{authority}").parse().unwrap_or_default();
     }
 }
 
@@ -216,7 +216,7 @@ async fn accept_tls<S: Routes>(
     let mut peer =
         RequestOrigin { address: Some(address.ip().to_canonical()), has_certificate: false };
     let mut closed = context.closed.clone();
-    let (config, patience) = {
+    let (config, handshake_timeout) = {
         let current = context.current.borrow();
         (current.tls.clone(), current.handshake_timeout)
     };
@@ -225,12 +225,12 @@ async fn accept_tls<S: Routes>(
     };
     let handshake = TlsAcceptor::from(config).accept(stream);
     tokio::select! {
-        result = tokio::time::timeout(patience, handshake) => match result {
+        result = tokio::time::timeout(handshake_timeout, handshake) => match result {
             Ok(Ok(stream)) => {
                 peer.has_certificate = stream.get_ref().1.peer_certificates().is_some();
                 serve_connection(stream, peer_label, peer, context, slot).await;
             }
-            Ok(Err(why)) => match tls::refusal(&why) {
+            Ok(Err(why)) => match tls::certificate_refusal(&why) {
                 Some(why) if is_news(&format!("{peer_label} {why}")) => {
                     tracing::warn!("REST API: {peer_label} is turned away: {why}");
                 }
@@ -260,7 +260,7 @@ async fn serve_connection<S, IO>(
     let read_activity = io.read_activity();
     let service = service_fn(|mut request: http::Request<Incoming>| {
         let began = Instant::now();
-        with_path(request.uri_mut());
+        ensure_path(request.uri_mut());
         let readable = is_readable(request.method());
         let endpoint = context.http_metrics.endpoint_index(readable, request.uri().path());
         // Requests are logged at debug level only. (REST-009)
@@ -276,10 +276,10 @@ async fn serve_connection<S, IO>(
             request.extensions_mut().insert(Arc::clone(&state));
         }
         // Requests that change something have limits of their own.
-        let asks_ahead = !read_activity.take_activity() && readable;
+        let is_pipelined = !read_activity.take_activity() && readable;
         let (state, context) = (&state, &context);
         async move {
-            let _permit = match asks_ahead {
+            let _permit = match is_pipelined {
                 true => context.pipelining.acquire_permit().await,
                 false => None,
             };
@@ -287,20 +287,20 @@ async fn serve_connection<S, IO>(
                 state.begin_read();
             }
             // A panic in a handler is answered with 500 and affects no other client. (REST-457)
-            let answering = async { context.service.clone().call(request).await };
-            let mut response = match AssertUnwindSafe(answering).catch_unwind().await {
+            let response_future = async { context.service.clone().call(request).await };
+            let mut response = match AssertUnwindSafe(response_future).catch_unwind().await {
                 Ok(Ok(response)) => response,
-                Err(_) => response::page(StatusCode::INTERNAL_SERVER_ERROR),
+                Err(_) => response::error_page(StatusCode::INTERNAL_SERVER_ERROR),
             };
             context.current.borrow().response_headers.apply(&mut response);
             let took = began.elapsed();
-            context.http_metrics.answered(endpoint, response.status(), took);
+            context.http_metrics.record_response(endpoint, response.status(), took);
             if let Some((method, target)) = logged {
                 let status = response.status().as_u16();
                 let took_ms = took.as_millis();
                 tracing::debug!(peer = %peer_label, %method, %target, status, took_ms, "request");
             }
-            if response.extensions().get::<response::KeepsItsPlace>().is_none() {
+            if response.extensions().get::<response::ExemptFromEviction>().is_none() {
                 state.set_idle();
             }
             Ok::<_, Infallible>(response)
@@ -313,24 +313,24 @@ async fn serve_connection<S, IO>(
         .half_close(true)
         .serve_connection(TokioIo::new(io), service);
     let mut connection = pin!(connection);
-    let ended = tokio::select! {
+    let outcome = tokio::select! {
         // In this order: a request that has arrived is answered before its connection is evicted.
         biased;
-        ended = connection.as_mut() => Some(ended),
+        outcome = connection.as_mut() => Some(outcome),
         () = slot.state.evicted() => return,
         _ = closed.changed() => None,
     };
-    let ended = match ended {
-        Some(ended) => ended,
+    let outcome = match outcome {
+        Some(outcome) => outcome,
         None => {
             connection.as_mut().graceful_shutdown();
             match tokio::time::timeout(SHUTDOWN_GRACE, connection).await {
-                Ok(ended) => ended,
+                Ok(outcome) => outcome,
                 Err(_) => return,
             }
         }
     };
-    if let Err(why) = ended {
+    if let Err(why) = outcome {
         tracing::debug!(peer = %peer_label, %why, "REST API: a connection ended early");
     }
 }
@@ -361,14 +361,14 @@ mod tests {
     }
 
     /// A server with this connection limit: its address, and what keeps it running.
-    async fn opened(most: usize) -> (SocketAddr, impl Sized) {
+    async fn opened(max_connections: usize) -> (SocketAddr, impl Sized) {
         let config = RestConfig::on("127.0.0.1:0");
-        let (put, current) =
+        let (config_sender, current) =
             watch::channel(ReloadableConfig::of(&config).expect("a configuration"));
         let (closing, closed) = watch::channel(false);
-        let (alive, all_gone) = mpsc::channel(1);
+        let (alive, all_closed) = mpsc::channel(1);
         let http_metrics = Arc::new(crate::routes::http_metrics());
-        let connections = ConnectionLimit::new(most, Arc::clone(&http_metrics));
+        let connections = ConnectionLimit::new(max_connections, Arc::clone(&http_metrics));
         let (service, pipelining, weak) =
             (InvalidRequest, PipeliningLimit::default(), alive.downgrade());
         let context = ConnectionContext {
@@ -382,7 +382,16 @@ mod tests {
         };
         let listeners = crate::server::listen::bind(&config.listen, 64).await.expect("a free port");
         let address = listeners[0].local_addr().expect("bound");
-        (address, (open(&Arc::new(context), listeners), put, closing, alive, all_gone))
+        (
+            address,
+            (
+                spawn_tcp_acceptors(&Arc::new(context), listeners),
+                config_sender,
+                closing,
+                alive,
+                all_closed,
+            ),
+        )
     }
 
     async fn asked(address: SocketAddr) -> TcpStream {

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 /// The open connections and their limit.
 #[derive(Debug)]
 pub struct ConnectionLimit {
-    most: usize,
+    max_connections: usize,
     http_metrics: Arc<HttpMetrics>,
     next: AtomicU64,
     open: Mutex<HashMap<u64, Arc<ConnectionState>>>,
@@ -84,27 +84,32 @@ impl Drop for ConnectionSlot {
 }
 
 impl ConnectionLimit {
-    pub fn new(most: usize, http_metrics: Arc<HttpMetrics>) -> Arc<Self> {
-        Arc::new(Self { most, http_metrics, next: AtomicU64::new(0), open: Mutex::default() })
+    pub fn new(max_connections: usize, http_metrics: Arc<HttpMetrics>) -> Arc<Self> {
+        Arc::new(Self {
+            max_connections,
+            http_metrics,
+            next: AtomicU64::new(0),
+            open: Mutex::default(),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, Arc<ConnectionState>>> {
         self.open.lock()
     }
 
-    pub fn most(&self) -> usize {
-        self.most
+    pub fn max_connections(&self) -> usize {
+        self.max_connections
     }
 
     pub fn is_full(&self) -> bool {
-        self.lock().len() >= self.most
+        self.lock().len() >= self.max_connections
     }
 
     /// Returns a slot for a new connection, and evicts another one if the limit is reached. `None`:
     /// all connections execute commands.
     pub fn admit(self: &Arc<Self>) -> Option<ConnectionSlot> {
         let mut open = self.lock();
-        if open.len() >= self.most {
+        if open.len() >= self.max_connections {
             let oldest = open
                 .iter()
                 .filter_map(|(id, state)| Some((state.rank()?, *id)))

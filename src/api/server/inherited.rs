@@ -35,11 +35,11 @@ pub unsafe fn adopt(port: u16) {
 /// Takes the socket of this address. Without one, the others are closed, because they may occupy the address.
 pub(super) fn take(address: SocketAddr) -> Option<TcpListener> {
     let mut inherited = INHERITED.lock();
-    let found = inherited.iter().position(|socket| socket.local_addr().ok() == Some(address));
-    if found.is_none() {
+    let index = inherited.iter().position(|socket| socket.local_addr().ok() == Some(address));
+    if index.is_none() {
         inherited.clear();
     }
-    found.map(|at| inherited.swap_remove(at))
+    index.map(|at| inherited.swap_remove(at))
 }
 
 /// Closes the sockets that the configuration does not name any more.

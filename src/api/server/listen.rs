@@ -67,29 +67,30 @@ pub async fn bind(text: &str, backlog: u32) -> Result<Vec<TcpListener>, ListenEr
     let mut listeners = Vec::new();
     for host in hosts {
         match host {
-            ListenHost::Every => listeners.push(every(port, backlog)?),
+            ListenHost::Every => listeners.push(bind_all_addresses(port, backlog)?),
             ListenHost::Address(address) => {
-                listeners.push(one(SocketAddr::new(address, port), false, backlog)?);
+                listeners.push(bind_address(SocketAddr::new(address, port), false, backlog)?);
             }
-            ListenHost::Name(name) => named(&name, port, backlog, &mut listeners).await?,
+            ListenHost::Name(name) => bind_host_name(&name, port, backlog, &mut listeners).await?,
         }
     }
     Ok(listeners)
 }
 
 /// Binds one socket for IPv4 and IPv6 if the machine supports that, else one for IPv4.
-fn every(port: u16, backlog: u32) -> Result<TcpListener, ListenError> {
-    let both = one(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port), true, backlog);
-    match both {
+fn bind_all_addresses(port: u16, backlog: u32) -> Result<TcpListener, ListenError> {
+    let dual_stack =
+        bind_address(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port), true, backlog);
+    match dual_stack {
         Ok(listener) => Ok(listener),
         Err(used @ ListenError::InUse { .. }) => Err(used),
-        Err(_) => one(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port), false, backlog),
+        Err(_) => bind_address(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port), false, backlog),
     }
 }
 
 /// Binds the addresses of a name. One of them is enough: the machine may lack others (`localhost`
 /// without IPv6).
-async fn named(
+async fn bind_host_name(
     name: &str,
     port: u16,
     backlog: u32,
@@ -97,27 +98,31 @@ async fn named(
 ) -> Result<(), ListenError> {
     let unknown = |cause| ListenError::Unknown { host: name.to_owned(), cause };
     let lookup = tokio::net::lookup_host((name, port));
-    let found = match tokio::time::timeout(Duration::from_secs(5), lookup).await {
-        Ok(found) => found.map_err(unknown)?,
+    let addresses = match tokio::time::timeout(Duration::from_secs(5), lookup).await {
+        Ok(addresses) => addresses.map_err(unknown)?,
         Err(late) => return Err(unknown(io::Error::from(late))),
     };
-    let mut bound = false;
-    let mut refused = unknown(io::Error::from(io::ErrorKind::NotFound));
-    for address in found {
-        match one(address, false, backlog) {
+    let mut is_bound = false;
+    let mut last_error = unknown(io::Error::from(io::ErrorKind::NotFound));
+    for address in addresses {
+        match bind_address(address, false, backlog) {
             Ok(listener) => {
-                bound = true;
+                is_bound = true;
                 listeners.push(listener);
             }
             Err(used @ ListenError::InUse { .. }) => return Err(used),
-            Err(other) => refused = other,
+            Err(other) => last_error = other,
         }
     }
-    if bound { Ok(()) } else { Err(refused) }
+    if is_bound { Ok(()) } else { Err(last_error) }
 }
 
-fn one(address: SocketAddr, both: bool, backlog: u32) -> Result<TcpListener, ListenError> {
-    open(address, both, backlog).map_err(|cause| match cause.kind() {
+fn bind_address(
+    address: SocketAddr,
+    dual_stack: bool,
+    backlog: u32,
+) -> Result<TcpListener, ListenError> {
+    open_listener(address, dual_stack, backlog).map_err(|cause| match cause.kind() {
         io::ErrorKind::AddrInUse => ListenError::InUse { address },
         io::ErrorKind::AddrNotAvailable => ListenError::NotHere { address },
         io::ErrorKind::PermissionDenied => ListenError::Denied { address },
@@ -129,13 +134,13 @@ fn one(address: SocketAddr, both: bool, backlog: u32) -> Result<TcpListener, Lis
 /// The kernel doubles it for its own needs. The page of `/metrics` fits. (REST-451)
 const SEND_BUFFER_BYTES: u32 = 64 * 1024;
 
-fn open(address: SocketAddr, both: bool, backlog: u32) -> io::Result<TcpListener> {
+fn open_listener(address: SocketAddr, dual_stack: bool, backlog: u32) -> io::Result<TcpListener> {
     if let Some(inherited) = super::inherited::take(address) {
         return TcpListener::from_std(inherited);
     }
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.set_reuseaddr(true)?;
-    if both {
+    if dual_stack {
         sockopt::set_ipv6_v6only(&socket, false)?;
     }
     // Accepted connections inherit these. (REST-008)

@@ -83,11 +83,11 @@ pub async fn serve(
 /// later, so the queue must hold a burst of load balancers. (REST-401)
 const MIN_ACCEPT_QUEUE: u32 = 1024;
 
-async fn listeners(config: &RestConfig) -> Result<Vec<TcpListener>, ListenError> {
+async fn bind_listeners(config: &RestConfig) -> Result<Vec<TcpListener>, ListenError> {
     listen::bind(&config.listen, config.request_queue_size.max(MIN_ACCEPT_QUEUE)).await
 }
 
-async fn local(config: &RestConfig) -> Result<Option<LocalSocket>, ListenError> {
+async fn bind_unix_socket(config: &RestConfig) -> Result<Option<LocalSocket>, ListenError> {
     match &config.unix_socket {
         Some(path) => LocalSocket::bind(path).await.map(Some),
         None => Ok(None),
@@ -98,9 +98,9 @@ impl ApiServer {
     /// Binds the addresses and reads the certificate, so that errors show at the start.
     pub async fn bind(config: RestConfig) -> Result<Self, ApiError> {
         let current = ReloadableConfig::of(&config)?;
-        let listeners = listeners(&config).await?;
+        let listeners = bind_listeners(&config).await?;
         inherited::close_unused();
-        let local = local(&config).await?;
+        let local = bind_unix_socket(&config).await?;
         let (sender, changes) = mpsc::channel(1);
         let handle = ApiHandle { changes: sender };
         Ok(Self { listeners, local, config, current, handle, changes })
@@ -125,9 +125,9 @@ impl ApiServer {
     ) {
         let Self { listeners: bound, local, config, current, handle: _handle, mut changes } = self;
         let http_metrics = Arc::new(crate::routes::http_metrics());
-        let (put, current) = watch::channel(current);
+        let (config_sender, current) = watch::channel(current);
         let (closing, closed) = watch::channel(false);
-        let (alive, mut all_gone) = mpsc::channel::<()>(1);
+        let (alive, mut all_closed) = mpsc::channel::<()>(1);
         let context = ApiContext {
             responses: ResponseCache::new(snapshot, commands),
             current: current.clone(),
@@ -148,22 +148,22 @@ impl ApiServer {
             alive: alive.downgrade(),
         });
         let mut running = RunningServer {
-            tcp: connection::open(&connection_context, bound),
-            local: connection::open_local(&connection_context, local),
-            certificate: tls::changed_at(&config),
-            said: None,
+            tcp: connection::spawn_tcp_acceptors(&connection_context, bound),
+            local: connection::spawn_unix_acceptor(&connection_context, local),
+            certificate: tls::file_stamps(&config),
+            last_certificate_error: None,
             config,
-            put,
+            config_sender,
             connection_context,
         };
         let mut shutdown = pin!(shutdown);
         loop {
             tokio::select! {
                 () = shutdown.as_mut() => break,
-                Some((wanted, reply)) = changes.recv() => {
+                Some((new_config, reply)) = changes.recv() => {
                     tokio::select! {
                         () = shutdown.as_mut() => break,
-                        outcome = running.change(wanted) => {
+                        outcome = running.apply_config(new_config) => {
                             let _ = reply.send(outcome);
                         }
                     }
@@ -177,8 +177,9 @@ impl ApiServer {
         running.local.shutdown().await;
         let _ = closing.send(true);
         // Every connection ends itself within the grace period; this only waits for them.
-        let _ = tokio::time::timeout(SHUTDOWN_GRACE + Duration::from_millis(100), all_gone.recv())
-            .await;
+        let _ =
+            tokio::time::timeout(SHUTDOWN_GRACE + Duration::from_millis(100), all_closed.recv())
+                .await;
     }
 }
 
@@ -190,49 +191,52 @@ struct RunningServer<S> {
     /// Time of the last change of the certificate's files.
     certificate: Vec<tls::FileStamp>,
     /// The last error that was logged about them.
-    said: Option<String>,
-    put: watch::Sender<ReloadableConfig>,
+    last_certificate_error: Option<String>,
+    config_sender: watch::Sender<ReloadableConfig>,
     connection_context: Arc<ConnectionContext<S>>,
 }
 
 impl<S: Routes> RunningServer<S> {
     /// Applies the new configuration completely or not at all: everything that can fail is done
     /// before any part of the old one is given up. (REST-453)
-    async fn change(&mut self, wanted: RestConfig) -> Result<(), ApiError> {
-        let current = ReloadableConfig::of(&wanted)?;
-        let local = match wanted.unix_socket != self.config.unix_socket {
-            true => Some(local(&wanted).await?),
+    async fn apply_config(&mut self, new_config: RestConfig) -> Result<(), ApiError> {
+        let current = ReloadableConfig::of(&new_config)?;
+        let local = match new_config.unix_socket != self.config.unix_socket {
+            true => Some(bind_unix_socket(&new_config).await?),
             false => None,
         };
-        if wanted.listen != self.config.listen {
-            let bound = match listeners(&wanted).await {
+        if new_config.listen != self.config.listen {
+            let bound = match bind_listeners(&new_config).await {
                 Err(ListenError::InUse { address }) if self.listens_on(address.port()) => {
-                    self.move_within_port(&wanted).await?
+                    self.move_within_port(&new_config).await?
                 }
                 bound => bound?,
             };
-            self.put.send_replace(current);
-            std::mem::replace(&mut self.tcp, connection::open(&self.connection_context, bound))
-                .shutdown()
-                .await;
+            self.config_sender.send_replace(current);
+            std::mem::replace(
+                &mut self.tcp,
+                connection::spawn_tcp_acceptors(&self.connection_context, bound),
+            )
+            .shutdown()
+            .await;
         } else {
-            self.put.send_replace(current);
+            self.config_sender.send_replace(current);
         }
         if let Some(local) = local {
             std::mem::replace(
                 &mut self.local,
-                connection::open_local(&self.connection_context, local),
+                connection::spawn_unix_acceptor(&self.connection_context, local),
             )
             .shutdown()
             .await;
         }
-        self.certificate = tls::changed_at(&wanted);
-        self.config = wanted;
+        self.certificate = tls::file_stamps(&new_config);
+        self.config = new_config;
         Ok(())
     }
 
     fn listens_on(&self, port: u16) -> bool {
-        listen::parse(&self.config.listen).is_ok_and(|(_, ours)| ours == port)
+        listen::parse(&self.config.listen).is_ok_and(|(_, own_port)| own_port == port)
     }
 
     /// Moves from one address of a port to all addresses, or back. The two cannot be bound at the
@@ -240,14 +244,14 @@ impl<S: Routes> RunningServer<S> {
     /// another reason, the old ones are bound again.
     async fn move_within_port(
         &mut self,
-        wanted: &RestConfig,
+        new_config: &RestConfig,
     ) -> Result<Vec<TcpListener>, ListenError> {
         self.tcp.shutdown().await;
-        match listeners(wanted).await {
+        match bind_listeners(new_config).await {
             Ok(bound) => Ok(bound),
             Err(why) => {
-                let old = listeners(&self.config).await?;
-                self.tcp = connection::open(&self.connection_context, old);
+                let old = bind_listeners(&self.config).await?;
+                self.tcp = connection::spawn_tcp_acceptors(&self.connection_context, old);
                 Err(why)
             }
         }
@@ -257,22 +261,22 @@ impl<S: Routes> RunningServer<S> {
     /// one of two is written so far), the old ones stay in use, and the new ones are tried again.
     /// (REST-453)
     fn reload_changed_certificate(&mut self) {
-        let now = tls::changed_at(&self.config);
+        let now = tls::file_stamps(&self.config);
         if now == self.certificate {
             return;
         }
         match tls::load(&self.config) {
-            Ok(fresh) => {
+            Ok(tls_config) => {
                 tracing::info!("REST API: the certificate changed on disk and is in use now");
-                self.put.send_modify(|current| current.tls = fresh);
+                self.config_sender.send_modify(|current| current.tls = tls_config);
                 self.certificate = now;
-                self.said = None;
+                self.last_certificate_error = None;
             }
             Err(why) => {
                 let why = why.to_string();
-                if self.said.as_ref() != Some(&why) {
+                if self.last_certificate_error.as_ref() != Some(&why) {
                     tracing::warn!(why, "REST API: the old certificate stays in use");
-                    self.said = Some(why);
+                    self.last_certificate_error = Some(why);
                 }
             }
         }

@@ -52,11 +52,11 @@ pub fn load(config: &RestConfig) -> Result<Option<Arc<ServerConfig>>, TlsError> 
             builder.with_client_cert_verifier(Arc::new(verifier))
         }
     };
-    let own = Identity::new(chain, key, &provider).map_err(|why| match why {
+    let identity = Identity::new(chain, key, &provider).map_err(|why| match why {
         KeyError::OtherCertificate => TlsError::Mismatch(why.to_string()),
         why => TlsError::Key { file: keyfile.clone(), why },
     })?;
-    Ok(Some(Arc::new(builder.with_cert_resolver(own))))
+    Ok(Some(Arc::new(builder.with_cert_resolver(identity))))
 }
 
 /// OpenSSL's names of the supported suites below TLS 1.3. The suites of TLS 1.3 are always offered.
@@ -74,10 +74,10 @@ const CIPHER_SUITES: [(&str, CipherSuite); 6] = [
 fn provider(ciphers: Option<&str>) -> CryptoProvider {
     let mut provider = hathi_keyfile::provider();
     let Some(list) = ciphers.filter(|list| !list.trim().is_empty()) else { return provider };
-    let (mut named, mut unknown) = (Vec::new(), Vec::new());
+    let (mut suites, mut unknown) = (Vec::new(), Vec::new());
     for name in list.split([':', ',', ' ']).filter(|name| !name.is_empty()) {
-        match CIPHER_SUITES.iter().find(|(known, _)| *known == name) {
-            Some((_, suite)) => named.push(*suite),
+        match CIPHER_SUITES.iter().find(|(suite_name, _)| *suite_name == name) {
+            Some((_, suite)) => suites.push(*suite),
             None => unknown.push(name),
         }
     }
@@ -87,9 +87,9 @@ fn provider(ciphers: Option<&str>) -> CryptoProvider {
             "restapi.ciphers: these are not understood and left out; TLS 1.2 and 1.3 are offered"
         );
     }
-    if !named.is_empty() {
+    if !suites.is_empty() {
         provider.cipher_suites.retain(|suite| {
-            suite.version().version == ProtocolVersion::TLSv1_3 || named.contains(&suite.suite())
+            suite.version().version == ProtocolVersion::TLSv1_3 || suites.contains(&suite.suite())
         });
     }
     provider
@@ -101,7 +101,7 @@ pub type FileStamp = Option<(SystemTime, u64, u64)>;
 
 /// Returns the state of the certificate's files. If it differs from an earlier one, the files have
 /// to be loaded again. (REST-453)
-pub fn changed_at(config: &RestConfig) -> Vec<FileStamp> {
+pub fn file_stamps(config: &RestConfig) -> Vec<FileStamp> {
     let stamp = |file: &PathBuf| {
         let data = std::fs::metadata(file).ok()?;
         Some((data.modified().ok()?, data.len(), data.ino()))
@@ -116,10 +116,10 @@ fn file_error(key: &'static str, file: &Path, why: impl ToString) -> TlsError {
 /// Returns why a handshake failed, if the operator has to know: one side refused a certificate or
 /// cannot verify its key, or the client presented none. Everything else is what strangers do to an
 /// open port. (REST-494)
-pub fn refusal(error: &std::io::Error) -> Option<String> {
-    let refused = verifier::refused();
+pub fn certificate_refusal(error: &std::io::Error) -> Option<String> {
+    let reason = verifier::refused();
     match error.get_ref()?.downcast_ref::<rustls::Error>()? {
-        rustls::Error::InvalidCertificate(_) => refused.or_else(|| Some(error.to_string())),
+        rustls::Error::InvalidCertificate(_) => reason.or_else(|| Some(error.to_string())),
         rustls::Error::NoCertificatesPresented => {
             let why = "it shows no certificate, and restapi.verify_client is required (a client \
                        also shows none if this server does not support the type of its key)";

@@ -26,15 +26,15 @@ impl LocalSocket {
     /// owner.
     pub async fn bind(path: &Path) -> Result<Self, ListenError> {
         let error = |why: io::Error| ListenError::Socket { path: path.to_owned(), why };
-        let answered = tokio::time::timeout(PROBE_LIMIT, UnixStream::connect(path)).await;
-        match answered {
+        let probe = tokio::time::timeout(PROBE_LIMIT, UnixStream::connect(path)).await;
+        match probe {
             Ok(Err(_)) => {}
             // A timeout means that the queue is full, so a process owns the socket.
             Ok(Ok(_)) | Err(_) => {
                 return Err(error(io::Error::other("another process listens there already")));
             }
         }
-        if std::fs::symlink_metadata(path).is_ok_and(|found| !is_socket(&found)) {
+        if std::fs::symlink_metadata(path).is_ok_and(|metadata| !is_socket(&metadata)) {
             return Err(error(io::Error::other("there is a file of that name")));
         }
         let mut new = path.as_os_str().to_owned();
@@ -42,13 +42,13 @@ impl LocalSocket {
         let new = PathBuf::from(new);
         let _ = std::fs::remove_file(&new);
         let listener = UnixListener::bind(&new).map_err(error)?;
-        let placed = || {
+        let install_socket = || {
             std::fs::set_permissions(&new, std::fs::Permissions::from_mode(0o600))?;
-            let found = std::fs::symlink_metadata(&new)?;
+            let metadata = std::fs::symlink_metadata(&new)?;
             std::fs::rename(&new, path)?;
-            Ok((found.dev(), found.ino()))
+            Ok((metadata.dev(), metadata.ino()))
         };
-        match placed() {
+        match install_socket() {
             Ok(file) => Ok(Self { listener, path: path.to_owned(), file }),
             Err(why) => {
                 let _ = std::fs::remove_file(&new);
@@ -58,16 +58,16 @@ impl LocalSocket {
     }
 }
 
-fn is_socket(found: &std::fs::Metadata) -> bool {
+fn is_socket(metadata: &std::fs::Metadata) -> bool {
     use std::os::unix::fs::FileTypeExt;
-    found.file_type().is_socket()
+    metadata.file_type().is_socket()
 }
 
 impl Drop for LocalSocket {
     fn drop(&mut self) {
-        let ours = std::fs::symlink_metadata(&self.path)
-            .is_ok_and(|found| (found.dev(), found.ino()) == self.file);
-        if ours {
+        let is_own_file = std::fs::symlink_metadata(&self.path)
+            .is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == self.file);
+        if is_own_file {
             let _ = std::fs::remove_file(&self.path);
         }
     }

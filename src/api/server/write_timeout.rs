@@ -21,8 +21,8 @@ use tokio_rustls::server::TlsStream;
 #[derive(Debug)]
 pub struct WriteTimeout<IO: Transport> {
     io: IO,
-    patience: Duration,
-    stuck: Option<Pin<Box<Sleep>>>,
+    write_timeout: Duration,
+    stall_timer: Option<Pin<Box<Sleep>>>,
     read_activity: ReadActivity,
 }
 
@@ -63,7 +63,7 @@ impl Transport for UnixStream {
 
 impl<IO: Transport> Drop for WriteTimeout<IO> {
     fn drop(&mut self) {
-        if self.stuck.is_some() {
+        if self.stall_timer.is_some() {
             self.io.forget_unsent();
         }
     }
@@ -71,8 +71,8 @@ impl<IO: Transport> Drop for WriteTimeout<IO> {
 
 impl<IO: Transport> WriteTimeout<IO> {
     /// Gives each write `patience` to make some progress.
-    pub fn new(io: IO, patience: Duration) -> Self {
-        Self { io, patience, stuck: None, read_activity: ReadActivity::default() }
+    pub fn new(io: IO, write_timeout: Duration) -> Self {
+        Self { io, write_timeout, stall_timer: None, read_activity: ReadActivity::default() }
     }
 
     /// The record of what the client sent, for the code that serves its requests.
@@ -86,11 +86,12 @@ impl<IO: Transport> WriteTimeout<IO> {
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<T>> {
         if progress.is_ready() {
-            self.stuck = None;
+            self.stall_timer = None;
             return progress;
         }
-        let patience = self.patience;
-        let timer = self.stuck.get_or_insert_with(|| Box::pin(tokio::time::sleep(patience)));
+        let write_timeout = self.write_timeout;
+        let timer =
+            self.stall_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(write_timeout)));
         ready!(timer.as_mut().poll(cx));
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not read")))
     }
@@ -159,18 +160,18 @@ mod tests {
     #[tokio::test]
     async fn a_client_that_does_not_read_is_disconnected() {
         let (mut client, server) = tokio::io::duplex(8);
-        let patience = Duration::from_secs(3);
-        let mut server = WriteTimeout::new(server, patience);
+        let write_timeout = Duration::from_secs(3);
+        let mut server = WriteTimeout::new(server, write_timeout);
         let reading = tokio::spawn(async move {
             for _ in 0..4 {
-                tokio::time::sleep(patience / 3).await;
+                tokio::time::sleep(write_timeout / 3).await;
                 client.read_exact(&mut [0; 8]).await.expect("eight bytes");
             }
             client
         });
         server.write_all(&[1; 32]).await.expect("it reads slowly, but it reads");
         let _client = reading.await.expect("the reader's end");
-        let stuck = server.write_all(&[1; 32]).await.expect_err("nobody reads");
-        assert_eq!(stuck.kind(), io::ErrorKind::TimedOut);
+        let error = server.write_all(&[1; 32]).await.expect_err("nobody reads");
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -8,7 +8,7 @@ use crate::render::status_document::PostgresStatus;
 use crate::routes::health::{HealthCheck, HealthInput, check};
 use crate::routes::probes::is_ready;
 use crate::routes::read_request::Query;
-use crate::routes::restart::read_restart;
+use crate::routes::restart::parse_restart;
 use crate::routes::{switchover, write_request};
 use chrono::Utc;
 use hathi_config::parse_size;
@@ -298,14 +298,15 @@ fn bodies() {
         if let Err(refusal) = switchover::parse(one, &body, other, now) {
             assert!((400..500).contains(&refusal.status), "{text}: {refusal:?}");
         }
-        if let Err(refusal) = read_restart(&body, other, now) {
+        if let Err(refusal) = parse_restart(&body, other, now) {
             let in_pause = other && body.contains_key("schedule");
             assert!((400..500).contains(&refusal.status) || in_pause, "{text}: {refusal:?}");
         }
         let _ = hathi_model::peers::FailsafeRequest::parse(&body);
         let config = map(r#"{"ttl": 20, "postgresql": {"parameters": {"work_mem": "1MB"}}}"#);
         // serde_json parses the last digit of a fraction inexactly (no `float_roundtrip`).
-        if let Some(merged) = hathi_rest::config_patch::merged(&config, &body).filter(is_exact) {
+        if let Some(merged) = hathi_rest::config_patch::apply_patch(&config, &body).filter(is_exact)
+        {
             let text = hathi_rest::python_json::text(&merged);
             let again: Value = serde_json::from_str(&text).expect("what we write can be read");
             assert_eq!(again, Value::Object(merged));

@@ -44,7 +44,7 @@ pub async fn obedient(config: RestConfig, snapshot: Snapshot) -> Served {
                 AgentCommand::Reload { reply } => {
                     let _ = reply.send(());
                 }
-                AgentCommand::JudgeConfig { reply, .. } => {
+                AgentCommand::CheckConfig { reply, .. } => {
                     let _ = reply.send(Vec::new());
                 }
                 AgentCommand::ReadPageLsns { reply, .. } => {

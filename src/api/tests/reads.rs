@@ -6,7 +6,6 @@ use hathi_dcs::{Millis, Role, Timeline, boottime};
 use hathi_model::observation::ServerStatus;
 use hathi_model::status::LoopStatus;
 use std::sync::Arc;
-use std::time::Instant;
 
 /// Proves REST-454, REST-032: each readable path answers GET, HEAD and OPTIONS with the same status.
 #[tokio::test]
@@ -277,7 +276,7 @@ fn a_later_read_is_not_replaced_by_an_earlier_one() {
     ] {
         let mut snapshot = primary();
         snapshot.set_view(Some((super::view(&[("leader", "new")]), Millis(105))), Millis(100));
-        snapshot.set_seen(&LoopStatus {
+        snapshot.set_loop_status(&LoopStatus {
             view: Some((super::view(&[("leader", "of the cycle")]), Millis(read))),
             postgres: snapshot.postgres.clone(),
             observed_at: Millis(began),

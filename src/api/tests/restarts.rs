@@ -2,7 +2,7 @@
 
 use super::{Served, map, replica};
 use crate::AgentCommand;
-use crate::routes::restart::read_restart;
+use crate::routes::restart::parse_restart;
 use hathi_dcs::Role;
 use hathi_model::command::MemberCommand;
 use hathi_model::command::OperatorReply;
@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 const NOW: &str = "2026-11-23T21:09:00Z";
 
 fn read(body: &Value, paused: bool) -> Result<MemberCommand, OperatorReply> {
-    read_restart(&map(&body.to_string()), paused, NOW.parse().expect("a moment"))
+    parse_restart(&map(&body.to_string()), paused, NOW.parse().expect("a moment"))
 }
 
 /// Proves REST-220 (rows 2 and 3), as real Patroni answered (golden/requests.md).
@@ -182,7 +182,7 @@ proptest! {
     #[test]
     fn no_request_panics(body in "\\{(\"(schedule|role|timeout|postgres_version)\": (\"[0-9a-z.:+-]{0,12}\"|[0-9.e-]{1,6}),? ?){0,3}\\}") {
         if let Ok(Value::Object(map)) = serde_json::from_str(&body) {
-            let _ = read_restart(&map, false, NOW.parse().expect("a moment"));
+            let _ = parse_restart(&map, false, NOW.parse().expect("a moment"));
         }
     }
 }

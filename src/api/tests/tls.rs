@@ -242,7 +242,9 @@ async fn is_refused(config: &RestConfig, shows: Option<&Certs>) -> Option<String
     });
     let (stream, _) = listener.accept().await.expect("a client");
     let outcome = TlsAcceptor::from(tls).accept(stream).await;
-    let why = outcome.err().map(|why| crate::server::tls::refusal(&why).expect("for the operator"));
+    let why = outcome
+        .err()
+        .map(|why| crate::server::tls::certificate_refusal(&why).expect("for the operator"));
     asking.await.expect("the client");
     why
 }

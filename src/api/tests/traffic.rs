@@ -205,7 +205,7 @@ async fn a_switchover_is_counted_once() {
         assert_eq!(done.is_some(), is_counted, "{me}");
         assert_eq!(snapshot.own_handover_since(snapshot.completed_handover.as_deref()), None);
         if let Some(done) = done {
-            snapshot.agent_metrics.handover(done.times);
+            snapshot.agent_metrics.record_handover(done.times);
             let page = Served::new(snapshot).await.get("/metrics").await.body;
             let line =
                 r#"hathi_switchover_step_seconds_sum{scope="demo",name="a",step="promoted"} 0.05"#;
@@ -234,10 +234,10 @@ async fn a_router_that_pauses_is_waited_for() {
     stranger.hears("warning: 299 hathi").await;
     stranger.hears("no auth header received").await;
     stranger.hears("event: traffic").await;
-    assert_eq!(routers.missing("17-a"), [""; 0], "it only listens");
+    assert_eq!(routers.unpaused_routers("17-a"), [""; 0], "it only listens");
 
     let (_one, two) = (listen("one", right).await, listen("two", right).await);
-    assert_eq!(routers.missing("17-a"), ["one", "two"]);
+    assert_eq!(routers.unpaused_routers("17-a"), ["one", "two"]);
     routers.announce(Some("17-a"));
     served.snapshots.send_replace(Arc::new(Snapshot { handover: Some(announced()), ..leader }));
     let say = async |headers: &str, body: &str| {
@@ -254,12 +254,12 @@ async fn a_router_that_pauses_is_waited_for() {
         let reply = say(headers, body).await;
         assert_eq!(reply.status, status, "{body}: {}", reply.body);
     }
-    assert_eq!(routers.missing("17-a"), ["one", "two"]);
+    assert_eq!(routers.unpaused_routers("17-a"), ["one", "two"]);
     let reply = say(right, r#"{"switchover": "17-a", "router": "one"}"#).await;
     assert_eq!((reply.status, reply.body.as_str()), (200, "paused"));
-    assert_eq!(routers.missing("17-a"), ["two"]);
+    assert_eq!(routers.unpaused_routers("17-a"), ["two"]);
     drop(two);
-    timeout(WAIT_LIMIT, routers.all_paused("17-a")).await.expect("the last router is gone");
+    timeout(WAIT_LIMIT, routers.wait_until_paused("17-a")).await.expect("the last router is gone");
 }
 
 /// Proves REST-505 (the form): Patroni's sentence stays alone in the body, and the times are beside it.

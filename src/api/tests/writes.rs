@@ -280,7 +280,7 @@ async fn commands_reach_the_agent() {
                 AgentCommand::FreshStatus { .. } => {}
                 AgentCommand::PatchConfig { .. }
                 | AgentCommand::PutConfig { .. }
-                | AgentCommand::JudgeConfig { .. }
+                | AgentCommand::CheckConfig { .. }
                 | AgentCommand::ReadPageLsns { .. }
                 | AgentCommand::ShowSettings { .. }
                 | AgentCommand::Member { .. } => {

@@ -16,7 +16,7 @@ use crate::connection::{Cluster, Context, dcs_error};
 use crate::outcome::{CtlError, Outcome};
 use check::ConfigCheck;
 use hathi_dcs::{ClusterView, DcsError, Expect, Stored};
-use hathi_rest::config_patch::merged;
+use hathi_rest::config_patch::apply_patch;
 use serde_json::{Map, Value};
 
 /// `edit-config`
@@ -222,5 +222,5 @@ async fn merge_concurrent_change(
         console.print_line(format!("{text}: {}", collisions.join(", ")));
     }
     console.print_line("With your changes:");
-    Ok(merged(&now.value, &own).unwrap_or_else(|| now.value.clone()))
+    Ok(apply_patch(&now.value, &own).unwrap_or_else(|| now.value.clone()))
 }

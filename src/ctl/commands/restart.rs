@@ -169,7 +169,7 @@ async fn ask_version(console: &Console, arguments: &RestartArguments) -> Result<
     };
     if !text.is_empty() {
         let value = Value::String(text.clone());
-        restart::version(&value).map_err(|refusal| CtlError::refused(refusal.text))?;
+        restart::parse_version(&value).map_err(|refusal| CtlError::refused(refusal.text))?;
     }
     Ok(text)
 }

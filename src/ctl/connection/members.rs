@@ -62,7 +62,7 @@ impl MemberClient {
         limit: Duration,
         api_url: Option<String>,
     ) -> Result<Self, SettingsError> {
-        let http = HttpClient::new(&ClientSettings::of_tool(ctl, insecure, CONNECT_TIMEOUT))?;
+        let http = HttpClient::new(&ClientSettings::for_tool(ctl, insecure, CONNECT_TIMEOUT))?;
         Ok(Self { http, limit, api_url })
     }
 

@@ -31,7 +31,7 @@ pub async fn load_view_when_applied(
     loop {
         let view = cluster.load_view().await?;
         let Some(config) = &view.config else { return Ok(view) };
-        let config_hash_value = f64::from(config_hash::of(&config.value));
+        let config_hash_value = f64::from(config_hash::compute(&config.value));
         let probe = view
             .members
             .iter()
@@ -57,7 +57,7 @@ async fn is_config_pending(
     by: Deadline,
 ) -> bool {
     let probe = async {
-        match Metrics::read(context, member).await.sum(config_hash::NAME) {
+        match Metrics::read(context, member).await.sum(config_hash::METRIC_NAME) {
             None => false,
             Some(hash) if hash != config_hash_value => true,
             // The member behind `--api-url` learns of a new record some milliseconds after the DCS.

@@ -97,7 +97,7 @@ async fn fetch_cluster(
     urls: &[ApiUrl],
 ) -> Result<Cluster, PrintError> {
     let ctl = settings.as_ref().map(|settings| settings.ctl.clone()).unwrap_or_default();
-    let client = HttpClient::new(&ClientSettings::of_tool(&ctl, false, CONNECT_TIMEOUT))?;
+    let client = HttpClient::new(&ClientSettings::for_tool(&ctl, false, CONNECT_TIMEOUT))?;
     let mut reasons = Vec::new();
     for url in urls {
         let url = url.with_path("cluster");

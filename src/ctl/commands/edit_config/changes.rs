@@ -146,7 +146,7 @@ pub fn collisions(one: &Map<String, Value>, other: &Map<String, Value>) -> Vec<S
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hathi_rest::config_patch::merged;
+    use hathi_rest::config_patch::apply_patch;
     use serde_json::json;
 
     fn map(value: Value) -> Map<String, Value> {
@@ -236,8 +236,8 @@ mod tests {
         let theirs = map(json!({"ttl": 30, "a": {"b": 5, "c": 2}, "x": 1, "new": true}));
         let own = patch(&base, &mine);
         assert_eq!(Value::Object(own.clone()), json!({"x": null, "ttl": 20, "a": {"c": 3}}));
-        assert_eq!(merged(&base, &own), Some(mine));
-        let both = merged(&theirs, &own).unwrap();
+        assert_eq!(apply_patch(&base, &own), Some(mine));
+        let both = apply_patch(&theirs, &own).unwrap();
         assert_eq!(Value::Object(both), json!({"ttl": 20, "a": {"b": 5, "c": 3}, "new": true}));
         assert_eq!(collisions(&own, &patch(&base, &theirs)), Vec::<String>::new());
         let other = patch(&base, &map(json!({"ttl": 40, "a": {"b": 1, "c": 4}})));

@@ -29,7 +29,7 @@ use crate::plan::{self, PlannedOperation};
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Failover, Member, MemberName};
 use hathi_model::command::SwitchoverRequest;
-use hathi_rest::restart::seconds;
+use hathi_rest::restart::parse_timeout;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
@@ -109,7 +109,8 @@ async fn load_settled_view(
 /// Returns the time limit of `--timeout`, which is also that of each restart itself.
 fn parse_timeout(text: Option<&str>) -> Result<Duration, CtlError> {
     let Some(text) = text else { return Ok(DEFAULT_LIMIT) };
-    let limit = seconds(&Value::from(text)).map(|seconds| Duration::from_secs(seconds.into()));
+    let limit =
+        parse_timeout(&Value::from(text)).map(|seconds| Duration::from_secs(seconds.into()));
     limit.ok_or_else(|| {
         CtlError::Usage(format!(
             "--timeout {text}: a time above zero is expected, such as 60 or 5min"
