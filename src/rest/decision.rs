@@ -1,8 +1,11 @@
 //! The entries of `GET /decisions`. (REST-471)
 
 use crate::document::document;
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use hathi_model::decision::{DecisionEntry, Recording};
+
+/// The path with all decisions that a member keeps, the newest first.
+pub const ALL_DECISIONS_PATH: &str = "decisions?limit=200";
 
 document! {
     /// One cycle of the HA loop, or several successive ones with the same result.
@@ -41,6 +44,13 @@ document! {
     pub struct DecisionReason {
         rule: String,
         why: String,
+    }
+}
+
+impl DecisionDocument {
+    /// The moment at which the task began that this cycle decided on.
+    pub fn task_began(&self) -> DateTime<Utc> {
+        self.at + TimeDelta::milliseconds(self.took_ms.into())
     }
 }
 

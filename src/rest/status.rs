@@ -118,6 +118,41 @@ document! {
     }
 }
 
+impl StatusDocument {
+    /// True if the member accepts writes, or leads a standby cluster.
+    pub fn is_leading(&self) -> bool {
+        self.is_running() && matches!(self.role.as_str(), "primary" | "master" | "standby_leader")
+    }
+
+    /// True if PostgreSQL runs.
+    pub fn is_running(&self) -> bool {
+        self.state == "running"
+    }
+
+    /// True if a standby receives WAL from its upstream.
+    pub fn is_streaming(&self) -> bool {
+        self.is_running() && self.replication_state.as_deref() == Some("streaming")
+    }
+
+    /// The state for a sentence, such as `starting` or `in archive recovery`.
+    pub fn state_text(&self) -> &str {
+        self.replication_state.as_deref().unwrap_or(&self.state)
+    }
+
+    /// The end of the WAL that a primary has written or a standby has replayed; 0 if unknown.
+    pub fn wal_position(&self) -> u64 {
+        self.xlog.as_ref().and_then(|wal| wal.location.or(wal.replayed_location)).unwrap_or(0)
+    }
+
+    /// The parameters that wait for a restart. Old members do not name them.
+    pub fn pending_parameters(&self) -> Vec<&str> {
+        match self.pending_restart_reason.is_empty() {
+            true if self.pending_restart => vec!["a parameter"],
+            _ => self.pending_restart_reason.keys().map(String::as_str).collect(),
+        }
+    }
+}
+
 /// Returns the value of `pending_restart_reason`.
 pub fn pending_restart_reason(
     changes: &BTreeMap<String, PendingChange>,

@@ -13,13 +13,13 @@ use crate::connection::{Cluster, Context};
 use crate::model::{dynamic_settings, schedule};
 use crate::operations::selection;
 use crate::outcome::{CtlError, Outcome};
-use crate::reports::logged_decision::{self, LoggedDecision, LoggedReason};
-use crate::reports::reported_problem;
+use crate::reports::member_status::fetch_status;
 use chrono::{DateTime, Local, Utc};
 use futures::future::{join, join_all};
 use hathi_dcs::{ClusterView, Member, MemberName};
+use hathi_rest::decision::{ALL_DECISIONS_PATH, DecisionDocument, DecisionReason};
 use http::Method;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use std::time::{Duration, Instant};
 
 /// How long members are waited for that have not seen the last change of the leader. It wakes them at once, so usually
@@ -111,13 +111,13 @@ fn named_members<'a>(
 }
 
 /// True if the member decided last before the leader changed. (CTL-377)
-fn is_outdated(view: &ClusterView, name: &MemberName, log: &[LoggedDecision]) -> bool {
+fn is_outdated(view: &ClusterView, name: &MemberName, log: &[DecisionDocument]) -> bool {
     log.first().is_some_and(|last| !decisions::knows_leader(last, name, view.leader_name()))
 }
 
 /// True if the member had been silent at `at` for so long that its lease may have ended. Its last decision may then claim a
 /// leader lock that another member had. (CTL-381)
-fn is_expired(view: &ClusterView, last: &LoggedDecision, at: DateTime<Utc>) -> bool {
+fn is_expired(view: &ClusterView, last: &DecisionDocument, at: DateTime<Utc>) -> bool {
     let timing = dynamic_settings::timing(view);
     let (ttl, loop_wait) = (u64::from(timing.ttl), u64::from(timing.loop_wait));
     let limit = Duration::from_secs(ttl.saturating_sub(loop_wait).max(loop_wait + 1));
@@ -131,8 +131,8 @@ fn is_expired(view: &ClusterView, last: &LoggedDecision, at: DateTime<Utc>) -> b
 async fn fetch_decisions(
     context: &Context<'_>,
     member: &Member,
-) -> Result<Vec<LoggedDecision>, String> {
-    let answer = context.members.send(member, Method::GET, logged_decision::PATH, None).await;
+) -> Result<Vec<DecisionDocument>, String> {
+    let answer = context.members.send(member, Method::GET, ALL_DECISIONS_PATH, None).await;
     let answer = answer.map_err(|error| format!("it does not answer: {}", error.why))?;
     let log = answer.status.is_success().then(|| serde_json::from_slice(&answer.body).ok());
     log.flatten().ok_or_else(|| "it keeps no decisions, as members that run Patroni".to_owned())
@@ -140,9 +140,7 @@ async fn fetch_decisions(
 
 /// Returns one line for each problem that a member reports now. (PG-620)
 async fn fetch_problems(context: &Context<'_>, member: &Member) -> Vec<String> {
-    let answer = context.members.send(member, Method::GET, "patroni", None).await;
-    let status = answer.ok().and_then(|answer| serde_json::from_slice(&answer.body).ok());
-    let problems = status.iter().flat_map(reported_problem::of_status);
+    let problems = fetch_status(context, member).await.unwrap_or_default().problems.into_iter();
     problems.map(|problem| format!("problem: {}; {}", problem.what, problem.advice)).collect()
 }
 
@@ -164,20 +162,34 @@ struct Explanation {
     is_leader: Option<bool>,
     source: Source,
     /// The first one answers the question and continues the member's name.
-    reasons: Vec<LoggedReason>,
+    reasons: Vec<DecisionReason>,
     /// Facts that follow from no rule.
     notes: Vec<String>,
     /// The decision in force.
-    decision: Option<LoggedDecision>,
+    #[serde(serialize_with = "serialize_decision")]
+    decision: Option<DecisionDocument>,
+}
+
+/// Writes the keys of a decision that `--json` has.
+fn serialize_decision<S: Serializer>(
+    decision: &Option<DecisionDocument>,
+    out: S,
+) -> Result<S::Ok, S::Error> {
+    let Some(it) = decision else { return out.serialize_none() };
+    let document = serde_json::json!({
+        "since": it.since, "at": it.at, "times": it.times, "took_ms": it.took_ms, "lock": it.lock, "role": it.role,
+        "line": it.line, "reasons": it.reasons, "started": it.started, "ended": it.ended,
+    });
+    document.serialize(out)
 }
 
 impl Explanation {
     fn lines(&self) -> Vec<String> {
-        let sentence = |reason: &LoggedReason| format!("{} ({})", reason.why, reason.rule);
+        let sentence = |reason: &DecisionReason| format!("{} ({})", reason.why, reason.rule);
         let mut reasons = self.reasons.iter().map(sentence);
         let first = reasons.next().unwrap_or_default();
         let mut lines = vec![format!("{} {first}", self.name)];
-        if let Some(LoggedDecision { since, at, times, line, .. }) = &self.decision {
+        if let Some(DecisionDocument { since, at, times, line, .. }) = &self.decision {
             let since = local_time(*since);
             lines.push(match times {
                 0 | 1 => format!("  its decision at {since}: {line}"),
@@ -196,7 +208,7 @@ impl Explanation {
 fn explain(
     view: &ClusterView,
     name: &MemberName,
-    log: &Result<Vec<LoggedDecision>, String>,
+    log: &Result<Vec<DecisionDocument>, String>,
     at: Option<DateTime<Utc>>,
 ) -> Explanation {
     let missing = match log {
@@ -234,8 +246,8 @@ fn explain(
     explanation
 }
 
-fn reason(rule: &str, why: impl Into<String>) -> LoggedReason {
-    LoggedReason { rule: rule.to_owned(), why: why.into() }
+fn reason(rule: &str, why: impl Into<String>) -> DecisionReason {
+    DecisionReason { rule: rule.to_owned(), why: why.into() }
 }
 
 /// Formats a moment in the time zone of this machine: `2026-11-23 20:52:51`.
@@ -259,7 +271,7 @@ mod tests {
             }))
         };
         let view = cluster(&[("members/p2", place(5)), ("members/p3", place(9))]);
-        let log = vec![LoggedDecision {
+        let log = vec![DecisionDocument {
             times: 3,
             ..entry(60, "held by p1", "no action. I am (p2), a secondary", &[])
         }];

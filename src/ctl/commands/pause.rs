@@ -4,6 +4,7 @@ use crate::connection::{Cluster, Context, MemberError};
 use crate::model::dynamic_settings;
 use crate::operations::{replies, selection};
 use crate::outcome::{CtlError, Outcome};
+use crate::reports::member_status::fetch_status;
 use futures::StreamExt;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Member, MemberName};
@@ -143,7 +144,5 @@ async fn is_paused(context: &Context<'_>, member: &Member) -> Option<bool> {
     if context.api_url.is_none() {
         return Some(member.data.pause);
     }
-    let answer = context.members.send(member, Method::GET, "patroni", None).await.ok()?;
-    let status: Value = serde_json::from_slice(&answer.body).ok()?;
-    Some(status.get("pause").and_then(Value::as_bool).unwrap_or(false))
+    Some(fetch_status(context, member).await.ok()?.pause)
 }

@@ -1,7 +1,6 @@
 //! Restarts PostgreSQL on members. (CTL-150 … CTL-156)
 
 mod blocker;
-mod member_status;
 mod progress;
 mod rolling;
 

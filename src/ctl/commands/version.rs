@@ -5,6 +5,7 @@ use crate::outcome::{CtlError, Outcome};
 use futures::future::join_all;
 use hathi_dcs::Member;
 use hathi_model::settings::EMULATED_VERSION;
+use hathi_rest::status::StatusDocument;
 use http::Method;
 use serde_json::{Map, Value, json};
 
@@ -64,13 +65,12 @@ pub async fn run(context: &Context<'_>, arguments: &VersionArguments) -> Result<
 struct MemberVersions {
     patroni: String,
     /// As PostgreSQL counts it: 160004. `None` while it does not run.
-    postgresql: Option<u64>,
+    postgresql: Option<u32>,
 }
 
 impl MemberVersions {
-    fn of(status: &Value) -> Option<Self> {
-        let patroni = status.get("patroni")?.get("version")?.as_str()?.to_owned();
-        Some(Self { patroni, postgresql: status.get("server_version").and_then(Value::as_u64) })
+    fn of(status: StatusDocument) -> Option<Self> {
+        Some(Self { patroni: status.patroni?.version?, postgresql: status.server_version })
     }
 
     /// Returns `Patroni 4.1.5 PostgreSQL 16.4`. (CTL-066)
@@ -90,7 +90,7 @@ async fn fetch_versions(client: &MemberClient, member: &Member) -> Result<Member
     let answer = client.send(member, Method::GET, "patroni", None).await;
     let answer = answer.map_err(|error| error.why)?;
     let status = serde_json::from_slice(&answer.body).ok();
-    let versions = status.as_ref().and_then(MemberVersions::of);
+    let versions = status.and_then(MemberVersions::of);
     versions.ok_or_else(|| format!("{}: the answer names no version", answer.status))
 }
 
@@ -105,12 +105,15 @@ mod tests {
             (json!(90_624), "Patroni 4.1.5 PostgreSQL 9.6.24"),
             (json!(100_000), "Patroni 4.1.5 PostgreSQL 10.0"),
             (json!(140_008), "Patroni 4.1.5 PostgreSQL 14.8"),
-            (Value::Null, "Patroni 4.1.5"),
+            (json!(null), "Patroni 4.1.5"),
         ] {
             let status =
                 json!({ "patroni": {"version": "4.1.5"}, "server_version": server_version });
-            assert_eq!(MemberVersions::of(&status).unwrap().text(), expected);
+            assert_eq!(
+                MemberVersions::of(serde_json::from_value(status).unwrap()).unwrap().text(),
+                expected
+            );
         }
-        assert!(MemberVersions::of(&json!({})).is_none());
+        assert!(MemberVersions::of(StatusDocument::default()).is_none());
     }
 }

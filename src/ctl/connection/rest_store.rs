@@ -12,6 +12,8 @@ use hathi_dcs::{
     Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History,
     Lsn, MemberData, Status, SyncState, Timing, Version, ViewBuilder,
 };
+use hathi_rest::cluster::{ClusterDocument, Lag};
+use hathi_rest::status::StatusDocument;
 use http::{Method, StatusCode};
 use serde_json::{Map, Value, json};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -60,8 +62,8 @@ impl RestStore {
         };
         let cluster = answer.and_then(|answer| store.document("cluster", answer));
         let cluster = cluster.map_err(super::dcs_error)?;
-        match cluster.get("scope").and_then(Value::as_str) {
-            Some(scope) => store.scope = scope.to_owned(),
+        match serde_json::from_value::<ClusterDocument>(cluster).unwrap_or_default().scope {
+            Some(scope) => store.scope = scope,
             None => {
                 return Err(CtlError::refused(format!("{url}: no REST API of a cluster's member")));
             }
@@ -123,29 +125,35 @@ impl RestStore {
 }
 
 /// Builds the view that the DCS would have given, as far as the REST API shows it.
-fn view_of(cluster: &Value, config: &Value, history: &Value, own: &Value) -> ClusterView {
+fn view_of(
+    cluster: ClusterDocument,
+    config: &Value,
+    history: &Value,
+    own: &StatusDocument,
+) -> ClusterView {
     let mut builder = ViewBuilder::default();
-    if let Some(id) = own.get("database_system_identifier").and_then(Value::as_str) {
+    if let Some(id) = &own.database_system_identifier {
         builder.put("initialize", id, Version(0));
     }
     if !config.is_null() {
         builder.put("config", &config.to_string(), version_of(config));
     }
     builder.put("history", &history.to_string(), Version(0));
-    let members = cluster.get("members").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-    let lsn =
-        |member: &Value, key: &str| member.get(key).and_then(Value::as_str).and_then(Lsn::parse);
+    let lsn = |text: &Option<String>| text.as_deref().and_then(Lsn::parse);
+    let without_nulls = |mut record: Value| {
+        record.as_object_mut().into_iter().for_each(|map| map.retain(|_, value| !value.is_null()));
+        record.to_string()
+    };
     let mut optime = Lsn(0);
     let (mut leader, mut voters) = (None, Vec::new());
-    for member in members {
-        let Some(name) = member.get("name").and_then(Value::as_str) else { continue };
-        let role = member.get("role").and_then(Value::as_str).unwrap_or_default();
-        for (lsn_key, lag_key) in
-            [("receive_lsn", "receive_lag"), ("replay_lsn", "replay_lag"), ("lsn", "lag")]
-        {
-            if let (Some(lsn), Some(lag)) =
-                (lsn(member, lsn_key), member.get(lag_key).and_then(Value::as_u64))
-            {
+    for member in cluster.members.iter().filter(|member| !member.name.is_empty()) {
+        let (name, role) = (&member.name, member.role.as_str());
+        for (position, lag) in [
+            (&member.receive_lsn, member.receive_lag),
+            (&member.replay_lsn, member.replay_lag),
+            (&member.lsn, member.lag),
+        ] {
+            if let (Some(lsn), Some(lag)) = (lsn(position), lag.and_then(Lag::bytes)) {
                 optime = optime.max(Lsn(lsn.0.saturating_add(lag)));
             }
         }
@@ -159,48 +167,34 @@ fn view_of(cluster: &Value, config: &Value, history: &Value, own: &Value) -> Clu
             "sync_standby" | "quorum_standby" => voters.push(name.to_owned()),
             _ => {}
         }
-        let state = member.get("state").and_then(Value::as_str).unwrap_or_default();
-        let follows = matches!(state, "streaming" | "in archive recovery");
-        let mut record = Map::new();
-        let mut put = |key: &str, value: Option<Value>| {
-            if let Some(value) = value {
-                record.insert(key.to_owned(), value);
-            }
-        };
-        if let (Some(host), Some(port)) =
-            (member.get("host").and_then(Value::as_str), member.get("port"))
-        {
-            let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
-            put("conn_url", Some(format!("postgres://{host}:{port}/postgres").into()));
-        }
-        put("state", Some(if follows { "running".into() } else { state.into() }));
-        put("replication_state", follows.then(|| state.into()));
-        put("role", Some(published_role.into()));
-        for key in [
-            "api_url",
-            "timeline",
-            "pending_restart",
-            "pending_restart_reason",
-            "scheduled_restart",
-            "tags",
-            "copy_progress",
-            "failover_slots",
-        ] {
-            put(key, member.get(key).cloned());
-        }
-        put("receive_lsn", lsn(member, "receive_lsn").map(|lsn| lsn.0.into()));
-        put("replay_lsn", lsn(member, "replay_lsn").map(|lsn| lsn.0.into()));
-        put("xlog_location", lsn(member, "lsn").map(|lsn| lsn.0.into()));
-        builder.put(&format!("members/{name}"), &Value::Object(record).to_string(), Version(0));
+        let follows = matches!(member.state.as_str(), "streaming" | "in archive recovery");
+        let conn_url = member.host.as_ref().zip(member.port).map(|(host, port)| {
+            let host = if host.contains(':') { &format!("[{host}]") } else { host };
+            format!("postgres://{host}:{port}/postgres")
+        });
+        let record = json!({
+            "conn_url": conn_url,
+            "state": if follows { "running" } else { &member.state },
+            "replication_state": follows.then_some(&member.state),
+            "role": published_role,
+            "api_url": member.api_url,
+            "timeline": member.timeline,
+            "pending_restart": member.pending_restart,
+            "pending_restart_reason": member.pending_restart_reason,
+            "scheduled_restart": member.scheduled_restart,
+            "tags": member.tags,
+            "copy_progress": member.copy_progress,
+            "failover_slots": member.failover_slots,
+            "receive_lsn": lsn(&member.receive_lsn).map(|lsn| lsn.0),
+            "replay_lsn": lsn(&member.replay_lsn).map(|lsn| lsn.0),
+            "xlog_location": lsn(&member.lsn).map(|lsn| lsn.0),
+        });
+        builder.put(&format!("members/{name}"), &without_nulls(record), Version(0));
     }
-    let mut status = json!({ "optime": optime.0 });
-    // A member that runs Patroni has neither. (REST-531)
-    for key in ["slots", "retain_slots"] {
-        if let Some(value) = cluster.get(key) {
-            status[key] = value.clone();
-        }
-    }
-    builder.put("status", &status.to_string(), Version(0));
+    // A member that runs Patroni tells no slots. (REST-531)
+    let status =
+        json!({"optime": optime.0, "slots": cluster.slots, "retain_slots": cluster.retain_slots});
+    builder.put("status", &without_nulls(status), Version(0));
     if let Some(leader) = &leader {
         builder.put("leader", leader, Version(0));
         if !voters.is_empty() {
@@ -208,10 +202,9 @@ fn view_of(cluster: &Value, config: &Value, history: &Value, own: &Value) -> Clu
             builder.put("sync", &sync.to_string(), Version(0));
         }
     }
-    if let Some(scheduled) = cluster.get("scheduled_switchover") {
-        let failover = json!({
-            "leader": scheduled.get("from"), "member": scheduled.get("to"), "scheduled_at": scheduled.get("at")
-        });
+    if let Some(scheduled) = cluster.scheduled_switchover {
+        let failover =
+            json!({"leader": scheduled.from, "member": scheduled.to, "scheduled_at": scheduled.at});
         builder.put("failover", &failover.to_string(), Version(0));
     }
     builder.build()
@@ -241,7 +234,8 @@ impl Dcs for RestStore {
             self.send(Method::GET, "patroni", None, by),
         );
         let own = serde_json::from_str(&own?.1).unwrap_or_default();
-        Ok(view_of(&cluster?, &config?, &history?, &own))
+        let cluster = serde_json::from_value(cluster?).unwrap_or_default();
+        Ok(view_of(cluster, &config?, &history?, &own))
     }
 
     async fn acquire_leader(&self, _: Deadline) -> Result<(), DcsError> {

@@ -8,7 +8,6 @@ use super::member::MemberFacts;
 use crate::model::dynamic_settings;
 use hathi_config::{GuardMode, Local, WatchdogDriver, WatchdogMode};
 use hathi_dcs::ClusterView;
-use serde_json::Value;
 
 /// Judges the members.
 pub fn check_members(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding> {
@@ -16,15 +15,16 @@ pub fn check_members(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding
 }
 
 fn check_member(view: &ClusterView, member: &MemberFacts) -> Option<Finding> {
-    if member.has("watchdog_failed") {
+    let status = member.status.as_ref().ok()?;
+    if status.watchdog_failed {
         let what = "its watchdog is required and does not work, so it cannot lead";
         let advice =
             "load the driver (modprobe softdog) and let PostgreSQL's user write to the device";
         return Some(Finding::error(Check::Fencing, &member.name, what, advice));
     }
     let lease = member.metrics.sum("hathi_lease_seconds_left")?;
-    let is_primary = member.status("role").and_then(Value::as_str) == Some("primary");
-    let may_go_on = member.has("failsafe_mode_is_active") || dynamic_settings::is_paused(view);
+    let is_primary = status.role == "primary";
+    let may_go_on = status.failsafe_mode_is_active || dynamic_settings::is_paused(view);
     (is_primary && lease <= 0.0 && !may_go_on).then(|| {
         let what = "it runs as a primary without a lease";
         let advice =

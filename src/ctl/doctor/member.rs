@@ -6,11 +6,10 @@ use super::finding::{Check, Finding};
 use crate::connection::Context;
 use crate::model::dynamic_settings;
 pub use crate::reports::member_metrics::Metrics;
-use crate::reports::reported_problem;
 use futures::future::join3;
 use hathi_dcs::{ClusterView, Member, MemberName};
+use hathi_rest::status::StatusDocument;
 use http::{Method, StatusCode};
-use serde_json::Value;
 use std::time::Duration;
 
 /// What one member answered.
@@ -18,22 +17,11 @@ use std::time::Duration;
 pub struct MemberFacts {
     pub name: MemberName,
     /// The document of `GET /patroni`, or why there is none.
-    pub status: Result<Value, String>,
+    pub status: Result<StatusDocument, String>,
     pub clock: Option<ClockReading>,
     /// The answer of `GET /liveness`: the HA loop makes progress. `None`: no answer.
     pub is_alive: Option<bool>,
     pub metrics: Metrics,
-}
-
-impl MemberFacts {
-    /// A value of the status document.
-    pub fn status(&self, key: &str) -> Option<&Value> {
-        self.status.as_ref().ok()?.get(key)
-    }
-
-    pub fn has(&self, key: &str) -> bool {
-        self.status(key).and_then(Value::as_bool) == Some(true)
-    }
 }
 
 /// Asks one member.
@@ -49,7 +37,7 @@ pub async fn fetch_facts(context: &Context<'_>, member: &Member) -> MemberFacts 
     let clock =
         status.as_ref().ok().and_then(|answer| ClockReading::of(&answer.headers, sent, received));
     let document = status.map_err(|error| error.why).and_then(|answer| {
-        let document = serde_json::from_slice::<Value>(&answer.body).ok().filter(Value::is_object);
+        let document = serde_json::from_slice(&answer.body).ok();
         document.ok_or_else(|| format!("GET /patroni: {}, and no status document", answer.status))
     });
     MemberFacts {
@@ -74,17 +62,19 @@ pub fn check_agents(view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding>
 
 fn check_member(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
     let name = &member.name;
-    if let Err(why) = &member.status {
-        let advice = "start its agent, or open the way to its REST API: balancers and other members need it, too";
-        let what = format!("its REST API does not answer: {why}");
-        return vec![Finding::error(Check::Member, name, what, advice)];
-    }
-    let problems = member.status.iter().flat_map(reported_problem::of_status);
+    let status = match &member.status {
+        Ok(status) => status,
+        Err(why) => {
+            let advice = "start its agent, or open the way to its REST API: balancers and other members need it, too";
+            let what = format!("its REST API does not answer: {why}");
+            return vec![Finding::error(Check::Member, name, what, advice)];
+        }
+    };
+    let problems = status.problems.iter();
     let mut findings: Vec<Finding> = problems
-        .map(|problem| Finding::error(Check::Member, name, problem.what, problem.advice))
+        .map(|problem| Finding::error(Check::Member, name, &problem.what, &problem.advice))
         .collect();
-    let unknown: Vec<String> =
-        member.status.iter().flat_map(reported_problem::unknown_slots).collect();
+    let unknown = &status.unknown_slots;
     if !unknown.is_empty() {
         let what =
             format!("slots that belong to no member and are not declared: {}", unknown.join(", "));
@@ -96,7 +86,7 @@ fn check_member(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
         findings.push(Finding::error(Check::Member, name, "its HA loop stands still", advice));
     }
     // Both times come from the member's own clock.
-    let silent = member.clock.as_ref().zip(member.status("dcs_last_seen").and_then(Value::as_i64));
+    let silent = member.clock.as_ref().zip(status.dcs_last_seen);
     let silent = silent.map(|(clock, seen)| clock.member.timestamp().saturating_sub(seen));
     if let Some(seconds) =
         silent.filter(|seconds| *seconds > i64::from(dynamic_settings::timing(view).ttl))
@@ -130,13 +120,19 @@ pub(super) mod tests {
     use super::super::finding::tests::assert_told;
     use super::*;
     use crate::model::cluster_health::tests::cluster;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     /// Makes a member that answered this document, on a clock that is right.
     pub fn answered(name: &str, status: Value) -> MemberFacts {
         let clock = Some(ClockReading::ahead_by(0));
         let (name, metrics) = (name.into(), Metrics::default());
-        MemberFacts { name, status: Ok(status), clock, is_alive: Some(true), metrics }
+        MemberFacts {
+            name,
+            status: Ok(serde_json::from_value(status).unwrap()),
+            clock,
+            is_alive: Some(true),
+            metrics,
+        }
     }
 
     /// Proves CTL-384.

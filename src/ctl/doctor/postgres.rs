@@ -3,17 +3,15 @@
 use super::finding::{Check, Finding};
 use super::member::MemberFacts;
 use crate::model::cluster_health::pending_restarts;
-use crate::reports::reported_problem;
 use hathi_dcs::{ClusterView, MemberName};
 use hathi_model::problem::ProblemKind;
-use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// Judges all servers of the cluster of this name.
 pub fn check_servers(cluster: &str, view: &ClusterView, members: &[MemberFacts]) -> Vec<Finding> {
     let mut findings: Vec<Finding> = check_versions(members).into_iter().collect();
     let ids = members.iter().filter_map(|member| {
-        Some((&member.name, member.status("database_system_identifier")?.as_str()?))
+        Some((&member.name, member.status.as_ref().ok()?.database_system_identifier.as_deref()?))
     });
     let expected = view.initialize.as_deref().filter(|id| !id.is_empty());
     let foreign_members = ids.filter(|(_, id)| expected.is_some_and(|expected| expected != *id));
@@ -23,15 +21,14 @@ pub fn check_servers(cluster: &str, view: &ClusterView, members: &[MemberFacts])
         Finding::error(Check::Postgresql, name, what, advice)
     }));
     let is_paused = |member: &&MemberFacts| {
-        let wal = member.status("xlog").and_then(|wal| wal.get("paused"));
-        wal.and_then(Value::as_bool) == Some(true)
+        member.status.iter().flat_map(|status| &status.xlog).any(|wal| wal.paused == Some(true))
     };
     findings.extend(members.iter().filter(is_paused).map(|member| {
         let what = "its replay of WAL is paused: it shows old data";
         Finding::warning(Check::Postgresql, &member.name, what, "run SELECT pg_wal_replay_resume()")
     }));
     let statuses = members.iter().flat_map(|member| &member.status);
-    let mut problems = statuses.flat_map(reported_problem::of_status);
+    let mut problems = statuses.flat_map(|status| &status.problems);
     let advice = if problems.any(|problem| problem.kind == ProblemKind::Parameters.as_str()) {
         "restart no other member until PostgreSQL starts with these values where it has failed"
             .to_owned()
@@ -48,9 +45,10 @@ pub fn check_servers(cluster: &str, view: &ClusterView, members: &[MemberFacts])
 
 /// Compares the versions. `None`: no member tells one.
 fn check_versions(members: &[MemberFacts]) -> Option<Finding> {
-    let mut versions: BTreeMap<u64, Vec<&MemberName>> = BTreeMap::new();
+    let mut versions: BTreeMap<u32, Vec<&MemberName>> = BTreeMap::new();
     for member in members {
-        if let Some(version) = member.status("server_version").and_then(Value::as_u64) {
+        if let Some(version) = member.status.as_ref().ok().and_then(|status| status.server_version)
+        {
             versions.entry(version).or_default().push(&member.name);
         }
     }
@@ -70,7 +68,7 @@ fn check_versions(members: &[MemberFacts]) -> Option<Finding> {
 }
 
 /// Formats `server_version_num`: 170002 is 17.2, 90624 is 9.6.24.
-fn format_version(version: u64) -> String {
+fn format_version(version: u32) -> String {
     match version {
         100_000.. => format!("PostgreSQL {}.{}", version / 10_000, version % 10_000),
         _ => {

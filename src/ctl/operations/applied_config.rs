@@ -5,11 +5,10 @@
 use crate::connection::{Cluster, Context};
 use crate::outcome::CtlError;
 use crate::reports::member_metrics::Metrics;
+use crate::reports::member_status::fetch_status;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Deadline, Member};
 use hathi_rest::config_hash;
-use http::Method;
-use serde_json::Value;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -62,13 +61,8 @@ async fn is_config_pending(
             Some(hash) if hash != config_hash_value => true,
             // The member behind `--api-url` learns of a new record some milliseconds after the DCS.
             Some(_) if context.api_url.is_some() => {
-                let answer = context.members.send(member, Method::GET, "patroni", None).await;
-                let status = answer
-                    .ok()
-                    .and_then(|answer| serde_json::from_slice::<Value>(&answer.body).ok());
-                status.is_some_and(|status| {
-                    (status["pending_restart"] == true) != member.data.pending_restart
-                })
+                let status = fetch_status(context, member).await;
+                status.is_ok_and(|status| status.pending_restart != member.data.pending_restart)
             }
             Some(_) => false,
         }

@@ -10,8 +10,10 @@ use crate::outcome::Outcome;
 use crate::output::status_line::StatusLine;
 use futures::future::{join, join_all};
 use hathi_dcs::{CopyProgress, Member};
+use hathi_rest::decision::DecisionDocument;
+use hathi_rest::status::StatusDocument;
 use http::Method;
-use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::io::{IsTerminal, stderr};
 use std::time::{Duration, Instant};
@@ -51,11 +53,11 @@ impl<'a> NewCopy<'a> {
     pub async fn before_request(context: &Context<'_>, member: &'a Member) -> Self {
         let poll = join(get(context, member, "patroni"), get(context, member, "decisions?limit=1"));
         let (status, decisions) = poll.await;
-        let decisions = decisions.unwrap_or_default();
+        let decisions: Vec<DecisionDocument> = decisions.unwrap_or_default();
         Self {
             member,
-            old_start: status.ok().and_then(|status| start_of(&status)),
-            last_decision: decisions.pointer("/0/number").and_then(Value::as_u64).unwrap_or(0),
+            old_start: status.ok().and_then(|status: StatusDocument| status.postmaster_start_time),
+            last_decision: decisions.first().map_or(0, |newest| newest.number),
             state: String::new(),
             progress: None,
             unreachable_since: None,
@@ -71,46 +73,36 @@ impl<'a> NewCopy<'a> {
     async fn poll(&self, context: &Context<'_>) -> Result<CopyState, MemberError> {
         let (member, decisions) = (self.member, get(context, self.member, "decisions?limit=50"));
         let (status, decisions) = join(get(context, member, "patroni"), decisions).await;
-        Ok(self.copy_state(&status?, &decisions.unwrap_or_default()))
+        Ok(self.copy_state(status?, decisions.unwrap_or_default()))
     }
 
-    fn copy_state(&self, status: &Value, decisions: &Value) -> CopyState {
-        let text = |key: &str| status.get(key).and_then(Value::as_str).unwrap_or_default();
-        let start = start_of(status);
-        let streams =
-            text("replication_state") == "streaming" || self.member.data.tag_is_truthy("nostream");
-        let entries = decisions.as_array().map_or(&[][..], Vec::as_slice);
+    fn copy_state(&self, status: StatusDocument, decisions: Vec<DecisionDocument>) -> CopyState {
+        let start = &status.postmaster_start_time;
+        let streams = status.is_streaming() || self.member.data.tag_is_truthy("nostream");
         let ended = |how: &str| {
-            entries.iter().find_map(|entry| {
-                let is_later = entry.get("number")?.as_u64()? > self.last_decision;
-                entry.get("ended")?.as_str()?.strip_prefix(how).filter(|_| is_later)
-            })
+            let mut later = decisions.iter().filter(|entry| entry.number > self.last_decision);
+            later.find_map(|entry| entry.ended.as_ref()?.strip_prefix(how))
         };
         // The member starts its old data again, which looks like a new copy.
         if let Some(why) = ended("Clone: data kept: ") {
             return CopyState::DataKept(why.to_owned());
         }
-        if text("state") == "running" && start.is_some() && start != self.old_start && streams {
+        if status.is_running() && start.is_some() && *start != self.old_start && streams {
             return CopyState::Done;
         }
         match ended("Clone: failed: ") {
             Some(why) => CopyState::Failed(why.to_owned()),
-            None => {
-                let progress = status.get("copy_progress");
-                let progress = progress.and_then(|value| CopyProgress::deserialize(value).ok());
-                CopyState::Ongoing(text("state").to_owned(), progress)
-            }
+            None => CopyState::Ongoing(status.state, status.copy_progress),
         }
     }
 }
 
-/// Returns the start of the server, which the member knows only of one that answers.
-fn start_of(status: &Value) -> Option<String> {
-    status.get("postmaster_start_time").and_then(Value::as_str).map(str::to_owned)
-}
-
 /// Reads a document. A member of Patroni answers with another one to what it does not know.
-async fn get(context: &Context<'_>, member: &Member, path: &str) -> Result<Value, MemberError> {
+async fn get<T: DeserializeOwned + Default>(
+    context: &Context<'_>,
+    member: &Member,
+    path: &str,
+) -> Result<T, MemberError> {
     let answer = context.members.send(member, Method::GET, path, None).await?;
     Ok(serde_json::from_slice(&answer.body).unwrap_or_default())
 }
@@ -200,7 +192,7 @@ pub async fn wait_for_copies(
 mod tests {
     use super::*;
     use hathi_dcs::{MemberData, MemberName};
-    use serde_json::json;
+    use serde_json::{from_value, json};
 
     /// Proves CTL-359 (the end of a copy): neither the old server nor one that stops is the new copy.
     #[test]
@@ -213,6 +205,12 @@ mod tests {
             state: String::new(),
             progress: None,
             unreachable_since: None,
+        };
+        let copy_state = |status: &Value, decisions: Value| {
+            copy.copy_state(
+                from_value(status.clone()).unwrap(),
+                from_value(decisions).unwrap_or_default(),
+            )
         };
         let ongoing = |state: &str| CopyState::Ongoing(state.to_owned(), None);
         let failed =
@@ -235,11 +233,11 @@ mod tests {
             let status = json!({
                 "state": state, "postmaster_start_time": start, "replication_state": replication
             });
-            assert_eq!(copy.copy_state(&status, &decisions), expected, "{status}");
+            assert_eq!(copy_state(&status, decisions), expected, "{status}");
         }
         let status = json!({"state": "creating replica", "copy_progress": {"copied_bytes": 9}});
         let progress = CopyProgress { copied_bytes: 9, ..CopyProgress::default() };
         let expected = CopyState::Ongoing("creating replica".to_owned(), Some(progress));
-        assert_eq!(copy.copy_state(&status, &json!([])), expected, "CTL-367");
+        assert_eq!(copy_state(&status, json!([])), expected, "CTL-367");
     }
 }

@@ -1,13 +1,13 @@
 //! A cluster as one JSON object: `-f json-full`, and the field `cluster` of `--json`. (CTL-304, CTL-355)
 
 use hathi_dcs::ClusterView;
-use hathi_rest::cluster;
-use serde_json::{Map, Value};
+use hathi_rest::cluster::ClusterDocument;
+use serde_json::{Map, Value, json};
 
 /// Describes the cluster as `GET /cluster` does, with the same names. `pause`, `scheduled_switchover` and
 /// `database_system_identifier` are always there, and `dcs_last_seen` tells when the DCS was read.
 pub fn cluster_document(name: &str, view: &ClusterView) -> Map<String, Value> {
-    let mut document = api_document(name, view);
+    let Value::Object(mut document) = json!(api_document(name, view)) else { return Map::new() };
     document.entry("pause").or_insert(false.into());
     document.entry("scheduled_switchover").or_insert(Value::Null);
     let id = view.initialize.as_deref().filter(|id| !id.is_empty());
@@ -17,8 +17,8 @@ pub fn cluster_document(name: &str, view: &ClusterView) -> Map<String, Value> {
 }
 
 /// Describes the cluster exactly as `GET /cluster` does. (REST-160)
-pub fn api_document(name: &str, view: &ClusterView) -> Map<String, Value> {
+pub fn api_document(name: &str, view: &ClusterView) -> ClusterDocument {
     let none = Map::new();
     let config = view.config.as_ref().map_or(&none, |stored| &stored.value);
-    cluster::document(name, view, config)
+    ClusterDocument::new(name, view, config)
 }

@@ -5,20 +5,12 @@ use crate::output::cluster_document::{api_document, cluster_document};
 use crate::output::{Column, Format, Table, python_json};
 use hathi_config::{to_flow_yaml, to_sorted_yaml};
 use hathi_dcs::ClusterView;
-use serde_json::{Map, Value};
+use hathi_rest::cluster::{ClusterDocument, Lag, MemberDocument};
+use serde_json::Value;
 use std::collections::{BTreeMap, HashSet};
 
-/// A member as `GET /cluster` describes it.
-pub type MemberDocument = Map<String, Value>;
-
-/// Columns that are there only if they say something, or with `--extended`, and their fields of `GET /cluster`.
-/// (CTL-054)
-const EXTRA: [(&str, &str); 4] = [
-    ("Pending restart", "pending_restart"),
-    ("Pending restart reason", "pending_restart_reason"),
-    ("Scheduled restart", "scheduled_restart"),
-    ("Tags", "tags"),
-];
+/// Columns that are there only if they say something, or with `--extended`. (CTL-054)
+const EXTRA: [&str; 4] = ["Pending restart", "Pending restart reason", "Scheduled restart", "Tags"];
 /// Longest change of a parameter that a pretty table shows. (CTL-051)
 const LONGEST_CHANGE: usize = 50;
 
@@ -70,27 +62,20 @@ pub fn text(name: &str, view: &ClusterView, layout: Layout, extended: bool) -> S
 fn table(
     name: &str,
     view: &ClusterView,
-    document: &Map<String, Value>,
+    document: &ClusterDocument,
     layout: Layout,
     extended: bool,
 ) -> Table {
-    let members = document.get("members").and_then(Value::as_array).into_iter().flatten();
-    let members: Vec<&MemberDocument> = members.filter_map(Value::as_object).collect();
-    let extra: Vec<_> = EXTRA
-        .into_iter()
-        .filter(|(_, field)| {
-            let has_value = |member: &&MemberDocument| {
-                member.contains_key("host") && member.contains_key(*field)
-            };
-            extended || members.iter().any(has_value)
-        })
-        .collect();
-    let with_port = needs_port(&members);
+    let members = &document.members;
+    let has_value = |column: usize| {
+        let mut with_host = members.iter().filter(|member| member.host.is_some());
+        with_host.any(|member| extra_values(member, layout)[column].is_some())
+    };
+    let extra: Vec<_> = (0..EXTRA.len()).filter(|column| extended || has_value(*column)).collect();
+    let with_port = needs_port(members);
     let rows = match layout {
-        Layout::Members(_) => {
-            members.iter().map(|member| (text_of(member, "name"), *member)).collect()
-        }
-        Layout::Topology => order_by_topology(&members),
+        Layout::Members(_) => members.iter().map(|member| (member.name.clone(), member)).collect(),
+        Layout::Topology => order_by_topology(members),
     };
     let rows = rows.into_iter().map(|(label, member)| {
         let cluster = if layout.is_pretty() { None } else { Some(Value::from(name)) };
@@ -98,10 +83,11 @@ fn table(
             label.into(),
             host(member, with_port).into(),
             role(member).into(),
-            text_of(member, "state").into(),
-            member.get("timeline").cloned().unwrap_or_default(),
+            member.state.as_str().into(),
+            member.timeline.into(),
         ];
-        let extra = extra.iter().map(|(_, field)| extra_value(member, field, layout));
+        let mut values = extra_values(member, layout);
+        let extra = extra.iter().map(|column| values[*column].take().unwrap_or_default());
         cluster.into_iter().chain(fixed).chain(positions(member)).chain(extra).collect()
     });
     let initialize = match view.initialize.as_deref() {
@@ -111,7 +97,7 @@ fn table(
     };
     Table {
         title: Some(format!(" Cluster: {name} ({initialize}) ")),
-        columns: columns(layout, extra.iter().map(|(title, _)| *title)),
+        columns: columns(layout, extra.iter().map(|column| EXTRA[*column])),
         rows: rows.collect(),
         delimiter: None,
     }
@@ -136,22 +122,16 @@ fn columns<'a>(layout: Layout, extra: impl Iterator<Item = &'a str>) -> Vec<Colu
     cluster.into_iter().chain(fixed).chain(extra.map(Column::left)).collect()
 }
 
-/// Returns a field that is text; empty if it is absent.
-pub fn text_of(member: &MemberDocument, field: &str) -> String {
-    member.get(field).and_then(Value::as_str).unwrap_or_default().to_owned()
-}
-
 /// Returns whether the hosts alone would not tell the members apart. (CTL-043)
-fn needs_port(members: &[&MemberDocument]) -> bool {
-    let with_host: Vec<_> = members.iter().filter(|member| member.contains_key("host")).collect();
-    let hosts: HashSet<String> = with_host.iter().map(|member| text_of(member, "host")).collect();
-    let is_other = |member: &&&MemberDocument| member.get("port").is_some_and(|port| *port != 5432);
-    with_host.iter().any(is_other) || hosts.len() < with_host.len()
+fn needs_port(members: &[MemberDocument]) -> bool {
+    let hosts: Vec<_> = members.iter().filter_map(|member| member.host.as_ref()).collect();
+    members.iter().any(|member| member.port.is_some_and(|port| port != 5432))
+        || hosts.iter().collect::<HashSet<_>>().len() < hosts.len()
 }
 
 fn host(member: &MemberDocument, with_port: bool) -> String {
-    let host = text_of(member, "host");
-    match member.get("port") {
+    let host = member.host.clone().unwrap_or_default();
+    match member.port {
         Some(port) if with_port && !host.is_empty() => format!("{host}:{port}"),
         Some(_) | None => host,
     }
@@ -159,8 +139,7 @@ fn host(member: &MemberDocument, with_port: bool) -> String {
 
 /// Returns `Sync Standby` for `sync_standby`. (CTL-044)
 pub fn role(member: &MemberDocument) -> String {
-    let words = text_of(member, "role");
-    let words = words.split('_').map(|word| match word.split_at_checked(1) {
+    let words = member.role.split('_').map(|word| match word.split_at_checked(1) {
         Some((first, rest)) => first.to_uppercase() + rest,
         None => String::new(),
     });
@@ -169,19 +148,16 @@ pub fn role(member: &MemberDocument) -> String {
 
 /// Returns both positions, each with its lag. (CTL-047 … CTL-049)
 fn positions(member: &MemberDocument) -> [Value; 4] {
-    let is_unknown = |field: &str| member.get(field).and_then(Value::as_str) == Some("unknown");
+    let is_unknown = |lsn: &Option<String>| lsn.as_deref() == Some("unknown");
+    let mut receive = (&member.receive_lsn, member.receive_lag);
+    let mut replay = (&member.replay_lsn, member.replay_lag);
     // Old members publish one position and not which one it is.
-    let has_one = is_unknown("receive_lsn") && is_unknown("replay_lsn") && !is_unknown("lsn");
-    let is_receive = has_one && text_of(member, "state") == "streaming";
-    let fields = |of: &str, is_one: bool| {
-        let of = if is_one { "" } else { of };
-        let lsn = member.get(&format!("{of}lsn")).cloned().unwrap_or_default();
-        let lag = member.get(&format!("{of}lag")).and_then(Value::as_u64).map(mebibytes);
-        [lsn, lag.into()]
-    };
-    let [receive_lsn, receive_lag] = fields("receive_", is_receive);
-    let [replay_lsn, replay_lag] = fields("replay_", has_one && !is_receive);
-    [receive_lsn, receive_lag, replay_lsn, replay_lag]
+    if is_unknown(receive.0) && is_unknown(replay.0) && !is_unknown(&member.lsn) {
+        let position = if member.state == "streaming" { &mut receive } else { &mut replay };
+        *position = (&member.lsn, member.lag);
+    }
+    let lag = |lag: Option<Lag>| lag.and_then(Lag::bytes).map(mebibytes).into();
+    [receive.0.as_deref().into(), lag(receive.1), replay.0.as_deref().into(), lag(replay.1)]
 }
 
 /// Rounds half to even, as Python does. (CTL-048)
@@ -189,66 +165,57 @@ fn mebibytes(bytes: u64) -> u64 {
     (bytes as f64 / 1_048_576.0).round_ties_even() as u64
 }
 
-/// Returns the value of a column of [`EXTRA`]. (CTL-050 … CTL-053)
-fn extra_value(member: &MemberDocument, field: &str, layout: Layout) -> Value {
-    let Some(value) = member.get(field) else { return Value::Null };
-    match field {
-        "pending_restart" => "*".into(),
-        "pending_restart_reason" => changes(value, layout.is_pretty()).into(),
-        "scheduled_restart" => {
-            let at = value.get("schedule").and_then(Value::as_str).unwrap_or_default();
-            match value.get("postgres_version").and_then(Value::as_str) {
-                Some(version) => format!("{at} if version < {version}").into(),
-                None => at.into(),
-            }
+/// Returns the values of the columns [`EXTRA`]. (CTL-050 … CTL-053)
+fn extra_values(member: &MemberDocument, layout: Layout) -> [Option<Value>; 4] {
+    let restart = member.scheduled_restart.as_ref().map(|restart| {
+        let at = restart.get("schedule").and_then(Value::as_str).unwrap_or_default();
+        match restart.get("postgres_version").and_then(Value::as_str) {
+            Some(version) => format!("{at} if version < {version}").into(),
+            None => at.into(),
         }
-        _ => match layout {
-            Layout::Members(Format::Pretty) => to_sorted_yaml(value).trim_end().into(),
-            Layout::Members(Format::Tsv) | Layout::Topology => to_flow_yaml(value).into(),
-            Layout::Members(Format::Json | Format::JsonFull | Format::Yaml | Format::Yml) => {
-                value.clone()
-            }
-        },
-    }
+    });
+    let tags = (!member.tags.is_empty()).then(|| Value::from(member.tags.clone()));
+    let tags = tags.map(|tags| match layout {
+        Layout::Members(Format::Pretty) => to_sorted_yaml(&tags).trim_end().into(),
+        Layout::Members(Format::Tsv) | Layout::Topology => to_flow_yaml(&tags).into(),
+        Layout::Members(Format::Json | Format::JsonFull | Format::Yaml | Format::Yml) => tags,
+    });
+    let has_reason = !member.pending_restart_reason.is_empty();
+    let reason = has_reason.then(|| changes(member, layout.is_pretty()).into());
+    [member.pending_restart.then(|| "*".into()), reason, restart, tags]
 }
 
 /// Returns a line for each parameter that waits for a restart. (CTL-051)
-fn changes(reasons: &Value, hides_long: bool) -> String {
-    let reasons = reasons.as_object().into_iter().flatten();
-    let line = |(parameter, change): (&String, &Value)| {
-        let of = |key: &str| change.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
-        let line = format!("{parameter}: {}->{}", of("old_value"), of("new_value"));
+fn changes(member: &MemberDocument, hides_long: bool) -> String {
+    let lines = member.pending_restart_reason.iter().map(|(parameter, change)| {
+        let line = format!("{parameter}: {}->{}", change.old_value, change.new_value);
         if hides_long && line.chars().count() > LONGEST_CHANGE {
             format!("{parameter}: [hidden - too long]")
         } else {
             line
         }
-    };
-    reasons.map(line).collect::<Vec<_>>().join("\n")
+    });
+    lines.collect::<Vec<_>>().join("\n")
 }
 
 /// Orders the members as a tree, and returns each with its name as the tree shows it. (CTL-062)
-pub fn order_by_topology<'a>(members: &[&'a MemberDocument]) -> Vec<(String, &'a MemberDocument)> {
-    let leads = |member: &MemberDocument| text_of(member, "role").ends_with("leader");
-    let leader = members.iter().copied().find(|member| leads(member));
-    let leader_name = leader.map(|leader| text_of(leader, "name"));
-    let replicas: HashSet<String> = members
-        .iter()
-        .filter(|member| !leads(member))
-        .map(|member| text_of(member, "name"))
-        .collect();
+pub fn order_by_topology(members: &[MemberDocument]) -> Vec<(String, &MemberDocument)> {
+    let leads = |member: &MemberDocument| member.role.ends_with("leader");
+    let leader = members.iter().find(|member| leads(member));
+    let leader_name = leader.map(|leader| leader.name.clone());
+    let replicas: HashSet<String> =
+        members.iter().filter(|member| !leads(member)).map(|member| member.name.clone()).collect();
     // The members below each one; `None` is the place of a leader that is missing.
     let mut below: BTreeMap<Option<String>, Vec<&MemberDocument>> = BTreeMap::new();
-    for member in members.iter().copied().filter(|member| !leads(member)) {
-        let replicate_from = member.get("tags").and_then(|tags| tags.get("replicatefrom"));
+    for member in members.iter().filter(|member| !leads(member)) {
+        let replicate_from = member.tags.get("replicatefrom");
         let replicate_from = replicate_from.and_then(Value::as_str).map(str::to_owned);
         let parent = replicate_from
-            .filter(|parent| replicas.contains(parent) && *parent != text_of(member, "name"))
+            .filter(|parent| replicas.contains(parent) && *parent != member.name)
             .or_else(|| leader_name.clone());
         below.entry(parent).or_default().push(member);
     }
-    let mut rows: Vec<_> =
-        leader.map(|leader| (text_of(leader, "name"), leader)).into_iter().collect();
+    let mut rows: Vec<_> = leader.map(|leader| (leader.name.clone(), leader)).into_iter().collect();
     // Members whose level is known and which are not shown yet; the next one is the last.
     let mut open: Vec<(usize, &MemberDocument)> = Vec::new();
     let mut descend = |open: &mut Vec<_>, level: usize, parent: Option<String>| {
@@ -257,7 +224,7 @@ pub fn order_by_topology<'a>(members: &[&'a MemberDocument]) -> Vec<(String, &'a
     };
     descend(&mut open, 0, leader_name);
     while let Some((level, member)) = open.pop() {
-        let name = text_of(member, "name");
+        let name = member.name.clone();
         rows.push((format!("{}+ {name}", "  ".repeat(level)), member));
         descend(&mut open, level + 1, Some(name));
     }
@@ -265,15 +232,15 @@ pub fn order_by_topology<'a>(members: &[&'a MemberDocument]) -> Vec<(String, &'a
 }
 
 /// Returns the lines below the table, each after an end of line. (CTL-056)
-fn footer(document: &Map<String, Value>) -> String {
+fn footer(document: &ClusterDocument) -> String {
     let mut footer = String::new();
-    if document.contains_key("pause") {
+    if document.pause {
         footer.push_str("\n Maintenance mode: on");
     }
-    if let Some(scheduled) = document.get("scheduled_switchover").and_then(Value::as_object) {
-        footer.push_str(&format!("\n Switchover scheduled at: {}", text_of(scheduled, "at")));
-        for label in ["from", "to"].into_iter().filter(|label| scheduled.contains_key(*label)) {
-            footer.push_str(&format!("\n{label:>24}: {}", text_of(scheduled, label)));
+    if let Some(scheduled) = &document.scheduled_switchover {
+        footer.push_str(&format!("\n Switchover scheduled at: {}", scheduled.at));
+        for (label, name) in [("from", &scheduled.from), ("to", &scheduled.to)] {
+            footer.extend(name.iter().map(|name| format!("\n{label:>24}: {name}")));
         }
     }
     footer

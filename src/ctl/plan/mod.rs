@@ -10,8 +10,6 @@ mod write_stop;
 
 use crate::connection::Context;
 use crate::model::dynamic_settings;
-use crate::reports::logged_decision::{self, LoggedDecision};
-use crate::reports::reported_problem;
 use futures::future::{join, join_all};
 use hathi_config::size_text;
 use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName, Role, State, Timeline};
@@ -20,6 +18,8 @@ use hathi_ha::switchover::request::overruled;
 use hathi_model::command::SwitchoverRequest;
 use hathi_model::peers::{PeerStatus, Probe};
 use hathi_rest::client::HttpAnswer;
+use hathi_rest::decision::{ALL_DECISIONS_PATH, DecisionDocument};
+use hathi_rest::status::{StatusDocument, parse_probe};
 use http::Method;
 use serde::Serialize;
 use serde_json::Value;
@@ -114,7 +114,7 @@ struct MemberReport {
     /// Its slots that belong to no member and are not declared. (REST-479)
     unknown_slots: Vec<String>,
     /// Empty for members that keep no decisions.
-    decisions: Vec<LoggedDecision>,
+    decisions: Vec<DecisionDocument>,
 }
 
 async fn fetch_report(context: &Context<'_>, member: &Member) -> MemberReport {
@@ -125,17 +125,15 @@ async fn fetch_report(context: &Context<'_>, member: &Member) -> MemberReport {
             Err(_) => Err("no answer in time".to_owned()),
         }
     };
-    let (status, decisions) = join(get("patroni"), get(logged_decision::PATH)).await;
+    let (status, decisions) = join(get("patroni"), get(ALL_DECISIONS_PATH)).await;
     let body = status.as_ref().map(|answer| answer.body.clone()).unwrap_or_default();
-    let document: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let document: StatusDocument = serde_json::from_slice(&body).unwrap_or_default();
     let decisions = decisions.ok().filter(|answer| answer.status.is_success());
     MemberReport {
         name: member.name.clone(),
-        probe: status.map_or_else(Probe::Unreachable, |answer| {
-            hathi_rest::status::parse_probe(&answer.body)
-        }),
+        probe: status.map_or_else(Probe::Unreachable, |answer| parse_probe(&answer.body)),
         receivers: receivers(&document),
-        unknown_slots: reported_problem::unknown_slots(&document),
+        unknown_slots: document.unknown_slots,
         decisions: decisions
             .and_then(|answer| serde_json::from_slice(&answer.body).ok())
             .unwrap_or_default(),
@@ -179,12 +177,11 @@ pub fn refusals_by_records(view: &ClusterView) -> Vec<(MemberName, Option<String
 }
 
 /// Returns all receivers of a member's WAL, by its status document.
-fn receivers(status: &Value) -> Vec<String> {
-    let connections = status.get("replication").and_then(Value::as_array);
+fn receivers(status: &StatusDocument) -> Vec<String> {
     let text = |connection: &Value, key: &str| {
         connection.get(key).and_then(Value::as_str).unwrap_or("unknown").to_owned()
     };
-    let named = connections.into_iter().flatten().map(|connection| {
+    let named = status.replication.iter().map(|connection| {
         format!("{} ({})", text(connection, "application_name"), text(connection, "state"))
     });
     named.collect()
@@ -555,8 +552,7 @@ mod tests {
     #[test]
     fn unknown_slots_of_the_leader_are_told() {
         let mut reports = reports([9; 4]);
-        reports[0].unknown_slots =
-            reported_problem::unknown_slots(&json!({"unknown_slots": ["plain"]}));
+        reports[0].unknown_slots = vec!["plain".into()];
         reports[1].unknown_slots = vec!["other".into()];
         let request = request(true, None);
         let plan =

@@ -3,9 +3,9 @@
 //! The history in the DCS has only the moment of each promotion, and a member of Patroni keeps nothing: without
 //! decisions the time is unknown.
 
-use crate::reports::logged_decision::LoggedDecision;
 use chrono::{DateTime, TimeDelta, Utc};
 use hathi_model::task::PLANNED_DEMOTION;
+use hathi_rest::decision::DecisionDocument;
 
 /// Longest time that is taken for one operation. What lies further apart does not belong together.
 const MAX_WRITE_STOP: TimeDelta = TimeDelta::minutes(5);
@@ -14,7 +14,7 @@ const MAX_REPORTED: usize = 3;
 
 /// Returns the seconds from the demotion of one member until another one was a primary, the newest first. The clocks
 /// of the members differ by what their time service allows.
-pub fn of_switchovers(logs: &[&[LoggedDecision]]) -> Vec<f64> {
+pub fn of_switchovers(logs: &[&[DecisionDocument]]) -> Vec<f64> {
     let stops = logs.iter().enumerate().flat_map(|(which, log)| {
         let handovers =
             log.iter().filter(|entry| entry.started.as_deref() == Some(PLANNED_DEMOTION));
@@ -30,9 +30,9 @@ pub fn of_switchovers(logs: &[&[LoggedDecision]]) -> Vec<f64> {
 }
 
 /// Returns the seconds that restarts of a primary took, the newest first.
-pub fn of_restarts(logs: &[&[LoggedDecision]]) -> Vec<f64> {
+pub fn of_restarts(logs: &[&[DecisionDocument]]) -> Vec<f64> {
     let stops = logs.iter().flat_map(|log| {
-        let is_restart = |entry: &&LoggedDecision| {
+        let is_restart = |entry: &&DecisionDocument| {
             entry.started.as_deref() == Some("restart") && entry.role == "primary"
         };
         log.iter().filter(is_restart).filter_map(|restart| {
@@ -63,7 +63,7 @@ mod tests {
         role: &str,
         started: Option<&str>,
         ended: Option<&str>,
-    ) -> LoggedDecision {
+    ) -> DecisionDocument {
         let at = DateTime::UNIX_EPOCH + TimeDelta::milliseconds((second * 1000.0) as i64);
         let entry = json!({
             "since": at, "at": at, "times": 1, "took_ms": 100, "lock": "", "role": role, "line": "", "reasons": [],

@@ -1,5 +1,5 @@
 //! What members report about themselves through their REST API: decisions, metrics and problems.
 
-pub mod logged_decision;
 pub mod member_metrics;
+pub mod member_status;
 pub mod reported_problem;

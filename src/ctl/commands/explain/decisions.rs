@@ -1,15 +1,15 @@
 //! Explains a member by the decisions that it keeps. Pure functions. (CTL-380, CTL-381)
 
 use super::{Explanation, Source, local_time, reason};
-use crate::reports::logged_decision::{LoggedDecision, LoggedReason};
 use chrono::{DateTime, Utc};
 use hathi_dcs::MemberName;
+use hathi_rest::decision::{DecisionDocument, DecisionReason};
 
 /// Explains the decision that was in force at that moment, by default the last one. `log` has the newest first.
 /// `None`: no decision of that time is kept.
 pub fn explain(
     name: &MemberName,
-    log: &[LoggedDecision],
+    log: &[DecisionDocument],
     at: Option<DateTime<Utc>>,
 ) -> Option<Explanation> {
     // A decision is in force until the next one.
@@ -29,7 +29,7 @@ pub fn explain(
         Some(false) | None => before.iter().find(|entry| !entry.reasons.is_empty()),
     };
     if let Some(cause) = cause {
-        let dated = |earlier: &LoggedReason| {
+        let dated = |earlier: &DecisionReason| {
             reason(&earlier.rule, format!("at {}: {}", local_time(cause.since), earlier.why))
         };
         reasons.extend(cause.reasons.iter().map(dated));
@@ -47,7 +47,7 @@ pub fn explain(
 /// True if this decision of the member `name` was made with knowledge of the present leader, or while the member could
 /// not read the DCS. (CTL-377)
 pub fn knows_leader(
-    decision: &LoggedDecision,
+    decision: &DecisionDocument,
     name: &MemberName,
     leader: Option<&MemberName>,
 ) -> bool {
@@ -63,7 +63,10 @@ pub fn knows_leader(
 
 /// Answers the question by what the member knew of the leader lock since that moment. The words are those of the
 /// decision log.
-fn explain_lock(decision: &LoggedDecision, since: DateTime<Utc>) -> (Option<bool>, LoggedReason) {
+fn explain_lock(
+    decision: &DecisionDocument,
+    since: DateTime<Utc>,
+) -> (Option<bool>, DecisionReason) {
     let lock = decision.lock.as_str();
     let owner = |words: &str| lock.strip_prefix(words).map(str::to_owned);
     if lock == "mine" {
@@ -120,9 +123,14 @@ pub(super) mod tests {
     use super::*;
 
     /// Makes an entry of one cycle, `second` seconds after the epoch.
-    pub fn entry(second: i64, lock: &str, line: &str, reasons: &[(&str, &str)]) -> LoggedDecision {
+    pub fn entry(
+        second: i64,
+        lock: &str,
+        line: &str,
+        reasons: &[(&str, &str)],
+    ) -> DecisionDocument {
         let at = DateTime::from_timestamp(second, 0).unwrap();
-        LoggedDecision {
+        DecisionDocument {
             since: at,
             at,
             times: 1,
@@ -133,10 +141,11 @@ pub(super) mod tests {
             reasons: reasons.iter().map(|(rule, why)| reason(rule, *why)).collect(),
             started: None,
             ended: None,
+            ..DecisionDocument::default()
         }
     }
 
-    fn told(log: &[LoggedDecision], second: Option<i64>) -> (Option<bool>, Vec<String>) {
+    fn told(log: &[DecisionDocument], second: Option<i64>) -> (Option<bool>, Vec<String>) {
         let at = second.and_then(|second| DateTime::from_timestamp(second, 0));
         let explanations = explain(&"b".into(), log, at).unwrap();
         let reasons = explanations.reasons.iter();
@@ -207,7 +216,8 @@ pub(super) mod tests {
             ("lost", "primary", Some(false), "HA-063", "is gone"),
             ("unseen", "replica", None, "HA-152", "does not know"),
         ] {
-            let decision = LoggedDecision { role: role.to_owned(), ..entry(1, lock, "line", &[]) };
+            let decision =
+                DecisionDocument { role: role.to_owned(), ..entry(1, lock, "line", &[]) };
             let (leads, answer) = explain_lock(&decision, decision.since);
             assert_eq!((leads, answer.rule.as_str()), (is_leader, rule), "{lock}");
             assert!(answer.why.contains(words), "{}", answer.why);

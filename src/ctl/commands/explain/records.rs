@@ -3,11 +3,11 @@
 
 use super::{Explanation, Source, local_time, reason};
 use crate::plan;
-use crate::reports::logged_decision::LoggedReason;
 use chrono::{DateTime, Utc};
 use hathi_config::size_text;
 use hathi_dcs::timestamp::{self, ParsedTimestamp};
 use hathi_dcs::{ClusterView, History, Lsn, MemberName, State};
+use hathi_rest::decision::DecisionReason;
 
 /// Explains the present state.
 pub fn explain(view: &ClusterView, name: &MemberName) -> Explanation {
@@ -55,7 +55,7 @@ pub fn explain_past(view: &ClusterView, name: &MemberName, at: DateTime<Utc>) ->
 }
 
 /// Returns whether a member could take over now, and why not; `None` for the leader.
-pub fn take_over_verdict(view: &ClusterView, name: &MemberName) -> Option<LoggedReason> {
+pub fn take_over_verdict(view: &ClusterView, name: &MemberName) -> Option<DecisionReason> {
     let entry = plan::refusals_by_records(view).into_iter().find(|(member, _)| member == name);
     let (_, refusal) = entry?;
     let why = match refusal {

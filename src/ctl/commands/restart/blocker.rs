@@ -1,8 +1,8 @@
 //! What forbids the next step of a rolling restart. (CTL-402)
 
-use super::member_status::MemberStatus;
 use crate::plan::restart_order::RestartStep;
 use hathi_dcs::{Member, MemberName};
+use hathi_rest::status::StatusDocument;
 
 /// Why the next step may not begin.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ impl Blocker {
 #[derive(Debug)]
 pub struct MemberAnswer<'a> {
     pub member: &'a Member,
-    pub status: Result<MemberStatus, String>,
+    pub status: Result<StatusDocument, String>,
 }
 
 /// Checks that the leader does its work, and that all other members stream on its timeline and have replayed its WAL up
@@ -40,12 +40,13 @@ pub fn check_cluster(
     position: u64,
 ) -> Result<(), Blocker> {
     let leading = status_of(answers, leader)?;
-    if !leading.leads() {
-        return Err(match leading.streams() {
+    if !leading.is_leading() {
+        return Err(match leading.is_streaming() {
             true => Blocker::Permanent(format!("{leader} is not the leader any more")),
-            false => {
-                Blocker::Transient(format!("{leader} does not lead (state: {})", leading.state()))
-            }
+            false => Blocker::Transient(format!(
+                "{leader} does not lead (state: {})",
+                leading.state_text()
+            )),
         });
     }
     for MemberAnswer { member, .. } in answers.iter().filter(|answer| answer.member.name != *leader)
@@ -53,19 +54,19 @@ pub fn check_cluster(
         let name = &member.name;
         let status = status_of(answers, name)?;
         let needs_no_stream = member.data.tag_is_truthy("nostream") && status.is_running();
-        if !status.streams() && !needs_no_stream {
+        if !status.is_streaming() && !needs_no_stream {
             return Err(Blocker::Transient(format!(
                 "{name} does not stream (state: {})",
-                status.state()
+                status.state_text()
             )));
         }
-        if let (Some(own), Some(leaders)) = (status.timeline, leading.timeline)
+        if let (Some(own), Some(leaders)) = (status.timeline.flatten(), leading.timeline.flatten())
             && own != leaders
         {
             let text = format!("{name} is on timeline {own}, and the leader is on {leaders}");
             return Err(Blocker::Transient(text));
         }
-        if status.position() < position {
+        if status.wal_position() < position {
             let text = format!("{name} has not yet replayed the WAL with the leader's new limits");
             return Err(Blocker::Transient(text));
         }
@@ -82,7 +83,7 @@ pub fn check_new_leader(
     old: &MemberName,
 ) -> Result<MemberName, Blocker> {
     let leads = |answer: &&MemberAnswer<'_>| {
-        answer.member.name != *old && answer.status.as_ref().is_ok_and(MemberStatus::leads)
+        answer.member.name != *old && answer.status.as_ref().is_ok_and(StatusDocument::is_leading)
     };
     let leader = answers.iter().find(leads).map(|answer| answer.member.name.clone());
     leader.ok_or_else(|| Blocker::Transient(format!("no member leads in place of {old}")))
@@ -99,10 +100,10 @@ pub fn check_restarted(
 ) -> Result<u64, Blocker> {
     let status = status_of(answers, name)?;
     match status.postmaster_start_time.as_deref() {
-        Some(start) if Some(start) != old_start => Ok(status.position()),
+        Some(start) if Some(start) != old_start => Ok(status.wal_position()),
         _ => Err(Blocker::Transient(format!(
             "{name} has not started again (state: {})",
-            status.state()
+            status.state_text()
         ))),
     }
 }
@@ -118,7 +119,7 @@ pub fn check_parameters(
 ) -> Result<(), Blocker> {
     for step in steps {
         let name = &step.member.name;
-        let mut pending = status_of(answers, name)?.pending();
+        let mut pending = status_of(answers, name)?.pending_parameters();
         pending.retain(|parameter| !step.still_pending.contains(parameter));
         if !pending.is_empty() {
             return Err(Blocker::Permanent(format!(
@@ -133,7 +134,7 @@ pub fn check_parameters(
 fn status_of<'a>(
     answers: &'a [MemberAnswer<'_>],
     name: &MemberName,
-) -> Result<&'a MemberStatus, Blocker> {
+) -> Result<&'a StatusDocument, Blocker> {
     match answers.iter().find(|answer| answer.member.name == *name).map(|answer| &answer.status) {
         Some(Ok(status)) => Ok(status),
         Some(Err(why)) => Err(Blocker::Transient(format!("{name} does not answer: {why}"))),

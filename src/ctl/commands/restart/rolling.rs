@@ -11,7 +11,6 @@
 use super::blocker::{
     Blocker, MemberAnswer, check_cluster, check_new_leader, check_parameters, check_restarted,
 };
-use super::member_status::MemberStatus;
 use super::progress::Progress;
 use super::{RestartArguments, request_body, restart_member};
 use crate::commands::switchover;
@@ -26,10 +25,11 @@ use crate::plan::restart_order::{
     RestartAction, RestartStep, have_same_limits_pending, restart_order,
 };
 use crate::plan::{self, PlannedOperation};
+use crate::reports::member_status::fetch_status;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Failover, Member, MemberName};
 use hathi_model::command::SwitchoverRequest;
-use hathi_rest::restart::parse_timeout;
+use hathi_rest::restart;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
@@ -109,8 +109,8 @@ async fn load_settled_view(
 /// Returns the time limit of `--timeout`, which is also that of each restart itself.
 fn parse_timeout(text: Option<&str>) -> Result<Duration, CtlError> {
     let Some(text) = text else { return Ok(DEFAULT_LIMIT) };
-    let limit =
-        parse_timeout(&Value::from(text)).map(|seconds| Duration::from_secs(seconds.into()));
+    let limit = restart::parse_timeout(&Value::from(text))
+        .map(|seconds| Duration::from_secs(seconds.into()));
     limit.ok_or_else(|| {
         CtlError::Usage(format!(
             "--timeout {text}: a time above zero is expected, such as 60 or 5min"
@@ -184,7 +184,7 @@ impl RollingRestart<'_> {
         progress: &mut Progress<'_>,
     ) -> Outcome {
         let console = self.context.console;
-        let old_start = match MemberStatus::read(self.context, step.member).await {
+        let old_start = match fetch_status(self.context, step.member).await {
             Ok(status) => status.postmaster_start_time,
             Err(why) => {
                 console.print_notice(format!("Error: {} does not answer: {why}", step.member.name));
@@ -288,7 +288,7 @@ impl RollingRestart<'_> {
     async fn fetch_statuses(&self) -> Vec<MemberAnswer<'_>> {
         let context = self.context;
         let answers = self.view.members.iter().map(|member| async move {
-            MemberAnswer { member, status: MemberStatus::read(context, member).await }
+            MemberAnswer { member, status: fetch_status(context, member).await }
         });
         join_all(answers).await
     }

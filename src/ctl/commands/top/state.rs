@@ -9,10 +9,11 @@ use crate::model::cluster_health::pending_restarts;
 use crate::model::dynamic_settings::is_paused;
 use crate::outcome::CtlError;
 use crate::output::cluster_document::api_document;
-use crate::output::cluster_table::{self, MemberDocument, text_of};
+use crate::output::cluster_table;
 use crate::plan;
 use chrono::{DateTime, Local};
 use hathi_dcs::{ClusterView, HistoryEntry, MemberName, timestamp};
+use hathi_rest::cluster::{Lag, MemberDocument};
 use serde_json::Value;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -304,26 +305,24 @@ fn pending_operations(view: &ClusterView) -> Vec<String> {
 
 /// Returns the members as `topology` orders them.
 fn rows(cluster: &str, view: &ClusterView) -> Vec<MemberRow> {
-    let document = api_document(cluster, view);
-    let members = document.get("members").and_then(Value::as_array).into_iter().flatten();
-    let members: Vec<&MemberDocument> = members.filter_map(Value::as_object).collect();
+    let members = api_document(cluster, view).members;
     let mut ordered = cluster_table::order_by_topology(&members);
     // Members that name each other as their upstream have no place in the topology.
-    for member in members {
-        if !ordered.iter().any(|(_, known)| text_of(known, "name") == text_of(member, "name")) {
-            ordered.push((text_of(member, "name"), member));
+    for member in &members {
+        if !ordered.iter().any(|(_, known)| known.name == member.name) {
+            ordered.push((member.name.clone(), member));
         }
     }
     let row = |(label, member): (String, &MemberDocument)| {
-        let name = MemberName::new(text_of(member, "name"));
+        let name = MemberName::new(member.name.clone());
         MemberRow {
             is_leader: view.leader_name() == Some(&name),
             name,
             label,
             role: cluster_table::role(member),
-            state: text_of(member, "state"),
-            timeline: member.get("timeline").and_then(Value::as_u64),
-            lag: member.get("lag").and_then(Value::as_u64),
+            state: member.state.clone(),
+            timeline: member.timeline.map(u64::from),
+            lag: member.lag.and_then(Lag::bytes),
         }
     };
     ordered.into_iter().map(row).collect()
