@@ -2,6 +2,7 @@
 //! drivers of HAProxy and PgBouncer act on it.
 
 use hathi_dcs::MemberName;
+use hathi_rest::traffic::AnnouncedSwitchover;
 
 /// The PostgreSQL server of one member, as clients reach it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,17 +28,7 @@ pub struct ClusterStatus {
     /// Every member of the cluster, sorted by name.
     pub members: Vec<Server>,
     /// The planned change of the leader that is under way.
-    pub switchover: Option<Switchover>,
-}
-
-/// A planned change of the leader, from its announcement until the next leader accepts writes. (REST-500)
-#[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize)]
-pub struct Switchover {
-    /// Chosen by the old leader; another switchover has another one.
-    pub id: String,
-    pub from: MemberName,
-    /// The candidate, if the operator named one or only one can take over.
-    pub to: Option<MemberName>,
+    pub switchover: Option<AnnouncedSwitchover>,
 }
 
 /// A driver has paused its clients for this switchover, so that the old leader need not wait any longer. (REST-502)

@@ -3,10 +3,11 @@
 
 use super::api_url::ApiUrl;
 use super::event_stream::{EventReader, StreamMessage};
-use super::report::Report;
+use super::report;
 use bytes::Bytes;
 use hathi_dcs::{Deadline, Millis, boottime};
 use hathi_rest::client::{HttpAnswer, HttpClient, HttpError, HttpStream};
+use hathi_rest::traffic::TrafficDocument;
 use http::header::{CONTENT_TYPE, WARNING};
 use http::{Method, StatusCode};
 use std::time::Duration;
@@ -33,7 +34,7 @@ pub struct MemberUpdate {
     /// Where it was asked.
     pub url: ApiUrl,
     /// `None`: the last report is still true.
-    pub report: Option<Report>,
+    pub report: Option<TrafficDocument>,
 }
 
 /// The way to one member.
@@ -136,7 +137,7 @@ impl MemberFollower {
             let is_alive_only = messages.iter().all(|message| *message == StreamMessage::KeepAlive);
             // Only the last report matters if several arrive together.
             let report = match messages.into_iter().rev().find_map(traffic_data) {
-                Some(data) => match Report::from_event(&data) {
+                Some(data) => match report::from_event(&data) {
                     Ok(report) => Some(report),
                     Err(why) => return EndReason::NoEvents(why),
                 },
@@ -186,7 +187,10 @@ impl MemberFollower {
     }
 
     /// Returns a report if the member was asked for more than whether it accepts clients.
-    async fn poll_once(&self, poll_state: &mut PollState) -> Result<Option<Report>, EndReason> {
+    async fn poll_once(
+        &self,
+        poll_state: &mut PollState,
+    ) -> Result<Option<TrafficDocument>, EndReason> {
         let writes = self.has_role("primary").await?;
         let reads = !writes && self.has_role("replica").await?;
         let is_fresh = |at: Millis| boottime().since(at) < DOCUMENTS_VALID_MS;
@@ -199,7 +203,7 @@ impl MemberFollower {
         if cluster.status == StatusCode::OK {
             poll_state.cluster = cluster.body;
         }
-        let report = Report::from_responses(&status.body, &poll_state.cluster, (writes, reads))
+        let report = report::from_responses(&status.body, &poll_state.cluster, (writes, reads))
             .map_err(EndReason::Lost)?;
         self.check_scope(&report)?;
         (poll_state.accepts, poll_state.read_at) = ((writes, reads), Some(boottime()));
@@ -224,16 +228,16 @@ impl MemberFollower {
     }
 
     /// Refuses the reports of another cluster: its member may have got the address of one of ours. (CTL-500)
-    fn check_scope(&self, report: &Report) -> Result<(), EndReason> {
+    fn check_scope(&self, report: &TrafficDocument) -> Result<(), EndReason> {
         if report.scope == self.scope {
             return Ok(());
         }
-        let Report { name, scope, .. } = report;
+        let TrafficDocument { name, scope, .. } = report;
         Err(EndReason::Lost(format!("{name} belongs to cluster {scope}, not to {}", self.scope)))
     }
 
     /// Waits while there is more news than the router can read: the member's own buffers hold the rest.
-    async fn send_update(&self, report: Option<Report>) {
+    async fn send_update(&self, report: Option<TrafficDocument>) {
         // An error means that the router ends.
         let _ = self.updates.send(MemberUpdate { url: self.url.clone(), report }).await;
     }

@@ -14,6 +14,7 @@ use super::settings::RouterSettings;
 use hathi_dcs::{BoottimeTimer, Deadline, MemberName, Millis, boottime};
 use hathi_process::systemd::notify;
 use hathi_rest::client::{ClientSettings, HttpClient, SettingsError};
+use hathi_rest::traffic::ClientsPaused;
 use sd_notify::NotifyState;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -227,7 +228,10 @@ impl Members {
         let Some((url, _)) = leader else { return };
         let Ok(client) = self.clients.client_for(url) else { return };
         let url = url.with_path("switchover/paused");
-        let body = json!({"switchover": notice.switchover, "router": router_name()});
+        let body = json!(ClientsPaused {
+            switchover: notice.switchover.clone(),
+            router: router_name().to_string()
+        });
         self.tasks.spawn(async move {
             for _ in 0..PAUSE_NOTICE_ATTEMPTS {
                 let by = Deadline::in_ms(PAUSE_NOTICE_TIMEOUT_MS);

@@ -6,9 +6,10 @@
 //! No socket and no clock in here: the caller says what arrived and when.
 
 use super::cluster_status::{ClusterStatus, Server};
-use super::report::{ListedMember, Report};
+use super::report::server_of;
 use super::settings::LagLimit;
 use hathi_dcs::{MemberName, Millis, Timeline};
+use hathi_rest::traffic::{ListedMember, TrafficDocument};
 use std::collections::BTreeMap;
 
 /// How long a report counts after its member confirmed it last. A member confirms it every 5 s.
@@ -35,14 +36,14 @@ pub struct ServerSelector {
 
 #[derive(Debug)]
 struct LastReport {
-    report: Report,
+    report: TrafficDocument,
     confirmed_at: Millis,
     claim: Option<Claim>,
 }
 
 impl LastReport {
     /// What decides between this member and others that claim to accept writes; `None`: it does not.
-    fn ranked_claim(&self) -> Option<(Timeline, Claim, &Report)> {
+    fn ranked_claim(&self) -> Option<(Timeline, Claim, &TrafficDocument)> {
         Some((self.report.timeline.unwrap_or(Timeline(0)), self.claim?, &self.report))
     }
 }
@@ -83,7 +84,7 @@ impl ServerSelector {
     }
 
     /// Notes what a member reports.
-    pub fn record_report(&mut self, report: Report, now: Millis) {
+    pub fn record_report(&mut self, report: TrafficDocument, now: Millis) {
         self.drop_expired_reports(now);
         let previous = self.reports.get(&report.name);
         let claim = match (report.writes, previous) {
@@ -126,7 +127,7 @@ impl ServerSelector {
         };
         let replicas = self.select_replicas(now);
         let switchover = self.reports.values().find_map(|last| last.report.switchover.clone());
-        let members = self.listed.values().filter_map(ListedMember::server).collect();
+        let members = self.listed.values().filter_map(server_of).collect();
         let status = ClusterStatus { is_known, primary, replicas, members, switchover };
         Selection { status, next_change_at: self.next_change_at(now) }
     }
@@ -160,7 +161,7 @@ impl ServerSelector {
     }
 
     fn server(&self, name: &MemberName) -> Option<Server> {
-        self.listed.get(name).and_then(ListedMember::server)
+        self.listed.get(name).and_then(server_of)
     }
 
     /// Returns the member that accepts writes. (CTL-505)
@@ -170,7 +171,7 @@ impl ServerSelector {
     /// all other cases no rule tells which of them the DCS means.
     fn select_primary(&self) -> Option<MemberName> {
         let claims: Vec<_> = self.reports.values().filter_map(LastReport::ranked_claim).collect();
-        let wins = |(timeline, claim, report): &(Timeline, Claim, &Report)| {
+        let wins = |(timeline, claim, report): &(Timeline, Claim, &TrafficDocument)| {
             claims.iter().all(|(other_timeline, other_claim, other)| {
                 other.name == report.name || (timeline > other_timeline && claim > other_claim)
             })
@@ -194,7 +195,7 @@ impl ServerSelector {
     fn select_replicas(&mut self, now: Millis) -> Vec<Server> {
         let standbys =
             self.reports.values().filter(|last| last.report.reads && !last.report.writes);
-        let standbys: Vec<&Report> = standbys.map(|last| &last.report).collect();
+        let standbys: Vec<&TrafficDocument> = standbys.map(|last| &last.report).collect();
         for report in &standbys {
             let Some(lag) = report.lag else { continue };
             if lag > self.limit.maximum {

@@ -1,14 +1,14 @@
 use super::*;
 
 /// The report of a member of the cluster a, b, c.
-fn says(name: &str, writes: bool, timeline: u32) -> Report {
+fn says(name: &str, writes: bool, timeline: u32) -> TrafficDocument {
     let member = |name: &str| ListedMember {
         name: MemberName::from(name),
         host: Some(format!("host-{name}")),
         port: Some(5432),
         api_url: Some(format!("http://host-{name}:8008/patroni")),
     };
-    Report {
+    TrafficDocument {
         name: MemberName::from(name),
         scope: "main".to_owned(),
         host: Some(format!("host-{name}")),
@@ -179,7 +179,7 @@ fn an_outage_of_the_dcs_changes_nothing() {
     let before = selector.select_servers(Millis(0)).status;
     for name in ["a", "b"] {
         let report = says(name, name == "a", 3);
-        selector.record_report(Report { members: Vec::new(), ..report }, Millis(1));
+        selector.record_report(TrafficDocument { members: Vec::new(), ..report }, Millis(1));
     }
     assert_eq!(selector.select_servers(Millis(1)).status, before);
     assert_eq!(before.members.len(), 3);
@@ -210,17 +210,20 @@ fn replicas_leave_and_return_by_their_lag() {
         (2020, Some(90), "bc"),
     ] {
         let now = Millis(at);
-        selector.record_report(Report { lag, ..says("b", false, 3) }, now);
+        selector.record_report(TrafficDocument { lag, ..says("b", false, 3) }, now);
         let replicas = selector.select_servers(now).status.replicas;
         let names: String = replicas.iter().map(|server| server.name.as_str()).collect();
         assert_eq!(names, expected, "at {at}");
     }
     // All lag: old rows are better than none.
     for name in ["b", "c"] {
-        selector.record_report(Report { lag: Some(999), ..says(name, false, 3) }, Millis(3000));
+        selector.record_report(
+            TrafficDocument { lag: Some(999), ..says(name, false, 3) },
+            Millis(3000),
+        );
     }
     assert_eq!(selector.select_servers(Millis(3000)).status.replicas.len(), 2);
     // A standby that is no replica for clients, such as one with the tag noloadbalance.
-    selector.record_report(Report { reads: false, ..says("c", false, 3) }, Millis(3000));
+    selector.record_report(TrafficDocument { reads: false, ..says("c", false, 3) }, Millis(3000));
     assert_eq!(selector.select_servers(Millis(3000)).status.replicas.len(), 1);
 }

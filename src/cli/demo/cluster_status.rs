@@ -1,9 +1,7 @@
 //! State of the cluster as seen from outside, and what changed between two observations.
 
 use hathi_ctl::copy_progress;
-use hathi_dcs::CopyProgress;
-use serde::Deserialize;
-use serde_json::Value;
+use hathi_rest::cluster::ClusterDocument;
 
 /// One member, from its agent's answers and its pid file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -92,24 +90,17 @@ impl ClusterStatus {
 }
 
 /// Updates a member from the document of /cluster.
-pub fn update_from_cluster(member: &mut MemberStatus, view: &Value) {
-    let listed = view["members"].as_array().into_iter().flatten();
-    let Some(entry) = listed.into_iter().find(|m| m["name"] == member.name.as_str()) else {
+pub fn update_from_cluster(member: &mut MemberStatus, cluster: &ClusterDocument) {
+    let Some(entry) = cluster.members.iter().find(|entry| entry.name == member.name) else {
         return;
     };
-    member.role = entry["role"].as_str().unwrap_or_default().to_owned();
-    member.state = entry["state"].as_str().unwrap_or_default().to_owned();
-    member.copy = CopyProgress::deserialize(&entry["copy_progress"])
-        .ok()
-        .as_ref()
-        .map(copy_progress::describe);
+    member.role.clone_from(&entry.role);
+    member.state.clone_from(&entry.state);
+    member.copy = entry.copy_progress.as_ref().map(copy_progress::describe);
     // The member's own answer is newer.
-    member.timeline = member.timeline.or(entry["timeline"].as_u64());
-    member.lag = match &entry["lag"] {
-        Value::Number(n) => Some(n.to_string()),
-        Value::String(s) => Some(s.clone()),
-        Value::Null | Value::Bool(_) | Value::Array(_) | Value::Object(_) => None,
-    };
+    member.timeline = member.timeline.or(entry.timeline.map(u64::from));
+    member.lag =
+        entry.lag.map(|lag| lag.bytes().map_or("unknown".into(), |bytes| bytes.to_string()));
 }
 
 #[cfg(test)]

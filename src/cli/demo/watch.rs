@@ -7,10 +7,12 @@ use crate::cli::demo::supervisor::{ProcessChange, Supervisor};
 use crate::cli::demo::writer::{self, WriterStatus};
 use bytes::Bytes;
 use futures::future::join_all;
+use hathi_rest::cluster::ClusterDocument;
+use hathi_rest::status::StatusDocument;
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 use std::time::Duration;
 
 /// Time between two observations.
@@ -58,8 +60,10 @@ impl ClusterWatch {
             supervisor.restart_ended().into_iter().map(describe_change).collect();
         let (this, nodes) = (&*self, self.nodes.clone());
         let requests = nodes.iter().map(|n| async move {
-            let (status, cluster) =
-                tokio::join!(this.get_json(n, "/patroni"), this.get_json(n, "/cluster"));
+            let (status, cluster) = tokio::join!(
+                this.get_json::<StatusDocument>(n, "/patroni"),
+                this.get_json::<ClusterDocument>(n, "/cluster")
+            );
             (n, status, cluster)
         });
         let responses = join_all(requests).await;
@@ -67,7 +71,7 @@ impl ClusterWatch {
         let cluster = responses
             .iter()
             .filter_map(|(_, status, cluster)| Some((status.as_ref()?, cluster.as_ref()?)))
-            .max_by_key(|(status, _)| status["role"] == "primary")
+            .max_by_key(|(status, _)| status.role == "primary")
             .map(|(_, cluster)| cluster.clone());
         let mut members = Vec::new();
         for (i, (node, status, _)) in responses.iter().enumerate() {
@@ -80,7 +84,7 @@ impl ClusterWatch {
             self.missed_responses[i] =
                 if status.is_some() { 0 } else { self.missed_responses[i].saturating_add(1) };
             if let (Some(status), Some(cluster)) = (status, &cluster) {
-                member.timeline = status["timeline"].as_u64();
+                member.timeline = status.timeline.flatten().map(u64::from);
                 update_from_cluster(&mut member, cluster);
             } else if self.missed_responses[i] < MAX_MISSED_ANSWERS
                 && let Some(last) = self.status.members.get(i)
@@ -109,7 +113,7 @@ impl ClusterWatch {
         events.into_iter().map(|what| HistoryEvent { at: at.clone(), what }).collect()
     }
 
-    async fn get_json(&self, node: &NodePlan, path: &str) -> Option<Value> {
+    async fn get_json<T: DeserializeOwned>(&self, node: &NodePlan, path: &str) -> Option<T> {
         let uri = format!("http://127.0.0.1:{}{path}", node.rest_port).parse().ok()?;
         let request = async {
             let reply = self.client.get(uri).await.ok()?;

@@ -6,13 +6,14 @@ mod pgbouncer;
 
 use super::api_url::ApiUrl;
 use super::cluster_status::Server;
-use super::report::ListedMember;
+use super::report::{listed_members, server_of};
 use super::settings::{self, RouterSettings};
 use hathi_config::{ConfigError, Environment, is_plain_text};
 use hathi_dcs::Deadline;
 use hathi_rest::client::{ClientSettings, HttpClient, SettingsError};
+use hathi_rest::cluster::ClusterDocument;
+use hathi_rest::traffic::ListedMember;
 use http::StatusCode;
-use serde::Deserialize;
 use std::path::Path;
 use std::time::Duration;
 
@@ -54,13 +55,6 @@ struct Cluster {
 struct Member {
     server: Server,
     api: ApiUrl,
-}
-
-/// The answer to `GET /cluster`.
-#[derive(Deserialize)]
-struct ClusterDocument {
-    scope: String,
-    members: Vec<ListedMember>,
 }
 
 /// Returns the configuration. `source`: the router's file, or the address of a member's REST API.
@@ -120,16 +114,17 @@ fn parse_members(body: &[u8]) -> Result<(String, Vec<Member>), String> {
     let document: ClusterDocument = serde_json::from_slice(body)
         .map_err(|why| format!("the answer is not understood: {why}"))?;
     let to_member = |member: &ListedMember| {
-        Some(Member { server: member.server()?, api: ApiUrl::parse(member.api_url.as_deref()?)? })
+        Some(Member { server: server_of(member)?, api: ApiUrl::parse(member.api_url.as_deref()?)? })
     };
-    if document.scope.contains(char::is_control) {
-        return Err(format!("{:?} is no name of a cluster", document.scope));
+    let scope = document.scope.clone().ok_or("the answer is not understood: it has no scope")?;
+    if scope.contains(char::is_control) {
+        return Err(format!("{scope:?} is no name of a cluster"));
     }
-    let mut members: Vec<Member> = document.members.iter().filter_map(to_member).collect();
+    let mut members: Vec<Member> = listed_members(&document).iter().filter_map(to_member).collect();
     members.sort();
     match members.is_empty() {
         true => Err("the cluster has no members yet".to_owned()),
-        false => Ok((document.scope, members)),
+        false => Ok((scope, members)),
     }
 }
 

@@ -33,8 +33,8 @@ impl<'a> ClientAction<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster_status::Switchover;
     use hathi_dcs::MemberName;
+    use hathi_rest::traffic::AnnouncedSwitchover;
 
     /// Proves CTL-543, CTL-544, CTL-548: a switchover from a to b, step by step, and a crash.
     #[test]
@@ -55,7 +55,9 @@ mod tests {
             (Some(&b), false, ClientAction::Serve(&b)),
             (None, false, ClientAction::Pause),
         ] {
-            let switchover = switchover.then(|| Switchover {
+            let switchover = switchover.then(|| AnnouncedSwitchover {
+                at: String::new(),
+                reason: String::new(),
                 id: "1-a".to_owned(),
                 from: MemberName::from("a"),
                 to: None,

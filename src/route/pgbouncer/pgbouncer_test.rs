@@ -1,9 +1,9 @@
 //! The driver with a real PgBouncer, and servers that speak just enough of PostgreSQL's protocol.
 
 use super::*;
-use crate::cluster_status::Switchover;
 use crate::settings::PoolSettings;
 use hathi_dcs::MemberName;
+use hathi_rest::traffic::AnnouncedSwitchover;
 use hathi_test_support::sql::{self, Session};
 use hathi_test_support::wait::{self, PATIENCE};
 use hathi_test_support::{Pgbouncer, PgbouncerOptions, ports};
@@ -141,7 +141,9 @@ fn status(primary: Option<&Postgres>, announced_by: Option<&Postgres>) -> Cluste
     ClusterStatus {
         is_known: true,
         primary: primary.map(|postgres| postgres.server.clone()),
-        switchover: announced_by.map(|from| Switchover {
+        switchover: announced_by.map(|from| AnnouncedSwitchover {
+            at: String::new(),
+            reason: String::new(),
             id: "1-a".to_owned(),
             from: from.server.name.clone(),
             to: None,
