@@ -7,7 +7,7 @@ use hathi_dcs::Member;
 use hathi_model::settings::EMULATED_VERSION;
 use hathi_rest::status::StatusDocument;
 use http::Method;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, json};
 
 /// `version`
 #[derive(Clone, Debug, clap::Args)]

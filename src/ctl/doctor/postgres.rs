@@ -85,7 +85,7 @@ mod tests {
     use super::super::member::tests::answered;
     use super::*;
     use crate::model::cluster_health::tests::cluster;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     /// Proves CTL-386.
     #[test]
