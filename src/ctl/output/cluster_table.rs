@@ -285,7 +285,12 @@ mod tests {
                 let lines: Vec<_> = lines.iter().map(|line| line.as_str().unwrap()).collect();
                 let expected = lines.join("\n");
                 let printed = text(name, &view, layout, extended) + "\n";
-                if printed != expected {
+                // Text of several lines has other quotes, and the same value. (CTL-409)
+                let values = |yaml: &str| hathi_config::parse_yaml("", yaml).unwrap();
+                let is_equivalent = key == "yaml"
+                    && printed.contains("\\n")
+                    && values(&printed) == values(&expected);
+                if printed != expected && !is_equivalent {
                     wrong.push(format!(
                         "{} as {key}\nhere:\n{printed}\npatronictl:\n{expected}",
                         case["case"]

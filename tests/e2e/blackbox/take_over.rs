@@ -242,11 +242,11 @@ async fn as_the_document_says() {
                     format!("/^raft:/,/^  password:/c\\{store}"),
                     edit("^name: .*", "name: node1"),
                     edit("'\\#FIXME'", "change-me"),
-                    edit("listen: .*:8008$", format!("listen: {host}:{rest}")),
-                    edit("connect_address: .*:8008$", format!("connect_address: {host}:{rest}")),
+                    edit("listen: .*:8008'*$", format!("listen: {host}:{rest}")),
+                    edit("connect_address: .*:8008'*$", format!("connect_address: {host}:{rest}")),
                     edit(format!("listen: ':{port}'"), format!("listen: {host}:{port}")),
                     edit(
-                        format!("connect_address: .*:{port}$"),
+                        format!("connect_address: .*:{port}'*$"),
                         format!("connect_address: {host}:{port}"),
                     ),
                 ]);

@@ -90,6 +90,13 @@ pub const INTENDED: &[(&str, Difference)] = {
         ("CTL-372", Line("No member is reinitialized: with --force they have to be named")),
         ("CTL-372", Line("No parameter waits for a restart on these members")),
         ("CTL-392", Refusal("Error: Citus group ")),
+        (
+            "CTL-409",
+            Text {
+                theirs: "'max_connections: 100->200\n\n    shared_preload_libraries: ->pg_stat_statements,auto_explain,pg_cron'",
+                ours: r#""max_connections: 100->200\nshared_preload_libraries: ->pg_stat_statements,auto_explain,pg_cron""#,
+            },
+        ),
         ("CTL-389", Line(" ms without writes (")),
     ]
 };

@@ -216,7 +216,7 @@ mod tests {
             set: vec!["ttl=20".into()],
             pg: vec!["work_mem=4MB".into()],
             apply: file("apply", "{ttl: 10, gone: null, loop_wait: 5}"),
-            replace: file("replace", "{removed: 1, ttl: 5, postgresql: {use_slots: on}}"),
+            replace: file("replace", "{gone: 1, ttl: 5, postgresql: {use_slots: on}}"),
             force: false,
         };
         let after = apply_arguments(&arguments, &map(json!({"old": 1}))).await.unwrap().unwrap();
