@@ -265,42 +265,48 @@ mod tests {
     /// Proves CTL-380 (members of ours): the decision in force, its reasons, and whether the member could take over.
     #[test]
     fn a_member_of_ours_explains_itself() {
-        let place = |lsn: u64| {
+        let record_at = |lsn: u64| {
             Some(json!({
                 "state": "running", "role": "replica", "timeline": 1, "receive_lsn": lsn, "tags": {"nofailover": lsn == 9}
             }))
         };
-        let view = cluster(&[("members/p2", place(5)), ("members/p3", place(9))]);
+        let view = cluster(&[("members/p2", record_at(5)), ("members/p3", record_at(9))]);
         let log = vec![DecisionDocument {
             times: 3,
             ..entry(60, "held by p1", "no action. I am (p2), a secondary", &[])
         }];
-        let told = explain(&view, &"p2".into(), &Ok(log.clone()), None).lines();
-        assert_eq!(told[0], "p2 is not the leader: p1 holds the leader lock (HA-065)");
-        assert!(told[1].contains("3 times until") && told[1].ends_with("a secondary"), "{told:?}");
-        assert_eq!(told[2], "  it could take over now (HA-076)");
-        let told = explain(&view, &"p3".into(), &Ok(log), None).lines();
-        assert!(told[2].starts_with("  it could not take over now: its tags forbid"), "{told:?}");
+        let actual = explain(&view, &"p2".into(), &Ok(log.clone()), None).lines();
+        assert_eq!(actual[0], "p2 is not the leader: p1 holds the leader lock (HA-065)");
+        assert!(
+            actual[1].contains("3 times until") && actual[1].ends_with("a secondary"),
+            "{actual:?}"
+        );
+        assert_eq!(actual[2], "  it could take over now (HA-076)");
+        let actual = explain(&view, &"p3".into(), &Ok(log), None).lines();
+        assert!(
+            actual[2].starts_with("  it could not take over now: its tags forbid"),
+            "{actual:?}"
+        );
     }
 
     /// Proves CTL-381: the last decision of a frozen leader does not last for ever.
     #[test]
     fn a_silent_member_is_no_leader_by_its_own_word() {
         let log = Ok(vec![entry(900, "held by p1", "y", &[]), entry(60, "mine", "x", &[])]);
-        let told = |second| {
+        let actual = |second| {
             explain(&cluster(&[]), &"p2".into(), &log, DateTime::from_timestamp(second, 0))
         };
-        assert_eq!((told(70).is_leader, told(100).is_leader), (Some(true), None));
-        assert!(told(100).notes.iter().any(|note| note.contains("decided nothing since")));
+        assert_eq!((actual(70).is_leader, actual(100).is_leader), (Some(true), None));
+        assert!(actual(100).notes.iter().any(|note| note.contains("decided nothing since")));
     }
 
     /// Proves CTL-377 (a member that does not learn of the change).
     #[test]
     fn an_outdated_decision_is_marked() {
         let log = Ok(vec![entry(60, "held by p3", "no action", &[])]);
-        let told = |at| explain(&cluster(&[]), &"p2".into(), &log, at).notes;
-        assert!(told(None).iter().any(|note| note.contains("the leader has changed")));
-        assert_eq!(told(DateTime::from_timestamp(61, 0)), [""; 0], "it was right at that time");
+        let actual = |at| explain(&cluster(&[]), &"p2".into(), &log, at).notes;
+        assert!(actual(None).iter().any(|note| note.contains("the leader has changed")));
+        assert_eq!(actual(DateTime::from_timestamp(61, 0)), [""; 0], "it was right at that time");
     }
 
     /// Proves CTL-380 (members that keep no decisions, or none of that time), CTL-381.
@@ -308,13 +314,15 @@ mod tests {
     fn the_dcs_tells_what_a_member_does_not() {
         let view = cluster(&[]);
         let silent = Err("it does not answer: refused".to_owned());
-        let told = explain(&view, &"p1".into(), &silent, None);
-        assert_eq!((told.is_leader, told.source), (Some(true), Source::Dcs));
-        assert!(told.lines().last().is_some_and(|line| line.contains("does not answer: refused")));
+        let actual = explain(&view, &"p1".into(), &silent, None);
+        assert_eq!((actual.is_leader, actual.source), (Some(true), Source::Dcs));
+        assert!(
+            actual.lines().last().is_some_and(|line| line.contains("does not answer: refused"))
+        );
         let log = Ok(vec![entry(600, "mine", "x", &[])]);
         let past = DateTime::from_timestamp(60, 0);
-        let told = explain(&view, &"p1".into(), &log, past);
-        assert_eq!((told.is_leader, told.source), (None, Source::Dcs));
-        assert!(told.notes.iter().any(|note| note.contains("kept only since")), "{told:?}");
+        let actual = explain(&view, &"p1".into(), &log, past);
+        assert_eq!((actual.is_leader, actual.source), (None, Source::Dcs));
+        assert!(actual.notes.iter().any(|note| note.contains("kept only since")), "{actual:?}");
     }
 }

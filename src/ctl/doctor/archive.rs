@@ -47,8 +47,11 @@ mod tests {
         }
         let later = |seconds| SystemTime::now() + Duration::from_secs(seconds);
         assert_eq!(check(dir.path(), later(60)), None);
-        let told = check(dir.path(), later(605)).unwrap();
-        assert_eq!(told.severity, Severity::Error);
-        assert!(told.to_string().contains("2 files of WAL wait, the oldest for 10 min"), "{told}");
+        let actual = check(dir.path(), later(605)).unwrap();
+        assert_eq!(actual.severity, Severity::Error);
+        assert!(
+            actual.to_string().contains("2 files of WAL wait, the oldest for 10 min"),
+            "{actual}"
+        );
     }
 }

@@ -98,7 +98,7 @@ pub fn check_routing(view: &ClusterView, results: &[HealthChecks]) -> Vec<Findin
 #[cfg(test)]
 mod tests {
     use super::super::finding::Severity;
-    use super::super::finding::tests::assert_told;
+    use super::super::finding::tests::assert_findings;
     use super::*;
     use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
@@ -122,7 +122,7 @@ mod tests {
                 is_replica: kind == 'r',
             };
             let results: Vec<_> = answers.chars().enumerate().map(checks).collect();
-            assert_told(&check_routing(&cluster(&[]), &results), &expected);
+            assert_findings(&check_routing(&cluster(&[]), &results), &expected);
         }
         let standby = cluster(&[("config", Some(json!({"standby_cluster": {"host": "x"}})))]);
         assert_eq!(primary_path(&standby), "standby-leader");

@@ -152,12 +152,14 @@ mod tests {
         std::fs::write(&file, yaml).unwrap();
         let config = hathi_config::load_ctl(Some(&file), &Default::default(), None).unwrap();
         let files = files(&config, None);
-        let named: Vec<_> =
+        let settings: Vec<_> =
             files.iter().map(|file| (file.setting.as_str(), file.path.to_str().unwrap())).collect();
         assert_eq!(
-            named,
+            settings,
             [("ctl.certfile", "/mine"), ("ctl.cacert", "/ca"), ("etcd3.cert", "/own")]
         );
-        assert!(check(&files, Utc::now()).iter().all(|found| found.severity == Severity::Error));
+        assert!(
+            check(&files, Utc::now()).iter().all(|finding| finding.severity == Severity::Error)
+        );
     }
 }

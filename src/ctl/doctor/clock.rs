@@ -75,7 +75,7 @@ pub fn check_clocks(members: &[MemberFacts]) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::super::finding::Severity;
-    use super::super::finding::tests::assert_told;
+    use super::super::finding::tests::assert_findings;
     use super::super::member::tests::answered;
     use super::*;
     use http::HeaderValue;
@@ -104,7 +104,7 @@ mod tests {
                 member
             };
             let members: Vec<_> = ahead.iter().enumerate().map(member).collect();
-            assert_told(&check_clocks(&members), &expected);
+            assert_findings(&check_clocks(&members), &expected);
         }
     }
 

@@ -71,7 +71,7 @@ fn check_configuration(view: &ClusterView) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::super::finding::Severity;
-    use super::super::finding::tests::assert_told;
+    use super::super::finding::tests::assert_findings;
     use super::*;
     use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
@@ -96,10 +96,10 @@ mod tests {
     /// Proves CTL-383 (the dynamic configuration).
     #[test]
     fn mistakes_of_the_configuration_are_told() {
-        assert_told(&check_configuration(&cluster(&[])), &[]);
+        assert_findings(&check_configuration(&cluster(&[])), &[]);
         let typo = cluster(&[("config", Some(json!({"ttll": 30})))]);
-        assert_told(&check_configuration(&typo), &[(Severity::Warning, "ttll")]);
+        assert_findings(&check_configuration(&typo), &[(Severity::Warning, "ttll")]);
         let garbage = cluster(&[("config", Some("ttl: 30".into()))]);
-        assert_told(&check_configuration(&garbage), &[(Severity::Error, "no JSON object")]);
+        assert_findings(&check_configuration(&garbage), &[(Severity::Error, "no JSON object")]);
     }
 }

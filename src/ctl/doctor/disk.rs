@@ -54,8 +54,8 @@ mod tests {
         }
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("pg_wal")).unwrap();
-        let found = check(dir.path());
-        assert!(found.len() == 1 && found[0].severity != Severity::Skipped, "{found:?}");
+        let actual = check(dir.path());
+        assert!(actual.len() == 1 && actual[0].severity != Severity::Skipped, "{actual:?}");
         assert_eq!(check(&dir.path().join("none"))[0].severity, Severity::Skipped);
     }
 }

@@ -64,7 +64,7 @@ fn check_member(candidate: &Member, slots: &[String], runs_hathi: bool) -> Findi
 #[cfg(test)]
 mod tests {
     use super::super::finding::Severity;
-    use super::super::finding::tests::assert_told;
+    use super::super::finding::tests::assert_findings;
     use super::super::member::Metrics;
     use super::super::member::tests::answered;
     use super::*;
@@ -78,7 +78,7 @@ mod tests {
     /// Proves CTL-369.
     #[test]
     fn each_candidate_is_compared_with_the_leader() {
-        let told = |slots: Value, tags: Value, members: &[MemberFacts]| {
+        let messages = |slots: Value, tags: Value, members: &[MemberFacts]| {
             let view = cluster(&[
                 ("members/p1", record(json!(["audit", "cdc"]), json!({}))),
                 ("members/p2", record(slots, tags)),
@@ -101,11 +101,11 @@ mod tests {
             (&none, &silent, (Severity::Warning, "not ready: audit, cdc;")),
             (&none, &[patroni], (Severity::Skipped, "does not run hathi")),
         ] {
-            assert_told(&told(slots.clone(), json!({}), members), &[expected]);
+            assert_findings(&messages(slots.clone(), json!({}), members), &[expected]);
         }
-        assert_told(&told(none, json!({"nofailover": true}), &ours), &[]);
-        let left = told(json!(["cdc", "gone"]), json!({"nofailover": true}), &ours);
-        assert_told(&left, &[(Severity::Warning, "keep WAL here: gone;")]);
-        assert_told(&check_slots(&cluster(&[]), &ours), &[]);
+        assert_findings(&messages(none, json!({"nofailover": true}), &ours), &[]);
+        let left = messages(json!(["cdc", "gone"]), json!({"nofailover": true}), &ours);
+        assert_findings(&left, &[(Severity::Warning, "keep WAL here: gone;")]);
+        assert_findings(&check_slots(&cluster(&[]), &ours), &[]);
     }
 }

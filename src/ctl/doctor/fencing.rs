@@ -74,7 +74,7 @@ fn check_fencing_modes(
 #[cfg(test)]
 mod tests {
     use super::super::finding::Severity;
-    use super::super::finding::tests::assert_told;
+    use super::super::finding::tests::assert_findings;
     use super::super::member::Metrics;
     use super::super::member::tests::answered;
     use super::*;
@@ -100,9 +100,9 @@ mod tests {
         ] {
             let mut member = answered("p1", status);
             member.metrics = Metrics(format!("hathi_lease_seconds_left{{name=\"p1\"}} {lease}"));
-            assert_told(&check_members(&view, &[member]), &expected);
+            assert_findings(&check_members(&view, &[member]), &expected);
         }
-        assert_told(
+        assert_findings(
             &check_members(&cluster(&[]), &[answered("patroni", json!({"role": "primary"}))]),
             &[],
         );

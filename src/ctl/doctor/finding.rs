@@ -102,16 +102,16 @@ pub(super) mod tests {
     use super::*;
 
     /// Returns severity and text of each finding, for tables.
-    pub fn told(findings: &[Finding]) -> Vec<(Severity, String)> {
-        let told = findings.iter().map(|finding| (finding.severity, finding.to_string()));
-        told.collect()
+    pub fn finding_texts(findings: &[Finding]) -> Vec<(Severity, String)> {
+        let actual = findings.iter().map(|finding| (finding.severity, finding.to_string()));
+        actual.collect()
     }
 
     /// Compares findings with a table of severities and parts of their lines.
-    pub fn assert_told(findings: &[Finding], expected: &[(Severity, &str)]) {
-        let told = told(findings);
-        assert_eq!(told.len(), expected.len(), "{told:?}");
-        for ((severity, line), (expected, part)) in told.iter().zip(expected) {
+    pub fn assert_findings(findings: &[Finding], expected: &[(Severity, &str)]) {
+        let actual = finding_texts(findings);
+        assert_eq!(actual.len(), expected.len(), "{actual:?}");
+        for ((severity, line), (expected, part)) in actual.iter().zip(expected) {
             assert!(severity == expected && line.contains(part), "{line} instead of {part}");
         }
     }

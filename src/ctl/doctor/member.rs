@@ -117,7 +117,7 @@ fn mean_request(metrics: &Metrics) -> Option<Duration> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::super::finding::Severity;
-    use super::super::finding::tests::assert_told;
+    use super::super::finding::tests::assert_findings;
     use super::*;
     use crate::model::cluster_health::tests::cluster;
     use serde_json::{Value, json};
@@ -165,7 +165,7 @@ pub(super) mod tests {
             (MemberFacts { is_alive: Some(false), ..good }, (Severity::Error, "stands still")),
             (answered("p1", json!({"dcs_last_seen": now - 31})), (Severity::Error, "for 31 s")),
         ] {
-            assert_told(&check_agents(&view, &[member]), &[expected]);
+            assert_findings(&check_agents(&view, &[member]), &[expected]);
         }
     }
 }

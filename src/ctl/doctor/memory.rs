@@ -95,9 +95,9 @@ mod tests {
                 "Name:\t{name}\nVmPeak:\t    9000 kB\nVmLck:\t    {locked} kB\nVmRSS:\t    3000 kB\n"
             )
         };
-        let told = check_guard_memory(&status(GUARD, 64)).expect("a finding");
-        assert_eq!(told.severity, Severity::Warning);
-        assert!(told.to_string().contains("64 of 3000 kB"), "{told}");
+        let actual = check_guard_memory(&status(GUARD, 64)).expect("a finding");
+        assert_eq!(actual.severity, Severity::Warning);
+        assert!(actual.to_string().contains("64 of 3000 kB"), "{actual}");
         assert_eq!(check_guard_memory(&status(GUARD, 2900)), None);
         assert_eq!(
             check_guard_memory(&status("systemd", 0)),

@@ -118,7 +118,7 @@ fn check_requirements(local: &Local, settings: &Settings) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::super::finding::Severity;
-    use super::super::finding::tests::assert_told;
+    use super::super::finding::tests::assert_findings;
     use super::*;
     use hathi_config::Problem;
 
@@ -130,12 +130,12 @@ mod tests {
         };
         let all = [warning("restapi.x"), warning("bootstrap.dcs.ttll")];
         let (own, first) = ((Severity::Warning, "restapi.x: "), (Severity::Warning, "dcs.ttll: "));
-        assert_told(&check_warnings("a.yml", &all, false), &[own, first]);
-        assert_told(&check_warnings("a.yml", &all, true), &[own]);
-        assert_told(
+        assert_findings(&check_warnings("a.yml", &all, false), &[own, first]);
+        assert_findings(&check_warnings("a.yml", &all, true), &[own]);
+        assert_findings(
             &check_warnings("a.yml", &[warning("redis")], true),
             &[(Severity::Good, "redis")],
         );
-        assert_told(&check_warnings("a.yml", &all[1..], true), &[(Severity::Good, "a.yml")]);
+        assert_findings(&check_warnings("a.yml", &all[1..], true), &[(Severity::Good, "a.yml")]);
     }
 }

@@ -81,7 +81,7 @@ fn format_version(version: u32) -> String {
 #[cfg(test)]
 mod tests {
     use super::super::finding::Severity;
-    use super::super::finding::tests::assert_told;
+    use super::super::finding::tests::assert_findings;
     use super::super::member::tests::answered;
     use super::*;
     use crate::model::cluster_health::tests::cluster;
@@ -119,7 +119,7 @@ mod tests {
             ),
         ] {
             let members = [answered("p1", good.clone()), answered("p2", status)];
-            assert_told(&check_servers("demo", &cluster(&[]), &members), &expected);
+            assert_findings(&check_servers("demo", &cluster(&[]), &members), &expected);
         }
         assert_eq!(format_version(90_624), "PostgreSQL 9.6.24");
     }
@@ -133,7 +133,7 @@ mod tests {
             [(json!({}), "restart demo --rolling"), (failed, "restart no other member")]
         {
             let findings = check_servers("demo", &view, &[answered("p1", status)]);
-            assert_told(&findings, &[(Severity::Warning, advice)]);
+            assert_findings(&findings, &[(Severity::Warning, advice)]);
         }
     }
 }

@@ -95,7 +95,7 @@ fn check_slots(view: &ClusterView) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::super::finding::Severity;
-    use super::super::finding::tests::assert_told;
+    use super::super::finding::tests::assert_findings;
     use super::*;
     use crate::model::cluster_health::tests::cluster;
     use serde_json::{Value, json};
@@ -117,7 +117,7 @@ mod tests {
             ),
             (vec![("members/p3", None)], vec![good, (Severity::Warning, "slot p3 has no record")]),
         ] {
-            assert_told(&check_cluster(&cluster(&changes)), &expected);
+            assert_findings(&check_cluster(&cluster(&changes)), &expected);
         }
     }
 
@@ -129,11 +129,11 @@ mod tests {
             "remote": {"type": "physical", "cluster_type": "standby"},
         }});
         let status = |slots: Value| Some(json!({"optime": 3_u64 << 30, "slots": slots}));
-        let told =
+        let messages =
             |slots: Value| slots_of(&[("config", Some(config.clone())), ("status", status(slots))]);
-        assert_told(&told(json!({})), &[]);
-        assert_told(
-            &told(json!({"here": 2_u64 << 30, "p2": 5})),
+        assert_findings(&messages(json!({})), &[]);
+        assert_findings(
+            &messages(json!({"here": 2_u64 << 30, "p2": 5})),
             &[
                 (Severity::Warning, "slot p2: is 3071 MB behind"),
                 (Severity::Warning, "slot audit: is a permanent slot"),

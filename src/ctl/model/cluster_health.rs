@@ -187,8 +187,8 @@ pub(crate) mod tests {
             (&[("members/p1", Some(standby)), ("config", Some(remote))], "p1"),
         ];
         for (changes, expected) in cases {
-            let told = leader(changes);
-            assert!(told.contains(expected), "{told} instead of {expected}");
+            let actual = leader(changes);
+            assert!(actual.contains(expected), "{actual} instead of {expected}");
         }
         assert!(working_leader(&ClusterView::default()).unwrap_err().contains("no such cluster"));
     }
@@ -251,8 +251,8 @@ pub(crate) mod tests {
             let view = cluster(&changes);
             match (synchronous_standbys(&view), expected) {
                 (Ok(names), Ok(count)) => assert_eq!(names.len(), count, "{changes:?}"),
-                (Err(told), Err(expected)) => assert!(told.starts_with(expected), "{told}"),
-                (told, expected) => panic!("{changes:?}: {told:?} instead of {expected:?}"),
+                (Err(actual), Err(expected)) => assert!(actual.starts_with(expected), "{actual}"),
+                (actual, expected) => panic!("{changes:?}: {actual:?} instead of {expected:?}"),
             }
         }
     }
@@ -261,8 +261,8 @@ pub(crate) mod tests {
     #[test]
     fn a_vanished_member_is_noticed() {
         assert!(vanished_members(&cluster(&[])).is_empty());
-        let told = vanished_members(&cluster(&[("members/p3", None)]));
-        assert!(told.len() == 1 && told[0].contains("slot p3"), "{told:?}");
+        let actual = vanished_members(&cluster(&[("members/p3", None)]));
+        assert!(actual.len() == 1 && actual[0].contains("slot p3"), "{actual:?}");
         assert_eq!(candidate_problem(&cluster(&[])), None);
         assert_eq!(
             candidate_problem(&cluster(&[("members/p2", None), ("members/p3", None)])),

@@ -145,9 +145,9 @@ mod tests {
     /// Proves CTL-353 (the reasons of a refusal).
     #[test]
     fn reasons_are_read() {
-        let told =
+        let messages =
             answer(412, &[r#"299 hathi "b: lags 3 bytes""#, "299 - nothing", r#"299 x "a""#]);
-        assert_eq!(reasons(&told), ["b: lags 3 bytes", "a"]);
+        assert_eq!(reasons(&messages), ["b: lags 3 bytes", "a"]);
     }
 
     /// Proves REST-505 (the header): what the API writes is read.

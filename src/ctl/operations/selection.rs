@@ -200,22 +200,25 @@ mod tests {
     #[test]
     fn names_choose_among_candidates() {
         let view = view("a", "primary");
-        let chosen = |role: RoleFilter, names: &[&str]| {
+        let selected = |role: RoleFilter, names: &[&str]| {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
             let members = select(&Console::new(true), "x", &view, role, &names);
             members.map(|members| self::names(&members)).map_err(|error| error.to_string())
         };
         let refused = |text: &str| Err(text.to_owned());
-        assert_eq!(chosen(RoleFilter::Any, &[]), Ok("a, b, c".to_owned()));
-        assert_eq!(chosen(RoleFilter::Any, &["c", "a", "c", "typo"]), Ok("a, c".to_owned()));
-        assert_eq!(chosen(RoleFilter::Leader, &["a", "b"]), Ok("a".to_owned()));
-        assert_eq!(chosen(RoleFilter::Any, &["typo"]), refused("No 'any' among provided members"));
+        assert_eq!(selected(RoleFilter::Any, &[]), Ok("a, b, c".to_owned()));
+        assert_eq!(selected(RoleFilter::Any, &["c", "a", "c", "typo"]), Ok("a, c".to_owned()));
+        assert_eq!(selected(RoleFilter::Leader, &["a", "b"]), Ok("a".to_owned()));
         assert_eq!(
-            chosen(RoleFilter::Leader, &["b"]),
+            selected(RoleFilter::Any, &["typo"]),
+            refused("No 'any' among provided members")
+        );
+        assert_eq!(
+            selected(RoleFilter::Leader, &["b"]),
             refused("No 'leader' among provided members")
         );
         let none = refused("x cluster doesn't have any members");
-        assert_eq!(chosen(RoleFilter::StandbyLeader, &[]), none);
+        assert_eq!(selected(RoleFilter::StandbyLeader, &[]), none);
         let reinit = select_replicas(&Console::new(true), "x", &view, &["a".to_owned()]);
         let text = "No replica among provided members";
         assert_eq!(reinit.map(|members| names(&members)), Err(CtlError::refused(text)));

@@ -542,9 +542,9 @@ mod tests {
         let request = request(true, Some("c"));
         let operation = PlannedOperation::LeaderChange(&request);
         let lines = Plan::new(&view, operation, &reports([9; 4])).lines();
-        let told = |line: &str| lines.iter().any(|other| other == line);
+        let has_line = |line: &str| lines.iter().any(|other| other == line);
         let expected = "  failover slots that c does not report as ready: cdc; their consumers may lose their place";
-        assert!(told(expected), "{lines:?}");
+        assert!(has_line(expected), "{lines:?}");
         assert_eq!(lines.iter().filter(|line| line.contains("slots that")).count(), 1, "{lines:?}");
     }
 
@@ -568,20 +568,20 @@ mod tests {
         let lines = |view: &ClusterView, request: &SwitchoverRequest| {
             Plan::new(view, PlannedOperation::LeaderChange(request), &reports([9; 4])).lines()
         };
-        let told = lines(&view_of("a"), &request(true, Some("c")));
+        let actual = lines(&view_of("a"), &request(true, Some("c")));
         assert_eq!(
-            told[1..4],
+            actual[1..4],
             [
                 "  next leader: c, which cannot lead now",
                 "  b can lead: 0 bytes behind",
                 "  c cannot lead: not a synchronous standby",
             ]
         );
-        assert_eq!(told[5], "  synchronous standbys: b; the next leader chooses them anew");
-        let told = lines(&view_of(""), &request(false, Some("c")));
-        assert_eq!(told[1], "  next leader: c");
+        assert_eq!(actual[5], "  synchronous standbys: b; the next leader chooses them anew");
+        let actual = lines(&view_of(""), &request(false, Some("c")));
+        assert_eq!(actual[1], "  next leader: c");
         assert!(
-            told.contains(&"  writes are stopped already: the cluster has no leader".to_owned())
+            actual.contains(&"  writes are stopped already: the cluster has no leader".to_owned())
         );
     }
 
@@ -590,22 +590,22 @@ mod tests {
     fn a_new_role_of_the_cluster_is_told() {
         let view = view("a", &json!({ "synchronous_mode": true }));
         let lines = |operation| Plan::new(&view, operation, &reports([9; 4])).lines();
-        let told = lines(PlannedOperation::ClusterDemotion);
+        let actual = lines(PlannedOperation::ClusterDemotion);
         assert_eq!(
-            told[..2],
+            actual[..2],
             ["Plan of the demotion:", "  next leader: a or b, whichever is first"]
         );
         assert_eq!(
-            told[5..],
+            actual[5..],
             [
                 "  synchronous standbys: b; a standby cluster has none",
                 "  connections for replication that end: audit (streaming)",
                 "  writes stop until the cluster is promoted again",
             ]
         );
-        let told = lines(PlannedOperation::ClusterPromotion);
-        assert_eq!(told[..2], ["Plan of the promotion:", "  next leader: a"]);
-        assert!(told[3].contains("stop or demote the remote primary first"), "{told:?}");
+        let actual = lines(PlannedOperation::ClusterPromotion);
+        assert_eq!(actual[..2], ["Plan of the promotion:", "  next leader: a"]);
+        assert!(actual[3].contains("stop or demote the remote primary first"), "{actual:?}");
     }
 
     /// Proves CTL-370 (a restart).

@@ -236,8 +236,8 @@ mod tests {
             ([&[], &[LOWERED], &[LOWERED]], "b c a"),
         ];
         for (pending, expected) in cases {
-            let found = order(&cluster(pending), "abc", false);
-            assert_eq!(found.as_deref(), Ok(expected), "{pending:?}");
+            let actual = order(&cluster(pending), "abc", false);
+            assert_eq!(actual.as_deref(), Ok(expected), "{pending:?}");
         }
     }
 

@@ -152,10 +152,11 @@ mod tests {
         assert!(findings.mistakes[1].starts_with("slots.A-b: "), "{findings:?}");
         assert_eq!(findings.remarks, ["mine: unknown key, ignored"]);
         assert_eq!(check.findings(&after, &after).await, CheckFindings::default());
-        let told = ConfigCheck { local: None, warns_if_unchecked: true };
+        let warning_check = ConfigCheck { local: None, warns_if_unchecked: true };
         let parameter = map(json!({"postgresql": {"parameters": {"work_mem": "abc"}}}));
         assert!(
-            told.findings(&Map::new(), &parameter).await.remarks[0].contains("has not checked")
+            warning_check.findings(&Map::new(), &parameter).await.remarks[0]
+                .contains("has not checked")
         );
     }
 }

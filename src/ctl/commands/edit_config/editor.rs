@@ -154,9 +154,10 @@ mod tests {
         let Err(fault) = parse_document(text) else { panic!("it is no YAML") };
         let line = fault.line.unwrap();
         let file = fault.header_lines() + text;
-        let named: usize = file.split(['!', ':']).nth(1).unwrap().trim()[5..].parse().unwrap();
+        let reported_line: usize =
+            file.split(['!', ':']).nth(1).unwrap().trim()[5..].parse().unwrap();
         let lines = |text: &str, at: usize| text.lines().nth(at - 1).map(str::to_owned);
-        assert_eq!(lines(&file, named), lines(text, line), "{file}");
+        assert_eq!(lines(&file, reported_line), lines(text, line), "{file}");
         assert_eq!(without_marks(&file), text);
     }
 

@@ -145,7 +145,10 @@ pub(super) mod tests {
         }
     }
 
-    fn told(log: &[DecisionDocument], second: Option<i64>) -> (Option<bool>, Vec<String>) {
+    fn explanation_of(
+        log: &[DecisionDocument],
+        second: Option<i64>,
+    ) -> (Option<bool>, Vec<String>) {
         let at = second.and_then(|second| DateTime::from_timestamp(second, 0));
         let explanations = explain(&"b".into(), log, at).unwrap();
         let reasons = explanations.reasons.iter();
@@ -169,14 +172,14 @@ pub(super) mod tests {
         let time = |second| local_time(DateTime::from_timestamp(second, 0).unwrap());
         let leads = format!("HA-062 is the leader: it has held the leader lock since {}", time(40));
         let acquired = format!("HA-080 at {}: acquired the leader key", time(40));
-        assert_eq!(told(&log, None), (Some(true), vec![leads.clone(), acquired]));
+        assert_eq!(explanation_of(&log, None), (Some(true), vec![leads.clone(), acquired]));
         // At that moment its reasons are told once, as those of the decision itself.
         let now = "HA-080 acquired the leader key".to_owned();
-        assert_eq!(told(&log, Some(49)), (Some(true), vec![leads, now]));
+        assert_eq!(explanation_of(&log, Some(49)), (Some(true), vec![leads, now]));
         let follows = "HA-065 is not the leader: a holds the leader lock".to_owned();
         let lost = format!("HA-095 at {}: a is ahead of me at 0/5", time(20));
-        assert_eq!(told(&log, Some(39)), (Some(false), vec![follows, lost]));
-        assert_eq!(told(&log, Some(10)).0, Some(true));
+        assert_eq!(explanation_of(&log, Some(39)), (Some(false), vec![follows, lost]));
+        assert_eq!(explanation_of(&log, Some(10)).0, Some(true));
         let before = DateTime::from_timestamp(9, 0);
         assert_eq!(explain(&"b".into(), &log, before), None, "it is not kept");
         assert_eq!(explain(&"b".into(), &[], None), None);

@@ -215,8 +215,8 @@ mod tests {
                 }
                 None => documents[member] = Value::Null,
             }
-            let found = with(documents, |answers| check_cluster(answers, &a, 800));
-            assert_eq!(found, expected, "{changes}");
+            let actual = with(documents, |answers| check_cluster(answers, &a, 800));
+            assert_eq!(actual, expected, "{changes}");
         }
         let behind = with(healthy(), |answers| check_cluster(answers, &a, 801));
         assert!(matches!(behind, Err(Blocker::Transient(_))), "{behind:?}");
@@ -242,10 +242,10 @@ mod tests {
             let action = RestartAction::Restart;
             let step =
                 RestartStep { member: &member, action, reason: String::new(), still_pending };
-            let found = with(documents.clone(), |answers| {
+            let actual = with(documents.clone(), |answers| {
                 check_parameters(answers, std::slice::from_ref(&step))
             });
-            assert_eq!(found.is_ok(), is_good, "{found:?}");
+            assert_eq!(actual.is_ok(), is_good, "{actual:?}");
         }
     }
 }
