@@ -477,7 +477,7 @@ impl ActiveConfig {
         }
         (self.effects.changed)(&core, dynamic);
         self.postgres.set_settings(Arc::new(of_postgres));
-        self.postgres.apply_configuration().await.map_err(|error| error.to_string())
+        self.postgres.config_files.apply_configuration().await.map_err(|error| error.to_string())
     }
 
     /// Tells the DCS about a longer lease before the agent counts on it, so that the agent never
@@ -528,7 +528,7 @@ impl ActiveConfig {
         let warnings = warnings.into_iter().map(|config::Warning(problem)| problem);
         let by_agent = warnings.map(in_document).chain(left_out(&settings)).collect();
         let of_postgres = postgres::PostgresSettings::from_config(&local, &settings);
-        let by_postgres = self.postgres.objections(of_postgres, by).await;
+        let by_postgres = self.postgres.parameter_checker.objections(of_postgres, by).await;
         Objections { by_agent, by_postgres }
     }
 
@@ -551,7 +551,7 @@ impl ActiveConfig {
         let values = config::with_overrides(values, self.postgres.overridden_values().await);
         let values: Map<String, Value> =
             values.iter().map(|value| (value.path.clone(), value.to_json())).collect();
-        serde_json::json!({ "values": values, "refused": self.postgres.refused_settings() })
+        serde_json::json!({ "values": values, "refused": self.postgres.parameter_checker.refused_settings() })
     }
 
     /// True if documents with objections are refused. (REST-465)
@@ -603,7 +603,7 @@ impl Configuration for ActiveConfig {
         if self.state().leases.longest != longest {
             self.agree_on(|leases| leases.longest = longest);
         }
-        let port = self.postgres.port_in_force();
+        let port = self.postgres.data_dir.port_in_force();
         let state = self.state();
         let conn_url = url_in_force(&state.local, &state.asked.postgresql.database, port);
         if conn_url == state.settings.conn_url {

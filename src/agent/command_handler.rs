@@ -82,7 +82,7 @@ impl CommandHandler {
                 let _ = reply.send(found.by_postgres);
             }
             AgentCommand::ReadPageLsns { request, reply } => {
-                let _ = reply.send(self.postgres.serve_page_lsns(request.into()).await);
+                let _ = reply.send(self.postgres.page_lsns.serve_page_lsns(request.into()).await);
             }
             AgentCommand::ShowSettings { reply } => {
                 let _ = reply.send(self.configuration.shown().await);
@@ -107,8 +107,11 @@ impl CommandHandler {
             }
             AgentCommand::FreshStatus { reply } => {
                 let asked = boottime();
-                if let Some(seen) =
-                    self.postgres.fresh(Deadline(asked.plus(OBSERVATION_LIMIT_MS))).await
+                if let Some(seen) = self
+                    .postgres
+                    .observer
+                    .observe_shared(Deadline(asked.plus(OBSERVATION_LIMIT_MS)))
+                    .await
                 {
                     self.publisher.observed(&seen, asked);
                     let _ = reply.send(seen);

@@ -37,7 +37,7 @@ pub async fn reconnect_standby(dcs: Arc<dyn Dcs>, postgres: LocalPostgres, me: M
         if let Change::Member(name) = change
             && name != me
         {
-            postgres.reconnect_to(&name).await;
+            postgres.follower.reconnect_to(&name).await;
         }
     }
 }

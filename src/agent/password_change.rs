@@ -29,7 +29,7 @@ pub struct PasswordChange {
 impl PasswordChange {
     /// Works for as long as the agent lives. Without a new password it waits, and costs nothing.
     pub async fn serve(self) {
-        let mut awaited = self.postgres.awaited_passwords();
+        let mut awaited = self.postgres.server.active_settings.awaited_passwords();
         let mut told = None;
         loop {
             let users = keys(&awaited.borrow_and_update());
@@ -41,7 +41,7 @@ impl PasswordChange {
                 }
                 continue;
             }
-            self.postgres.check_passwords(Deadline::in_ms(STEP_LIMIT_MS)).await;
+            self.postgres.passwords.check_passwords(Deadline::in_ms(STEP_LIMIT_MS)).await;
             let obstacle = self.change().await;
             if let Some(obstacle) = obstacle.as_ref().filter(|_| obstacle != told) {
                 tracing::warn!("PG-590: {obstacle}");
@@ -54,8 +54,8 @@ impl PasswordChange {
 
     /// Changes the passwords if this member leads and every member has the new ones. Returns what prevents it.
     async fn change(&self) -> Option<String> {
-        let users = self.postgres.changed_passwords();
-        if users.is_empty() || !self.postgres.is_primary() {
+        let users = self.postgres.server.active_settings.changed_passwords();
+        if users.is_empty() || !self.postgres.monitor.is_primary() {
             return None;
         }
         let by = Deadline::in_ms(STEP_LIMIT_MS);
@@ -75,7 +75,7 @@ impl PasswordChange {
                 lacking.join(", ")
             ));
         }
-        let why = self.postgres.change_passwords(&users, by).await.err()?;
+        let why = self.postgres.passwords.change_passwords(&users, by).await.err()?;
         Some(format!(
             "the new password of {users_text} is not in force; ALTER ROLE by hand works, too: {why}"
         ))

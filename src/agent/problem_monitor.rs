@@ -53,7 +53,7 @@ pub async fn run(
         if let Some(mut wait) = shown.overdue.clone() {
             searched.take_if(|(kind, at, _)| *kind != wait.kind || at.elapsed() > REASON_INTERVAL);
             if searched.is_none() {
-                let reason = postgres.find_reason(wait.kind).await;
+                let reason = postgres.monitor.find_reason(wait.kind).await;
                 searched = Some((wait.kind, Instant::now(), reason));
             }
             if let Some((_, _, Some(reason))) = &searched

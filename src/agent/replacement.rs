@@ -125,7 +125,7 @@ impl Replacement {
         let snapshot = self.snapshot.borrow();
         let work = [
             snapshot.task,
-            self.postgres.has_callbacks().then_some("a callback runs"),
+            self.postgres.callbacks.has_callbacks().then_some("a callback runs"),
             self.events.is_shutdown().then_some("the agent stops"),
             self.events.has_commands().then_some("a command waits"),
             snapshot.scheduled_restart.is_some().then_some("a restart is scheduled"),

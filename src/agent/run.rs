@@ -112,7 +112,7 @@ pub async fn run(
     publisher.change(|snapshot| snapshot.set_settings(&for_core, dynamic.clone()));
     let watchdog = watchdog(&local, settings.timing);
     let peers = Arc::new(HttpPeers::new(client.clone(), local.scope.scope()));
-    postgres.set_page_lsn_client(peers.clone());
+    postgres.delta_copier.set_page_lsn_client(peers.clone());
     let in_use = {
         let shown = publisher.clone();
         let effects = ConfigEffects {
@@ -232,7 +232,7 @@ pub async fn run(
 
     replacement_task.abort();
     notify(&[sd_notify::NotifyState::Stopping]);
-    postgres.leave_callbacks().await;
+    postgres.callbacks.detach_callbacks().await;
     startup_checks::wait_for_successor(&dcs, &local).await;
     lease.close();
     let _ = end_api.send(());

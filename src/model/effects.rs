@@ -107,3 +107,10 @@ pub enum PgError {
         why: String,
     },
 }
+
+impl PgError {
+    /// Returns the error of an operation that failed for this reason.
+    pub fn failed(what: &'static str, why: impl ToString) -> Self {
+        Self::Failed { what, why: why.to_string() }
+    }
+}

@@ -4,10 +4,11 @@
 //! queue of its own. The agent does not wait for scripts. With `callback_timeout` they queue up instead, at
 //! most one of each kind, and each may run for that time. (HA-319)
 
-use crate::process::subprocess::command_line;
+use crate::process::subprocess::{SubprocessOptions, command_line};
 use crate::scripts::RunningScripts;
-use crate::server::LocalPostgres;
+use crate::state::ServerState;
 use hathi_dcs::{Deadline, Role};
+use hathi_model::effects::PgError;
 use hathi_process::{ProcessId, descendants, kill};
 use parking_lot::Mutex;
 use rustix::process::Signal;
@@ -38,20 +39,6 @@ impl CallbackAction {
             Self::RoleChange => "on_role_change",
         }
     }
-}
-
-/// The two queues, and the role that the scripts know.
-#[derive(Default)]
-pub(super) struct CallbackRunner {
-    main: CallbackQueue,
-    reload: CallbackQueue,
-    /// The role that the last callback reported. (PG-067)
-    last_reported: Mutex<Option<Role>>,
-    /// The data directory is that of a primary, and this agent process has run no callback yet. The agent
-    /// may have reported `primary` before its restart. (PG-089)
-    former_primary: AtomicBool,
-    /// The callback to run when the server is ready next.
-    pending: Mutex<Option<CallbackAction>>,
 }
 
 #[derive(Default)]
@@ -126,10 +113,32 @@ async fn run(action: CallbackAction, mut command: Command, listed: &RunningScrip
     }
 }
 
+/// Runs the user's scripts, and remembers the role that they know.
+pub struct CallbackRunner {
+    server: Arc<ServerState>,
+    main: CallbackQueue,
+    reload: CallbackQueue,
+    /// The role that the last callback reported. (PG-067)
+    last_reported: Mutex<Option<Role>>,
+    /// The data directory is that of a primary, and this agent process has run no callback yet. The agent
+    /// may have reported `primary` before its restart. (PG-089)
+    former_primary: AtomicBool,
+    /// The callback to run when the server is ready next.
+    pending: Mutex<Option<CallbackAction>>,
+    pub(crate) scripts: RunningScripts,
+}
+
 impl CallbackRunner {
-    /// Creates the state for a server that has this role on disk.
-    pub fn of(role: Role) -> Self {
-        Self { former_primary: AtomicBool::new(role == Role::Demoted), ..Self::default() }
+    pub(crate) fn new(server: Arc<ServerState>, role_on_disk: Role) -> Self {
+        Self {
+            server,
+            main: CallbackQueue::default(),
+            reload: CallbackQueue::default(),
+            last_reported: Mutex::default(),
+            former_primary: AtomicBool::new(role_on_disk == Role::Demoted),
+            pending: Mutex::default(),
+            scripts: RunningScripts::default(),
+        }
     }
 
     /// True if the last report to the scripts was that this server leads.
@@ -141,11 +150,11 @@ impl CallbackRunner {
         }
     }
 
-    pub fn expect_start(&self) {
+    pub(crate) fn expect_start(&self) {
         *self.pending.lock() = Some(CallbackAction::Start);
     }
 
-    pub fn expect_restart(&self) {
+    pub(crate) fn expect_restart(&self) {
         *self.pending.lock() = Some(CallbackAction::Restart);
     }
 
@@ -158,31 +167,17 @@ impl CallbackRunner {
         }
         Some(pending)
     }
-}
 
-/// True if a server that had role `was` and now follows an upstream in role `is` has changed its role.
-/// (PG-067)
-fn is_role_change(was: Role, is: Role) -> bool {
-    let secondary = matches!(is, Role::Replica | Role::StandbyLeader);
-    match was {
-        Role::Primary | Role::Promoted | Role::Demoted => secondary,
-        Role::Replica => is == Role::StandbyLeader,
-        Role::StandbyLeader => is == Role::Replica,
-        Role::Uninitialized => false,
-    }
-}
-
-impl LocalPostgres {
     /// Starts the script of this action, if there is one. (PG-083, PG-086)
-    pub(super) fn fire(&self, action: CallbackAction) {
-        self.fire_as(action, self.role());
+    pub(crate) fn run_callback(&self, action: CallbackAction) {
+        self.run_callback_as(action, self.server.role());
     }
 
-    fn fire_as(&self, action: CallbackAction, role: Role) {
-        if self.bootstrapping.load(Ordering::Acquire) {
+    fn run_callback_as(&self, action: CallbackAction, role: Role) {
+        if self.server.is_bootstrapping() {
             return;
         }
-        let settings = self.settings();
+        let settings = self.server.settings();
         let text = settings.callbacks.get(action.key());
         let believed = match (action, role) {
             // After `on_stop` the script knows that this server is no primary any more.
@@ -197,7 +192,7 @@ impl LocalPostgres {
             ) => Some(role),
         };
         if let Some(believed) = believed {
-            *self.callbacks.last_reported.lock() = Some(believed);
+            *self.last_reported.lock() = Some(believed);
         }
         let Some(text) = text else { return };
         let argument = match role {
@@ -218,11 +213,11 @@ impl LocalPostgres {
         command.args([action.key(), argument.as_str(), &settings.scope]);
         command.stdin(Stdio::null()).process_group(0).kill_on_drop(false);
         let scripts = match action {
-            CallbackAction::Reload => &self.callbacks.reload,
+            CallbackAction::Reload => &self.reload,
             CallbackAction::Start
             | CallbackAction::Stop
             | CallbackAction::Restart
-            | CallbackAction::RoleChange => &self.callbacks.main,
+            | CallbackAction::RoleChange => &self.main,
         };
         let listed = self.scripts.clone();
         if settings.callback_timeout > 0 {
@@ -246,7 +241,7 @@ impl LocalPostgres {
 
     /// True while a callback runs or waits.
     pub fn has_callbacks(&self) -> bool {
-        [&self.callbacks.main, &self.callbacks.reload].into_iter().any(|scripts| {
+        [&self.main, &self.reload].into_iter().any(|scripts| {
             let is_queued = scripts.queue.lock().working;
             is_queued || scripts.running.lock().as_ref().is_some_and(|task| !task.is_finished())
         })
@@ -254,11 +249,10 @@ impl LocalPostgres {
 
     /// Prepares the end of the agent. Running scripts continue without it; waiting ones get up to 5 s to
     /// begin.
-    pub async fn leave_callbacks(&self) {
+    pub async fn detach_callbacks(&self) {
         let by = Deadline::in_ms(5_000);
         let waits = |scripts: &CallbackQueue| !scripts.queue.lock().waiting.is_empty();
-        while (waits(&self.callbacks.main) || waits(&self.callbacks.reload)) && !by.left().is_zero()
-        {
+        while (waits(&self.main) || waits(&self.reload)) && !by.left().is_zero() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         LEAVING.store(true, Ordering::Release);
@@ -266,30 +260,61 @@ impl LocalPostgres {
 
     /// Calls `on_role_change` with `demoted`, if the last report to the scripts was that this server is a primary.
     /// (PG-089)
-    pub(super) fn report_end_of_leadership(&self) {
-        if self.callbacks.was_reported_primary() {
-            self.fire_as(CallbackAction::RoleChange, Role::Demoted);
+    pub(crate) fn report_end_of_leadership(&self) {
+        if self.was_reported_primary() {
+            self.run_callback_as(CallbackAction::RoleChange, Role::Demoted);
         }
     }
 
-    pub(super) fn fire_reload(&self) {
-        self.fire(CallbackAction::Reload);
+    pub(crate) fn run_on_reload(&self) {
+        self.run_callback(CallbackAction::Reload);
     }
 
     /// Runs the callback that waited for the server to become ready. (PG-030)
-    pub(super) fn fire_pending(&self) {
-        if self.bootstrapping.load(Ordering::Acquire) {
+    pub(crate) fn run_pending(&self) {
+        if self.server.is_bootstrapping() {
             return;
         }
-        if let Some(action) = self.callbacks.take_pending(self.role()) {
-            self.fire(action);
+        if let Some(action) = self.take_pending(self.server.role()) {
+            self.run_callback(action);
         }
     }
 
     /// True if the server now follows an upstream, without a restart, in another role than before. (PG-067)
-    pub(super) fn role_changed(&self) -> bool {
-        let was = *self.callbacks.last_reported.lock();
-        was.is_some_and(|was| is_role_change(was, self.role()))
+    pub(crate) fn has_role_changed(&self) -> bool {
+        let was = *self.last_reported.lock();
+        was.is_some_and(|was| is_role_change(was, self.server.role()))
+    }
+
+    /// Runs a script to its end, within `postgresql.script_timeout` and the limits of `options`. (PG-621)
+    ///
+    /// # Errors
+    /// The script did not start, failed, or is being ended. The log has the error.
+    pub(crate) async fn run_script(
+        &self,
+        text: &str,
+        mut options: SubprocessOptions<'_>,
+    ) -> Result<(), PgError> {
+        let warn = |why: &PgError| tracing::warn!(target: "hathi::postgres", "{why}");
+        let command = command_line(options.what, text).inspect_err(warn)?;
+        if let seconds @ 1.. = self.server.settings().script_timeout {
+            let limit = Deadline::in_ms(u64::from(seconds) * 1000);
+            options.by = Some(options.by.map_or(limit, |by| by.earlier(limit)));
+        }
+        let _running = self.scripts.register(options.what);
+        options.success(command).await.map(drop).inspect_err(warn)
+    }
+}
+
+/// True if a server that had role `was` and now follows an upstream in role `is` has changed its role.
+/// (PG-067)
+fn is_role_change(was: Role, is: Role) -> bool {
+    let secondary = matches!(is, Role::Replica | Role::StandbyLeader);
+    match was {
+        Role::Primary | Role::Promoted | Role::Demoted => secondary,
+        Role::Replica => is == Role::StandbyLeader,
+        Role::StandbyLeader => is == Role::Replica,
+        Role::Uninitialized => false,
     }
 }
 
@@ -316,6 +341,7 @@ impl Drop for ProcessTreeGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::server::LocalPostgres;
     use std::collections::BTreeMap;
 
     /// Proves HA-319, CFG-492 and PG-463 (the queue): callbacks wait for each other, a newer one replaces a waiting one of its
@@ -367,7 +393,7 @@ mod tests {
             ("on_stop".into(), tells("stopped")),
         ]);
         let postgres = LocalPostgres::new(Arc::new(settings), crate::PostmasterHooks::default());
-        postgres.become_role(Role::Replica);
+        postgres.server.set_role(Role::Replica);
         let by = Deadline::in_ms(60_000);
         let told = async |name: &str| loop {
             let text = std::fs::read_to_string(at(name)).unwrap_or_default();
@@ -377,15 +403,15 @@ mod tests {
             assert!(!by.left().is_zero(), "no {name}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         };
-        postgres.fire(CallbackAction::Start);
+        postgres.callbacks.run_callback(CallbackAction::Start);
         let pids = told("begun").await;
         let running: Vec<_> =
             pids.split(' ').map(|pid| ProcessId::of(pid.parse().unwrap()).unwrap()).collect();
         assert_eq!(running.len(), 2, "{pids}");
-        postgres.fire(CallbackAction::Reload);
+        postgres.callbacks.run_callback(CallbackAction::Reload);
         assert_eq!(told("reloaded").await, "on_reload replica demo");
         assert!(running.iter().all(|process| process.alive().is_some()));
-        postgres.fire(CallbackAction::Stop);
+        postgres.callbacks.run_callback(CallbackAction::Stop);
         assert_eq!(told("stopped").await, "on_stop replica demo");
         while running.iter().any(|process| process.alive().is_some()) {
             assert!(!by.left().is_zero(), "the first script still runs");
@@ -421,31 +447,29 @@ mod tests {
             }
         };
         let all = pg(&["on_start", "on_stop", "on_role_change"]);
-        all.become_role(Role::Primary);
-        all.fire(CallbackAction::Start);
-        all.report_end_of_leadership();
-        all.report_end_of_leadership();
+        all.server.set_role(Role::Primary);
+        all.callbacks.run_callback(CallbackAction::Start);
+        all.callbacks.report_end_of_leadership();
+        all.callbacks.report_end_of_leadership();
         heard(&["on_start primary demo", "on_role_change demoted demo"]).await;
-        all.fire(CallbackAction::Start);
-        all.fire(CallbackAction::Stop);
-        all.report_end_of_leadership();
+        all.callbacks.run_callback(CallbackAction::Start);
+        all.callbacks.run_callback(CallbackAction::Stop);
+        all.callbacks.report_end_of_leadership();
         heard(&["on_start primary demo", "on_stop primary demo"]).await;
-        all.become_role(Role::Replica);
-        all.fire(CallbackAction::Start);
-        all.report_end_of_leadership();
+        all.server.set_role(Role::Replica);
+        all.callbacks.run_callback(CallbackAction::Start);
+        all.callbacks.report_end_of_leadership();
         heard(&["on_start replica demo"]).await;
         let without_stop = pg(&["on_start", "on_role_change"]);
-        without_stop.become_role(Role::Promoted);
-        without_stop.fire(CallbackAction::RoleChange);
+        without_stop.server.set_role(Role::Promoted);
+        without_stop.callbacks.run_callback(CallbackAction::RoleChange);
         heard(&["on_role_change primary demo"]).await;
-        without_stop.fire(CallbackAction::Stop);
-        without_stop.report_end_of_leadership();
+        without_stop.callbacks.run_callback(CallbackAction::Stop);
+        without_stop.callbacks.report_end_of_leadership();
         heard(&["on_role_change demoted demo"]).await;
-        assert!(!CallbackRunner::of(Role::Replica).was_reported_primary());
-        assert!(
-            CallbackRunner::of(Role::Demoted).was_reported_primary(),
-            "a former life may have told it"
-        );
+        let runner = |role| CallbackRunner::new(all.server.clone(), role);
+        assert!(!runner(Role::Replica).was_reported_primary());
+        assert!(runner(Role::Demoted).was_reported_primary(), "a former life may have told it");
     }
 
     /// Proves PG-067 (what a role change is).

@@ -1,7 +1,7 @@
 //! Implements the HA core's port [`Postgres`] for [`LocalPostgres`].
 
-use crate::LocalPostgres;
 use crate::callbacks::CallbackAction;
+use crate::server::LocalPostgres;
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 use hathi_dcs::{Deadline, Role, State, Timeline};
@@ -17,32 +17,32 @@ use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, 
 #[async_trait]
 impl Postgres for LocalPostgres {
     async fn observe(&self, by: Deadline) -> Observation {
-        self.observe_server(by).await
+        self.observer.observe_server(by).await
     }
 
     async fn control(&self, by: Deadline) -> Option<ControlData> {
-        self.control_data(by).await
+        self.data_dir.control_data(by).await
     }
 
     fn set_role(&self, role: Role) {
-        self.become_role(role);
-        self.apply_due_settings();
+        self.server.set_role(role);
+        self.config_files.apply_due_settings();
     }
 
     fn set_target_timeline(&self, timeline: Option<Timeline>) {
-        self.with_facts(|facts| facts.next_target_timeline = timeline);
+        self.monitor.set_next_target_timeline(timeline);
     }
 
     fn note_kept_data(&self, data: Option<&DivergedData>) {
-        self.write_kept_data(data);
+        self.data_dir.write_diverged_data_note(data);
     }
 
     fn set_state(&self, state: State) {
-        self.enter(state);
+        self.server.set_state(state);
     }
 
     async fn follow_change(&self, upstream: Option<&Upstream>, by: Deadline) -> FollowChange {
-        self.compare_follow(upstream, by).await
+        self.follower.compare_follow(upstream, by).await
     }
 
     async fn follow_by_reload(
@@ -50,15 +50,16 @@ impl Postgres for LocalPostgres {
         upstream: Option<&Upstream>,
         by: Deadline,
     ) -> Result<(), PgError> {
-        limited("follow", by, self.reload_to_follow(upstream)).await
+        limited("follow", by, self.follower.reload_to_follow(upstream)).await
     }
 
     async fn set_sync_names(&self, names: Option<&str>, by: Deadline) -> Result<(), PgError> {
-        limited("synchronous_standby_names", by, self.change_sync_names(names, by)).await
+        limited("synchronous_standby_names", by, self.config_files.change_sync_names(names, by))
+            .await
     }
 
     async fn set_slots(&self, plan: &SlotPlan, by: Deadline) -> Result<(), PgError> {
-        self.bring_slots(plan, by).await
+        self.slots.apply_plan(plan, by).await
     }
 
     async fn read_logical_slots(
@@ -66,11 +67,11 @@ impl Postgres for LocalPostgres {
         source: &Upstream,
         names: &[String],
     ) -> Result<SlotFiles, PgError> {
-        self.slots_to_copy(source, names).await
+        self.slot_copier.read_slot_files(source, names).await
     }
 
     async fn write_logical_slots(&self, files: &SlotFiles) -> Result<(), PgError> {
-        self.restart_with_slots(files).await
+        self.slot_copier.restart_with_slots(files).await
     }
 
     async fn ready_failover_slots(
@@ -78,19 +79,19 @@ impl Postgres for LocalPostgres {
         member: &Upstream,
         by: Deadline,
     ) -> Result<Vec<String>, PgError> {
-        self.failover_slots_of(member, by).await
+        self.slots.ready_failover_slots(member, by).await
     }
 
     async fn checkpoint(&self, by: Deadline) -> Result<(), PgError> {
-        self.run_checkpoint(by).await.map_err(|why| Self::failed("checkpoint", why))
+        self.supervisor.run_checkpoint(by).await.map_err(|why| PgError::failed("checkpoint", why))
     }
 
     async fn local_history(&self, timeline: Timeline, by: Deadline) -> Option<Vec<TimelineEnd>> {
-        self.history_file(timeline, by).await
+        self.rewinder.read_history_file(timeline, by).await
     }
 
     async fn local_end(&self, by: Deadline) -> Option<LocalEnd> {
-        self.end_of_local_log(by).await
+        self.rewinder.end_of_local_wal(by).await
     }
 
     async fn source_history(
@@ -98,61 +99,61 @@ impl Postgres for LocalPostgres {
         source: &Upstream,
         by: Deadline,
     ) -> Result<SourceHistory, PgError> {
-        self.ask_source(source, by).await
+        self.rewinder.query_source_history(source, by).await
     }
 
     fn report_role_change(&self) {
-        if self.role_changed() {
-            self.fire(CallbackAction::RoleChange);
+        if self.callbacks.has_role_changed() {
+            self.callbacks.run_callback(CallbackAction::RoleChange);
         }
     }
 
     fn report_demotion(&self) {
-        self.report_end_of_leadership();
+        self.callbacks.report_end_of_leadership();
     }
 
     fn stop_blocked_by(&self) -> Option<String> {
-        self.waits_for.lock().clone()
+        self.stopper.blocked_by()
     }
 
     async fn archives(&self, _by: Deadline) -> bool {
-        self.archive_command().await.is_some()
+        self.archiver.archive_command().await.is_some()
     }
 
     async fn archive_shutdown_checkpoint(&self, by: Deadline) -> Result<(), PgError> {
-        limited("archive_command", by, self.archive_last_segment(by)).await
+        limited("archive_command", by, self.archiver.archive_last_segment(by)).await
     }
 
     fn cancel(&self) {
-        self.cancel.set(true);
+        self.server.cancel.set(true);
     }
 
     fn clear_cancel(&self) {
-        self.cancel.set(false);
+        self.server.cancel.set(false);
     }
 
     async fn bootstrap(&self) -> Result<(), PgError> {
-        self.bootstrap_server().await
+        self.bootstrapper.bootstrap_server().await
     }
 
     async fn post_bootstrap(&self) -> Result<(), PgError> {
-        self.finish_bootstrap().await
+        self.bootstrapper.finish_bootstrap().await
     }
 
     async fn set_data_dir_aside(&self) -> Result<(), PgError> {
-        self.rename_data_dir().await
+        self.bootstrapper.rename_data_dir().await
     }
 
     async fn check_delta_copy(&self, request: &DeltaRequest) -> Result<(), DeltaRefusal> {
-        self.check_delta(request).await
+        self.delta_copier.check_delta(request).await
     }
 
     async fn delta_copy(&self, request: &DeltaRequest) -> Result<(), DeltaRefusal> {
-        self.copy_delta(request).await
+        self.delta_copier.copy_delta(request).await
     }
 
     async fn clone_from(&self, source: &Upstream, by: CloneMethod) -> Result<(), PgError> {
-        self.copy_from(source, by).await
+        self.cloner.copy_from(source, by).await
     }
 
     async fn start(&self, how: StartMode, by: Deadline) -> Result<StartOutcome, PgError> {
@@ -160,40 +161,40 @@ impl Postgres for LocalPostgres {
             && source.has_address()
             && !source.remote
         {
-            self.help_to_open(source.clone());
+            self.supervisor.hasten_consistency(source.clone());
         }
-        self.start_server(how, by).await
+        self.starter.start_server(how, by).await
     }
 
     async fn prepare_stop(&self, how: &StopRequest) {
-        let _busy = self.busy();
-        if let Some(postmaster) = self.find_postmaster().await {
-            self.prepare_server_stop(how, &postmaster).await;
+        let _busy = self.server.mark_busy();
+        if let Some(postmaster) = self.supervisor.find_postmaster().await {
+            self.stopper.prepare_server_stop(how, &postmaster).await;
         }
     }
 
     fn stop(&self, how: StopRequest) -> BoxStream<'static, StopProgress> {
-        self.stop_server(how)
+        self.stopper.stop_server(how)
     }
 
     async fn pre_promote(&self) -> Result<(), PgError> {
-        self.run_pre_promote().await
+        self.promoter.run_pre_promote().await
     }
 
     async fn promote(&self, by: Deadline) -> Result<(), PgError> {
-        self.promote_server(by).await
+        self.promoter.promote_server(by).await
     }
 
     async fn recover_in_single_user_mode(&self) -> Result<(), PgError> {
-        self.recover_alone().await
+        self.single_user.run_crash_recovery().await
     }
 
     async fn rewind(&self, source: &Upstream) -> Result<(), PgError> {
-        self.rewind_with_own_files(source).await
+        self.rewinder.rewind_with_own_files(source).await
     }
 
     async fn remove_data_dir(&self) -> Result<(), PgError> {
-        self.delete_data_dir().await
+        self.cloner.delete_data_dir().await
     }
 }
 

@@ -16,10 +16,9 @@ impl LocalPostgres {
     pub fn known_problems(&self, seen: &Observation) -> Vec<Problem> {
         // The slot was dropped, or this server leads again.
         if !seen.slots.iter().any(|slot| slot.unsynced) {
-            self.forget_failure(ProblemKind::Slot);
+            self.server.forget_failure(ProblemKind::Slot);
         }
-        let mut problems: Vec<Problem> =
-            self.failures.lock().iter().map(|(kind, what)| Problem::new(*kind, what)).collect();
+        let mut problems = self.server.failures();
         let mut add = |kind, what: String| problems.push(Problem::new(kind, &what));
         if let DataDirContent::Inaccessible(why) = &seen.data_dir {
             add(ProblemKind::DataDirectory, format!("the data directory cannot be read: {why}"));
@@ -28,13 +27,14 @@ impl LocalPostgres {
         if let (ServerStatus::Unresponsive(why), State::Running) = (&seen.server, seen.state) {
             add(ProblemKind::Unresponsive, format!("PostgreSQL does not answer: {why}"));
         }
-        let held: Vec<String> = self.last_start.lock().held_parameters().into_keys().collect();
+        let held: Vec<String> =
+            self.server.active_settings.start_memory().held_parameters().into_keys().collect();
         // While a start is repeated, it is not known yet whether the earlier values help.
         if !held.is_empty() && seen.state == State::Running {
             let what = "PostgreSQL did not start as configured, and runs with earlier values of";
             add(ProblemKind::Parameters, format!("{what} {}", held.join(", ")));
         }
-        if let Some(what) = self.scripts.describe_slow() {
+        if let Some(what) = self.callbacks.scripts.describe_slow() {
             add(ProblemKind::Script, what);
         }
         problems
@@ -42,9 +42,10 @@ impl LocalPostgres {
 
     /// Returns the problems of the free space and of the archive. Blocks on the disk.
     pub fn disk_problems(&self) -> Vec<Problem> {
-        let data_dir = &self.settings().data_dir;
+        let data_dir = &self.server.settings().data_dir;
         // A standby may keep marks from its time as the primary, on which no archiver works.
-        let backlog = self.is_primary().then(|| archive_backlog::read(data_dir, SystemTime::now()));
+        let backlog =
+            self.monitor.is_primary().then(|| archive_backlog::read(data_dir, SystemTime::now()));
         let backlog =
             backlog.and_then(Result::ok).filter(|backlog| backlog.longest > ARCHIVE_DELAY_LIMIT);
         let archive = backlog.map(|backlog| {
@@ -55,21 +56,11 @@ impl LocalPostgres {
 
     /// Returns the problem of a disk that is almost full. Blocks on the disk.
     fn space_problem(&self) -> Option<Problem> {
-        disk_space::read(&self.settings().data_dir).into_iter().find_map(|(path, space)| {
+        disk_space::read(&self.server.settings().data_dir).into_iter().find_map(|(path, space)| {
             let free_mb = space.ok().filter(is_almost_full)?.free >> 20;
             let what = format!("the disk of {} has {free_mb} MB left", path.display());
             Some(Problem::new(ProblemKind::DiskSpace, &what))
         })
-    }
-
-    /// Records why an operation failed, until [`Self::forget_failure`].
-    pub(super) fn record_failure(&self, kind: ProblemKind, what: String) {
-        self.failures.lock().insert(kind, what);
-    }
-
-    /// Returns true if there was a failure of this kind.
-    pub(super) fn forget_failure(&self, kind: ProblemKind) -> bool {
-        self.failures.lock().remove(&kind).is_some()
     }
 }
 

@@ -5,7 +5,7 @@
 //! together.
 
 use crate::config::FORCED_PARAMETERS;
-use crate::process::single_user::parse_options;
+use crate::process::spawn::parse_options;
 use hathi_dcs::Deadline;
 use hathi_pgclient::Login;
 use hathi_pgclient::conninfo::Conninfo;

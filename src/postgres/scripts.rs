@@ -1,9 +1,6 @@
 //! The user's scripts that run now, and the time limit of those that the agent waits for. (PG-620, PG-621)
 
-use crate::process::subprocess::{SubprocessOptions, command_line};
-use crate::server::LocalPostgres;
-use hathi_dcs::{Deadline, Millis, boottime};
-use hathi_model::effects::PgError;
+use hathi_dcs::{Millis, boottime};
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 
@@ -40,26 +37,5 @@ impl RunningScripts {
         let slow: Vec<_> =
             self.0.lock().iter().filter_map(Weak::upgrade).filter_map(describe).collect();
         (!slow.is_empty()).then(|| slow.join(", "))
-    }
-}
-
-impl LocalPostgres {
-    /// Runs a script to its end, within `postgresql.script_timeout` and the limits of `options`. (PG-621)
-    ///
-    /// # Errors
-    /// The script did not start, failed, or is being ended. The log has the error.
-    pub(super) async fn run_script(
-        &self,
-        text: &str,
-        mut options: SubprocessOptions<'_>,
-    ) -> Result<(), PgError> {
-        let warn = |why: &PgError| tracing::warn!(target: "hathi::postgres", "{why}");
-        let command = command_line(options.what, text).inspect_err(warn)?;
-        if let seconds @ 1.. = self.settings().script_timeout {
-            let limit = Deadline::in_ms(u64::from(seconds) * 1000);
-            options.by = Some(options.by.map_or(limit, |by| by.earlier(limit)));
-        }
-        let _running = self.scripts.register(options.what);
-        options.success(command).await.map(drop).inspect_err(warn)
     }
 }

@@ -246,7 +246,7 @@ pub async fn before_start(
     if is_overruled(cycle) {
         return None;
     }
-    // The replay would create the tablespace anew in the empty mount point.
+    // The replay would create the tablespace again in the empty mount point.
     if cycle.pg.storage.missing_tablespace.is_some() {
         return Some(hold(cycle).await);
     }

@@ -1,208 +1,20 @@
-//! Writes the configuration files, and puts changed settings in force. (PG-170 … PG-177, PG-240 …)
+//! Operations on the configuration files. All of them block on the disk. (PG-170 … PG-177)
 
 use crate::config::PostgresSettings;
-use crate::config::access_check::{AccessVerdict, lines_on_disk};
 use crate::config::postgresql_conf::{
     HEADER, RecoverySettings, access_file, cleaned_auto_conf, is_generated, postgresql_conf,
     recovery_parameters, written_recovery,
 };
 use crate::data_dir::atomic_files::{mode_for, remove, replace, replace_if_changed};
-use crate::data_dir::major_version;
-use crate::server::{LocalPostgres, on_disk};
-use hathi_dcs::{Deadline, State};
-use hathi_model::effects::PgError;
-use hathi_model::problem::ProblemKind;
-use hathi_pgclient::conninfo::{ServerAddress, passfile};
-use rustix::process::Signal;
+use crate::data_dir::{major_version, restore_progress};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-
-const OPERATION: &str = "writing the configuration";
-/// Time limit in milliseconds for the queries of a reload.
-const QUERY_LIMIT_MS: u64 = 2_000;
-/// Time limit in milliseconds for finding out which of several passwords a server accepts.
-const LOGIN_LIMIT_MS: u64 = 1_000;
-
-impl LocalPostgres {
-    /// Puts the settings in force as far as a reload can: writes the files that changed, and reloads if one
-    /// did. The next observation reports what needs a restart. (PG-240 … PG-243)
-    ///
-    /// A file cannot be written, or PostgreSQL could not read a value. Nothing was reloaded.
-    pub async fn apply_configuration(&self) -> Result<(), PgError> {
-        let state = self.state();
-        let settings = self.settings();
-        let may = matches!(state, State::Running | State::Starting | State::Restarting);
-        if !may || self.is_busy() || major_version(&settings.data_dir) == 0 {
-            // The start writes the files; a missing data directory has none. (PG-106)
-            // A start that is under way may have written them already. (PG-622)
-            self.settings_due.fetch_or(may, Ordering::AcqRel);
-            return Ok(());
-        }
-        // The next observation repeats what failed. (PG-622)
-        self.put_in_force().await.inspect_err(|_| self.settings_due.store(true, Ordering::Release))
-    }
-
-    /// Writes the files, asks the running server about those that control logins, and reloads. (PG-545)
-    pub(crate) async fn put_in_force(&self) -> Result<(), PgError> {
-        let settings = self.settings();
-        // A library that was installed since needs no restart.
-        self.dry_runs.lock().forget_missing();
-        let before = lines_on_disk(settings).await;
-        let changed = self.rewrite_configuration().await?;
-        let was_asked =
-            self.change_start_memory(|memory| std::mem::replace(&mut memory.access_checked, true));
-        if !changed && was_asked {
-            return Ok(());
-        }
-        let by = Deadline::in_ms(QUERY_LIMIT_MS);
-        let verdict = self.hold_refused_lines(&before, by).await;
-        let again = verdict == AccessVerdict::Held && self.rewrite_configuration().await?;
-        if changed || again {
-            self.reload().await?;
-            self.note_reload(&self.settings(), verdict == AccessVerdict::Accepted, by).await;
-        }
-        Ok(())
-    }
-
-    /// Puts settings that are due in force, as far as a reload can, if the server runs; otherwise its start
-    /// does. Works beside the caller, because the check of the settings must delay neither a cycle nor a promotion.
-    /// (PG-392)
-    pub(crate) fn apply_due_settings(&self) {
-        let may = self.state() == State::Running && !self.is_busy();
-        if !may || !self.settings_due.swap(false, Ordering::AcqRel) {
-            return;
-        }
-        let postgres = self.clone();
-        tokio::spawn(async move {
-            if let Err(why) = postgres.put_in_force().await {
-                // The next observation repeats it.
-                postgres.settings_due.store(true, Ordering::Release);
-                postgres.say_once(format!("the settings are not in force: {why}"));
-            }
-        });
-    }
-
-    /// Returns the recovery settings of a server that ran before this agent started; they stay as they are.
-    pub(crate) fn recovery_on_disk(&self, settings: &PostgresSettings) -> RecoverySettings {
-        if self.facts().is_primary != Some(false) {
-            return RecoverySettings::Primary;
-        }
-        let text = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
-        let auto_conf = text(&settings.data_dir.join("postgresql.auto.conf"));
-        RecoverySettings::Given(given_recovery(&text(&settings.config_file()), &auto_conf))
-    }
-
-    /// Sends SIGHUP and runs the callback. (PG-062)
-    pub(crate) async fn reload(&self) -> Result<(), PgError> {
-        self.signal_reload().await?;
-        self.fire_reload();
-        Ok(())
-    }
-
-    pub(crate) async fn signal_reload(&self) -> Result<(), PgError> {
-        let failed = |why: String| Self::failed("reload", why);
-        let Some(postmaster) = self.find_postmaster().await else {
-            return Err(failed("PostgreSQL does not run".into()));
-        };
-        if !postmaster.signal(Signal::HUP).map_err(failed)? {
-            return Err(failed("PostgreSQL does not run".into()));
-        }
-        Ok(())
-    }
-
-    /// Writes all files. Returns whether a file that a reload reads has changed. `parameters` are those of
-    /// this start if they differ from the configured ones. (PG-190)
-    pub(crate) async fn write_configuration(
-        &self,
-        recovery: &RecoverySettings,
-        parameters: Option<BTreeMap<String, String>>,
-    ) -> Result<bool, PgError> {
-        let _writing = self.files.lock().await;
-        self.write_locked(recovery, parameters).await
-    }
-
-    /// Writes all files with the recovery settings that the server has. They are read under the lock, because the
-    /// writer before may have changed the upstream.
-    pub(crate) async fn rewrite_configuration(&self) -> Result<bool, PgError> {
-        let _writing = self.files.lock().await;
-        let recovery = self.recovery().unwrap_or_else(|| self.recovery_on_disk(&self.settings()));
-        self.write_locked(&recovery, None).await
-    }
-
-    async fn write_locked(
-        &self,
-        recovery: &RecoverySettings,
-        parameters: Option<BTreeMap<String, String>>,
-    ) -> Result<bool, PgError> {
-        let settings = self.fitted(self.settings()).await;
-        let recovery = recovery.clone();
-        let mut parameters = parameters.unwrap_or_else(|| settings.effective_parameters());
-        let file = settings.config_file();
-        let before = on_disk(move || std::fs::read_to_string(file)).await;
-        let before = before.and_then(Result::ok).unwrap_or_default();
-        self.manage_names(&recovery, settings.synchronous, &before, &mut parameters);
-        self.manage_synchronized_slots(&recovery, &before, &mut parameters);
-        for (name, change) in self.facts().raised {
-            parameters.insert(name, change.old_value);
-        }
-        let target = self.facts().target_timeline;
-        let work = on_disk(move || write_all(&settings, &recovery, target, &parameters));
-        let result = work.await.unwrap_or_else(|| Err("the agent is ending".into()));
-        match result {
-            // An attempt that failed may have changed some files, which no reload has read. (PG-622)
-            Ok(changed) => Ok(self.forget_failure(ProblemKind::Configuration) || changed),
-            Err(why) => {
-                self.record_failure(
-                    ProblemKind::Configuration,
-                    format!("PostgreSQL's configuration cannot be written: {why}"),
-                );
-                Err(Self::failed(OPERATION, why))
-            }
-        }
-    }
-
-    /// Writes the passfile of this login at this address, with the password that the server there accepts. Does not
-    /// touch the file if there is no password. (PG-331, PG-332, PG-592)
-    pub(crate) async fn write_passfile(
-        &self,
-        path: &Path,
-        address: &ServerAddress,
-        login: &hathi_pgclient::Login,
-    ) -> Result<(), PgError> {
-        let login = self.accepted_login(address, login, Deadline::in_ms(LOGIN_LIMIT_MS)).await;
-        let Some(text) = passfile(address, &login) else { return Ok(()) };
-        let path = path.to_owned();
-        let written = on_disk(move || {
-            if let Some(directory) = path.parent() {
-                std::fs::create_dir_all(directory)?;
-            }
-            replace_if_changed(&path, text.as_bytes(), 0o600)
-        });
-        let written = written.await;
-        self.disk_written();
-        match written {
-            Some(Ok(_)) => Ok(()),
-            Some(Err(why)) => Err(Self::failed("writing the passfile", why)),
-            None => Err(PgError::Cancelled),
-        }
-    }
-
-    /// Saves copies of the configuration files, in case an original is missing after a clone. (PG-176)
-    pub(crate) async fn save_copies(&self, settings: Arc<PostgresSettings>) {
-        let saved = on_disk(move || copy_files(&settings)).await;
-        if let Some(Err(why)) = saved {
-            tracing::warn!(target: "hathi::postgres", "copies of the configuration files: {why}");
-        }
-    }
-}
 
 /// Returns the recovery settings that have to be written for a standby to go on as it is. If postgresql.conf has some,
 /// those of postgresql.auto.conf join them, because the write removes them there: `pg_basebackup -R` leaves the address
 /// of the primary in that file. If postgresql.conf has none, both files keep what they have.
-fn given_recovery(postgresql_conf: &str, auto_conf: &str) -> BTreeMap<String, String> {
+pub(super) fn given_recovery(postgresql_conf: &str, auto_conf: &str) -> BTreeMap<String, String> {
     let mut given = written_recovery(postgresql_conf);
     if !given.is_empty() {
         given.extend(written_recovery(auto_conf));
@@ -210,7 +22,7 @@ fn given_recovery(postgresql_conf: &str, auto_conf: &str) -> BTreeMap<String, St
     given
 }
 
-fn write_all(
+pub(super) fn write_all(
     settings: &PostgresSettings,
     recovery: &RecoverySettings,
     target: Option<hathi_dcs::Timeline>,
@@ -382,9 +194,9 @@ fn copy_of(settings: &PostgresSettings, file: &Path) -> std::path::PathBuf {
     settings.data_dir.join(format!("{name}.backup"))
 }
 
-fn copy_files(settings: &PostgresSettings) -> io::Result<()> {
+pub(super) fn copy_files(settings: &PostgresSettings) -> io::Result<()> {
     // An agent that died at the very end of a bootstrap may have left this record. (PG-541)
-    crate::replication::restore::forget(&settings.data_dir)?;
+    restore_progress::forget(&settings.data_dir)?;
     for file in copied_files(settings) {
         let Ok(content) = std::fs::read(&file) else { continue };
         let copy = copy_of(settings, &file);

@@ -1,8 +1,8 @@
 //! Maps the typed configuration to [`PostgresSettings`]: names change, nothing is decided.
 
+use crate::config::files::synchronized_standby_slots;
 use crate::config::{
     Bootstrap, CustomBootstrap, PostgresSettings, RemoteRecovery, ReplicaMethod, ToolOption,
-    synchronized_standby_slots,
 };
 use hathi_config as config;
 use hathi_model::settings::{PermanentSlot, PermanentSlotKind};

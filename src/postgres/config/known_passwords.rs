@@ -112,7 +112,7 @@ impl KnownPasswords {
     /// Reads the passwords that the last agent of this member knew, and takes over the configured ones. Blocks on
     /// the disk. (PG-593)
     pub fn load(settings: &PostgresSettings) -> Self {
-        let text = record_file(settings).and_then(|path| std::fs::read(path).ok());
+        let text = passwords_file(settings).and_then(|path| std::fs::read(path).ok());
         let text = text.unwrap_or_default();
         let record = serde_json::from_slice::<PasswordRecord>(&text).ok().filter(|record| {
             record.scope == settings.scope && record.member == settings.name.as_str()
@@ -199,7 +199,7 @@ impl KnownPasswords {
 
 /// Returns the file in which the next agent of this member finds the passwords: beside the passfile, which is for its
 /// owner alone, too. `None`: this user may not create a file there. (PG-593)
-pub fn record_file(settings: &PostgresSettings) -> Option<PathBuf> {
+pub fn passwords_file(settings: &PostgresSettings) -> Option<PathBuf> {
     let path = settings.pgpass.with_extension("users");
     let may_write = path.parent().is_some_and(|directory| may_write(directory).is_ok());
     may_write.then_some(path)
@@ -283,7 +283,7 @@ mod tests {
         };
         let before = at("m", "one");
         let text = KnownPasswords::load(&before).record(&before).unwrap();
-        std::fs::write(record_file(&before).unwrap(), text).unwrap();
+        std::fs::write(passwords_file(&before).unwrap(), text).unwrap();
         for (settings, expected) in [
             (at("m", "two"), vec!["one", "two"]),
             (at("m", "one"), vec!["of the file"]),

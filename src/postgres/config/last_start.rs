@@ -4,17 +4,10 @@
 //! `postgres -C` reads a configuration, but applies none of it: only a real start checks certificates,
 //! memory, directories and access files. By then the old server has been stopped, on every member.
 
-use crate::config::PostgresSettings;
-use crate::config::auto_conf;
 use crate::config::auto_conf::AutoConfEntries;
-use crate::config::missing_resources;
 use crate::config::postgresql_conf::{HEADER, is_generated, is_recovery, written_line};
-use crate::data_dir::atomic_files::replace_if_changed;
-use crate::server::{LocalPostgres, on_disk};
+use crate::config::{PostgresSettings, auto_conf, missing_resources};
 use hathi_config::ServerRole;
-use hathi_dcs::Deadline;
-use hathi_model::effects::StartOutcome;
-use hathi_pgclient::session::{Session, literal};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -22,7 +15,7 @@ use std::sync::Arc;
 
 /// The file with the record, in the data directory. PostgreSQL's tools and the usual backup tools leave out
 /// names that begin like this, so no other member gets it.
-const RECORD_FILE: &str = "pgsql_tmp.hathi.last_start";
+pub(super) const RECORD_FILE: &str = "pgsql_tmp.hathi.last_start";
 
 pub(crate) const RESTORE_COMMAND: &str = "restore_command";
 
@@ -100,8 +93,8 @@ impl AccessFile {
 /// The configuration of one start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartedConfiguration {
-    parameters: BTreeMap<String, String>,
-    access: BTreeMap<AccessFile, Vec<String>>,
+    pub(super) parameters: BTreeMap<String, String>,
+    pub(super) access: BTreeMap<AccessFile, Vec<String>>,
     /// The entries of postgresql.auto.conf; `None`: not known. (PG-549)
     #[serde(default)]
     auto_conf: Option<AutoConfEntries>,
@@ -117,7 +110,7 @@ impl StartedConfiguration {
 
     /// Returns the configuration in the files that an agent wrote earlier, on this member or on the one that
     /// this data directory was copied from. Blocks on the disk.
-    fn of_files(settings: &PostgresSettings) -> Option<Self> {
+    pub(super) fn of_files(settings: &PostgresSettings) -> Option<Self> {
         const SOCKET_DIRECTORIES: &str = "unix_socket_directories";
         let text = std::fs::read_to_string(settings.config_file()).ok()?;
         if !is_generated(&text) {
@@ -162,7 +155,7 @@ pub struct HeldParameter {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct HeldLines {
+pub(super) struct HeldLines {
     configured: Vec<String>,
     used: Vec<String>,
 }
@@ -170,8 +163,8 @@ struct HeldLines {
 /// The configured values that are not in force, with the ones that are used instead.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldBack {
-    parameters: BTreeMap<String, HeldParameter>,
-    access: BTreeMap<AccessFile, HeldLines>,
+    pub(super) parameters: BTreeMap<String, HeldParameter>,
+    pub(super) access: BTreeMap<AccessFile, HeldLines>,
     /// The configured `restore_command`, if it is left out. The next agent tries it again.
     #[serde(skip)]
     restore_command: Option<String>,
@@ -184,7 +177,7 @@ impl HeldBack {
     }
 
     /// Returns all differences between the configuration and that of the last start.
-    fn between(configured: &PostgresSettings, started: &StartedConfiguration) -> Self {
+    pub(super) fn between(configured: &PostgresSettings, started: &StartedConfiguration) -> Self {
         let names: BTreeSet<&String> =
             configured.parameters.keys().chain(started.parameters.keys()).collect();
         let mut held = Self::default();
@@ -222,7 +215,7 @@ impl HeldBack {
         self.access.insert(file, HeldLines { configured, used });
     }
 
-    fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.parameters.is_empty() && self.access.is_empty() && self.restore_command.is_none()
     }
 
@@ -254,7 +247,7 @@ impl HeldBack {
     }
 
     /// `shared_buffers: "900GB" (in force: "16MB")`, for all of them.
-    fn text(&self, configured: &PostgresSettings) -> String {
+    pub(super) fn text(&self, configured: &PostgresSettings) -> String {
         let shown = |value: &Option<String>| match value {
             Some(value) => format!("{value:?}"),
             None => "the default".to_owned(),
@@ -273,7 +266,7 @@ impl HeldBack {
 
 /// The record on the disk.
 #[derive(Serialize, Deserialize)]
-struct StartRecord {
+pub(super) struct StartRecord {
     /// Scope and member identify the owner: a copied data directory may contain another member's record.
     scope: String,
     member: String,
@@ -287,11 +280,11 @@ pub struct StartMemory {
     of_all: Arc<PostgresSettings>,
     role: ServerRole,
     /// The configured settings in this role. (PG-392)
-    configured: Arc<PostgresSettings>,
-    started: Option<StartedConfiguration>,
+    pub(super) configured: Arc<PostgresSettings>,
+    pub(super) started: Option<StartedConfiguration>,
     /// The configuration of the start in progress.
-    tried: Option<StartedConfiguration>,
-    held: HeldBack,
+    pub(super) tried: Option<StartedConfiguration>,
+    pub(super) held: HeldBack,
     /// True if this agent has asked the server about the access files.
     pub(super) access_checked: bool,
 }
@@ -398,7 +391,7 @@ impl StartMemory {
         self.held.hold_lines(file, &configured, used);
     }
 
-    fn record(&self) -> StartRecord {
+    pub(super) fn record(&self) -> StartRecord {
         StartRecord {
             scope: self.configured.scope.clone(),
             member: self.configured.name.to_string(),
@@ -417,120 +410,6 @@ pub(super) fn is_proved_by_reload(name: &str, context: Option<&str>) -> bool {
         Some(_) => true,
         // A parameter of an extension that is not loaded.
         None => name.contains('.'),
-    }
-}
-
-impl LocalPostgres {
-    /// Records the configuration of this attempt. [`LocalPostgres::note_start`] confirms it.
-    pub(crate) async fn note_attempt(&self, settings: Arc<PostgresSettings>) {
-        let tried = on_disk(move || StartedConfiguration::of(&settings)).await;
-        self.last_start.lock().tried = tried;
-    }
-
-    /// Records that PostgreSQL started with this configuration.
-    pub(crate) fn note_start(&self) {
-        let mut memory = self.last_start.lock();
-        let Some(tried) = memory.tried.take() else { return };
-        memory.started = Some(tried);
-        drop(memory);
-        let postgres = self.clone();
-        tokio::spawn(async move { postgres.save_last_start().await });
-    }
-
-    /// Reads the configuration from the existing files, if there is no record. They are about to be
-    /// overwritten.
-    pub(crate) async fn know_last_start(&self, settings: Arc<PostgresSettings>) {
-        if self.last_start.lock().started.is_some() {
-            return;
-        }
-        let found = on_disk(move || StartedConfiguration::of_files(&settings)).await;
-        self.last_start.lock().started = found.flatten();
-    }
-
-    pub(crate) async fn save_last_start(&self) {
-        // Otherwise an older record could overwrite a newer one, and hold back values that were released.
-        let _writing = self.files.lock().await;
-        let record = self.last_start.lock().record();
-        let path = record_file(&self.settings());
-        let saved = on_disk(move || {
-            let text = serde_json::to_vec(&record)?;
-            replace_if_changed(&path, &text, 0o600)
-        });
-        if let Some(Err(why)) = saved.await {
-            tracing::debug!(target: "hathi::postgres", "{RECORD_FILE}: {why}");
-        }
-    }
-
-    /// Logs the values that are not in force, and why, after the server has started with those of its last
-    /// start. Asks the server about the access files, which may not have been the cause.
-    pub(crate) async fn tell_held(&self, why: &str, outcome: StartOutcome) {
-        let text = {
-            let memory = self.last_start.lock();
-            memory.held.text(&memory.configured)
-        };
-        tracing::error!(
-            target: "hathi::postgres",
-            "PostgreSQL does not start as configured, and runs with the configuration of its last start. Not in \
-             force until it is corrected, or a restart is asked for: {text}. The reason: {why}"
-        );
-        if outcome == StartOutcome::StillStarting {
-            return self.save_last_start().await;
-        }
-        let had_lines = self.change_start_memory(|memory| {
-            memory.access_checked = false;
-            !std::mem::take(&mut memory.held.access).is_empty()
-        });
-        if had_lines && let Err(why) = self.put_in_force().await {
-            tracing::warn!(target: "hathi::postgres", "{why}");
-        }
-        self.save_last_start().await;
-    }
-
-    /// Adds the values that a reload put in force to the configuration of the last start, unless they can
-    /// prevent a start. Otherwise a failed start would undo all changes since the last one. `access`: the
-    /// server was asked about the access files, too.
-    pub(crate) async fn note_reload(
-        &self,
-        settings: &PostgresSettings,
-        access: bool,
-        by: Deadline,
-    ) {
-        let Some(started) = self.last_start.lock().started.clone() else { return };
-        let held = HeldBack::between(settings, &started);
-        if held.is_empty() {
-            return;
-        }
-        let names: Vec<String> = held.parameters.keys().map(|name| literal(name)).collect();
-        let mut contexts = BTreeMap::new();
-        if !names.is_empty() {
-            let target = self.reachable_settings().local_target(2_000);
-            let Ok(session) = Session::open(&target, by).await else { return };
-            let sql = format!(
-                "SELECT lower(name), context FROM pg_settings WHERE lower(name) IN ({})",
-                names.join(", ")
-            );
-            let Ok(rows) = session.rows(&sql, by).await else { return };
-            for row in rows {
-                let text = |at: usize| row.try_get(at).ok().flatten().map(str::to_owned);
-                contexts.extend(text(0).zip(text(1)));
-            }
-        }
-        let reader = Arc::new(settings.clone());
-        let Some(now) = on_disk(move || StartedConfiguration::of(&reader)).await else { return };
-        {
-            let mut memory = self.last_start.lock();
-            let Some(started) = &mut memory.started else { return };
-            for (name, change) in held.parameters {
-                if is_proved_by_reload(&name, contexts.get(&name).map(String::as_str)) {
-                    started.parameters.remove(&name);
-                    started.parameters.extend(change.configured.map(|value| (name, value)));
-                }
-            }
-            if access {
-                started.access = now.access;
-            }
-        }
-        self.save_last_start().await;
     }
 }
 

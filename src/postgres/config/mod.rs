@@ -2,9 +2,10 @@
 //! were merged and validated elsewhere.
 
 pub mod accepted_settings;
-pub mod access_check;
+pub mod active_settings;
 pub mod auto_conf;
-pub mod config_files;
+pub mod file_operations;
+pub mod files;
 pub mod from_config;
 pub mod hba;
 pub mod included_files;
@@ -13,11 +14,7 @@ pub mod last_start;
 mod missing_resources;
 pub mod overridden_values;
 pub mod parameter_check;
-pub mod pending_restart;
 pub mod postgresql_conf;
-mod summarize_wal;
-pub mod synchronized_standby_slots;
-pub mod synchronous_standby_names;
 
 use hathi_config::{DeltaCopyMode, RoleSettings, ServerRole};
 use hathi_dcs::{MemberName, Role};

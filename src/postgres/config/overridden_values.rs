@@ -1,9 +1,10 @@
 //! Parameters that have another value in PostgreSQL than the agent's configuration gives them. (CFG-460)
 
+use crate::blocking::run_blocking;
 use crate::config::FORCED_PARAMETERS;
 use crate::config::auto_conf::AUTO_CONF_FILE;
 use crate::config::postgresql_conf::{is_recovery, written_line};
-use crate::server::{LocalPostgres, on_disk};
+use crate::server::LocalPostgres;
 use hathi_config::{EffectiveValue, MASK, Origin};
 use std::path::Path;
 use std::time::Duration;
@@ -33,15 +34,17 @@ pub fn of_alter_system(data_dir: &Path) -> Vec<EffectiveValue> {
 impl LocalPostgres {
     /// Returns the values of the last start that replace configured ones (PG-544), then those of `ALTER SYSTEM`.
     pub async fn overridden_values(&self) -> Vec<EffectiveValue> {
-        let held = self.last_start.lock().held_parameters();
+        let held = self.server.active_settings.start_memory().held_parameters();
         let origin = || Origin::WholeFile("the last successful start".to_owned());
         let held = held
             .iter()
             .map(|(name, held)| EffectiveValue::parameter(name, held.used.as_deref(), origin()));
         let mut values: Vec<EffectiveValue> = held.collect();
-        let settings = self.settings();
-        let read =
-            tokio::time::timeout(READ_LIMIT, on_disk(move || of_alter_system(&settings.data_dir)));
+        let settings = self.server.settings();
+        let read = tokio::time::timeout(
+            READ_LIMIT,
+            run_blocking(move || of_alter_system(&settings.data_dir)),
+        );
         values.extend(read.await.ok().flatten().unwrap_or_default());
         values
     }

@@ -7,16 +7,15 @@
 //! refused ones are known. That needs no table of names, and also finds values that are possible alone but
 //! not together.
 
-use crate::config::included_files;
+use crate::blocking::run_blocking;
 use crate::config::included_files::REFUSED_LINE_PREFIX;
-use crate::config::missing_resources;
 use crate::config::postgresql_conf::{is_generated, quote, written_value};
-use crate::config::{FORCED_PARAMETERS, PostgresSettings};
+use crate::config::{FORCED_PARAMETERS, PostgresSettings, included_files, missing_resources};
 use crate::data_dir::major_version;
-use crate::process::subprocess::SubprocessOptions;
-use crate::server::on_disk;
+use crate::process::subprocess::{CancelSwitch, SubprocessOptions};
 use hathi_config::RECOVERY_PARAMETERS;
 use hathi_dcs::Deadline;
+use hathi_model::effects::PgError;
 use hathi_process::ProcessId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -243,7 +242,7 @@ impl TrialKey {
     pub async fn ask(&self, by: Deadline) -> Option<AcceptedParameters> {
         let control = self.control.clone();
         let major = self.major;
-        let trial_dir = on_disk(move || -> std::io::Result<_> {
+        let trial_dir = run_blocking(move || -> std::io::Result<_> {
             // Commands in the files may contain passwords, and PostgreSQL requires this mode.
             let ours = std::fs::Permissions::from_mode(0o700);
             let trial_dir =
@@ -272,7 +271,7 @@ impl TrialKey {
         let result = trial.run().await;
         let taken = result.map(|()| trial.outcome());
         // Remove the directory on a thread that may block.
-        on_disk(move || drop(trial_dir)).await;
+        run_blocking(move || drop(trial_dir)).await;
         taken
     }
 }
@@ -404,7 +403,7 @@ impl Trial<'_> {
             return;
         }
         let (Some(search), program) = (search, self.question.called.clone()) else { return };
-        let found = on_disk(move || {
+        let found = run_blocking(move || {
             let places = LibraryPlaces { libdir: library_dir(&program)?, search };
             let split = |(at, line, names): (usize, TrialLine, Vec<String>)| {
                 let (missing, kept): (Vec<_>, Vec<_>) =
@@ -595,7 +594,7 @@ impl Trial<'_> {
             .collect();
         let file = self.trial_dir.join("postgresql.conf");
         let write = file.clone();
-        if !matches!(on_disk(move || std::fs::write(write, text)).await, Some(Ok(()))) {
+        if !matches!(run_blocking(move || std::fs::write(write, text)).await, Some(Ok(()))) {
             return TrialResult::NoAnswer;
         }
         let mut command = Command::new(&self.question.program);
@@ -740,6 +739,23 @@ impl TrialCache {
         self.0.truncate(MAX_KNOWN_RESULTS - 1);
         self.0.insert(0, (Arc::new(question), taken));
     }
+}
+
+/// Reads a parameter of the stopped server from its files. Empty if `postgres` cannot print it.
+pub(crate) async fn read_parameter(
+    cancel: &CancelSwitch,
+    settings: &PostgresSettings,
+    name: &str,
+) -> Result<String, PgError> {
+    let mut command = Command::new(settings.binary("postgres"));
+    command.arg("-D").arg(&settings.data_dir).args(["-C", name]);
+    let mut config_file = std::ffi::OsString::from("--config-file=");
+    config_file.push(settings.config_file());
+    command.arg(config_file);
+    let by = Deadline::in_ms(10_000);
+    let ended =
+        SubprocessOptions::new("postgres -C").cancel(cancel).by(by).quiet().ended(command).await?;
+    Ok(if ended.status.success() { ended.stdout.trim().to_owned() } else { String::new() })
 }
 
 #[cfg(test)]

@@ -247,6 +247,12 @@ pub fn is_generated(text: &str) -> bool {
     text.starts_with(HEADER)
 }
 
+/// Returns the names in the value of the parameter.
+pub(crate) fn slot_names(value: &str) -> Vec<String> {
+    let names = value.split(',').map(|name| name.trim().trim_matches('"').to_lowercase());
+    names.filter(|name| !name.is_empty()).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

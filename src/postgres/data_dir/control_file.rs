@@ -1,6 +1,6 @@
 //! Parses `global/pg_control` without starting a process. (PG-467)
 //!
-//! This module does not read the file. `LocalPostgres::control_file` reads it for all callers, and runs
+//! This module does not read the file. `DataDirectory::control_file` reads it for all callers, and runs
 //! `pg_controldata` if the layout is unknown here. Each major version may have a new layout.
 
 use crc32c::crc32c;

@@ -1,238 +1,20 @@
-//! The data directory: read as a whole, under a deadline, on a thread that may block. (PG-003 … PG-007)
+//! The data directory: its control file, its marks, and the checks before a start.
 
 pub mod archive_backlog;
 pub mod atomic_files;
 pub mod backup_label;
 pub mod control_file;
+pub mod directory;
 pub mod disk_health;
 pub mod disk_space;
 pub mod preflight;
 pub mod preserved_files;
+pub mod restore_progress;
 pub mod start_requirements;
-mod storage;
 pub mod unfinished_rewind;
 pub mod wal_dir;
 
-use crate::config::PostgresSettings;
-use crate::data_dir::control_file::{ControlFile, ControlFileError};
-use crate::process::listen_addresses::ListenAddresses;
-use crate::process::subprocess::SubprocessOptions;
-use crate::replication::delta::stage::Stage;
-use crate::replication::delta::unused_copy;
-use crate::replication::{restore, unfinished_copy};
-use crate::server::{DataDirState, LocalPostgres, on_disk};
-use hathi_dcs::{Deadline, State};
-use hathi_model::delta_copy::PendingStep;
-use hathi_model::observation::{ControlData, DataDirContent};
 use std::path::Path;
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
-
-/// Maximum age of data that counts as read in this cycle.
-pub(super) const MAX_AGE_IN_CYCLE: Duration = Duration::from_secs(1);
-
-impl LocalPostgres {
-    /// Reads the state of the data directory. If the disk does not answer by `by`, returns the last known
-    /// state.
-    pub(super) async fn read_disk_state(
-        &self,
-        settings: &PostgresSettings,
-        by: Deadline,
-    ) -> DataDirState {
-        let unknown = || {
-            let silent = "the data directory did not answer in time".to_owned();
-            self.last_disk().unwrap_or(DataDirState {
-                data_dir: DataDirContent::Inaccessible(silent),
-                control: None,
-                major: 0,
-                has_standby_signal: false,
-                stands_by: false,
-                pending_step: None,
-                is_unused_copy: false,
-                has_backup_label: false,
-                postmaster: None,
-                listens: None,
-                passfile: None,
-                unfinished_rewind: None,
-                has_tablespaces: false,
-                kept_data: None,
-                read_at: None,
-            })
-        };
-        while self.disk_busy.swap(true, Ordering::AcqRel) {
-            // Another task is reading the disk; its result is new enough.
-            tokio::time::sleep(Duration::from_millis(3)).await;
-            if !self.disk_busy.load(Ordering::Acquire)
-                && let Some(disk) = self.last_disk()
-            {
-                return disk;
-            }
-            if by.left().is_zero() {
-                return unknown();
-            }
-        }
-        let (data_dir, passfile) = (settings.data_dir.clone(), settings.pgpass.clone());
-        let postgres = self.clone();
-        let work = on_disk(move || {
-            let disk = read_disk(&data_dir, &passfile);
-            postgres.remember_disk(&disk.0);
-            postgres.disk_busy.store(false, Ordering::Release);
-            disk
-        });
-        let Ok(Some((mut disk, error))) = tokio::time::timeout(by.left(), work).await else {
-            return unknown();
-        };
-        if let Some(why) = error
-            && disk.data_dir == DataDirContent::Present
-            && self.state() != State::CreatingReplica
-            && disk.major > 0
-        {
-            disk.control = self.ask_pg_controldata(settings, by, &why).await;
-            self.remember_disk(&disk);
-        }
-        disk
-    }
-
-    /// Returns what this cycle has read from the disk, or else reads it now. `None`: the disk does not
-    /// answer.
-    pub(super) async fn disk_of_this_cycle(
-        &self,
-        settings: &PostgresSettings,
-        by: Deadline,
-    ) -> Option<DataDirState> {
-        let recent =
-            |disk: &DataDirState| disk.read_at.is_some_and(|at| at.elapsed() < MAX_AGE_IN_CYCLE);
-        if let Some(disk) = self.last_disk().filter(recent) {
-            return Some(disk);
-        }
-        Some(self.read_disk_state(settings, by).await).filter(recent)
-    }
-
-    /// Returns the current control file, whatever release wrote it. All callers use this function. (PG-467)
-    /// `None`: there is no control file, or even `pg_controldata` cannot read it by `by`.
-    pub(super) async fn control_file(&self, by: Deadline) -> Option<ControlFile> {
-        let settings = self.settings();
-        let data_dir = settings.data_dir.clone();
-        let read = on_disk(move || read_control(&data_dir));
-        match tokio::time::timeout(by.left(), read).await.ok()?? {
-            Ok(control) => Some(control),
-            Err(why) => self.ask_pg_controldata(&settings, by, &why).await,
-        }
-    }
-
-    /// Runs `pg_controldata` once for each state of the file, because some callers poll every few
-    /// milliseconds.
-    async fn ask_pg_controldata(
-        &self,
-        settings: &PostgresSettings,
-        by: Deadline,
-        why: &ControlFileError,
-    ) -> Option<ControlFile> {
-        let file = settings.data_dir.join(CONTROL_FILE);
-        let read = on_disk(move || std::fs::read(file));
-        let bytes = tokio::time::timeout(by.left(), read).await.ok()??.ok()?;
-        if let Some((of, control)) = &*self.pg_controldata_output.lock()
-            && *of == bytes
-        {
-            return Some(control.clone());
-        }
-        tracing::debug!(target: "hathi::postgres", "{why}; asking pg_controldata");
-        let mut command = tokio::process::Command::new(settings.binary("pg_controldata"));
-        command.arg(&settings.data_dir).env("LANG", "C").env("LC_ALL", "C");
-        let ended =
-            SubprocessOptions::new("pg_controldata").by(by).quiet().success(command).await.ok()?;
-        let control = control_file::parse_tool_output(&ended.stdout).ok()?;
-        *self.pg_controldata_output.lock() = Some((bytes, control.clone()));
-        Some(control)
-    }
-
-    pub(super) async fn control_data(&self, by: Deadline) -> Option<ControlData> {
-        let settings = self.settings();
-        let (data_dir, passfile) = (settings.data_dir.clone(), settings.pgpass.clone());
-        let read = on_disk(move || read_disk(&data_dir, &passfile));
-        let (disk, error) = tokio::time::timeout(by.left(), read).await.ok().flatten()?;
-        let control = match (disk.control, error) {
-            (Some(control), _) => control,
-            (None, Some(why)) => self.ask_pg_controldata(&settings, by, &why).await?,
-            (None, None) => return None,
-        };
-        Some(ControlData {
-            state: control.state,
-            system_id: control.system_id,
-            checkpoint: control.checkpoint,
-            checkpoint_timeline: control.checkpoint_timeline,
-            min_recovery_end: control.min_recovery_end,
-            min_recovery_timeline: control.min_recovery_timeline,
-            has_standby_signal: disk.has_standby_signal,
-            has_backup_label: disk.has_backup_label,
-        })
-    }
-}
-
-const CONTROL_FILE: &str = "global/pg_control";
-
-fn read_control(data_dir: &Path) -> Result<ControlFile, ControlFileError> {
-    let mut last = ControlFileError::Checksum;
-    for attempt in 0..5 {
-        if attempt > 0 {
-            std::thread::sleep(Duration::from_millis(2));
-        }
-        let bytes = std::fs::read(data_dir.join(CONTROL_FILE));
-        let bytes = bytes.map_err(|why| ControlFileError::Io(why.to_string()))?;
-        match control_file::parse(&bytes) {
-            Ok(control) => return Ok(control),
-            // Torn: the server is writing the file.
-            Err(why @ (ControlFileError::Checksum | ControlFileError::Short(_))) => last = why,
-            Err(
-                why @ (ControlFileError::Version(_)
-                | ControlFileError::Io(_)
-                | ControlFileError::Tool(_)),
-            ) => {
-                return Err(why);
-            }
-        }
-    }
-    Err(last)
-}
-
-/// Reads the directory, and returns also why the control file could not be parsed natively. All in one
-/// call, because each access to the disk costs two thread switches.
-fn read_disk(data_dir: &Path, passfile: &Path) -> (DataDirState, Option<ControlFileError>) {
-    let read_at = Some(Instant::now());
-    let state = data_dir_state(data_dir);
-    let present = state == DataDirContent::Present;
-    let (control, error) = match read_control(data_dir) {
-        Ok(control) => (Some(control), None),
-        Err(why) => (None, Some(why).filter(|_| present)),
-    };
-    let has = |name: &str| data_dir.join(name).exists();
-    let stands_by = has("standby.signal");
-    let postmaster = hathi_process::find(data_dir);
-    let has_backup_label = has("backup_label");
-    let pending_step = if !present && Stage::of(data_dir).is_half_applied() {
-        Some(PendingStep::ApplyDelta)
-    } else {
-        (has_backup_label && backup_label::is_of_rewind(data_dir)).then_some(PendingStep::CheckWal)
-    };
-    let disk = DataDirState {
-        data_dir: state,
-        control,
-        major: major_version(data_dir),
-        has_tablespaces: storage::has_tablespaces(data_dir),
-        kept_data: storage::kept_data(data_dir),
-        has_standby_signal: stands_by || has("recovery.signal"),
-        stands_by,
-        has_backup_label,
-        pending_step,
-        is_unused_copy: unused_copy::is_marked(data_dir),
-        postmaster,
-        listens: postmaster.and_then(|id| ListenAddresses::read(data_dir, id)),
-        passfile: std::fs::read_to_string(passfile).ok(),
-        unfinished_rewind: unfinished_rewind::find(data_dir),
-        read_at,
-    };
-    (disk, error)
-}
 
 /// Returns the major version of the data; 0 if unknown. (PG-005)
 pub(super) fn major_version(data_dir: &Path) -> u32 {
@@ -240,62 +22,9 @@ pub(super) fn major_version(data_dir: &Path) -> u32 {
     text.trim().parse().unwrap_or_default()
 }
 
-/// Determines whether the data directory has content, is empty, or cannot be read. (PG-004)
-fn data_dir_state(data_dir: &Path) -> DataDirContent {
-    // The data belongs to an unfinished bootstrap, which continues with it. (PG-541)
-    if restore::unfinished(data_dir).is_some() {
-        return DataDirContent::Empty;
-    }
-    // The next copy continues with it, or replaces it. (PG-601)
-    if unfinished_copy::is_marked(data_dir) {
-        return DataDirContent::Empty;
-    }
-    match data_dir.join(CONTROL_FILE).try_exists() {
-        Ok(true) => return DataDirContent::Present,
-        // The next copy continues with it. (PG-635)
-        Ok(false) if Stage::of(data_dir).is_half_applied() => return DataDirContent::Empty,
-        Ok(false) => {}
-        Err(why) => return DataDirContent::Inaccessible(format!("{}: {why}", data_dir.display())),
-    }
-    match std::fs::read_dir(data_dir) {
-        Ok(entries) => {
-            let counts = |name: &str| !name.starts_with('.') && name != "lost+found";
-            let mut names = entries.flatten().map(|entry| entry.file_name());
-            if names.any(|name| counts(&name.to_string_lossy())) {
-                DataDirContent::Present
-            } else {
-                DataDirContent::Empty
-            }
-        }
-        Err(why) if why.kind() == std::io::ErrorKind::NotFound => DataDirContent::Empty,
-        Err(why) => DataDirContent::Inaccessible(format!("{}: {why}", data_dir.display())),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Proves PG-004.
-    #[test]
-    fn what_counts_as_an_empty_data_directory() {
-        let dir = tempfile::tempdir().unwrap();
-        let data = dir.path().join("data");
-        assert_eq!(data_dir_state(&data), DataDirContent::Empty);
-        std::fs::create_dir(&data).unwrap();
-        std::fs::create_dir(data.join("lost+found")).unwrap();
-        std::fs::write(data.join(".hidden"), "").unwrap();
-        assert_eq!(data_dir_state(&data), DataDirContent::Empty);
-        std::fs::write(data.join("something"), "").unwrap();
-        assert_eq!(data_dir_state(&data), DataDirContent::Present);
-        unfinished_copy::mark(&data).unwrap();
-        assert_eq!(data_dir_state(&data), DataDirContent::Empty, "PG-601");
-        unfinished_copy::unmark(&data).unwrap();
-        assert_eq!(data_dir_state(&data), DataDirContent::Present);
-        let file = dir.path().join("file");
-        std::fs::write(&file, "").unwrap();
-        assert!(matches!(data_dir_state(&file), DataDirContent::Inaccessible(_)));
-    }
 
     /// Proves PG-005 (the major version of the data).
     #[test]

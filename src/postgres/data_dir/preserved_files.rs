@@ -7,8 +7,8 @@ use crate::config::PostgresSettings;
 use crate::config::last_start::record_file;
 use crate::config::postgresql_conf::is_generated;
 use crate::data_dir::atomic_files::{mode_for, replace_if_changed};
-use crate::data_dir::major_version;
-use crate::replication::{restore, unfinished_copy};
+use crate::data_dir::{major_version, restore_progress};
+use crate::replication::unfinished_copy;
 use std::io;
 use std::path::PathBuf;
 
@@ -27,7 +27,7 @@ impl PreservedFiles {
         let mut paths = Vec::new();
         // A copy does not touch files elsewhere. The files of a restored backup, or of a copy that did not end,
         // do not belong to this node yet.
-        let is_ours = restore::unfinished(&settings.data_dir).is_none()
+        let is_ours = restore_progress::unfinished(&settings.data_dir).is_none()
             && !unfinished_copy::is_marked(&settings.data_dir);
         if is_ours && settings.config_dir.starts_with(&settings.data_dir) {
             if settings.custom_conf.is_none() {

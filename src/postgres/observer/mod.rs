@@ -1,73 +1,114 @@
 //! Observation of the local server. (PG-004 … PG-016, PG-300 … PG-312, PG-450)
 
+pub mod pending_restart;
+pub mod start_progress;
+
+use crate::blocking::run_blocking;
+use crate::callbacks::CallbackRunner;
 use crate::config::PostgresSettings;
+use crate::config::accepted_settings::ParameterChecker;
+use crate::config::files::ConfigFiles;
 use crate::config::known_passwords::KnownPasswords;
 use crate::config::postgresql_conf::RecoverySettings;
+use crate::data_dir::directory::{DataDirState, DataDirectory};
+use crate::observer::start_progress::StartProgress;
+use crate::process::start::Starter;
+use crate::process::stop::Stopper;
+use crate::process::supervisor::Supervisor;
+use crate::replication::copy_progress::CopyStatus;
 use crate::replication::delta::unused_copy;
-use crate::replication::standby_status::ServerAnswer;
-use crate::server::{DataDirState, LocalPostgres, on_disk};
-use crate::sql::monitoring;
+use crate::replication::slots::SlotManager;
+use crate::sql::monitor::Monitor;
+use crate::sql::monitor::standby_status::ServerAnswer;
 use crate::sql::monitoring::MonitoringRow;
+use crate::state::ServerState;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use hathi_dcs::{Deadline, Role, State};
 use hathi_model::observation::{
     DataDirContent, Observation, ReplicationStatus, ServerStatus, StorageStatus,
 };
-use hathi_pgclient::session::{Session, SqlError};
+use hathi_pgclient::session::SqlError;
+use hathi_process::Postmaster;
+use parking_lot::Mutex;
+use rustix::process::Signal;
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
-use tokio_postgres::error::SqlState;
-
-/// Time for which a server that is down needs no second search for processes that outlived it.
-const ORPHANS_KNOWN: Duration = Duration::from_secs(1);
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// An observation that several callers wait for.
 pub(crate) type SharedObservation = Shared<BoxFuture<'static, Option<Observation>>>;
 
-impl LocalPostgres {
-    pub(crate) async fn observe_server(&self, by: Deadline) -> Observation {
-        let settings = self.settings();
-        let disk = self.read_disk_state(&settings, by).await;
-        let held = match (self.postmaster(), disk.postmaster) {
+/// What the observer keeps from one observation to the next.
+#[derive(Default)]
+pub(crate) struct ObserverMemory {
+    /// True until the first answer of a server that was found running. (PG-014)
+    joining: AtomicBool,
+    shared_observation: Mutex<Option<SharedObservation>>,
+    /// What the running start showed last. (PG-611)
+    start_progress: Mutex<Option<StartProgress>>,
+}
+
+/// Combines what the other parts know into one observation, and updates the state by it.
+pub struct Observer {
+    pub(crate) server: Arc<ServerState>,
+    pub(crate) callbacks: Arc<CallbackRunner>,
+    pub(crate) data_dir: Arc<DataDirectory>,
+    pub(crate) supervisor: Arc<Supervisor>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) parameter_checker: Arc<ParameterChecker>,
+    pub(crate) config_files: Arc<ConfigFiles>,
+    pub(crate) slots: Arc<SlotManager>,
+    pub(crate) starter: Arc<Starter>,
+    pub(crate) stopper: Arc<Stopper>,
+    pub(crate) copy_status: Arc<CopyStatus>,
+    pub(crate) memory: ObserverMemory,
+}
+
+impl Observer {
+    pub(crate) async fn observe_server(self: &Arc<Self>, by: Deadline) -> Observation {
+        let settings = self.server.settings();
+        let disk = self.data_dir.read_state(&settings, by).await;
+        let held = match (self.supervisor.postmaster(), disk.postmaster) {
             (Some(held), _) => Some(held),
-            (None, Some(left)) if disk.data_dir == DataDirContent::Empty && !self.is_busy() => {
-                self.end_left_behind(left);
+            (None, Some(left))
+                if disk.data_dir == DataDirContent::Empty && !self.server.is_busy() =>
+            {
+                stop_abandoned_server(left);
                 None
             }
-            (None, found) => found.and_then(|id| self.join(id)),
+            (None, found) => found.and_then(|id| self.adopt_postmaster(id)),
         };
         let server = match &held {
             None => ServerStatus::Down,
             Some(postmaster) if postmaster.is_frozen() => {
                 ServerStatus::Unresponsive("the postmaster is stopped by a signal".into())
             }
-            Some(_) => match self.ask_server(by).await {
+            Some(_) => match self.monitor.query_status(by).await {
                 Ok(ServerAnswer::Standby(standby)) => {
-                    if !self.is_busy() && self.state() == State::Starting {
-                        self.became_running();
+                    if !self.server.is_busy() && self.server.state() == State::Starting {
+                        self.starter.complete_start();
                     }
                     ServerStatus::Standby(standby)
                 }
                 Ok(ServerAnswer::Row(row)) => {
-                    self.answered(&row);
-                    self.explain_pending(&settings, &row, by).await;
+                    self.update_from_row(&row);
+                    self.update_pending_restart(&settings, &row, by).await;
                     self.resume_if_stuck(&disk, &row, by).await;
                     row.server
                 }
                 Err(SqlError::Rejecting(_) | SqlError::NoResponse(_))
-                    if self.postmaster().is_none() =>
+                    if self.supervisor.postmaster().is_none() =>
                 {
                     ServerStatus::Down
                 }
                 Err(SqlError::Rejecting(_)) => {
-                    if !self.is_busy() && self.state() == State::Running {
-                        self.enter(State::Starting); // PG-311
+                    if !self.server.is_busy() && self.server.state() == State::Running {
+                        self.server.set_state(State::Starting); // PG-311
                     }
                     ServerStatus::Starting
                 }
-                Err(SqlError::NoResponse(why)) => match self.state() {
+                Err(SqlError::NoResponse(why)) => match self.server.state() {
                     State::Starting | State::BootstrapStarting | State::Restarting => {
                         ServerStatus::Starting
                     }
@@ -89,9 +130,11 @@ impl LocalPostgres {
                     @ (SqlError::TimedOut { .. } | SqlError::Server { .. } | SqlError::Other(_)),
                 ) => {
                     if why.is_wrong_password() {
-                        self.change_known_passwords(KnownPasswords::note_refusal); // PG-590
+                        self.server
+                            .active_settings
+                            .change_known_passwords(KnownPasswords::note_refusal); // PG-590
                     }
-                    if self.postmaster().is_none() {
+                    if self.supervisor.postmaster().is_none() {
                         ServerStatus::Down
                     } else {
                         ServerStatus::Unresponsive(why.to_string())
@@ -100,24 +143,22 @@ impl LocalPostgres {
             },
         };
         let alive = server != ServerStatus::Down;
-        if !alive && !self.is_busy() {
-            // The end of a postmaster has just been handled. The next leader waits for this observation.
-            let is_known = self.no_orphans_at.lock().is_some_and(|at| at.elapsed() < ORPHANS_KNOWN);
-            if !is_known {
-                self.end_orphans(&settings, by).await;
-            }
-            self.note_death();
+        if !alive && !self.server.is_busy() {
+            self.supervisor.end_orphans_unless_searched(&settings, by).await;
+            self.record_unexpected_exit();
         }
         if disk.unfinished_rewind.is_some() && matches!(server, ServerStatus::Primary { .. }) {
-            self.accept_half_written().await;
+            self.data_dir.accept_half_written().await;
         }
         let streams = matches!(&server, ServerStatus::Standby(standby) if standby.streaming);
         if disk.is_unused_copy && (streams || matches!(server, ServerStatus::Primary { .. })) {
             let data_dir = settings.data_dir.clone();
             // The next observation repeats a removal that failed.
-            let _ =
-                tokio::time::timeout(by.left(), on_disk(move || unused_copy::unmark(&data_dir)))
-                    .await;
+            let _ = tokio::time::timeout(
+                by.left(),
+                run_blocking(move || unused_copy::unmark(&data_dir)),
+            )
+            .await;
         }
         let start_stalls_ms = match &held {
             Some(postmaster) if server == ServerStatus::Starting => {
@@ -125,15 +166,20 @@ impl LocalPostgres {
             }
             Some(_) | None => 0,
         };
-        let storage = self.storage_status(&settings, &disk, &server, by).await;
-        Observation { start_stalls_ms, storage, ..self.describe(&settings, &disk, server, alive) }
+        let target = self.monitor.last_known().target_timeline;
+        let storage = self.data_dir.storage_status(&settings, &disk, &server, target, by).await;
+        Observation {
+            start_stalls_ms,
+            storage,
+            ..self.build_observation(&settings, &disk, server, alive)
+        }
     }
 
     /// Updates the state after the server has ended although the agent did not stop it.
-    fn note_death(&self) {
-        match self.state() {
-            State::Running => self.enter(State::Crashed),
-            State::Starting | State::BootstrapStarting => self.enter(State::StartFailed),
+    fn record_unexpected_exit(&self) {
+        match self.server.state() {
+            State::Running => self.server.set_state(State::Crashed),
+            State::Starting | State::BootstrapStarting => self.server.set_state(State::StartFailed),
             State::Initdb
             | State::InitdbFailed
             | State::CustomBootstrap
@@ -149,15 +195,15 @@ impl LocalPostgres {
         }
     }
 
-    fn describe(
+    fn build_observation(
         &self,
         settings: &PostgresSettings,
         disk: &DataDirState,
         server: ServerStatus,
         alive: bool,
     ) -> Observation {
-        let tracked = self.tracked();
-        let facts = self.facts();
+        let tracked = self.server.published_state();
+        let facts = self.monitor.last_known();
         let is_primary = match &server {
             ServerStatus::Primary { .. } => true,
             ServerStatus::Standby(_) | ServerStatus::Down => false,
@@ -171,10 +217,10 @@ impl LocalPostgres {
             Some(row) => (Some(row.details), row.slots, row.replication),
             None => (None, Vec::new(), ReplicationStatus::default()),
         };
-        self.mark_safe_slots(&mut slots);
+        self.slots.mark_safe_slots(&mut slots);
         let failover = &mut replication.failover;
-        failover.is_users = self.is_users_list(settings, &failover.waits_for);
-        let bootstrapping = self.bootstrapping.load(Ordering::Acquire);
+        failover.is_users = self.config_files.is_operators_list(settings, &failover.waits_for);
+        let bootstrapping = self.server.is_bootstrapping();
         let control = disk.control.as_ref();
         let creating = bootstrapping || tracked.state == State::CreatingReplica;
         Observation {
@@ -193,67 +239,20 @@ impl LocalPostgres {
                 && control.is_some_and(|c| c.wal_log_hints || c.data_checksums),
             is_primary,
             replication,
-            fast_stop_ms: self.longest_fast_stop(),
-            disk_stalls_ms: self.disk_watch.stalls_ms(),
-            copy_progress: self.copy_progress.lock().filter(|_| {
-                tracked.state == State::CreatingReplica || self.is_fetching.load(Ordering::Acquire)
-            }),
+            fast_stop_ms: self.stopper.longest_fast_stop(),
+            disk_stalls_ms: self.data_dir.health.stalls_ms(),
+            copy_progress: self.copy_status.progress(tracked.state),
             unfinished_rewind: disk.unfinished_rewind.clone().filter(|_| !is_primary),
             start_stalls_ms: 0,
             storage: StorageStatus::default(),
-            copy_failure: self.copy_failure.lock().clone(),
+            copy_failure: self.copy_status.failure(),
             pending_step: disk.pending_step,
             is_unused_copy: disk.is_unused_copy,
-            copy_choice: self.copy_choice.lock().clone(),
+            copy_choice: self.copy_status.choice(),
             tries_delta_copy: control.is_some()
                 && disk.data_dir == DataDirContent::Present
                 && settings.tries_delta_copy(disk.major),
         }
-    }
-
-    /// Runs the monitoring query over the long-lived connection. A broken connection is replaced once.
-    pub(crate) async fn monitor(&self, by: Deadline) -> Result<MonitoringRow, SqlError> {
-        let late = |_| SqlError::TimedOut { waited_ms: 0 };
-        let mut held = tokio::time::timeout(by.left(), self.session.lock()).await.map_err(late)?;
-        let mut attempts = 0;
-        loop {
-            attempts += 1;
-            let is_old = held.as_ref().is_some_and(|session| !session.is_closed());
-            if !is_old {
-                *held = None;
-                *held = Some(self.open_long_session(by).await?);
-            }
-            let known = self.facts().row;
-            let answer = match held.as_ref() {
-                Some(session) => session.row(&monitoring::query(known.as_ref()), by).await,
-                None => Err(SqlError::Other("not connected".into())),
-            };
-            match answer {
-                Ok(row) => {
-                    return monitoring::parse(&row, known.as_ref())
-                        .ok_or_else(|| SqlError::Other("the row could not be read".into()));
-                }
-                Err(why) => {
-                    // A new login may have to wait for a lock, so a session that works is kept. (PG-652)
-                    if why.code() == Some(SqlState::QUERY_CANCELED.code()) {
-                        return Err(why);
-                    }
-                    // Drop the connection, because its state is unknown.
-                    *held = None;
-                    let again = is_old && attempts < 2 && !matches!(why, SqlError::TimedOut { .. });
-                    if !again {
-                        return Err(why);
-                    }
-                }
-            }
-        }
-    }
-
-    /// Opens the long-lived connection.
-    pub(crate) async fn open_long_session(&self, by: Deadline) -> Result<Session, SqlError> {
-        let session = Session::open(&self.reachable_settings().monitoring_target(), by).await?;
-        session.run(monitoring::PREPARE, by).await?;
-        Ok(session)
     }
 
     /// Resumes the replay of a standby whose settings are smaller than its primary's WAL requires.
@@ -263,7 +262,7 @@ impl LocalPostgres {
         let ServerStatus::Standby(standby) = &row.server else { return };
         let Some(control) = disk.control.as_ref().filter(|_| standby.replay_paused) else { return };
         let sql = resume_below(&control.limits);
-        let Ok(held) = tokio::time::timeout(by.left(), self.session.lock()).await else { return };
+        let Ok(held) = self.supervisor.session.lock(by).await else { return };
         let Some(session) = held.as_ref() else { return };
         match session.rows(&sql, by).await {
             Ok(rows) if !rows.is_empty() => tracing::warn!(
@@ -276,32 +275,28 @@ impl LocalPostgres {
     }
 
     /// Updates state and role after an answer of the server. (PG-014, PG-030)
-    pub(crate) fn answered(&self, row: &MonitoringRow) {
+    pub(crate) fn update_from_row(self: &Arc<Self>, row: &MonitoringRow) {
         let is_primary = matches!(row.server, ServerStatus::Primary { .. });
-        self.with_facts(|facts| {
-            facts.row = Some(row.clone());
-            facts.row_at = Some(Instant::now());
-            facts.is_primary = Some(is_primary);
-            facts.target_timeline = row.target_timeline;
-        });
-        if self.is_busy() {
+        self.monitor.record_row(row);
+        if self.server.is_busy() {
             return;
         }
-        if is_primary && matches!(self.recovery(), Some(RecoverySettings::Standby(_))) {
+        if is_primary && matches!(self.config_files.recovery(), Some(RecoverySettings::Standby(_)))
+        {
             // An operator promoted it, or the agent did not wait for the end of the promotion.
-            self.set_recovery(Some(RecoverySettings::Primary));
+            self.config_files.set_recovery(Some(RecoverySettings::Primary));
         }
-        let joining = self.joining.swap(false, Ordering::AcqRel);
+        let joining = self.memory.joining.swap(false, Ordering::AcqRel);
         if joining {
-            let role = match (is_primary, self.role()) {
+            let role = match (is_primary, self.server.role()) {
                 (true, Role::Promoted) => Role::Promoted,
                 (true, _) => Role::Primary,
                 (false, Role::StandbyLeader) => Role::StandbyLeader,
                 (false, _) => Role::Replica,
             };
-            self.become_role(role);
+            self.server.set_role(role);
         }
-        match self.state() {
+        match self.server.state() {
             State::Running | State::Stopping | State::Restarting => {}
             State::Initdb
             | State::InitdbFailed
@@ -314,35 +309,35 @@ impl LocalPostgres {
             | State::RestartFailed
             | State::Stopped
             | State::StopFailed
-            | State::Crashed => self.became_running(),
+            | State::Crashed => self.starter.complete_start(),
         }
         if !joining {
-            self.apply_due_settings();
+            self.config_files.apply_due_settings();
             return;
         }
-        let postgres = self.clone();
+        let observer = self.clone();
         tokio::spawn(async move {
             // The server runs with the files of an earlier agent. (PG-543)
-            let settings = postgres.settings();
-            postgres.know_last_start(settings.clone()).await;
+            let settings = observer.server.settings();
+            observer.server.active_settings.load_last_start(settings.clone()).await;
             if !is_primary && !settings.by_role.is_empty() {
                 // Only the HA loop knows whether this is the standby leader. (PG-392)
-                postgres.settings_due.store(true, Ordering::Release);
-            } else if let Err(why) = postgres.apply_configuration().await {
+                observer.server.mark_settings_due();
+            } else if let Err(why) = observer.config_files.apply_configuration().await {
                 tracing::error!(target: "hathi::postgres", "joining the running server: {why}");
             }
         });
     }
 
     /// Takes over a postmaster that the agent did not start. (PG-014)
-    fn join(&self, id: hathi_process::ProcessId) -> Option<hathi_process::Postmaster> {
-        let postmaster = self.hold(id)?;
-        if !self.is_busy() {
+    fn adopt_postmaster(&self, id: hathi_process::ProcessId) -> Option<hathi_process::Postmaster> {
+        let postmaster = self.supervisor.track_postmaster(id)?;
+        if !self.server.is_busy() {
             tracing::info!(target: "hathi::postgres", pid = id.pid, "joining a running PostgreSQL");
-            self.joining.store(true, Ordering::Release);
+            self.memory.joining.store(true, Ordering::Release);
             self.callbacks.expect_start();
-            if self.state() != State::Restarting {
-                self.enter(State::Starting);
+            if self.server.state() != State::Restarting {
+                self.server.set_state(State::Starting);
             }
         }
         Some(postmaster)
@@ -350,16 +345,16 @@ impl LocalPostgres {
 
     /// Returns a current observation for GET /patroni. Simultaneous callers share one. `None`: there is no
     /// new observation by `by`. (REST-080, REST-346)
-    pub async fn fresh(&self, by: Deadline) -> Option<Observation> {
+    pub async fn observe_shared(self: &Arc<Self>, by: Deadline) -> Option<Observation> {
         let shared = {
-            let mut running = self.fresh.lock();
+            let mut running = self.memory.shared_observation.lock();
             match running.as_ref().filter(|shared| shared.peek().is_none()) {
                 Some(shared) => shared.clone(),
                 None => {
-                    let postgres = self.clone();
+                    let observer = self.clone();
                     // The observation may outlive its first caller, so it has a time limit of its own.
                     let limit = by.earlier(Deadline::in_ms(2000));
-                    let observe_server = async move { Some(postgres.observe_server(limit).await) };
+                    let observe_server = async move { Some(observer.observe_server(limit).await) };
                     let shared = observe_server.boxed().shared();
                     *running = Some(shared.clone());
                     shared
@@ -378,11 +373,20 @@ pub(crate) fn resume_below(limits: &[(&'static str, i64)]) -> String {
     format!("SELECT pg_wal_replay_resume() WHERE {}", below.collect::<Vec<_>>().join(" OR "))
 }
 
+/// Stops a server that an agent left behind during a bootstrap. The bootstrap continues without it.
+pub(crate) fn stop_abandoned_server(server: hathi_process::ProcessId) {
+    if let Some(server) = Postmaster::hold(server)
+        && let Err(why) = server.signal(Signal::INT)
+    {
+        tracing::warn!(target: "hathi::postgres", "a server that was left behind: {why}");
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::PostmasterHooks;
     use crate::data_dir::control_file::ControlFile;
+    use crate::{LocalPostgres, PostmasterHooks};
     use hathi_dcs::{Lsn, Timeline};
     use hathi_model::observation::ControlState;
     use std::sync::Arc;
@@ -428,7 +432,10 @@ mod tests {
             };
             let postgres =
                 LocalPostgres::new(Arc::new(settings.clone()), PostmasterHooks::default());
-            postgres.describe(settings, &disk, ServerStatus::Down, false).can_rewind
+            postgres
+                .observer
+                .build_observation(settings, &disk, ServerStatus::Down, false)
+                .can_rewind
         };
         assert!(!can(&settings, Some((true, true))), "not configured");
         settings.use_pg_rewind = true;

@@ -2,16 +2,16 @@
 
 use crate::config::postgresql_conf::is_recovery;
 use crate::config::{FORCED_PARAMETERS, PostgresSettings};
-use crate::server::LocalPostgres;
+use crate::observer::Observer;
 use crate::sql::monitoring::MonitoringRow;
 use hathi_dcs::{Deadline, PendingChange};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-impl LocalPostgres {
+impl Observer {
     /// Updates the reasons for a pending restart. Queries the server only if the set of parameters has
     /// changed.
-    pub(crate) async fn explain_pending(
+    pub(super) async fn update_pending_restart(
         &self,
         settings: &PostgresSettings,
         row: &MonitoringRow,
@@ -23,7 +23,7 @@ impl LocalPostgres {
             .filter(|(name, _)| name.as_str() != "hot_standby" && !is_recovery(name))
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect();
-        let facts = self.facts();
+        let facts = self.monitor.last_known();
         // The configured values are part of the key, because they may change while the set does not.
         let mut key = waiting.clone();
         let configured =
@@ -38,19 +38,20 @@ impl LocalPostgres {
         for (name, change) in &facts.raised {
             key.insert(format!("<{name}"), change.old_value.clone());
         }
-        let held = self.last_start.lock().held_parameters();
+        let held = self.server.active_settings.start_memory().held_parameters();
         for (name, change) in &held {
             key.insert(format!("!{name}"), change.configured.clone().unwrap_or_default());
         }
         if key == facts.pending_of {
             return;
         }
-        let settings = self.fitted(Arc::new(settings.clone())).await;
+        let settings =
+            self.parameter_checker.without_refused_parameters(Arc::new(settings.clone())).await;
         let mut reasons = facts.raised;
         if !waiting.is_empty() || !held.is_empty() {
             let names = waiting.keys().chain(held.keys()).cloned().collect();
             let ParameterValues { units, in_files, current, default } =
-                self.ask_files(&names, by).await;
+                self.query_parameter_values(&names, by).await;
             let all = settings.effective_parameters();
             for (name, old) in &waiting {
                 // The command line will set a forced parameter, so ALTER SYSTEM has no effect on it.
@@ -82,14 +83,15 @@ impl LocalPostgres {
                 reasons.insert(name.clone(), change);
             }
         }
-        self.with_facts(|facts| {
-            facts.pending = reasons;
-            facts.pending_of = key;
-        });
+        self.monitor.set_pending_restart(reasons, key);
     }
 
     /// Queries these parameters.
-    async fn ask_files(&self, names: &BTreeSet<String>, by: Deadline) -> ParameterValues {
+    async fn query_parameter_values(
+        &self,
+        names: &BTreeSet<String>,
+        by: Deadline,
+    ) -> ParameterValues {
         let list: Vec<_> =
             names.iter().map(|name| hathi_pgclient::session::literal(name)).collect();
         let list = list.join(", ");
@@ -100,7 +102,7 @@ impl LocalPostgres {
              SELECT 'f', name, setting FROM pg_file_settings WHERE name IN ({list}) ORDER BY seqno"
         );
         let mut values = ParameterValues::default();
-        let Ok(held) = tokio::time::timeout(by.left(), self.session.lock()).await else {
+        let Ok(held) = self.supervisor.session.lock(by).await else {
             return values;
         };
         let Some(session) = held.as_ref() else { return values };

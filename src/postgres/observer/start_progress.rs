@@ -3,7 +3,8 @@
 //! Crash recovery may take hours, and must not be interrupted. A standby whose next WAL exists nowhere waits
 //! for ever, and looks the same to its clients. The startup process shows the difference.
 
-use crate::server::{LocalPostgres, on_disk};
+use crate::blocking::run_blocking;
+use crate::observer::Observer;
 use hathi_dcs::{Millis, boottime};
 use hathi_process::{ProcessId, children, startup_process, stat, title};
 
@@ -79,10 +80,10 @@ impl StartProgress {
     }
 }
 
-impl LocalPostgres {
+impl Observer {
     /// Returns for how many milliseconds the start of this postmaster has shown no progress.
-    pub(crate) async fn start_stalls_ms(&self, postmaster: ProcessId) -> u64 {
-        let last = self.start_progress.lock().clone();
+    pub(super) async fn start_stalls_ms(&self, postmaster: ProcessId) -> u64 {
+        let last = self.memory.start_progress.lock().clone();
         let last = last.filter(|last| last.signs.postmaster == postmaster);
         let now = boottime();
         if let Some(last) = &last
@@ -90,13 +91,13 @@ impl LocalPostgres {
         {
             return last.stalls_ms;
         }
-        let signs = on_disk(move || StartSigns::read(postmaster)).await.flatten();
+        let signs = run_blocking(move || StartSigns::read(postmaster)).await.flatten();
         let progress = signs.map(|signs| match last {
             Some(last) => last.next(signs, now),
             None => StartProgress::begin(signs, now),
         });
         let stalls_ms = progress.as_ref().map_or(0, |progress| progress.stalls_ms);
-        *self.start_progress.lock() = progress;
+        *self.memory.start_progress.lock() = progress;
         stalls_ms
     }
 }

@@ -1,15 +1,22 @@
-//! Archives the WAL that a former primary had not archived when it stopped leading. (PG-603)
+//! Archives the WAL that PostgreSQL does not archive itself: that of a stopped server, and what a former primary
+//! had not archived when it stopped leading. (PG-141, PG-603)
 //!
 //! With `archive_mode=on` a standby archives nothing, and its restartpoints remove the segments that wait. No other
 //! member archives them either, because for a standby all received WAL counts as archived. So a switchover while the
 //! archive was out of reach would leave a gap, across which no backup can be recovered.
 
-use crate::process::single_user::expand;
+use crate::blocking::run_blocking;
+use crate::config::PostgresSettings;
+use crate::config::parameter_check::read_parameter;
+use crate::data_dir::directory::DataDirectory;
 use crate::process::subprocess::SubprocessOptions;
-use crate::server::{LocalPostgres, on_disk};
-use hathi_dcs::{Deadline, Role, Timeline};
+use crate::sql::monitor::Monitor;
+use crate::state::ServerState;
+use hathi_dcs::{Deadline, Lsn, Role, Timeline};
+use hathi_model::effects::PgError;
 use std::path::Path;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::process::Command;
 
@@ -18,22 +25,50 @@ const COMMAND_LIMIT_MS: u64 = 600_000;
 /// Pause before the next attempt: the first, and the longest.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 
-impl LocalPostgres {
+/// Time that a running `archive_command` of the agent gets to end.
+const ARCHIVER_LIMIT: Duration = Duration::from_secs(30);
+
+/// Runs `archive_command` where PostgreSQL does not.
+pub(crate) struct Archiver {
+    server: Arc<ServerState>,
+    data_dir: Arc<DataDirectory>,
+    monitor: Arc<Monitor>,
+    /// A task archives what this server had not archived as the primary. (PG-603)
+    archives_left_over: AtomicBool,
+    /// Held while the agent itself runs `archive_command`.
+    command_lock: tokio::sync::Mutex<()>,
+}
+
+impl Archiver {
+    pub(crate) fn new(
+        server: Arc<ServerState>,
+        data_dir: Arc<DataDirectory>,
+        monitor: Arc<Monitor>,
+    ) -> Self {
+        Self {
+            server,
+            data_dir,
+            monitor,
+            archives_left_over: AtomicBool::default(),
+            command_lock: tokio::sync::Mutex::default(),
+        }
+    }
+
     /// Starts the work in the background, if this server is a standby and none is under way. It ends when nothing is
     /// left, or when the server is a primary again and archives by itself.
-    pub(crate) fn archive_as_former_primary(&self) {
-        if !self.stands_by() || self.archives_left_over.swap(true, Ordering::AcqRel) {
+    pub(crate) fn archive_as_former_primary(self: &Arc<Self>) {
+        if !self.is_standby() || self.archives_left_over.swap(true, Ordering::AcqRel) {
             return;
         }
-        let postgres = self.clone();
+        let archiver = self.clone();
         tokio::spawn(async move {
-            postgres.archive_left_over().await;
-            postgres.archives_left_over.store(false, Ordering::Release);
+            archiver.archive_left_over().await;
+            archiver.archives_left_over.store(false, Ordering::Release);
         });
     }
 
-    fn stands_by(&self) -> bool {
-        match self.role() {
+    fn is_standby(&self) -> bool {
+        match self.server.role() {
             Role::Replica | Role::StandbyLeader => true,
             Role::Primary | Role::Promoted | Role::Demoted | Role::Uninitialized => false,
         }
@@ -42,26 +77,29 @@ impl LocalPostgres {
     async fn archive_left_over(&self) {
         let (mut pause, longest) = PAUSES;
         let mut last_failure = None;
-        while self.stands_by() {
-            let settings = self.settings();
+        while self.is_standby() {
+            let settings = self.server.settings();
             let wal = settings.data_dir.join("pg_wal");
-            let waiting = on_disk(move || waiting_files(&wal)).await.unwrap_or_default();
+            let waiting = run_blocking(move || waiting_files(&wal)).await.unwrap_or_default();
             if waiting.is_empty() {
                 return;
             }
             // With `always` PostgreSQL archives them itself.
-            let mode = self.read_parameter(&settings, "archive_mode").await.unwrap_or_default();
+            let mode = read_parameter(&self.server.cancel, &settings, "archive_mode")
+                .await
+                .unwrap_or_default();
             let command = if mode == "on" { self.archive_command().await } else { None };
             let Some(command) = command else { return };
             // What waits on the timeline of the leader was copied from it by pg_rewind, and the leader archives it.
-            let leader = self.replayed_timeline(Deadline::in_ms(5_000)).await.unwrap_or_default();
+            let leader =
+                self.monitor.replayed_timeline(Deadline::in_ms(5_000)).await.unwrap_or_default();
             let ours = waiting.into_iter().filter(|(timeline, _)| *timeline < leader);
             let mut archived = 0_usize;
             for (_, name) in ours {
-                if !self.stands_by() {
+                if !self.is_standby() {
                     return;
                 }
-                match self.archive_one(&command, &name).await {
+                match self.archive_file(&command, &name).await {
                     Ok(()) => archived += 1,
                     Err(why) => {
                         if last_failure.as_ref() != Some(&why) {
@@ -87,9 +125,9 @@ impl LocalPostgres {
         }
     }
 
-    async fn archive_one(&self, command: &str, name: &str) -> Result<(), String> {
-        let _alone = self.archiver.lock().await;
-        let data_dir = self.settings().data_dir.clone();
+    async fn archive_file(&self, command: &str, name: &str) -> Result<(), String> {
+        let _alone = self.command_lock.lock().await;
+        let data_dir = self.server.settings().data_dir.clone();
         let mut shell = Command::new("sh");
         shell.arg("-c").arg(expand(command, name)).current_dir(&data_dir);
         let by = Deadline::in_ms(COMMAND_LIMIT_MS);
@@ -98,8 +136,79 @@ impl LocalPostgres {
         let status = data_dir.join("pg_wal/archive_status");
         let (ready, done) =
             (status.join(format!("{name}.ready")), status.join(format!("{name}.done")));
-        let renamed = on_disk(move || std::fs::rename(ready, done)).await;
+        let renamed = run_blocking(move || std::fs::rename(ready, done)).await;
         renamed.unwrap_or(Ok(())).map_err(|why| why.to_string())
+    }
+
+    /// Archives finished segments that are not archived yet, because a rewind would lose them. A segment
+    /// that cannot be archived stays as it is. (PG-141)
+    pub(crate) async fn archive_pending(
+        &self,
+        settings: &Arc<PostgresSettings>,
+    ) -> Result<(), PgError> {
+        let wal = settings.data_dir.join("pg_wal");
+        let directory = wal.clone();
+        let segments = run_blocking(move || ready_segments(&directory)).await.unwrap_or_default();
+        if segments.is_empty() {
+            return Ok(());
+        }
+        let Some(text) = self.archive_command().await else { return Ok(()) };
+        // The same file is not archived twice at the same time. A command that hangs does not block the rewind.
+        let _alone = tokio::time::timeout(ARCHIVER_LIMIT, self.command_lock.lock()).await;
+        for segment in segments {
+            self.server.cancel.check()?;
+            let mut command = Command::new("sh");
+            command.arg("-c").arg(expand(&text, &segment)).current_dir(&settings.data_dir);
+            let run = SubprocessOptions::new("archive_command")
+                .cancel(&self.server.cancel)
+                .success(command)
+                .await;
+            match run {
+                Ok(_) => {
+                    let status = wal.join("archive_status");
+                    let (from, to) = (
+                        status.join(format!("{segment}.ready")),
+                        status.join(format!("{segment}.done")),
+                    );
+                    run_blocking(move || std::fs::rename(from, to)).await;
+                }
+                Err(PgError::Cancelled) => return Err(PgError::Cancelled),
+                Err(why) => tracing::warn!(target: "hathi::postgres", %segment, "{why}"),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the command with which this server archives its WAL; `None` if it does not archive.
+    pub(crate) async fn archive_command(&self) -> Option<String> {
+        let settings = self.server.settings();
+        let mode = read_parameter(&self.server.cancel, &settings, "archive_mode").await.ok()?;
+        let text = read_parameter(&self.server.cancel, &settings, "archive_command").await.ok()?;
+        let archives = matches!(mode.as_str(), "on" | "always");
+        (archives && !text.is_empty() && text != "(disabled)").then_some(text)
+    }
+
+    /// Archives the segment with the shutdown checkpoint. It may be a segment of its own, and a stopped
+    /// server archives nothing. Segments that are ready are archived before it. (HA-116)
+    pub(crate) async fn archive_last_segment(&self, by: Deadline) -> Result<(), PgError> {
+        let _busy = self.server.mark_busy();
+        let settings = self.server.settings();
+        let failed = |why: &str| PgError::failed("archiving the shutdown checkpoint", why);
+        let Some(text) = self.archive_command().await else { return Ok(()) };
+        self.archive_pending(&settings).await?;
+        let control =
+            self.data_dir.control_data(by).await.ok_or_else(|| failed("no control file"))?;
+        let size = read_parameter(&self.server.cancel, &settings, "wal_segment_size").await?;
+        let size = size.parse().ok().filter(|size| *size > 0).unwrap_or(16 << 20);
+        let segment = segment_name(control.checkpoint_timeline, control.checkpoint, size);
+        let mut command = Command::new("sh");
+        command.arg("-c").arg(expand(&text, &segment)).current_dir(&settings.data_dir);
+        SubprocessOptions::new("archive_command")
+            .cancel(&self.server.cancel)
+            .by(by)
+            .success(command)
+            .await
+            .map(|_| ())
     }
 }
 
@@ -116,6 +225,48 @@ fn waiting_files(wal: &Path) -> Vec<(Timeline, String)> {
         })
         .collect();
     found.sort_by_key(|(_, name)| (!name.ends_with(".history"), name.clone()));
+    found
+}
+
+/// Returns the name of the WAL segment that contains this position.
+fn segment_name(timeline: Timeline, at: Lsn, size: u64) -> String {
+    let number = at.0 / size;
+    let each = (1 << 32) / size;
+    format!("{:08X}{:08X}{:08X}", timeline.0, number / each, number % each)
+}
+
+/// Replaces `%p`, `%f`, `%r` and `%%`.
+pub(crate) fn expand(command: &str, segment: &str) -> String {
+    let mut out = String::new();
+    let mut chars = command.chars();
+    while let Some(c) = chars.next() {
+        match (c, c == '%') {
+            (_, true) => match chars.next() {
+                Some('p') => out.push_str(&format!("pg_wal/{segment}")),
+                Some('f') => out.push_str(segment),
+                Some('r') => out.push_str("000000010000000000000001"),
+                Some('%') => out.push('%'),
+                Some(other) => out.extend(['%', other]),
+                None => out.push('%'),
+            },
+            (c, false) => out.push(c),
+        }
+    }
+    out
+}
+
+pub(super) fn ready_segments(wal: &Path) -> Vec<String> {
+    let Ok(entries) = std::fs::read_dir(wal.join("archive_status")) else { return Vec::new() };
+    let mut found: Vec<_> = entries
+        .flatten()
+        .filter_map(|entry| {
+            let name = entry.file_name().to_str()?.strip_suffix(".ready")?.to_owned();
+            let segment = name.strip_suffix(".partial").unwrap_or(&name);
+            let valid = segment.len() == 24 && segment.bytes().all(|b| b.is_ascii_hexdigit());
+            (valid && wal.join(&name).exists()).then_some(name)
+        })
+        .collect();
+    found.sort();
     found
 }
 

@@ -1,6 +1,6 @@
 //! Ends a tool that has outlived its agent, and would write into the next data directory. (PG-610, PG-623)
 
-use crate::server::on_disk;
+use crate::blocking::run_blocking;
 use hathi_dcs::Deadline;
 use rustix::process::Signal;
 use std::ffi::OsString;
@@ -17,7 +17,7 @@ pub async fn end(tool: &str, words: Vec<OsString>) -> Result<(), String> {
     let by = Deadline::in_ms(END_LIMIT_MS);
     loop {
         let words = words.clone();
-        let running = on_disk(move || {
+        let running = run_blocking(move || {
             let found = hathi_process::with_words(
                 &words.iter().map(OsString::as_os_str).collect::<Vec<_>>(),
             );

@@ -2,18 +2,15 @@
 //! configured. So the agent connects to these, and not to the configured ones. (PG-248)
 
 use crate::config::PostgresSettings;
-use crate::process::single_user::parse_options;
-use crate::server::LocalPostgres;
+use crate::process::spawn::parse_options;
 use hathi_process::{PidFile, ProcessId};
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ListenAddresses {
     /// The postmaster that they belong to.
-    of: ProcessId,
-    port: u16,
+    pub of: ProcessId,
+    pub port: u16,
     /// The first directory with a socket; empty: there is no socket.
     socket_directory: String,
     /// The option of its start, or else the first address; empty: there is no address.
@@ -35,37 +32,13 @@ impl ListenAddresses {
     }
 
     /// Returns the settings with these addresses.
-    fn applied_to(&self, settings: &PostgresSettings) -> PostgresSettings {
+    pub fn applied_to(&self, settings: &PostgresSettings) -> PostgresSettings {
         let mut settings = settings.clone();
         settings.port = self.port;
         settings.listen_addresses.clone_from(&self.listen_addresses);
         let sockets = ("unix_socket_directories".to_owned(), self.socket_directory.clone());
         settings.parameters.extend([sockets]);
         settings
-    }
-}
-
-impl LocalPostgres {
-    /// Returns the settings for a connection to the running server: the configured ones, with the addresses
-    /// at which it listens.
-    pub(crate) fn reachable_settings(&self) -> Arc<PostgresSettings> {
-        let configured = self.settings();
-        // During a bootstrap the server listens on a socket that only the bootstrap uses. (PG-540)
-        if self.bootstrapping.load(Ordering::Acquire) {
-            return configured;
-        }
-        let running = self.postmaster().map(|postmaster| postmaster.id);
-        let listens = self.last_disk().and_then(|disk| disk.listens);
-        match listens.filter(|listens| Some(listens.of) == running) {
-            Some(listens) => Arc::new(listens.applied_to(&configured)),
-            None => configured,
-        }
-    }
-
-    /// Returns the port on which the server listens. `None`: it is down, or does not listen yet.
-    pub fn port_in_force(&self) -> Option<u16> {
-        let disk = self.disk.lock();
-        disk.as_ref()?.listens.as_ref().map(|listens| listens.port)
     }
 }
 

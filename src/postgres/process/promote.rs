@@ -1,60 +1,71 @@
 //! Promotes a standby to primary. (PG-063, PG-064, PG-081)
 
-use crate::callbacks::CallbackAction;
+use crate::blocking::{run_blocking, try_blocking};
+use crate::callbacks::{CallbackAction, CallbackRunner};
+use crate::config::files::ConfigFiles;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::data_dir::atomic_files::create_signal_file;
+use crate::data_dir::directory::DataDirectory;
 use crate::process::subprocess::SubprocessOptions;
-use crate::server::{LocalPostgres, on_disk};
+use crate::process::supervisor::Supervisor;
+use crate::state::ServerState;
 use hathi_dcs::{Deadline, Role, boottime};
 use hathi_model::effects::PgError;
 use hathi_model::observation::ControlState;
 use hathi_process::{Postmaster, ProcessId};
 use rustix::process::Signal;
 use std::convert::Infallible;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 use std::time::Duration;
 
 const OPERATION: &str = "promote";
 
-impl LocalPostgres {
+/// Promotes the standby.
+pub(crate) struct Promoter {
+    pub(crate) server: Arc<ServerState>,
+    pub(crate) callbacks: Arc<CallbackRunner>,
+    pub(crate) data_dir: Arc<DataDirectory>,
+    pub(crate) supervisor: Arc<Supervisor>,
+    pub(crate) config_files: Arc<ConfigFiles>,
+}
+
+impl Promoter {
     pub(crate) async fn run_pre_promote(&self) -> Result<(), PgError> {
-        let Some(text) = self.settings().pre_promote.clone() else { return Ok(()) };
-        self.run_script(&text, SubprocessOptions::new("pre_promote").cancel(&self.cancel)).await
+        let Some(text) = self.server.settings().pre_promote.clone() else { return Ok(()) };
+        self.callbacks
+            .run_script(&text, SubprocessOptions::new("pre_promote").cancel(&self.server.cancel))
+            .await
     }
 
     /// Requests the promotion as `pg_ctl promote` does (a file and a signal), and waits until the control
     /// file shows that production has begun. Only the request can be cancelled: once requested, a promotion
     /// cannot be taken back.
     pub(crate) async fn promote_server(&self, by: Deadline) -> Result<(), PgError> {
-        self.cancel.check()?;
-        let Some(postmaster) = self.find_postmaster().await else {
-            return Err(Self::failed(OPERATION, "PostgreSQL does not run"));
+        self.server.cancel.check()?;
+        let Some(postmaster) = self.supervisor.find_postmaster().await else {
+            return Err(PgError::failed(OPERATION, "PostgreSQL does not run"));
         };
-        let state = self.control_state(by).await;
+        let state = self.data_dir.control_state(by).await;
         if state == Some(ControlState::InProduction) {
-            self.became_primary();
+            self.complete_promotion();
             return Ok(());
         }
-        let settings = self.settings();
+        let settings = self.server.settings();
         let file = settings.data_dir.join("promote");
-        match on_disk(move || create_signal_file(&file)).await {
-            Some(Ok(())) => {}
-            Some(Err(why)) => return Err(Self::failed(OPERATION, why)),
-            None => return Err(PgError::Cancelled),
-        }
+        try_blocking(OPERATION, move || create_signal_file(&file)).await?;
         match postmaster.signal(Signal::USR1) {
             Ok(true) => {}
-            Ok(false) => return Err(Self::failed(OPERATION, "PostgreSQL has just ended")),
-            Err(why) => return Err(Self::failed(OPERATION, why)),
+            Ok(false) => return Err(PgError::failed(OPERATION, "PostgreSQL has just ended")),
+            Err(why) => return Err(PgError::failed(OPERATION, why)),
         }
-        self.become_role(Role::Promoted);
-        self.fire(CallbackAction::RoleChange); // PG-064
+        self.server.set_role(Role::Promoted);
+        self.callbacks.run_callback(CallbackAction::RoleChange); // PG-064
         // The recovery settings stay as they are until the end of the recovery: PostgreSQL still replays what the
         // archive has.
-        self.apply_due_settings();
+        self.config_files.apply_due_settings();
         tokio::select! {
             promoted = self.wait_for_production(&postmaster, by) => promoted,
-            never = self.end_replay_conflicts("the promotion") => match never {},
+            never = self.supervisor.end_replay_conflicts("the promotion") => match never {},
             never = wake_sleepers(postmaster.id) => match never {},
         }
     }
@@ -66,12 +77,12 @@ impl LocalPostgres {
     ) -> Result<(), PgError> {
         let began = boottime();
         loop {
-            if self.control_state(by).await == Some(ControlState::InProduction) {
-                self.became_primary();
+            if self.data_dir.control_state(by).await == Some(ControlState::InProduction) {
+                self.complete_promotion();
                 return Ok(());
             }
             if !postmaster.is_alive() {
-                return Err(Self::failed(OPERATION, "PostgreSQL ended during the promotion"));
+                return Err(PgError::failed(OPERATION, "PostgreSQL ended during the promotion"));
             }
             if by.left().is_zero() {
                 return Err(PgError::TimedOut {
@@ -84,18 +95,14 @@ impl LocalPostgres {
     }
 
     /// Records the end of the recovery.
-    fn became_primary(&self) {
-        self.set_recovery(Some(RecoverySettings::Primary));
-        self.become_role(Role::Primary);
-        if !self.settings().by_role.is_empty() {
+    fn complete_promotion(&self) {
+        self.config_files.set_recovery(Some(RecoverySettings::Primary));
+        self.server.set_role(Role::Primary);
+        if !self.server.settings().by_role.is_empty() {
             // The files were written with the recovery settings of the standby. (PG-392)
-            self.settings_due.store(true, Ordering::Release);
-            self.apply_due_settings();
+            self.server.mark_settings_due();
+            self.config_files.apply_due_settings();
         }
-    }
-
-    async fn control_state(&self, by: Deadline) -> Option<ControlState> {
-        Some(self.control_file(by).await?.state)
     }
 }
 
@@ -114,7 +121,7 @@ async fn wake_sleepers(postmaster: ProcessId) -> Infallible {
             SIGNALS.into_iter().find(|(kind, _)| hathi_process::is_one_of(&title, &[kind]))?;
         Some((child, signal))
     };
-    let found = on_disk(move || {
+    let found = run_blocking(move || {
         hathi_process::children(postmaster.pid).into_iter().filter_map(with_signal).collect()
     });
     let sleepers: Vec<_> = found.await.unwrap_or_default();

@@ -125,6 +125,25 @@ pub fn dead_postmaster(settings: &PostgresSettings) -> Option<(&'static str, Str
     Some(("PG_GRANDPARENT_PID", pid.to_string()))
 }
 
+/// Returns the `name=value` options of postmaster.opts: `--name=value` of an agent, and `-c name=value`, with which
+/// Debian names the configuration file. (PG-132)
+pub(crate) fn parse_options(text: &str) -> Vec<String> {
+    let words = shell_words::split(text.trim()).unwrap_or_default();
+    let mut words = words.iter();
+    let mut options = Vec::new();
+    while let Some(word) = words.next() {
+        let option = match (word.strip_prefix("--"), word.strip_prefix("-c")) {
+            (Some(option), _) => Some(option),
+            (None, Some("")) => words.next().map(String::as_str),
+            (None, option) => option,
+        };
+        if let Some((name, value)) = option.and_then(|option| option.split_once('=')) {
+            options.push(format!("{}={value}", name.replace('-', "_")));
+        }
+    }
+    options
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,62 +1,84 @@
 //! Starts the server. (PG-020 … PG-032, PG-190)
 
+use crate::blocking::run_blocking;
+use crate::callbacks::CallbackRunner;
 use crate::config::PostgresSettings;
-use crate::config::config_files::write_signal_files;
+use crate::config::accepted_settings::ParameterChecker;
+use crate::config::file_operations::write_signal_files;
+use crate::config::files::ConfigFiles;
 use crate::config::last_start::StartMemory;
 use crate::config::parameter_check::{READABLE_ERROR_OPTIONS, is_machine_failure, reason};
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::data_dir::atomic_files::ensure_writable;
 use crate::data_dir::control_file::ControlFile;
+use crate::data_dir::directory::DataDirectory;
 use crate::data_dir::major_version;
 use crate::data_dir::start_requirements::only_the_file;
+use crate::process::archiver::Archiver;
+use crate::process::spawn;
 use crate::process::start_attempts::FailedStart;
 use crate::process::subprocess::SubprocessOptions;
-use crate::process::{spawn, stale_locks};
-use crate::server::{LocalPostgres, on_disk};
+use crate::process::supervisor::Supervisor;
+use crate::replication::delta::copier::fetch::discard_stage;
+use crate::replication::slots::SlotManager;
+use crate::sql::monitor::Monitor;
+use crate::sql::monitor::reasons::{LIMIT_MS, last_error, tail};
+use crate::state::ServerState;
 use hathi_dcs::{Deadline, PendingChange, Role, State, boottime};
 use hathi_model::effects::{PgError, StartMode, StartOutcome};
 use hathi_model::problem::ProblemKind;
 use hathi_pgclient::conninfo::ServerAddress;
 use hathi_pgclient::session::SqlError;
 use hathi_process::{PidFile, Postmaster};
-use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const OPERATION: &str = "start";
 const ENDED_DURING_START: &str = "PostgreSQL ended during its start";
 /// Time in milliseconds within which a start ends if PostgreSQL refuses its configuration.
 const REFUSAL_LIMIT_MS: u64 = 10_000;
 
-impl LocalPostgres {
+/// Starts the server, and repeats a start that fails.
+pub(crate) struct Starter {
+    pub(crate) server: Arc<ServerState>,
+    pub(crate) callbacks: Arc<CallbackRunner>,
+    pub(crate) data_dir: Arc<DataDirectory>,
+    pub(crate) supervisor: Arc<Supervisor>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) parameter_checker: Arc<ParameterChecker>,
+    pub(crate) config_files: Arc<ConfigFiles>,
+    pub(crate) archiver: Arc<Archiver>,
+    pub(crate) slots: Arc<SlotManager>,
+}
+
+impl Starter {
     pub(crate) async fn start_server(
-        &self,
+        self: &Arc<Self>,
         how: StartMode,
         by: Deadline,
     ) -> Result<StartOutcome, PgError> {
-        let _busy = self.busy();
-        self.cancel.check()?;
+        let _busy = self.server.mark_busy();
+        self.server.cancel.check()?;
         let recovery = match &how {
             StartMode::AsPrimary => RecoverySettings::Primary,
             StartMode::AsStandby(upstream) => RecoverySettings::Standby(upstream.clone()),
         };
         if let StartMode::AsStandby(_) = how {
-            self.forget_sync_names();
+            self.config_files.forget_sync_names();
         }
         match how {
-            StartMode::AsPrimary => self.become_role(Role::Primary),
-            StartMode::AsStandby(_) if self.role() == Role::StandbyLeader => {}
-            StartMode::AsStandby(_) => self.become_role(Role::Replica),
+            StartMode::AsPrimary => self.server.set_role(Role::Primary),
+            StartMode::AsStandby(_) if self.server.role() == Role::StandbyLeader => {}
+            StartMode::AsStandby(_) => self.server.set_role(Role::Replica),
         }
-        if self.state() == State::Restarting {
+        if self.server.state() == State::Restarting {
             self.callbacks.expect_restart();
-            self.change_start_memory(StartMemory::use_configured_parameters);
+            self.server.active_settings.change_start_memory(StartMemory::use_configured_parameters);
         } else {
             self.callbacks.expect_start();
         }
-        let mut started = self.start_with(recovery, State::Starting, by).await;
+        let mut started = self.start_with_recovery(recovery, State::Starting, by).await;
         if let Err(PgError::Failed { why, .. }) = &mut started
             && why == ENDED_DURING_START
             && let Some(reason) = self.reason_of_failed_start().await
@@ -64,48 +86,49 @@ impl LocalPostgres {
             *why = format!("{why}: {reason}");
         }
         if let Err(why @ PgError::Failed { .. }) = &started {
-            self.record_failure(ProblemKind::Start, format!("PostgreSQL does not run: {why}"));
+            self.server
+                .record_failure(ProblemKind::Start, format!("PostgreSQL does not run: {why}"));
         }
         started
     }
 
     /// Starts the server with this recovery configuration; its state meanwhile is `state`.
-    pub(crate) async fn start_with(
-        &self,
+    pub(crate) async fn start_with_recovery(
+        self: &Arc<Self>,
         recovery: RecoverySettings,
         state: State,
         by: Deadline,
     ) -> Result<StartOutcome, PgError> {
-        self.close_session();
-        if let Some(postmaster) = self.find_postmaster().await {
+        self.supervisor.session.close();
+        if let Some(postmaster) = self.supervisor.find_postmaster().await {
             tracing::error!(
                 target: "hathi::postgres", pid = postmaster.id.pid,
                 "PostgreSQL is already running"
             );
-            self.enter(state);
+            self.server.set_state(state);
             return self.wait_until_ready(&postmaster, by).await;
         }
-        if let Err(why) = self.refuse_half_written(OPERATION).await {
-            self.enter(State::StartFailed);
+        if let Err(why) = self.data_dir.refuse_half_written(OPERATION).await {
+            self.server.set_state(State::StartFailed);
             return Err(why);
         }
-        self.discard_stage().await;
-        self.enter(state);
+        discard_stage(&self.server.settings()).await;
+        self.server.set_state(state);
         let mut failed: Option<FailedStart> = None;
         loop {
-            let before = self.limits(by).await;
-            let (began, stops) = (boottime(), self.stops.load(Ordering::Acquire));
-            self.settings_due.store(false, Ordering::Release);
-            let tried = self.settings();
+            let before = self.data_dir.required_limits(by).await;
+            let (began, stops) = (boottime(), self.supervisor.stop_count());
+            self.server.take_settings_due();
+            let tried = self.server.settings();
             let (started, has_run, ended) =
-                match self.launch(tried.clone(), recovery.clone(), by, &[]).await {
+                match self.launch_postmaster(tried.clone(), recovery.clone(), by, &[]).await {
                     Ok(Some(server)) => {
                         let started = self.wait_until_ready(&server, by).await;
                         (started, true, !server.is_alive())
                     }
-                    Ok(None) => (Err(self.ended_during_start()), true, true),
+                    Ok(None) => (Err(self.record_exit_during_start()), true, true),
                     Err(why) => {
-                        self.enter(State::StartFailed);
+                        self.server.set_state(State::StartFailed);
                         (Err(why), false, true)
                     }
                 };
@@ -125,14 +148,14 @@ impl LocalPostgres {
                 && has_run
                 && recovery != RecoverySettings::Primary
                 && ended
-                && self.limits(Deadline::in_ms(10_000)).await != before;
+                && self.data_dir.required_limits(Deadline::in_ms(10_000)).await != before;
             if !again {
                 // A refused configuration ends a start at once. A later end has another cause.
                 let by_itself = ended
                     && boottime().since(began) <= REFUSAL_LIMIT_MS
-                    && self.stops.load(Ordering::Acquire) == stops
-                    && !self.cancel.is_set()
-                    && !self.bootstrapping.load(Ordering::Acquire);
+                    && self.supervisor.stop_count() == stops
+                    && !self.server.cancel.is_set()
+                    && !self.server.is_bootstrapping();
                 let mut attempts = match failed {
                     Some(failed) if !by_itself => return Err(self.end_attempts(failed).await),
                     Some(failed) => failed,
@@ -144,7 +167,7 @@ impl LocalPostgres {
                 }
                 failed = Some(attempts);
             }
-            self.enter(state);
+            self.server.set_state(state);
         }
     }
 
@@ -153,12 +176,12 @@ impl LocalPostgres {
     ///
     /// The agent does not have the output of that start, so PostgreSQL starts once more without an address to
     /// listen on: then it ends before it changes the data.
-    pub(crate) async fn find_refusal(
+    pub(super) async fn find_refusal(
         &self,
         tried: Arc<PostgresSettings>,
         by: Deadline,
     ) -> Option<String> {
-        let tried = self.fitted(tried).await;
+        let tried = self.parameter_checker.without_refused_parameters(tried).await;
         let mut command = std::process::Command::new(tried.binary("postgres"));
         command.args(spawn::arguments(&tried, &tried.effective_parameters()));
         command.args(["--listen_addresses=", "--unix_socket_directories="]);
@@ -188,7 +211,7 @@ impl LocalPostgres {
 
     /// Writes the files and starts the postmaster; `more` are additional options for this start only.
     /// `None`: the postmaster ran, and has ended already. On a busy machine a refused start is as quick as that.
-    pub(crate) async fn launch(
+    pub(crate) async fn launch_postmaster(
         &self,
         settings: Arc<PostgresSettings>,
         recovery: RecoverySettings,
@@ -198,16 +221,16 @@ impl LocalPostgres {
         let major = major_version(&settings.data_dir);
         if major == 0 {
             let why = format!("{} has no readable PG_VERSION", settings.data_dir.display());
-            return Err(Self::failed(OPERATION, why));
+            return Err(PgError::failed(OPERATION, why));
         }
-        self.logged_remarks.lock().clear();
-        self.dry_runs.lock().forget_missing();
+        self.parameter_checker.forget_remarks();
+        self.parameter_checker.forget_missing_libraries();
         let given = settings.clone();
-        let settings = self.fitted(settings).await;
+        let settings = self.parameter_checker.without_refused_parameters(settings).await;
         let mut parameters = settings.effective_parameters();
         let control = match recovery {
             RecoverySettings::Primary => None,
-            _ => self.control_file(by).await,
+            _ => self.data_dir.control_file(by).await,
         };
         let raised = match &recovery {
             // A restored backup demands them as well. (PG-106)
@@ -225,100 +248,56 @@ impl LocalPostgres {
             },
             RecoverySettings::Primary => BTreeMap::new(),
         };
-        self.with_facts(|facts| {
-            facts.raised = raised;
-            facts.pending.clear(); // PG-246
-            facts.pending_of.clear();
-            facts.row = None;
-            let own = control.map(|it| it.checkpoint_timeline.max(it.min_recovery_timeline));
-            facts.target_timeline =
-                facts.next_target_timeline.filter(|it| own.is_some_and(|own| own <= *it));
-        });
+        self.monitor.reset_for_start(raised, control.as_ref());
         let prepare = settings.clone();
         let signals = recovery.clone();
-        let prepared = on_disk(move || {
+        let prepared = run_blocking(move || {
             for directory in needed_directories(&prepare) {
                 ensure_writable(&directory)?;
             }
             write_signal_files(&prepare, &signals).map_err(|why| why.to_string())
         });
         let prepared = prepared.await;
-        self.disk_written();
-        prepared.unwrap_or(Ok(())).map_err(|why| Self::failed(OPERATION, why))?;
+        self.data_dir.invalidate_cache();
+        prepared.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))?;
         if let RecoverySettings::Standby(Some(upstream)) = &recovery
             && let Some(address) = ServerAddress::from_url(&upstream.conn_url)
         {
-            self.write_passfile(&settings.pgpass, &address, &settings.replication).await?;
+            self.config_files
+                .write_passfile(&settings.pgpass, &address, &settings.replication)
+                .await?;
         }
-        self.know_last_start(given.clone()).await;
-        self.write_configuration(&recovery, Some(parameters.clone())).await?;
-        self.set_recovery(Some(recovery));
+        self.server.active_settings.load_last_start(given.clone()).await;
+        self.config_files.write_configuration(&recovery, Some(parameters.clone())).await?;
+        self.config_files.set_recovery(Some(recovery));
         if more.is_empty() {
-            self.note_attempt(given).await;
+            self.server.active_settings.record_start_attempt(given).await;
         }
-        self.end_orphans(&settings, by).await;
-        self.cancel.check()?;
-        let (parent, more) = ((self.hooks.parent)(), more.to_vec());
-        let spawned =
-            on_disk(move || spawn::postmaster(&settings, &parameters, &more, &parent)).await;
-        match spawned {
-            Some(Ok(id)) => Ok(self.hold(id)),
-            Some(Err(why)) if hathi_process::spawn::has_ended_at_once(&why) => Ok(None),
-            Some(Err(why)) => Err(Self::failed(OPERATION, format!("{}: {why}", self.program()))),
-            None => Err(PgError::Cancelled),
-        }
+        self.supervisor.end_orphans(&settings, by).await;
+        self.server.cancel.check()?;
+        self.supervisor.spawn_postmaster(settings, parameters, more.to_vec()).await
     }
 
     /// Records that the postmaster ended before it was ready, and returns the error with its last output.
-    pub(crate) fn ended_during_start(&self) -> PgError {
-        self.enter(State::StartFailed);
-        Self::failed(OPERATION, self.last_output(ENDED_DURING_START))
-    }
-
-    fn program(&self) -> String {
-        self.settings().binary("postgres").display().to_string()
-    }
-
-    /// Kills server processes that have outlived their postmaster. They may still answer clients, which
-    /// then believe in commits that no other node will have, and they prevent the next start. The server
-    /// does not count as down while one of them lives. Also removes lock files without content. (PG-653)
-    pub(crate) async fn end_orphans(&self, settings: &PostgresSettings, by: Deadline) {
-        let limit = by.earlier(Deadline::in_ms(2000));
-        loop {
-            let (data_dir, socket_locks) = (settings.data_dir.clone(), settings.socket_locks());
-            let left = on_disk(move || {
-                stale_locks::remove(&data_dir, socket_locks);
-                let found = hathi_process::orphans(&data_dir);
-                for orphan in &found {
-                    hathi_process::kill(*orphan, Signal::KILL);
-                }
-                found.len()
-            });
-            let left = left.await;
-            if left == Some(0) {
-                *self.no_orphans_at.lock() = Some(Instant::now());
-            }
-            if left.unwrap_or_default() == 0 || limit.left().is_zero() {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
+    pub(crate) fn record_exit_during_start(&self) -> PgError {
+        self.server.set_state(State::StartFailed);
+        PgError::failed(OPERATION, self.with_server_output(ENDED_DURING_START))
     }
 
     /// Waits until the server accepts connections, ends, or time is up. (PG-027, PG-028, PG-031)
-    pub(crate) async fn wait_until_ready(
-        &self,
+    async fn wait_until_ready(
+        self: &Arc<Self>,
         postmaster: &Postmaster,
         by: Deadline,
     ) -> Result<StartOutcome, PgError> {
-        let settings = self.settings();
+        let settings = self.server.settings();
         let began = boottime();
         let mut last_try = began;
         loop {
             if !postmaster.is_alive() {
-                return Err(self.ended_during_start());
+                return Err(self.record_exit_during_start());
             }
-            self.cancel.check()?;
+            self.server.cancel.check()?;
             let status = PidFile::read(&settings.data_dir)
                 .filter(|file| file.pid == postmaster.id.pid)
                 .map(|file| file.status);
@@ -327,27 +306,27 @@ impl LocalPostgres {
             let worth = status.as_deref() == Some("ready") || boottime().since(last_try) > 250;
             if worth {
                 last_try = boottime();
-                match self.monitor(by.earlier(Deadline::in_ms(3000))).await {
+                match self.monitor.query_row(by.earlier(Deadline::in_ms(3000))).await {
                     Ok(row) => {
-                        self.with_facts(|facts| {
-                            facts.is_primary = Some(matches!(
-                                row.server,
-                                hathi_model::observation::ServerStatus::Primary { .. }
-                            ));
-                            facts.row = Some(row);
-                        });
+                        self.monitor.record_first_row(row);
                         // From now on the agent uses the addresses of this server, even if others are
                         // configured. (PG-248)
-                        self.read_disk_state(&settings, by.earlier(Deadline::in_ms(1000))).await;
-                        self.became_running();
+                        self.data_dir
+                            .read_state(&settings, by.earlier(Deadline::in_ms(1000)))
+                            .await;
+                        self.complete_start();
                         return Ok(StartOutcome::Ready);
                     }
                     // The login may wait for a lock that the standby has replayed. (PG-652)
                     Err(SqlError::TimedOut { .. })
                         if status.as_deref() == Some("ready")
-                            && self.ask_server(by.earlier(Deadline::in_ms(3000))).await.is_ok() =>
+                            && self
+                                .monitor
+                                .query_status(by.earlier(Deadline::in_ms(3000)))
+                                .await
+                                .is_ok() =>
                     {
-                        self.became_running();
+                        self.complete_start();
                         return Ok(StartOutcome::Ready);
                     }
                     Err(
@@ -360,7 +339,7 @@ impl LocalPostgres {
                         // correct that.
                         tracing::warn!(target: "hathi::postgres", "cannot log in as superuser: {why}");
                         if status.as_deref() == Some("ready") {
-                            self.became_running();
+                            self.complete_start();
                             return Ok(StartOutcome::Ready); // PG-029
                         }
                     }
@@ -375,47 +354,44 @@ impl LocalPostgres {
     }
 
     /// Enters the state `running`, copies the configuration files, and runs the pending callback. (PG-030)
-    pub(crate) fn became_running(&self) {
-        self.forget_failure(ProblemKind::Start);
-        self.enter(State::Running);
-        self.note_start();
-        self.save_passwords();
-        self.try_slots_again();
-        if !self.bootstrapping.load(Ordering::Acquire) {
-            let postgres = self.clone();
-            tokio::spawn(async move { postgres.save_copies(postgres.settings()).await });
+    pub(crate) fn complete_start(self: &Arc<Self>) {
+        self.server.forget_failure(ProblemKind::Start);
+        self.server.set_state(State::Running);
+        self.server.active_settings.record_start();
+        self.server.active_settings.save_passwords();
+        self.slots.forget_failed_slots();
+        if !self.server.is_bootstrapping() {
+            let starter = self.clone();
+            tokio::spawn(async move {
+                starter.config_files.save_copies(starter.server.settings()).await
+            });
         }
-        self.fire_pending();
-        self.archive_as_former_primary();
-    }
-
-    /// Returns the limits that the replayed WAL has required so far, from the control file. (PG-190)
-    pub(crate) async fn limits(&self, by: Deadline) -> Option<[(&'static str, i64); 5]> {
-        self.control_file(by).await.map(|control| control.limits)
+        self.callbacks.run_pending();
+        self.archiver.archive_as_former_primary();
     }
 
     /// Appends the end of the server's output to `why`, if the output is kept in a file.
-    pub(crate) fn last_output(&self, why: &str) -> String {
-        let settings = self.settings();
+    pub(crate) fn with_server_output(&self, why: &str) -> String {
+        let settings = self.server.settings();
         let output = settings.server_output.as_ref().and_then(|path| tail(path, 6));
         match output {
             Some(text) => format!("{why}: {text}"),
             None => why.to_owned(),
         }
     }
-}
 
-/// Returns the last `count` lines of a file. Blocks on the disk.
-pub(crate) fn tail(path: &std::path::Path, count: usize) -> Option<String> {
-    use std::io::{Read, Seek, SeekFrom};
-    let mut file = std::fs::File::open(path).ok()?;
-    let size = file.metadata().ok()?.len();
-    file.seek(SeekFrom::Start(size.saturating_sub(350 * count as u64))).ok()?;
-    let mut bytes = Vec::new();
-    file.read_to_end(&mut bytes).ok()?;
-    let text = String::from_utf8_lossy(&bytes);
-    let lines: Vec<_> = text.lines().rev().take(count).collect();
-    Some(lines.into_iter().rev().collect::<Vec<_>>().join("\n")).filter(|text| !text.is_empty())
+    /// Returns the reason for which the postmaster has just ended during its start.
+    async fn reason_of_failed_start(&self) -> Option<String> {
+        let (settings, by) = (self.server.settings(), Deadline::in_ms(LIMIT_MS));
+        let logged = settings.clone();
+        match tokio::time::timeout(by.left(), run_blocking(move || last_error(&logged)))
+            .await
+            .ok()??
+        {
+            Some(reason) => Some(reason),
+            None => self.find_refusal(settings, by).await,
+        }
+    }
 }
 
 /// Raises the parameters that are smaller than those of the primary whose WAL this standby replays. Returns
@@ -457,7 +433,7 @@ fn needed_directories(settings: &PostgresSettings) -> Vec<std::path::PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::PostmasterHooks;
+    use crate::{LocalPostgres, PostmasterHooks};
 
     /// Proves PG-021 (which directories) and PG-326 (no passfile with Kerberos).
     #[test]
@@ -491,10 +467,11 @@ mod tests {
         let sockets = format!("{}, {}", at("run").display(), at("file/run").display());
         settings.parameters.insert("unix_socket_directories".into(), sockets);
         let postgres = LocalPostgres::new(Arc::new(settings), PostmasterHooks::default());
-        let started = postgres.start_server(StartMode::AsPrimary, Deadline::in_ms(60_000)).await;
+        let started =
+            postgres.starter.start_server(StartMode::AsPrimary, Deadline::in_ms(60_000)).await;
         let why = started.unwrap_err().to_string();
         assert!(why.contains("file/run"), "{why}");
-        assert_eq!(postgres.state(), State::StartFailed);
+        assert_eq!(postgres.server.state(), State::StartFailed);
         assert!(at("run").is_dir());
     }
 }

@@ -11,17 +11,16 @@
 //! or the earlier files may need no write. A change outlasts the start only if PostgreSQL has named a reason
 //! to refuse the configuration. (PG-643)
 
-use crate::config::PostgresSettings;
-use crate::config::auto_conf;
+use crate::blocking::run_blocking;
 use crate::config::auto_conf::AutoConf;
 use crate::config::last_start::{HeldBack, RESTORE_COMMAND};
+use crate::config::{PostgresSettings, auto_conf};
+use crate::process::start::Starter;
 use crate::process::subprocess::SubprocessOptions;
-use crate::server::{LocalPostgres, on_disk};
 use hathi_dcs::Deadline;
 use hathi_model::effects::{PgError, StartOutcome};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use tokio::process::Command;
 
 /// Maximum number of entries that are tried one by one.
@@ -111,12 +110,12 @@ pub(crate) struct FailedStart {
     left: VecDeque<StartChange>,
 }
 
-impl LocalPostgres {
+impl Starter {
     /// Plans the attempts after a start that ended by itself. `was_running`: the postmaster began.
     ///
     /// # Errors
     /// `why`, if there is nothing else to try.
-    pub(crate) async fn plan_attempts(
+    pub(super) async fn plan_attempts(
         &self,
         why: PgError,
         tried: Arc<PostgresSettings>,
@@ -124,11 +123,11 @@ impl LocalPostgres {
         by: Deadline,
     ) -> Result<FailedStart, PgError> {
         let (held, last_values, started) = {
-            let memory = self.last_start.lock();
+            let memory = self.server.active_settings.start_memory();
             (memory.held(), memory.changes_since_start(), memory.started_auto_conf())
         };
         let settings = tried.clone();
-        let auto_conf = on_disk(move || AutoConf::read(&settings, started)).await;
+        let auto_conf = run_blocking(move || AutoConf::read(&settings, started)).await;
         let auto_conf = auto_conf.unwrap_or_default();
         let suspects = if auto_conf.is_empty() {
             BTreeSet::new()
@@ -147,7 +146,7 @@ impl LocalPostgres {
     }
 
     /// Prepares the next attempt. `false`: none is left, and everything is configured as before.
-    pub(crate) async fn next_attempt(&self, failed: &mut FailedStart) -> bool {
+    pub(super) async fn next_attempt(&self, failed: &mut FailedStart) -> bool {
         let next = failed.left.pop_front();
         let is_planned = next.is_some();
         if !is_planned {
@@ -168,7 +167,7 @@ impl LocalPostgres {
         });
         if change.aside != failed.current.aside {
             let (auto_conf, aside) = (failed.auto_conf.clone(), change.aside.clone());
-            let written = on_disk(move || auto_conf.write_without(&aside)).await;
+            let written = run_blocking(move || auto_conf.write_without(&aside)).await;
             if let Some(Err(why)) = written {
                 tracing::warn!(target: "hathi::postgres", "postgresql.auto.conf: {why}");
             }
@@ -177,7 +176,7 @@ impl LocalPostgres {
     }
 
     /// Ends the attempts, because the last one was stopped or took long. Everything is configured as before.
-    pub(crate) async fn end_attempts(&self, mut failed: FailedStart) -> PgError {
+    pub(super) async fn end_attempts(&self, mut failed: FailedStart) -> PgError {
         failed.left.clear();
         self.next_attempt(&mut failed).await;
         failed.why
@@ -185,7 +184,7 @@ impl LocalPostgres {
 
     /// Takes back what PostgreSQL has not refused, after an attempt has succeeded. Logs what stays out of force,
     /// and why.
-    pub(crate) async fn conclude_attempts(&self, mut failed: FailedStart, outcome: StartOutcome) {
+    pub(super) async fn conclude_attempts(&self, mut failed: FailedStart, outcome: StartOutcome) {
         let reason = failed.refusal.clone();
         let reason =
             reason.unwrap_or_else(|| format!("{}; PostgreSQL's log may say more", failed.why));
@@ -197,18 +196,18 @@ impl LocalPostgres {
                  take effect as far as a reload can, and the next start tries them again. The reason: {reason}"
             );
             self.apply_change(&mut failed, lasting).await;
-            self.settings_due.store(true, Ordering::Release); // PG-622
+            self.server.mark_settings_due(); // PG-622
             // The start has recorded the values of its attempt as held back.
-            self.save_last_start().await;
+            self.server.active_settings.save_last_start().await;
         }
         let FailedStart { auto_conf, current, .. } = failed;
         if current.last_values || current.without_restore_command {
-            self.tell_held(&reason, outcome).await;
+            self.config_files.report_held_back(&reason, outcome).await;
         }
         if current.aside.is_empty() {
             return;
         }
-        match on_disk(move || auto_conf.keep(&current.aside)).await {
+        match run_blocking(move || auto_conf.keep(&current.aside)).await {
             Some(Ok(lines)) => tracing::warn!(
                 target: "hathi::postgres",
                 "PostgreSQL does not start with {lines}, and runs without it. What was set aside is kept in \
@@ -224,7 +223,7 @@ impl LocalPostgres {
     }
 
     fn hold_back(&self, held: HeldBack) {
-        self.change_start_memory(|memory| memory.hold(held));
+        self.server.active_settings.change_start_memory(|memory| memory.hold(held));
     }
 
     /// Asks the program when each parameter can be changed. Empty if it does not say.

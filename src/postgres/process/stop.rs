@@ -1,21 +1,25 @@
 //! Stops the server step by step. (PG-040 … PG-048, PG-450)
 
-use crate::callbacks::CallbackAction;
-use crate::process::stop_watcher::{StopPhase, StopWatcher};
+use crate::blocking::run_blocking;
+use crate::callbacks::{CallbackAction, CallbackRunner};
+use crate::data_dir::directory::DataDirectory;
+use crate::process::stop_watcher::{StopPhase, StopWatcher, TOLERATED_DELAY_MS};
 use crate::process::subprocess::SubprocessOptions;
+use crate::process::supervisor::{PostmasterHooks, Supervisor, wait_for_exit};
 use crate::replication::waldump::announced_position;
-use crate::server::{LocalPostgres, on_disk, wait_for_exit};
+use crate::sql::monitor::Monitor;
+use crate::state::ServerState;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use hathi_dcs::{Deadline, Millis, State, boottime};
 use hathi_model::effects::{StopMode, StopProgress, StopRequest};
 use hathi_model::observation::ControlState;
-use hathi_pgclient::session::Session;
 use hathi_process::{PidFile, Postmaster, children, descendants, is_auxiliary, title};
+use parking_lot::Mutex;
 use rustix::process::Signal;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
+use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
@@ -37,16 +41,53 @@ const SHORT_CHECKPOINT_MS: u64 = 1_000;
 /// Number of fast stops whose duration is kept.
 const KEPT_FAST_STOPS: usize = 8;
 
-impl LocalPostgres {
+/// Stops the server, and knows what delays the stop.
+pub(crate) struct Stopper {
+    server: Arc<ServerState>,
+    callbacks: Arc<CallbackRunner>,
+    data_dir: Arc<DataDirectory>,
+    supervisor: Arc<Supervisor>,
+    monitor: Arc<Monitor>,
+    hooks: Arc<PostmasterHooks>,
+    /// Durations of the last fast stops. (HA-321)
+    fast_stops: Mutex<VecDeque<u64>>,
+    /// The process that a stop waits for. (PG-520)
+    waits_for: Mutex<Option<String>>,
+}
+
+impl Stopper {
+    pub(crate) fn new(
+        server: Arc<ServerState>,
+        callbacks: Arc<CallbackRunner>,
+        data_dir: Arc<DataDirectory>,
+        supervisor: Arc<Supervisor>,
+        monitor: Arc<Monitor>,
+        hooks: Arc<PostmasterHooks>,
+    ) -> Self {
+        Self {
+            server,
+            callbacks,
+            data_dir,
+            supervisor,
+            monitor,
+            hooks,
+            fast_stops: Mutex::default(),
+            waits_for: Mutex::default(),
+        }
+    }
+
     /// Stops the server in a task of its own, which continues even if the steps are not read.
-    pub(crate) fn stop_server(&self, how: StopRequest) -> BoxStream<'static, StopProgress> {
+    pub(crate) fn stop_server(
+        self: &Arc<Self>,
+        how: StopRequest,
+    ) -> BoxStream<'static, StopProgress> {
         // At most three steps are ever sent.
         let (steps, reader) = mpsc::channel(4);
-        let postgres = self.clone();
+        let stopper = self.clone();
         tokio::spawn(async move {
             let last = {
-                let _busy = postgres.busy();
-                postgres.stop_now(how, &steps).await
+                let _busy = stopper.server.mark_busy();
+                stopper.run_stop(how, &steps).await
             };
             // The reader may have gone away.
             let _ = steps.send(last).await;
@@ -57,10 +98,10 @@ impl LocalPostgres {
         .boxed()
     }
 
-    async fn stop_now(&self, how: StopRequest, steps: &mpsc::Sender<StopProgress>) -> StopProgress {
-        self.stops.fetch_add(1, Ordering::AcqRel);
-        let settings = self.settings();
-        let restarting = self.state() == State::Restarting;
+    async fn run_stop(&self, how: StopRequest, steps: &mpsc::Sender<StopProgress>) -> StopProgress {
+        self.supervisor.record_stop();
+        let settings = self.server.settings();
+        let restarting = self.server.state() == State::Restarting;
         let single = PidFile::read(&settings.data_dir).filter(|file| file.pid < 0);
         if let Some(file) = single
             && hathi_process::ProcessId::of(-file.pid).is_some()
@@ -69,14 +110,14 @@ impl LocalPostgres {
                 "a single-user backend works on the data directory".into(),
             );
         }
-        let Some(postmaster) = self.find_postmaster().await else {
+        let Some(postmaster) = self.supervisor.find_postmaster().await else {
             if !restarting {
-                self.enter(State::Stopped);
+                self.server.set_state(State::Stopped);
             }
             return StopProgress::Stopped;
         };
         let began = boottime();
-        let starting = self.state() == State::Starting;
+        let starting = self.server.state() == State::Starting;
         // Clients are served until the signal is sent, so the state changes only then.
         if !how.prepared {
             self.prepare_server_stop(&how, &postmaster).await;
@@ -85,16 +126,16 @@ impl LocalPostgres {
             StopMode::Fast if !starting => {
                 let by = how.immediate_at.map_or_else(|| Deadline::in_ms(1_000), Deadline);
                 let by = by.earlier(Deadline::in_ms(1_000));
-                Some(StopWatcher::of(self, how.wait_for.clone(), restarting, by).await)
+                Some(StopWatcher::of(&self.supervisor, how.wait_for.clone(), restarting, by).await)
             }
             StopMode::Fast | StopMode::Immediate => None,
         };
         let clients = stragglers.as_ref().map(StopWatcher::clients).unwrap_or_default();
         if !restarting {
-            self.enter(State::Stopping);
+            self.server.set_state(State::Stopping);
         }
-        self.stops_serving();
-        self.close_session();
+        (self.hooks.on_stop)(); // REST-455
+        self.supervisor.session.close();
         let signal = match how.mode {
             StopMode::Fast => Signal::INT,
             StopMode::Immediate => Signal::QUIT,
@@ -102,7 +143,7 @@ impl LocalPostgres {
         let sent = match postmaster.signal(signal) {
             Ok(sent) => sent,
             Err(why) => {
-                self.enter(State::StopFailed);
+                self.server.set_state(State::StopFailed);
                 return StopProgress::Failed(why);
             }
         };
@@ -124,7 +165,7 @@ impl LocalPostgres {
             }
             let is_long = boottime().since(watch.since) >= 5_000;
             tick = if is_long { SLOW_POLL_INTERVAL } else { POLL_INTERVAL };
-            self.report(&postmaster, signalled, &mut watch, steps).await;
+            self.report_progress(&postmaster, signalled, &mut watch, steps).await;
             let now = boottime();
             if signalled == StopMode::Fast {
                 stragglers = self.check_stragglers(stragglers, &postmaster, &watch, now).await;
@@ -137,7 +178,7 @@ impl LocalPostgres {
                 // Wait for the same time again, then kill. (PG-046)
                 kill_at = Some(now.plus(now.since(began).max(500)));
                 if let Err(why) = postmaster.signal(Signal::QUIT) {
-                    self.enter(State::StopFailed);
+                    self.server.set_state(State::StopFailed);
                     return StopProgress::Failed(why);
                 }
             }
@@ -148,14 +189,14 @@ impl LocalPostgres {
             }
         }
         *self.waits_for.lock() = None;
-        self.report(&postmaster, signalled, &mut watch, steps).await;
+        self.report_progress(&postmaster, signalled, &mut watch, steps).await;
         if !watch.safe {
             let _ = steps.send(StopProgress::SafePoint).await;
         }
         if !restarting {
-            self.enter(State::Stopped);
+            self.server.set_state(State::Stopped);
             if sent {
-                self.fire(CallbackAction::Stop); // PG-048
+                self.callbacks.run_callback(CallbackAction::Stop); // PG-048
             }
         }
         StopProgress::Stopped
@@ -163,12 +204,12 @@ impl LocalPostgres {
 
     /// Runs the checkpoint and the script that come before the signal. (PG-041)
     pub(crate) async fn prepare_server_stop(&self, how: &StopRequest, postmaster: &Postmaster) {
-        if how.checkpoint && how.mode == StopMode::Fast && self.state() != State::Starting {
+        if how.checkpoint && how.mode == StopMode::Fast && self.server.state() != State::Starting {
             let work = self.checkpoint_before_stop(how, postmaster);
-            self.named_when_slow("a checkpoint", work).await;
+            self.report_if_slow("a checkpoint", work).await;
         }
         let script = self.run_before_stop(how, postmaster);
-        self.named_when_slow("the script before_stop", script).await;
+        self.report_if_slow("the script before_stop", script).await;
     }
 
     /// Checks what the stop waits for, and ends what need not be waited for. (PG-520, PG-521)
@@ -189,7 +230,7 @@ impl LocalPostgres {
             return Some(stragglers);
         }
         let pid = postmaster.id.pid;
-        let checked = on_disk(move || {
+        let checked = run_blocking(move || {
             let text = stragglers.check(pid, now);
             (stragglers, text)
         });
@@ -199,7 +240,7 @@ impl LocalPostgres {
     }
 
     /// Reports the steps that were reached since the last call.
-    async fn report(
+    async fn report_progress(
         &self,
         postmaster: &Postmaster,
         mode: StopMode,
@@ -208,26 +249,27 @@ impl LocalPostgres {
     ) {
         let pid = postmaster.id.pid;
         let clients = watch.clients.clone();
-        if !watch.safe && on_disk(move || serves_no_client(pid, &clients)).await == Some(true) {
+        if !watch.safe && run_blocking(move || serves_no_client(pid, &clients)).await == Some(true)
+        {
             watch.safe = true;
-            self.note_fast_stop(mode, watch.since);
+            self.record_fast_stop(mode, watch.since);
             let _ = steps.send(StopProgress::SafePoint).await;
         }
         if watch.shut_down || mode == StopMode::Immediate {
             return;
         }
-        let settings = self.settings();
-        let Some(control) = self.control_file(Deadline::in_ms(2000)).await else { return };
+        let settings = self.server.settings();
+        let Some(control) = self.data_dir.control_file(Deadline::in_ms(2000)).await else { return };
         if control.state != ControlState::ShutDown {
             return;
         }
         watch.shut_down = true;
         if !watch.safe {
             watch.safe = true;
-            self.note_fast_stop(mode, watch.since);
+            self.record_fast_stop(mode, watch.since);
             let _ = steps.send(StopProgress::SafePoint).await;
         }
-        let archives = self.facts().row.is_some_and(|row| row.archive_mode != "off");
+        let archives = self.monitor.last_known().row.is_some_and(|row| row.archive_mode != "off");
         let checkpoint = control.checkpoint;
         let previous = if archives {
             let limit = Deadline::in_ms(2000);
@@ -239,7 +281,7 @@ impl LocalPostgres {
     }
 
     /// Records how long a fast stop took until no client was served any more. (HA-321)
-    fn note_fast_stop(&self, mode: StopMode, since: Millis) {
+    fn record_fast_stop(&self, mode: StopMode, since: Millis) {
         if mode == StopMode::Fast {
             let mut last = self.fast_stops.lock();
             last.truncate(KEPT_FAST_STOPS - 1);
@@ -255,7 +297,7 @@ impl LocalPostgres {
     /// Runs a checkpoint before the stop. An error does not prevent the stop. (PG-042, PG-466)
     async fn checkpoint_before_stop(&self, how: &StopRequest, postmaster: &Postmaster) {
         let by = how.immediate_at.map_or_else(|| Deadline::in_ms(NO_LIMIT_MS), Deadline);
-        let version = self.facts().row.map(|row| row.details.server_version);
+        let version = self.monitor.last_known().row.map(|row| row.details.server_version);
         let work = self.run_checkpoints(checkpoint_before_shutdown(version), by);
         tokio::select! {
             result = work => if let Err(why) = result {
@@ -265,17 +307,13 @@ impl LocalPostgres {
         }
     }
 
-    pub(crate) async fn run_checkpoint(&self, by: Deadline) -> Result<(), String> {
-        self.run_checkpoint_command("CHECKPOINT", by).await
-    }
-
     /// Runs checkpoints until one is short. What clients change during a long checkpoint is left to the next one,
     /// and no client is served during the last, that of the shutdown. (PG-042)
     async fn run_checkpoints(&self, command: &str, by: Deadline) -> Result<(), String> {
         let mut last_ms = u64::MAX;
         for _ in 0..MAX_CHECKPOINTS {
             let began = boottime();
-            self.run_checkpoint_command(command, by).await?;
+            self.supervisor.run_checkpoint_command(command, by).await?;
             let took_ms = boottime().since(began);
             // A server that changes as much as it writes gains nothing by another one.
             if took_ms < SHORT_CHECKPOINT_MS || took_ms > last_ms / 2 {
@@ -286,22 +324,35 @@ impl LocalPostgres {
         Ok(())
     }
 
-    async fn run_checkpoint_command(&self, command: &str, by: Deadline) -> Result<(), String> {
-        let target = self.reachable_settings().local_target(0);
-        let session = Session::open(&target, by).await.map_err(|why| why.to_string())?;
-        session.run(command, by).await.map_err(|why| why.to_string())
-    }
-
     /// Runs the script `before_stop` and waits for it. Its exit code is only logged. (PG-080)
     async fn run_before_stop(&self, how: &StopRequest, postmaster: &Postmaster) {
-        let Some(text) = self.settings().before_stop.clone() else { return };
+        let Some(text) = self.server.settings().before_stop.clone() else { return };
         let by = how.immediate_at.map_or_else(|| Deadline::in_ms(NO_LIMIT_MS), Deadline);
-        let script = self.run_script(&text, SubprocessOptions::new("before_stop").by(by));
+        let script = self.callbacks.run_script(&text, SubprocessOptions::new("before_stop").by(by));
         tokio::select! {
             // A script that fails does not prevent the stop.
             _ = script => {}
             () = wait_for_exit(postmaster) => {}
         }
+    }
+
+    /// Runs work before a stop, while clients are still served. Work that takes long is named. (PG-520)
+    async fn report_if_slow<T>(&self, what: &str, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        let patience = std::time::Duration::from_millis(TOLERATED_DELAY_MS);
+        if let Ok(done) = tokio::time::timeout(patience, &mut work).await {
+            return done;
+        }
+        tracing::info!(target: "hathi::postgres", "before the stop: waiting for {what}");
+        *self.waits_for.lock() = Some(what.to_owned());
+        let done = work.await;
+        *self.waits_for.lock() = None;
+        done
+    }
+
+    /// Returns what the running stop waits for. (PG-520)
+    pub(crate) fn blocked_by(&self) -> Option<String> {
+        self.waits_for.lock().clone()
     }
 }
 
@@ -337,7 +388,7 @@ fn serves_no_client(postmaster: i32, clients: &BTreeSet<i32>) -> bool {
 async fn kill_tree(postmaster: &Postmaster) {
     let _ = postmaster.signal(Signal::STOP);
     let pid = postmaster.id.pid;
-    let family = on_disk(move || descendants(pid)).await.unwrap_or_default();
+    let family = run_blocking(move || descendants(pid)).await.unwrap_or_default();
     let _ = postmaster.signal(Signal::KILL);
     for member in &family {
         hathi_process::kill(*member, Signal::KILL);

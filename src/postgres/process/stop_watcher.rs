@@ -7,14 +7,12 @@
 //!
 //! After the signal no client can log in, so the server is asked for the users of its processes before.
 
-use crate::server::LocalPostgres;
+use crate::process::supervisor::Supervisor;
 use hathi_dcs::{Deadline, Lsn, MemberName, Millis, boottime};
 use hathi_model::effects::WalReceivers;
-use hathi_pgclient::session::Session;
 use hathi_process::{ProcessId, is_auxiliary, is_one_of};
 use rustix::process::Signal;
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
 
 /// Time in milliseconds after which a process that delays the stop is named, and perhaps ended.
 pub(crate) const TOLERATED_DELAY_MS: u64 = 2_000;
@@ -90,12 +88,12 @@ FROM pg_stat_activity a LEFT JOIN pg_replication_slots s ON s.active_pid = a.pid
 impl StopWatcher {
     /// Asks the server for its clients. If the server does not answer, processes are named by their titles.
     pub async fn of(
-        postgres: &LocalPostgres,
+        supervisor: &Supervisor,
         receivers: WalReceivers,
         restarts: bool,
         by: Deadline,
     ) -> Self {
-        let known = users(postgres, by).await.unwrap_or_default();
+        let known = users(supervisor, by).await.unwrap_or_default();
         Self::new(known, receivers, restarts, boottime())
     }
 
@@ -332,11 +330,10 @@ pub(crate) fn client_text(row: &tokio_postgres::SimpleQueryRow) -> String {
 }
 
 async fn users(
-    postgres: &LocalPostgres,
+    supervisor: &Supervisor,
     by: Deadline,
 ) -> Option<(BTreeMap<i32, ServerClient>, Lsn)> {
-    let session =
-        Session::open(&postgres.reachable_settings().local_target(2_000), by).await.ok()?;
+    let session = supervisor.connect(2_000, by).await.ok()?;
     let rows = session.rows(USERS_QUERY, by).await.ok()?;
     let user = |row: &tokio_postgres::SimpleQueryRow| {
         let text = |name: &str| row.try_get(name).ok().flatten().unwrap_or_default();
@@ -356,22 +353,6 @@ async fn users(
     let flushed = rows.first().and_then(|row| row.try_get("flushed").ok().flatten());
     let end = flushed.and_then(Lsn::parse).unwrap_or_default();
     Some((rows.iter().filter_map(user).collect(), end))
-}
-
-impl LocalPostgres {
-    /// Runs work before a stop, while clients are still served. Work that takes long is named. (PG-520)
-    pub(crate) async fn named_when_slow<T>(&self, what: &str, work: impl Future<Output = T>) -> T {
-        let mut work = std::pin::pin!(work);
-        let patience = std::time::Duration::from_millis(TOLERATED_DELAY_MS);
-        if let Ok(done) = tokio::time::timeout(patience, &mut work).await {
-            return done;
-        }
-        tracing::info!(target: "hathi::postgres", "before the stop: waiting for {what}");
-        *self.waits_for.lock() = Some(what.to_owned());
-        let done = work.await;
-        *self.waits_for.lock() = None;
-        done
-    }
 }
 
 #[cfg(test)]

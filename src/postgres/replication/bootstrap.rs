@@ -1,16 +1,25 @@
 //! Creates a new cluster. (PG-100 … PG-113) The module `restore` makes one from a backup.
 
-use crate::callbacks::CallbackAction;
+use crate::blocking::run_blocking;
+use crate::callbacks::{CallbackAction, CallbackRunner};
 use crate::config::PostgresSettings;
-use crate::config::config_files::{ensure_base, write_access_files};
+use crate::config::file_operations::{ensure_base, write_access_files};
+use crate::config::files::ConfigFiles;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::data_dir::atomic_files::{mode_for, remove, rename_tree, replace};
-use crate::data_dir::major_version;
+use crate::data_dir::directory::DataDirectory;
+use crate::data_dir::restore_progress::RestoreStep;
 use crate::data_dir::start_requirements::passfile_for;
+use crate::data_dir::{major_version, restore_progress};
+use crate::process::single_user::SingleUserMode;
+use crate::process::start::Starter;
 use crate::process::subprocess::{SubprocessOptions, command_line};
-use crate::replication::restore;
-use crate::replication::restore::RestoreStep;
-use crate::server::{LocalPostgres, PreservedBootstrap, on_disk};
+use crate::process::supervisor::Supervisor;
+use crate::replication::basebackup::option_word;
+use crate::replication::copy_target::{CopyTarget, PreservedBootstrap};
+use crate::sql::monitor::Monitor;
+use crate::sql::users::{create_other_users, create_superuser};
+use crate::state::ServerState;
 use hathi_dcs::{Deadline, Role, State, boottime};
 use hathi_model::effects::{PgError, StartOutcome};
 use hathi_model::observation::ServerStatus;
@@ -18,7 +27,6 @@ use hathi_pgclient::conninfo::{Conninfo, ServerAddress};
 use hathi_pgclient::session::SqlError;
 use std::io::Write;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::process::Command;
 
@@ -30,51 +38,70 @@ const LOGIN_LIMIT_MS: u64 = 10_000;
 /// Options of initdb that only the agent sets. (PG-102)
 const RESERVED_INITDB_OPTIONS: [&str; 5] = ["pgdata", "nosync", "pwfile", "sync-only", "version"];
 
-impl LocalPostgres {
+/// Creates a new cluster, with initdb or from a backup.
+pub(crate) struct Bootstrapper {
+    pub(crate) server: Arc<ServerState>,
+    pub(crate) callbacks: Arc<CallbackRunner>,
+    pub(crate) data_dir: Arc<DataDirectory>,
+    pub(crate) supervisor: Arc<Supervisor>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) config_files: Arc<ConfigFiles>,
+    pub(crate) starter: Arc<Starter>,
+    pub(crate) single_user: Arc<SingleUserMode>,
+    pub(crate) copy_target: Arc<CopyTarget>,
+}
+
+impl Bootstrapper {
     pub(crate) async fn bootstrap_server(&self) -> Result<(), PgError> {
-        let _busy = self.busy();
-        self.cancel.check()?;
-        self.bootstrapping.store(true, Ordering::Release);
+        let _busy = self.server.mark_busy();
+        self.server.cancel.check()?;
+        self.server.set_bootstrapping(true);
         let result = self.bootstrap_and_start().await;
         if result.is_err() {
-            self.bootstrapping.store(false, Ordering::Release);
+            self.server.set_bootstrapping(false);
         }
         result
     }
 
     async fn bootstrap_and_start(&self) -> Result<(), PgError> {
-        let settings = self.settings();
+        let settings = self.server.settings();
         let method = settings.bootstrap.method.as_str();
-        *self.kept.lock() = None;
+        self.copy_target.set_preserved_bootstrap(None);
         let state = if method == "initdb" {
             let data_dir = settings.data_dir.clone();
-            if on_disk(move || restore::unfinished(&data_dir)).await.flatten().is_some() {
+            if run_blocking(move || restore_progress::unfinished(&data_dir))
+                .await
+                .flatten()
+                .is_some()
+            {
                 let why = format!(
                     "{} holds a restored backup whose bootstrap did not end: set bootstrap.method as it was to go on \
                      with it, or remove the directory",
                     settings.data_dir.display()
                 );
-                return Err(Self::failed(OPERATION, why));
+                return Err(PgError::failed(OPERATION, why));
             }
-            self.enter(State::Initdb);
-            self.run_initdb(&settings).await.inspect_err(|_| self.enter(State::InitdbFailed))?;
+            self.server.set_state(State::Initdb);
+            self.run_initdb(&settings)
+                .await
+                .inspect_err(|_| self.server.set_state(State::InitdbFailed))?;
             State::Starting
         } else {
             let custom = settings.bootstrap.custom.get(method).ok_or_else(|| {
                 // PG-481: a typo must not create an empty cluster.
-                Self::failed(
+                PgError::failed(
                     OPERATION,
                     format!("bootstrap.method is {method:?}, and no section has it"),
                 )
             })?;
-            self.enter(State::CustomBootstrap);
+            self.server.set_state(State::CustomBootstrap);
             let restored = self.restore(&settings, custom).await;
-            restored.inspect_err(|_| self.enter(State::CustomBootstrapFailed))?;
+            restored.inspect_err(|_| self.server.set_state(State::CustomBootstrapFailed))?;
             State::BootstrapStarting
         };
-        self.become_role(Role::Primary);
+        self.server.set_role(Role::Primary);
         let by = Deadline::in_ms(u64::from(settings.pg_ctl_timeout) * 1000);
-        match self.start_with(RecoverySettings::Primary, state, by).await? {
+        match self.starter.start_with_recovery(RecoverySettings::Primary, state, by).await? {
             StartOutcome::Ready => Ok(()),
             StartOutcome::StillStarting if state == State::BootstrapStarting => Ok(()),
             StartOutcome::StillStarting => Err(PgError::TimedOut {
@@ -88,14 +115,14 @@ impl LocalPostgres {
         let mut command = Command::new(settings.binary("initdb"));
         for (name, value) in &settings.bootstrap.initdb {
             if RESERVED_INITDB_OPTIONS.contains(&name.as_str()) {
-                return Err(Self::failed("initdb", format!("option {name:?} is not allowed")));
+                return Err(PgError::failed("initdb", format!("option {name:?} is not allowed")));
             }
             command.arg(option_word(name, value.as_deref()));
         }
         if let Some(user) = &settings.superuser.username {
             command.arg(format!("--username={user}"));
         }
-        let failed = |why: std::io::Error| Self::failed("initdb", why);
+        let failed = |why: std::io::Error| PgError::failed("initdb", why);
         // Removed when it goes out of scope, whatever happens.
         let mut password_file = None;
         if let Some(password) = &settings.superuser.password {
@@ -106,19 +133,19 @@ impl LocalPostgres {
             password_file = Some(file);
         }
         command.arg(&settings.data_dir);
-        SubprocessOptions::new("initdb").cancel(&self.cancel).success(command).await?;
+        SubprocessOptions::new("initdb").cancel(&self.server.cancel).success(command).await?;
         drop(password_file);
         let prepare = settings.clone();
-        let hba = on_disk(move || append_hba(&prepare)).await;
+        let hba = run_blocking(move || append_hba(&prepare)).await;
         hba.unwrap_or(Ok(())).map_err(failed)?;
-        self.save_copies(settings.clone()).await;
+        self.config_files.save_copies(settings.clone()).await;
         Ok(())
     }
 
     /// Waits until the server is a primary, then creates the users and runs the script. (PG-108, PG-110)
     pub(crate) async fn finish_bootstrap(&self) -> Result<(), PgError> {
-        let settings = self.settings();
-        let kept = *self.kept.lock();
+        let settings = self.server.settings();
+        let kept = self.copy_target.preserved_bootstrap();
         let result = async {
             self.wait_for_primary().await?;
             if kept == Some(PreservedBootstrap::Restored(RestoreStep::Finished)) {
@@ -127,19 +154,20 @@ impl LocalPostgres {
             self.create_users_and_run_script(&settings).await
         };
         let result = result.await;
-        self.bootstrapping.store(false, Ordering::Release);
+        self.server.set_bootstrapping(false);
         result?;
-        self.become_role(Role::Primary);
+        self.server.set_role(Role::Primary);
         if let Some(PreservedBootstrap::Restored(_)) = kept {
-            *self.kept.lock() = Some(PreservedBootstrap::Restored(RestoreStep::Finished));
+            self.copy_target
+                .set_preserved_bootstrap(Some(PreservedBootstrap::Restored(RestoreStep::Finished)));
             let data_dir = settings.data_dir.clone();
-            let forgotten = on_disk(move || restore::forget(&data_dir)).await;
-            self.disk_written();
-            forgotten.unwrap_or(Ok(())).map_err(|why| Self::failed(OPERATION, why))?;
+            let forgotten = run_blocking(move || restore_progress::forget(&data_dir)).await;
+            self.data_dir.invalidate_cache();
+            forgotten.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))?;
         }
-        self.enter(State::Running);
-        self.save_copies(settings).await;
-        self.fire(CallbackAction::Start); // PG-086
+        self.server.set_state(State::Running);
+        self.config_files.save_copies(settings).await;
+        self.callbacks.run_callback(CallbackAction::Start); // PG-086
         Ok(())
     }
 
@@ -148,11 +176,14 @@ impl LocalPostgres {
     async fn wait_for_primary(&self) -> Result<(), PgError> {
         let mut locked_out_since = None;
         loop {
-            self.cancel.check()?;
-            if self.find_postmaster().await.is_none() {
-                return Err(Self::failed(OPERATION, "PostgreSQL ended before it became a primary"));
+            self.server.cancel.check()?;
+            if self.supervisor.find_postmaster().await.is_none() {
+                return Err(PgError::failed(
+                    OPERATION,
+                    "PostgreSQL ended before it became a primary",
+                ));
             }
-            match self.monitor(Deadline::in_ms(3000)).await {
+            match self.monitor.query_row(Deadline::in_ms(3000)).await {
                 Ok(row) if matches!(row.server, ServerStatus::Primary { .. }) => return Ok(()),
                 // Class 28: the server accepts connections but rejects this login, and waiting does not
                 // correct pg_hba.conf.
@@ -163,7 +194,7 @@ impl LocalPostgres {
                             "the agent cannot log in: {message}; correct postgresql.pg_hba or \
                              postgresql.authentication.superuser"
                         );
-                        return Err(Self::failed(OPERATION, why));
+                        return Err(PgError::failed(OPERATION, why));
                     }
                 }
                 Ok(_) | Err(_) => locked_out_since = None,
@@ -177,11 +208,11 @@ impl LocalPostgres {
         settings: &PostgresSettings,
     ) -> Result<(), PgError> {
         let by = Deadline::in_ms(60_000);
-        self.create_superuser(settings, by).await?;
+        create_superuser(settings, by).await?;
         if let Some(text) = &settings.bootstrap.post_bootstrap {
             self.run_post_bootstrap(settings, text).await?;
         }
-        self.create_other_users(settings, by).await
+        create_other_users(settings, by).await
     }
 
     /// Runs the script `post_bootstrap`. (PG-082)
@@ -198,15 +229,16 @@ impl LocalPostgres {
             dbname: settings.database.clone(),
         };
         let passfile = passfile_for(settings, "local");
-        self.write_passfile(&passfile, &address, &settings.superuser).await?;
+        self.config_files.write_passfile(&passfile, &address, &settings.superuser).await?;
         let info = Conninfo::new(&address, &settings.superuser);
         command
             .arg(info.to_text(major_version(&settings.data_dir)))
             .env("PGPASSFILE", &passfile)
             .env("PGOPTIONS", "-c synchronous_commit=local -c statement_timeout=0")
             .envs(settings.kerberos_service());
-        let result = SubprocessOptions::new(what).cancel(&self.cancel).success(command).await;
-        on_disk(move || remove(&passfile)).await;
+        let result =
+            SubprocessOptions::new(what).cancel(&self.server.cancel).success(command).await;
+        run_blocking(move || remove(&passfile)).await;
         result.map(|_| ())
     }
 
@@ -214,25 +246,25 @@ impl LocalPostgres {
     /// or a finished copy, and the next start continues with it. (PG-113, PG-351, PG-541)
     pub(crate) async fn rename_data_dir(&self) -> Result<(), PgError> {
         const OPERATION: &str = "setting the data directory aside";
-        self.refuse_while_running(OPERATION).await?;
-        self.bootstrapping.store(false, Ordering::Release);
-        let data_dir = self.settings().data_dir.clone();
-        let kept = *self.kept.lock();
-        let work = on_disk(move || {
+        self.supervisor.refuse_while_running(OPERATION).await?;
+        self.server.set_bootstrapping(false);
+        let data_dir = self.server.settings().data_dir.clone();
+        let kept = self.copy_target.preserved_bootstrap();
+        let work = run_blocking(move || {
             let step = match kept {
                 Some(PreservedBootstrap::Copied) => return Ok(None),
                 Some(PreservedBootstrap::Restored(step)) => Some(step),
-                None => restore::unfinished(&data_dir),
+                None => restore_progress::unfinished(&data_dir),
             };
             match step {
                 // It can continue from where its recovery was interrupted.
                 Some(RestoreStep::Recovering) => Ok(None),
-                Some(step) => restore::note(&data_dir, step).map(|()| None),
+                Some(step) => restore_progress::record(&data_dir, step).map(|()| None),
                 None => rename_tree(&data_dir).map(Some),
             }
         });
         let done = work.await;
-        self.disk_written();
+        self.data_dir.invalidate_cache();
         match done {
             Some(Ok(aside)) => {
                 match aside {
@@ -244,24 +276,14 @@ impl LocalPostgres {
                         target: "hathi::postgres",
                         "{} is kept: the next start goes on with it, once the cause of a failure is mended; to begin \
                          anew remove the directory",
-                        self.settings().data_dir.display()
+                        self.server.settings().data_dir.display()
                     ),
                 }
-                self.become_role(Role::Uninitialized);
+                self.server.set_role(Role::Uninitialized);
                 Ok(())
             }
-            Some(Err(why)) => Err(Self::failed(OPERATION, why)),
+            Some(Err(why)) => Err(PgError::failed(OPERATION, why)),
             None => Err(PgError::Cancelled),
-        }
-    }
-
-    pub(crate) async fn refuse_while_running(&self, what: &'static str) -> Result<(), PgError> {
-        match self.find_postmaster().await {
-            Some(postmaster) => {
-                let why = format!("PostgreSQL runs (process {})", postmaster.id.pid);
-                Err(Self::failed(what, why))
-            }
-            None => Ok(()),
         }
     }
 }
@@ -273,14 +295,6 @@ fn scram_option(settings: &PostgresSettings) -> Option<&'static str> {
     let demanded = settings.pg_hba.iter().any(|line| line.contains("scram-sha-256"));
     let given = settings.bootstrap.initdb.iter().any(|(name, _)| name.starts_with("auth"));
     (demanded && !given).then_some("--auth-host=scram-sha-256")
-}
-
-/// Formats an option as `--name` or `--name=value`. (PG-102)
-pub(crate) fn option_word(name: &str, value: Option<&str>) -> String {
-    match value {
-        Some(value) => format!("--{name}={value}"),
-        None => format!("--{name}"),
-    }
 }
 
 /// Writes the configured pg_hba.conf, or appends the lines of `bootstrap.pg_hba` to initdb's. (PG-107)

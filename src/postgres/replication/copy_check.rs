@@ -9,11 +9,13 @@
 //! recovery. PostgreSQL refuses to start with such a copy, each time, and the member would never try its next
 //! method.
 
+use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
+use crate::data_dir::directory::DataDirectory;
 use crate::data_dir::major_version;
 use crate::data_dir::preflight::release;
+use crate::process::subprocess::CancelSwitch;
 use crate::replication::timeline_history;
-use crate::server::{LocalPostgres, on_disk};
 use crate::sql::replication_protocol::ReplicationConnection;
 use hathi_dcs::{Deadline, Lsn, SystemId, Timeline};
 use hathi_model::effects::PgError;
@@ -63,69 +65,67 @@ enum Unusable {
     LeftHistory { timeline: Timeline, begins: Lsn },
 }
 
-impl LocalPostgres {
-    /// Checks that PostgreSQL can start with a new copy and follow its source. A source that does not answer is no
-    /// reason to refuse the copy.
-    ///
-    /// # Errors
-    /// `Failed`: PostgreSQL could never use this copy, so the next method has to make another one.
-    pub(crate) async fn check_copy(
-        &self,
-        settings: &Arc<PostgresSettings>,
-        source: Option<&ServerAddress>,
-    ) -> Result<(), PgError> {
-        let read = settings.clone();
-        let found = on_disk(move || {
-            let data_dir = &read.data_dir;
-            let is_complete = data_dir.join("global/pg_control").exists();
-            (is_complete, major_version(data_dir), release(&read).ok(), backup_start(data_dir))
-        });
-        let Some((is_complete, major, programs, start)) = found.await else {
-            return Err(PgError::Cancelled);
-        };
-        if !is_complete || major == 0 {
-            let missing = if major == 0 { "PG_VERSION" } else { "global/pg_control" };
-            let why = format!(
-                "the command ended without an error, but {} has no {missing}",
-                settings.data_dir.display()
-            );
-            return Err(Self::failed(OPERATION, why));
-        }
-        if let Some(programs) = programs.filter(|programs| *programs != major) {
-            let why = format!(
-                "the copy is of PostgreSQL {major}, and the programs here are of {programs}"
-            );
-            return Err(Self::failed(OPERATION, why));
-        }
-        let Some(source) = source else { return Ok(()) };
-        let control = self.control_file(Deadline::in_ms(ANSWER_LIMIT_MS)).await;
-        let system_id = control.and_then(|control| control.system_id);
-        let by = Deadline::in_ms(ANSWER_LIMIT_MS);
-        loop {
-            let answer = timelines_of(settings, source, by).await;
-            let verdict = answer.map(|source| judge(system_id.as_ref(), start, &source));
-            let is_last = by.left() <= PAUSE;
-            match verdict {
-                Ok(Ok(())) => return Ok(()),
-                Ok(Err(why @ (Unusable::OtherCluster { .. } | Unusable::LeftHistory { .. }))) => {
-                    return Err(Self::failed(OPERATION, why));
-                }
-                Ok(Err(why @ Unusable::NewerTimeline { .. })) if is_last => {
-                    return Err(Self::failed(OPERATION, why));
-                }
-                Err(why) if is_last => {
-                    tracing::warn!(
-                        target: "hathi::postgres",
-                        "whether the new copy can follow its source is not known: {why}"
-                    );
-                    return Ok(());
-                }
-                Ok(Err(Unusable::NewerTimeline { .. })) | Err(_) => {}
+/// Checks that PostgreSQL can start with a new copy and follow its source. A source that does not answer is no
+/// reason to refuse the copy.
+///
+/// # Errors
+/// `Failed`: PostgreSQL could never use this copy, so the next method has to make another one.
+pub(crate) async fn check_copy(
+    data_dir: &DataDirectory,
+    cancel: &CancelSwitch,
+    settings: &Arc<PostgresSettings>,
+    source: Option<&ServerAddress>,
+) -> Result<(), PgError> {
+    let read = settings.clone();
+    let found = run_blocking(move || {
+        let data_dir = &read.data_dir;
+        let is_complete = data_dir.join("global/pg_control").exists();
+        (is_complete, major_version(data_dir), release(&read).ok(), backup_start(data_dir))
+    });
+    let Some((is_complete, major, programs, start)) = found.await else {
+        return Err(PgError::Cancelled);
+    };
+    if !is_complete || major == 0 {
+        let missing = if major == 0 { "PG_VERSION" } else { "global/pg_control" };
+        let why = format!(
+            "the command ended without an error, but {} has no {missing}",
+            settings.data_dir.display()
+        );
+        return Err(PgError::failed(OPERATION, why));
+    }
+    if let Some(programs) = programs.filter(|programs| *programs != major) {
+        let why =
+            format!("the copy is of PostgreSQL {major}, and the programs here are of {programs}");
+        return Err(PgError::failed(OPERATION, why));
+    }
+    let Some(source) = source else { return Ok(()) };
+    let control = data_dir.control_file(Deadline::in_ms(ANSWER_LIMIT_MS)).await;
+    let system_id = control.and_then(|control| control.system_id);
+    let by = Deadline::in_ms(ANSWER_LIMIT_MS);
+    loop {
+        let answer = timelines_of(settings, source, by).await;
+        let verdict = answer.map(|source| judge(system_id.as_ref(), start, &source));
+        let is_last = by.left() <= PAUSE;
+        match verdict {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(why @ (Unusable::OtherCluster { .. } | Unusable::LeftHistory { .. }))) => {
+                return Err(PgError::failed(OPERATION, why));
             }
-            tokio::select! {
-                () = tokio::time::sleep(PAUSE) => {}
-                () = self.cancel.wait() => return Err(PgError::Cancelled),
+            Ok(Err(why @ Unusable::NewerTimeline { .. })) if is_last => {
+                return Err(PgError::failed(OPERATION, why));
             }
+            Err(why) if is_last => {
+                tracing::warn!(
+                    target: "hathi::postgres",
+                    "whether the new copy can follow its source is not known: {why}"
+                );
+                return Ok(());
+            }
+            Ok(Err(Unusable::NewerTimeline { .. })) | Err(_) => {}
+        }
+        tokio::select! {
+            () = tokio::time::sleep(PAUSE) => {}
+            () = cancel.wait() => return Err(PgError::Cancelled),
         }
     }
 }

@@ -7,15 +7,20 @@
 //! ```
 //! WAL is left out on both sides, because its amount changes during the copy.
 
+use crate::blocking::run_blocking;
 use crate::config::ToolOption;
 use crate::process::subprocess::LastProgress;
-use crate::server::{LocalPostgres, on_disk};
+use crate::sql::remote::connect_to_address;
+use crate::state::ServerState;
 use futures::future::{Either, select};
-use hathi_dcs::{CopyProgress, Deadline, Millis, boottime};
+use hathi_dcs::{CopyProgress, Deadline, Millis, State, boottime};
 use hathi_pgclient::conninfo::ServerAddress;
+use parking_lot::Mutex;
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Shortest pause between two measurements.
@@ -43,19 +48,42 @@ struct SourceSize {
     tablespaces: Vec<String>,
 }
 
-impl LocalPostgres {
+/// What the observation reports about the copy that is being made, or was made last.
+pub(crate) struct CopyStatus {
+    server: Arc<ServerState>,
+    /// The last measurement. (PG-580)
+    progress: Mutex<Option<CopyProgress>>,
+    /// The last method that made no usable copy, and why. Cleared by a copy that succeeds. (PG-461)
+    failure: Mutex<Option<String>>,
+    /// Why the last copy over existing data was a delta copy, or a full one. (PG-636)
+    choice: Mutex<Option<String>>,
+    /// A delta copy is being fetched while the server runs. (HA-386)
+    is_fetching: AtomicBool,
+}
+
+impl CopyStatus {
+    pub(crate) fn new(server: Arc<ServerState>) -> Self {
+        Self {
+            server,
+            progress: Mutex::default(),
+            failure: Mutex::default(),
+            choice: Mutex::default(),
+            is_fetching: AtomicBool::default(),
+        }
+    }
+
     /// Runs a program that copies `source` into the data directory, and measures the copy meanwhile.
     /// `basebackup`: the options, if the program is pg_basebackup. New data count as `progress`.
-    pub(crate) async fn measured<T>(
+    pub(crate) async fn run_and_measure<T>(
         &self,
         source: Option<&ServerAddress>,
         basebackup: Option<&[ToolOption]>,
         progress: &LastProgress,
         copy: impl Future<Output = T>,
     ) -> T {
-        *self.copy_progress.lock() = None;
+        self.set_progress(None);
         let copy = pin!(copy);
-        let measuring = pin!(self.measure(source, basebackup, progress));
+        let measuring = pin!(self.measure_copy(source, basebackup, progress));
         match select(copy, measuring).await {
             Either::Left((copied, _)) => copied,
             // The runtime is ending.
@@ -63,13 +91,13 @@ impl LocalPostgres {
         }
     }
 
-    async fn measure(
+    async fn measure_copy(
         &self,
         source: Option<&ServerAddress>,
         basebackup: Option<&[ToolOption]>,
         progress: &LastProgress,
     ) {
-        let settings = self.settings();
+        let settings = self.server.settings();
         let (mut before, mut is_logged) = (None, false);
         let mut measurements = Measurements::default();
         let (mut size, mut questions) = (None, QUESTIONS);
@@ -79,7 +107,7 @@ impl LocalPostgres {
                 && questions > 0
             {
                 questions -= 1;
-                size = self.size_of(source).await;
+                size = self.query_source_size(source).await;
             }
             let tablespaces = match (&size, basebackup) {
                 (Some(size), Some(options)) => tablespaces_here(size, options),
@@ -87,7 +115,7 @@ impl LocalPostgres {
                 (None, _) | (_, None) => Vec::new(),
             };
             let (data_dir, began) = (settings.data_dir.clone(), boottime());
-            let copied = on_disk(move || copied_bytes(&data_dir, &tablespaces)).await;
+            let copied = run_blocking(move || copied_bytes(&data_dir, &tablespaces)).await;
             let Some(copied) = copied else { return };
             if before.replace(copied).is_some_and(|before| before != copied) {
                 progress.note();
@@ -104,16 +132,16 @@ impl LocalPostgres {
             is_logged = idle >= SILENCE;
             let now = boottime();
             let total = size.as_ref().map(|size| size.bytes);
-            *self.copy_progress.lock() = Some(measurements.add(now, copied, total));
+            self.set_progress(Some(measurements.add(now, copied, total)));
             let took = Duration::from_millis(now.since(began));
             tokio::time::sleep(pause_after(took, settings.replica_method_timeout)).await;
         }
     }
 
-    async fn size_of(&self, source: &ServerAddress) -> Option<SourceSize> {
+    async fn query_source_size(&self, source: &ServerAddress) -> Option<SourceSize> {
         let by = Deadline::in_ms(QUERY_LIMIT_MS);
         let asked = async {
-            let session = self.session_to(source, by).await?;
+            let session = connect_to_address(&self.server, source, by).await?;
             session.rows(SIZE_OF_DATABASES, by).await.map_err(|why| why.to_string())
         };
         let rows = match asked.await {
@@ -129,6 +157,53 @@ impl LocalPostgres {
             bytes: text("bytes")?.parse().ok()?,
             tablespaces: tablespaces.unwrap_or_default(),
         })
+    }
+
+    pub(crate) fn report_choice(&self, line: String) {
+        tracing::info!(target: "hathi::postgres", "{line}");
+        self.set_choice(Some(line));
+    }
+
+    /// Returns the last measurement, while a copy is being made.
+    pub(crate) fn progress(&self, state: State) -> Option<CopyProgress> {
+        self.progress
+            .lock()
+            .filter(|_| state == State::CreatingReplica || self.is_fetching.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn set_progress(&self, progress: Option<CopyProgress>) {
+        *self.progress.lock() = progress;
+    }
+
+    pub(crate) fn set_fetching(&self, is_fetching: bool) {
+        self.is_fetching.store(is_fetching, Ordering::Release);
+    }
+
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.failure.lock().clone()
+    }
+
+    pub(crate) fn set_failure(&self, failure: Option<String>) {
+        *self.failure.lock() = failure;
+    }
+
+    pub(crate) fn choice(&self) -> Option<String> {
+        self.choice.lock().clone()
+    }
+
+    pub(crate) fn set_choice(&self, choice: Option<String>) {
+        *self.choice.lock() = choice;
+    }
+
+    pub(crate) fn append_to_choice(&self, line: &str) {
+        if let Some(choice) = &mut *self.choice.lock() {
+            choice.push_str(&format!("; {line}"));
+        }
+    }
+
+    /// Forgets the choice of a delta copy, because a full copy replaces it.
+    pub(crate) fn forget_delta_choice(&self) {
+        self.choice.lock().take_if(|choice| choice.starts_with("delta"));
     }
 }
 

@@ -5,9 +5,10 @@
 //! because no agent would drop it.
 
 use crate::config::PostgresSettings;
-use crate::server::LocalPostgres;
 use crate::sql::monitoring::lost;
+use crate::sql::remote::connect_to_address;
 use crate::sql::replication_protocol::ReplicationConnection;
+use crate::state::ServerState;
 use hathi_dcs::Deadline;
 use hathi_pgclient::conninfo::ServerAddress;
 use hathi_pgclient::session::{ConnectTarget, literal};
@@ -26,44 +27,42 @@ pub(super) enum HeldWal {
     Release,
 }
 
-impl LocalPostgres {
-    /// Makes this member's slot on the primary usable, and returns the option for pg_basebackup. `None`: there is
-    /// no such slot, and pg_basebackup uses a temporary one.
-    pub(super) async fn prepare_copy_slot(
-        &self,
-        settings: &PostgresSettings,
-        source: &ServerAddress,
-        held: HeldWal,
-    ) -> Option<String> {
-        let is_users = settings.basebackup.iter().any(|(option, _)| {
-            ["slot", "no-slot", "create-slot"].iter().any(|name| option.starts_with(name))
-        });
-        // The slots of a remote primary belong to another cluster.
-        if !settings.use_slots || is_users || settings.standby_cluster.is_some() {
-            return None;
-        }
-        let (name, by) = (settings.name.slot_name(), Deadline::in_ms(LIMIT_MS));
-        let session = self.session_to(source, by).await.ok()?;
-        let sql = format!(
-            "SELECT (SELECT coalesce({}, false) OR restart_lsn IS NULL \
+/// Makes this member's slot on the primary usable, and returns the option for pg_basebackup. `None`: there is
+/// no such slot, and pg_basebackup uses a temporary one.
+pub(super) async fn prepare_copy_slot(
+    server: &ServerState,
+    settings: &PostgresSettings,
+    source: &ServerAddress,
+    held: HeldWal,
+) -> Option<String> {
+    let is_users = settings.basebackup.iter().any(|(option, _)| {
+        ["slot", "no-slot", "create-slot"].iter().any(|name| option.starts_with(name))
+    });
+    // The slots of a remote primary belong to another cluster.
+    if !settings.use_slots || is_users || settings.standby_cluster.is_some() {
+        return None;
+    }
+    let (name, by) = (settings.name.slot_name(), Deadline::in_ms(LIMIT_MS));
+    let session = connect_to_address(server, source, by).await.ok()?;
+    let sql = format!(
+        "SELECT (SELECT coalesce({}, false) OR restart_lsn IS NULL \
              FROM pg_get_replication_slots() s CROSS JOIN LATERAL to_jsonb(s) j \
              WHERE slot_name = {} AND slot_type = 'physical' AND NOT active) WHERE NOT pg_is_in_recovery()",
-            lost!(),
-            literal(&name)
-        );
-        let wait = Deadline::in_ms(WAIT_MS);
-        let is_lost = loop {
-            match session.row(&sql, by).await.ok()?.try_get(0).ok()? {
-                Some(is_lost) => break is_lost == "t",
-                None if wait.left().is_zero() => return None,
-                None => tokio::time::sleep(Duration::from_millis(25)).await,
-            }
-        };
-        if is_lost || held == HeldWal::Release {
-            let target = ConnectTarget::remote(source, &settings.replication, 0).pop()?;
-            let mut link = ReplicationConnection::open(&target, by).await.ok()?;
-            link.recreate_slot(&name, by).await.ok()?;
+        lost!(),
+        literal(&name)
+    );
+    let wait = Deadline::in_ms(WAIT_MS);
+    let is_lost = loop {
+        match session.row(&sql, by).await.ok()?.try_get(0).ok()? {
+            Some(is_lost) => break is_lost == "t",
+            None if wait.left().is_zero() => return None,
+            None => tokio::time::sleep(Duration::from_millis(25)).await,
         }
-        Some(format!("--slot={name}"))
+    };
+    if is_lost || held == HeldWal::Release {
+        let target = ConnectTarget::remote(source, &settings.replication, 0).pop()?;
+        let mut link = ReplicationConnection::open(&target, by).await.ok()?;
+        link.recreate_slot(&name, by).await.ok()?;
     }
+    Some(format!("--slot={name}"))
 }

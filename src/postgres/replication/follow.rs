@@ -1,11 +1,17 @@
 //! Makes a standby follow an upstream, or none. (PG-066, PG-067, PG-210 … PG-223)
 
-use crate::callbacks::CallbackAction;
-use crate::config::config_files::write_signal_files;
+use crate::blocking::run_blocking;
+use crate::callbacks::{CallbackAction, CallbackRunner};
+use crate::config::file_operations::write_signal_files;
+use crate::config::files::ConfigFiles;
 use crate::config::postgresql_conf::{RecoverySettings, recovery_parameters, written_recovery};
-use crate::data_dir::MAX_AGE_IN_CYCLE;
-use crate::server::{LocalPostgres, on_disk};
+use crate::data_dir::directory::{DataDirectory, MAX_AGE_IN_CYCLE};
+use crate::observer::Observer;
+use crate::process::supervisor::Supervisor;
+use crate::sql::monitor::Monitor;
 use crate::sql::monitoring::MonitoringRow;
+use crate::sql::remote::address_in;
+use crate::state::ServerState;
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
 use hathi_model::observation::{DataDirContent, ServerStatus};
@@ -15,9 +21,21 @@ use hathi_pgclient::conninfo::{Conninfo, ServerAddress, passfile};
 use hathi_process::ProcessId;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-impl LocalPostgres {
+/// Points the running standby at its upstream.
+pub struct Follower {
+    pub(crate) server: Arc<ServerState>,
+    pub(crate) callbacks: Arc<CallbackRunner>,
+    pub(crate) data_dir: Arc<DataDirectory>,
+    pub(crate) supervisor: Arc<Supervisor>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) config_files: Arc<ConfigFiles>,
+    pub(crate) observer: Arc<Observer>,
+}
+
+impl Follower {
     /// Compares the recovery settings of the server with the required ones. They come from this cycle's
     /// observations of the disk and the server. If the server does not answer, they come from the written
     /// file.
@@ -26,11 +44,11 @@ impl LocalPostgres {
         upstream: Option<&Upstream>,
         by: Deadline,
     ) -> FollowChange {
-        let settings = self.settings();
-        if self.postmaster().is_none() {
+        let settings = self.server.settings();
+        if self.supervisor.postmaster().is_none() {
             return FollowChange::Restart;
         }
-        let Some(disk) = self.disk_of_this_cycle(&settings, by).await else {
+        let Some(disk) = self.data_dir.state_of_this_cycle(&settings, by).await else {
             return FollowChange::Nothing; // Neither a reload nor a restart could write its files.
         };
         if disk.data_dir == DataDirContent::Present && !disk.stands_by {
@@ -54,7 +72,7 @@ impl LocalPostgres {
             }
             None => {
                 let file = settings.config_file();
-                let text = on_disk(move || std::fs::read_to_string(file)).await;
+                let text = run_blocking(move || std::fs::read_to_string(file)).await;
                 written_recovery(&text.and_then(Result::ok).unwrap_or_default())
             }
         };
@@ -65,7 +83,7 @@ impl LocalPostgres {
             let mut login = settings.replication.clone();
             if !streams && !login.other_passwords.is_empty() {
                 // The upstream may have another password than this server, which replays the change later. (PG-592)
-                login = self.accepted_login(&address, &login, by).await;
+                login = self.config_files.accepted_login(&address, &login, by).await;
             }
             if !passfile_is_right(&address, &login, found) {
                 return FollowChange::Reload;
@@ -76,48 +94,51 @@ impl LocalPostgres {
 
     /// Returns the row of this cycle's monitoring query, or queries the server if there is none.
     async fn row_of_this_cycle(&self, by: Deadline) -> Option<MonitoringRow> {
-        let facts = self.facts();
+        let facts = self.monitor.last_known();
         if let Some(row) = facts.row
             && facts.row_at.is_some_and(|at| at.elapsed() < MAX_AGE_IN_CYCLE)
         {
             return Some(row);
         }
-        let row = self.monitor(by).await.ok()?;
-        self.answered(&row);
+        let row = self.monitor.query_row(by).await.ok()?;
+        self.observer.update_from_row(&row);
         Some(row)
     }
 
     pub(crate) async fn reload_to_follow(
-        &self,
+        self: &Arc<Self>,
         upstream: Option<&Upstream>,
     ) -> Result<(), PgError> {
-        let settings = self.settings();
+        let settings = self.server.settings();
         let recovery = RecoverySettings::Standby(upstream.cloned());
-        self.forget_sync_names();
+        self.config_files.forget_sync_names();
         if let Some(address) = upstream.and_then(|at| ServerAddress::from_url(&at.conn_url)) {
-            self.write_passfile(&settings.pgpass, &address, &settings.replication).await?;
+            self.config_files
+                .write_passfile(&settings.pgpass, &address, &settings.replication)
+                .await?;
         }
         let signals = recovery.clone();
         let prepared = settings.clone();
-        let written = on_disk(move || write_signal_files(&prepared, &signals)).await;
-        self.disk_written();
+        let written = run_blocking(move || write_signal_files(&prepared, &signals)).await;
+        self.data_dir.invalidate_cache();
         if let Some(Err(why)) = written {
-            return Err(Self::failed("follow", why));
+            return Err(PgError::failed("follow", why));
         }
-        let former = self.facts().row.and_then(|row| address_in(&row.primary_conninfo));
+        let former =
+            self.monitor.last_known().row.and_then(|row| address_in(&row.primary_conninfo));
         let next = upstream.and_then(|at| ServerAddress::from_url(&at.conn_url));
         // A cascading standby changes its upstream at each restart of that, and no commit waits for it.
         let leaves = !settings.is_cascading
             && former.zip(next).is_some_and(|(a, b)| (a.host, a.port) != (b.host, b.port));
-        let receiver = if leaves { self.wal_receiver().await } else { None };
-        self.write_configuration(&recovery, None).await?;
-        self.set_recovery(Some(recovery));
-        self.with_facts(|facts| facts.row_at = None);
-        if self.role_changed() {
-            self.signal_reload().await?;
-            self.fire(CallbackAction::RoleChange); // PG-067
+        let receiver = if leaves { self.supervisor.wal_receiver().await } else { None };
+        self.config_files.write_configuration(&recovery, None).await?;
+        self.config_files.set_recovery(Some(recovery));
+        self.monitor.expire_row();
+        if self.callbacks.has_role_changed() {
+            self.supervisor.signal_reload().await?;
+            self.callbacks.run_callback(CallbackAction::RoleChange); // PG-067
         } else {
-            self.reload().await?;
+            self.config_files.reload().await?;
         }
         if leaves {
             tokio::spawn(self.clone().finish_upstream_change(receiver));
@@ -128,42 +149,35 @@ impl LocalPostgres {
     /// Clears the way to a new upstream. The startup process reads `primary_conninfo` only when the replay is at rest. Until
     /// then the receiver `former` goes on confirming commits to the former leader, and none are confirmed to the new one.
     /// (PG-654)
-    async fn finish_upstream_change(self, former: Option<ProcessId>) {
+    async fn finish_upstream_change(self: Arc<Self>, former: Option<ProcessId>) {
         if let Some(former) = former {
             // A replay that is at rest replaces the receiver itself, and without a pause.
             tokio::time::sleep(2 * RECEIVER_POLL).await;
             hathi_process::kill(former, Signal::TERM);
         }
-        let (wanted, postmaster) = (self.recovery(), self.postmaster().map(|it| it.id));
+        let (wanted, postmaster) =
+            (self.config_files.recovery(), self.supervisor.postmaster().map(|it| it.id));
         let changed = async {
-            let is_wanted =
-                || self.recovery() == wanted && self.postmaster().map(|it| it.id) == postmaster;
-            while is_wanted() && self.wal_receiver().await.is_none_or(|now| Some(now) == former) {
+            let is_wanted = || {
+                self.config_files.recovery() == wanted
+                    && self.supervisor.postmaster().map(|it| it.id) == postmaster
+            };
+            while is_wanted()
+                && self.supervisor.wal_receiver().await.is_none_or(|now| Some(now) == former)
+            {
                 tokio::time::sleep(RECEIVER_POLL).await;
             }
         };
         tokio::select! {
             _ = tokio::time::timeout(UPSTREAM_CHANGE_LIMIT, changed) => {}
-            never = self.end_replay_conflicts("the change of the upstream") => match never {},
+            never = self.supervisor.end_replay_conflicts("the change of the upstream") => match never {},
         }
-    }
-
-    async fn wal_receiver(&self) -> Option<ProcessId> {
-        let postmaster = self.postmaster()?.id.pid;
-        on_disk(move || hathi_process::wal_receiver(postmaster)).await?
     }
 }
 
 /// Time between two looks for the receiver of a new upstream, and the longest time for which sessions make way for it.
 const RECEIVER_POLL: Duration = Duration::from_millis(200);
 const UPSTREAM_CHANGE_LIMIT: Duration = Duration::from_secs(300);
-
-/// Returns the server that a `primary_conninfo` names.
-pub(crate) fn address_in(conninfo: &str) -> Option<ServerAddress> {
-    let mut info = Conninfo::parse(conninfo)?.0;
-    let (host, port) = (info.remove("host")?, info.remove("port")?);
-    Some(ServerAddress { host, port, dbname: info.remove("dbname").unwrap_or_default() })
-}
 
 /// True if the passfile contains exactly the lines of one of the login's passwords, or none are required. (PG-219)
 fn passfile_is_right(address: &ServerAddress, login: &Login, found: Option<&str>) -> bool {

@@ -8,13 +8,14 @@
 //!  leader, pg_wal/NAME ─► pg_wal/NAME.copied ── PostgreSQL is stopped ─► pg_wal/NAME, archive_status/NAME.done
 //! ```
 
+use crate::blocking::run_blocking;
 use crate::data_dir::atomic_files;
-use crate::replication::logical_slots::bytes_of;
 use crate::replication::timeline_history::begin_of_segment;
-use crate::server::on_disk;
+use crate::sql::remote::bytes_of;
 use hathi_dcs::{Deadline, Lsn};
 use hathi_pgclient::session::{Session, literal};
-use std::io::{self, Write};
+use std::io;
+use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
@@ -43,7 +44,7 @@ pub(super) async fn copy(
     let copied = copy_segments(source, data_dir, needed, oldest).await;
     if copied.is_err() {
         let pg_wal = data_dir.join("pg_wal");
-        done(on_disk(move || remove_copies(&pg_wal)).await)?;
+        done(run_blocking(move || remove_copies(&pg_wal)).await)?;
     }
     copied
 }
@@ -63,7 +64,7 @@ async fn copy_segments(
     let segments = missing(segments.collect(), needed, oldest)?;
     let pg_wal = data_dir.join("pg_wal");
     let cleaned = pg_wal.clone();
-    done(on_disk(move || remove_copies(&cleaned)).await)?;
+    done(run_blocking(move || remove_copies(&cleaned)).await)?;
     let disk = rustix::fs::statvfs(&pg_wal).map_err(|why| why.to_string())?;
     if disk.f_bavail.saturating_mul(disk.f_frsize) < 4 * MAX_BYTES {
         return Err("there is too little free space for it".to_owned());
@@ -83,11 +84,11 @@ async fn copy_segments(
             let piece = piece.ok_or_else(|| format!("{name} cannot be read"))?;
             begin += PIECE_BYTES;
             let path = path.clone();
-            let written = on_disk(move || append(&path, &piece, mode)).await;
+            let written = run_blocking(move || append(&path, &piece, mode)).await;
             done(written).map_err(|why| format!("{name}: {why}"))?;
         }
         let whole = pg_wal.join(format!("{name}{SUFFIX}"));
-        done(on_disk(move || complete(&path, &whole)).await)?;
+        done(run_blocking(move || complete(&path, &whole)).await)?;
     }
     Ok(())
 }

@@ -5,9 +5,10 @@
 //! of a logical slot belongs to the old history: it is read from the source. PostgreSQL copies failover slots
 //! itself.
 
+use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
-use crate::replication::logical_slots::write_slot;
-use crate::server::{LocalPostgres, on_disk};
+use crate::replication::slots::logical_slots::{slot_files_after_rewind, write_slot};
+use crate::state::ServerState;
 use hathi_model::slots::SlotFiles;
 use hathi_model::upstream::Upstream;
 use std::path::Path;
@@ -56,49 +57,47 @@ fn is_physical(state: &[u8]) -> Option<bool> {
     (number(0)? == FILE_MAGIC).then_some(number(DATABASE_AT)? == 0)
 }
 
-impl LocalPostgres {
-    pub(super) async fn read_own_slots(&self, settings: &PostgresSettings) -> PreservedSlots {
-        let data_dir = settings.data_dir.clone();
-        on_disk(move || PreservedSlots::read(&data_dir)).await.unwrap_or_default()
+/// Writes the slots that pg_rewind removed. A failure is only logged, because the agent creates missing
+/// slots after the start.
+pub(super) async fn restore_slots(
+    server: &ServerState,
+    settings: &Arc<PostgresSettings>,
+    own: PreservedSlots,
+    source: &Upstream,
+) {
+    let value = |name: &str| settings.parameters.get(name).map(String::as_str);
+    let mut files = own.physical;
+    // Without this level PostgreSQL does not start with a logical slot.
+    if !own.logical.is_empty() && !source.remote && value("wal_level") == Some("logical") {
+        match slot_files_after_rewind(server, source, &own.logical).await {
+            Ok(logical) => files.extend(logical),
+            Err(why) => {
+                tracing::info!(target: "hathi::postgres", "logical slots after pg_rewind: {why}")
+            }
+        }
     }
+    // Nor does it start with more slots than configured.
+    let most = value("max_replication_slots").and_then(|text| text.parse().ok());
+    if files.len() > most.unwrap_or(DEFAULT_MAX_SLOTS) {
+        return;
+    }
+    let data_dir = settings.data_dir.clone();
+    let written = run_blocking(move || write_missing(&data_dir, &files)).await;
+    match written {
+        Some(Ok(names)) if !names.is_empty() => tracing::info!(
+            target: "hathi::postgres",
+            "PG-573: pg_rewind removed the replication slots; there again: {}", names.join(", ")
+        ),
+        Some(Err(why)) => {
+            tracing::warn!(target: "hathi::postgres", "replication slots after pg_rewind: {why}");
+        }
+        Some(Ok(_)) | None => {}
+    }
+}
 
-    /// Writes the slots that pg_rewind removed. A failure is only logged, because the agent creates missing
-    /// slots after the start.
-    pub(super) async fn put_slots_back(
-        &self,
-        settings: &Arc<PostgresSettings>,
-        own: PreservedSlots,
-        source: &Upstream,
-    ) {
-        let value = |name: &str| settings.parameters.get(name).map(String::as_str);
-        let mut files = own.physical;
-        // Without this level PostgreSQL does not start with a logical slot.
-        if !own.logical.is_empty() && !source.remote && value("wal_level") == Some("logical") {
-            match self.slot_files_after_rewind(source, &own.logical).await {
-                Ok(logical) => files.extend(logical),
-                Err(why) => {
-                    tracing::info!(target: "hathi::postgres", "logical slots after pg_rewind: {why}")
-                }
-            }
-        }
-        // Nor does it start with more slots than configured.
-        let most = value("max_replication_slots").and_then(|text| text.parse().ok());
-        if files.len() > most.unwrap_or(DEFAULT_MAX_SLOTS) {
-            return;
-        }
-        let data_dir = settings.data_dir.clone();
-        let written = on_disk(move || write_missing(&data_dir, &files)).await;
-        match written {
-            Some(Ok(names)) if !names.is_empty() => tracing::info!(
-                target: "hathi::postgres",
-                "PG-573: pg_rewind removed the replication slots; there again: {}", names.join(", ")
-            ),
-            Some(Err(why)) => {
-                tracing::warn!(target: "hathi::postgres", "replication slots after pg_rewind: {why}");
-            }
-            Some(Ok(_)) | None => {}
-        }
-    }
+pub(super) async fn read_own_slots(settings: &PostgresSettings) -> PreservedSlots {
+    let data_dir = settings.data_dir.clone();
+    run_blocking(move || PreservedSlots::read(&data_dir)).await.unwrap_or_default()
 }
 
 /// Writes the slots that do not exist, and returns their names.

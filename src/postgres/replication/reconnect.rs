@@ -3,8 +3,9 @@
 //! After a refused connection PostgreSQL sleeps for `wal_retrieve_retry_interval`, 5 s by default. A restart of the
 //! primary takes a fraction of that, and in synchronous mode no commit ends until the standby is back.
 
+use crate::blocking::run_blocking;
 use crate::config::postgresql_conf::RecoverySettings;
-use crate::server::{LocalPostgres, on_disk};
+use crate::replication::follow::Follower;
 use hathi_dcs::{Deadline, MemberName, Role, State};
 use hathi_model::observation::ServerStatus;
 use rustix::process::Signal;
@@ -12,11 +13,11 @@ use rustix::process::Signal;
 /// Time limit in milliseconds for the query that shows whether the standby streams.
 const QUERY_LIMIT_MS: u64 = 1_000;
 
-impl LocalPostgres {
+impl Follower {
     /// Ends the sleep of a standby that should stream from `member`, and does not. Call it when that member's record has
     /// changed. If anything fails, PostgreSQL tries again in its own time.
     pub async fn reconnect_to(&self, member: &MemberName) {
-        let may_follow = match self.recovery() {
+        let may_follow = match self.config_files.recovery() {
             Some(RecoverySettings::Standby(upstream)) => {
                 upstream.is_some_and(|upstream| upstream.name == *member)
             }
@@ -25,17 +26,19 @@ impl LocalPostgres {
             Some(RecoverySettings::Given(_) | RecoverySettings::Existing) | None => true,
         };
         if !may_follow
-            || self.is_busy()
-            || (self.role(), self.state()) != (Role::Replica, State::Running)
+            || self.server.is_busy()
+            || (self.server.role(), self.server.state()) != (Role::Replica, State::Running)
         {
             return;
         }
-        let Some(postmaster) = self.postmaster().map(|postmaster| postmaster.id) else { return };
-        let Ok(row) = self.monitor(Deadline::in_ms(QUERY_LIMIT_MS)).await else { return };
+        let Some(postmaster) = self.supervisor.postmaster().map(|postmaster| postmaster.id) else {
+            return;
+        };
+        let Ok(row) = self.monitor.query_row(Deadline::in_ms(QUERY_LIMIT_MS)).await else { return };
         let is_waiting = matches!(row.server, ServerStatus::Standby(standby) if !standby.streaming);
         if is_waiting && !row.primary_conninfo.is_empty() && !self.awaits_higher_limit() {
             // A reload of the whole server would put an operator's unfinished changes in force for all clients.
-            on_disk(move || {
+            run_blocking(move || {
                 hathi_process::startup_process(postmaster)
                     .map(|startup| hathi_process::kill(startup, Signal::HUP))
             })
@@ -46,8 +49,9 @@ impl LocalPostgres {
     /// True if a limit that a standby shares with its primary waits for a restart, to be raised. The restarted primary's WAL
     /// would force that restart (PG-190), and `patronictl restart`, which comes to this member next, would be refused.
     fn awaits_higher_limit(&self) -> bool {
-        let (pending, number) = (self.facts().pending, |text: &str| text.parse::<i64>().ok());
-        let control = self.last_disk().and_then(|disk| disk.control);
+        let (pending, number) =
+            (self.monitor.last_known().pending, |text: &str| text.parse::<i64>().ok());
+        let control = self.data_dir.last_state().and_then(|disk| disk.control);
         let limits = control.iter().flat_map(|control| &control.limits);
         limits
             .filter_map(|(name, _)| pending.get(*name))

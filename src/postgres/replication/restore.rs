@@ -12,16 +12,21 @@
 //! [`RESTORE_DIR`] also records the progress of the bootstrap. A restore may have taken hours: if a later step
 //! fails, or the agent ends, the next start continues from there.
 
-use crate::config::config_files::{
+use crate::blocking::run_blocking;
+use crate::config::file_operations::{
     ensure_access_file, remove_generated, remove_triggers, restore_copies,
 };
+use crate::config::parameter_check::read_parameter;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::config::{CustomBootstrap, PostgresSettings};
 use crate::data_dir::atomic_files::{remove, replace};
-use crate::data_dir::major_version;
+use crate::data_dir::restore_progress::{RESTORE_DIR, RestoreStep, socket_option};
+use crate::data_dir::{major_version, restore_progress};
+use crate::observer::resume_below;
 use crate::process::subprocess::{SubprocessOptions, command_line};
-use crate::server::{LocalPostgres, PreservedBootstrap, on_disk, wait_for_exit};
-use crate::sql::observe::resume_below;
+use crate::process::supervisor::wait_for_exit;
+use crate::replication::bootstrap::Bootstrapper;
+use crate::replication::copy_target::PreservedBootstrap;
 use crate::sql::users;
 use hathi_dcs::{Deadline, State};
 use hathi_model::effects::PgError;
@@ -32,100 +37,29 @@ use hathi_process::{PidFile, Postmaster};
 use rustix::process::Signal;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 const OPERATION: &str = "bootstrap";
 
-/// Directory of an unfinished bootstrap, in the data directory. Only its owner may enter it. The server
-/// gets its path relative to the data directory, so that it is never too long for a socket.
-const RESTORE_DIR: &str = "hathi.bootstrap";
-
-/// Progress of the bootstrap of a restored backup.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum RestoreStep {
-    /// The command has ended.
-    Restored,
-    /// PostgreSQL was started to recover the backup.
-    Recovering,
-    /// PostgreSQL has recovered the backup, and the superuser has the configured password.
-    Recovered,
-    /// The users exist and the script has run. The cluster must still be written to the DCS.
-    Finished,
-}
-
-impl RestoreStep {
-    const ALL: [(Self, &'static str); 4] = [
-        (Self::Restored, "restored"),
-        (Self::Recovering, "recovering"),
-        (Self::Recovered, "recovered"),
-        (Self::Finished, "finished"),
-    ];
-
-    fn word(self) -> &'static str {
-        let found = Self::ALL.iter().find(|(step, _)| *step == self);
-        found.map(|(_, word)| *word).unwrap_or_default()
-    }
-}
-
-/// The command line option that identifies a server of an unfinished bootstrap.
-fn socket_option() -> String {
-    format!("--unix_socket_directories={RESTORE_DIR}")
-}
-
-/// Returns the progress of the unfinished bootstrap in this data directory. `None`: there is no such
-/// bootstrap, or an operator or another agent has started PostgreSQL in another way since, and the data is
-/// theirs. Blocks on the disk.
-pub(crate) fn unfinished(data_dir: &Path) -> Option<RestoreStep> {
-    let text = std::fs::read_to_string(data_dir.join(RESTORE_DIR).join("step")).ok()?;
-    let (step, _) = RestoreStep::ALL.into_iter().find(|(_, word)| *word == text.trim())?;
-    // PostgreSQL writes its command line at each start.
-    let last_start = std::fs::read_to_string(data_dir.join("postmaster.opts"));
-    last_start.map_or(true, |words| words.contains(&socket_option())).then_some(step)
-}
-
-/// Records the progress. The server must be down, or run with [`socket_option`].
-pub(crate) fn note(data_dir: &Path, step: RestoreStep) -> io::Result<()> {
-    let directory = data_dir.join(RESTORE_DIR);
-    match std::fs::DirBuilder::new().mode(0o700).create(&directory) {
-        Err(why) if why.kind() != io::ErrorKind::AlreadyExists => return Err(why),
-        Ok(()) | Err(_) => {}
-    }
-    match step {
-        RestoreStep::Recovering => {}
-        // The file is that of the server that was backed up, or of an ordinary start whose bootstrap failed
-        // later.
-        RestoreStep::Restored | RestoreStep::Recovered | RestoreStep::Finished => {
-            remove(&data_dir.join("postmaster.opts"))?;
-        }
-    }
-    replace(&directory.join("step"), step.word().as_bytes(), 0o600)
-}
-
-/// Removes the record of the bootstrap, because it is finished.
-pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
-    match std::fs::remove_dir_all(data_dir.join(RESTORE_DIR)) {
-        Err(why) if why.kind() != io::ErrorKind::NotFound => Err(why),
-        Ok(()) | Err(_) => Ok(()),
-    }
-}
-
-impl LocalPostgres {
+impl Bootstrapper {
     /// Restores a backup with the configured command and recovers it. PostgreSQL is stopped again at the
     /// end. Steps that an earlier attempt finished are not repeated.
-    pub(crate) async fn restore(
+    pub(super) async fn restore(
         &self,
         settings: &Arc<PostgresSettings>,
         custom: &CustomBootstrap,
     ) -> Result<(), PgError> {
         // An earlier agent may have left the recovering server behind.
-        if let Some(left) = self.find_postmaster().await {
-            self.end_recovered(&left).await?;
+        if let Some(left) = self.supervisor.find_postmaster().await {
+            self.stop_recovered_server(&left).await?;
         }
         let data_dir = settings.data_dir.clone();
-        let step = match on_disk(move || unfinished(&data_dir)).await.flatten() {
+        let step = match run_blocking(move || restore_progress::unfinished(&data_dir))
+            .await
+            .flatten()
+        {
             Some(step) => {
                 tracing::info!(
                     target: "hathi::postgres",
@@ -136,29 +70,29 @@ impl LocalPostgres {
             }
             None => {
                 self.run_custom(settings, custom).await?;
-                self.reach(settings, RestoreStep::Restored).await?;
+                self.record_step(settings, RestoreStep::Restored).await?;
                 RestoreStep::Restored
             }
         };
         if step < RestoreStep::Recovered {
-            self.enter(State::BootstrapStarting);
+            self.server.set_state(State::BootstrapStarting);
             self.recover_restored(settings, custom, step).await?;
-            self.reach(settings, RestoreStep::Recovered).await?;
+            self.record_step(settings, RestoreStep::Recovered).await?;
         }
         let kept = if step == RestoreStep::Finished { step } else { RestoreStep::Recovered };
-        *self.kept.lock() = Some(PreservedBootstrap::Restored(kept));
+        self.copy_target.set_preserved_bootstrap(Some(PreservedBootstrap::Restored(kept)));
         Ok(())
     }
 
-    async fn reach(
+    async fn record_step(
         &self,
         settings: &Arc<PostgresSettings>,
         step: RestoreStep,
     ) -> Result<(), PgError> {
         let data_dir = settings.data_dir.clone();
-        let noted = on_disk(move || note(&data_dir, step)).await;
-        self.disk_written();
-        noted.unwrap_or(Ok(())).map_err(|why| Self::failed(OPERATION, why))
+        let noted = run_blocking(move || restore_progress::record(&data_dir, step)).await;
+        self.data_dir.invalidate_cache();
+        noted.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))
     }
 
     /// Runs the configured command, and prepares the restored data for a start. (PG-103, PG-104)
@@ -175,13 +109,13 @@ impl LocalPostgres {
         for (name, value) in &custom.arguments {
             command.arg(format!("--{name}={value}"));
         }
-        SubprocessOptions::new(OPERATION).cancel(&self.cancel).success(command).await?;
+        SubprocessOptions::new(OPERATION).cancel(&self.server.cancel).success(command).await?;
         if major_version(&settings.data_dir) == 0 {
             let why = format!("no PG_VERSION in {}", settings.data_dir.display());
-            return Err(Self::failed(OPERATION, why));
+            return Err(PgError::failed(OPERATION, why));
         }
         let prepare = settings.clone();
-        let prepared = on_disk(move || {
+        let prepared = run_blocking(move || {
             // This dynamic configuration is that of the cluster that was backed up.
             remove(&prepare.data_dir.join("patroni.dynamic.json"))?;
             restore_copies(&prepare)?;
@@ -189,7 +123,7 @@ impl LocalPostgres {
             ensure_access_file(&prepare)?;
             remove_triggers(&prepare)
         });
-        prepared.await.unwrap_or(Ok(())).map_err(|why| Self::failed(OPERATION, why))
+        prepared.await.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))
     }
 
     /// Recovers to the configured target, and sets the password of the superuser. (PG-106)
@@ -212,12 +146,12 @@ impl LocalPostgres {
         };
         let mut unlocked = false;
         loop {
-            self.write_configuration(&recovery, None).await?;
+            self.config_files.write_configuration(&recovery, None).await?;
             let hot_standby = self.pauses_at_target(settings, &recovery).await?;
             let data_dir = settings.data_dir.clone();
-            let prepared = on_disk(move || prepare_recovery_access(&data_dir)).await;
-            prepared.unwrap_or(Ok(())).map_err(|why| Self::failed(OPERATION, why))?;
-            let before = self.limits(by).await;
+            let prepared = run_blocking(move || prepare_recovery_access(&data_dir)).await;
+            prepared.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))?;
+            let before = self.data_dir.required_limits(by).await;
             let words = [
                 "--listen_addresses=".to_owned(),
                 socket_option(),
@@ -228,38 +162,42 @@ impl LocalPostgres {
                 ),
                 format!("--hot_standby={}", if hot_standby { "on" } else { "off" }),
             ];
-            let server = self.launch(settings.clone(), recovery.clone(), by, &words).await?;
-            self.reach(settings, RestoreStep::Recovering).await?;
+            let server = self
+                .starter
+                .launch_postmaster(settings.clone(), recovery.clone(), by, &words)
+                .await?;
+            self.record_step(settings, RestoreStep::Recovering).await?;
             let recovered = match &server {
                 Some(server) => {
-                    self.until_recovered(settings, server).await.map(|session| (server, session))
+                    self.wait_for_recovery(settings, server).await.map(|session| (server, session))
                 }
-                None => Err(self.ended_during_start()),
+                None => Err(self.starter.record_exit_during_start()),
             };
             match recovered {
                 Ok((server, Some(session))) => {
                     let by = Deadline::in_ms(60_000);
                     let set = users::set_superuser(&session, settings, by).await;
                     drop(session);
-                    set.map_err(|why| Self::failed("setting the superuser's password", why))?;
-                    return self.end_recovered(server).await;
+                    set.map_err(|why| PgError::failed("setting the superuser's password", why))?;
+                    return self.stop_recovered_server(server).await;
                 }
                 Ok((server, None)) => {
-                    self.end_recovered(server).await?;
+                    self.stop_recovered_server(server).await?;
                     if std::mem::replace(&mut unlocked, true) {
                         let why = "no superuser of the restored backup may log in";
-                        return Err(Self::failed(OPERATION, why));
+                        return Err(PgError::failed(OPERATION, why));
                     }
-                    self.unlock_superuser(settings).await?;
+                    self.single_user.unlock_superuser(settings).await?;
                     // The recovery is over.
                     recovery = RecoverySettings::Primary;
                 }
                 Err(why) => {
                     // The WAL requires larger settings than the backup knew. Now the control file contains
                     // them.
-                    let grew = self.limits(Deadline::in_ms(10_000)).await != before;
+                    let grew =
+                        self.data_dir.required_limits(Deadline::in_ms(10_000)).await != before;
                     let runs = server.is_some_and(|server| server.is_alive());
-                    if !hot_standby || runs || !grew || self.cancel.is_set() {
+                    if !hot_standby || runs || !grew || self.server.cancel.is_set() {
                         return Err(why);
                     }
                     tracing::info!(
@@ -272,9 +210,9 @@ impl LocalPostgres {
     }
 
     /// Resumes a replay that waits for larger settings. Returns true if there was one.
-    async fn resumed(&self, session: &Session) -> bool {
+    async fn resume_paused_replay(&self, session: &Session) -> bool {
         let by = Deadline::in_ms(10_000);
-        let Some(limits) = self.limits(by).await else { return false };
+        let Some(limits) = self.data_dir.required_limits(by).await else { return false };
         let rows = session.rows(&resume_below(&limits), by).await;
         rows.is_ok_and(|rows| !rows.is_empty())
     }
@@ -292,7 +230,9 @@ impl LocalPostgres {
             found.push(match recovery {
                 RecoverySettings::Primary | RecoverySettings::Standby(_) => return Ok(false),
                 RecoverySettings::Given(given) => given.get(&name).cloned().unwrap_or_default(),
-                RecoverySettings::Existing => self.read_parameter(settings, &name).await?,
+                RecoverySettings::Existing => {
+                    read_parameter(&self.server.cancel, settings, &name).await?
+                }
             });
         }
         let action = found.remove(0);
@@ -302,7 +242,7 @@ impl LocalPostgres {
 
     /// Waits until the server is a primary, however long that takes, and logs in. `None`: the backup has no
     /// superuser who may. (PG-550)
-    async fn until_recovered(
+    async fn wait_for_recovery(
         &self,
         settings: &PostgresSettings,
         server: &Postmaster,
@@ -311,10 +251,11 @@ impl LocalPostgres {
         let mut last = None;
         let mut pause = Duration::from_millis(20);
         loop {
-            self.cancel.check()?;
+            self.server.cancel.check()?;
             if !server.is_alive() {
-                let why = self.last_output("PostgreSQL ended before it had recovered");
-                return Err(Self::failed(OPERATION, why));
+                let why =
+                    self.starter.with_server_output("PostgreSQL ended before it had recovered");
+                return Err(PgError::failed(OPERATION, why));
             }
             let file = PidFile::read(&settings.data_dir);
             // A login before that would write a line into the server's log each time.
@@ -323,7 +264,8 @@ impl LocalPostgres {
                     Ok((session, RecoveryState::Yes)) => return Ok(Some(session)),
                     // Not at its target yet. After the resume the server ends, and it starts again with
                     // larger settings.
-                    Ok((session, RecoveryState::Paused)) if self.resumed(&session).await => {}
+                    Ok((session, RecoveryState::Paused))
+                        if self.resume_paused_replay(&session).await => {}
                     Ok((_, RecoveryState::Paused)) if !is_logged => {
                         is_logged = true;
                         tracing::warn!(
@@ -355,33 +297,24 @@ impl LocalPostgres {
 
     /// True if the control file shows that the recovery is over.
     async fn is_in_production(&self) -> bool {
-        let control = self.control_file(Deadline::in_ms(10_000)).await;
+        let control = self.data_dir.control_file(Deadline::in_ms(10_000)).await;
         control.is_some_and(|control| control.state == ControlState::InProduction)
     }
 
     /// Stops the server, which has no other users. An archiver that hangs costs a crash recovery, but no
     /// data.
-    async fn end_recovered(&self, server: &Postmaster) -> Result<(), PgError> {
-        let failed = |why: String| Self::failed("stopping the recovered server", why);
-        self.close_session();
+    async fn stop_recovered_server(&self, server: &Postmaster) -> Result<(), PgError> {
+        let failed = |why: String| PgError::failed("stopping the recovered server", why);
+        self.supervisor.session.close();
         for signal in [Signal::INT, Signal::QUIT, Signal::KILL] {
             server.signal(signal).map_err(failed)?;
             tokio::select! {
                 () = wait_for_exit(server) => return Ok(()),
                 () = tokio::time::sleep(Duration::from_secs(60)) => {}
-                () = self.cancel.wait() => return Err(PgError::Cancelled),
+                () = self.server.cancel.wait() => return Err(PgError::Cancelled),
             }
         }
         Err(failed(format!("process {} does not end", server.id.pid)))
-    }
-
-    /// Stops a server that an agent left behind during a bootstrap. The bootstrap continues without it.
-    pub(crate) fn end_left_behind(&self, server: hathi_process::ProcessId) {
-        if let Some(server) = Postmaster::hold(server)
-            && let Err(why) = server.signal(Signal::INT)
-        {
-            tracing::warn!(target: "hathi::postgres", "a server that was left behind: {why}");
-        }
     }
 }
 
@@ -448,31 +381,4 @@ async fn recovery_state(settings: &PostgresSettings) -> Result<(Session, Recover
         return Ok((session, recovered));
     }
     Err(last.unwrap_or_else(|| SqlError::Other("no user to log in as".into())))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Proves PG-541 (the steps): the progress is recorded. A data directory in which PostgreSQL was
-    /// started in another way since does not belong to the bootstrap.
-    #[test]
-    fn an_unfinished_bootstrap_ends_when_others_use_the_data() {
-        let dir = tempfile::tempdir().unwrap();
-        let opts = dir.path().join("postmaster.opts");
-        assert_eq!(unfinished(dir.path()), None);
-        std::fs::write(&opts, "/bin/postgres \"-D\" \"/the/old/place\"\n").unwrap();
-        for (step, _) in RestoreStep::ALL {
-            note(dir.path(), step).unwrap();
-            assert_eq!(unfinished(dir.path()), Some(step));
-        }
-        let ours = format!("/bin/postgres \"-D\" \"/x\" \"{}\"\n", socket_option());
-        std::fs::write(&opts, ours).unwrap();
-        assert_eq!(unfinished(dir.path()), Some(RestoreStep::Finished));
-        std::fs::write(&opts, "/bin/postgres \"-D\" \"/x\" \"--port=5432\"\n").unwrap();
-        assert_eq!(unfinished(dir.path()), None);
-        forget(dir.path()).unwrap();
-        forget(dir.path()).unwrap();
-        assert!(!dir.path().join(RESTORE_DIR).exists());
-    }
 }

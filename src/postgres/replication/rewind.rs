@@ -2,16 +2,25 @@
 //! (PG-153 … PG-158)
 
 use crate::config::PostgresSettings;
+use crate::config::files::ConfigFiles;
+use crate::config::parameter_check::read_parameter;
 use crate::config::postgresql_conf::RecoverySettings;
+use crate::data_dir::directory::DataDirectory;
 use crate::data_dir::major_version;
 use crate::data_dir::start_requirements::passfile_for;
-use crate::data_dir::unfinished_rewind;
+use crate::process::archiver::{Archiver, expand};
 use crate::process::left_behind;
-use crate::process::single_user::restore_command;
+use crate::process::single_user::SingleUserMode;
 use crate::process::spawn::dead_postmaster;
-use crate::process::subprocess::SubprocessOptions;
-use crate::replication::bootstrap::option_word;
-use crate::server::{LocalPostgres, on_disk};
+use crate::process::subprocess::{SubprocessOptions, command_line};
+use crate::process::supervisor::Supervisor;
+use crate::process::supervisor::consistency::request_wal_record;
+use crate::replication::basebackup::option_word;
+use crate::replication::copy_target::CopyTarget;
+use crate::replication::delta::copier::fetch::discard_stage;
+use crate::replication::preserved_slots::{read_own_slots, restore_slots};
+use crate::sql::monitor::Monitor;
+use crate::state::ServerState;
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
 use hathi_model::observation::{ControlState, UnfinishedRewind};
@@ -26,26 +35,39 @@ const OPERATION: &str = "pg_rewind";
 /// program is called.
 const SOURCE_OPTION: &str = "--source-server";
 
-impl LocalPostgres {
+/// Finds out whether this server has diverged, and runs pg_rewind.
+pub(crate) struct Rewinder {
+    pub(crate) server: Arc<ServerState>,
+    pub(crate) data_dir: Arc<DataDirectory>,
+    pub(crate) supervisor: Arc<Supervisor>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) config_files: Arc<ConfigFiles>,
+    pub(crate) archiver: Arc<Archiver>,
+    pub(crate) single_user: Arc<SingleUserMode>,
+    pub(crate) copy_target: Arc<CopyTarget>,
+}
+
+impl Rewinder {
     /// Runs pg_rewind. From before its first change until its success the data directory is marked, and
     /// PostgreSQL does not start in it. (PG-610)
-    pub(crate) async fn rewind_to(&self, source: &Upstream) -> Result<(), PgError> {
-        let _busy = self.busy();
-        self.cancel.check()?;
-        self.refuse_while_running(OPERATION).await?;
-        self.end_earlier_rewind(OPERATION).await?;
-        let settings = self.settings();
+    async fn rewind_to(&self, source: &Upstream) -> Result<(), PgError> {
+        let _busy = self.server.mark_busy();
+        self.server.cancel.check()?;
+        self.supervisor.refuse_while_running(OPERATION).await?;
+        end_earlier_rewind(&self.server.settings(), OPERATION).await?;
+        let settings = self.server.settings();
         let address = ServerAddress::from_url(&source.conn_url).ok_or_else(|| {
-            Self::failed(OPERATION, format!("{} has no usable address", source.name))
+            PgError::failed(OPERATION, format!("{} has no usable address", source.name))
         })?;
-        self.end_orphans(&settings, Deadline::in_ms(2000)).await;
-        let unfinished = self.unfinished_rewind().await?;
+        self.supervisor.end_orphans(&settings, Deadline::in_ms(2000)).await;
+        let unfinished = self.data_dir.unfinished_rewind().await?;
         if unfinished.is_none() {
-            self.archive_pending(&settings).await?;
-            let control = self.control_file(Deadline::in_ms(10_000)).await;
+            self.archiver.archive_pending(&settings).await?;
+            let control = self.data_dir.control_file(Deadline::in_ms(10_000)).await;
             if let Some(killed) = control.filter(|it| it.state == ControlState::InArchiveRecovery) {
                 // A recovery would write WAL of its own on the source's timeline, which pg_rewind does not undo.
-                let timeline = self.ask_source(source, Deadline::in_ms(10_000)).await?.timeline;
+                let timeline =
+                    self.query_source_history(source, Deadline::in_ms(10_000)).await?.timeline;
                 if killed.min_recovery_timeline == timeline {
                     tracing::info!(target: "hathi::postgres", "PG-133: no rewind, as this standby is on the timeline of {}", source.name);
                     return Ok(());
@@ -56,10 +78,10 @@ impl LocalPostgres {
         let login = settings.rewind_login();
         // A separate file, because the one for streaming must survive a failed rewind. (PG-333, PG-464)
         let passfile = passfile_for(&settings, "rewind");
-        self.write_passfile(&passfile, &address, login).await?;
+        self.config_files.write_passfile(&passfile, &address, login).await?;
         let mut info = Conninfo::new(&address, login);
         info.set("target_session_attrs", "read-write");
-        let timeline = self.ask_source(source, Deadline::in_ms(10_000)).await?.timeline;
+        let timeline = self.query_source_history(source, Deadline::in_ms(10_000)).await?.timeline;
         let rewind = UnfinishedRewind { source: source.name.clone(), timeline };
         if let Some(other) = unfinished.as_ref().filter(|other| **other != rewind) {
             // Files that were copied from the other server may contain changes that this one never had, and
@@ -68,16 +90,16 @@ impl LocalPostgres {
                 "a rewind to {} on timeline {} did not finish, so none to {} on timeline {} is possible",
                 other.source, other.timeline, rewind.source, rewind.timeline
             );
-            return Err(Self::failed(OPERATION, why));
+            return Err(PgError::failed(OPERATION, why));
         }
-        self.mark_rewind(&rewind).await?;
+        self.data_dir.mark_rewind(&rewind).await?;
         let mut is_half_written = unfinished.is_some();
         let result = self.run_rewind(&settings, &info, &passfile, &mut is_half_written).await;
         if result.is_ok() || !is_half_written {
-            self.forget_rewind().await?;
+            self.data_dir.clear_rewind_mark().await?;
         }
         result?;
-        self.request_wal_record(source, Deadline::in_ms(3000)).await; // PG-522
+        request_wal_record(&self.server.settings(), source, Deadline::in_ms(3000)).await; // PG-522
         Ok(())
     }
 
@@ -91,7 +113,7 @@ impl LocalPostgres {
         is_half_written: &mut bool,
     ) -> Result<(), PgError> {
         let major = major_version(&settings.data_dir);
-        let restore = self.read_parameter(settings, "restore_command").await?;
+        let restore = read_parameter(&self.server.cancel, settings, "restore_command").await?;
         let outside = settings.config_dir != settings.data_dir;
         let by_itself = !restore.is_empty() && (major >= 15 || !outside);
         // pg_rewind itself disables the other timeouts. Its session is idle while it writes. If the session
@@ -140,8 +162,10 @@ impl LocalPostgres {
                 command.env("PGPASSFILE", passfile);
             }
             let before = std::mem::replace(is_half_written, true);
-            let result =
-                SubprocessOptions::new(OPERATION).cancel(&self.cancel).success(command).await;
+            let result = SubprocessOptions::new(OPERATION)
+                .cancel(&self.server.cancel)
+                .success(command)
+                .await;
             let Err(why) = result else { return Ok(()) };
             if !wrote_nothing(&why.to_string()) {
                 return Err(why);
@@ -152,73 +176,21 @@ impl LocalPostgres {
             let missing = missing_segment(&why.to_string())
                 .filter(|segment| !by_itself && !restore.is_empty() && !fetched.contains(segment));
             let Some(segment) = missing else { return Err(why) };
-            self.fetch(settings, &restore, &segment).await?;
+            self.restore_segment(settings, &restore, &segment).await?;
             fetched.push(segment);
         }
-    }
-
-    async fn unfinished_rewind(&self) -> Result<Option<UnfinishedRewind>, PgError> {
-        let data_dir = self.settings().data_dir.clone();
-        on_disk(move || unfinished_rewind::find(&data_dir)).await.ok_or(PgError::Cancelled)
-    }
-
-    async fn mark_rewind(&self, rewind: &UnfinishedRewind) -> Result<(), PgError> {
-        let (data_dir, rewind) = (self.settings().data_dir.clone(), rewind.clone());
-        let marked = on_disk(move || unfinished_rewind::mark(&data_dir, &rewind)).await;
-        self.disk_written();
-        marked.ok_or(PgError::Cancelled)?.map_err(|why| Self::failed(OPERATION, why))
-    }
-
-    /// Removes the mark, because the data directory is whole. (PG-610)
-    pub(crate) async fn forget_rewind(&self) -> Result<(), PgError> {
-        let data_dir = self.settings().data_dir.clone();
-        let cleared = on_disk(move || unfinished_rewind::clear(&data_dir)).await;
-        self.disk_written();
-        cleared.unwrap_or(Ok(())).map_err(|why| Self::failed(OPERATION, why))
-    }
-
-    /// Removes the mark of a server that runs as a primary: an operator started it by hand, and it is the
-    /// one whose data count now. (PG-610)
-    pub(crate) async fn accept_half_written(&self) {
-        tracing::warn!(
-            target: "hathi::postgres",
-            "PostgreSQL was started by hand where pg_rewind had not finished: check its data (pg_amcheck)"
-        );
-        if let Err(why) = self.forget_rewind().await {
-            tracing::warn!(target: "hathi::postgres", "{why}");
-        }
-    }
-
-    /// Refuses to run PostgreSQL on data that pg_rewind may have left half written. (PG-610)
-    pub(crate) async fn refuse_half_written(&self, what: &'static str) -> Result<(), PgError> {
-        let Some(rewind) = self.unfinished_rewind().await? else { return Ok(()) };
-        let mark = unfinished_rewind::path(&self.settings().data_dir, &rewind);
-        let why = format!(
-            "a rewind to {} did not finish, and PostgreSQL cannot use the data directory; if you have \
-             replaced the data since, remove {}",
-            rewind.source,
-            mark.display()
-        );
-        Err(Self::failed(what, why))
-    }
-
-    /// Ends a pg_rewind that has outlived the agent which started it, or the task that was cancelled. It would
-    /// write into whatever comes next. (PG-610)
-    pub(crate) async fn end_earlier_rewind(&self, what: &'static str) -> Result<(), PgError> {
-        let words = vec![SOURCE_OPTION.into(), self.settings().data_dir.clone().into()];
-        left_behind::end(OPERATION, words).await.map_err(|why| Self::failed(what, why))
     }
 
     /// Finishes the recovery of a standby that was killed. pg_rewind needs that, and cannot do it itself:
     /// single-user mode refuses the configuration of a standby. (PG-133)
     async fn recover_killed_standby(&self, source: &Upstream) -> Result<(), PgError> {
-        self.recover_alone().await?;
+        self.single_user.run_crash_recovery().await?;
         // pg_rewind may need WAL from the archive of the standby.
         let recovery = RecoverySettings::Standby(Some(source.clone()));
-        self.write_configuration(&recovery, None).await.map(|_| ())
+        self.config_files.write_configuration(&recovery, None).await.map(|_| ())
     }
 
-    async fn fetch(
+    async fn restore_segment(
         &self,
         settings: &Arc<PostgresSettings>,
         restore: &str,
@@ -227,11 +199,32 @@ impl LocalPostgres {
         let mut command = restore_command(restore, segment)?;
         command.current_dir(&settings.data_dir);
         SubprocessOptions::new("restore_command")
-            .cancel(&self.cancel)
+            .cancel(&self.server.cancel)
             .success(command)
             .await
             .map(|_| ())
     }
+
+    /// Runs pg_rewind, and keeps the user's own files and the slots of this node. (PG-542, PG-573)
+    pub(crate) async fn rewind_with_own_files(&self, source: &Upstream) -> Result<(), PgError> {
+        let settings = self.server.settings();
+        self.copy_target.preserve_own_files(&settings).await;
+        discard_stage(&self.server.settings()).await;
+        let slots = read_own_slots(&settings).await;
+        self.rewind_to(source).await?;
+        restore_slots(&self.server, &settings, slots, source).await;
+        self.copy_target.restore_own_files(&settings).await
+    }
+}
+
+/// Ends a pg_rewind that has outlived the agent which started it, or the task that was cancelled. It would
+/// write into whatever comes next. (PG-610)
+pub(crate) async fn end_earlier_rewind(
+    settings: &PostgresSettings,
+    what: &'static str,
+) -> Result<(), PgError> {
+    let words = vec![SOURCE_OPTION.into(), settings.data_dir.clone().into()];
+    left_behind::end(OPERATION, words).await.map_err(|why| PgError::failed(what, why))
 }
 
 /// Returns the segment that pg_rewind could not open. (PG-157)
@@ -251,10 +244,14 @@ fn wrote_nothing(output: &str) -> bool {
     said_why && !output.contains("need to copy") && !output.contains("%) copied")
 }
 
+/// Splits and expands a restore command for one segment. (PG-157)
+pub(crate) fn restore_command(text: &str, segment: &str) -> Result<Command, PgError> {
+    command_line("restore_command", &expand(text, segment))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::PostmasterHooks;
 
     /// Proves PG-610 (whether pg_rewind has begun to write), with the output of PostgreSQL 13 to 19.
     #[test]
@@ -290,8 +287,7 @@ mod tests {
         };
         let (mut own, mut other) = (run("own"), run("other"));
         let settings = PostgresSettings::new("a", "demo", data("own"), 1);
-        let postgres = LocalPostgres::new(Arc::new(settings), PostmasterHooks::default());
-        postgres.end_earlier_rewind(OPERATION).await.unwrap();
+        end_earlier_rewind(&settings, OPERATION).await.unwrap();
         assert!(!own.wait().unwrap().success());
         assert!(other.try_wait().unwrap().is_none(), "it belongs to another server");
         other.kill().unwrap();

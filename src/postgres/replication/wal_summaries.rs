@@ -3,12 +3,13 @@
 //! No base backup contains them. Without them this member could not serve a delta copy, as a later leader, to a
 //! member that went away before this copy.
 
+use crate::blocking::run_blocking;
 use crate::data_dir::atomic_files::mode_for;
 use crate::data_dir::backup_label::{WalPosition, redo_start};
 use crate::data_dir::major_version;
 use crate::replication::delta::{FIRST_MAJOR, blocking};
-use crate::replication::logical_slots::bytes_of;
-use crate::server::{LocalPostgres, on_disk};
+use crate::sql::remote::{bytes_of, connect_to_address};
+use crate::state::ServerState;
 use hathi_dcs::{Deadline, Lsn};
 use hathi_pgclient::conninfo::ServerAddress;
 use hathi_pgclient::session::{Session, literal};
@@ -22,26 +23,24 @@ const PIECE_BYTES: usize = 1 << 18;
 /// Time limit in milliseconds for one query, and for the summarizer to reach a checkpoint.
 const LIMIT_MS: u64 = 10_000;
 
-impl LocalPostgres {
-    /// Adds the summaries to a new copy in `data_dir`. A failure is a warning, because the copy itself is good.
-    pub(super) async fn copy_summaries(&self, source: &ServerAddress, data_dir: &Path) {
-        let copy = data_dir.to_owned();
-        let start =
-            on_disk(move || redo_start(&copy).filter(|_| major_version(&copy) >= FIRST_MAJOR));
-        let Some(start) = start.await.flatten() else { return };
-        let copied = async {
-            let session = self.session_to(source, Deadline::in_ms(LIMIT_MS)).await?;
-            wait_for_summarizer(&session, start.lsn).await;
-            copy_all(&session, data_dir, start).await
-        };
-        tokio::select! {
-            () = self.cancel.wait() => {}
-            copied = copied => if let Err(why) = copied {
-                tracing::warn!(
-                    target: "hathi::postgres",
-                    "the WAL summaries were not copied, so this member can serve delta copies only from {start} on: {why}"
-                );
-            }
+/// Adds the summaries to a new copy in `data_dir`. A failure is a warning, because the copy itself is good.
+pub(super) async fn copy_summaries(server: &ServerState, source: &ServerAddress, data_dir: &Path) {
+    let copy = data_dir.to_owned();
+    let start =
+        run_blocking(move || redo_start(&copy).filter(|_| major_version(&copy) >= FIRST_MAJOR));
+    let Some(start) = start.await.flatten() else { return };
+    let copied = async {
+        let session = connect_to_address(server, source, Deadline::in_ms(LIMIT_MS)).await?;
+        wait_for_summarizer(&session, start.lsn).await;
+        copy_all(&session, data_dir, start).await
+    };
+    tokio::select! {
+        () = server.cancel.wait() => {}
+        copied = copied => if let Err(why) = copied {
+            tracing::warn!(
+                target: "hathi::postgres",
+                "the WAL summaries were not copied, so this member can serve delta copies only from {start} on: {why}"
+            );
         }
     }
 }

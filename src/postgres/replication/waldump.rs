@@ -1,9 +1,9 @@
 //! Reads single WAL records with `pg_waldump`. (PG-045, PG-152)
 
+use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
 use crate::process::subprocess::SubprocessOptions;
 use crate::replication::wal_record::position_before_shutdown;
-use crate::server::on_disk;
 use hathi_dcs::{Deadline, Lsn, Timeline};
 use hathi_model::effects::PgError;
 
@@ -72,7 +72,7 @@ pub async fn announced_position(
     by: Deadline,
 ) -> Lsn {
     let wal = settings.data_dir.join("pg_wal");
-    let read = on_disk(move || position_before_shutdown(&wal, timeline, checkpoint));
+    let read = run_blocking(move || position_before_shutdown(&wal, timeline, checkpoint));
     if let Some(Some(position)) = read.await {
         return position;
     }

@@ -1,6 +1,6 @@
 //! The one query of a cycle, and the parser of its row. (PG-300 … PG-313)
 
-use crate::config::synchronized_standby_slots::slot_names;
+use crate::config::postgresql_conf::slot_names;
 use hathi_dcs::{Lsn, MemberName, Timeline};
 use hathi_model::observation::{
     ALIAS_PREFIX, FailoverSlots, ReplicationStatus, ServerDetails, ServerStatus, StandbyStatus,
@@ -29,6 +29,7 @@ macro_rules! expires {
           > nullif(current_setting('idle_replication_slot_timeout', true), '0')::interval / 2)"
     };
 }
+
 pub(crate) use {expires, lost};
 
 /// Reads everything about the running server in one row: one round trip, bounded work, and no privileges

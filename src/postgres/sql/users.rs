@@ -1,7 +1,6 @@
 //! The database users of a new cluster. (PG-108, PG-109, PG-550)
 
 use crate::config::PostgresSettings;
-use crate::server::LocalPostgres;
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
 use hathi_pgclient::Login;
@@ -14,54 +13,50 @@ const QUIET_SESSION: &str = "SET log_statement TO none; SET log_min_duration_sta
  SET log_min_error_statement TO log; SET pg_stat_statements.track_utility TO off; \
  SET pgaudit.log TO none; SET synchronous_commit TO local; SET default_transaction_read_only TO off";
 
-impl LocalPostgres {
-    /// Creates the superuser, if both name and password are configured.
-    pub(crate) async fn create_superuser(
-        &self,
-        settings: &PostgresSettings,
-        by: Deadline,
-    ) -> Result<(), PgError> {
-        let login = &settings.superuser;
-        if login.username.is_none() || login.password.is_none() {
+/// Creates the superuser, if both name and password are configured.
+pub(crate) async fn create_superuser(
+    settings: &PostgresSettings,
+    by: Deadline,
+) -> Result<(), PgError> {
+    let login = &settings.superuser;
+    if login.username.is_none() || login.password.is_none() {
+        return Ok(());
+    }
+    let work = async {
+        let session = quiet_session(settings, by).await?;
+        create_or_alter(&session, login, "SUPERUSER", by).await
+    };
+    work.await.map_err(|why| PgError::failed(OPERATION, why))
+}
+
+pub(crate) async fn create_other_users(
+    settings: &PostgresSettings,
+    by: Deadline,
+) -> Result<(), PgError> {
+    let work = async {
+        let session = quiet_session(settings, by).await?;
+        if settings.replication.username.is_some() {
+            create_or_alter(&session, &settings.replication, "REPLICATION", by).await?;
+        }
+        let Some(rewind) = &settings.rewind else { return Ok(()) };
+        if rewind.username == settings.superuser.username {
             return Ok(());
         }
-        let work = async {
-            let session = quiet_session(settings, by).await?;
-            create_or_alter(&session, login, "SUPERUSER", by).await
-        };
-        work.await.map_err(|why| Self::failed(OPERATION, why))
-    }
-
-    pub(crate) async fn create_other_users(
-        &self,
-        settings: &PostgresSettings,
-        by: Deadline,
-    ) -> Result<(), PgError> {
-        let work = async {
-            let session = quiet_session(settings, by).await?;
-            if settings.replication.username.is_some() {
-                create_or_alter(&session, &settings.replication, "REPLICATION", by).await?;
-            }
-            let Some(rewind) = &settings.rewind else { return Ok(()) };
-            if rewind.username == settings.superuser.username {
-                return Ok(());
-            }
-            create_or_alter(&session, rewind, "", by).await?;
-            let Some(name) = &rewind.username else { return Ok(()) };
-            for function in [
-                "pg_ls_dir(text, boolean, boolean)",
-                "pg_stat_file(text, boolean)",
-                "pg_read_binary_file(text)",
-                "pg_read_binary_file(text, bigint, bigint, boolean)",
-            ] {
-                let name = identifier(name);
-                let sql = format!("GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO {name}");
-                session.run(&sql, by).await?;
-            }
-            Ok(())
-        };
-        work.await.map_err(|why: SqlError| Self::failed(OPERATION, why))
-    }
+        create_or_alter(&session, rewind, "", by).await?;
+        let Some(name) = &rewind.username else { return Ok(()) };
+        for function in [
+            "pg_ls_dir(text, boolean, boolean)",
+            "pg_stat_file(text, boolean)",
+            "pg_read_binary_file(text)",
+            "pg_read_binary_file(text, bigint, bigint, boolean)",
+        ] {
+            let name = identifier(name);
+            let sql = format!("GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO {name}");
+            session.run(&sql, by).await?;
+        }
+        Ok(())
+    };
+    work.await.map_err(|why: SqlError| PgError::failed(OPERATION, why))
 }
 
 /// Sets up the superuser in a restored backup, which may have other passwords and other names. (PG-106)

@@ -240,7 +240,7 @@ async fn a_killed_standby_is_rewound() {
     alpha.change(|settings| {
         settings.parameters.insert("wal_keep_size".into(), "64MB".into());
     });
-    alpha.pg.apply_configuration().await.unwrap();
+    alpha.pg.config_files.apply_configuration().await.unwrap();
     eventually("it keeps WAL", async || alpha.sql("SHOW wal_keep_size").await == "64MB").await;
     beta.pg.promote(soon()).await.unwrap();
     beta.pg.checkpoint(soon()).await.unwrap();
@@ -385,7 +385,7 @@ async fn tls_follows_the_configuration() {
             "hostssl all all 127.0.0.1/32 scram-sha-256".into(),
         ];
     });
-    alpha.pg.apply_configuration().await.unwrap();
+    alpha.pg.config_files.apply_configuration().await.unwrap();
     stop(&alpha, StopMode::Fast, false, None).await;
     alpha.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     let seen = alpha.observe().await;
@@ -416,7 +416,7 @@ async fn unix_sockets_are_used_if_configured() {
         settings.use_unix_socket_repl = true;
         settings.pg_hba = vec!["local all all trust".into(), "local replication all trust".into()];
     });
-    beta.pg.apply_configuration().await.unwrap();
+    beta.pg.config_files.apply_configuration().await.unwrap();
     stop(&beta, StopMode::Fast, false, None).await;
     beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
     beta.streams().await;

@@ -24,7 +24,7 @@ async fn a_server_has_the_settings_of_its_role() {
     };
     for (node, work_mem) in [(&alpha, "9MB"), (&beta, "3MB")] {
         node.change(in_role);
-        node.pg.apply_configuration().await.unwrap();
+        node.pg.config_files.apply_configuration().await.unwrap();
         eventually("its role's value", async || node.sql("SHOW work_mem").await == work_mem).await;
     }
     assert!(beta.observe().await.pending_restart.is_empty());
@@ -77,12 +77,12 @@ async fn passwords_change_without_a_refused_login() {
         let arguments = ["-h", &place, "-p", &port, "-U", "postgres", "-Atc", sql];
         node.tool("psql", &arguments).trim().to_owned()
     };
-    let awaited = |node: &Node| node.pg.awaited_passwords().borrow().len();
+    let awaited = |node: &Node| node.pg.server.active_settings.awaited_passwords().borrow().len();
     let passfile = || std::fs::read_to_string(beta.dir.path().join("pgpass")).unwrap();
 
     beta.change(change);
     assert_eq!((awaited(&alpha), awaited(&beta)), (0, 3));
-    beta.pg.check_passwords(soon()).await;
+    beta.pg.passwords.check_passwords(soon()).await;
     assert_eq!(awaited(&beta), 3, "the old ones are in force");
     stop(&beta, StopMode::Fast, false, None).await;
     beta.pg.start(StartMode::AsStandby(Some(alpha.upstream())), soon()).await.unwrap();
@@ -92,11 +92,11 @@ async fn passwords_change_without_a_refused_login() {
     let receiver = || sql(&beta, "SELECT pid FROM pg_stat_wal_receiver");
     let before = receiver();
     alpha.change(change);
-    let users = alpha.pg.awaited_passwords().borrow().clone();
-    alpha.pg.change_passwords(&users, soon()).await.unwrap();
+    let users = alpha.pg.server.active_settings.awaited_passwords().borrow().clone();
+    alpha.pg.passwords.change_passwords(&users, soon()).await.unwrap();
     assert_eq!(awaited(&alpha), 0);
     eventually("the standby has replayed the change", async || {
-        beta.pg.check_passwords(soon()).await;
+        beta.pg.passwords.check_passwords(soon()).await;
         awaited(&beta) == 0
     })
     .await;

@@ -21,7 +21,7 @@ async fn a_fast_stop_reports_its_steps() {
         settings.parameters.insert("log_checkpoints".into(), "on".into());
         settings.parameters.insert("work_mem".into(), "5MB".into());
     });
-    node.pg.apply_configuration().await.unwrap();
+    node.pg.config_files.apply_configuration().await.unwrap();
     eventually("it logs checkpoints", async || node.sql("SHOW work_mem").await == "5MB").await;
     let requested_checkpoints = || {
         let log = std::fs::read_to_string(node.dir.path().join("server.log")).unwrap();
@@ -160,7 +160,9 @@ async fn observing_a_frozen_server_keeps_the_deadline() {
     node.freeze();
     let seen = node.pg.observe(Deadline::in_ms(FROZEN_LIMIT_MS)).await;
     assert!(matches!(seen.server, ServerStatus::Unresponsive(_)), "{seen:?}");
-    assert!(node.pg.fresh(Deadline::in_ms(100)).await.is_none_or(|seen| seen.alive));
+    assert!(
+        node.pg.observer.observe_shared(Deadline::in_ms(100)).await.is_none_or(|seen| seen.alive)
+    );
     node.thaw();
     eventually("it answers again", async || {
         matches!(node.observe().await.server, ServerStatus::Primary { .. })
@@ -255,7 +257,7 @@ async fn an_adopted_standby_keeps_its_upstream() {
         settings.parameters.insert("archive_command".into(), "true".into());
         settings.parameters.insert("work_mem".into(), "5MB".into());
     });
-    beta.pg.apply_configuration().await.unwrap();
+    beta.pg.config_files.apply_configuration().await.unwrap();
     eventually("the reload arrives", async || beta.sql("SHOW work_mem").await == "5MB").await;
     assert_eq!(beta.sql("SHOW archive_command").await, "(disabled)");
     let loaded = beta.sql("SELECT pg_conf_load_time()").await;
@@ -264,7 +266,7 @@ async fn an_adopted_standby_keeps_its_upstream() {
     let second = beta.another_agent();
     let seen = second.pg.observe(soon()).await;
     assert_eq!((seen.state, seen.role), (State::Running, Role::Replica));
-    second.pg.apply_configuration().await.unwrap();
+    second.pg.config_files.apply_configuration().await.unwrap();
     assert_eq!(std::fs::read_to_string(&file).unwrap(), before);
     let change = second.pg.follow_change(Some(&alpha.upstream()), soon()).await;
     assert_eq!(change, FollowChange::Nothing);
@@ -340,7 +342,7 @@ async fn a_promotion_ends_sessions_that_delay_the_replay() {
     beta.change(|settings| {
         settings.parameters.insert("max_standby_streaming_delay".into(), "-1".into());
     });
-    beta.pg.apply_configuration().await.unwrap();
+    beta.pg.config_files.apply_configuration().await.unwrap();
     alpha.sql("CREATE TABLE old AS SELECT generate_series(1, 500) AS x").await;
     alpha.sql("CREATE TABLE gone AS SELECT 1 AS x").await;
     eventually("both tables are there", async || {

@@ -19,7 +19,7 @@ async fn changed_settings_are_reloaded_or_pending() {
         settings.parameters.insert("shared_buffers".into(), "8192kB".into());
         settings.pg_hba.push("host all nobody 127.0.0.1/32 reject".into());
     });
-    node.pg.apply_configuration().await.unwrap();
+    node.pg.config_files.apply_configuration().await.unwrap();
     eventually("the reload arrives", async || node.sql("SHOW work_mem").await == "7MB").await;
     assert_eq!(node.sql("SELECT count(*) FROM pg_hba_file_rules").await, "4");
     let mut pending = Default::default();
@@ -65,7 +65,7 @@ async fn changed_settings_are_reloaded_or_pending() {
         settings.parameters.insert("shared_buffers".into(), "8MB".into());
         settings.parameters.insert("max_connections".into(), "41".into());
     });
-    node.pg.apply_configuration().await.unwrap();
+    node.pg.config_files.apply_configuration().await.unwrap();
     eventually("the reload arrives", async || node.sql("SHOW work_mem").await == "8MB").await;
     assert_eq!(node.sql("SHOW log_line_prefix").await, "a\nb");
     assert_eq!(node.sql("SHOW search_path").await, "\"$user\", public");
@@ -158,7 +158,7 @@ async fn callbacks_report_a_switchover() {
         settings.parameters.insert("work_mem".into(), "5MB".into());
         settings.synchronous = true;
     });
-    beta.pg.apply_configuration().await.unwrap();
+    beta.pg.config_files.apply_configuration().await.unwrap();
     heard_a_reload(&beta, "on_reload primary test").await;
     beta.pg.set_sync_names(Some("gamma"), soon()).await.unwrap();
     heard_a_reload(&beta, "on_reload primary test").await;
@@ -200,19 +200,19 @@ async fn a_wrong_access_line_puts_the_last_file_back() {
         settings.pg_ident = vec!["only two".into()];
         settings.parameters.insert("work_mem".into(), "3MB".into());
     });
-    node.pg.apply_configuration().await.unwrap();
+    node.pg.config_files.apply_configuration().await.unwrap();
     assert_eq!(file("pg_hba.conf"), good);
     assert_eq!(file("pg_ident.conf").contains("only two"), !shows_ident);
     eventually("the rest is reloaded", async || node.sql("SHOW work_mem").await == "3MB").await;
     // The same configuration is not written a second time; the lines of a corrected one are.
-    node.pg.apply_configuration().await.unwrap();
+    node.pg.config_files.apply_configuration().await.unwrap();
     assert_eq!(file("pg_hba.conf"), good);
     stop(&node, StopMode::Fast, false, None).await;
     node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
     node.change(|settings| {
         settings.pg_hba.insert(0, "host all app 192.168.0.0/16 reject".into());
     });
-    node.pg.apply_configuration().await.unwrap();
+    node.pg.config_files.apply_configuration().await.unwrap();
     assert!(file("pg_hba.conf").contains("192.168.0.0/16 reject"));
 }
 
@@ -233,7 +233,7 @@ async fn a_configuration_that_prevents_a_start_is_held_back() {
     node.change(|settings| {
         settings.parameters.insert("work_mem".into(), "6MB".into());
     });
-    node.pg.apply_configuration().await.unwrap();
+    node.pg.config_files.apply_configuration().await.unwrap();
     let wrong = |settings: &mut hathi_postgres::PostgresSettings| {
         settings.parameters.insert("ssl".into(), "on".into());
         settings.parameters.insert("ssl_cert_file".into(), "no/such.crt".into());
@@ -304,7 +304,7 @@ async fn changed_addresses_do_not_keep_the_agent_out() {
         let place = sockets.display().to_string();
         settings.parameters.insert("unix_socket_directories".into(), place);
     });
-    node.pg.apply_configuration().await.unwrap();
+    node.pg.config_files.apply_configuration().await.unwrap();
     // This needs a new connection.
     node.pg.checkpoint(soon()).await.unwrap();
     let next = node.another_agent();
@@ -312,7 +312,7 @@ async fn changed_addresses_do_not_keep_the_agent_out() {
         matches!(next.observe().await.server, ServerStatus::Primary { .. })
     })
     .await;
-    assert_eq!(next.pg.port_in_force(), Some(old));
+    assert_eq!(next.pg.data_dir.port_in_force(), Some(old));
     let mut pending = Default::default();
     eventually("a restart is pending", async || {
         pending = node.observe().await.pending_restart;
@@ -323,7 +323,7 @@ async fn changed_addresses_do_not_keep_the_agent_out() {
     assert_eq!((&*change.old_value, &*change.new_value), (&*old.to_string(), &*new.to_string()));
     stop(&node, StopMode::Fast, true, None).await;
     node.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
-    assert_eq!(node.pg.port_in_force(), Some(new));
+    assert_eq!(node.pg.data_dir.port_in_force(), Some(new));
     assert_eq!(node.sql("SHOW port").await, new.to_string());
     assert!(sockets.join(format!(".s.PGSQL.{new}")).exists());
 }
@@ -453,8 +453,9 @@ async fn a_dry_run_that_is_cut_short_is_not_remembered() {
         // Each value is possible, and only the whole server refuses their sum.
         settings.parameters.insert("superuser_reserved_connections".into(), "30".into());
     });
-    let objections =
-        async || node.pg.objections((*node.pg.settings()).clone(), soon()).await.join("\n");
+    let objections = async || {
+        node.pg.parameter_checker.objections((*node.pg.settings()).clone(), soon()).await.join("\n")
+    };
 
     std::fs::write(&failing, "").unwrap();
     let partial = objections().await;

@@ -1,15 +1,20 @@
 //! Adapts the settings to this PostgreSQL: leaves out what it refuses, with a warning. (PG-192)
 
-use crate::config::PostgresSettings;
-use crate::config::auto_conf;
-use crate::config::config_files::ensure_base;
-use crate::config::parameter_check::{AcceptedParameters, TrialKey};
+pub mod summarize_wal;
+
+use crate::blocking::run_blocking;
+use crate::config::file_operations::ensure_base;
+use crate::config::parameter_check::{AcceptedParameters, TrialCache, TrialKey};
 use crate::config::postgresql_conf::HEADER;
+use crate::config::{PostgresSettings, auto_conf};
 use crate::data_dir::atomic_files::{mode_for, replace_if_changed};
+use crate::process::supervisor::{PostmasterHooks, Supervisor};
 use crate::replication::delta;
-use crate::server::{LocalPostgres, on_disk};
+use crate::state::ServerState;
 use hathi_dcs::Deadline;
 use hathi_process::ProcessId;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Time limit in milliseconds of the check before a start or a reload. Then the configuration is used as it
@@ -18,24 +23,56 @@ const CHECK_LIMIT_MS: u64 = 15_000;
 /// First major version whose default of `max_locks_per_transaction` is twice as large.
 const FIRST_MAJOR_WITH_MORE_LOCKS: u32 = 19;
 
-impl LocalPostgres {
+/// Finds the settings that this PostgreSQL refuses, before they reach its files.
+pub struct ParameterChecker {
+    server: Arc<ServerState>,
+    supervisor: Arc<Supervisor>,
+    hooks: Arc<PostmasterHooks>,
+    /// Earlier results of `postgres -C`. (PG-454)
+    dry_runs: Mutex<TrialCache>,
+    /// The warnings about refused parameters that were logged last.
+    logged_remarks: Mutex<Vec<String>>,
+    /// By major version. (PG-637)
+    reliable_summarizers: Mutex<BTreeMap<u32, bool>>,
+}
+
+impl ParameterChecker {
+    pub(crate) fn new(
+        server: Arc<ServerState>,
+        supervisor: Arc<Supervisor>,
+        hooks: Arc<PostmasterHooks>,
+    ) -> Self {
+        Self {
+            server,
+            supervisor,
+            hooks,
+            dry_runs: Mutex::default(),
+            logged_remarks: Mutex::default(),
+            reliable_summarizers: Mutex::default(),
+        }
+    }
+
     /// Returns the settings for the files that are written now, and writes the user's own files without the
     /// lines that PostgreSQL refuses. Never an error: if the check fails, the settings are used as they
     /// are.
-    pub(crate) async fn fitted(&self, settings: Arc<PostgresSettings>) -> Arc<PostgresSettings> {
-        let (prepare, running) = (settings.clone(), self.running());
-        let question = on_disk(move || {
+    pub(crate) async fn without_refused_parameters(
+        &self,
+        settings: Arc<PostgresSettings>,
+    ) -> Arc<PostgresSettings> {
+        let (prepare, running) = (settings.clone(), self.postmaster_id());
+        let question = run_blocking(move || {
             // The write that follows reports the same errors.
             let _ = ensure_base(&prepare);
             Some((prepare.missing_programs(), TrialKey::new(&prepare, running)?))
         });
         let Some(Some((missing_programs, question))) = question.await else { return settings };
-        let Some(taken) = self.ask(question, Deadline::in_ms(CHECK_LIMIT_MS)).await else {
+        let Some(taken) = self.run_trial(question, Deadline::in_ms(CHECK_LIMIT_MS)).await else {
             tracing::debug!(target: "hathi::postgres", "the configuration could not be tried beforehand");
             return settings;
         };
-        let held = Vec::from_iter(self.last_start.lock().restore_command_remark());
-        self.tell(&[missing_programs, held, taken.remarks.clone()].concat());
+        let held =
+            Vec::from_iter(self.server.active_settings.start_memory().restore_command_remark());
+        self.report_remarks(&[missing_programs, held, taken.remarks.clone()].concat());
         let mut fitted = fit(&settings, &taken);
         if taken.major >= delta::FIRST_MAJOR
             && settings.tries_delta_copy(taken.major)
@@ -46,7 +83,7 @@ impl LocalPostgres {
         }
         let fitted = Arc::new(fitted);
         let write = fitted.clone();
-        let written = on_disk(move || write_files(&write, &taken)).await;
+        let written = run_blocking(move || write_files(&write, &taken)).await;
         if let Some(Err(why)) = written {
             tracing::warn!(target: "hathi::postgres", "leaving out what PostgreSQL refuses: {why}");
         }
@@ -56,10 +93,10 @@ impl LocalPostgres {
     /// Returns one sentence for each setting that this PostgreSQL refuses, in whatever role. Changes nothing.
     /// (REST-465, PG-392)
     pub async fn objections(&self, settings: PostgresSettings, by: Deadline) -> Vec<String> {
-        let running = self.running();
+        let running = self.postmaster_id();
         let mut remarks = Vec::new();
         for settings in settings.in_each_role() {
-            let question = on_disk(move || {
+            let question = run_blocking(move || {
                 let question = TrialKey::new(&settings, running)?;
                 Some((
                     [settings.missing_programs(), question.missing_resources(&settings.data_dir)]
@@ -69,18 +106,18 @@ impl LocalPostgres {
             });
             let Some(Some((missing, question))) = question.await else { continue };
             add_new(&mut remarks, &missing);
-            if let Some(taken) = self.ask(question, by).await {
+            if let Some(taken) = self.run_trial(question, by).await {
                 add_new(&mut remarks, &taken.remarks);
             }
         }
         remarks
     }
 
-    fn running(&self) -> Option<ProcessId> {
-        self.postmaster().map(|postmaster| postmaster.id)
+    fn postmaster_id(&self) -> Option<ProcessId> {
+        self.supervisor.postmaster().map(|postmaster| postmaster.id)
     }
 
-    async fn ask(&self, question: TrialKey, by: Deadline) -> Option<Arc<AcceptedParameters>> {
+    async fn run_trial(&self, question: TrialKey, by: Deadline) -> Option<Arc<AcceptedParameters>> {
         if let Some(known) = self.dry_runs.lock().find(&question) {
             return Some(known);
         }
@@ -96,20 +133,30 @@ impl LocalPostgres {
     }
 
     /// Logs the remarks that are new since the last call, and reports all of them.
-    fn tell(&self, remarks: &[String]) {
+    fn report_remarks(&self, remarks: &[String]) {
         let before = std::mem::replace(&mut *self.logged_remarks.lock(), remarks.to_vec());
         (self.hooks.on_refusals)(remarks);
         for remark in remarks.iter().filter(|remark| !before.contains(remark)) {
             tracing::warn!(target: "hathi::postgres", "{remark}");
         }
     }
+
+    /// Makes the next check look again for the libraries that were missing.
+    pub(crate) fn forget_missing_libraries(&self) {
+        self.dry_runs.lock().forget_missing();
+    }
+
+    /// Makes the next check log all of its remarks.
+    pub(crate) fn forget_remarks(&self) {
+        self.logged_remarks.lock().clear();
+    }
 }
 
-/// Like [`LocalPostgres::objections`], but without a managed server, for `validate-config`.
+/// Like [`ParameterChecker::objections`], but without a managed server, for `validate-config`.
 pub async fn objections(settings: PostgresSettings, by: Deadline) -> Vec<String> {
     let mut remarks = Vec::new();
     for settings in settings.in_each_role() {
-        let question = on_disk(move || TrialKey::new(&settings, None)).await;
+        let question = run_blocking(move || TrialKey::new(&settings, None)).await;
         if let Some(Some(question)) = question
             && let Some(taken) = question.ask(by).await
         {

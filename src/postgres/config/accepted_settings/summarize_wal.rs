@@ -1,9 +1,10 @@
 //! Decides whether `summarize_wal` is on by default. (PG-637)
 
+use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
-use crate::server::{LocalPostgres, on_disk};
+use crate::config::accepted_settings::ParameterChecker;
 
-impl LocalPostgres {
+impl ParameterChecker {
     /// True if the installed release of this major version may summarize its WAL unasked. The answer stays for the life
     /// of the agent: after an update of the package, the older server may still run.
     pub(super) async fn has_reliable_summarizer(
@@ -15,7 +16,7 @@ impl LocalPostgres {
             return *known;
         }
         let mut command = std::process::Command::new(settings.binary("postgres"));
-        let Some(Ok(output)) = on_disk(move || command.arg("--version").output()).await else {
+        let Some(Ok(output)) = run_blocking(move || command.arg("--version").output()).await else {
             return false;
         };
         let is_reliable = is_reliable(&String::from_utf8_lossy(&output.stdout));

@@ -5,11 +5,12 @@
 //! own log; the next start fails. So the server is asked, and the last accepted file is restored as a whole:
 //! without one of its lines, a user might be locked out.
 
+use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
+use crate::config::files::ConfigFiles;
 use crate::config::last_start::AccessFile;
 use crate::config::postgresql_conf::access_file;
 use crate::data_dir::major_version;
-use crate::server::{LocalPostgres, on_disk};
 use hathi_dcs::Deadline;
 use hathi_pgclient::session::Session;
 use std::collections::BTreeMap;
@@ -35,18 +36,18 @@ pub(crate) type AccessLines = BTreeMap<AccessFile, Vec<String>>;
 
 pub(crate) async fn lines_on_disk(settings: Arc<PostgresSettings>) -> AccessLines {
     let read = move || AccessFile::ALL.map(|file| (file, file.on_disk(&settings)));
-    on_disk(read).await.map(AccessLines::from).unwrap_or_default()
+    run_blocking(read).await.map(AccessLines::from).unwrap_or_default()
 }
 
-impl LocalPostgres {
+impl ConfigFiles {
     /// Asks the server about the files that were written. If it refuses one, the settings get the lines of
     /// `before` instead, or those that the server accepted last.
-    pub(crate) async fn hold_refused_lines(
+    pub(super) async fn revert_refused_lines(
         &self,
         before: &AccessLines,
         by: Deadline,
     ) -> AccessVerdict {
-        let settings = self.settings();
+        let settings = self.server.settings();
         let is_written = |file: &AccessFile| {
             access_file(&settings, file.parameter(), file.configured(&settings)).is_some()
         };
@@ -55,15 +56,14 @@ impl LocalPostgres {
             return AccessVerdict::Accepted;
         }
         // A server that does not answer yet is asked after the next change.
-        let target = self.reachable_settings().local_target(2_000);
-        let Ok(session) = Session::open(&target, by).await else {
+        let Ok(session) = self.supervisor.connect(2_000, by).await else {
             return AccessVerdict::Unknown;
         };
         let now = lines_on_disk(settings.clone()).await;
         let mut verdict = AccessVerdict::Accepted;
         for file in written {
             let Some(refusal) = refusal(&session, file, &settings, by).await else { continue };
-            let last = self.last_start.lock().accepted_lines(file);
+            let last = self.server.active_settings.start_memory().accepted_lines(file);
             let others = before.get(&file).cloned().into_iter().chain(last);
             // Without a rule no client could log in, and PostgreSQL would not start either.
             let is_usable = |lines: &Vec<String>| {
@@ -77,7 +77,9 @@ impl LocalPostgres {
                         target: "hathi::postgres",
                         "postgresql.{section} is not in force, the last accepted {key}.conf stays: {refusal}"
                     );
-                    self.change_start_memory(|memory| memory.hold_lines(file, lines));
+                    self.server
+                        .active_settings
+                        .change_start_memory(|memory| memory.hold_lines(file, lines));
                     verdict = AccessVerdict::Held;
                 }
                 None => {

@@ -4,9 +4,10 @@
 //! Only a primary has the parameter in its file. It is in force there before the agent drops a slot, because
 //! consumers wait without end for a slot that does not exist.
 
+use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
-use crate::config::postgresql_conf::{RecoverySettings, is_generated, written_value};
-use crate::server::{LocalPostgres, on_disk};
+use crate::config::files::ConfigFiles;
+use crate::config::postgresql_conf::{RecoverySettings, is_generated, slot_names, written_value};
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
 use hathi_pgclient::session::Session;
@@ -27,12 +28,6 @@ pub(crate) struct SynchronizedSlots {
     users: Option<Vec<String>>,
 }
 
-/// Returns the names in the value of the parameter.
-pub(crate) fn slot_names(value: &str) -> Vec<String> {
-    let names = value.split(',').map(|name| name.trim().trim_matches('"').to_lowercase());
-    names.filter(|name| !name.is_empty()).collect()
-}
-
 /// Returns an operator's list without the slot of this member, which does not exist on it. The same
 /// configuration applies to all members, and each of them may lead. (PG-571)
 pub(crate) fn without_own_slot(value: &str, own: &str) -> String {
@@ -43,7 +38,7 @@ pub(crate) fn without_own_slot(value: &str, own: &str) -> String {
     names.into_iter().filter(|name| name != own).collect::<Vec<_>>().join(",")
 }
 
-impl LocalPostgres {
+impl ConfigFiles {
     /// Puts the list in force. `session` is a connection to the local server.
     ///
     /// # Errors
@@ -54,15 +49,15 @@ impl LocalPostgres {
         slots: &BTreeSet<String>,
         by: Deadline,
     ) -> Result<(), PgError> {
-        let failed = |why: String| Self::failed(OPERATION, why);
+        let failed = |why: String| PgError::failed(OPERATION, why);
         let list = slots.iter().map(String::as_str).collect::<Vec<_>>().join(",");
         let (before, _) = in_force(session, by).await.map_err(failed)?;
-        let is_undecided = self.synchronized.lock().agents.is_none();
-        if is_undecided && !before.is_empty() && !self.wrote_list().await {
-            self.leave_to_user(before);
+        let is_undecided = self.synchronized_slots.lock().agents.is_none();
+        if is_undecided && !before.is_empty() && !self.has_written_list().await {
+            self.leave_list_to_operator(before);
             return Ok(());
         }
-        self.synchronized.lock().agents = Some(list.clone());
+        self.synchronized_slots.lock().agents = Some(list.clone());
         self.rewrite_configuration().await?;
         let (_, loaded) = in_force(session, by).await.map_err(failed)?;
         self.reload().await?;
@@ -73,7 +68,7 @@ impl LocalPostgres {
             }
             // The server has read the file, and another source has a higher priority.
             if loaded_now != loaded {
-                self.leave_to_user(now);
+                self.leave_list_to_operator(now);
                 return Ok(());
             }
             if by.left().is_zero() {
@@ -84,30 +79,34 @@ impl LocalPostgres {
     }
 
     /// True if the written file contains the parameter.
-    async fn wrote_list(&self) -> bool {
-        let file = self.settings().config_file();
-        let text = on_disk(move || std::fs::read_to_string(file)).await;
+    async fn has_written_list(&self) -> bool {
+        let file = self.server.settings().config_file();
+        let text = run_blocking(move || std::fs::read_to_string(file)).await;
         let text = text.and_then(Result::ok).unwrap_or_default();
         is_generated(&text) && written_value(&text, PARAMETER).is_some()
     }
 
-    fn leave_to_user(&self, names: Vec<String>) {
+    fn leave_list_to_operator(&self, names: Vec<String>) {
         tracing::info!(
             target: "hathi::postgres",
             "PG-571: synchronized_standby_slots is set outside of the agent's configuration and stays '{}'",
             names.join(",")
         );
-        self.synchronized.lock().users = Some(names);
+        self.synchronized_slots.lock().users = Some(names);
     }
 
     /// True if an operator set the value that is in force.
-    pub(crate) fn is_users_list(&self, settings: &PostgresSettings, in_force: &[String]) -> bool {
+    pub(crate) fn is_operators_list(
+        &self,
+        settings: &PostgresSettings,
+        in_force: &[String],
+    ) -> bool {
         settings.parameters.contains_key(PARAMETER)
-            || self.synchronized.lock().users.as_deref() == Some(in_force)
+            || self.synchronized_slots.lock().users.as_deref() == Some(in_force)
     }
 
     /// Adds the agent's list to the parameters that are about to be written.
-    pub(crate) fn manage_synchronized_slots(
+    pub(crate) fn insert_synchronized_slots(
         &self,
         recovery: &RecoverySettings,
         written: &str,
@@ -116,7 +115,7 @@ impl LocalPostgres {
         if *recovery != RecoverySettings::Primary || parameters.contains_key(PARAMETER) {
             return;
         }
-        let list = match self.synchronized.lock().agents.clone() {
+        let list = match self.synchronized_slots.lock().agents.clone() {
             None if is_generated(written) => written_value(written, PARAMETER),
             agents => agents,
         };
@@ -128,7 +127,7 @@ impl LocalPostgres {
     /// Forgets the list, because the server becomes a standby. Its next time as a primary begins without
     /// one.
     pub(crate) fn forget_synchronized_slots(&self) {
-        *self.synchronized.lock() = SynchronizedSlots::default();
+        *self.synchronized_slots.lock() = SynchronizedSlots::default();
     }
 }
 
@@ -166,8 +165,8 @@ mod tests {
     /// Proves PG-570 (only a primary has a list) and PG-571 (an operator's value stays).
     #[test]
     fn what_the_file_contains() {
-        use crate::PostmasterHooks;
         use crate::config::postgresql_conf::HEADER;
+        use crate::{LocalPostgres, PostmasterHooks};
         let dir = tempfile::tempdir().unwrap();
         let settings = PostgresSettings::new("a", "s", dir.path(), 5432);
         let postgres = LocalPostgres::new(Arc::new(settings), PostmasterHooks::default());
@@ -175,18 +174,18 @@ mod tests {
         let written = |recovery: &RecoverySettings, file: &str, users: Option<&str>| {
             let mut parameters = BTreeMap::new();
             parameters.extend(users.map(|list| (PARAMETER.to_owned(), list.to_owned())));
-            postgres.manage_synchronized_slots(recovery, file, &mut parameters);
+            postgres.config_files.insert_synchronized_slots(recovery, file, &mut parameters);
             parameters.remove(PARAMETER)
         };
         let (primary, standby) = (RecoverySettings::Primary, RecoverySettings::Standby(None));
         let undecided = written(&primary, &of_primary, None);
         assert_eq!(undecided.as_deref(), Some("b"), "until the agent decides");
-        postgres.synchronized.lock().agents = Some("b,c".into());
+        postgres.config_files.synchronized_slots.lock().agents = Some("b,c".into());
         assert_eq!(written(&primary, &of_primary, None).as_deref(), Some("b,c"));
         for users in ["x", ""] {
             assert_eq!(written(&primary, &of_primary, Some(users)).as_deref(), Some(users));
         }
-        postgres.forget_synchronized_slots();
+        postgres.config_files.forget_synchronized_slots();
         assert_eq!(written(&standby, &of_primary, None), None);
         assert_eq!(written(&primary, HEADER, None), None, "a new leader begins without");
     }

@@ -1,12 +1,11 @@
 //! Sets `synchronous_standby_names`: writes it, reloads, and waits until every WAL sender uses the new
 //! value. (PG-280, PG-282, PG-288)
 
+use crate::config::files::ConfigFiles;
 use crate::config::postgresql_conf::{RecoverySettings, is_generated, written_value};
-use crate::server::LocalPostgres;
 use crate::sql::replication_protocol::ReplicationConnection;
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
-use hathi_pgclient::session::Session;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -28,23 +27,23 @@ pub(crate) enum ManagedBy {
     User,
 }
 
-impl LocalPostgres {
+impl ConfigFiles {
     pub(crate) async fn change_sync_names(
         &self,
         names: Option<&str>,
         by: Deadline,
     ) -> Result<(), PgError> {
-        let failed = |why: String| Self::failed(OPERATION, why);
+        let failed = |why: String| PgError::failed(OPERATION, why);
         let wanted = names.map_or(ManagedBy::User, |names| ManagedBy::Core(names.to_owned()));
-        *self.managed.lock() = wanted;
+        *self.sync_names_managed_by.lock() = wanted;
         if self.rewrite_configuration().await? {
             self.reload().await?;
         }
-        if !self.is_primary() && self.has_standby_names(names, by).await {
+        if !self.monitor.is_primary() && self.has_standby_names(names, by).await {
             return Ok(());
         }
-        let target = self.reachable_settings().local_target(2_000);
-        let session = Session::open(&target, by).await.map_err(|why| failed(why.to_string()))?;
+        let session =
+            self.supervisor.connect(2_000, by).await.map_err(|why| failed(why.to_string()))?;
         // `None` if the user sets the value: what the user's own files contain is not known here.
         let expected = names.map(str::to_owned);
         loop {
@@ -74,7 +73,7 @@ impl LocalPostgres {
     /// Waits until a standby has the value, without an ordinary login, which may wait for the lock of a dead primary. False:
     /// it is not known to be a standby with that value. (PG-652)
     async fn has_standby_names(&self, names: Option<&str>, by: Deadline) -> bool {
-        let target = self.reachable_settings().replication_target();
+        let target = self.supervisor.reachable_settings().replication_target();
         let wait = async {
             let mut link = ReplicationConnection::open(&target, by).await.ok()?;
             link.is_in_recovery(by).await.ok().filter(|is| *is)?;
@@ -88,14 +87,14 @@ impl LocalPostgres {
     }
 
     /// Replaces the configured value in the parameters that are about to be written.
-    pub(crate) fn manage_names(
+    pub(super) fn insert_sync_names(
         &self,
         recovery: &RecoverySettings,
         synchronous: bool,
         on_disk: &str,
         parameters: &mut BTreeMap<String, String>,
     ) {
-        let managed = self.managed.lock().clone();
+        let managed = self.sync_names_managed_by.lock().clone();
         let value = match (managed, recovery) {
             (ManagedBy::User, _) => return,
             (ManagedBy::Core(names), _) => Some(names),
@@ -128,7 +127,7 @@ impl LocalPostgres {
     /// Forgets the HA core's value, because commits do not wait for standbys of a standby, and consumers do
     /// not either. (PG-288, PG-570)
     pub(crate) fn forget_sync_names(&self) {
-        let mut managed = self.managed.lock();
+        let mut managed = self.sync_names_managed_by.lock();
         if let ManagedBy::Core(_) = *managed {
             *managed = ManagedBy::Kept;
         }

@@ -1,12 +1,13 @@
 //! What the files of the data directory show about the WAL and the tablespaces. (PG-650, PG-651)
 
+use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
 use crate::config::last_start::RESTORE_COMMAND;
 use crate::data_dir::atomic_files::replace_if_changed;
 use crate::data_dir::backup_label::WalPosition;
+use crate::data_dir::directory::{DataDirState, DataDirectory};
 use crate::replication::wal_end;
-use crate::server::{DataDirState, LocalPostgres, on_disk};
-use hathi_dcs::Deadline;
+use hathi_dcs::{Deadline, Timeline};
 use hathi_model::observation::{DivergedData, ServerStatus, StorageStatus};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -43,17 +44,18 @@ fn missing_tablespace(data_dir: &Path, major: u32) -> Option<PathBuf> {
     links.filter(is_missing).find_map(|link| std::fs::read_link(link).ok())
 }
 
-impl LocalPostgres {
+impl DataDirectory {
     /// Completes an observation of the server by what its files show.
     pub(crate) async fn storage_status(
         &self,
         settings: &PostgresSettings,
         disk: &DataDirState,
         server: &ServerStatus,
+        target_timeline: Option<Timeline>,
         by: Deadline,
     ) -> StorageStatus {
         // The files of a copy that is being made or repaired say nothing yet.
-        let is_whole = disk.unfinished_rewind.is_none() && !self.is_busy() && disk.major > 0;
+        let is_whole = disk.unfinished_rewind.is_none() && !self.server.is_busy() && disk.major > 0;
         let missing = if disk.has_tablespaces && is_whole {
             let (data_dir, major) = (settings.data_dir.clone(), disk.major);
             let by = by.earlier(Deadline::in_ms(TABLESPACE_LIMIT_MS));
@@ -66,7 +68,7 @@ impl LocalPostgres {
             is_unread: missing.is_none(),
             missing_tablespace: missing.flatten().map(|path| path.display().to_string()),
             kept_data: disk.kept_data.clone(),
-            target_timeline: self.facts().target_timeline,
+            target_timeline,
             has_archive: settings.recovery_conf.contains_key(RESTORE_COMMAND),
             ..StorageStatus::default()
         };
@@ -100,16 +102,16 @@ impl LocalPostgres {
     }
 
     /// Writes or removes the note about kept data in the background. The next cycle repeats a failure.
-    pub(crate) fn write_kept_data(&self, data: Option<&DivergedData>) {
-        let file = self.settings().data_dir.join(KEPT_DATA_FILE);
+    pub(crate) fn write_diverged_data_note(self: &Arc<Self>, data: Option<&DivergedData>) {
+        let file = self.server.settings().data_dir.join(KEPT_DATA_FILE);
         let text = data.and_then(|data| serde_json::to_vec(data).ok());
-        let postgres = self.clone();
+        let directory = self.clone();
         tokio::spawn(async move {
             let write = move || match text {
                 Some(text) => replace_if_changed(&file, &text, 0o600).is_ok(),
                 None => std::fs::remove_file(&file).is_ok(),
             };
-            read_in_turn(&postgres.wal_reader, Deadline::in_ms(10_000), write).await
+            read_in_turn(&directory.wal_reader, Deadline::in_ms(10_000), write).await
         });
     }
 
@@ -119,7 +121,7 @@ impl LocalPostgres {
         by: Deadline,
         read: impl FnOnce(&Path) -> T + Send + 'static,
     ) -> Option<T> {
-        let wal = self.settings().data_dir.join("pg_wal");
+        let wal = self.server.settings().data_dir.join("pg_wal");
         read_in_turn(&self.wal_reader, by, move || read(&wal)).await
     }
 }
@@ -132,7 +134,7 @@ async fn read_in_turn<T: Send + 'static>(
 ) -> Option<T> {
     let work = async {
         let turn = reader.clone().lock_owned().await;
-        on_disk(move || (read(), turn).0).await
+        run_blocking(move || (read(), turn).0).await
     };
     tokio::time::timeout(by.left(), work).await.ok()?
 }

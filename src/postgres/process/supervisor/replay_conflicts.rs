@@ -5,9 +5,8 @@
 //! no primary.
 
 use crate::process::stop_watcher::{TOLERATED_DELAY_MS, client_text};
-use crate::server::LocalPostgres;
+use crate::process::supervisor::Supervisor;
 use hathi_dcs::{Deadline, boottime};
-use hathi_pgclient::session::Session;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -35,7 +34,7 @@ FROM startup s, client c WHERE CASE WHEN s.by_lock THEN EXISTS (
   WHERE w.pid = s.pid AND NOT w.granted AND h.pid = c.pid AND h.granted)
  ELSE c.snapshot = (SELECT max(snapshot) FROM client) END";
 
-impl LocalPostgres {
+impl Supervisor {
     /// Names the sessions that delay `what`, and ends them after two seconds. Continues until it is dropped.
     pub(crate) async fn end_replay_conflicts(&self, what: &str) -> Infallible {
         let (mut session, mut named) = (None, BTreeSet::new());
@@ -46,8 +45,7 @@ impl LocalPostgres {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let by = Deadline::in_ms(QUERY_LIMIT_MS);
             if session.is_none() {
-                let target = self.reachable_settings().local_target(QUERY_LIMIT_MS);
-                session = Session::open(&target, by).await.ok();
+                session = self.connect(QUERY_LIMIT_MS, by).await.ok();
             }
             let Some(open) = &session else { continue };
             let Ok(rows) = open.rows(BLOCKING_SESSIONS_QUERY, by).await else {

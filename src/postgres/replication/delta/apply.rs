@@ -3,6 +3,10 @@
 //! `pg_control` goes first and comes last, so no server starts in between, whatever program tries it. Each step can
 //! be repeated: after a crash, [`run`] is called again.
 
+#[cfg(test)]
+#[path = "apply_test.rs"]
+mod tests;
+
 use super::incremental_file::{IncrementalFile, PREFIX};
 use super::stage::{CONTROL_FILE, NAME, Stage};
 use super::{PAGE_BYTES, with_path};
@@ -243,7 +247,3 @@ impl StageApplier<'_> {
 fn remove_any(path: &Path) -> io::Result<()> {
     if path.symlink_metadata()?.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }
 }
-
-#[cfg(test)]
-#[path = "apply_test.rs"]
-mod tests;

@@ -2,8 +2,9 @@
 //!
 //! Only the LSNs leave this module. The content of a page needs a login to PostgreSQL.
 
-use super::{PAGE_BYTES, SEGMENT_PAGES, relation_files, with_path};
-use crate::server::LocalPostgres;
+use crate::data_dir::directory::DataDirectory;
+use crate::replication::delta::{PAGE_BYTES, SEGMENT_PAGES, relation_files, with_path};
+use crate::state::ServerState;
 use async_trait::async_trait;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -63,14 +64,18 @@ pub(super) struct PageLsnRequest {
     pub ranges: Vec<PageRange>,
 }
 
-impl LocalPostgres {
-    /// Sets the way to the other agents. Without one no delta copy is made.
-    pub fn set_page_lsn_client(&self, client: Arc<dyn PageLsnClient>) {
-        self.page_lsn_client.get_or_init(|| client);
-    }
+/// Serves the audits of other members' delta copies. (REST-530)
+pub struct PageLsnService {
+    server: Arc<ServerState>,
+    data_dir: Arc<DataDirectory>,
+    /// The requests that may wait, and below the one that reads.
+    queue: tokio::sync::Semaphore,
+    reader: Arc<tokio::sync::Mutex<()>>,
+}
 
-    pub(super) fn known_system_id(&self) -> Option<String> {
-        Some(self.last_disk()?.control?.system_id?.to_string())
+impl PageLsnService {
+    pub(crate) fn new(server: Arc<ServerState>, data_dir: Arc<DataDirectory>) -> Self {
+        Self { server, data_dir, queue: tokio::sync::Semaphore::new(8), reader: Arc::default() }
     }
 
     /// Answers `POST /page_lsns`: one request at a time, with a low priority, at the configured rate.
@@ -78,15 +83,13 @@ impl LocalPostgres {
     /// # Errors
     /// 400: the request is wrong. 503: it may work later.
     pub async fn serve_page_lsns(&self, request: Value) -> Result<Value, OperatorReply> {
-        let settings = self.settings();
-        let request = parse(request, settings.name.as_str(), self.known_system_id())
+        let settings = self.server.settings();
+        let request = parse(request, settings.name.as_str(), self.data_dir.known_system_id())
             .map_err(|why| OperatorReply::new(400, why))?;
         let later = |why: &str| OperatorReply::new(503, why);
         // Waiting requests must not take the places of operators' commands.
-        let _place =
-            self.page_lsn_queue.try_acquire().map_err(|_| later("too many audits are running"))?;
-        let turn =
-            tokio::time::timeout(QUEUE_LIMIT, self.page_lsn_reader.clone().lock_owned()).await;
+        let _place = self.queue.try_acquire().map_err(|_| later("too many audits are running"))?;
+        let turn = tokio::time::timeout(QUEUE_LIMIT, self.reader.clone().lock_owned()).await;
         let turn = turn.map_err(|_| later("the disk is busy with other audits"))?;
         let (reply, answer) = tokio::sync::oneshot::channel();
         // A thread of its own, because an unprivileged thread cannot get its priority back.

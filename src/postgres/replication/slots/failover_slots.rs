@@ -6,9 +6,9 @@
 //! primary passes it only after the primary has written a snapshot. Where the time matters, the agent asks for
 //! these steps.
 
-use crate::replication::logical_slots::list;
-use crate::server::LocalPostgres;
+use crate::replication::slots::SlotManager;
 use crate::sql::monitoring::lost;
+use crate::sql::remote::{connect_to_member, list};
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
 use hathi_model::problem::ProblemKind;
@@ -41,35 +41,32 @@ const SYNCHRONIZE_QUERY: &str = "SELECT pg_sync_replication_slots() FROM pg_stat
 const WAKE_WORKER_QUERY: &str = "SELECT pg_reload_conf()";
 const SNAPSHOT_QUERY: &str = "SELECT pg_log_standby_snapshot() WHERE NOT pg_is_in_recovery()";
 
-impl LocalPostgres {
+impl SlotManager {
     /// Returns the failover slots of `member` that are ready. Before, a primary here writes a snapshot.
-    pub(crate) async fn failover_slots_of(
+    pub(crate) async fn ready_failover_slots(
         &self,
         member: &Upstream,
         by: Deadline,
     ) -> Result<Vec<String>, PgError> {
         // A former primary that stops after a switchover refuses, and has nothing to write any more.
         let soon = by.earlier(Deadline::in_ms(SNAPSHOT_LIMIT_MS));
-        if let Ok(here) = self.session_here(soon).await
+        if let Ok(here) = self.supervisor.connect(0, soon).await
             && let Err(why) = here.run(SNAPSHOT_QUERY, soon).await
         {
             tracing::debug!(target: "hathi::postgres", "{OPERATION}: {why}");
         }
-        let there =
-            self.session_at(member, by).await.map_err(|why| Self::failed(OPERATION, why))?;
+        let there = connect_to_member(&self.server, member, by)
+            .await
+            .map_err(|why| PgError::failed(OPERATION, why))?;
         let rows = there.rows(READY_SLOTS_QUERY, by).await;
-        Ok(names(&rows.map_err(|why| Self::failed(OPERATION, why))?))
+        Ok(names(&rows.map_err(|why| PgError::failed(OPERATION, why))?))
     }
 
     /// Copies the leader's failover slots to this standby.
     pub(super) async fn copy_failover_slots(&self) -> Result<(), String> {
         let by = Deadline::in_ms(LIMIT_MS);
-        let copied = async { synchronize(&self.session_here(by).await?, by).await };
+        let copied = async { synchronize(&self.supervisor.connect(0, by).await?, by).await };
         copied.await.map_err(|why| format!("{OPERATION}: {why}"))
-    }
-
-    async fn session_here(&self, by: Deadline) -> Result<Session, SqlError> {
-        Session::open(&self.reachable_settings().local_target(0), by).await
     }
 
     /// Drops failover slots that were not synchronized from the leader, if the leader has slots of the same
@@ -78,7 +75,7 @@ impl LocalPostgres {
     pub(super) async fn drop_unsynced(&self, unsynced: &UnsyncedSlots) -> Result<(), String> {
         let by = Deadline::in_ms(LIMIT_MS);
         let leader = &unsynced.leader;
-        let session = self.session_at(leader, by).await?;
+        let session = connect_to_member(&self.server, leader, by).await?;
         let in_words = |why: SqlError| format!("{OPERATION} of {}: {why}", leader.name);
         let recovering = session.row("SELECT pg_is_in_recovery()", by).await.map_err(in_words)?;
         if recovering.try_get(0).ok().flatten() != Some("f") {
@@ -89,16 +86,17 @@ impl LocalPostgres {
         let only_here = unsynced.names.iter().filter(|name| !there.contains(name));
         let only_here: Vec<&str> = only_here.map(String::as_str).collect();
         if only_here.is_empty() {
-            self.forget_failure(ProblemKind::Slot);
+            self.server.forget_failure(ProblemKind::Slot);
         } else {
             let what = format!(
                 "failover slots that keep WAL here, and that no consumer can use because {} lacks them: {}",
                 leader.name,
                 only_here.join(", ")
             );
-            self.record_failure(ProblemKind::Slot, what);
+            self.server.record_failure(ProblemKind::Slot, what);
         }
-        let here = self.session_here(by).await.map_err(|why| format!("{OPERATION}: {why}"))?;
+        let here =
+            self.supervisor.connect(0, by).await.map_err(|why| format!("{OPERATION}: {why}"))?;
         let mut dropped = Vec::new();
         for name in there {
             let rows = here.rows(&drop_unsynced_query(&name), by).await;

@@ -1,14 +1,24 @@
 //! Applies the HA core's plan for replication slots: physical ones here, logical ones through
 //! `logical_slots`. (PG-261 … PG-273)
 
-use crate::replication::logical_slots::SlotWork;
-use crate::server::LocalPostgres;
+pub mod failover_slots;
+pub mod logical_slots;
+pub mod retained_rows;
+pub mod slot_safety;
+
+use crate::config::files::ConfigFiles;
+use crate::process::supervisor::Supervisor;
+use crate::replication::slots::logical_slots::{LogicalSlotState, SlotWork};
+use crate::sql::monitor::Monitor;
 use crate::sql::monitoring::{expires, lost};
+use crate::state::ServerState;
 use hathi_dcs::{Deadline, Lsn};
 use hathi_model::effects::PgError;
 use hathi_model::slots::SlotPlan;
 use hathi_pgclient::session::{Session, SqlError, literal};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 const OPERATION: &str = "replication slots";
 
@@ -23,25 +33,47 @@ struct ServerSlot {
     expires: bool,
 }
 
-impl LocalPostgres {
+/// Creates, advances and drops the replication slots of the running server.
+pub(crate) struct SlotManager {
+    server: Arc<ServerState>,
+    supervisor: Arc<Supervisor>,
+    monitor: Arc<Monitor>,
+    config_files: Arc<ConfigFiles>,
+    logical: Mutex<LogicalSlotState>,
+}
+
+impl SlotManager {
+    pub(crate) fn new(
+        server: Arc<ServerState>,
+        supervisor: Arc<Supervisor>,
+        monitor: Arc<Monitor>,
+        config_files: Arc<ConfigFiles>,
+    ) -> Self {
+        Self { server, supervisor, monitor, config_files, logical: Mutex::default() }
+    }
+
     /// Creates, advances and drops slots. An error with one slot does not affect the others; the first one
     /// is returned.
-    pub(crate) async fn bring_slots(&self, plan: &SlotPlan, by: Deadline) -> Result<(), PgError> {
+    pub(crate) async fn apply_plan(
+        self: &Arc<Self>,
+        plan: &SlotPlan,
+        by: Deadline,
+    ) -> Result<(), PgError> {
         if plan.is_empty() {
             return Ok(());
         }
-        let late = |_| Self::failed(OPERATION, "the connection is busy");
-        let mut held = tokio::time::timeout(by.left(), self.session.lock()).await.map_err(late)?;
+        let late = |_| PgError::failed(OPERATION, "the connection is busy");
+        let mut held = self.supervisor.session.lock(by).await.map_err(late)?;
         if held.as_ref().is_none_or(Session::is_closed) {
-            let opened = self.open_long_session(by).await;
-            *held = Some(opened.map_err(|why| Self::failed(OPERATION, why))?);
+            let opened = self.monitor.open_session(by).await;
+            *held = Some(opened.map_err(|why| PgError::failed(OPERATION, why))?);
         }
         let mut todo = Vec::new();
         let mut plan = plan.clone();
         let (mut listed, mut result) = (Ok(()), Ok(()));
         if let Some(session) = held.as_ref() {
             if let Some(slots) = plan.synchronized.take() {
-                listed = self.change_synchronized_slots(session, &slots, by).await;
+                listed = self.config_files.change_synchronized_slots(session, &slots, by).await;
             }
             if listed.is_err() {
                 // Consumers would wait for a dropped slot without end. (PG-570)
@@ -49,11 +81,11 @@ impl LocalPostgres {
             }
             result = work(session, &plan, &mut todo, by).await;
         }
-        self.work_on_logical(todo);
+        self.start_logical_worker(todo);
         if result.as_ref().is_err_and(|why| why.code().is_none()) {
             *held = None;
         }
-        listed.and(result.map_err(|why| Self::failed(OPERATION, why)))
+        listed.and(result.map_err(|why| PgError::failed(OPERATION, why)))
     }
 }
 

@@ -5,8 +5,8 @@
 //! copy of the slot has the same rows, and a new slot has lost the WAL from before the last checkpoint. So the
 //! agent reports in place of the standby that no query runs there.
 
-use crate::replication::logical_slots::list;
-use crate::server::LocalPostgres;
+use crate::replication::slots::SlotManager;
+use crate::sql::remote::list;
 use crate::sql::replication_protocol::{FullXid, ReplicationConnection};
 use hathi_dcs::Deadline;
 use hathi_model::slots::RowRelease;
@@ -19,7 +19,7 @@ const LIMIT_MS: u64 = 10_000;
 /// SQLSTATE `object_in_use`: the standby has come back.
 const SLOT_IS_ACTIVE: &str = "55006";
 
-impl LocalPostgres {
+impl SlotManager {
     /// Makes these slots keep no dead rows any more. Their positions stay.
     pub(super) async fn release_rows(
         &self,
@@ -35,7 +35,7 @@ impl LocalPostgres {
         slots: &BTreeMap<String, RowRelease>,
         by: Deadline,
     ) -> Result<(), SqlError> {
-        let settings = self.reachable_settings();
+        let settings = self.supervisor.reachable_settings();
         let session = Session::open(&settings.local_target(0), by).await?;
         let names: Vec<String> = slots.keys().cloned().collect();
         let rows = session.rows(&idle_slots_query(&names), by).await?;

@@ -10,10 +10,10 @@
 //! Rows that died between the copy and that moment may be gone. They are those before the `catalog_xmin` that
 //! the leader's logical slot had at that moment. So the copy is safe once it has passed this number.
 
-use crate::replication::logical_slots::list;
-use crate::server::LocalPostgres;
+use crate::replication::slots::SlotManager;
+use crate::sql::remote::{connect_to_member, list};
 use hathi_dcs::{Deadline, MemberName};
-use hathi_model::slots::{Slot, UnprovenSlots};
+use hathi_model::slots::{Slot, SlotFiles, UnprovenSlots};
 use hathi_pgclient::session::{Session, SqlError};
 use std::collections::BTreeMap;
 
@@ -58,7 +58,7 @@ impl ComparedSlot {
     }
 }
 
-impl LocalPostgres {
+impl SlotManager {
     /// Notes in an observation which slots are safe, and with which leader.
     pub(crate) fn mark_safe_slots(&self, slots: &mut [Slot]) {
         let known = self.logical.lock();
@@ -74,12 +74,12 @@ impl LocalPostgres {
     pub(super) async fn compare_with_leader(&self, slots: &UnprovenSlots) -> Result<(), String> {
         let by = Deadline::in_ms(LIMIT_MS);
         let leader = &slots.leader;
-        let there = self.session_at(leader, by).await?;
+        let there = connect_to_member(&self.server, leader, by).await?;
         let mut names = slots.names.clone();
         names.push(slots.protected_by.clone());
         let in_words = |why: SqlError| format!("logical slots of {}: {why}", leader.name);
         let theirs = catalog_xmins(&there, &names, by).await.map_err(in_words)?;
-        let here = Session::open(&self.reachable_settings().local_target(0), by).await;
+        let here = self.supervisor.connect(0, by).await;
         let here = here.map_err(|why| format!("logical slots: {why}"))?;
         let ours = catalog_xmins(&here, &names, by).await;
         let ours = ours.map_err(|why| format!("logical slots: {why}"))?;
@@ -94,6 +94,11 @@ impl LocalPostgres {
             }
         }
         Ok(())
+    }
+
+    /// Forgets what is known of these slots, because copies replace them.
+    pub(crate) fn forget_comparisons(&self, files: &SlotFiles) {
+        self.logical.lock().compared.retain(|name, _| !files.contains_key(name));
     }
 }
 

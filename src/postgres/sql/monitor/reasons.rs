@@ -3,10 +3,10 @@
 //! The agent does not get the output of the server, which must outlive it. So it reads the end of the log where that is a
 //! file, and otherwise repeats the step that fails.
 
+use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
-use crate::process::start::tail;
-use crate::replication::follow::address_in;
-use crate::server::{LocalPostgres, on_disk};
+use crate::sql::monitor::Monitor;
+use crate::sql::remote::address_in;
 use crate::sql::replication_protocol::ReplicationConnection;
 use hathi_dcs::Deadline;
 use hathi_model::observation::ServerStatus;
@@ -17,24 +17,25 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// Time limit in milliseconds for finding one reason.
-const LIMIT_MS: u64 = 3_000;
+pub(crate) const LIMIT_MS: u64 = 3_000;
 /// A log that has not been written for longer than this is not about the present failure.
 const LOG_AGE_LIMIT: Duration = Duration::from_secs(30);
 
-impl LocalPostgres {
+impl Monitor {
     /// Returns what PostgreSQL says about a wait of this kind; `None`: nothing was found within three seconds.
     pub async fn find_reason(&self, kind: ProblemKind) -> Option<String> {
         let by = Deadline::in_ms(LIMIT_MS);
         let find = async {
             let refusal = match kind {
                 // The log of a server that is down is about its last start, which is a problem of its own.
-                ProblemKind::Replication if self.postmaster().is_none() => return None,
+                ProblemKind::Replication if self.supervisor.postmaster().is_none() => return None,
                 ProblemKind::Replication => self.refusal_of_upstream(by).await,
                 ProblemKind::Promotion => None,
                 _ => return None,
             };
-            let (settings, postmaster) = (self.settings(), self.postmaster().map(|it| it.id));
-            let shown = on_disk(move || {
+            let (settings, postmaster) =
+                (self.server.settings(), self.supervisor.postmaster().map(|it| it.id));
+            let shown = run_blocking(move || {
                 let startup = || Some(title(startup_process(postmaster?)?.pid));
                 let works_on = || {
                     Some(format!(
@@ -51,14 +52,15 @@ impl LocalPostgres {
 
     /// Asks the upstream for WAL as the WAL receiver does, and returns the error.
     async fn refusal_of_upstream(&self, by: Deadline) -> Option<String> {
-        let row = self.facts().row.filter(|_| self.postmaster().is_some())?;
+        let row = self.last_known().row.filter(|_| self.supervisor.postmaster().is_some())?;
         let ServerStatus::Standby(standby) = &row.server else { return None };
         if standby.replay_paused {
             return Some("its replay is paused, until pg_wal_replay_resume() is called".into());
         }
         let address = address_in(&row.primary_conninfo)?;
-        let target =
-            ConnectTarget::remote(&address, &self.settings().replication, 0).into_iter().next()?;
+        let target = ConnectTarget::remote(&address, &self.server.settings().replication, 0)
+            .into_iter()
+            .next()?;
         let link =
             match ReplicationConnection::open(&target, by.earlier(Deadline::in_ms(LIMIT_MS / 2)))
                 .await
@@ -73,20 +75,10 @@ impl LocalPostgres {
             Ok(()) | Err(_) => None,
         }
     }
-
-    /// Returns the reason for which the postmaster has just ended during its start.
-    pub(super) async fn reason_of_failed_start(&self) -> Option<String> {
-        let (settings, by) = (self.settings(), Deadline::in_ms(LIMIT_MS));
-        let logged = settings.clone();
-        match tokio::time::timeout(by.left(), on_disk(move || last_error(&logged))).await.ok()?? {
-            Some(reason) => Some(reason),
-            None => self.find_refusal(settings, by).await,
-        }
-    }
 }
 
 /// Returns the last error that has ended a process of the server, from the log that was written last. Blocks on the disk.
-fn last_error(settings: &PostgresSettings) -> Option<String> {
+pub(crate) fn last_error(settings: &PostgresSettings) -> Option<String> {
     let collected =
         std::fs::read_to_string(settings.data_dir.join("current_logfiles")).unwrap_or_default();
     let collected = collected.lines().find_map(|line| line.strip_prefix("stderr "));
@@ -110,6 +102,19 @@ fn error_in(log: &str) -> Option<String> {
     let (_, text) =
         errors.rfind(|(_, text)| !OF_CLIENTS.iter().any(|words| text.contains(words)))?;
     Some(text.replace("FATAL:  ", ""))
+}
+
+/// Returns the last `count` lines of a file. Blocks on the disk.
+pub(crate) fn tail(path: &std::path::Path, count: usize) -> Option<String> {
+    use std::io::{Read, Seek, SeekFrom};
+    let mut file = std::fs::File::open(path).ok()?;
+    let size = file.metadata().ok()?.len();
+    file.seek(SeekFrom::Start(size.saturating_sub(350 * count as u64))).ok()?;
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes).ok()?;
+    let text = String::from_utf8_lossy(&bytes);
+    let lines: Vec<_> = text.lines().rev().take(count).collect();
+    Some(lines.into_iter().rev().collect::<Vec<_>>().join("\n")).filter(|text| !text.is_empty())
 }
 
 #[cfg(test)]

@@ -6,9 +6,10 @@
 //! never returns to an older timeline, so its last answer remains valid when it is too busy to answer
 //! again.
 
+use crate::blocking::run_blocking;
 use crate::data_dir::backup_label::WalPosition;
 use crate::replication::wal_end;
-use crate::server::{LocalPostgres, on_disk};
+use crate::sql::monitor::Monitor;
 use crate::sql::monitoring::MonitoringRow;
 use crate::sql::replication_protocol::ReplicationConnection;
 use hathi_dcs::{Deadline, Timeline};
@@ -39,25 +40,29 @@ impl ServerAnswer {
     }
 }
 
-impl LocalPostgres {
+impl Monitor {
     /// Runs the monitoring query, and adds what the query cannot know.
     ///
     /// A standby keeps the locks of a dead primary until it is promoted. One on a system catalog blocks every ordinary login,
     /// and clients may hold all connections. Neither must keep the standby out of the election. (PG-652)
-    pub(crate) async fn ask_server(&self, by: Deadline) -> Result<ServerAnswer, SqlError> {
+    pub(crate) async fn query_status(&self, by: Deadline) -> Result<ServerAnswer, SqlError> {
         let instead = async {
             tokio::time::sleep(QUERY_PATIENCE).await;
-            self.ask_without_query(by).await
+            self.query_status_by_replication(by).await
         };
         let queried = tokio::select! {
             biased;
-            queried = self.monitor(by) => queried,
+            queried = self.query_row(by) => queried,
             Some(standby) = instead => return Ok(ServerAnswer::Standby(standby)),
         };
         let mut row = match queried {
-            Ok(row) => self.with_timeline(row, by).await,
+            Ok(row) => self.complete_timeline(row, by).await,
             Err(why) if why.code() == Some(SqlState::TOO_MANY_CONNECTIONS.code()) => {
-                return self.ask_without_query(by).await.map(ServerAnswer::Standby).ok_or(why);
+                return self
+                    .query_status_by_replication(by)
+                    .await
+                    .map(ServerAnswer::Standby)
+                    .ok_or(why);
             }
             Err(why) => return Err(why),
         };
@@ -72,22 +77,22 @@ impl LocalPostgres {
     }
 
     /// Asks a standby over a replication connection. `None`: it does not answer there either, or is a primary.
-    async fn ask_without_query(&self, by: Deadline) -> Option<StandbyStatus> {
+    async fn query_status_by_replication(&self, by: Deadline) -> Option<StandbyStatus> {
         if self.is_primary() {
             return None;
         }
-        let target = self.reachable_settings().replication_target();
+        let target = self.supervisor.reachable_settings().replication_target();
         let mut link = ReplicationConnection::open(&target, by).await.ok()?;
         let identity = link.identify(by).await.ok()?;
         link.is_in_recovery(by).await.ok().filter(|is| *is)?;
-        let postmaster = self.postmaster()?.id.pid;
+        let postmaster = self.supervisor.postmaster()?.id.pid;
         let shows_stream = |receiver: hathi_process::ProcessId| {
             hathi_process::title(receiver.pid).contains("receiver streaming")
         };
         let streaming =
-            on_disk(move || hathi_process::wal_receiver(postmaster).is_some_and(shows_stream))
+            run_blocking(move || hathi_process::wal_receiver(postmaster).is_some_and(shows_stream))
                 .await?;
-        let before = match self.facts().row.map(|row| row.server) {
+        let before = match self.last_known().row.map(|row| row.server) {
             Some(ServerStatus::Standby(before)) => before,
             Some(_) | None => StandbyStatus::default(),
         };
@@ -115,13 +120,14 @@ impl LocalPostgres {
         by: Deadline,
     ) -> Result<(), SqlError> {
         let late = || SqlError::Other("the end of its WAL could not be read in time".into());
-        let control = self.control_file(by).await.ok_or_else(late)?;
+        let control = self.data_dir.control_file(by).await.ok_or_else(late)?;
         let from = WalPosition { timeline: control.checkpoint_timeline, lsn: control.checkpoint };
         let applied = standby.replayed.unwrap_or_default();
         let own = standby.timeline;
         // On a timeline after that of the checkpoint, the replay has passed the first fork by right.
         let applied = if own > from.timeline { from.lsn } else { applied };
         let found = self
+            .data_dir
             .read_wal(by, move |wal| wal_end::find(wal, from, applied))
             .await
             .ok_or_else(late)?;
@@ -132,7 +138,7 @@ impl LocalPostgres {
     }
 
     /// Corrects the timeline in the row of a standby whose WAL receiver does not report one.
-    async fn with_timeline(&self, mut row: MonitoringRow, by: Deadline) -> MonitoringRow {
+    async fn complete_timeline(&self, mut row: MonitoringRow, by: Deadline) -> MonitoringRow {
         let ServerStatus::Standby(standby) = &mut row.server else { return row };
         let asked = match row.received_timeline {
             Some(_) => None,
@@ -140,7 +146,7 @@ impl LocalPostgres {
         };
         let said = row.received_timeline.max(asked);
         let started = &row.details.postmaster_start_time;
-        let known = self.with_facts(|facts| known(&mut facts.timeline, started, said));
+        let known = known(&mut self.last_known.lock().timeline, started, said);
         if row.received_timeline.is_none() {
             standby.timeline = newest(standby.timeline, known);
         }

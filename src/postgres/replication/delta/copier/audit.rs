@@ -3,14 +3,16 @@
 //! It runs before the data directory changes. A thread computes the LSNs that the pages will have, and the source's
 //! agent reads its own meanwhile. The right content of a wrong page goes into the stage.
 
-use super::incremental_file::{IncrementalFile, PREFIX};
-use super::page_lsns::{self, MAX_PAGES, MAX_RANGES, PageLsnRequest, PageRange};
-use super::source::DeltaSource;
-use super::stage::{Stage, check_free, free_bytes};
-use super::{MAX_WHOLE_FILES, PAGE_BYTES, WholeFiles, apply, blocking, relation_files, with_path};
 use crate::replication::copy_progress::Measurements;
+use crate::replication::delta::copier::DeltaCopier;
+use crate::replication::delta::incremental_file::{IncrementalFile, PREFIX};
+use crate::replication::delta::page_lsns::{MAX_PAGES, MAX_RANGES, PageLsnRequest, PageRange};
+use crate::replication::delta::source::DeltaSource;
+use crate::replication::delta::stage::{Stage, check_free, free_bytes};
+use crate::replication::delta::{
+    MAX_WHOLE_FILES, PAGE_BYTES, WholeFiles, apply, blocking, page_lsns, relation_files, with_path,
+};
 use crate::replication::wal_summaries::read_remote;
-use crate::server::LocalPostgres;
 use hathi_dcs::{CopyProgress, CopyStep, Deadline, Lsn, boottime};
 use hathi_model::delta_copy::DeltaRequest;
 use std::collections::BTreeMap;
@@ -74,7 +76,7 @@ pub(super) struct AuditOutcome {
     pub has_unproved: bool,
 }
 
-impl LocalPostgres {
+impl DeltaCopier {
     /// Audits the stage.
     pub(super) async fn audit(
         &self,
@@ -96,8 +98,8 @@ impl LocalPostgres {
             let (mut result, mut measurements) = (AuditResult::default(), Measurements::default());
             while let Some(batch) = batches.recv().await {
                 let measured = measurements.add(boottime(), result.pages * PAGE_BYTES, Some(total));
-                *self.copy_progress.lock() =
-                    Some(CopyProgress { step: Some(CopyStep::Audit), ..measured });
+                self.copy_status
+                    .set_progress(Some(CopyProgress { step: Some(CopyStep::Audit), ..measured }));
                 let ranges = batch.iter().map(|(range, _)| range.clone()).collect();
                 for ((range, here), there) in
                     batch.iter().zip(self.source_lsns(request, ranges).await?)
@@ -127,9 +129,7 @@ impl LocalPostgres {
             "REPAIRED by the audit: {older} outdated pages and {newer} with a newer LSN than on the source, such as {example}"
         );
         tracing::warn!(target: "hathi::postgres", "delta copy: {line}; docs/delta-copy.md says what that means");
-        if let Some(choice) = &mut *self.copy_choice.lock() {
-            choice.push_str(&format!("; {line}"));
-        }
+        self.copy_status.append_to_choice(&line);
     }
 
     /// Asks the source's agent for the LSNs of each range. Without ranges it only finds out whether the agent answers.
@@ -143,7 +143,8 @@ impl LocalPostgres {
             return Err(failed("it has no REST API"));
         };
         let count = ranges.len();
-        let (member, system_id) = (request.source.name.to_string(), self.known_system_id());
+        let (member, system_id) =
+            (request.source.name.to_string(), self.data_dir.known_system_id());
         let body = serde_json::json!(PageLsnRequest { member, system_id, ranges });
         let mut attempts = if count == 0 { 3 } else { ATTEMPTS };
         let answer = loop {
@@ -280,8 +281,8 @@ fn read_batches(stage: &Stage, send: &mut dyn FnMut(Batch) -> io::Result<()>) ->
 
 #[cfg(test)]
 mod tests {
-    use super::super::incremental_file::tests::{incremental, pages};
     use super::*;
+    use crate::replication::delta::incremental_file::tests::{incremental, pages};
 
     /// Proves PG-634 (the judgement of a page). The copy replays from position 100 on.
     #[test]

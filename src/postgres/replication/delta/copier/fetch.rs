@@ -1,16 +1,18 @@
 //! Fetches an incremental backup into the stage, with PostgreSQL's own programs. (PG-633)
 
-use super::plan::DeltaPlan;
-use super::stage::Stage;
-use super::{DeltaFailure, FIRST_MAJOR, blocking, manifest};
+use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
+use crate::process::left_behind;
 use crate::process::subprocess::{LastProgress, SubprocessOptions};
-use crate::replication::clone::{basebackup_command, basebackup_words, idle_limit};
+use crate::replication::basebackup::{basebackup_command, basebackup_words, idle_limit};
 use crate::replication::copy_progress::{
     Measurements, copied_bytes, mapped_tablespace, pause_after,
 };
-use crate::replication::copy_slot::HeldWal;
-use crate::server::LocalPostgres;
+use crate::replication::copy_slot::{HeldWal, prepare_copy_slot};
+use crate::replication::delta::copier::plan::DeltaPlan;
+use crate::replication::delta::copier::{DeltaCopier, DeltaFailure};
+use crate::replication::delta::stage::Stage;
+use crate::replication::delta::{FIRST_MAJOR, blocking, manifest};
 use hathi_dcs::{CopyProgress, CopyStep, boottime};
 use hathi_model::delta_copy::{DeltaReason, DeltaRequest};
 use hathi_pgclient::conninfo::Conninfo;
@@ -27,7 +29,7 @@ pub fn target_option(stage: &Stage) -> String {
     format!("--pgdata={}", stage.backup().display())
 }
 
-impl LocalPostgres {
+impl DeltaCopier {
     /// Creates the stage and fills it. Returns the bytes that were fetched of the databases' files.
     pub(super) async fn fetch_delta(
         &self,
@@ -49,10 +51,12 @@ impl LocalPostgres {
         let held =
             if request.reason == DeltaReason::Asked { HeldWal::Keep } else { HeldWal::Release };
         let (places, slot) =
-            tokio::join!(created, self.prepare_copy_slot(settings, &plan.address, held));
+            tokio::join!(created, prepare_copy_slot(&self.server, settings, &plan.address, held));
         let places = places?;
-        let written =
-            self.write_passfile(&settings.pgpass, &plan.address, &settings.replication).await;
+        let written = self
+            .config_files
+            .write_passfile(&settings.pgpass, &plan.address, &settings.replication)
+            .await;
         written.map_err(|why| why.to_string())?;
 
         let mut command =
@@ -106,10 +110,11 @@ impl LocalPostgres {
                 progress.note();
             }
             let measured = measurements.add(boottime(), bytes, Some(expected));
-            *self.copy_progress.lock() =
-                Some(CopyProgress { step: Some(CopyStep::Fetch), ..measured });
+            self.copy_status
+                .set_progress(Some(CopyProgress { step: Some(CopyStep::Fetch), ..measured }));
             let took = Duration::from_millis(boottime().since(began));
-            tokio::time::sleep(pause_after(took, self.settings().replica_method_timeout)).await;
+            tokio::time::sleep(pause_after(took, self.server.settings().replica_method_timeout))
+                .await;
         }
     }
 
@@ -139,4 +144,20 @@ fn failure(why: String) -> DeltaFailure {
 async fn fetched_bytes(stage: &Stage, places: &[PathBuf]) -> Result<u64, String> {
     let (backup, places) = (stage.backup(), places.to_vec());
     blocking(move || Ok(copied_bytes(&backup, &places))).await
+}
+
+/// Removes what a delta copy fetched, unless that is half applied. A failure costs only space, and is logged.
+pub(crate) async fn discard_stage(settings: &PostgresSettings) {
+    let stage = Stage::of(&settings.data_dir);
+    let found = stage.clone();
+    if run_blocking(move || found.exists() && !found.is_half_applied()).await != Some(true) {
+        return;
+    }
+    let removed = async {
+        left_behind::end("pg_basebackup", vec![target_option(&stage).into()]).await?;
+        blocking(move || stage.remove()).await
+    };
+    if let Err(why) = removed.await {
+        tracing::warn!(target: "hathi::postgres", "the files of an earlier delta copy stay: {why}");
+    }
 }

@@ -1,17 +1,19 @@
 //! Collects the facts for a delta copy from both servers, and checks its conditions. (PG-631, PG-632)
 
-use super::conditions::{self, LocalData};
-use super::source::{DeltaSource, SourceFacts};
-use super::stage::Stage;
-use super::{FIRST_MAJOR, WholeFiles, blocking};
 use crate::config::PostgresSettings;
+use crate::config::parameter_check::read_parameter;
 use crate::data_dir::backup_label::{WalPosition, redo_start};
 use crate::data_dir::{major_version, unfinished_rewind};
 use crate::process::subprocess::SubprocessOptions;
 use crate::replication::copy_check::{SourceTimelines, timelines_of};
 use crate::replication::copy_progress::copied_bytes;
-use crate::replication::timeline_history::{self, begin_of_segment, oldest_log};
-use crate::server::LocalPostgres;
+use crate::replication::delta::conditions::LocalData;
+use crate::replication::delta::copier::DeltaCopier;
+use crate::replication::delta::source::{DeltaSource, SourceFacts};
+use crate::replication::delta::stage::Stage;
+use crate::replication::delta::{FIRST_MAJOR, WholeFiles, blocking, conditions};
+use crate::replication::timeline_history;
+use crate::replication::timeline_history::{begin_of_segment, oldest_log};
 use hathi_config::DeltaCopyMode;
 use hathi_dcs::{Deadline, Lsn, State};
 use hathi_model::delta_copy::{DeltaReason, DeltaRequest};
@@ -34,7 +36,7 @@ pub struct DeltaPlan {
     pub whole: WholeFiles,
 }
 
-impl LocalPostgres {
+impl DeltaCopier {
     /// Plans a delta copy. `None`: none is needed. The error is the first condition that does not hold.
     pub(super) async fn plan_delta(
         &self,
@@ -44,7 +46,7 @@ impl LocalPostgres {
         let address =
             ServerAddress::from_url(&request.source.conn_url).ok_or("it has no address")?;
         let (local, is_rewound) =
-            (self.local_data(settings).await, request.reason == DeltaReason::Rewound);
+            (self.read_local_data(settings).await, request.reason == DeltaReason::Rewound);
         // Nothing shows yet that WAL is missing, and a full copy must not follow a mere suspicion.
         if is_rewound && local.is_err() {
             return Ok(None);
@@ -85,7 +87,7 @@ impl LocalPostgres {
         let has_own_checkpoint =
             settings.basebackup.iter().any(|(name, _)| name.starts_with("checkpoint"));
         source
-            .update_summaries(self.state() == State::CreatingReplica && !has_own_checkpoint)
+            .update_summaries(self.server.state() == State::CreatingReplica && !has_own_checkpoint)
             .await?;
         source.check_summaries(local.base).await?;
         let mut facts = source.facts().await?;
@@ -103,7 +105,7 @@ impl LocalPostgres {
         Ok(Some(DeltaPlan { address, local, history, source: facts, changed_bytes, whole }))
     }
 
-    pub(super) async fn local_data(
+    pub(super) async fn read_local_data(
         &self,
         settings: &Arc<PostgresSettings>,
     ) -> Result<LocalData, String> {
@@ -123,7 +125,7 @@ impl LocalPostgres {
         if !settings.has_binary("pg_verifybackup") {
             return Err("pg_verifybackup is not installed here".into());
         }
-        let control = self.control_file(Deadline::in_ms(LIMIT_MS)).await;
+        let control = self.data_dir.control_file(Deadline::in_ms(LIMIT_MS)).await;
         LocalData::of(&control.ok_or("the control file here cannot be read")?, label)
     }
 
@@ -136,7 +138,7 @@ impl LocalPostgres {
         if request.has_alternative {
             return Ok(());
         }
-        let delay = self.read_parameter(settings, "recovery_min_apply_delay").await;
+        let delay = read_parameter(&self.server.cancel, settings, "recovery_min_apply_delay").await;
         match delay.map_err(|why| why.to_string())?.trim() {
             "0" => Ok(()),
             _ => Err("recovery_min_apply_delay is set here, and a copy would end the delay".into()),

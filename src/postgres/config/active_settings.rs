@@ -1,0 +1,175 @@
+//! The settings in use: the configured ones, with the values of the last start and the passwords that are in force.
+//! (PG-544, PG-591)
+
+use crate::blocking::run_blocking;
+use crate::config::known_passwords::{AgentUser, KnownPasswords, passwords_file};
+use crate::config::last_start::{RECORD_FILE, StartMemory, StartedConfiguration, record_file};
+use crate::config::{PostgresSettings, role_of_settings};
+use crate::data_dir::atomic_files::replace_if_changed;
+use hathi_dcs::Role;
+use parking_lot::{Mutex, RwLock};
+use std::collections::BTreeSet;
+use std::ops::Deref;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// Derives the settings in use, and keeps the two records from which they follow.
+pub struct ActiveSettings {
+    current: RwLock<Arc<PostgresSettings>>,
+    last_start: Mutex<StartMemory>,
+    /// The passwords that the settings in use contain. (PG-591)
+    passwords: Mutex<KnownPasswords>,
+    /// The users whose configured password is not in force yet. (PG-590)
+    awaited: watch::Sender<BTreeSet<AgentUser>>,
+    /// One writer of configuration files and records at a time.
+    files: tokio::sync::Mutex<()>,
+}
+
+impl ActiveSettings {
+    /// Reads the records of an earlier agent. Blocks on the disk.
+    pub(crate) fn load(settings: Arc<PostgresSettings>, role: Role) -> Self {
+        let passwords = KnownPasswords::load(&settings);
+        let last_start = StartMemory::load(settings, role_of_settings(role));
+        Self {
+            current: RwLock::new(passwords.applied_to(last_start.settings())),
+            awaited: watch::Sender::new(passwords.awaited()),
+            passwords: Mutex::new(passwords),
+            last_start: Mutex::new(last_start),
+            files: tokio::sync::Mutex::default(),
+        }
+    }
+
+    pub(crate) fn current(&self) -> Arc<PostgresSettings> {
+        self.current.read().clone()
+    }
+
+    /// Replaces the configured settings.
+    pub(crate) fn configure(self: &Arc<Self>, settings: Arc<PostgresSettings>) {
+        self.change_start_memory_and_passwords(|memory, passwords| {
+            passwords.configure(&settings);
+            memory.configure(settings);
+        });
+    }
+
+    /// Locks the record of the last start for reading. A change goes through [`Self::change_start_memory`].
+    pub(crate) fn start_memory(&self) -> impl Deref<Target = StartMemory> {
+        self.last_start.lock()
+    }
+
+    /// Locks the passwords for reading. A change goes through [`Self::change_known_passwords`].
+    pub(crate) fn known_passwords(&self) -> impl Deref<Target = KnownPasswords> {
+        self.passwords.lock()
+    }
+
+    /// Waits until no other task writes configuration files or records.
+    pub(crate) async fn lock_files(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.files.lock().await
+    }
+
+    /// Changes the record of the last start, and updates the settings in use.
+    pub(crate) fn change_start_memory<T>(&self, change: impl FnOnce(&mut StartMemory) -> T) -> T {
+        let mut memory = self.last_start.lock();
+        let result = change(&mut memory);
+        let settings = self.passwords.lock().applied_to(memory.settings());
+        *self.current.write() = settings;
+        result
+    }
+
+    /// Changes what is known of the passwords, and with it the logins in use. Returns whether something changed.
+    pub(crate) fn change_known_passwords(
+        self: &Arc<Self>,
+        change: impl FnOnce(&mut KnownPasswords),
+    ) -> bool {
+        self.change_start_memory_and_passwords(|_, known| change(known))
+    }
+
+    /// Changes both of what the settings in use are made of. Returns whether the passwords have changed.
+    fn change_start_memory_and_passwords(
+        self: &Arc<Self>,
+        change: impl FnOnce(&mut StartMemory, &mut KnownPasswords),
+    ) -> bool {
+        let (is_new, awaited) = self.change_start_memory(|memory| {
+            let mut known = self.passwords.lock();
+            let before = known.clone();
+            change(memory, &mut known);
+            (*known != before, known.awaited())
+        });
+        if is_new {
+            self.awaited.send_if_modified(|now| {
+                let is_other = *now != awaited;
+                *now = awaited;
+                is_other
+            });
+            self.save_passwords();
+        }
+        is_new
+    }
+
+    /// Watches the users whose configured password the local server does not accept yet.
+    pub fn awaited_passwords(&self) -> watch::Receiver<BTreeSet<AgentUser>> {
+        self.awaited.subscribe()
+    }
+
+    /// Returns the users for whom a new password is configured, while the old one is in force.
+    pub fn changed_passwords(&self) -> BTreeSet<AgentUser> {
+        self.passwords.lock().changed()
+    }
+
+    /// Saves the passwords for the next agent, beside the caller. (PG-593)
+    pub(crate) fn save_passwords(self: &Arc<Self>) {
+        let active = self.clone();
+        tokio::spawn(async move {
+            // One after the other, so that the last one writes what is known last.
+            let _writing = active.files.lock().await;
+            let settings = active.current();
+            let Some(text) = active.passwords.lock().record(&settings) else { return };
+            let saved = run_blocking(move || match passwords_file(&settings) {
+                Some(path) => replace_if_changed(&path, &text, 0o600).map(|_| ()),
+                None => Ok(()),
+            });
+            if let Some(Err(why)) = saved.await {
+                tracing::debug!(target: "hathi::postgres", "the passwords for the next agent: {why}");
+            }
+        });
+    }
+
+    /// Records the configuration of this attempt. [`Self::record_start`] confirms it.
+    pub(crate) async fn record_start_attempt(&self, settings: Arc<PostgresSettings>) {
+        let tried = run_blocking(move || StartedConfiguration::of(&settings)).await;
+        self.last_start.lock().tried = tried;
+    }
+
+    /// Records that PostgreSQL started with this configuration.
+    pub(crate) fn record_start(self: &Arc<Self>) {
+        let mut memory = self.last_start.lock();
+        let Some(tried) = memory.tried.take() else { return };
+        memory.started = Some(tried);
+        drop(memory);
+        let active = self.clone();
+        tokio::spawn(async move { active.save_last_start().await });
+    }
+
+    /// Reads the configuration from the existing files, if there is no record. They are about to be
+    /// overwritten.
+    pub(crate) async fn load_last_start(&self, settings: Arc<PostgresSettings>) {
+        if self.last_start.lock().started.is_some() {
+            return;
+        }
+        let found = run_blocking(move || StartedConfiguration::of_files(&settings)).await;
+        self.last_start.lock().started = found.flatten();
+    }
+
+    pub(crate) async fn save_last_start(&self) {
+        // Otherwise an older record could overwrite a newer one, and hold back values that were released.
+        let _writing = self.files.lock().await;
+        let record = self.last_start.lock().record();
+        let path = record_file(&self.current());
+        let saved = run_blocking(move || {
+            let text = serde_json::to_vec(&record)?;
+            replace_if_changed(&path, &text, 0o600)
+        });
+        if let Some(Err(why)) = saved.await {
+            tracing::debug!(target: "hathi::postgres", "{RECORD_FILE}: {why}");
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Writes the configuration files, and puts changed settings in force. (PG-170 … PG-177, PG-240 …)
+
+pub mod access_check;
+pub mod passfile;
+pub mod start_record;
+pub mod synchronized_standby_slots;
+pub mod synchronous_standby_names;
+
+use crate::blocking::run_blocking;
+use crate::callbacks::CallbackRunner;
+use crate::config::PostgresSettings;
+use crate::config::accepted_settings::ParameterChecker;
+use crate::config::file_operations::{copy_files, given_recovery, write_all};
+use crate::config::files::access_check::{AccessVerdict, lines_on_disk};
+use crate::config::files::synchronized_standby_slots::SynchronizedSlots;
+use crate::config::files::synchronous_standby_names::ManagedBy;
+use crate::config::postgresql_conf::RecoverySettings;
+use crate::data_dir::directory::DataDirectory;
+use crate::data_dir::major_version;
+use crate::process::supervisor::Supervisor;
+use crate::sql::monitor::Monitor;
+use crate::state::ServerState;
+use hathi_dcs::{Deadline, State};
+use hathi_model::effects::PgError;
+use hathi_model::problem::ProblemKind;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+const OPERATION: &str = "writing the configuration";
+/// Time limit in milliseconds for the queries of a reload.
+const QUERY_LIMIT_MS: u64 = 2_000;
+
+/// Writes PostgreSQL's configuration files, and makes the server reload them.
+pub struct ConfigFiles {
+    server: Arc<ServerState>,
+    callbacks: Arc<CallbackRunner>,
+    data_dir: Arc<DataDirectory>,
+    supervisor: Arc<Supervisor>,
+    monitor: Arc<Monitor>,
+    parameter_checker: Arc<ParameterChecker>,
+    /// The recovery settings that were written last; `None`: an earlier agent wrote them.
+    recovery: Mutex<Option<RecoverySettings>>,
+    sync_names_managed_by: Mutex<ManagedBy>,
+    synchronized_slots: Mutex<SynchronizedSlots>,
+}
+
+impl ConfigFiles {
+    pub(crate) fn new(
+        server: Arc<ServerState>,
+        callbacks: Arc<CallbackRunner>,
+        data_dir: Arc<DataDirectory>,
+        supervisor: Arc<Supervisor>,
+        monitor: Arc<Monitor>,
+        parameter_checker: Arc<ParameterChecker>,
+    ) -> Self {
+        Self {
+            server,
+            callbacks,
+            data_dir,
+            supervisor,
+            monitor,
+            parameter_checker,
+            recovery: Mutex::default(),
+            sync_names_managed_by: Mutex::default(),
+            synchronized_slots: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn recovery(&self) -> Option<RecoverySettings> {
+        self.recovery.lock().clone()
+    }
+
+    pub(crate) fn set_recovery(&self, recovery: Option<RecoverySettings>) {
+        *self.recovery.lock() = recovery;
+    }
+
+    /// Puts the settings in force as far as a reload can: writes the files that changed, and reloads if one
+    /// did. The next observation reports what needs a restart. (PG-240 … PG-243)
+    ///
+    /// A file cannot be written, or PostgreSQL could not read a value. Nothing was reloaded.
+    pub async fn apply_configuration(&self) -> Result<(), PgError> {
+        let state = self.server.state();
+        let settings = self.server.settings();
+        let may = matches!(state, State::Running | State::Starting | State::Restarting);
+        if !may || self.server.is_busy() || major_version(&settings.data_dir) == 0 {
+            // The start writes the files; a missing data directory has none. (PG-106)
+            // A start that is under way may have written them already. (PG-622)
+            if may {
+                self.server.mark_settings_due();
+            }
+            return Ok(());
+        }
+        // The next observation repeats what failed. (PG-622)
+        self.write_and_reload().await.inspect_err(|_| self.server.mark_settings_due())
+    }
+
+    /// Writes the files, asks the running server about those that control logins, and reloads. (PG-545)
+    async fn write_and_reload(&self) -> Result<(), PgError> {
+        let settings = self.server.settings();
+        // A library that was installed since needs no restart.
+        self.parameter_checker.forget_missing_libraries();
+        let before = lines_on_disk(settings).await;
+        let changed = self.rewrite_configuration().await?;
+        let was_asked = self
+            .server
+            .active_settings
+            .change_start_memory(|memory| std::mem::replace(&mut memory.access_checked, true));
+        if !changed && was_asked {
+            return Ok(());
+        }
+        let by = Deadline::in_ms(QUERY_LIMIT_MS);
+        let verdict = self.revert_refused_lines(&before, by).await;
+        let again = verdict == AccessVerdict::Held && self.rewrite_configuration().await?;
+        if changed || again {
+            self.reload().await?;
+            self.record_reload(&self.server.settings(), verdict == AccessVerdict::Accepted, by)
+                .await;
+        }
+        Ok(())
+    }
+
+    /// Puts settings that are due in force, as far as a reload can, if the server runs; otherwise its start
+    /// does. Works beside the caller, because the check of the settings must delay neither a cycle nor a promotion.
+    /// (PG-392)
+    pub(crate) fn apply_due_settings(self: &Arc<Self>) {
+        let may = self.server.state() == State::Running && !self.server.is_busy();
+        if !may || !self.server.take_settings_due() {
+            return;
+        }
+        let config_files = self.clone();
+        tokio::spawn(async move {
+            if let Err(why) = config_files.write_and_reload().await {
+                // The next observation repeats it.
+                config_files.server.mark_settings_due();
+                config_files.server.warn_once(format!("the settings are not in force: {why}"));
+            }
+        });
+    }
+
+    /// Returns the recovery settings of a server that ran before this agent started; they stay as they are.
+    pub(crate) fn recovery_on_disk(&self, settings: &PostgresSettings) -> RecoverySettings {
+        if self.monitor.last_known().is_primary != Some(false) {
+            return RecoverySettings::Primary;
+        }
+        let text = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
+        let auto_conf = text(&settings.data_dir.join("postgresql.auto.conf"));
+        RecoverySettings::Given(given_recovery(&text(&settings.config_file()), &auto_conf))
+    }
+
+    /// Sends SIGHUP and runs the callback. (PG-062)
+    pub(crate) async fn reload(&self) -> Result<(), PgError> {
+        self.supervisor.signal_reload().await?;
+        self.callbacks.run_on_reload();
+        Ok(())
+    }
+
+    /// Writes all files. Returns whether a file that a reload reads has changed. `parameters` are those of
+    /// this start if they differ from the configured ones. (PG-190)
+    pub(crate) async fn write_configuration(
+        &self,
+        recovery: &RecoverySettings,
+        parameters: Option<BTreeMap<String, String>>,
+    ) -> Result<bool, PgError> {
+        let _writing = self.server.active_settings.lock_files().await;
+        self.write_locked(recovery, parameters).await
+    }
+
+    /// Writes all files with the recovery settings that the server has. They are read under the lock, because the
+    /// writer before may have changed the upstream.
+    async fn rewrite_configuration(&self) -> Result<bool, PgError> {
+        let _writing = self.server.active_settings.lock_files().await;
+        let recovery =
+            self.recovery().unwrap_or_else(|| self.recovery_on_disk(&self.server.settings()));
+        self.write_locked(&recovery, None).await
+    }
+
+    async fn write_locked(
+        &self,
+        recovery: &RecoverySettings,
+        parameters: Option<BTreeMap<String, String>>,
+    ) -> Result<bool, PgError> {
+        let settings =
+            self.parameter_checker.without_refused_parameters(self.server.settings()).await;
+        let recovery = recovery.clone();
+        let mut parameters = parameters.unwrap_or_else(|| settings.effective_parameters());
+        let file = settings.config_file();
+        let before = run_blocking(move || std::fs::read_to_string(file)).await;
+        let before = before.and_then(Result::ok).unwrap_or_default();
+        self.insert_sync_names(&recovery, settings.synchronous, &before, &mut parameters);
+        self.insert_synchronized_slots(&recovery, &before, &mut parameters);
+        for (name, change) in self.monitor.last_known().raised {
+            parameters.insert(name, change.old_value);
+        }
+        let target = self.monitor.last_known().target_timeline;
+        let work = run_blocking(move || write_all(&settings, &recovery, target, &parameters));
+        let result = work.await.unwrap_or_else(|| Err("the agent is ending".into()));
+        match result {
+            // An attempt that failed may have changed some files, which no reload has read. (PG-622)
+            Ok(changed) => Ok(self.server.forget_failure(ProblemKind::Configuration) || changed),
+            Err(why) => {
+                self.server.record_failure(
+                    ProblemKind::Configuration,
+                    format!("PostgreSQL's configuration cannot be written: {why}"),
+                );
+                Err(PgError::failed(OPERATION, why))
+            }
+        }
+    }
+
+    /// Saves copies of the configuration files, in case an original is missing after a clone. (PG-176)
+    pub(crate) async fn save_copies(&self, settings: Arc<PostgresSettings>) {
+        let saved = run_blocking(move || copy_files(&settings)).await;
+        if let Some(Err(why)) = saved {
+            tracing::warn!(target: "hathi::postgres", "copies of the configuration files: {why}");
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Sets and clears the mark of a data directory that pg_rewind may have left half written. (PG-610)
+
+use crate::blocking::{run_blocking, try_blocking};
+use crate::data_dir::directory::DataDirectory;
+use crate::data_dir::unfinished_rewind;
+use hathi_model::effects::PgError;
+use hathi_model::observation::UnfinishedRewind;
+
+const OPERATION: &str = "pg_rewind";
+
+impl DataDirectory {
+    pub(crate) async fn unfinished_rewind(&self) -> Result<Option<UnfinishedRewind>, PgError> {
+        let data_dir = self.server.settings().data_dir.clone();
+        run_blocking(move || unfinished_rewind::find(&data_dir)).await.ok_or(PgError::Cancelled)
+    }
+
+    pub(crate) async fn mark_rewind(&self, rewind: &UnfinishedRewind) -> Result<(), PgError> {
+        let (data_dir, rewind) = (self.server.settings().data_dir.clone(), rewind.clone());
+        let marked =
+            try_blocking(OPERATION, move || unfinished_rewind::mark(&data_dir, &rewind)).await;
+        self.invalidate_cache();
+        marked
+    }
+
+    /// Removes the mark, because the data directory is whole. (PG-610)
+    pub(crate) async fn clear_rewind_mark(&self) -> Result<(), PgError> {
+        let data_dir = self.server.settings().data_dir.clone();
+        let cleared = run_blocking(move || unfinished_rewind::clear(&data_dir)).await;
+        self.invalidate_cache();
+        cleared.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))
+    }
+
+    /// Removes the mark of a server that runs as a primary: an operator started it by hand, and it is the
+    /// one whose data count now. (PG-610)
+    pub(crate) async fn accept_half_written(&self) {
+        tracing::warn!(
+            target: "hathi::postgres",
+            "PostgreSQL was started by hand where pg_rewind had not finished: check its data (pg_amcheck)"
+        );
+        if let Err(why) = self.clear_rewind_mark().await {
+            tracing::warn!(target: "hathi::postgres", "{why}");
+        }
+    }
+
+    /// Refuses to run PostgreSQL on data that pg_rewind may have left half written. (PG-610)
+    pub(crate) async fn refuse_half_written(&self, what: &'static str) -> Result<(), PgError> {
+        let Some(rewind) = self.unfinished_rewind().await? else { return Ok(()) };
+        let mark = unfinished_rewind::path(&self.server.settings().data_dir, &rewind);
+        let why = format!(
+            "a rewind to {} did not finish, and PostgreSQL cannot use the data directory; if you have \
+             replaced the data since, remove {}",
+            rewind.source,
+            mark.display()
+        );
+        Err(PgError::failed(what, why))
+    }
+}

@@ -1,0 +1,106 @@
+//! Records in the data directory how far the bootstrap of a restored backup has come. (PG-541)
+
+use crate::data_dir::atomic_files::{remove, replace};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+
+/// Directory of an unfinished bootstrap, in the data directory. Only its owner may enter it. The server
+/// gets its path relative to the data directory, so that it is never too long for a socket.
+pub(crate) const RESTORE_DIR: &str = "hathi.bootstrap";
+
+/// Progress of the bootstrap of a restored backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum RestoreStep {
+    /// The command has ended.
+    Restored,
+    /// PostgreSQL was started to recover the backup.
+    Recovering,
+    /// PostgreSQL has recovered the backup, and the superuser has the configured password.
+    Recovered,
+    /// The users exist and the script has run. The cluster must still be written to the DCS.
+    Finished,
+}
+
+impl RestoreStep {
+    const ALL: [(Self, &'static str); 4] = [
+        (Self::Restored, "restored"),
+        (Self::Recovering, "recovering"),
+        (Self::Recovered, "recovered"),
+        (Self::Finished, "finished"),
+    ];
+
+    pub fn word(self) -> &'static str {
+        let found = Self::ALL.iter().find(|(step, _)| *step == self);
+        found.map(|(_, word)| *word).unwrap_or_default()
+    }
+}
+
+/// The command line option that identifies a server of an unfinished bootstrap.
+pub(crate) fn socket_option() -> String {
+    format!("--unix_socket_directories={RESTORE_DIR}")
+}
+
+/// Returns the progress of the unfinished bootstrap in this data directory. `None`: there is no such
+/// bootstrap, or an operator or another agent has started PostgreSQL in another way since, and the data is
+/// theirs. Blocks on the disk.
+pub(crate) fn unfinished(data_dir: &Path) -> Option<RestoreStep> {
+    let text = std::fs::read_to_string(data_dir.join(RESTORE_DIR).join("step")).ok()?;
+    let (step, _) = RestoreStep::ALL.into_iter().find(|(_, word)| *word == text.trim())?;
+    // PostgreSQL writes its command line at each start.
+    let last_start = std::fs::read_to_string(data_dir.join("postmaster.opts"));
+    last_start.map_or(true, |words| words.contains(&socket_option())).then_some(step)
+}
+
+/// Records the progress. The server must be down, or run with [`socket_option`].
+pub(crate) fn record(data_dir: &Path, step: RestoreStep) -> io::Result<()> {
+    let directory = data_dir.join(RESTORE_DIR);
+    match std::fs::DirBuilder::new().mode(0o700).create(&directory) {
+        Err(why) if why.kind() != io::ErrorKind::AlreadyExists => return Err(why),
+        Ok(()) | Err(_) => {}
+    }
+    match step {
+        RestoreStep::Recovering => {}
+        // The file is that of the server that was backed up, or of an ordinary start whose bootstrap failed
+        // later.
+        RestoreStep::Restored | RestoreStep::Recovered | RestoreStep::Finished => {
+            remove(&data_dir.join("postmaster.opts"))?;
+        }
+    }
+    replace(&directory.join("step"), step.word().as_bytes(), 0o600)
+}
+
+/// Removes the record of the bootstrap, because it is finished.
+pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
+    match std::fs::remove_dir_all(data_dir.join(RESTORE_DIR)) {
+        Err(why) if why.kind() != io::ErrorKind::NotFound => Err(why),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves PG-541 (the steps): the progress is recorded. A data directory in which PostgreSQL was
+    /// started in another way since does not belong to the bootstrap.
+    #[test]
+    fn an_unfinished_bootstrap_ends_when_others_use_the_data() {
+        let dir = tempfile::tempdir().unwrap();
+        let opts = dir.path().join("postmaster.opts");
+        assert_eq!(unfinished(dir.path()), None);
+        std::fs::write(&opts, "/bin/postgres \"-D\" \"/the/old/place\"\n").unwrap();
+        for (step, _) in RestoreStep::ALL {
+            record(dir.path(), step).unwrap();
+            assert_eq!(unfinished(dir.path()), Some(step));
+        }
+        let ours = format!("/bin/postgres \"-D\" \"/x\" \"{}\"\n", socket_option());
+        std::fs::write(&opts, ours).unwrap();
+        assert_eq!(unfinished(dir.path()), Some(RestoreStep::Finished));
+        std::fs::write(&opts, "/bin/postgres \"-D\" \"/x\" \"--port=5432\"\n").unwrap();
+        assert_eq!(unfinished(dir.path()), None);
+        forget(dir.path()).unwrap();
+        forget(dir.path()).unwrap();
+        assert!(!dir.path().join(RESTORE_DIR).exists());
+    }
+}

@@ -1,0 +1,169 @@
+//! Queries the running server, and keeps its last answers. (PG-300 … PG-312)
+
+pub mod reasons;
+pub mod standby_status;
+
+use crate::data_dir::control_file::ControlFile;
+use crate::data_dir::directory::DataDirectory;
+use crate::process::supervisor::Supervisor;
+use crate::sql::monitoring;
+use crate::sql::monitoring::MonitoringRow;
+use crate::sql::replication_protocol::ReplicationConnection;
+use crate::state::ServerState;
+use hathi_dcs::{Deadline, PendingChange, Timeline};
+use hathi_model::observation::ServerStatus;
+use hathi_pgclient::session::{Session, SqlError};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+use tokio_postgres::error::SqlState;
+
+/// Facts that are kept from one observation to the next.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LastKnown {
+    /// The last answer of the monitoring query.
+    pub row: Option<MonitoringRow>,
+    /// The time of that answer; `None` if the agent has changed the reported state since.
+    pub row_at: Option<Instant>,
+    pub is_primary: Option<bool>,
+    /// The newest timeline that a standby reported, and the start time of that server. (PG-312)
+    pub timeline: Option<(String, Timeline)>,
+    /// `recovery_target_timeline` of the last start, and below that of the next one; `None`: `latest`. (HA-380)
+    pub target_timeline: Option<Timeline>,
+    pub next_target_timeline: Option<Timeline>,
+    /// Settings kept above the configured ones because the control file demands it. (PG-190)
+    pub raised: BTreeMap<String, PendingChange>,
+    pub pending: BTreeMap<String, PendingChange>,
+    /// The parameters from which `pending` was computed.
+    pub pending_of: BTreeMap<String, String>,
+}
+
+/// Queries the running server, and keeps what is known of it between the queries.
+pub struct Monitor {
+    server: Arc<ServerState>,
+    data_dir: Arc<DataDirectory>,
+    supervisor: Arc<Supervisor>,
+    last_known: Mutex<LastKnown>,
+}
+
+impl Monitor {
+    pub(crate) fn new(
+        server: Arc<ServerState>,
+        data_dir: Arc<DataDirectory>,
+        supervisor: Arc<Supervisor>,
+    ) -> Self {
+        Self { server, data_dir, supervisor, last_known: Mutex::default() }
+    }
+
+    pub(crate) fn last_known(&self) -> LastKnown {
+        self.last_known.lock().clone()
+    }
+
+    /// True if the server was a primary when it answered last.
+    pub fn is_primary(&self) -> bool {
+        self.last_known().is_primary == Some(true)
+    }
+
+    /// Runs the monitoring query over the long-lived connection. A broken connection is replaced once.
+    pub(crate) async fn query_row(&self, by: Deadline) -> Result<MonitoringRow, SqlError> {
+        let late = |_| SqlError::TimedOut { waited_ms: 0 };
+        let mut held = self.supervisor.session.lock(by).await.map_err(late)?;
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let is_old = held.as_ref().is_some_and(|session| !session.is_closed());
+            if !is_old {
+                *held = None;
+                *held = Some(self.open_session(by).await?);
+            }
+            let known = self.last_known().row;
+            let answer = match held.as_ref() {
+                Some(session) => session.row(&monitoring::query(known.as_ref()), by).await,
+                None => Err(SqlError::Other("not connected".into())),
+            };
+            match answer {
+                Ok(row) => {
+                    return monitoring::parse(&row, known.as_ref())
+                        .ok_or_else(|| SqlError::Other("the row could not be read".into()));
+                }
+                Err(why) => {
+                    // A new login may have to wait for a lock, so a session that works is kept. (PG-652)
+                    if why.code() == Some(SqlState::QUERY_CANCELED.code()) {
+                        return Err(why);
+                    }
+                    // Drop the connection, because its state is unknown.
+                    *held = None;
+                    let again = is_old && attempts < 2 && !matches!(why, SqlError::TimedOut { .. });
+                    if !again {
+                        return Err(why);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Opens the long-lived connection.
+    pub(crate) async fn open_session(&self, by: Deadline) -> Result<Session, SqlError> {
+        let session =
+            Session::open(&self.supervisor.reachable_settings().monitoring_target(), by).await?;
+        session.run(monitoring::PREPARE, by).await?;
+        Ok(session)
+    }
+
+    /// Returns the timeline that a running standby has replayed; the control file lags behind it. (PG-144)
+    pub(crate) async fn replayed_timeline(&self, by: Deadline) -> Option<Timeline> {
+        let target = self.supervisor.reachable_settings().replication_target();
+        let mut link = ReplicationConnection::open(&target, by).await.ok()?;
+        link.identify(by).await.ok().map(|identity| identity.timeline)
+    }
+
+    /// Forgets the answers of the last postmaster. `control`: the control file, if the next one recovers.
+    pub(crate) fn reset_for_start(
+        &self,
+        raised: BTreeMap<String, PendingChange>,
+        control: Option<&ControlFile>,
+    ) {
+        let mut known = self.last_known.lock();
+        known.raised = raised;
+        known.pending.clear(); // PG-246
+        known.pending_of.clear();
+        known.row = None;
+        let own = control.map(|it| it.checkpoint_timeline.max(it.min_recovery_timeline));
+        known.target_timeline =
+            known.next_target_timeline.filter(|it| own.is_some_and(|own| own <= *it));
+    }
+
+    /// Records the answer that ended a start. No cycle uses it in place of its own query.
+    pub(crate) fn record_first_row(&self, row: MonitoringRow) {
+        let mut known = self.last_known.lock();
+        known.is_primary = Some(matches!(row.server, ServerStatus::Primary { .. }));
+        known.row = Some(row);
+    }
+
+    pub(crate) fn record_row(&self, row: &MonitoringRow) {
+        let mut known = self.last_known.lock();
+        known.row = Some(row.clone());
+        known.row_at = Some(Instant::now());
+        known.is_primary = Some(matches!(row.server, ServerStatus::Primary { .. }));
+        known.target_timeline = row.target_timeline;
+    }
+
+    /// Marks the last row as outdated, because the agent has changed what it reports.
+    pub(crate) fn expire_row(&self) {
+        self.last_known.lock().row_at = None;
+    }
+
+    pub(crate) fn set_pending_restart(
+        &self,
+        pending: BTreeMap<String, PendingChange>,
+        pending_of: BTreeMap<String, String>,
+    ) {
+        let mut known = self.last_known.lock();
+        (known.pending, known.pending_of) = (pending, pending_of);
+    }
+
+    pub(crate) fn set_next_target_timeline(&self, timeline: Option<Timeline>) {
+        self.last_known.lock().next_target_timeline = timeline;
+    }
+}
