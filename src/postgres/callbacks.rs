@@ -73,11 +73,15 @@ impl QueuedCallbacks {
 
 /// Runs the waiting scripts one after the other. A script that exceeds `timeout` is ended as soon as
 /// another one waits.
-async fn work_off(queue: Arc<Mutex<QueuedCallbacks>>, timeout: Duration, listed: RunningScripts) {
+async fn run_queue(
+    queue: Arc<Mutex<QueuedCallbacks>>,
+    timeout: Duration,
+    running_scripts: RunningScripts,
+) {
     loop {
         let next = queue.lock().next();
         let Some((action, command)) = next else { return };
-        let mut script = std::pin::pin!(run(action, command, &listed));
+        let mut script = std::pin::pin!(run_callback_script(action, command, &running_scripts));
         if tokio::time::timeout(timeout, &mut script).await.is_ok() {
             continue;
         }
@@ -99,8 +103,12 @@ async fn work_off(queue: Arc<Mutex<QueuedCallbacks>>, timeout: Duration, listed:
 }
 
 /// Runs one script to its end. If this future is dropped, the script is killed with all its descendants.
-async fn run(action: CallbackAction, mut command: Command, listed: &RunningScripts) {
-    let _running = listed.register(action.key());
+async fn run_callback_script(
+    action: CallbackAction,
+    mut command: Command,
+    running_scripts: &RunningScripts,
+) {
+    let _running = running_scripts.register(action.key());
     tracing::debug!(target: "hathi::postgres", action = action.key(), "callback");
     match command.spawn() {
         Ok(mut child) => {
@@ -179,7 +187,7 @@ impl CallbackRunner {
         }
         let settings = self.server.settings();
         let text = settings.callbacks.get(action.key());
-        let believed = match (action, role) {
+        let reported_role = match (action, role) {
             // After `on_stop` the script knows that this server is no primary any more.
             (CallbackAction::Stop, Role::Primary | Role::Promoted) => text.map(|_| Role::Demoted),
             (CallbackAction::Stop, _) => text.map(|_| role),
@@ -191,8 +199,8 @@ impl CallbackRunner {
                 _,
             ) => Some(role),
         };
-        if let Some(believed) = believed {
-            *self.last_reported.lock() = Some(believed);
+        if let Some(reported_role) = reported_role {
+            *self.last_reported.lock() = Some(reported_role);
         }
         let Some(text) = text else { return };
         let argument = match role {
@@ -219,11 +227,11 @@ impl CallbackRunner {
             | CallbackAction::Restart
             | CallbackAction::RoleChange => &self.main,
         };
-        let listed = self.scripts.clone();
+        let running_scripts = self.scripts.clone();
         if settings.callback_timeout > 0 {
             let timeout = Duration::from_secs(settings.callback_timeout.into());
             if scripts.queue.lock().push(action, command) {
-                tokio::spawn(work_off(scripts.queue.clone(), timeout, listed));
+                tokio::spawn(run_queue(scripts.queue.clone(), timeout, running_scripts));
             }
             return;
         }
@@ -235,7 +243,7 @@ impl CallbackRunner {
                 // Its `ProcessTreeGuard` kills the script. Wait until that is done.
                 let _ = previous.await;
             }
-            run(action, command, &listed).await;
+            run_callback_script(action, command, &running_scripts).await;
         }));
     }
 
@@ -302,7 +310,7 @@ impl CallbackRunner {
             options.by = Some(options.by.map_or(limit, |by| by.earlier(limit)));
         }
         let _running = self.scripts.register(options.what);
-        options.success(command).await.map(drop).inspect_err(warn)
+        options.run_checked(command).await.map(drop).inspect_err(warn)
     }
 }
 
@@ -359,7 +367,7 @@ mod tests {
         let queue = Arc::new(Mutex::new(QueuedCallbacks::default()));
         let slow = format!("echo slow >> {}; sleep 600; echo never >> {0}", told.display());
         assert!(queue.lock().push(CallbackAction::Start, script(slow)), "no task runs the queue");
-        let work = tokio::spawn(work_off(
+        let work = tokio::spawn(run_queue(
             queue.clone(),
             Duration::from_secs(3),
             RunningScripts::default(),
@@ -375,7 +383,7 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(60), work).await.unwrap().unwrap();
         let lines = std::fs::read_to_string(&told).unwrap();
         assert_eq!(lines.lines().collect::<Vec<_>>(), ["slow", "second", "newer"]);
-        assert!(queue.lock().push(CallbackAction::Stop, tells("later")), "it begins anew");
+        assert!(queue.lock().push(CallbackAction::Stop, tells("later")), "it begins again");
     }
 
     /// Proves PG-083 (the arguments, and that the agent does not wait) and PG-085: a new callback ends the running

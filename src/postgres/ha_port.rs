@@ -50,12 +50,16 @@ impl Postgres for LocalPostgres {
         upstream: Option<&Upstream>,
         by: Deadline,
     ) -> Result<(), PgError> {
-        limited("follow", by, self.follower.reload_to_follow(upstream)).await
+        with_deadline("follow", by, self.follower.reload_to_follow(upstream)).await
     }
 
     async fn set_sync_names(&self, names: Option<&str>, by: Deadline) -> Result<(), PgError> {
-        limited("synchronous_standby_names", by, self.config_files.change_sync_names(names, by))
-            .await
+        with_deadline(
+            "synchronous_standby_names",
+            by,
+            self.config_files.change_sync_names(names, by),
+        )
+        .await
     }
 
     async fn set_slots(&self, plan: &SlotPlan, by: Deadline) -> Result<(), PgError> {
@@ -121,7 +125,7 @@ impl Postgres for LocalPostgres {
     }
 
     async fn archive_shutdown_checkpoint(&self, by: Deadline) -> Result<(), PgError> {
-        limited("archive_command", by, self.archiver.archive_last_segment(by)).await
+        with_deadline("archive_command", by, self.archiver.archive_last_segment(by)).await
     }
 
     fn cancel(&self) {
@@ -199,7 +203,7 @@ impl Postgres for LocalPostgres {
 }
 
 /// Runs `work` until `by` at the latest.
-async fn limited<T>(
+async fn with_deadline<T>(
     what: &'static str,
     by: Deadline,
     work: impl Future<Output = Result<T, PgError>>,

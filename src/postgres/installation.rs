@@ -7,18 +7,18 @@ use std::path::{Path, PathBuf};
 /// Checks that this user can write to the data directory, or to the nearest directory in which it
 /// would be created.
 pub fn check_data_dir(path: &Path) -> Option<String> {
-    let shown = path.display();
+    let path_text = path.display();
     let nearest = path.ancestors().find(|p| !p.as_os_str().is_empty() && p.exists());
     let nearest = nearest.unwrap_or_else(|| Path::new("."));
     if !nearest.is_dir() {
-        let place = nearest.display();
-        return Some(format!("postgresql.data_dir {shown}: {place} is not a directory"));
+        let ancestor = nearest.display();
+        return Some(format!("postgresql.data_dir {path_text}: {ancestor} is not a directory"));
     }
     use rustix::fs::Access;
     match rustix::fs::access(nearest, Access::WRITE_OK | Access::EXEC_OK) {
         Ok(()) => None,
         Err(error) => Some(format!(
-            "postgresql.data_dir {shown}: {} cannot be written by this user ({error}); change its \
+            "postgresql.data_dir {path_text}: {} cannot be written by this user ({error}); change its \
              owner or postgresql.data_dir",
             nearest.display()
         )),

@@ -12,27 +12,29 @@ use std::time::{Duration, SystemTime};
 const ARCHIVE_DELAY_LIMIT: Duration = Duration::from_secs(120);
 
 impl LocalPostgres {
-    /// Returns the problems that are known without an access to the disk. `seen`: the last observation.
-    pub fn known_problems(&self, seen: &Observation) -> Vec<Problem> {
+    /// Returns the problems that are known without an access to the disk. `observation`: the last observation.
+    pub fn known_problems(&self, observation: &Observation) -> Vec<Problem> {
         // The slot was dropped, or this server leads again.
-        if !seen.slots.iter().any(|slot| slot.unsynced) {
+        if !observation.slots.iter().any(|slot| slot.unsynced) {
             self.server.forget_failure(ProblemKind::Slot);
         }
         let mut problems = self.server.failures();
         let mut add = |kind, what: String| problems.push(Problem::new(kind, &what));
-        if let DataDirContent::Inaccessible(why) = &seen.data_dir {
+        if let DataDirContent::Inaccessible(why) = &observation.data_dir {
             add(ProblemKind::DataDirectory, format!("the data directory cannot be read: {why}"));
         }
         // A server that is being stopped does not answer either.
-        if let (ServerStatus::Unresponsive(why), State::Running) = (&seen.server, seen.state) {
+        if let (ServerStatus::Unresponsive(why), State::Running) =
+            (&observation.server, observation.state)
+        {
             add(ProblemKind::Unresponsive, format!("PostgreSQL does not answer: {why}"));
         }
-        let held: Vec<String> =
+        let held_back: Vec<String> =
             self.server.active_settings.start_memory().held_parameters().into_keys().collect();
         // While a start is repeated, it is not known yet whether the earlier values help.
-        if !held.is_empty() && seen.state == State::Running {
+        if !held_back.is_empty() && observation.state == State::Running {
             let what = "PostgreSQL did not start as configured, and runs with earlier values of";
-            add(ProblemKind::Parameters, format!("{what} {}", held.join(", ")));
+            add(ProblemKind::Parameters, format!("{what} {}", held_back.join(", ")));
         }
         if let Some(what) = self.callbacks.scripts.describe_slow() {
             add(ProblemKind::Script, what);

@@ -56,7 +56,8 @@ pub struct RunningServer {
 }
 
 /// Answers whether the session is a superuser's. Any user may ask this.
-const WHO: &str = "SELECT current_setting('is_superuser') AS is_superuser, session_user AS login";
+const LOGIN_QUERY: &str =
+    "SELECT current_setting('is_superuser') AS is_superuser, session_user AS login";
 
 /// The files may be missing, and may have comments that are not in the server's encoding. So they are read as bytes.
 const SERVER: &str = "SELECT current_setting('server_version_num') AS version, \
@@ -89,9 +90,9 @@ impl RunningServer {
     /// # Errors
     /// The user is no superuser, or a query failed.
     pub async fn read(session: &Session, by: Deadline) -> Result<Self, SqlError> {
-        let who = session.row(WHO, by).await?;
-        if text(&who, "is_superuser") != "on" {
-            let login = text(&who, "login");
+        let login_row = session.row(LOGIN_QUERY, by).await?;
+        if text(&login_row, "is_superuser") != "on" {
+            let login = text(&login_row, "login");
             return Err(SqlError::Other(format!("{login} is no superuser; name one")));
         }
         let server = session.row(SERVER, by).await?;
@@ -113,7 +114,7 @@ impl RunningServer {
             .iter()
             .map(|row| SessionSetting {
                 name: text(row, "name"),
-                shown: text(row, "shown"),
+                session_value: text(row, "shown"),
                 source: text(row, "source"),
             })
             .collect();
@@ -121,9 +122,9 @@ impl RunningServer {
         let slots = session.rows(SLOTS, by).await?;
         let roles = session.rows(REPLICATION_ROLES, by).await?;
         let unread = session.rows(UNREAD_FILES, by).await?;
-        let shown = |name: &str| {
-            let found = settings.iter().find(|setting| setting.name == name);
-            found.map(|setting| setting.shown.clone()).unwrap_or_default()
+        let session_value = |name: &str| {
+            let matching = settings.iter().find(|setting| setting.name == name);
+            matching.map(|setting| setting.session_value.clone()).unwrap_or_default()
         };
         let pid_file = PidFile::parse(&text(&server, "pid_file"));
         let is_standby = text(&server, "is_standby") == "t";
@@ -132,15 +133,15 @@ impl RunningServer {
             major: text(&server, "version").parse::<u32>().unwrap_or_default() / 10_000,
             pid: pid_file.map(|file| file.pid).unwrap_or_default(),
             is_standby,
-            data_dir: shown("data_directory").into(),
-            config_file: shown("config_file").into(),
-            hba_file: shown("hba_file").into(),
-            ident_file: shown("ident_file").into(),
+            data_dir: session_value("data_directory").into(),
+            config_file: session_value("config_file").into(),
+            hba_file: session_value("hba_file").into(),
+            ident_file: session_value("ident_file").into(),
             bin_dir: text(&server, "bin_dir").into(),
-            listen_addresses: shown("listen_addresses"),
-            port: shown("port").parse().unwrap_or_default(),
-            cluster_name: shown("cluster_name"),
-            can_be_rewound: has_checksums || shown("wal_log_hints") == "on",
+            listen_addresses: session_value("listen_addresses"),
+            port: session_value("port").parse().unwrap_or_default(),
+            cluster_name: session_value("cluster_name"),
+            can_be_rewound: has_checksums || session_value("wal_log_hints") == "on",
             of_alter_system: of_alter_system(&in_files),
             waiting: waiting(&in_files),
             unread_files: unread.iter().map(|row| text(row, "file")).collect(),
@@ -148,7 +149,7 @@ impl RunningServer {
             pg_ident: rules(&unhex(&text(&server, "pg_ident"))),
             slots: slots.iter().map(|row| (text(row, "name"), text(row, "kind"))).collect(),
             replication_roles: names(roles),
-            upstream_login: login_of(&shown("primary_conninfo")).filter(|_| is_standby),
+            upstream_login: login_of(&session_value("primary_conninfo")).filter(|_| is_standby),
             parameters: parameters(&settings, &in_files, &options),
         })
     }
@@ -161,7 +162,7 @@ fn text(row: &SimpleQueryRow, name: &str) -> String {
 /// A parameter as the session shows it.
 struct SessionSetting {
     name: String,
-    shown: String,
+    session_value: String,
     /// What set this value, in the words of `pg_settings`.
     source: String,
 }
@@ -175,9 +176,9 @@ impl SessionSetting {
             "environment variable" if self.name == "max_stack_depth" => None,
             "configuration file" | "command line" | "environment variable" => {
                 // A session shows the values of its own socket, and `(disabled)` for a command that is not used.
-                let is_hidden = self.name.starts_with("tcp_") || self.shown == "(disabled)";
-                let shown = Some(self.shown.clone()).filter(|_| !is_hidden);
-                shown.or_else(|| configured.cloned())
+                let is_hidden = self.name.starts_with("tcp_") || self.session_value == "(disabled)";
+                let session_value = Some(self.session_value.clone()).filter(|_| !is_hidden);
+                session_value.or_else(|| configured.cloned())
             }
             // A value of the role, the database or the connection hides the server's.
             _ => configured.cloned(),
@@ -196,8 +197,8 @@ struct FileSetting {
 
 /// Returns the last value of each name in the files, whether or not the server accepts it.
 fn last_values(in_files: &[FileSetting]) -> BTreeMap<&str, &FileSetting> {
-    let named = in_files.iter().filter(|setting| !setting.name.is_empty());
-    named.map(|setting| (setting.name.as_str(), setting)).collect()
+    let with_name = in_files.iter().filter(|setting| !setting.name.is_empty());
+    with_name.map(|setting| (setting.name.as_str(), setting)).collect()
 }
 
 fn waiting(in_files: &[FileSetting]) -> BTreeMap<String, String> {
@@ -221,20 +222,20 @@ fn parameters(
     let mut configured: BTreeMap<String, String> =
         accepted.map(|setting| (setting.name.clone(), setting.value.clone())).collect();
     configured.extend(options.clone());
-    let mut found = BTreeMap::new();
+    let mut values = BTreeMap::new();
     for setting in settings {
         let configured = configured.remove(&setting.name.to_lowercase());
         // The agent sets these also if they have their defaults. (PG-183 … PG-189)
         let is_shared =
             FORCED_PARAMETERS.contains(&setting.name.as_str()) || setting.name == "wal_keep_size";
-        let shared = || is_shared.then(|| setting.shown.clone());
+        let shared = || is_shared.then(|| setting.session_value.clone());
         if let Some(value) = setting.of_server(configured.as_ref()).or_else(shared) {
-            found.insert(setting.name.clone(), value);
+            values.insert(setting.name.clone(), value);
         }
     }
     // Parameters of extensions, and of applications, which no library has declared.
-    found.extend(configured.into_iter().filter(|(name, _)| name.contains('.')));
-    found
+    values.extend(configured.into_iter().filter(|(name, _)| name.contains('.')));
+    values
 }
 
 /// Returns the parameters on the postmaster's command line.
@@ -275,8 +276,12 @@ fn login_of(conninfo: &str) -> Option<Login> {
 mod tests {
     use super::*;
 
-    fn session(name: &str, shown: &str, source: &str) -> SessionSetting {
-        SessionSetting { name: name.into(), shown: shown.into(), source: source.into() }
+    fn session(name: &str, session_value: &str, source: &str) -> SessionSetting {
+        SessionSetting {
+            name: name.into(),
+            session_value: session_value.into(),
+            source: source.into(),
+        }
     }
 
     fn in_file(name: &str, value: &str) -> FileSetting {

@@ -87,11 +87,11 @@ impl ServerState {
     }
 
     pub(crate) fn set_state(&self, state: State) {
-        let mut tracked = self.published.lock();
-        if tracked.state != state {
-            tracing::debug!(target: "hathi::postgres", from = %tracked.state, to = %state, "state");
-            tracked.state = state;
-            tracked.since = boottime();
+        let mut published = self.published.lock();
+        if published.state != state {
+            tracing::debug!(target: "hathi::postgres", from = %published.state, to = %state, "state");
+            published.state = state;
+            published.since = boottime();
         }
     }
 
@@ -100,7 +100,7 @@ impl ServerState {
         self.published.lock().role = role;
         if self
             .active_settings
-            .change_start_memory(|memory| memory.take_role(role_of_settings(role)))
+            .change_start_memory(|memory| memory.switch_role(role_of_settings(role)))
         {
             self.mark_settings_due();
         }
@@ -126,14 +126,14 @@ impl ServerState {
     }
 
     /// Logs a warning, unless the same one was logged within the last hour.
-    pub(crate) fn warn_once(&self, trouble: String) {
+    pub(crate) fn warn_once(&self, warning: String) {
         let mut warnings = self.logged_warnings.lock();
         let now = boottime();
         warnings.retain(|(_, at)| now.since(*at) < LOG_REPEAT_MS);
-        if warnings.iter().all(|(text, _)| *text != trouble) {
-            tracing::warn!(target: "hathi::postgres", "{trouble}");
+        if warnings.iter().all(|(text, _)| *text != warning) {
+            tracing::warn!(target: "hathi::postgres", "{warning}");
             warnings.truncate(MAX_LOGGED_ERRORS - 1);
-            warnings.insert(0, (trouble, now));
+            warnings.insert(0, (warning, now));
         }
     }
 

@@ -155,8 +155,8 @@ impl ActiveSettings {
         if self.last_start.lock().started.is_some() {
             return;
         }
-        let found = run_blocking(move || StartedConfiguration::of_files(&settings)).await;
-        self.last_start.lock().started = found.flatten();
+        let started = run_blocking(move || StartedConfiguration::of_files(&settings)).await;
+        self.last_start.lock().started = started.flatten();
     }
 
     pub(crate) async fn save_last_start(&self) {

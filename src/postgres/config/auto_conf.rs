@@ -69,7 +69,7 @@ impl AutoConf {
     }
 
     /// Returns the file without these lines. The entries of the last start take their place.
-    fn without(&self, aside: &BTreeSet<usize>) -> String {
+    fn text_without(&self, aside: &BTreeSet<usize>) -> String {
         let mut text = String::new();
         for (at, line) in self.text.lines().enumerate() {
             if aside.contains(&at) {
@@ -88,25 +88,28 @@ impl AutoConf {
 
     /// Writes the file without these lines; without any, as it was. Blocks on the disk.
     pub fn write_without(&self, aside: &BTreeSet<usize>) -> io::Result<()> {
-        let text = if aside.is_empty() { self.text.clone() } else { self.without(aside) };
+        let text = if aside.is_empty() { self.text.clone() } else { self.text_without(aside) };
         let mode = mode_for(self.path.parent().unwrap_or(Path::new(".")), &self.path);
         replace(&self.path, text.as_bytes(), mode)
     }
 
     /// Keeps these lines in a file of their own, and returns them as a message shows them. Blocks on the
     /// disk.
-    pub fn keep(&self, aside: &BTreeSet<usize>) -> io::Result<String> {
+    pub fn save_refused_lines(&self, aside: &BTreeSet<usize>) -> io::Result<String> {
         let lines: Vec<(usize, &str)> =
             self.text.lines().enumerate().filter(|(at, _)| aside.contains(at)).collect();
         let data_dir = self.path.parent().unwrap_or(Path::new("."));
-        keep_aside(data_dir, lines.iter().map(|(_, line)| *line))?;
-        let shown = lines.iter().map(|(at, line)| format!("line {} ({})", at + 1, line.trim()));
-        Ok(format!("{AUTO_CONF_FILE} {}", shown.collect::<Vec<_>>().join(", ")))
+        append_refused_lines(data_dir, lines.iter().map(|(_, line)| *line))?;
+        let labels = lines.iter().map(|(at, line)| format!("line {} ({})", at + 1, line.trim()));
+        Ok(format!("{AUTO_CONF_FILE} {}", labels.collect::<Vec<_>>().join(", ")))
     }
 }
 
 /// Adds lines to the file of those that were set aside. Blocks on the disk.
-fn keep_aside<'a>(data_dir: &Path, lines: impl Iterator<Item = &'a str>) -> io::Result<()> {
+fn append_refused_lines<'a>(
+    data_dir: &Path,
+    lines: impl Iterator<Item = &'a str>,
+) -> io::Result<()> {
     let path = data_dir.join(REFUSED_ENTRIES_FILE);
     let mut text = std::fs::read_to_string(&path).unwrap_or_default();
     for line in lines {
@@ -120,7 +123,10 @@ fn keep_aside<'a>(data_dir: &Path, lines: impl Iterator<Item = &'a str>) -> io::
 
 /// Writes the file with the marks of a dry run, and keeps the marked lines. Blocks on the disk. (PG-454)
 pub fn write_marked(data_dir: &Path, text: &str) -> io::Result<()> {
-    keep_aside(data_dir, text.lines().filter_map(|line| line.strip_prefix(REFUSED_LINE_PREFIX)))?;
+    append_refused_lines(
+        data_dir,
+        text.lines().filter_map(|line| line.strip_prefix(REFUSED_LINE_PREFIX)),
+    )?;
     let path = data_dir.join(AUTO_CONF_FILE);
     replace(&path, text.as_bytes(), mode_for(data_dir, &path))
 }
@@ -178,9 +184,9 @@ mod tests {
             .replace("ssl = 'on'", &format!("{FAILED_START_PREFIX}ssl = 'on'"))
             .replace(wrong, &format!("{FAILED_START_PREFIX}{wrong}\n{old}"));
         assert_eq!(read(AUTO_CONF_FILE), expected);
-        let shown = file.keep(&aside).unwrap();
+        let shown = file.save_refused_lines(&aside).unwrap();
         assert_eq!(shown, format!("{AUTO_CONF_FILE} line 3 (ssl = 'on'), line 5 ({wrong})"));
-        file.keep(&aside).unwrap();
+        file.save_refused_lines(&aside).unwrap();
         write_marked(dir.path(), &format!("a = 1\n{REFUSED_LINE_PREFIX}foo = 1\n")).unwrap();
         assert_eq!(
             read(REFUSED_ENTRIES_FILE),

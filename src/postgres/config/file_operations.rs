@@ -15,11 +15,11 @@ use std::path::Path;
 /// those of postgresql.auto.conf join them, because the write removes them there: `pg_basebackup -R` leaves the address
 /// of the primary in that file. If postgresql.conf has none, both files keep what they have.
 pub(super) fn given_recovery(postgresql_conf: &str, auto_conf: &str) -> BTreeMap<String, String> {
-    let mut given = written_recovery(postgresql_conf);
-    if !given.is_empty() {
-        given.extend(written_recovery(auto_conf));
+    let mut recovery_conf = written_recovery(postgresql_conf);
+    if !recovery_conf.is_empty() {
+        recovery_conf.extend(written_recovery(auto_conf));
     }
-    given
+    recovery_conf
 }
 
 pub(super) fn write_all(
@@ -28,14 +28,14 @@ pub(super) fn write_all(
     target: Option<hathi_dcs::Timeline>,
     parameters: &BTreeMap<String, String>,
 ) -> Result<bool, String> {
-    let tell = |path: &Path, why: io::Error| format!("{}: {why}", path.display());
+    let with_path = |path: &Path, why: io::Error| format!("{}: {why}", path.display());
     let data_dir = &settings.data_dir;
     // A new replica may have no directory for its configuration yet. The data directory is never created here.
     if !settings.config_dir.starts_with(data_dir) {
         let created = std::fs::create_dir_all(&settings.config_dir);
-        created.map_err(|why| tell(&settings.config_dir, why))?;
+        created.map_err(|why| with_path(&settings.config_dir, why))?;
     }
-    ensure_base(settings).map_err(|why| tell(&settings.base_config_file(), why))?;
+    ensure_base(settings).map_err(|why| with_path(&settings.base_config_file(), why))?;
     let mut block = recovery_parameters(settings, recovery, major_version(data_dir));
     if let (RecoverySettings::Standby(_), Some(target)) = (recovery, target) {
         block.insert("recovery_target_timeline".into(), target.to_string()); // HA-380
@@ -43,7 +43,7 @@ pub(super) fn write_all(
     let text = postgresql_conf(settings, parameters, &block)?;
     let mut changed = false;
     let path = settings.config_file();
-    changed |= rewrite(settings, &path, &text).map_err(|why| tell(&path, why))?;
+    changed |= rewrite(settings, &path, &text).map_err(|why| with_path(&path, why))?;
     changed |= write_access_files(settings, true)
         .map_err(|why| format!("pg_hba.conf and pg_ident.conf: {why}"))?;
     let path = data_dir.join("postgresql.auto.conf");
@@ -52,17 +52,17 @@ pub(super) fn write_all(
     {
         let keeps = match recovery {
             RecoverySettings::Existing => true, // PG-105
-            RecoverySettings::Given(given) => given.is_empty(),
+            RecoverySettings::Explicit(recovery_conf) => recovery_conf.is_empty(),
             RecoverySettings::Primary | RecoverySettings::Standby(_) => false,
         };
         if !keeps {
-            changed |= rewrite(settings, &path, &cleaned).map_err(|why| tell(&path, why))?;
+            changed |= rewrite(settings, &path, &cleaned).map_err(|why| with_path(&path, why))?;
         }
     }
     let accepted = settings.accepted_file();
     if settings.custom_conf.as_ref() != Some(&accepted) {
         let path = settings.config_dir.join(accepted);
-        remove(&path).map_err(|why| tell(&path, why))?;
+        remove(&path).map_err(|why| with_path(&path, why))?;
     }
     Ok(changed)
 }
@@ -76,21 +76,24 @@ fn rewrite(settings: &PostgresSettings, path: &Path, text: &str) -> io::Result<b
     }
     let mode = mode_for(&settings.data_dir, path);
     if !old.is_empty() && !is_generated(&String::from_utf8_lossy(&old)) {
-        let mut kept = path.as_os_str().to_owned();
-        kept.push(".orig");
-        replace(Path::new(&kept), &old, mode)?;
+        let mut backup_path = path.as_os_str().to_owned();
+        backup_path.push(".orig");
+        replace(Path::new(&backup_path), &old, mode)?;
         tracing::info!(
             target: "hathi::postgres",
             "{} is replaced by what is configured; it was written by others and stays as {}",
-            path.display(), kept.display()
+            path.display(), backup_path.display()
         );
     }
     replace(path, text.as_bytes(), mode).map(|()| true)
 }
 
-/// Writes pg_hba.conf and pg_ident.conf if they are configured; returns whether one has changed. `keep`:
+/// Writes pg_hba.conf and pg_ident.conf if they are configured; returns whether one has changed. `keep_original`:
 /// files that the agent has not written stay under another name. (PG-174)
-pub(crate) fn write_access_files(settings: &PostgresSettings, keep: bool) -> io::Result<bool> {
+pub(crate) fn write_access_files(
+    settings: &PostgresSettings,
+    keep_original: bool,
+) -> io::Result<bool> {
     let mut changed = false;
     for (parameter, file, lines) in [
         ("hba_file", "pg_hba.conf", &settings.pg_hba),
@@ -98,7 +101,7 @@ pub(crate) fn write_access_files(settings: &PostgresSettings, keep: bool) -> io:
     ] {
         let Some(text) = access_file(settings, parameter, lines) else { continue };
         let path = settings.config_dir.join(file);
-        if !keep {
+        if !keep_original {
             remove(&path)?;
         }
         changed |= rewrite(settings, &path, &text)?;
@@ -243,9 +246,9 @@ pub(crate) fn write_signal_files(
             replace(&standby, b"", mode_for(data_dir, &standby))
         }
         RecoverySettings::Existing => Ok(()),
-        RecoverySettings::Given(given) => {
+        RecoverySettings::Explicit(recovery_conf) => {
             let truth = ["on", "true", "yes", "1"];
-            let as_standby = given
+            let as_standby = recovery_conf
                 .get("standby_mode")
                 .is_some_and(|value| truth.contains(&value.to_ascii_lowercase().as_str()));
             let (wanted, other) =
@@ -331,9 +334,9 @@ mod tests {
             assert_eq!((has("standby.signal"), has("recovery.signal")), (standby, targeted));
         };
         check(&RecoverySettings::Standby(None), true, false);
-        check(&RecoverySettings::Given(BTreeMap::new()), false, true);
+        check(&RecoverySettings::Explicit(BTreeMap::new()), false, true);
         let standby = [("standby_mode".to_owned(), "on".to_owned())];
-        check(&RecoverySettings::Given(standby.into()), true, false);
+        check(&RecoverySettings::Explicit(standby.into()), true, false);
         check(&RecoverySettings::Primary, false, false);
     }
 

@@ -26,19 +26,19 @@ pub enum HbaVerdict {
 
 /// Evaluates these lines for an ordinary connection of `user` to `database`.
 pub fn admits(lines: &[String], from: HbaClient, database: &str, user: &str) -> HbaVerdict {
-    let mut unsure = false;
+    let mut is_uncertain = false;
     for line in lines {
-        let fields = fields(line);
+        let fields = split_fields(line);
         let fields: Vec<&str> = fields.iter().map(String::as_str).collect();
         match line_matches(&fields, from, database, user) {
             HbaMatch::No => {}
-            HbaMatch::Perhaps => unsure = true,
-            HbaMatch::Yes if unsure => return HbaVerdict::Unknown,
+            HbaMatch::Perhaps => is_uncertain = true,
+            HbaMatch::Yes if is_uncertain => return HbaVerdict::Unknown,
             HbaMatch::Yes if fields.last() == Some(&"reject") => return HbaVerdict::No,
             HbaMatch::Yes => return HbaVerdict::Yes,
         }
     }
-    if unsure { HbaVerdict::Unknown } else { HbaVerdict::No }
+    if is_uncertain { HbaVerdict::Unknown } else { HbaVerdict::No }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,7 +49,7 @@ enum HbaMatch {
 }
 
 /// Splits a line into words. Double quotes enclose words with spaces; `#` begins a comment.
-fn fields(line: &str) -> Vec<String> {
+fn split_fields(line: &str) -> Vec<String> {
     let mut fields = vec![String::new()];
     let mut quoted = false;
     for char in line.chars() {
@@ -73,53 +73,53 @@ fn line_matches(fields: &[&str], from: HbaClient, database: &str, user: &str) ->
         // A blank line, or `include FILE`.
         return if fields.is_empty() { HbaMatch::No } else { HbaMatch::Perhaps };
     };
-    let place = match (*kind, from) {
+    let address_match = match (*kind, from) {
         ("local", HbaClient::Socket) => HbaMatch::Yes,
         ("local", HbaClient::Address(_)) => HbaMatch::No,
-        ("host" | "hostnogssenc", HbaClient::Address(ip)) => address(rest, ip),
+        ("host" | "hostnogssenc", HbaClient::Address(ip)) => match_address(rest, ip),
         // The server's settings decide whether the connection uses TLS.
         ("hostssl" | "hostnossl", HbaClient::Address(ip)) => {
-            address(rest, ip).min(HbaMatch::Perhaps)
+            match_address(rest, ip).min(HbaMatch::Perhaps)
         }
         ("host" | "hostnogssenc" | "hostssl" | "hostnossl", HbaClient::Socket) => HbaMatch::No,
         ("hostgssenc", _) => HbaMatch::No,
         _ => HbaMatch::Perhaps,
     };
-    let database = any(databases, |name| match name {
+    let database = match_list(databases, |name| match name {
         "all" => HbaMatch::Yes,
         "replication" => HbaMatch::No,
-        "sameuser" => sure(database == user),
+        "sameuser" => certain_match(database == user),
         "samerole" | "samegroup" => HbaMatch::Perhaps,
-        name => named(name, database),
+        name => match_name(name, database),
     });
-    let user = any(users, |name| match name {
+    let user = match_list(users, |name| match name {
         "all" => HbaMatch::Yes,
         name if name.starts_with('+') => HbaMatch::Perhaps,
-        name => named(name, user),
+        name => match_name(name, user),
     });
-    place.min(database).min(user)
+    address_match.min(database).min(user)
 }
 
-fn any(list: &str, judge: impl Fn(&str) -> HbaMatch) -> HbaMatch {
+fn match_list(list: &str, judge: impl Fn(&str) -> HbaMatch) -> HbaMatch {
     list.split(',').map(|name| judge(name.trim())).max().unwrap_or(HbaMatch::No)
 }
 
-fn named(pattern: &str, name: &str) -> HbaMatch {
+fn match_name(pattern: &str, name: &str) -> HbaMatch {
     // A regular expression, or a file of names.
-    if pattern.starts_with(['/', '@']) { HbaMatch::Perhaps } else { sure(pattern == name) }
+    if pattern.starts_with(['/', '@']) { HbaMatch::Perhaps } else { certain_match(pattern == name) }
 }
 
-fn sure(yes: bool) -> HbaMatch {
+fn certain_match(yes: bool) -> HbaMatch {
     if yes { HbaMatch::Yes } else { HbaMatch::No }
 }
 
 /// Matches the address field: `10.0.0.0/8`, `10.0.0.0 255.0.0.0`, or a word.
-fn address(rest: &[&str], ip: IpAddr) -> HbaMatch {
+fn match_address(rest: &[&str], ip: IpAddr) -> HbaMatch {
     let Some(first) = rest.first() else { return HbaMatch::Perhaps };
     let loopback = ip.is_loopback();
     match *first {
         "all" | "samehost" | "samenet" => return HbaMatch::Yes,
-        "localhost" => return sure(loopback),
+        "localhost" => return certain_match(loopback),
         _ => {}
     }
     let (base, bits) = match first.split_once('/') {
@@ -127,7 +127,7 @@ fn address(rest: &[&str], ip: IpAddr) -> HbaMatch {
         None => (*first, rest.get(1).and_then(|mask| mask.parse().ok()).map(leading_ones)),
     };
     match (base.parse::<IpAddr>(), bits) {
-        (Ok(base), Some(bits)) => sure(within(ip, base, bits)),
+        (Ok(base), Some(bits)) => certain_match(is_in_network(ip, base, bits)),
         // A host name: only the server does the reverse lookup.
         (Err(_), _) | (Ok(_), None) => HbaMatch::Perhaps,
     }
@@ -140,7 +140,7 @@ fn leading_ones(mask: IpAddr) -> u32 {
     }
 }
 
-fn within(ip: IpAddr, base: IpAddr, bits: u32) -> bool {
+fn is_in_network(ip: IpAddr, base: IpAddr, bits: u32) -> bool {
     match (ip, base) {
         (IpAddr::V4(ip), IpAddr::V4(base)) => {
             let mask = u32::MAX.checked_shl(32_u32.saturating_sub(bits)).unwrap_or(0);

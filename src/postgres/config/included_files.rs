@@ -19,33 +19,33 @@ pub struct IncludedSetting {
 /// Returns all settings of this file in order. For an included file that cannot be read, the including line
 /// is returned. Blocks on the disk.
 pub fn lines(file: &Path) -> Vec<IncludedSetting> {
-    let mut found = Vec::new();
-    if !read(file, 0, &mut found) {
+    let mut settings = Vec::new();
+    if !read(file, 0, &mut settings) {
         let text = format!("include '{}'", file.display());
-        found.push(IncludedSetting { file: file.to_owned(), number: 0, text });
+        settings.push(IncludedSetting { file: file.to_owned(), number: 0, text });
     }
-    found
+    settings
 }
 
-fn read(file: &Path, depth: u8, found: &mut Vec<IncludedSetting>) -> bool {
+fn read(file: &Path, depth: u8, settings: &mut Vec<IncludedSetting>) -> bool {
     let Ok(bytes) = std::fs::read(file) else { return false };
     if depth > MAX_INCLUDE_DEPTH {
         return false;
     }
-    let beside = file.parent().unwrap_or(Path::new("/"));
+    let directory = file.parent().unwrap_or(Path::new("/"));
     for (at, text) in String::from_utf8_lossy(&bytes).lines().enumerate() {
         let whole = match name(text).as_str() {
             "" => continue,
-            "include" => read(&beside.join(argument(text)), depth + 1, found),
+            "include" => read(&directory.join(argument(text)), depth + 1, settings),
             "include_if_exists" => {
-                let path = beside.join(argument(text));
-                !path.exists() || read(&path, depth + 1, found)
+                let path = directory.join(argument(text));
+                !path.exists() || read(&path, depth + 1, settings)
             }
-            "include_dir" => read_directory(&beside.join(argument(text)), depth + 1, found),
+            "include_dir" => read_directory(&directory.join(argument(text)), depth + 1, settings),
             _ => false,
         };
         if !whole {
-            found.push(IncludedSetting {
+            settings.push(IncludedSetting {
                 file: file.to_owned(),
                 number: at + 1,
                 text: text.trim().to_owned(),
@@ -55,13 +55,13 @@ fn read(file: &Path, depth: u8, found: &mut Vec<IncludedSetting>) -> bool {
     true
 }
 
-fn read_directory(directory: &Path, depth: u8, found: &mut Vec<IncludedSetting>) -> bool {
+fn read_directory(directory: &Path, depth: u8, settings: &mut Vec<IncludedSetting>) -> bool {
     let Ok(entries) = std::fs::read_dir(directory) else { return false };
     let mut names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
     names.sort();
     let counts = |name: &str| name.ends_with(".conf") && !name.starts_with('.');
     let mut names = names.iter().filter(|name| counts(&name.to_string_lossy()));
-    names.all(|name| read(&directory.join(name), depth, found))
+    names.all(|name| read(&directory.join(name), depth, settings))
 }
 
 /// Returns the parameter of a line in lower case; empty for a comment.

@@ -87,7 +87,7 @@ impl UserPasswords {
 
     /// Notes which of the passwords the server has stored. `None`: none of them, because another system knows the
     /// passwords (LDAP) or an operator set another one.
-    fn note_stored(&mut self, stored: Option<&str>) {
+    fn record_stored(&mut self, stored: Option<&str>) {
         self.is_refused = false;
         let first = stored.filter(|stored| self.tried.iter().any(|known| known == stored));
         let first = first.unwrap_or(&self.configured).to_owned();
@@ -139,16 +139,16 @@ impl KnownPasswords {
     }
 
     /// Notes the password that the local server has stored for each of these users.
-    pub fn note_stored(&mut self, stored: &BTreeMap<AgentUser, Option<String>>) {
+    pub fn record_stored(&mut self, stored: &BTreeMap<AgentUser, Option<String>>) {
         for (user, stored) in stored {
             if let Some(known) = self.0.get_mut(user) {
-                known.note_stored(stored.as_deref());
+                known.record_stored(stored.as_deref());
             }
         }
     }
 
     /// Notes that the local server refused all passwords of the superuser.
-    pub fn note_refusal(&mut self) {
+    pub fn record_refusal(&mut self) {
         if let Some(known) = self.0.get_mut(&AgentUser::Superuser) {
             known.is_refused = true;
         }
@@ -165,8 +165,8 @@ impl KnownPasswords {
     }
 
     fn users(&self, is_wanted: impl Fn(&UserPasswords) -> bool) -> BTreeSet<AgentUser> {
-        let found = self.0.iter().filter(|(_, known)| is_wanted(known));
-        found.map(|(user, _)| *user).collect()
+        let matching = self.0.iter().filter(|(_, known)| is_wanted(known));
+        matching.map(|(user, _)| *user).collect()
     }
 
     /// Returns the settings with the passwords in the order in which they are tried. (PG-591)
@@ -236,7 +236,7 @@ mod tests {
     }
 
     fn store(known: &mut KnownPasswords, password: Option<&str>) {
-        known.note_stored(&[(AgentUser::Superuser, password.map(str::to_owned))].into());
+        known.record_stored(&[(AgentUser::Superuser, password.map(str::to_owned))].into());
     }
 
     /// Proves PG-591: the password in force is tried first, and a former one is forgotten when the new one is in
@@ -267,7 +267,7 @@ mod tests {
         change(&mut known, "four");
         store(&mut known, None);
         is(&known, &["four", "three", "one"], false);
-        known.note_refusal();
+        known.record_refusal();
         assert_eq!(known.awaited(), [AgentUser::Superuser].into());
         assert!(known.changed().is_empty(), "no other password is known");
     }

@@ -84,7 +84,7 @@ impl AccessFile {
     }
 
     /// Returns the lines of the file on the disk, without the header of generated files. Blocks on the disk.
-    pub fn on_disk(self, settings: &PostgresSettings) -> Vec<String> {
+    pub fn read_lines(self, settings: &PostgresSettings) -> Vec<String> {
         let text = std::fs::read_to_string(self.path(settings)).unwrap_or_default();
         text.strip_prefix(HEADER).unwrap_or(&text).lines().map(str::to_owned).collect()
     }
@@ -103,7 +103,7 @@ pub struct StartedConfiguration {
 impl StartedConfiguration {
     /// Returns these settings with the access files as they were just written. Blocks on the disk.
     pub fn of(settings: &PostgresSettings) -> Self {
-        let access = AccessFile::ALL.map(|file| (file, file.on_disk(settings)));
+        let access = AccessFile::ALL.map(|file| (file, file.read_lines(settings)));
         let auto_conf = Some(auto_conf::entries(&settings.data_dir));
         Self { parameters: settings.parameters.clone(), access: access.into(), auto_conf }
     }
@@ -139,10 +139,10 @@ impl StartedConfiguration {
         }
         // Another machine may have other directories.
         started.parameters.remove(SOCKET_DIRECTORIES);
-        let place = settings.parameters.get(SOCKET_DIRECTORIES);
-        started
-            .parameters
-            .extend(place.map(|place| (SOCKET_DIRECTORIES.to_owned(), place.clone())));
+        let directories = settings.parameters.get(SOCKET_DIRECTORIES);
+        started.parameters.extend(
+            directories.map(|directories| (SOCKET_DIRECTORIES.to_owned(), directories.clone())),
+        );
         Some(started)
     }
 }
@@ -191,13 +191,13 @@ impl HeldBack {
             }
         }
         for (file, used) in &started.access {
-            held.hold_lines(*file, configured, used.clone());
+            held.hold_back_lines(*file, configured, used.clone());
         }
         held
     }
 
     /// Uses other lines for this file, if it is one that the configuration writes.
-    fn hold_lines(
+    fn hold_back_lines(
         &mut self,
         file: AccessFile,
         configured: &PostgresSettings,
@@ -248,12 +248,16 @@ impl HeldBack {
 
     /// `shared_buffers: "900GB" (in force: "16MB")`, for all of them.
     pub(super) fn text(&self, configured: &PostgresSettings) -> String {
-        let shown = |value: &Option<String>| match value {
+        let format_value = |value: &Option<String>| match value {
             Some(value) => format!("{value:?}"),
             None => "the default".to_owned(),
         };
         let parameter = |(name, held): (&String, &HeldParameter)| {
-            format!("{name}: {} (in force: {})", shown(&held.configured), shown(&held.used))
+            format!(
+                "{name}: {} (in force: {})",
+                format_value(&held.configured),
+                format_value(&held.used)
+            )
         };
         let mut all: Vec<String> = self.parameters.iter().map(parameter).collect();
         let section = |file: &AccessFile| format!("postgresql.{}", file.section(configured));
@@ -277,7 +281,7 @@ pub(super) struct StartRecord {
 /// The configuration of the last start, and the settings that follow from it.
 pub struct StartMemory {
     /// The configured settings of all roles.
-    of_all: Arc<PostgresSettings>,
+    all_roles: Arc<PostgresSettings>,
     role: ServerRole,
     /// The configured settings in this role. (PG-392)
     pub(super) configured: Arc<PostgresSettings>,
@@ -291,8 +295,8 @@ pub struct StartMemory {
 
 impl StartMemory {
     /// Reads the record. A damaged one, or that of another member, is ignored. Blocks on the disk.
-    pub fn load(of_all: Arc<PostgresSettings>, role: ServerRole) -> Self {
-        let configured = of_all.in_role(role);
+    pub fn load(all_roles: Arc<PostgresSettings>, role: ServerRole) -> Self {
+        let configured = all_roles.in_role(role);
         let text = std::fs::read(record_file(&configured)).unwrap_or_default();
         let record = serde_json::from_slice::<StartRecord>(&text).ok().filter(|record| {
             record.scope == configured.scope && record.member == configured.name.as_str()
@@ -305,7 +309,7 @@ impl StartMemory {
                 "still not in force, because PostgreSQL refused it: {}", held.text(&configured)
             );
         }
-        Self { of_all, role, configured, started, tried: None, held, access_checked: false }
+        Self { all_roles, role, configured, started, tried: None, held, access_checked: false }
     }
 
     /// Returns the configured settings, with the last good values for those that are held back.
@@ -318,24 +322,24 @@ impl StartMemory {
         Arc::new(settings)
     }
 
-    pub fn configure(&mut self, of_all: Arc<PostgresSettings>) {
-        self.of_all = of_all;
+    pub fn configure(&mut self, all_roles: Arc<PostgresSettings>) {
+        self.all_roles = all_roles;
         self.configure_role();
     }
 
     /// Uses the settings of this role from now on. Returns whether another one was used, and a role has its own.
     /// (PG-392)
-    pub fn take_role(&mut self, role: ServerRole) -> bool {
+    pub fn switch_role(&mut self, role: ServerRole) -> bool {
         if role == self.role {
             return false;
         }
         self.role = role;
         self.configure_role();
-        !self.of_all.by_role.is_empty()
+        !self.all_roles.by_role.is_empty()
     }
 
     fn configure_role(&mut self) {
-        self.configured = self.of_all.in_role(self.role);
+        self.configured = self.all_roles.in_role(self.role);
         self.held.release_changed(&self.configured);
     }
 
@@ -354,11 +358,11 @@ impl StartMemory {
         (!held.is_empty() && held != self.held).then_some(held)
     }
 
-    pub fn held(&self) -> HeldBack {
+    pub fn held_back(&self) -> HeldBack {
         self.held.clone()
     }
 
-    pub fn hold(&mut self, held: HeldBack) {
+    pub fn set_held_back(&mut self, held: HeldBack) {
         self.held = held;
     }
 
@@ -386,9 +390,9 @@ impl StartMemory {
         self.started.as_ref()?.access.get(&file).cloned()
     }
 
-    pub(super) fn hold_lines(&mut self, file: AccessFile, used: Vec<String>) {
+    pub(super) fn hold_back_lines(&mut self, file: AccessFile, used: Vec<String>) {
         let configured = self.configured.clone();
-        self.held.hold_lines(file, &configured, used);
+        self.held.hold_back_lines(file, &configured, used);
     }
 
     pub(super) fn record(&self) -> StartRecord {
@@ -434,7 +438,7 @@ mod tests {
         };
         let configured = Arc::new(configured);
         StartMemory {
-            of_all: configured.clone(),
+            all_roles: configured.clone(),
             role: ServerRole::Primary,
             configured,
             started: Some(started),
@@ -453,7 +457,7 @@ mod tests {
         let mut memory = memory(wrong.clone(), &good);
         let go_back = |memory: &mut StartMemory| {
             let held = memory.changes_since_start();
-            held.map(|held| memory.hold(held)).is_some()
+            held.map(|held| memory.set_held_back(held)).is_some()
         };
         assert!(go_back(&mut memory) && !go_back(&mut memory), "once");
         let used = memory.settings();
@@ -484,7 +488,7 @@ mod tests {
         let mut wrong = settings(&[("shared_buffers", "900GB")], &[]);
         wrong.data_dir = dir.path().to_owned();
         let mut memory = memory(wrong.clone(), &settings(&[("shared_buffers", "9MB")], &[]));
-        memory.hold(memory.changes_since_start().unwrap());
+        memory.set_held_back(memory.changes_since_start().unwrap());
         let text = serde_json::to_string(&memory.record()).unwrap();
         let path = record_file(&wrong);
         let used = |settings: &PostgresSettings| {

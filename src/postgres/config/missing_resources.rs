@@ -16,23 +16,23 @@ pub fn find(
     data_dir: &Path,
     value_of: impl Fn(&str) -> Option<String>,
 ) -> Vec<(&'static str, String)> {
-    let mut found = Vec::new();
+    let mut missing = Vec::new();
     if is_on(value_of("ssl").map(Value::from).as_ref()) {
         let files = [("ssl_cert_file", "server.crt"), ("ssl_key_file", "server.key")];
         let paths =
             files.map(|(name, default)| data_dir.join(value_of(name).unwrap_or(default.into())));
         if let Some(path) = paths.iter().find(|path| matches!(path.try_exists(), Ok(false))) {
             let why = format!("{} does not exist", path.display());
-            found.extend(["ssl", files[0].0, files[1].0].map(|name| (name, why.clone())));
+            missing.extend(["ssl", files[0].0, files[1].0].map(|name| (name, why.clone())));
         }
     }
     if let Some(program) =
         value_of("restore_command").and_then(|text| missing_program(data_dir, &text))
     {
-        found.push(("restore_command", format!("the shell finds no program {program}")));
+        missing.push(("restore_command", format!("the shell finds no program {program}")));
     }
-    found.extend(memory(value_of));
-    found
+    missing.extend(memory(value_of));
+    missing
 }
 
 /// Returns the first word of a shell command, if it is a plain one that the shell does not know. Blocks.
@@ -47,11 +47,11 @@ fn missing_program(data_dir: &Path, command: &str) -> Option<String> {
 
 /// Like [`find`], for memory alone.
 pub fn memory(value_of: impl Fn(&str) -> Option<String>) -> Vec<(&'static str, String)> {
-    let mut found = Vec::new();
+    let mut missing = Vec::new();
     let demands_huge_pages = value_of("huge_pages")
         .is_some_and(|value| ["on", "true"].contains(&value.to_lowercase().as_str()));
     if demands_huge_pages && has_huge_pages() == Some(false) {
-        found.push(("huge_pages", "the kernel has no huge pages (vm.nr_hugepages)".to_owned()));
+        missing.push(("huge_pages", "the kernel has no huge pages (vm.nr_hugepages)".to_owned()));
     }
     let system = rustix::system::sysinfo();
     let memory =
@@ -60,12 +60,12 @@ pub fn memory(value_of: impl Fn(&str) -> Option<String>) -> Vec<(&'static str, S
         .and_then(buffer_bytes)
         .is_some_and(|bytes| u128::from(bytes) > memory)
     {
-        found.push((
+        missing.push((
             "shared_buffers",
             format!("this machine has {} MB of memory and swap", memory >> 20),
         ));
     }
-    found
+    missing
 }
 
 /// Reads a value of `shared_buffers`. Without a unit it counts pages.

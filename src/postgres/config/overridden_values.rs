@@ -34,12 +34,12 @@ pub fn of_alter_system(data_dir: &Path) -> Vec<EffectiveValue> {
 impl LocalPostgres {
     /// Returns the values of the last start that replace configured ones (PG-544), then those of `ALTER SYSTEM`.
     pub async fn overridden_values(&self) -> Vec<EffectiveValue> {
-        let held = self.server.active_settings.start_memory().held_parameters();
+        let held_back = self.server.active_settings.start_memory().held_parameters();
         let origin = || Origin::WholeFile("the last successful start".to_owned());
-        let held = held
-            .iter()
-            .map(|(name, held)| EffectiveValue::parameter(name, held.used.as_deref(), origin()));
-        let mut values: Vec<EffectiveValue> = held.collect();
+        let held_back = held_back.iter().map(|(name, held_back)| {
+            EffectiveValue::parameter(name, held_back.used.as_deref(), origin())
+        });
+        let mut values: Vec<EffectiveValue> = held_back.collect();
         let settings = self.server.settings();
         let read = tokio::time::timeout(
             READ_LIMIT,

@@ -73,14 +73,14 @@ enum SettingSource {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct TrialLine {
-    place: SettingSource,
+    source: SettingSource,
     name: String,
     value: String,
 }
 
 impl TrialLine {
     fn text(&self) -> String {
-        match &self.place {
+        match &self.source {
             // No file can contain this name, so write a line that the program refuses.
             SettingSource::Ours(_) if !is_plain(&self.name) => "=".to_owned(),
             SettingSource::Ours(_) => format!("{} = '{}'", self.name, quote(&self.value)),
@@ -90,7 +90,7 @@ impl TrialLine {
 
     /// Returns the value without quotes. `None`: a line of a file that has it in another form.
     fn plain_value(&self) -> Option<String> {
-        match self.place {
+        match self.source {
             SettingSource::Ours(_) => Some(self.value.clone()),
             SettingSource::Included(_) | SettingSource::Auto(_) => {
                 self.value.split('\'').nth(1).map(str::to_owned)
@@ -101,7 +101,7 @@ impl TrialLine {
     /// Lines with a lower rank are kept first: the parameters that all members share, then the files, then
     /// optional ones.
     fn rank(&self) -> u8 {
-        match &self.place {
+        match &self.source {
             _ if self.name == PRELOAD_PARAMETER => 4,
             SettingSource::Ours(_) if FORCED_PARAMETERS.contains(&self.name.as_str()) => 0,
             SettingSource::Included(_) => 1,
@@ -111,10 +111,10 @@ impl TrialLine {
     }
 
     /// Returns place, name and value for the log and for `/patroni`, which need no login: secrets are masked.
-    fn shown(&self) -> String {
+    fn describe(&self) -> String {
         let value = hathi_config::masked(&self.name, &self.value.as_str().into());
         let value = value.as_str().unwrap_or_default();
-        match &self.place {
+        match &self.source {
             SettingSource::Ours(section) => {
                 format!("postgresql.{section}.{}: {value:?}", self.name)
             }
@@ -171,7 +171,7 @@ impl TrialKey {
         let mut lines = Vec::new();
         for line in include.iter().flat_map(|path| included_files::lines(path)) {
             let (name, value) = (included_files::name(&line.text), line.text.clone());
-            lines.push(TrialLine { place: SettingSource::Included(line), name, value });
+            lines.push(TrialLine { source: SettingSource::Included(line), name, value });
         }
         for (section, parameters) in [
             ("parameters", &settings.effective_parameters()),
@@ -185,12 +185,12 @@ impl TrialKey {
                 let moved = section == "parameters" && RECOVERY_PARAMETERS.contains(&name.as_str());
                 let left = section == "recovery_conf" && (target || old.contains(&name.as_str()));
                 if !ours && !moved && !left {
-                    let place = match section {
+                    let source = match section {
                         "parameters" => settings.section_of(name),
                         other => other,
                     };
                     let (name, value) = (name.clone(), value.clone());
-                    lines.push(TrialLine { place: SettingSource::Ours(place), name, value });
+                    lines.push(TrialLine { source: SettingSource::Ours(source), name, value });
                 }
             }
         }
@@ -201,7 +201,7 @@ impl TrialKey {
             let name = included_files::name(text);
             if !name.is_empty() {
                 lines.push(TrialLine {
-                    place: SettingSource::Auto(at),
+                    source: SettingSource::Auto(at),
                     name,
                     value: text.to_owned(),
                 });
@@ -215,7 +215,7 @@ impl TrialKey {
         let mut preloaded =
             libraries(&written_value(&written, PRELOAD_PARAMETER).unwrap_or_default());
         for line in lines.iter().filter(|line| line.name == PRELOAD_PARAMETER) {
-            if let SettingSource::Included(_) = line.place {
+            if let SettingSource::Included(_) = line.source {
                 preloaded.extend(libraries(line.value.split('\'').nth(1).unwrap_or_default()));
             }
         }
@@ -227,19 +227,19 @@ impl TrialKey {
     pub fn missing_resources(&self, data_dir: &Path) -> Vec<String> {
         let line = |name: &str| self.lines.iter().rfind(|line| line.name == name);
         // An empty text is neither a demand nor a missing file.
-        let found = missing_resources::find(data_dir, |name| {
+        let missing = missing_resources::find(data_dir, |name| {
             Some(line(name)?.plain_value().unwrap_or_default())
         });
-        found
+        missing
             .iter()
             .filter_map(|(name, why)| {
-                Some(format!("{} prevents a start: {why}", line(name)?.shown()))
+                Some(format!("{} prevents a start: {why}", line(name)?.describe()))
             })
             .collect()
     }
 
     /// Runs the check. `None`: the program gave no usable answer, and the configuration counts as accepted.
-    pub async fn ask(&self, by: Deadline) -> Option<AcceptedParameters> {
+    pub async fn run_trial(&self, by: Deadline) -> Option<AcceptedParameters> {
         let control = self.control.clone();
         let major = self.major;
         let trial_dir = run_blocking(move || -> std::io::Result<_> {
@@ -257,22 +257,22 @@ impl TrialKey {
         });
         let trial_dir = trial_dir.await?.ok()?;
         let mut trial = Trial {
-            question: self,
+            key: self,
             lines: self.lines.clone(),
             by,
             trial_dir: trial_dir.path().to_owned(),
             whole: self.control.is_some(),
             is_partial: false,
-            taken: BTreeSet::new(),
+            accepted: BTreeSet::new(),
             refused: BTreeMap::new(),
             remarks: Vec::new(),
             major,
         };
         let result = trial.run().await;
-        let taken = result.map(|()| trial.outcome());
+        let accepted = result.map(|()| trial.outcome());
         // Remove the directory on a thread that may block.
         run_blocking(move || drop(trial_dir)).await;
-        taken
+        accepted
     }
 }
 
@@ -301,28 +301,28 @@ fn library_dir(program: &Path) -> Option<PathBuf> {
     let prefix = program.parent()?.parent()?;
     let usual = ["lib", "lib/postgresql", "lib/pgsql", "lib64/pgsql", "lib64/postgresql"];
     // Every installation has this library, which streaming replication needs.
-    let mut places = usual.iter().map(|place| prefix.join(place));
-    places.find(|place| place.join("libpqwalreceiver.so").exists())
+    let mut directories = usual.iter().map(|directory| prefix.join(directory));
+    directories.find(|directory| directory.join("libpqwalreceiver.so").exists())
 }
 
-struct LibraryPlaces {
+struct LibrarySearchPath {
     libdir: PathBuf,
     /// `dynamic_library_path`.
     search: String,
 }
 
-impl LibraryPlaces {
+impl LibrarySearchPath {
     /// True if a session would certainly not find this library. Blocks on the disk.
     fn is_missing(&self, parameter: &str, name: &str) -> bool {
-        let place = |text: &str| match text.strip_prefix("$libdir") {
+        let expand_libdir = |text: &str| match text.strip_prefix("$libdir") {
             Some(rest) => self.libdir.join(rest.trim_start_matches('/')),
             None => PathBuf::from(text),
         };
         let candidates: Vec<PathBuf> = match (parameter, name.contains('/')) {
             ("jit_provider", _) => vec![self.libdir.join(name)],
-            (_, true) => vec![place(name)],
+            (_, true) => vec![expand_libdir(name)],
             ("local_preload_libraries", false) => vec![self.libdir.join("plugins").join(name)],
-            (_, false) => self.search.split(':').map(|dir| place(dir).join(name)).collect(),
+            (_, false) => self.search.split(':').map(|dir| expand_libdir(dir).join(name)).collect(),
         };
         let is_there = |path: &PathBuf| {
             let mut full = path.clone().into_os_string();
@@ -335,14 +335,14 @@ impl LibraryPlaces {
 }
 
 enum TrialResult {
-    Yes,
-    No(String),
+    Accepted,
+    Refused(String),
     /// The time is up, the machine has failed, or the program cannot even read an empty file.
     NoAnswer,
 }
 
 struct Trial<'a> {
-    question: &'a TrialKey,
+    key: &'a TrialKey,
     lines: Vec<TrialLine>,
     by: Deadline,
     trial_dir: PathBuf,
@@ -350,7 +350,7 @@ struct Trial<'a> {
     whole: bool,
     /// See [`AcceptedParameters::is_partial`].
     is_partial: bool,
-    taken: BTreeSet<usize>,
+    accepted: BTreeSet<usize>,
     /// Refused lines, with the values that are used instead.
     refused: BTreeMap<usize, Option<String>>,
     remarks: Vec<String>,
@@ -369,11 +369,11 @@ impl Trial<'_> {
     /// rows, and a switchover would lose the rest. The agent itself ends the senders for which a stop need not
     /// wait (PG-521). (PG-561)
     fn leave_out_sender_limit(&mut self) {
-        for (at, line) in self.question.lines.iter().enumerate() {
+        for (at, line) in self.key.lines.iter().enumerate() {
             let is_limit = line.name.eq_ignore_ascii_case(SENDER_LIMIT_PARAMETER);
             if is_limit && !line.value.contains("-1") && !self.refused.contains_key(&at) {
                 let reason = "a switchover could lose rows that no standby has received yet";
-                self.remarks.push(format!("{} is left out: {reason}", line.shown()));
+                self.remarks.push(format!("{} is left out: {reason}", line.describe()));
                 self.refused.insert(at, None);
             }
         }
@@ -384,52 +384,52 @@ impl Trial<'_> {
     /// (PG-548, PG-454)
     async fn leave_out_missing_libraries(&mut self) {
         let mut checked = SESSION_LIBRARY_PARAMETERS.to_vec();
-        if self.question.control.is_none() || self.is_partial {
+        if self.key.control.is_none() || self.is_partial {
             checked.push(PRELOAD_PARAMETER);
         }
         let valid = |at: &usize| !self.refused.contains_key(at);
-        let lines = self.question.lines.iter().enumerate().filter(|(at, _)| valid(at));
-        let (mut search, mut asked) = (Some("$libdir".to_owned()), Vec::new());
+        let lines = self.key.lines.iter().enumerate().filter(|(at, _)| valid(at));
+        let (mut search, mut requested) = (Some("$libdir".to_owned()), Vec::new());
         for (at, line) in lines {
             if line.name == "dynamic_library_path" {
                 search = line.plain_value();
             } else if checked.contains(&line.name.as_str())
                 && let Some(value) = line.plain_value()
             {
-                asked.push((at, line.clone(), libraries(&value)));
+                requested.push((at, line.clone(), libraries(&value)));
             }
         }
-        if asked.is_empty() {
+        if requested.is_empty() {
             return;
         }
-        let (Some(search), program) = (search, self.question.called.clone()) else { return };
-        let found = run_blocking(move || {
-            let places = LibraryPlaces { libdir: library_dir(&program)?, search };
+        let (Some(search), program) = (search, self.key.called.clone()) else { return };
+        let search_results = run_blocking(move || {
+            let search_path = LibrarySearchPath { libdir: library_dir(&program)?, search };
             let split = |(at, line, names): (usize, TrialLine, Vec<String>)| {
-                let (missing, kept): (Vec<_>, Vec<_>) =
-                    names.into_iter().partition(|name| places.is_missing(&line.name, name));
-                (at, line, missing, kept)
+                let (missing, present): (Vec<_>, Vec<_>) =
+                    names.into_iter().partition(|name| search_path.is_missing(&line.name, name));
+                (at, line, missing, present)
             };
-            Some(asked.into_iter().map(split).collect::<Vec<_>>())
+            Some(requested.into_iter().map(split).collect::<Vec<_>>())
         });
-        for (at, line, missing, kept) in found.await.flatten().unwrap_or_default() {
+        for (at, line, missing, present) in search_results.await.flatten().unwrap_or_default() {
             if missing.is_empty() {
                 continue;
             }
             if line.name == PRELOAD_PARAMETER && !self.may_go_without(&line, &missing) {
-                self.say_that_the_start_will_fail(&line, MISSING_LIBRARY_ERROR);
+                self.warn_of_failing_start(&line, MISSING_LIBRARY_ERROR);
                 continue;
             }
-            let (shown, missing) = (line.shown(), missing.join(", "));
+            let (label, missing) = (line.describe(), missing.join(", "));
             let reason = match line.name.as_str() {
                 "jit_provider" => "",
                 PRELOAD_PARAMETER => ", and PostgreSQL would not start",
                 _ => ", and every login would be refused",
             };
             self.remarks.push(format!(
-                "{shown}: {missing} is not installed here and left out: {MISSING_LIBRARY_ERROR}{reason}"
+                "{label}: {missing} is not installed here and left out: {MISSING_LIBRARY_ERROR}{reason}"
             ));
-            self.refused.insert(at, Some(kept.join(", ")).filter(|list| !list.is_empty()));
+            self.refused.insert(at, Some(present.join(", ")).filter(|list| !list.is_empty()));
         }
     }
 
@@ -437,58 +437,58 @@ impl Trial<'_> {
         let mut all: Vec<usize> = (0..self.lines.len()).collect();
         all.sort_by_key(|at| self.lines.get(*at).map(TrialLine::rank));
         // Usually this is the only run.
-        if let TrialResult::Yes = self.ask(&all.iter().copied().collect()).await {
+        if let TrialResult::Accepted = self.run_with_lines(&all.iter().copied().collect()).await {
             return Some(());
         }
         let whole = std::mem::replace(&mut self.whole, false);
-        self.sift(all).await?;
+        self.accept_possible_lines(all).await?;
         if whole {
             self.whole = true;
-            let mut rest: Vec<usize> = std::mem::take(&mut self.taken).into_iter().collect();
+            let mut rest: Vec<usize> = std::mem::take(&mut self.accepted).into_iter().collect();
             rest.sort_by_key(|at| self.lines.get(*at).map(TrialLine::rank));
             // Without a result of this check, the result of the first one remains valid.
-            self.is_partial = self.sift(rest).await.is_none();
+            self.is_partial = self.accept_possible_lines(rest).await.is_none();
         }
         Some(())
     }
 
     /// Accepts as many of these lines as are possible together, the first ones rather than the last.
-    async fn sift(&mut self, lines: Vec<usize>) -> Option<()> {
+    async fn accept_possible_lines(&mut self, lines: Vec<usize>) -> Option<()> {
         let mut groups = vec![lines];
-        let mut sure = false;
+        let mut is_certain = false;
         while let Some(group) = groups.pop() {
-            let attempt = self.taken.iter().chain(&group).copied().collect();
-            let why = match self.ask(&attempt).await {
-                TrialResult::Yes => {
-                    self.taken = attempt;
+            let attempt = self.accepted.iter().chain(&group).copied().collect();
+            let why = match self.run_with_lines(&attempt).await {
+                TrialResult::Accepted => {
+                    self.accepted = attempt;
                     continue;
                 }
-                TrialResult::No(why) => why,
+                TrialResult::Refused(why) => why,
                 TrialResult::NoAnswer => return None,
             };
             // If even an empty file is refused, the parameters are not the cause.
-            if !std::mem::replace(&mut sure, true)
-                && !matches!(self.ask(&BTreeSet::new()).await, TrialResult::Yes)
+            if !std::mem::replace(&mut is_certain, true)
+                && !matches!(self.run_with_lines(&BTreeSet::new()).await, TrialResult::Accepted)
             {
                 return None;
             }
             if let [one] = *group {
-                self.refuse(one, &why).await?;
+                self.refuse_line(one, &why).await?;
                 continue;
             }
             // Most answers name the parameter.
-            let said = why.to_lowercase();
+            let message = why.to_lowercase();
             let is_named = |at: &usize| {
                 let line = self.lines.get(*at);
-                line.is_some_and(|line| said.contains(&format!("\"{}\"", line.name)))
+                line.is_some_and(|line| message.contains(&format!("\"{}\"", line.name)))
             };
-            let (named, mut others): (Vec<_>, Vec<_>) = group.into_iter().partition(is_named);
-            if others.is_empty() || named.is_empty() {
-                others.extend(named);
+            let (mentioned, mut others): (Vec<_>, Vec<_>) = group.into_iter().partition(is_named);
+            if others.is_empty() || mentioned.is_empty() {
+                others.extend(mentioned);
                 let half = others.split_off(others.len() / 2);
                 groups.extend([half, others]);
             } else {
-                groups.extend(named.into_iter().rev().map(|at| vec![at]));
+                groups.extend(mentioned.into_iter().rev().map(|at| vec![at]));
                 groups.push(others);
             }
         }
@@ -496,20 +496,20 @@ impl Trial<'_> {
     }
 
     /// Handles one refused line: uses another value for it, if there is one.
-    async fn refuse(&mut self, at: usize, why: &str) -> Option<()> {
+    async fn refuse_line(&mut self, at: usize, why: &str) -> Option<()> {
         let line = self.lines.get(at)?.clone();
-        let reason = reason(why);
+        let reason = error_reason(why);
         if line.name == PRELOAD_PARAMETER && self.whole {
             return self.refuse_libraries(at, &line, &reason).await;
         }
         let mut instead = Vec::new();
-        if let SettingSource::Ours(section) = line.place {
-            instead.extend(nearest(why));
+        if let SettingSource::Ours(section) = line.source {
+            instead.extend(nearest_valid_value(why));
             if instead.is_empty() && why.contains("exceeds integer range") {
                 let extreme = if line.value.starts_with('-') { i32::MIN } else { i32::MAX };
                 instead.push(extreme.to_string());
-                if let TrialResult::No(why) = self.ask_with(at, &extreme.to_string()).await {
-                    instead.extend(nearest(&why));
+                if let TrialResult::Refused(why) = self.try_value(at, &extreme.to_string()).await {
+                    instead.extend(nearest_valid_value(&why));
                 }
             }
             // A standby needs some value for these parameters.
@@ -517,20 +517,20 @@ impl Trial<'_> {
             instead.extend(default().filter(|_| section == "parameters"));
         }
         for value in instead {
-            match self.ask_with(at, &value).await {
-                TrialResult::Yes => {
-                    let shown = line.shown();
+            match self.try_value(at, &value).await {
+                TrialResult::Accepted => {
+                    let label = line.describe();
                     self.remarks
-                        .push(format!("{shown} is not possible, {value:?} is used: {reason}"));
+                        .push(format!("{label} is not possible, {value:?} is used: {reason}"));
                     self.refused.insert(at, Some(value));
-                    self.taken.insert(at);
+                    self.accepted.insert(at);
                     return Some(());
                 }
-                TrialResult::No(_) => {}
+                TrialResult::Refused(_) => {}
                 TrialResult::NoAnswer => return None,
             }
         }
-        self.remarks.push(format!("{} is left out: {reason}", line.shown()));
+        self.remarks.push(format!("{} is left out: {reason}", line.describe()));
         self.refused.insert(at, None);
         Some(())
     }
@@ -538,55 +538,55 @@ impl Trial<'_> {
     /// Leaves out libraries that are not installed, except those that the server had before. Data, or the
     /// rights to read it, may depend on them, so a failed start is better.
     async fn refuse_libraries(&mut self, at: usize, line: &TrialLine, reason: &str) -> Option<()> {
-        let (mut kept, mut missing) = (Vec::new(), Vec::new());
+        let (mut present, mut missing) = (Vec::new(), Vec::new());
         for library in libraries(&line.value) {
-            match self.ask_with(at, &library).await {
-                TrialResult::No(why) if why.contains(MISSING_LIBRARY_ERROR) => {
+            match self.try_value(at, &library).await {
+                TrialResult::Refused(why) if why.contains(MISSING_LIBRARY_ERROR) => {
                     missing.push(library)
                 }
-                TrialResult::Yes | TrialResult::No(_) => kept.push(library),
+                TrialResult::Accepted | TrialResult::Refused(_) => present.push(library),
                 TrialResult::NoAnswer => return None,
             }
         }
         if missing.is_empty() || !self.may_go_without(line, &missing) {
-            self.say_that_the_start_will_fail(line, reason);
+            self.warn_of_failing_start(line, reason);
             self.lines.get_mut(at)?.clone_from(line);
             return Some(());
         }
-        let (shown, missing) = (line.shown(), missing.join(", "));
+        let (label, missing) = (line.describe(), missing.join(", "));
         self.remarks
-            .push(format!("{shown}: {missing} is not installed here and left out: {reason}"));
-        self.refused.insert(at, Some(kept.join(", ")).filter(|list| !list.is_empty()));
+            .push(format!("{label}: {missing} is not installed here and left out: {reason}"));
+        self.refused.insert(at, Some(present.join(", ")).filter(|list| !list.is_empty()));
         Some(())
     }
 
     /// True if the server had none of these libraries before. Data, or the rights to read it, may depend on
     /// the others.
     fn may_go_without(&self, line: &TrialLine, libraries: &[String]) -> bool {
-        let ours = matches!(line.place, SettingSource::Ours(_));
-        ours && !libraries.iter().any(|library| self.question.preloaded.contains(library))
+        let ours = matches!(line.source, SettingSource::Ours(_));
+        ours && !libraries.iter().any(|library| self.key.preloaded.contains(library))
     }
 
-    fn say_that_the_start_will_fail(&mut self, line: &TrialLine, reason: &str) {
+    fn warn_of_failing_start(&mut self, line: &TrialLine, reason: &str) {
         let advice = "the next start will fail: install what is missing, or take it out";
-        self.remarks.push(format!("{} cannot be loaded; {advice}: {reason}", line.shown()));
+        self.remarks.push(format!("{} cannot be loaded; {advice}: {reason}", line.describe()));
     }
 
     /// Tries another value for this line, and keeps that value.
-    async fn ask_with(&mut self, at: usize, value: &str) -> TrialResult {
+    async fn try_value(&mut self, at: usize, value: &str) -> TrialResult {
         if let Some(line) = self.lines.get_mut(at) {
-            line.value = match line.place {
+            line.value = match line.source {
                 SettingSource::Ours(_) => value.to_owned(),
                 SettingSource::Included(_) | SettingSource::Auto(_) => {
                     format!("{} = '{}'", line.name, quote(value))
                 }
             };
         }
-        let attempt = self.taken.iter().copied().chain([at]).collect();
-        self.ask(&attempt).await
+        let attempt = self.accepted.iter().copied().chain([at]).collect();
+        self.run_with_lines(&attempt).await
     }
 
-    async fn ask(&mut self, lines: &BTreeSet<usize>) -> TrialResult {
+    async fn run_with_lines(&mut self, lines: &BTreeSet<usize>) -> TrialResult {
         let text: String = lines
             .iter()
             .filter_map(|at| self.lines.get(*at))
@@ -597,10 +597,10 @@ impl Trial<'_> {
         if !matches!(run_blocking(move || std::fs::write(write, text)).await, Some(Ok(()))) {
             return TrialResult::NoAnswer;
         }
-        let mut command = Command::new(&self.question.program);
+        let mut command = Command::new(&self.key.program);
         // PostgreSQL allows root to run it only if `-C` comes first.
         let what = if self.whole { "shared_memory_size" } else { "server_version" };
-        command.arg0(&self.question.called).args(["-C", what]).arg("-D").arg(&self.trial_dir);
+        command.arg0(&self.key.called).args(["-C", what]).arg("-D").arg(&self.trial_dir);
         for option in READABLE_ERROR_OPTIONS {
             command.args(["-c", option]);
         }
@@ -613,17 +613,17 @@ impl Trial<'_> {
             command.args(["-c", "ssl=off"]);
         }
         command.env("LC_ALL", "C").env_remove("PGDATA").current_dir(&self.trial_dir);
-        let ended = SubprocessOptions::new("postgres -C").by(self.by).quiet().ended(command).await;
+        let ended = SubprocessOptions::new("postgres -C").by(self.by).quiet().run(command).await;
         match ended {
             Ok(ended) if ended.status.success() => {
                 if !self.whole {
                     let digits = ended.stdout.trim().chars().take_while(char::is_ascii_digit);
                     self.major = digits.collect::<String>().parse().unwrap_or(self.major);
                 }
-                TrialResult::Yes
+                TrialResult::Accepted
             }
             Ok(ended) if is_machine_failure(&ended.last_lines) => TrialResult::NoAnswer,
-            Ok(ended) if ended.status.code() == Some(1) => TrialResult::No(ended.last_lines),
+            Ok(ended) if ended.status.code() == Some(1) => TrialResult::Refused(ended.last_lines),
             Ok(_) | Err(_) => TrialResult::NoAnswer,
         }
     }
@@ -637,27 +637,27 @@ impl Trial<'_> {
         };
         let is_refused = |at: &usize| self.refused.contains_key(at);
         for (at, value) in &self.refused {
-            if let Some(TrialLine { place: SettingSource::Ours(_), name, .. }) =
-                self.question.lines.get(*at)
+            if let Some(TrialLine { source: SettingSource::Ours(_), name, .. }) =
+                self.key.lines.get(*at)
             {
                 outcome.changed.insert(name.clone(), value.clone());
             }
         }
-        let lines = self.question.lines.iter().enumerate();
+        let lines = self.key.lines.iter().enumerate();
         let of_files =
-            lines.clone().filter(|(_, line)| matches!(line.place, SettingSource::Included(_)));
+            lines.clone().filter(|(_, line)| matches!(line.source, SettingSource::Included(_)));
         if of_files.clone().any(|(at, _)| is_refused(&at)) {
-            let kept = of_files.filter(|(at, _)| !is_refused(at));
-            outcome.included = Some(kept.map(|(_, line)| line.text() + "\n").collect());
+            let accepted_lines = of_files.filter(|(at, _)| !is_refused(at));
+            outcome.included = Some(accepted_lines.map(|(_, line)| line.text() + "\n").collect());
         }
         let refused: BTreeSet<usize> = lines
             .filter(|(at, _)| is_refused(at))
             .filter_map(
-                |(_, line)| if let SettingSource::Auto(at) = line.place { Some(at) } else { None },
+                |(_, line)| if let SettingSource::Auto(at) = line.source { Some(at) } else { None },
             )
             .collect();
-        let auto_conf = included_files::mark(&self.question.auto_conf, &refused);
-        outcome.auto_conf = Some(auto_conf).filter(|text| *text != self.question.auto_conf);
+        let auto_conf = included_files::mark(&self.key.auto_conf, &refused);
+        outcome.auto_conf = Some(auto_conf).filter(|text| *text != self.key.auto_conf);
         outcome
     }
 }
@@ -684,7 +684,7 @@ pub(crate) fn is_machine_failure(output: &str) -> bool {
 
 /// Returns the program's message without the agent's own file names: `unrecognized configuration parameter
 /// "wrok_mem"`.
-pub(crate) fn reason(why: &str) -> String {
+pub(crate) fn error_reason(why: &str) -> String {
     let lines = why.lines().filter(|line| !line.ends_with("contains errors"));
     let plain = lines.map(|line| {
         let levels = ["LOG:", "FATAL:", "ERROR:", "HINT:", "DETAIL:", "WARNING:", "postgres:"];
@@ -696,10 +696,10 @@ pub(crate) fn reason(why: &str) -> String {
 
 /// Returns the nearest possible value, if the message contains the range: `5 is outside the valid range for
 /// parameter "x" (10 .. 100)`.
-fn nearest(why: &str) -> Option<String> {
+fn nearest_valid_value(why: &str) -> Option<String> {
     let line =
         why.lines().find(|line| line.contains(" is outside the valid range for parameter "))?;
-    let (given, rest) = line.split_once(" is outside ")?;
+    let (value_text, rest) = line.split_once(" is outside ")?;
     let (_, range) = rest.rsplit_once('(')?;
     let (low, high) = range.trim_end_matches([')', '.', ' ']).split_once(" .. ")?;
     let number = |text: &str| -> Option<f64> {
@@ -707,7 +707,7 @@ fn nearest(why: &str) -> Option<String> {
         let unit = text.find(|c: char| !c.is_ascii_digit() && !"+-.e".contains(c));
         text.get(..unit.unwrap_or(text.len()))?.parse().ok()
     };
-    let nearest = if number(given)? < number(low)? { low } else { high };
+    let nearest = if number(value_text)? < number(low)? { low } else { high };
     Some(nearest.trim().to_owned())
 }
 
@@ -719,25 +719,25 @@ const MAX_KNOWN_RESULTS: usize = 6;
 pub struct TrialCache(Vec<(Arc<TrialKey>, Arc<AcceptedParameters>)>);
 
 impl TrialCache {
-    pub fn find(&self, question: &TrialKey) -> Option<Arc<AcceptedParameters>> {
+    pub fn find(&self, key: &TrialKey) -> Option<Arc<AcceptedParameters>> {
         let mut known = self.0.iter();
-        known.find(|(asked, _)| **asked == *question).map(|(_, taken)| taken.clone())
+        known.find(|(cached_key, _)| **cached_key == *key).map(|(_, accepted)| accepted.clone())
     }
 
     /// Forgets results with missing libraries, which may have been installed since. (PG-454)
     pub fn forget_missing(&mut self) {
         let is_missing = |remark: &String| remark.contains(MISSING_LIBRARY_ERROR);
-        self.0.retain(|(_, taken)| !taken.remarks.iter().any(is_missing));
+        self.0.retain(|(_, accepted)| !accepted.remarks.iter().any(is_missing));
     }
 
     /// Keeps a complete result. A partial one tells about the machine at that moment, not about the configuration.
     /// (PG-643)
-    pub fn remember(&mut self, question: TrialKey, taken: Arc<AcceptedParameters>) {
-        if taken.is_partial {
+    pub fn remember(&mut self, key: TrialKey, accepted: Arc<AcceptedParameters>) {
+        if accepted.is_partial {
             return;
         }
         self.0.truncate(MAX_KNOWN_RESULTS - 1);
-        self.0.insert(0, (Arc::new(question), taken));
+        self.0.insert(0, (Arc::new(key), accepted));
     }
 }
 
@@ -754,7 +754,7 @@ pub(crate) async fn read_parameter(
     command.arg(config_file);
     let by = Deadline::in_ms(10_000);
     let ended =
-        SubprocessOptions::new("postgres -C").cancel(cancel).by(by).quiet().ended(command).await?;
+        SubprocessOptions::new("postgres -C").cancel(cancel).by(by).quiet().run(command).await?;
     Ok(if ended.status.success() { ended.stdout.trim().to_owned() } else { String::new() })
 }
 
@@ -804,9 +804,12 @@ mod tests {
                 "0",
             ),
         ] {
-            assert_eq!(nearest(why).as_deref(), Some(expected), "{why}");
+            assert_eq!(nearest_valid_value(why).as_deref(), Some(expected), "{why}");
         }
-        assert_eq!(nearest("LOG:  parameter \"autovacuum\" requires a Boolean value"), None);
+        assert_eq!(
+            nearest_valid_value("LOG:  parameter \"autovacuum\" requires a Boolean value"),
+            None
+        );
     }
 
     /// Proves PG-548.
@@ -820,7 +823,7 @@ mod tests {
         }
         let libdir = library_dir(&at("bin/postgres")).unwrap();
         let search = format!("$libdir:{}", at("more").display());
-        let places = LibraryPlaces { libdir, search };
+        let places = LibrarySearchPath { libdir, search };
         let (session, local) = ("session_preload_libraries", "local_preload_libraries");
         for (parameter, name, expected) in [
             (session, "b", false),
@@ -843,11 +846,11 @@ mod tests {
     fn a_reason_is_one_line_without_our_files() {
         let why = "LOG:  unrecognized configuration parameter \"a\" in file \"/tmp/x/postgresql.conf\" line 1\n\
                    FATAL:  configuration file \"/tmp/x/postgresql.conf\" contains errors";
-        assert_eq!(reason(why), "unrecognized configuration parameter \"a\"");
+        assert_eq!(error_reason(why), "unrecognized configuration parameter \"a\"");
         let why =
             "LOG:  invalid value for parameter \"b\": \"1 mb\"\nHINT:  Valid units are \"MB\".";
         assert_eq!(
-            reason(why),
+            error_reason(why),
             "invalid value for parameter \"b\": \"1 mb\"; Valid units are \"MB\""
         );
     }

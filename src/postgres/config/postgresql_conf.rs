@@ -25,7 +25,7 @@ pub enum RecoverySettings {
     /// Those of a standby of this upstream; `None`: a standby without an upstream. (PG-211)
     Standby(Option<Upstream>),
     /// Exactly these, for a custom bootstrap with `recovery_conf`. (PG-104)
-    Given(BTreeMap<String, String>),
+    Explicit(BTreeMap<String, String>),
     /// Those that the restore tool of a custom bootstrap has left, with its signal files. (PG-105)
     Existing,
 }
@@ -36,7 +36,7 @@ pub fn recovery_parameters(
     recovery: &RecoverySettings,
     major: u32,
 ) -> BTreeMap<String, String> {
-    let mut found = BTreeMap::new();
+    let mut values = BTreeMap::new();
     let known = |name: &str| match name {
         "standby_mode" | "trigger_file" => None,
         "promote_trigger_file" => (major < 16).then(|| name.to_owned()),
@@ -44,10 +44,10 @@ pub fn recovery_parameters(
     };
     match recovery {
         RecoverySettings::Primary | RecoverySettings::Existing => {}
-        RecoverySettings::Given(given) => {
-            for (name, value) in given {
+        RecoverySettings::Explicit(recovery_conf) => {
+            for (name, value) in recovery_conf {
                 if let Some(name) = known(name) {
-                    found.insert(name, value.clone());
+                    values.insert(name, value.clone());
                 }
             }
         }
@@ -55,7 +55,7 @@ pub fn recovery_parameters(
             for (name, value) in &settings.recovery_conf {
                 let ours = name.starts_with("recovery_target") || name.starts_with("primary_");
                 if let Some(name) = known(name).filter(|_| !ours) {
-                    found.insert(name, value.clone());
+                    values.insert(name, value.clone());
                 }
             }
             let remote = settings
@@ -69,26 +69,26 @@ pub fn recovery_parameters(
                 if several && remote.is_some() {
                     info.set("target_session_attrs", "read-write");
                 }
-                found.insert("primary_conninfo".into(), info.to_text(major));
+                values.insert("primary_conninfo".into(), info.to_text(major));
                 let slot = match remote {
                     Some(remote) => remote.primary_slot_name.clone(), // PG-215
                     None => Some(settings.name.to_string()),
                 };
                 if let Some(slot) = slot.filter(|_| settings.use_slots) {
                     let slot = hathi_dcs::MemberName::from(slot.as_str()).slot_name();
-                    found.insert("primary_slot_name".into(), slot);
+                    values.insert("primary_slot_name".into(), slot);
                 }
             }
             if let Some(delay) = remote.and_then(|it| it.recovery_min_apply_delay.as_ref()) {
-                found.insert("recovery_min_apply_delay".into(), delay.clone()); // PG-217
+                values.insert("recovery_min_apply_delay".into(), delay.clone()); // PG-217
             }
             for name in ["", "_lsn", "_name", "_time", "_xid"] {
-                found.insert(format!("recovery_target{name}"), String::new());
+                values.insert(format!("recovery_target{name}"), String::new());
             }
-            found.insert("recovery_target_timeline".into(), "latest".into());
+            values.insert("recovery_target_timeline".into(), "latest".into());
         }
     }
-    found
+    values
 }
 
 /// Returns how a standby connects to `upstream`; `None` if its record has no usable address.
@@ -205,28 +205,28 @@ pub fn access_file(
 
 /// Returns postgresql.auto.conf without its recovery parameters; `None` if it has none. (PG-173)
 pub fn cleaned_auto_conf(text: &str) -> Option<String> {
-    let speaks_of_it = |line: &&str| {
+    let sets_recovery_parameter = |line: &&str| {
         let name = line.trim_start().split(|c: char| c == '=' || c.is_whitespace()).next();
         name.is_some_and(|name| is_recovery(&name.to_ascii_lowercase()))
     };
-    let dirty = text.lines().any(|line| speaks_of_it(&line));
+    let dirty = text.lines().any(|line| sets_recovery_parameter(&line));
     dirty.then(|| {
-        let kept = text.split_inclusive('\n').filter(|line| !speaks_of_it(line));
-        kept.collect()
+        let remaining = text.split_inclusive('\n').filter(|line| !sets_recovery_parameter(line));
+        remaining.collect()
     })
 }
 
 /// Returns the recovery parameters of a postgresql.conf that this agent or Patroni wrote.
 pub fn written_recovery(text: &str) -> BTreeMap<String, String> {
-    let mut found = BTreeMap::new();
+    let mut values = BTreeMap::new();
     for line in text.lines() {
         if let Some((name, value)) = written_line(line)
             && is_recovery(name)
         {
-            found.insert(name.to_owned(), value);
+            values.insert(name.to_owned(), value);
         }
     }
-    found
+    values
 }
 
 /// Returns the value of one parameter in a file that this agent or Patroni wrote.

@@ -1,6 +1,6 @@
 //! Writes files atomically, with the modes of PostgreSQL's own files. (PG-355, PG-356, PG-452)
 
-use crate::data_dir::start_requirements::only_the_file;
+use crate::data_dir::start_requirements::is_file_writable;
 use rustix::fs::Mode;
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -40,7 +40,7 @@ pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
         let _ = std::fs::remove_file(&temporary);
     }
     match result {
-        Err(why) if why.kind() == io::ErrorKind::PermissionDenied && only_the_file(path) => {
+        Err(why) if why.kind() == io::ErrorKind::PermissionDenied && is_file_writable(path) => {
             let mut file = std::fs::OpenOptions::new().write(true).truncate(true).open(path)?;
             file.write_all(content)?;
             file.sync_all()
@@ -90,11 +90,11 @@ pub fn remove(path: &Path) -> io::Result<()> {
 
 /// Creates a missing directory, and checks that files can be created in it. (PG-021)
 pub fn ensure_writable(directory: &Path) -> Result<(), String> {
-    let tell = |why: io::Error| format!("directory {} : {why}", directory.display());
+    let with_path = |why: io::Error| format!("directory {} : {why}", directory.display());
     if !directory.is_dir() {
-        std::fs::create_dir_all(directory).map_err(tell)?;
+        std::fs::create_dir_all(directory).map_err(with_path)?;
     }
-    tempfile::Builder::new().prefix(".hathi").tempfile_in(directory).map(|_| ()).map_err(tell)
+    tempfile::Builder::new().prefix(".hathi").tempfile_in(directory).map(|_| ()).map_err(with_path)
 }
 
 /// Returns the directories outside that belong to a data directory, each as link and target: a linked

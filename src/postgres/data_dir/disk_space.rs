@@ -15,7 +15,7 @@ pub struct DiskSpace {
 pub fn read(data_dir: &Path) -> Vec<(PathBuf, io::Result<DiskSpace>)> {
     let wal = data_dir.join("pg_wal");
     // Only PostgreSQL's user can look into the data directory.
-    let device = |path: &Path| stat(path).ok().map(|found| found.st_dev);
+    let device = |path: &Path| stat(path).ok().map(|status| status.st_dev);
     let is_apart = device(&wal).is_some_and(|wal| device(data_dir) != Some(wal));
     let paths = std::iter::once(data_dir).chain(is_apart.then_some(wal.as_path()));
     paths.map(|path| (path.to_owned(), measure(path))).collect()

@@ -24,12 +24,13 @@ const SUPPORTED_MAJORS: std::ops::RangeInclusive<u32> = 13..=19;
 pub fn preflight(settings: &PostgresSettings) -> Result<(), String> {
     if rustix::process::geteuid().is_root() {
         let owner = std::fs::metadata(&settings.data_dir).map(|meta| meta.uid());
-        let who = owner.map_or_else(|_| "postgres".into(), |uid| format!("the user with id {uid}"));
-        return Err(format!("PostgreSQL does not run as root: start hathi as {who}"));
+        let owner_name =
+            owner.map_or_else(|_| "postgres".into(), |uid| format!("the user with id {uid}"));
+        return Err(format!("PostgreSQL does not run as root: start hathi as {owner_name}"));
     }
-    programs(settings)?;
-    data_dir(settings)?;
-    passfile(settings)?;
+    check_programs(settings)?;
+    check_data_dir(settings)?;
+    check_passfile(settings)?;
     if let Some(line) = start_requirements::obstacles(settings).into_iter().next() {
         return Err(line);
     }
@@ -39,7 +40,7 @@ pub fn preflight(settings: &PostgresSettings) -> Result<(), String> {
     {
         return Err(why);
     }
-    port(settings)
+    check_port(settings)
 }
 
 /// Returns one line if `postgresql.pg_hba` certainly locks out the agent itself, in whatever role. Such a cluster
@@ -54,7 +55,7 @@ fn own_login_in_role(settings: &PostgresSettings) -> Option<String> {
     }
     let host = settings.local_host(settings.use_unix_socket);
     let any = |listen: &str| listen.split(',').any(|a| matches!(a.trim(), "*" | "::" | "::1"));
-    let doors = if host.starts_with('/') {
+    let clients = if host.starts_with('/') {
         vec![HbaClient::Socket]
     } else if host == "localhost" {
         let v4 = HbaClient::Address(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST));
@@ -65,10 +66,10 @@ fn own_login_in_role(settings: &PostgresSettings) -> Option<String> {
     };
     let user = settings.superuser.username.as_deref()?;
     let database = &settings.database;
-    let locked_out = doors
+    let locked_out = clients
         .iter()
         .all(|from| hba::admits(&settings.pg_hba, *from, database, user) == HbaVerdict::No);
-    let line = match doors.first()? {
+    let line = match clients.first()? {
         HbaClient::Socket => format!("local {database} {user} scram-sha-256"),
         HbaClient::Address(ip) => {
             let bits = if ip.is_ipv4() { 32 } else { 128 };
@@ -85,7 +86,7 @@ fn own_login_in_role(settings: &PostgresSettings) -> Option<String> {
 }
 
 /// Fails if the path of the passfile belongs to something else. (PG-330)
-fn passfile(settings: &PostgresSettings) -> Result<(), String> {
+fn check_passfile(settings: &PostgresSettings) -> Result<(), String> {
     if !settings.pgpass.exists() || settings.pgpass.is_file() {
         return Ok(());
     }
@@ -93,8 +94,8 @@ fn passfile(settings: &PostgresSettings) -> Result<(), String> {
     Err(format!("postgresql.pgpass: {path} exists and is not a file: name another one"))
 }
 
-fn programs(settings: &PostgresSettings) -> Result<(), String> {
-    let place = match &settings.bin_dir {
+fn check_programs(settings: &PostgresSettings) -> Result<(), String> {
+    let location = match &settings.bin_dir {
         Some(dir) => format!("in postgresql.bin_dir {}", dir.display()),
         None => "on the PATH: set postgresql.bin_dir".to_owned(),
     };
@@ -106,7 +107,7 @@ fn programs(settings: &PostgresSettings) -> Result<(), String> {
         if !settings.has_binary(name) {
             let file = settings.binary(name);
             return Err(format!(
-                "{} is not {place}",
+                "{} is not {location}",
                 file.file_name().unwrap_or_default().display()
             ));
         }
@@ -153,18 +154,18 @@ fn major_of(version: &str) -> Option<u32> {
     digits.parse().ok()
 }
 
-fn data_dir(settings: &PostgresSettings) -> Result<(), String> {
+fn check_data_dir(settings: &PostgresSettings) -> Result<(), String> {
     let path = &settings.data_dir;
-    let shown = path.display();
+    let path_text = path.display();
     match std::fs::metadata(path) {
         Ok(meta) if !meta.is_dir() => {
-            Err(format!("postgresql.data_dir: {shown} is not a directory"))
+            Err(format!("postgresql.data_dir: {path_text} is not a directory"))
         }
         Ok(meta) => {
-            let me = rustix::process::geteuid().as_raw();
-            if meta.uid() != me {
+            let own_uid = rustix::process::geteuid().as_raw();
+            if meta.uid() != own_uid {
                 return Err(format!(
-                    "postgresql.data_dir: {shown} belongs to the user with id {}, and hathi runs as {me}",
+                    "postgresql.data_dir: {path_text} belongs to the user with id {}, and hathi runs as {own_uid}",
                     meta.uid()
                 ));
             }
@@ -172,29 +173,31 @@ fn data_dir(settings: &PostgresSettings) -> Result<(), String> {
             if is_used && meta.mode() & 0o027 != 0 {
                 let mode = meta.mode() & 0o777;
                 return Err(format!(
-                    "postgresql.data_dir: {shown} has mode {mode:o}, PostgreSQL wants 700 or 750"
+                    "postgresql.data_dir: {path_text} has mode {mode:o}, PostgreSQL wants 700 or 750"
                 ));
             }
-            writable("postgresql.data_dir", path)
+            check_writable("postgresql.data_dir", path)
         }
         Err(why) if why.kind() == std::io::ErrorKind::NotFound => {
             let parent = path.ancestors().skip(1).find(|parent| parent.exists());
             let parent = parent.unwrap_or(Path::new("/"));
-            writable("postgresql.data_dir", parent).map_err(|why| {
-                format!("{why}; {shown} cannot be made there: correct the path or make it by hand")
+            check_writable("postgresql.data_dir", parent).map_err(|why| {
+                format!(
+                    "{why}; {path_text} cannot be made there: correct the path or make it by hand"
+                )
             })
         }
-        Err(why) => Err(format!("postgresql.data_dir: {shown}: {why}")),
+        Err(why) => Err(format!("postgresql.data_dir: {path_text}: {why}")),
     }
 }
 
-fn writable(key: &str, path: &Path) -> Result<(), String> {
+fn check_writable(key: &str, path: &Path) -> Result<(), String> {
     access(path, Access::WRITE_OK | Access::EXEC_OK)
         .map_err(|why| format!("{key}: cannot write to {}: {why}", path.display()))
 }
 
 /// Fails if another program uses the port. A running PostgreSQL of this data directory is no obstacle.
-fn port(settings: &PostgresSettings) -> Result<(), String> {
+fn check_port(settings: &PostgresSettings) -> Result<(), String> {
     if hathi_process::find(&settings.data_dir).is_some() {
         return Ok(());
     }
@@ -248,11 +251,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut settings = PostgresSettings::new("a", "s", dir.path().join("data"), 1);
         settings.pgpass = dir.path().join("pgpass");
-        assert_eq!(passfile(&settings), Ok(()), "it will be made");
+        assert_eq!(check_passfile(&settings), Ok(()), "it will be made");
         std::fs::write(&settings.pgpass, "").unwrap();
-        assert_eq!(passfile(&settings), Ok(()));
+        assert_eq!(check_passfile(&settings), Ok(()));
         settings.pgpass = dir.path().to_owned();
-        assert!(passfile(&settings).unwrap_err().starts_with("postgresql.pgpass: "));
+        assert!(check_passfile(&settings).unwrap_err().starts_with("postgresql.pgpass: "));
     }
 
     #[test]
@@ -262,24 +265,24 @@ mod tests {
         let taken = TcpListener::bind(("127.0.0.1", busy)).unwrap();
         let mut settings = PostgresSettings::new("a", "s", dir.path().join("data"), busy);
         settings.bin_dir = Some(dir.path().join("bin"));
-        let error = programs(&settings).unwrap_err();
+        let error = check_programs(&settings).unwrap_err();
         assert!(error.contains("postgres") && error.contains("bin_dir"), "{error}");
-        let error = port(&settings).unwrap_err();
+        let error = check_port(&settings).unwrap_err();
         assert!(error.contains(&busy.to_string()) && error.contains("in use"), "{error}");
         drop(taken);
-        assert_eq!(port(&settings), Ok(()));
+        assert_eq!(check_port(&settings), Ok(()));
         settings.listen_addresses = "192.0.2.1".into();
-        assert!(port(&settings).unwrap_err().contains("192.0.2.1"));
-        assert_eq!(data_dir(&settings), Ok(()), "it can be made");
+        assert!(check_port(&settings).unwrap_err().contains("192.0.2.1"));
+        assert_eq!(check_data_dir(&settings), Ok(()), "it can be made");
         std::fs::write(&settings.data_dir, "").unwrap();
-        assert!(data_dir(&settings).unwrap_err().contains("not a directory"));
+        assert!(check_data_dir(&settings).unwrap_err().contains("not a directory"));
         std::fs::remove_file(&settings.data_dir).unwrap();
         std::fs::create_dir(&settings.data_dir).unwrap();
         std::fs::write(settings.data_dir.join("PG_VERSION"), "15").unwrap();
         let mode = |mode| std::os::unix::fs::PermissionsExt::from_mode(mode);
         std::fs::set_permissions(&settings.data_dir, mode(0o755)).unwrap();
-        assert!(data_dir(&settings).unwrap_err().contains("755"));
+        assert!(check_data_dir(&settings).unwrap_err().contains("755"));
         std::fs::set_permissions(&settings.data_dir, mode(0o700)).unwrap();
-        assert_eq!(data_dir(&settings), Ok(()));
+        assert_eq!(check_data_dir(&settings), Ok(()));
     }
 }

@@ -57,7 +57,7 @@ impl PreservedFiles {
     ///
     /// # Errors
     /// A file that cannot be written.
-    pub fn put_back(&self, settings: &PostgresSettings) -> io::Result<()> {
+    pub fn restore(&self, settings: &PostgresSettings) -> io::Result<()> {
         if self.major != major_version(&settings.data_dir) {
             return Ok(());
         }
@@ -98,7 +98,7 @@ mod tests {
         for name in ["pg_hba.conf", "pg_ident.conf", "postgresql.base.conf"] {
             write(name, "theirs\n");
         }
-        own.put_back(&settings).unwrap();
+        own.restore(&settings).unwrap();
         let read = |name: &str| std::fs::read_to_string(at(name)).unwrap();
         assert_eq!(read("pg_hba.conf"), "host all app 10.1.1.1/32 scram-sha-256\n");
         assert_eq!(
@@ -107,7 +107,7 @@ mod tests {
         );
         write("PG_VERSION", "17\n");
         write("pg_hba.conf", "theirs\n");
-        own.put_back(&settings).unwrap();
+        own.restore(&settings).unwrap();
         assert_eq!(read("pg_hba.conf"), "theirs\n", "another major version");
     }
 }

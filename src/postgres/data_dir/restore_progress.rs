@@ -31,8 +31,8 @@ impl RestoreStep {
     ];
 
     pub fn word(self) -> &'static str {
-        let found = Self::ALL.iter().find(|(step, _)| *step == self);
-        found.map(|(_, word)| *word).unwrap_or_default()
+        let entry = Self::ALL.iter().find(|(step, _)| *step == self);
+        entry.map(|(_, word)| *word).unwrap_or_default()
     }
 }
 

@@ -12,70 +12,70 @@ use std::path::{Component, Path, PathBuf};
 /// Returns the path of a second passfile, for a login that must not change the first one. It is beside the
 /// first one, or in the directory for temporary files if the first one's directory is not writable.
 pub fn passfile_for(settings: &PostgresSettings, what: &str) -> PathBuf {
-    let beside = settings.pgpass.with_extension(what);
-    match beside.parent().map(may_write) {
-        None | Some(Ok(())) => beside,
+    let sibling = settings.pgpass.with_extension(what);
+    match sibling.parent().map(may_write) {
+        None | Some(Ok(())) => sibling,
         Some(Err(_)) => std::env::temp_dir().join(format!("hathi-{}.{what}", settings.port)),
     }
 }
 
 /// True if this file may be written. If its directory is not writable, it is overwritten in place, as in
 /// Patroni.
-pub fn only_the_file(path: &Path) -> bool {
+pub fn is_file_writable(path: &Path) -> bool {
     path.is_file() && access(path, Access::WRITE_OK).is_ok()
 }
 
 /// Returns one line for each path that would keep PostgreSQL from starting, in whatever role: setting, path,
 /// user, what to do.
 pub fn obstacles(settings: &PostgresSettings) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut issues = Vec::new();
     for settings in settings.clone().in_each_role() {
         for obstacle in obstacles_in_role(&settings) {
-            if !found.contains(&obstacle) {
-                found.push(obstacle);
+            if !issues.contains(&obstacle) {
+                issues.push(obstacle);
             }
         }
     }
-    found
+    issues
 }
 
 fn obstacles_in_role(settings: &PostgresSettings) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut issues = Vec::new();
     let key_of = |name: &str| format!("postgresql.{}.{name}", settings.section_of(name));
-    let directory = |found: &mut Vec<String>, key: &str, directory: &Path, advice: &str| {
-        if let Err((place, why)) = may_write(directory) {
-            found.push(format!(
+    let directory = |issues: &mut Vec<String>, key: &str, directory: &Path, advice: &str| {
+        if let Err((denied_path, why)) = may_write(directory) {
+            issues.push(format!(
                 "{key}: {} cannot write to {} ({why}); {advice}",
-                this_user(),
-                place.display()
+                process_user(),
+                denied_path.display()
             ));
         }
     };
     if settings.config_dir != settings.data_dir {
         // It may be missing: Debian's own bootstrap creates it.
         let advice = "change its owner, or set another one";
-        directory(&mut found, "postgresql.config_dir", &settings.config_dir, advice);
+        directory(&mut issues, "postgresql.config_dir", &settings.config_dir, advice);
     }
     let pgpass = &settings.pgpass;
-    if let Some(parent) = pgpass.parent().filter(|_| !only_the_file(pgpass)) {
+    if let Some(parent) = pgpass.parent().filter(|_| !is_file_writable(pgpass)) {
         let advice = format!(
             "set it to a file in a directory of this user (it is {} now, by default in the home directory)",
             pgpass.display()
         );
-        directory(&mut found, "postgresql.pgpass", parent, &advice);
+        directory(&mut issues, "postgresql.pgpass", parent, &advice);
     }
     if let Some(owner) = owned_by_another(pgpass) {
-        found.push(format!(
+        issues.push(format!(
             "postgresql.pgpass: {} belongs to the user with id {owner} and cannot be replaced by {}; remove \
              it, or name another file",
             pgpass.display(),
-            this_user()
+            process_user()
         ));
     }
     let sockets = key_of("unix_socket_directories");
     let advice = "set it to a directory that this user may write to, such as /tmp";
     for path in settings.socket_directories().unwrap_or_else(|| default_sockets(settings)) {
-        directory(&mut found, &sockets, &path, advice);
+        directory(&mut issues, &sockets, &path, advice);
     }
     let parameter = |name: &str| settings.parameters.get(name).map(String::as_str);
     let is_on = |name: &str| {
@@ -85,7 +85,7 @@ fn obstacles_in_role(settings: &PostgresSettings) -> Vec<String> {
     if let Some(path) = parameter("log_directory").filter(|_| is_on("logging_collector")) {
         let advice = "change its owner, or set another one";
         let path = settings.data_dir.join(path);
-        directory(&mut found, &key_of("log_directory"), &path, advice);
+        directory(&mut issues, &key_of("log_directory"), &path, advice);
     }
     let waldir = |(name, value): &(String, Option<String>)| match name.split_once('=') {
         Some(("waldir", path)) => Some(path.to_owned()),
@@ -95,7 +95,7 @@ fn obstacles_in_role(settings: &PostgresSettings) -> Vec<String> {
         && let Some(path) = settings.bootstrap.initdb.iter().find_map(waldir)
     {
         directory(
-            &mut found,
+            &mut issues,
             "bootstrap.initdb.waldir",
             Path::new(&path),
             "change its owner, or set another one",
@@ -109,31 +109,32 @@ fn obstacles_in_role(settings: &PostgresSettings) -> Vec<String> {
         if let Some(path) = path.filter(|path| !path.starts_with(&settings.data_dir))
             && let Err(why) = access(path, Access::READ_OK)
         {
-            found.push(format!(
+            issues.push(format!(
                 "{}: {} cannot read {} ({why}); PostgreSQL does not start without it",
                 key_of(name),
-                this_user(),
+                process_user(),
                 path.display()
             ));
         }
     }
-    found
+    issues
 }
 
 /// Returns the owner of `file`, if only that other user can remove it. In a directory such as `/tmp` every
 /// user may create files, but only their owner may remove them.
 fn owned_by_another(file: &Path) -> Option<u32> {
-    let me = rustix::process::geteuid();
+    let own_user = rustix::process::geteuid();
     let owner = std::fs::metadata(file).ok()?.uid();
     let directory = std::fs::metadata(file.parent()?).ok()?;
-    let shared = directory.mode() & 0o1000 != 0 && directory.uid() != me.as_raw();
-    (shared && owner != me.as_raw() && !me.is_root() && !only_the_file(file)).then_some(owner)
+    let shared = directory.mode() & 0o1000 != 0 && directory.uid() != own_user.as_raw();
+    (shared && owner != own_user.as_raw() && !own_user.is_root() && !is_file_writable(file))
+        .then_some(owner)
 }
 
 /// Checks that files can be created in this directory, or that it could be created. The error has the path
 /// that prevents it.
 pub fn may_write(directory: &Path) -> Result<(), (PathBuf, Errno)> {
-    let wanted = plain(directory);
+    let wanted = normalize_path(directory);
     let there = wanted.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
     if !there.is_dir() {
         return Err((there.to_owned(), Errno::NOTDIR));
@@ -142,7 +143,7 @@ pub fn may_write(directory: &Path) -> Result<(), (PathBuf, Errno)> {
 }
 
 /// Returns the absolute path without `.` and `..`, because a parent may not exist yet.
-fn plain(path: &Path) -> PathBuf {
+fn normalize_path(path: &Path) -> PathBuf {
     let mut plain = std::env::current_dir().unwrap_or_default();
     for part in path.components() {
         match part {
@@ -176,12 +177,12 @@ fn default_sockets(settings: &PostgresSettings) -> Vec<PathBuf> {
 }
 
 /// Returns the user of this process: `postgres`, or `the user with id 999`.
-pub fn this_user() -> String {
+pub fn process_user() -> String {
     let id = rustix::process::geteuid().as_raw();
     let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
     let mut users = users.lines().map(|line| line.split(':').collect::<Vec<_>>());
-    let me = users.find(|fields| fields.get(2).is_some_and(|field| field.parse() == Ok(id)));
-    match me.as_deref().and_then(|fields| fields.first()) {
+    let own_user = users.find(|fields| fields.get(2).is_some_and(|field| field.parse() == Ok(id)));
+    match own_user.as_deref().and_then(|fields| fields.first()) {
         Some(name) => (*name).to_owned(),
         None => format!("the user with id {id}"),
     }

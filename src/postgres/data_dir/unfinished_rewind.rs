@@ -32,7 +32,7 @@ pub fn path(data_dir: &Path, rewind: &UnfinishedRewind) -> PathBuf {
 
 fn file_name(rewind: &UnfinishedRewind) -> String {
     let mut name = format!("{PREFIX}{}.{}", rewind.timeline, rewind.source);
-    // No member has the name that is left. So the directory is copied anew, which is always right.
+    // No member has the name that is left. So the directory is copied again, which is always right.
     while name.len() > NAME_LIMIT {
         name.pop();
     }

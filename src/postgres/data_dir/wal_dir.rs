@@ -37,13 +37,13 @@ pub(crate) fn clear_wal(
     cluster: &SystemId,
 ) -> Result<(), String> {
     let in_the_way = |why: String| {
-        let shown = directory.display();
+        let path_text = directory.display();
         format!(
-            "waldir in postgresql.basebackup: {shown} is not empty, and {why}; empty it or name another directory"
+            "waldir in postgresql.basebackup: {path_text} is not empty, and {why}; empty it or name another directory"
         )
     };
     let failed = |why: std::io::Error| in_the_way(why.to_string());
-    if let Some(owner) = owner(directory, data_dir) {
+    if let Some(owner) = owning_data_dir(directory, data_dir) {
         return Err(in_the_way(format!("is the WAL of {}", owner.display())));
     }
     let entries = std::fs::read_dir(directory).and_then(Iterator::collect::<Result<Vec<_>, _>>);
@@ -56,10 +56,10 @@ pub(crate) fn clear_wal(
             return Err(in_the_way(format!("{name} is no WAL file")));
         }
         match system_id(&entry.path()).filter(|_| is_segment(&name)) {
-            Some(found) if found == *cluster => is_known = true,
-            Some(found) => {
+            Some(segment_system_id) if segment_system_id == *cluster => is_known = true,
+            Some(segment_system_id) => {
                 return Err(in_the_way(format!(
-                    "its WAL is of a cluster with the system identifier {found}, this one has {cluster}"
+                    "its WAL is of a cluster with the system identifier {segment_system_id}, this one has {cluster}"
                 )));
             }
             None => {}
@@ -84,14 +84,14 @@ pub(crate) fn clear_wal(
 
 /// Returns the data directory that uses this WAL: that of a running server, or one beside ours that was set
 /// aside.
-fn owner(directory: &Path, data_dir: &Path) -> Option<PathBuf> {
-    let place = directory.canonicalize().ok()?;
-    let listed = |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten();
-    let running = listed(Path::new("/proc")).map(|entry| entry.path().join("cwd"));
-    let beside = listed(data_dir.parent()?).map(|entry| entry.path());
-    let mut candidates = running.chain(beside);
+fn owning_data_dir(directory: &Path, data_dir: &Path) -> Option<PathBuf> {
+    let real_path = directory.canonicalize().ok()?;
+    let list_entries = |path: &Path| std::fs::read_dir(path).into_iter().flatten().flatten();
+    let running = list_entries(Path::new("/proc")).map(|entry| entry.path().join("cwd"));
+    let siblings = list_entries(data_dir.parent()?).map(|entry| entry.path());
+    let mut candidates = running.chain(siblings);
     let owner = candidates
-        .find(|path| path.join("pg_wal").canonicalize().is_ok_and(|target| target == place))?;
+        .find(|path| path.join("pg_wal").canonicalize().is_ok_and(|target| target == real_path))?;
     Some(owner.canonicalize().unwrap_or(owner))
 }
 

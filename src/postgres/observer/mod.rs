@@ -69,17 +69,17 @@ impl Observer {
     pub(crate) async fn observe_server(self: &Arc<Self>, by: Deadline) -> Observation {
         let settings = self.server.settings();
         let disk = self.data_dir.read_state(&settings, by).await;
-        let held = match (self.supervisor.postmaster(), disk.postmaster) {
-            (Some(held), _) => Some(held),
+        let tracked = match (self.supervisor.postmaster(), disk.postmaster) {
+            (Some(tracked), _) => Some(tracked),
             (None, Some(left))
                 if disk.data_dir == DataDirContent::Empty && !self.server.is_busy() =>
             {
                 stop_abandoned_server(left);
                 None
             }
-            (None, found) => found.and_then(|id| self.adopt_postmaster(id)),
+            (None, pid_file_process) => pid_file_process.and_then(|id| self.adopt_postmaster(id)),
         };
-        let server = match &held {
+        let server = match &tracked {
             None => ServerStatus::Down,
             Some(postmaster) if postmaster.is_frozen() => {
                 ServerStatus::Unresponsive("the postmaster is stopped by a signal".into())
@@ -132,7 +132,7 @@ impl Observer {
                     if why.is_wrong_password() {
                         self.server
                             .active_settings
-                            .change_known_passwords(KnownPasswords::note_refusal); // PG-590
+                            .change_known_passwords(KnownPasswords::record_refusal); // PG-590
                     }
                     if self.supervisor.postmaster().is_none() {
                         ServerStatus::Down
@@ -160,7 +160,7 @@ impl Observer {
             )
             .await;
         }
-        let start_stalls_ms = match &held {
+        let start_stalls_ms = match &tracked {
             Some(postmaster) if server == ServerStatus::Starting => {
                 self.start_stalls_ms(postmaster.id).await
             }
@@ -202,17 +202,17 @@ impl Observer {
         server: ServerStatus,
         alive: bool,
     ) -> Observation {
-        let tracked = self.server.published_state();
-        let facts = self.monitor.last_known();
+        let published = self.server.published_state();
+        let last_known = self.monitor.last_known();
         let is_primary = match &server {
             ServerStatus::Primary { .. } => true,
             ServerStatus::Standby(_) | ServerStatus::Down => false,
             ServerStatus::Starting | ServerStatus::Unresponsive(_) => {
-                matches!(tracked.role, Role::Primary | Role::Promoted)
+                matches!(published.role, Role::Primary | Role::Promoted)
             }
         };
         let answered = matches!(server, ServerStatus::Primary { .. } | ServerStatus::Standby(_));
-        let row = facts.row.filter(|_| answered);
+        let row = last_known.row.filter(|_| answered);
         let (details, mut slots, mut replication) = match row {
             Some(row) => (Some(row.details), row.slots, row.replication),
             None => (None, Vec::new(), ReplicationStatus::default()),
@@ -222,17 +222,17 @@ impl Observer {
         failover.is_users = self.config_files.is_operators_list(settings, &failover.waits_for);
         let bootstrapping = self.server.is_bootstrapping();
         let control = disk.control.as_ref();
-        let creating = bootstrapping || tracked.state == State::CreatingReplica;
+        let creating = bootstrapping || published.state == State::CreatingReplica;
         Observation {
             data_dir: disk.data_dir.clone(),
             alive,
-            state: tracked.state,
-            state_since: tracked.since,
-            role: tracked.role,
+            state: published.state,
+            state_since: published.since,
+            role: published.role,
             server,
             system_id: control.and_then(|c| c.system_id.clone()).filter(|_| !creating),
             slots,
-            pending_restart: if alive { facts.pending } else { BTreeMap::new() },
+            pending_restart: if alive { last_known.pending } else { BTreeMap::new() },
             details,
             can_rewind: settings.use_pg_rewind
                 && settings.has_binary("pg_rewind")
@@ -241,7 +241,7 @@ impl Observer {
             replication,
             fast_stop_ms: self.stopper.longest_fast_stop(),
             disk_stalls_ms: self.data_dir.health.stalls_ms(),
-            copy_progress: self.copy_status.progress(tracked.state),
+            copy_progress: self.copy_status.progress(published.state),
             unfinished_rewind: disk.unfinished_rewind.clone().filter(|_| !is_primary),
             start_stalls_ms: 0,
             storage: StorageStatus::default(),
@@ -262,8 +262,8 @@ impl Observer {
         let ServerStatus::Standby(standby) = &row.server else { return };
         let Some(control) = disk.control.as_ref().filter(|_| standby.replay_paused) else { return };
         let sql = resume_below(&control.limits);
-        let Ok(held) = self.supervisor.session.lock(by).await else { return };
-        let Some(session) = held.as_ref() else { return };
+        let Ok(session_guard) = self.supervisor.session.lock(by).await else { return };
+        let Some(session) = session_guard.as_ref() else { return };
         match session.rows(&sql, by).await {
             Ok(rows) if !rows.is_empty() => tracing::warn!(
                 target: "hathi::postgres",
@@ -418,7 +418,7 @@ mod tests {
                 control,
                 major: 15,
                 has_standby_signal: false,
-                stands_by: false,
+                is_standby_mode: false,
                 pending_step: None,
                 is_unused_copy: false,
                 has_backup_label: false,

@@ -23,7 +23,7 @@ impl Observer {
             .filter(|(name, _)| name.as_str() != "hot_standby" && !is_recovery(name))
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect();
-        let facts = self.monitor.last_known();
+        let last_known = self.monitor.last_known();
         // The configured values are part of the key, because they may change while the set does not.
         let mut key = waiting.clone();
         let configured =
@@ -35,21 +35,21 @@ impl Observer {
         }
         // The new values come from the files, which are written later than the configured values change.
         key.extend((!waiting.is_empty()).then(|| ("@loaded".to_owned(), row.loaded.clone())));
-        for (name, change) in &facts.raised {
+        for (name, change) in &last_known.raised {
             key.insert(format!("<{name}"), change.old_value.clone());
         }
-        let held = self.server.active_settings.start_memory().held_parameters();
-        for (name, change) in &held {
+        let held_back = self.server.active_settings.start_memory().held_parameters();
+        for (name, change) in &held_back {
             key.insert(format!("!{name}"), change.configured.clone().unwrap_or_default());
         }
-        if key == facts.pending_of {
+        if key == last_known.pending_of {
             return;
         }
         let settings =
             self.parameter_checker.without_refused_parameters(Arc::new(settings.clone())).await;
-        let mut reasons = facts.raised;
-        if !waiting.is_empty() || !held.is_empty() {
-            let names = waiting.keys().chain(held.keys()).cloned().collect();
+        let mut reasons = last_known.raised;
+        if !waiting.is_empty() || !held_back.is_empty() {
+            let names = waiting.keys().chain(held_back.keys()).cloned().collect();
             let ParameterValues { units, in_files, current, default } =
                 self.query_parameter_values(&names, by).await;
             let all = settings.effective_parameters();
@@ -72,14 +72,15 @@ impl Observer {
             }
             // The files contain the values of the last start, so PostgreSQL does not know the configured
             // ones. (PG-544)
-            for (name, change) in &held {
+            for (name, change) in &held_back {
                 let unit = units.get(name).map(String::as_str).unwrap_or_default();
                 let new = change.configured.as_ref().or_else(|| default.get(name));
                 let old = current.get(name).or(change.used.as_ref());
-                let shown = |value: Option<&String>| {
+                let format_value = |value: Option<&String>| {
                     value.map_or_else(|| "?".to_owned(), |value| in_largest_unit(value, unit))
                 };
-                let change = PendingChange { old_value: shown(old), new_value: shown(new) };
+                let change =
+                    PendingChange { old_value: format_value(old), new_value: format_value(new) };
                 reasons.insert(name.clone(), change);
             }
         }
@@ -102,10 +103,10 @@ impl Observer {
              SELECT 'f', name, setting FROM pg_file_settings WHERE name IN ({list}) ORDER BY seqno"
         );
         let mut values = ParameterValues::default();
-        let Ok(held) = self.supervisor.session.lock(by).await else {
+        let Ok(session_guard) = self.supervisor.session.lock(by).await else {
             return values;
         };
-        let Some(session) = held.as_ref() else { return values };
+        let Some(session) = session_guard.as_ref() else { return values };
         let Ok(rows) = session.rows(&sql, by).await else { return values };
         for row in rows {
             let text = |at: usize| row.try_get(at).ok().flatten().map(str::to_owned);

@@ -61,22 +61,22 @@ fn segment(title: &str) -> Option<String> {
 #[derive(Clone, Debug)]
 pub(crate) struct StartProgress {
     signs: StartSigns,
-    looked_at: Millis,
+    checked_at: Millis,
     stalls_ms: u64,
 }
 
 impl StartProgress {
     /// The first look at this start.
     fn begin(signs: StartSigns, now: Millis) -> Self {
-        Self { signs, looked_at: now, stalls_ms: 0 }
+        Self { signs, checked_at: now, stalls_ms: 0 }
     }
 
     fn next(self, signs: StartSigns, now: Millis) -> Self {
         if signs.is_progress_since(&self.signs) {
             return Self::begin(signs, now);
         }
-        let step = now.since(self.looked_at).min(LONGEST_STEP_MS);
-        Self { signs, looked_at: now, stalls_ms: self.stalls_ms + step }
+        let step = now.since(self.checked_at).min(LONGEST_STEP_MS);
+        Self { signs, checked_at: now, stalls_ms: self.stalls_ms + step }
     }
 }
 
@@ -87,7 +87,7 @@ impl Observer {
         let last = last.filter(|last| last.signs.postmaster == postmaster);
         let now = boottime();
         if let Some(last) = &last
-            && now.since(last.looked_at) < INTERVAL_MS
+            && now.since(last.checked_at) < INTERVAL_MS
         {
             return last.stalls_ms;
         }

@@ -129,9 +129,9 @@ impl Archiver {
         let _alone = self.command_lock.lock().await;
         let data_dir = self.server.settings().data_dir.clone();
         let mut shell = Command::new("sh");
-        shell.arg("-c").arg(expand(command, name)).current_dir(&data_dir);
+        shell.arg("-c").arg(expand_placeholders(command, name)).current_dir(&data_dir);
         let by = Deadline::in_ms(COMMAND_LIMIT_MS);
-        let run = SubprocessOptions::new("archive_command").by(by).quiet().success(shell).await;
+        let run = SubprocessOptions::new("archive_command").by(by).quiet().run_checked(shell).await;
         run.map_err(|why| why.to_string())?;
         let status = data_dir.join("pg_wal/archive_status");
         let (ready, done) =
@@ -158,10 +158,13 @@ impl Archiver {
         for segment in segments {
             self.server.cancel.check()?;
             let mut command = Command::new("sh");
-            command.arg("-c").arg(expand(&text, &segment)).current_dir(&settings.data_dir);
+            command
+                .arg("-c")
+                .arg(expand_placeholders(&text, &segment))
+                .current_dir(&settings.data_dir);
             let run = SubprocessOptions::new("archive_command")
                 .cancel(&self.server.cancel)
-                .success(command)
+                .run_checked(command)
                 .await;
             match run {
                 Ok(_) => {
@@ -202,11 +205,11 @@ impl Archiver {
         let size = size.parse().ok().filter(|size| *size > 0).unwrap_or(16 << 20);
         let segment = segment_name(control.checkpoint_timeline, control.checkpoint, size);
         let mut command = Command::new("sh");
-        command.arg("-c").arg(expand(&text, &segment)).current_dir(&settings.data_dir);
+        command.arg("-c").arg(expand_placeholders(&text, &segment)).current_dir(&settings.data_dir);
         SubprocessOptions::new("archive_command")
             .cancel(&self.server.cancel)
             .by(by)
-            .success(command)
+            .run_checked(command)
             .await
             .map(|_| ())
     }
@@ -216,7 +219,7 @@ impl Archiver {
 /// Without partial segments, which only a new primary has. Blocks on the disk.
 fn waiting_files(wal: &Path) -> Vec<(Timeline, String)> {
     let entries = std::fs::read_dir(wal.join("archive_status")).into_iter().flatten().flatten();
-    let mut found: Vec<_> = entries
+    let mut files: Vec<_> = entries
         .filter_map(|entry| {
             let name = entry.file_name().to_str()?.strip_suffix(".ready")?.to_owned();
             let timeline = u32::from_str_radix(name.get(..8)?, 16).ok().map(Timeline)?;
@@ -224,8 +227,8 @@ fn waiting_files(wal: &Path) -> Vec<(Timeline, String)> {
             is_whole.then_some((timeline, name))
         })
         .collect();
-    found.sort_by_key(|(_, name)| (!name.ends_with(".history"), name.clone()));
-    found
+    files.sort_by_key(|(_, name)| (!name.ends_with(".history"), name.clone()));
+    files
 }
 
 /// Returns the name of the WAL segment that contains this position.
@@ -236,7 +239,7 @@ fn segment_name(timeline: Timeline, at: Lsn, size: u64) -> String {
 }
 
 /// Replaces `%p`, `%f`, `%r` and `%%`.
-pub(crate) fn expand(command: &str, segment: &str) -> String {
+pub(crate) fn expand_placeholders(command: &str, segment: &str) -> String {
     let mut out = String::new();
     let mut chars = command.chars();
     while let Some(c) = chars.next() {
@@ -257,7 +260,7 @@ pub(crate) fn expand(command: &str, segment: &str) -> String {
 
 pub(super) fn ready_segments(wal: &Path) -> Vec<String> {
     let Ok(entries) = std::fs::read_dir(wal.join("archive_status")) else { return Vec::new() };
-    let mut found: Vec<_> = entries
+    let mut files: Vec<_> = entries
         .flatten()
         .filter_map(|entry| {
             let name = entry.file_name().to_str()?.strip_suffix(".ready")?.to_owned();
@@ -266,8 +269,8 @@ pub(super) fn ready_segments(wal: &Path) -> Vec<String> {
             (valid && wal.join(&name).exists()).then_some(name)
         })
         .collect();
-    found.sort();
-    found
+    files.sort();
+    files
 }
 
 #[cfg(test)]

@@ -18,11 +18,11 @@ pub async fn end(tool: &str, words: Vec<OsString>) -> Result<(), String> {
     loop {
         let words = words.clone();
         let running = run_blocking(move || {
-            let found = hathi_process::with_words(
+            let processes = hathi_process::with_words(
                 &words.iter().map(OsString::as_os_str).collect::<Vec<_>>(),
             );
-            found.iter().for_each(|left| hathi_process::kill(*left, Signal::KILL));
-            found.first().copied()
+            processes.iter().for_each(|left| hathi_process::kill(*left, Signal::KILL));
+            processes.first().copied()
         });
         let Some(left) = running.await.flatten() else { return Ok(()) };
         if by.left().is_zero() {

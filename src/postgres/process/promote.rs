@@ -121,10 +121,10 @@ async fn wake_sleepers(postmaster: ProcessId) -> Infallible {
             SIGNALS.into_iter().find(|(kind, _)| hathi_process::is_one_of(&title, &[kind]))?;
         Some((child, signal))
     };
-    let found = run_blocking(move || {
+    let search = run_blocking(move || {
         hathi_process::children(postmaster.pid).into_iter().filter_map(with_signal).collect()
     });
-    let sleepers: Vec<_> = found.await.unwrap_or_default();
+    let sleepers: Vec<_> = search.await.unwrap_or_default();
     loop {
         for &(sleeper, signal) in &sleepers {
             hathi_process::kill(sleeper, signal);

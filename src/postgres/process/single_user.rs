@@ -9,7 +9,7 @@ use crate::config::parameter_check::read_parameter;
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::data_dir::directory::DataDirectory;
 use crate::process::archiver::Archiver;
-use crate::process::spawn::{dead_postmaster, parse_options};
+use crate::process::spawn::{dead_postmaster_variable, parse_options};
 use crate::process::subprocess::SubprocessOptions;
 use crate::process::supervisor::Supervisor;
 use crate::state::ServerState;
@@ -43,7 +43,7 @@ impl SingleUserMode {
         let status = settings.data_dir.join("pg_wal/archive_status");
         try_blocking(OPERATION, move || empty_directory(&status)).await?;
         let command = self.single_user_command(&settings).await?;
-        SubprocessOptions::new(OPERATION).cancel(&self.server.cancel).success(command).await?;
+        SubprocessOptions::new(OPERATION).cancel(&self.server.cancel).run_checked(command).await?;
         // The recovery has marked its WAL for an archiver. Without one, the marks would raise a false alarm. (PG-620)
         if read_parameter(&self.server.cancel, &settings, "archive_mode")
             .await
@@ -73,7 +73,7 @@ impl SingleUserMode {
         let options =
             SubprocessOptions::new("single-user mode").cancel(&self.server.cancel).quiet();
         let options = SubprocessOptions { stdin: Some(sql.as_bytes()), ..options };
-        options.success(command).await.map(|_| ())
+        options.run_checked(command).await.map(|_| ())
     }
 
     /// Returns the command that runs the server without clients, with the options of its last start. It reads
@@ -82,10 +82,10 @@ impl SingleUserMode {
         &self,
         settings: &Arc<PostgresSettings>,
     ) -> Result<Command, PgError> {
-        let prepare = settings.clone();
+        let task_settings = settings.clone();
         let options = try_blocking(OPERATION, move || {
-            write_signal_files(&prepare, &RecoverySettings::Primary)?;
-            let text = std::fs::read_to_string(prepare.data_dir.join("postmaster.opts"));
+            write_signal_files(&task_settings, &RecoverySettings::Primary)?;
+            let text = std::fs::read_to_string(task_settings.data_dir.join("postmaster.opts"));
             Ok(parse_options(&text.unwrap_or_default()))
         });
         let options = options.await?;
@@ -99,7 +99,7 @@ impl SingleUserMode {
         }
         command.args(["-c", "archive_mode=on", "-c", "archive_command=false"]);
         command.args(["-c", "default_transaction_read_only=off", "template1"]);
-        command.envs(dead_postmaster(settings));
+        command.envs(dead_postmaster_variable(settings));
         Ok(command)
     }
 }
@@ -117,7 +117,7 @@ fn empty_directory(directory: &Path) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::process::archiver::{expand, ready_segments};
+    use crate::process::archiver::{expand_placeholders, ready_segments};
 
     /// Proves PG-132 (the options), PG-141 (which segments, the expansion).
     #[test]
@@ -140,6 +140,6 @@ mod tests {
         std::fs::write(status.join("000000010000000000000009.ready"), "").unwrap();
         std::fs::write(status.join("000000010000000000000003.done"), "").unwrap();
         assert_eq!(ready_segments(dir.path()), [names[1], names[0]]);
-        assert_eq!(expand("cp %p /a/%f 5%% %x %", "S"), "cp pg_wal/S /a/S 5% %x %");
+        assert_eq!(expand_placeholders("cp %p /a/%f 5%% %x %", "S"), "cp pg_wal/S /a/S 5% %x %");
     }
 }

@@ -33,7 +33,7 @@ pub fn arguments(
 
 /// Returns the variables that the server gets besides those of the agent: the limit of memory arenas applies to
 /// the server alone. `own` reads the agent's variables. (PG-024, CFG-408)
-fn for_the_server(
+fn server_environment(
     own: impl Fn(&'static str) -> Option<OsString>,
 ) -> Option<(&'static str, OsString)> {
     own("PG_MALLOC_ARENA_MAX").map(|count| ("MALLOC_ARENA_MAX", count))
@@ -57,7 +57,7 @@ pub fn postmaster(
     if let Some((program, words)) = parent.split_first() {
         let mut command = Command::new(program);
         command.args(words).arg(settings.binary("postgres"));
-        prepare(&mut command, settings, parameters, more)?;
+        configure_command(&mut command, settings, parameters, more)?;
         match child_of_parent(command) {
             Ok(started) => return started,
             Err(why) => tracing::error!(
@@ -67,22 +67,22 @@ pub fn postmaster(
         }
     }
     let mut command = Command::new(settings.binary("postgres"));
-    prepare(&mut command, settings, parameters, more)?;
+    configure_command(&mut command, settings, parameters, more)?;
     scrub_environment(&mut command);
     command.stdin(Stdio::null());
     detached(command)
 }
 
 /// Sets arguments, environment and output, which a parent process passes on.
-fn prepare(
+fn configure_command(
     command: &mut Command,
     settings: &PostgresSettings,
     parameters: &BTreeMap<String, String>,
     more: &[String],
 ) -> io::Result<()> {
     command.args(arguments(settings, parameters)).args(more);
-    command.envs(for_the_server(std::env::var_os));
-    if let Some((name, pid)) = dead_postmaster(settings) {
+    command.envs(server_environment(std::env::var_os));
+    if let Some((name, pid)) = dead_postmaster_variable(settings) {
         command.env(name, pid);
     }
     if let Some(path) = &settings.server_output {
@@ -97,8 +97,8 @@ fn prepare(
 fn child_of_parent(mut command: Command) -> Result<io::Result<ProcessId>, String> {
     let cannot = |why: &dyn std::fmt::Display| why.to_string();
     let pipe = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC);
-    let (answer, said): (OwnedFd, OwnedFd) = pipe.map_err(|why| cannot(&why))?;
-    command.stdin(Stdio::from(said));
+    let (answer, child_end): (OwnedFd, OwnedFd) = pipe.map_err(|why| cannot(&why))?;
+    command.stdin(Stdio::from(child_end));
     // Drops the command, and with it this process's copy of the pipe's write end.
     let parent = detached(command).map_err(|why| cannot(&why))?;
     let mut text = [0_u8; 1024];
@@ -120,7 +120,7 @@ fn child_of_parent(mut command: Command) -> Result<io::Result<ProcessId>, String
 
 /// Returns the variable that shows PostgreSQL's programs that the pid in `postmaster.pid` is not a
 /// postmaster; `None` if there is no such pid. (PG-025)
-pub fn dead_postmaster(settings: &PostgresSettings) -> Option<(&'static str, String)> {
+pub fn dead_postmaster_variable(settings: &PostgresSettings) -> Option<(&'static str, String)> {
     let pid = hathi_process::stale_pid(&settings.data_dir, &settings.socket_locks())?;
     Some(("PG_GRANDPARENT_PID", pid.to_string()))
 }
@@ -172,8 +172,8 @@ mod tests {
     #[test]
     fn the_limit_of_arenas_is_for_the_server() {
         let own = |name: &str| (name == "PG_MALLOC_ARENA_MAX").then(|| OsString::from("2"));
-        assert_eq!(for_the_server(own), Some(("MALLOC_ARENA_MAX", OsString::from("2"))));
-        assert_eq!(for_the_server(|_| None), None);
+        assert_eq!(server_environment(own), Some(("MALLOC_ARENA_MAX", OsString::from("2"))));
+        assert_eq!(server_environment(|_| None), None);
     }
 
     /// Proves PG-025 and PG-483: the pid of a zombie, in `postmaster.pid` or in the lock file of a socket.
@@ -185,7 +185,7 @@ mod tests {
         let mut settings = PostgresSettings::new("a", "demo", at("data"), 5432);
         let sockets = folder.path().display().to_string();
         settings.parameters.insert("unix_socket_directories".into(), sockets);
-        assert_eq!(dead_postmaster(&settings), None);
+        assert_eq!(dead_postmaster_variable(&settings), None);
         let mut child = Command::new("true").spawn().unwrap();
         let pid = child.id().cast_signed();
         let by = hathi_dcs::Deadline::in_ms(60_000);
@@ -201,7 +201,7 @@ mod tests {
             (".s.PGSQL.5432.lock", "other", &None),
         ] {
             std::fs::write(at(file), lock(directory)).unwrap();
-            assert_eq!(&dead_postmaster(&settings), expected, "{file} of {directory}");
+            assert_eq!(&dead_postmaster_variable(&settings), expected, "{file} of {directory}");
             std::fs::remove_file(at(file)).unwrap();
         }
         child.wait().unwrap();

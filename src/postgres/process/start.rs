@@ -7,13 +7,13 @@ use crate::config::accepted_settings::ParameterChecker;
 use crate::config::file_operations::write_signal_files;
 use crate::config::files::ConfigFiles;
 use crate::config::last_start::StartMemory;
-use crate::config::parameter_check::{READABLE_ERROR_OPTIONS, is_machine_failure, reason};
+use crate::config::parameter_check::{READABLE_ERROR_OPTIONS, error_reason, is_machine_failure};
 use crate::config::postgresql_conf::RecoverySettings;
 use crate::data_dir::atomic_files::ensure_writable;
 use crate::data_dir::control_file::ControlFile;
 use crate::data_dir::directory::DataDirectory;
 use crate::data_dir::major_version;
-use crate::data_dir::start_requirements::only_the_file;
+use crate::data_dir::start_requirements::is_file_writable;
 use crate::process::archiver::Archiver;
 use crate::process::spawn;
 use crate::process::start_attempts::FailedStart;
@@ -191,15 +191,15 @@ impl Starter {
         hathi_process::spawn::scrub_environment(&mut command);
         command.env("LC_ALL", "C");
         let by = by.earlier(Deadline::in_ms(REFUSAL_LIMIT_MS));
-        let ended = SubprocessOptions::new(OPERATION).by(by).quiet().ended(command.into()).await;
-        let said = ended.ok()?.last_lines;
-        if is_machine_failure(&said) {
+        let ended = SubprocessOptions::new(OPERATION).by(by).quiet().run(command.into()).await;
+        let last_lines = ended.ok()?.last_lines;
+        if is_machine_failure(&last_lines) {
             return None;
         }
         let fatal = |line: &&str| line.starts_with("FATAL:") && !line.contains("no socket created");
-        let fatal: Vec<&str> = said.lines().filter(fatal).collect();
+        let fatal: Vec<&str> = last_lines.lines().filter(fatal).collect();
         if !fatal.is_empty() {
-            return Some(reason(&fatal.join("\n")));
+            return Some(error_reason(&fatal.join("\n")));
         }
         // PostgreSQL reads these files last.
         let parameters = tried.effective_parameters();
@@ -225,7 +225,7 @@ impl Starter {
         }
         self.parameter_checker.forget_remarks();
         self.parameter_checker.forget_missing_libraries();
-        let given = settings.clone();
+        let unadapted = settings.clone();
         let settings = self.parameter_checker.without_refused_parameters(settings).await;
         let mut parameters = settings.effective_parameters();
         let control = match recovery {
@@ -235,7 +235,7 @@ impl Starter {
         let raised = match &recovery {
             // A restored backup demands them as well. (PG-106)
             RecoverySettings::Standby(_)
-            | RecoverySettings::Given(_)
+            | RecoverySettings::Explicit(_)
             | RecoverySettings::Existing => match &control {
                 Some(control) => raise_to_control(control, &mut parameters),
                 None => {
@@ -249,13 +249,13 @@ impl Starter {
             RecoverySettings::Primary => BTreeMap::new(),
         };
         self.monitor.reset_for_start(raised, control.as_ref());
-        let prepare = settings.clone();
+        let task_settings = settings.clone();
         let signals = recovery.clone();
         let prepared = run_blocking(move || {
-            for directory in needed_directories(&prepare) {
+            for directory in needed_directories(&task_settings) {
                 ensure_writable(&directory)?;
             }
-            write_signal_files(&prepare, &signals).map_err(|why| why.to_string())
+            write_signal_files(&task_settings, &signals).map_err(|why| why.to_string())
         });
         let prepared = prepared.await;
         self.data_dir.invalidate_cache();
@@ -267,11 +267,11 @@ impl Starter {
                 .write_passfile(&settings.pgpass, &address, &settings.replication)
                 .await?;
         }
-        self.server.active_settings.load_last_start(given.clone()).await;
+        self.server.active_settings.load_last_start(unadapted.clone()).await;
         self.config_files.write_configuration(&recovery, Some(parameters.clone())).await?;
         self.config_files.set_recovery(Some(recovery));
         if more.is_empty() {
-            self.server.active_settings.record_start_attempt(given).await;
+            self.server.active_settings.record_start_attempt(unadapted).await;
         }
         self.supervisor.end_orphans(&settings, by).await;
         self.server.cancel.check()?;
@@ -303,8 +303,9 @@ impl Starter {
                 .map(|file| file.status);
             // The status in postmaster.pid shows when a login can succeed. It is tried now and then all the
             // same.
-            let worth = status.as_deref() == Some("ready") || boottime().since(last_try) > 250;
-            if worth {
+            let should_query =
+                status.as_deref() == Some("ready") || boottime().since(last_try) > 250;
+            if should_query {
                 last_try = boottime();
                 match self.monitor.query_row(by.earlier(Deadline::in_ms(3000))).await {
                     Ok(row) => {
@@ -422,7 +423,7 @@ fn needed_directories(settings: &PostgresSettings) -> Vec<std::path::PathBuf> {
         needed.push(settings.data_dir.join(path));
     }
     if settings.krbsrvname.is_none()
-        && !only_the_file(&settings.pgpass)
+        && !is_file_writable(&settings.pgpass)
         && let Some(parent) = settings.pgpass.parent().filter(|path| !path.as_os_str().is_empty())
     {
         needed.push(parent.to_owned());

@@ -90,7 +90,7 @@ async fn cannot_run_restore_command(tried: &PostgresSettings, by: Deadline) -> b
     let mut command = Command::new("/bin/sh");
     command.args(["-c", &text]).current_dir(&tried.data_dir);
     let by = by.earlier(Deadline::in_ms(5_000));
-    let ended = SubprocessOptions::new(RESTORE_COMMAND).by(by).quiet().ended(command).await;
+    let ended = SubprocessOptions::new(RESTORE_COMMAND).by(by).quiet().run(command).await;
     // The codes of a shell for "not executable" and "not found".
     ended.is_ok_and(|ended| matches!(ended.status.code(), Some(126 | 127)))
 }
@@ -124,7 +124,7 @@ impl Starter {
     ) -> Result<FailedStart, PgError> {
         let (held, last_values, started) = {
             let memory = self.server.active_settings.start_memory();
-            (memory.held(), memory.changes_since_start(), memory.started_auto_conf())
+            (memory.held_back(), memory.changes_since_start(), memory.started_auto_conf())
         };
         let settings = tried.clone();
         let auto_conf = run_blocking(move || AutoConf::read(&settings, started)).await;
@@ -207,7 +207,7 @@ impl Starter {
         if current.aside.is_empty() {
             return;
         }
-        match run_blocking(move || auto_conf.keep(&current.aside)).await {
+        match run_blocking(move || auto_conf.save_refused_lines(&current.aside)).await {
             Some(Ok(lines)) => tracing::warn!(
                 target: "hathi::postgres",
                 "PostgreSQL does not start with {lines}, and runs without it. What was set aside is kept in \
@@ -223,7 +223,7 @@ impl Starter {
     }
 
     fn hold_back(&self, held: HeldBack) {
-        self.server.active_settings.change_start_memory(|memory| memory.hold(held));
+        self.server.active_settings.change_start_memory(|memory| memory.set_held_back(held));
     }
 
     /// Asks the program when each parameter can be changed. Empty if it does not say.
@@ -236,7 +236,7 @@ impl Starter {
         command.arg("--describe-config");
         let by = by.earlier(Deadline::in_ms(5_000));
         let ended =
-            SubprocessOptions::new("postgres --describe-config").by(by).quiet().ended(command);
+            SubprocessOptions::new("postgres --describe-config").by(by).quiet().run(command);
         ended.await.map(|ended| auto_conf::contexts(&ended.stdout)).unwrap_or_default()
     }
 }

@@ -39,7 +39,7 @@ const MAX_CHECKPOINTS: u32 = 3;
 const SHORT_CHECKPOINT_MS: u64 = 1_000;
 
 /// Number of fast stops whose duration is kept.
-const KEPT_FAST_STOPS: usize = 8;
+const MAX_FAST_STOPS: usize = 8;
 
 /// Stops the server, and knows what delays the stop.
 pub(crate) struct Stopper {
@@ -122,7 +122,7 @@ impl Stopper {
         if !how.prepared {
             self.prepare_server_stop(&how, &postmaster).await;
         }
-        let mut stragglers = match how.mode {
+        let mut watcher = match how.mode {
             StopMode::Fast if !starting => {
                 let by = how.immediate_at.map_or_else(|| Deadline::in_ms(1_000), Deadline);
                 let by = by.earlier(Deadline::in_ms(1_000));
@@ -130,7 +130,7 @@ impl Stopper {
             }
             StopMode::Fast | StopMode::Immediate => None,
         };
-        let clients = stragglers.as_ref().map(StopWatcher::clients).unwrap_or_default();
+        let clients = watcher.as_ref().map(StopWatcher::clients).unwrap_or_default();
         if !restarting {
             self.server.set_state(State::Stopping);
         }
@@ -168,9 +168,9 @@ impl Stopper {
             self.report_progress(&postmaster, signalled, &mut watch, steps).await;
             let now = boottime();
             if signalled == StopMode::Fast {
-                stragglers = self.check_stragglers(stragglers, &postmaster, &watch, now).await;
+                watcher = self.check_stragglers(watcher, &postmaster, &watch, now).await;
             }
-            let is_stuck = stragglers.as_ref().is_some_and(|stragglers| stragglers.is_stuck);
+            let is_stuck = watcher.as_ref().is_some_and(|watcher| watcher.is_stuck);
             let late = how.immediate_at.is_some_and(|at| now >= at);
             if signalled == StopMode::Fast && (late || is_stuck) {
                 tracing::warn!(target: "hathi::postgres", "the stop takes too long; stopping immediately");
@@ -215,7 +215,7 @@ impl Stopper {
     /// Checks what the stop waits for, and ends what need not be waited for. (PG-520, PG-521)
     async fn check_stragglers(
         &self,
-        stragglers: Option<StopWatcher>,
+        watcher: Option<StopWatcher>,
         postmaster: &Postmaster,
         watch: &StopState,
         now: Millis,
@@ -225,18 +225,18 @@ impl Stopper {
             (true, false) => StopPhase::Senders,
             (false, false) => StopPhase::Clients,
         };
-        let mut stragglers = stragglers?;
-        if !stragglers.is_due(phase, now) {
-            return Some(stragglers);
+        let mut watcher = watcher?;
+        if !watcher.is_due(phase, now) {
+            return Some(watcher);
         }
         let pid = postmaster.id.pid;
         let checked = run_blocking(move || {
-            let text = stragglers.check(pid, now);
-            (stragglers, text)
+            let text = watcher.check(pid, now);
+            (watcher, text)
         });
-        let (stragglers, text) = checked.await?;
+        let (watcher, text) = checked.await?;
         *self.waits_for.lock() = text;
-        Some(stragglers)
+        Some(watcher)
     }
 
     /// Reports the steps that were reached since the last call.
@@ -284,7 +284,7 @@ impl Stopper {
     fn record_fast_stop(&self, mode: StopMode, since: Millis) {
         if mode == StopMode::Fast {
             let mut last = self.fast_stops.lock();
-            last.truncate(KEPT_FAST_STOPS - 1);
+            last.truncate(MAX_FAST_STOPS - 1);
             last.push_front(boottime().since(since));
         }
     }
@@ -339,8 +339,8 @@ impl Stopper {
     /// Runs work before a stop, while clients are still served. Work that takes long is named. (PG-520)
     async fn report_if_slow<T>(&self, what: &str, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
-        let patience = std::time::Duration::from_millis(TOLERATED_DELAY_MS);
-        if let Ok(done) = tokio::time::timeout(patience, &mut work).await {
+        let tolerated_delay = std::time::Duration::from_millis(TOLERATED_DELAY_MS);
+        if let Ok(done) = tokio::time::timeout(tolerated_delay, &mut work).await {
             return done;
         }
         tracing::info!(target: "hathi::postgres", "before the stop: waiting for {what}");

@@ -57,11 +57,11 @@ struct RemainingProcess {
     id: ProcessId,
     title: String,
     /// Milliseconds since its title last changed. The title of a WAL sender contains its position.
-    still_ms: u64,
+    unchanged_ms: u64,
 }
 
 pub(crate) struct StopWatcher {
-    users: BTreeMap<i32, ServerClient>,
+    clients_by_pid: BTreeMap<i32, ServerClient>,
     /// The end of the WAL when the stop began.
     end: Lsn,
     receivers: WalReceivers,
@@ -71,7 +71,7 @@ pub(crate) struct StopWatcher {
     since: Millis,
     next: Millis,
     titles: BTreeMap<i32, (String, Millis)>,
-    said: Option<(String, Millis)>,
+    last_logged: Option<(String, Millis)>,
     /// A client does not end in spite of its signal, and an immediate stop would lose nothing: stop
     /// immediately.
     pub is_stuck: bool,
@@ -93,18 +93,18 @@ impl StopWatcher {
         restarts: bool,
         by: Deadline,
     ) -> Self {
-        let known = users(supervisor, by).await.unwrap_or_default();
+        let known = query_clients(supervisor, by).await.unwrap_or_default();
         Self::new(known, receivers, restarts, boottime())
     }
 
     fn new(
-        (users, end): (BTreeMap<i32, ServerClient>, Lsn),
+        (clients_by_pid, end): (BTreeMap<i32, ServerClient>, Lsn),
         receivers: WalReceivers,
         restarts: bool,
         now: Millis,
     ) -> Self {
         Self {
-            users,
+            clients_by_pid,
             end,
             receivers,
             restarts,
@@ -112,7 +112,7 @@ impl StopWatcher {
             since: now,
             next: now.plus(TOLERATED_DELAY_MS),
             titles: BTreeMap::new(),
-            said: None,
+            last_logged: None,
             is_stuck: false,
         }
     }
@@ -120,7 +120,7 @@ impl StopWatcher {
     /// Returns the pids of the clients when the stop began. Titles are not reliable, because a user may be
     /// called `writer`.
     pub fn clients(&self) -> BTreeSet<i32> {
-        let clients = self.users.iter().filter(|(_, user)| user.is_client);
+        let clients = self.clients_by_pid.iter().filter(|(_, user)| user.is_client);
         clients.map(|(pid, _)| *pid).collect()
     }
 
@@ -146,17 +146,17 @@ impl StopWatcher {
             if known.0 != title {
                 *known = (title.clone(), now);
             }
-            left.push(RemainingProcess { id, title, still_ms: now.since(known.1) });
+            left.push(RemainingProcess { id, title, unchanged_ms: now.since(known.1) });
         }
         let waited_ms = now.since(self.since);
-        let mut held_by = self.held_by(&left);
+        let mut blockers = self.blockers(&left);
         if waited_ms < TOLERATED_DELAY_MS {
-            held_by.retain(|process| self.is_ended_early(process, waited_ms));
-            if held_by.is_empty() {
+            blockers.retain(|process| self.is_ended_early(process, waited_ms));
+            if blockers.is_empty() {
                 return None;
             }
         }
-        for process in &held_by {
+        for process in &blockers {
             if !self.may_be_ended(process, &left, waited_ms) {
                 continue;
             }
@@ -171,27 +171,26 @@ impl StopWatcher {
                 hathi_process::kill(process.id, Signal::TERM);
             }
         }
-        self.is_stuck = !held_by.is_empty() && self.may_turn_immediate(&left, waited_ms);
-        let names: Vec<_> = held_by.iter().map(|process| self.name(process)).collect();
+        self.is_stuck = !blockers.is_empty() && self.may_turn_immediate(&left, waited_ms);
+        let names: Vec<_> = blockers.iter().map(|process| self.describe_process(process)).collect();
         let text = match (names.is_empty(), self.phase) {
             (false, _) => names.join(", "),
             (true, StopPhase::Clients) => return None,
             (true, StopPhase::Senders) => "the shutdown checkpoint".to_owned(),
             (true, StopPhase::Rest) => "the postmaster".to_owned(),
         };
-        self.say(&text, waited_ms, now);
+        self.log_delay(&text, waited_ms, now);
         Some(text)
     }
 
-    fn say(&mut self, text: &str, waited_ms: u64, now: Millis) {
-        let again = self
-            .said
-            .as_ref()
-            .is_none_or(|(said, at)| said != text || now.since(*at) >= LOG_INTERVAL_MS);
+    fn log_delay(&mut self, text: &str, waited_ms: u64, now: Millis) {
+        let again = self.last_logged.as_ref().is_none_or(|(last_logged, at)| {
+            last_logged != text || now.since(*at) >= LOG_INTERVAL_MS
+        });
         if again {
             let seconds = std::time::Duration::from_millis(waited_ms).as_secs_f32();
             tracing::warn!(target: "hathi::postgres", "the stop has waited {seconds:.1} s for {text}");
-            self.said = Some((text.to_owned(), now));
+            self.last_logged = Some((text.to_owned(), now));
         }
     }
 
@@ -200,15 +199,15 @@ impl StopWatcher {
         waited_ms >= HANDOVER_DELAY_MS
             && self.phase == StopPhase::Senders
             && matches!(self.receivers, WalReceivers::Successors(_))
-            && self.users.get(&process.id.pid).is_some_and(|user| !user.is_replica)
+            && self.clients_by_pid.get(&process.id.pid).is_some_and(|user| !user.is_replica)
     }
 
     /// Returns the processes that this phase waits for.
-    fn held_by<'a>(&self, left: &'a [RemainingProcess]) -> Vec<&'a RemainingProcess> {
+    fn blockers<'a>(&self, left: &'a [RemainingProcess]) -> Vec<&'a RemainingProcess> {
         let holds = |process: &&RemainingProcess| match self.phase {
             StopPhase::Clients => {
                 let title = &process.title;
-                let user = self.users.get(&process.id.pid);
+                let user = self.clients_by_pid.get(&process.id.pid);
                 let is_client = user.is_some_and(|user| user.is_client);
                 !title.is_empty() && (is_client || !is_auxiliary(title))
             }
@@ -222,8 +221,8 @@ impl StopWatcher {
     /// True if this sender, according to its title, has sent all WAL that existed when the stop began, and
     /// no other sender is ahead of it.
     fn has_everything(&self, process: &RemainingProcess, left: &[RemainingProcess]) -> bool {
-        let furthest = left.iter().filter_map(|other| sent(&other.title)).max();
-        sent(&process.title).is_some_and(|sent| sent >= self.end && Some(sent) >= furthest)
+        let furthest = left.iter().filter_map(|other| sent_lsn(&other.title)).max();
+        sent_lsn(&process.title).is_some_and(|sent| sent >= self.end && Some(sent) >= furthest)
     }
 
     fn may_be_ended(
@@ -238,21 +237,21 @@ impl StopWatcher {
         if is_archiver(&process.title) {
             return self.restarts && waited_ms >= ARCHIVER_LIMIT_MS;
         }
-        let user = self.users.get(&process.id.pid);
+        let user = self.clients_by_pid.get(&process.id.pid);
         // Not a standby: a reader of changes continues from its position, a base backup starts again.
         if user.is_some_and(|user| !user.is_replica) {
             return true;
         }
-        if process.still_ms < TOLERATED_DELAY_MS {
+        if process.unchanged_ms < TOLERATED_DELAY_MS {
             return false;
         }
         match (&self.receivers, user) {
             (WalReceivers::None, _) => true,
             (WalReceivers::Successors(successors), Some(user)) => {
-                let is_successor = |user: &ServerClient| is_one_of_them(successors, user);
+                let is_successor = |user: &ServerClient| is_successor_of(successors, user);
                 let another_has_everything = left.iter().any(|other| {
                     other.id != process.id
-                        && self.users.get(&other.id.pid).is_some_and(is_successor)
+                        && self.clients_by_pid.get(&other.id.pid).is_some_and(is_successor)
                         && self.has_everything(other, left)
                 });
                 !self.has_everything(process, left)
@@ -273,18 +272,18 @@ impl StopWatcher {
             WalReceivers::All => false,
             WalReceivers::None => self.restarts,
             WalReceivers::Successors(successors) => left.iter().any(|process| {
-                let user = self.users.get(&process.id.pid);
-                user.is_some_and(|user| is_one_of_them(successors, user))
-                    && process.still_ms >= TOLERATED_DELAY_MS
+                let user = self.clients_by_pid.get(&process.id.pid);
+                user.is_some_and(|user| is_successor_of(successors, user))
+                    && process.unchanged_ms >= TOLERATED_DELAY_MS
                     && self.has_everything(process, left)
             }),
         }
     }
 
-    fn name(&self, process: &RemainingProcess) -> String {
+    fn describe_process(&self, process: &RemainingProcess) -> String {
         let pid = process.id.pid;
         let title = process.title.strip_prefix("postgres: ").unwrap_or(&process.title);
-        match self.users.get(&pid).filter(|user| !user.text.is_empty()) {
+        match self.clients_by_pid.get(&pid).filter(|user| !user.text.is_empty()) {
             Some(user) if is_sender(&process.title) => {
                 format!("the sender to {} (pid {pid})", user.text)
             }
@@ -295,7 +294,7 @@ impl StopWatcher {
     }
 }
 
-fn is_one_of_them(successors: &[MemberName], user: &ServerClient) -> bool {
+fn is_successor_of(successors: &[MemberName], user: &ServerClient) -> bool {
     successors.iter().any(|successor| successor.as_str().eq_ignore_ascii_case(&user.application))
 }
 
@@ -308,7 +307,7 @@ fn is_archiver(title: &str) -> bool {
 }
 
 /// Returns the position of a standby's WAL sender from its title: `… streaming 0/4079158`.
-fn sent(title: &str) -> Option<Lsn> {
+fn sent_lsn(title: &str) -> Option<Lsn> {
     let (_, position) = title.split_once(" streaming ")?;
     Lsn::parse(position.trim())
 }
@@ -329,7 +328,7 @@ pub(crate) fn client_text(row: &tokio_postgres::SimpleQueryRow) -> String {
     format!("\"{}\" ({})", text("application_name"), parts.join(", "))
 }
 
-async fn users(
+async fn query_clients(
     supervisor: &Supervisor,
     by: Deadline,
 ) -> Option<(BTreeMap<i32, ServerClient>, Lsn)> {
@@ -341,9 +340,9 @@ async fn users(
         let is_sender = kind == "walsender";
         let application = text("application_name").to_owned();
         let is_client = kind == "client backend";
-        let shown = is_client || is_sender;
+        let is_named = is_client || is_sender;
         let user = ServerClient {
-            text: if shown { client_text(row) } else { String::new() },
+            text: if is_named { client_text(row) } else { String::new() },
             application,
             is_client,
             is_replica: is_sender && text("slot_type") != "logical" && text("state") != "backup",
@@ -359,9 +358,9 @@ async fn users(
 mod tests {
     use super::*;
 
-    fn left(pid: i32, title: &str, still_ms: u64) -> RemainingProcess {
+    fn left(pid: i32, title: &str, unchanged_ms: u64) -> RemainingProcess {
         let id = ProcessId { pid, start_time: 1 };
-        RemainingProcess { id, title: format!("postgres: demo: {title}"), still_ms }
+        RemainingProcess { id, title: format!("postgres: demo: {title}"), unchanged_ms }
     }
 
     fn user(application: &str, is_client: bool, is_replica: bool) -> ServerClient {
@@ -370,20 +369,24 @@ mod tests {
     }
 
     fn stop(receivers: WalReceivers, restarts: bool, phase: StopPhase) -> StopWatcher {
-        let users = [
+        let clients_by_pid = [
             (1, user("node2", false, true)),
             (2, user("node3", false, true)),
             (3, user("debezium", false, false)),
             (4, user("psql", true, false)),
         ];
-        let mut stop =
-            StopWatcher::new((users.into(), Lsn(0x500_0000)), receivers, restarts, Millis(0));
+        let mut stop = StopWatcher::new(
+            (clients_by_pid.into(), Lsn(0x500_0000)),
+            receivers,
+            restarts,
+            Millis(0),
+        );
         stop.phase = phase;
         stop
     }
 
     fn ended(stop: &StopWatcher, left: &[RemainingProcess], waited_ms: u64) -> Vec<i32> {
-        let held = stop.held_by(left);
+        let held = stop.blockers(left);
         let ended = held.into_iter().filter(|process| stop.may_be_ended(process, left, waited_ms));
         ended.map(|process| process.id.pid).collect()
     }
@@ -397,8 +400,8 @@ mod tests {
         let successors = |names: &[&str]| {
             WalReceivers::Successors(names.iter().map(|name| MemberName::from(*name)).collect())
         };
-        let stuck = |far_pid, near_pid, still_ms| {
-            vec![left(far_pid, far, 9_000), left(near_pid, near, still_ms), reader.clone()]
+        let stuck = |far_pid, near_pid, unchanged_ms| {
+            vec![left(far_pid, far, 9_000), left(near_pid, near, unchanged_ms), reader.clone()]
         };
         for (name, receivers, left, expected) in [
             (
@@ -443,9 +446,9 @@ mod tests {
     /// successor has had all WAL for a while.
     #[test]
     fn when_a_stop_turns_immediate() {
-        let successor = |position: &str, still_ms| {
+        let successor = |position: &str, unchanged_ms| {
             let title = format!("walsender s 10.0.0.2(1) streaming {position}");
-            [left(1, &title, still_ms), left(4, "u shop 10.0.0.7(4711) SELECT", 60_000)]
+            [left(1, &title, unchanged_ms), left(4, "u shop 10.0.0.7(4711) SELECT", 60_000)]
         };
         let node2 = || WalReceivers::Successors(vec!["node2".into()]);
         for (name, receivers, left, waited_ms, expected) in [
@@ -485,8 +488,11 @@ mod tests {
         let clients = [left(4, "writer shop 10.0.0.7(4711) idle", 0), archiver];
         let stop = stop(WalReceivers::All, false, StopPhase::Clients);
         assert_eq!(ended(&stop, &clients, 3_000), [4], "although the user is called writer");
-        assert_eq!(stop.name(&clients[0]), "the client \"psql\" (user u, 10.0.0.7:4711) (pid 4)");
+        assert_eq!(
+            stop.describe_process(&clients[0]),
+            "the client \"psql\" (user u, 10.0.0.7:4711) (pid 4)"
+        );
         let archiver = "the archiver: demo: archiver archiving 000000010000000000000004 (pid 9)";
-        assert_eq!(stop.name(&clients[1]), archiver);
+        assert_eq!(stop.describe_process(&clients[1]), archiver);
     }
 }

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 /// Time that a child has to end after SIGTERM. (PG-091)
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Lines kept for the error.
-const KEPT_LINES: usize = 12;
+const MAX_LAST_LINES: usize = 12;
 /// A line longer than this is cut; a tool that prints no line breaks must not fill the memory.
 const LINE_LIMIT: usize = 4096;
 /// Maximum size in bytes of the standard output that is kept for callers.
@@ -51,9 +51,9 @@ impl CancelSwitch {
 
     /// Waits until the switch is set.
     pub async fn wait(&self) {
-        let mut seen = self.0.subscribe();
+        let mut receiver = self.0.subscribe();
         // The sender lives as long as `self`.
-        let _ = seen.wait_for(|cancelled| *cancelled).await;
+        let _ = receiver.wait_for(|cancelled| *cancelled).await;
     }
 }
 
@@ -67,7 +67,7 @@ impl LastProgress {
         Self(Arc::new(AtomicU64::new(boottime().0)))
     }
 
-    pub fn note(&self) {
+    pub fn record(&self) {
         self.0.store(boottime().0, Ordering::Release);
     }
 
@@ -137,7 +137,7 @@ impl<'a> SubprocessOptions<'a> {
     /// # Errors
     /// The command cannot be started, was cancelled, ran out of time, or showed no progress. After a cancellation or
     /// its deadline it is being ended; without progress it has ended, so that other work can take its place.
-    pub async fn ended(self, mut command: Command) -> Result<ProcessOutput, PgError> {
+    pub async fn run(self, mut command: Command) -> Result<ProcessOutput, PgError> {
         let what = self.what;
         let failed = |why: String| PgError::Failed { what, why };
         if let Some(cancel) = self.cancel {
@@ -213,9 +213,9 @@ impl<'a> SubprocessOptions<'a> {
     }
 
     /// Runs the command. Any exit code but 0 is an error, which contains the last lines.
-    pub async fn success(self, command: Command) -> Result<ProcessOutput, PgError> {
+    pub async fn run_checked(self, command: Command) -> Result<ProcessOutput, PgError> {
         let what = self.what;
-        let ended = self.ended(command).await?;
+        let ended = self.run(command).await?;
         if ended.status.success() {
             return Ok(ended);
         }
@@ -244,21 +244,21 @@ async fn read(pipe: impl AsyncRead + Unpin, output: Output) {
     loop {
         line.clear();
         loop {
-            let (taken, done) = match reader.fill_buf().await {
+            let (consumed, done) = match reader.fill_buf().await {
                 Ok([]) | Err(_) => (0, true),
                 Ok(bytes) => {
                     let end = bytes.iter().position(|byte| *byte == b'\n').map(|at| at + 1);
-                    let taken = end.unwrap_or(bytes.len());
-                    let room = LINE_LIMIT.saturating_sub(line.len()).min(taken);
+                    let consumed = end.unwrap_or(bytes.len());
+                    let room = LINE_LIMIT.saturating_sub(line.len()).min(consumed);
                     line.extend_from_slice(bytes.get(..room).unwrap_or_default());
-                    (taken, end.is_some())
+                    (consumed, end.is_some())
                 }
             };
-            reader.consume(taken);
+            reader.consume(consumed);
             if let Some(progress) = &progress {
-                progress.note();
+                progress.record();
             }
-            if taken == 0 && line.is_empty() {
+            if consumed == 0 && line.is_empty() {
                 return;
             }
             if done {
@@ -268,10 +268,10 @@ async fn read(pipe: impl AsyncRead + Unpin, output: Output) {
         let text = String::from_utf8_lossy(&line);
         let text = text.trim_end_matches(['\n', '\r']);
         if let Some(keep) = &keep {
-            let mut kept = keep.lock();
-            if kept.len() < OUTPUT_LIMIT {
-                kept.push_str(text);
-                kept.push('\n');
+            let mut last_lines = keep.lock();
+            if last_lines.len() < OUTPUT_LIMIT {
+                last_lines.push_str(text);
+                last_lines.push('\n');
             }
         }
         match log {
@@ -286,7 +286,7 @@ async fn read(pipe: impl AsyncRead + Unpin, output: Output) {
         if !text.trim().is_empty() {
             lines.push_back(text.to_owned());
         }
-        while lines.len() > KEPT_LINES {
+        while lines.len() > MAX_LAST_LINES {
             lines.pop_front();
         }
     }
@@ -363,11 +363,12 @@ mod tests {
     #[tokio::test]
     async fn the_last_lines_come_with_the_error() {
         let command = command_line("script", "sh -c 'echo one; echo two >&2; exit 3'").unwrap();
-        let error = SubprocessOptions::new("script").success(command).await.unwrap_err();
+        let error = SubprocessOptions::new("script").run_checked(command).await.unwrap_err();
         let text = error.to_string();
         assert!(text.contains("one") && text.contains("two") && text.contains('3'), "{text}");
         let missing = command_line("script", "/no/such/program x").unwrap();
-        let text = SubprocessOptions::new("script").success(missing).await.unwrap_err().to_string();
+        let text =
+            SubprocessOptions::new("script").run_checked(missing).await.unwrap_err().to_string();
         assert!(text.contains("/no/such/program"), "{text}");
     }
 
@@ -380,7 +381,7 @@ mod tests {
         let switch = cancel.clone();
         let run = tokio::spawn(async move {
             let _keep = sender;
-            SubprocessOptions::new("script").cancel(&switch).ended(command).await
+            SubprocessOptions::new("script").cancel(&switch).run(command).await
         });
         // The child's pid is not known here, so search our descendants for the sleep. No other test sleeps as long.
         let me = std::process::id().cast_signed();
@@ -407,14 +408,14 @@ mod tests {
         }
         let refused = command_line("script", "true").unwrap();
         let error =
-            SubprocessOptions::new("script").cancel(&cancel).ended(refused).await.unwrap_err();
+            SubprocessOptions::new("script").cancel(&cancel).run(refused).await.unwrap_err();
         assert_eq!(error, PgError::Cancelled);
     }
 
     #[tokio::test]
     async fn a_child_has_a_deadline() {
         let command = command_line("script", "sleep 600").unwrap();
-        let run = SubprocessOptions::new("script").by(Deadline::in_ms(30)).ended(command);
+        let run = SubprocessOptions::new("script").by(Deadline::in_ms(30)).run(command);
         let error = run.await.unwrap_err();
         assert!(matches!(error, PgError::TimedOut { what: "script", .. }), "{error}");
     }
@@ -429,7 +430,8 @@ mod tests {
         let command = command_line("script", &text).unwrap();
         let progress = LastProgress::now();
         let limit = Duration::from_secs(3);
-        let run = SubprocessOptions::new("script").idle_limit(&progress, limit).success(command);
+        let run =
+            SubprocessOptions::new("script").idle_limit(&progress, limit).run_checked(command);
         let why = run.await.unwrap_err().to_string();
         assert!(why.contains("no progress"), "{why}");
         let sleeper: i32 = std::fs::read_to_string(&pids).unwrap().trim().parse().unwrap();
@@ -442,7 +444,7 @@ mod tests {
         let began = progress.0.load(Ordering::Acquire);
         let command = command_line("script", "sh -c 'sleep 0.1; echo one'").unwrap();
         let run = SubprocessOptions::new("script").idle_limit(&progress, Duration::ZERO);
-        run.success(command).await.unwrap();
+        run.run_checked(command).await.unwrap();
         assert!(progress.0.load(Ordering::Acquire) > began, "output counts");
     }
 
@@ -466,7 +468,7 @@ mod tests {
     async fn the_output_goes_to_the_log() {
         let run = async || {
             let command = command_line("clone", "sh -c 'echo 5 of 9 kB; echo slow >&2'").unwrap();
-            SubprocessOptions::new("clone").success(command).await.unwrap();
+            SubprocessOptions::new("clone").run_checked(command).await.unwrap();
         };
         // The first event of a place decides whether the place is active. It must not come from another test's
         // thread after the subscriber was set.

@@ -133,10 +133,10 @@ impl Bootstrapper {
             password_file = Some(file);
         }
         command.arg(&settings.data_dir);
-        SubprocessOptions::new("initdb").cancel(&self.server.cancel).success(command).await?;
+        SubprocessOptions::new("initdb").cancel(&self.server.cancel).run_checked(command).await?;
         drop(password_file);
-        let prepare = settings.clone();
-        let hba = run_blocking(move || append_hba(&prepare)).await;
+        let task_settings = settings.clone();
+        let hba = run_blocking(move || append_hba(&task_settings)).await;
         hba.unwrap_or(Ok(())).map_err(failed)?;
         self.config_files.save_copies(settings.clone()).await;
         Ok(())
@@ -145,10 +145,10 @@ impl Bootstrapper {
     /// Waits until the server is a primary, then creates the users and runs the script. (PG-108, PG-110)
     pub(crate) async fn finish_bootstrap(&self) -> Result<(), PgError> {
         let settings = self.server.settings();
-        let kept = self.copy_target.preserved_bootstrap();
+        let preserved = self.copy_target.preserved_bootstrap();
         let result = async {
             self.wait_for_primary().await?;
-            if kept == Some(PreservedBootstrap::Restored(RestoreStep::Finished)) {
+            if preserved == Some(PreservedBootstrap::Restored(RestoreStep::Finished)) {
                 return Ok(());
             }
             self.create_users_and_run_script(&settings).await
@@ -157,7 +157,7 @@ impl Bootstrapper {
         self.server.set_bootstrapping(false);
         result?;
         self.server.set_role(Role::Primary);
-        if let Some(PreservedBootstrap::Restored(_)) = kept {
+        if let Some(PreservedBootstrap::Restored(_)) = preserved {
             self.copy_target
                 .set_preserved_bootstrap(Some(PreservedBootstrap::Restored(RestoreStep::Finished)));
             let data_dir = settings.data_dir.clone();
@@ -237,7 +237,7 @@ impl Bootstrapper {
             .env("PGOPTIONS", "-c synchronous_commit=local -c statement_timeout=0")
             .envs(settings.kerberos_service());
         let result =
-            SubprocessOptions::new(what).cancel(&self.server.cancel).success(command).await;
+            SubprocessOptions::new(what).cancel(&self.server.cancel).run_checked(command).await;
         run_blocking(move || remove(&passfile)).await;
         result.map(|_| ())
     }
@@ -249,9 +249,9 @@ impl Bootstrapper {
         self.supervisor.refuse_while_running(OPERATION).await?;
         self.server.set_bootstrapping(false);
         let data_dir = self.server.settings().data_dir.clone();
-        let kept = self.copy_target.preserved_bootstrap();
+        let preserved = self.copy_target.preserved_bootstrap();
         let work = run_blocking(move || {
-            let step = match kept {
+            let step = match preserved {
                 Some(PreservedBootstrap::Copied) => return Ok(None),
                 Some(PreservedBootstrap::Restored(step)) => Some(step),
                 None => restore_progress::unfinished(&data_dir),
@@ -293,8 +293,9 @@ impl Bootstrapper {
 /// included. The option has no other effect, because the configured pg_hba.conf replaces initdb's. (PG-560)
 fn scram_option(settings: &PostgresSettings) -> Option<&'static str> {
     let demanded = settings.pg_hba.iter().any(|line| line.contains("scram-sha-256"));
-    let given = settings.bootstrap.initdb.iter().any(|(name, _)| name.starts_with("auth"));
-    (demanded && !given).then_some("--auth-host=scram-sha-256")
+    let has_auth_option =
+        settings.bootstrap.initdb.iter().any(|(name, _)| name.starts_with("auth"));
+    (demanded && !has_auth_option).then_some("--auth-host=scram-sha-256")
 }
 
 /// Writes the configured pg_hba.conf, or appends the lines of `bootstrap.pg_hba` to initdb's. (PG-107)

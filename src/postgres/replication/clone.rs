@@ -121,7 +121,7 @@ impl Cloner {
                     }
                 }
             };
-            let (result, keep) = match custom {
+            let (result, keeps_data) = match custom {
                 Some(custom) => {
                     let result = self.run_method(settings, custom, address.as_ref()).await;
                     (result, custom.keep_data)
@@ -154,7 +154,7 @@ impl Cloner {
                         let text = format!("{method}: {why}").chars().take(FAILURE_LIMIT).collect();
                         self.copy_status.set_failure(Some(text));
                     }
-                    if keep {
+                    if keeps_data {
                         self.copy_target.mark_unfinished(settings).await;
                     } else {
                         self.copy_target.clear_data_dir(settings).await?;
@@ -198,7 +198,7 @@ impl Cloner {
             let copy = SubprocessOptions::new("pg_basebackup")
                 .cancel(&self.server.cancel)
                 .idle_limit(&progress, idle_limit(settings))
-                .success(command);
+                .run_checked(command);
             let copy = self.mark_unfinished_during(settings, copy);
             let options = Some(settings.basebackup.as_slice());
             match self.copy_status.run_and_measure(Some(address), options, &progress, copy).await {
@@ -311,7 +311,7 @@ impl Cloner {
         let copy = SubprocessOptions::new(OPERATION)
             .cancel(&self.server.cancel)
             .idle_limit(&progress, idle_limit(settings))
-            .success(command);
+            .run_checked(command);
         self.copy_status.run_and_measure(address, None, &progress, copy).await?;
         check_copy(&self.data_dir, &self.server.cancel, settings, address).await
     }

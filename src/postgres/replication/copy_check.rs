@@ -51,7 +51,7 @@ pub struct SourceTimelines {
 
 /// Reason why PostgreSQL could never follow the source with a copy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-enum Unusable {
+enum UnusableCopy {
     #[error(
         "it has the data of another cluster: its system identifier is {ours}, that of the source is {theirs}"
     )]
@@ -77,12 +77,12 @@ pub(crate) async fn check_copy(
     source: Option<&ServerAddress>,
 ) -> Result<(), PgError> {
     let read = settings.clone();
-    let found = run_blocking(move || {
+    let inspection = run_blocking(move || {
         let data_dir = &read.data_dir;
         let is_complete = data_dir.join("global/pg_control").exists();
         (is_complete, major_version(data_dir), release(&read).ok(), backup_start(data_dir))
     });
-    let Some((is_complete, major, programs, start)) = found.await else {
+    let Some((is_complete, major, programs, start)) = inspection.await else {
         return Err(PgError::Cancelled);
     };
     if !is_complete || major == 0 {
@@ -104,14 +104,16 @@ pub(crate) async fn check_copy(
     let by = Deadline::in_ms(ANSWER_LIMIT_MS);
     loop {
         let answer = timelines_of(settings, source, by).await;
-        let verdict = answer.map(|source| judge(system_id.as_ref(), start, &source));
+        let verdict = answer.map(|source| check_history(system_id.as_ref(), start, &source));
         let is_last = by.left() <= PAUSE;
         match verdict {
             Ok(Ok(())) => return Ok(()),
-            Ok(Err(why @ (Unusable::OtherCluster { .. } | Unusable::LeftHistory { .. }))) => {
+            Ok(Err(
+                why @ (UnusableCopy::OtherCluster { .. } | UnusableCopy::LeftHistory { .. }),
+            )) => {
                 return Err(PgError::failed(OPERATION, why));
             }
-            Ok(Err(why @ Unusable::NewerTimeline { .. })) if is_last => {
+            Ok(Err(why @ UnusableCopy::NewerTimeline { .. })) if is_last => {
                 return Err(PgError::failed(OPERATION, why));
             }
             Err(why) if is_last => {
@@ -121,7 +123,7 @@ pub(crate) async fn check_copy(
                 );
                 return Ok(());
             }
-            Ok(Err(Unusable::NewerTimeline { .. })) | Err(_) => {}
+            Ok(Err(UnusableCopy::NewerTimeline { .. })) | Err(_) => {}
         }
         tokio::select! {
             () = tokio::time::sleep(PAUSE) => {}
@@ -137,7 +139,7 @@ pub(super) async fn timelines_of(
 ) -> Result<SourceTimelines, SqlError> {
     let mut last = SqlError::Other("the source has no address".into());
     for target in ConnectTarget::remote(source, &settings.replication, 0) {
-        let asked = async {
+        let query = async {
             let mut link = ReplicationConnection::open(&target, by).await?;
             let identity = link.identify(by).await?;
             let ends = match identity.timeline {
@@ -146,7 +148,7 @@ pub(super) async fn timelines_of(
             };
             Ok(SourceTimelines { system_id: identity.system_id, timeline: identity.timeline, ends })
         };
-        match asked.await {
+        match query.await {
             Ok(timelines) => return Ok(timelines),
             Err(why) => last = why,
         }
@@ -156,27 +158,27 @@ pub(super) async fn timelines_of(
 
 /// Applies the conditions under which PostgreSQL starts with a backup. A copy without a `backup_label` is judged like
 /// every stopped server, after its start. (PG-146 … PG-151)
-fn judge(
+fn check_history(
     system_id: Option<&SystemId>,
     start: Option<BackupStart>,
     source: &SourceTimelines,
-) -> Result<(), Unusable> {
+) -> Result<(), UnusableCopy> {
     if let (Some(ours), Some(theirs)) = (system_id, &source.system_id)
         && ours != theirs
     {
-        return Err(Unusable::OtherCluster { ours: ours.clone(), theirs: theirs.clone() });
+        return Err(UnusableCopy::OtherCluster { ours: ours.clone(), theirs: theirs.clone() });
     }
     let Some(BackupStart { timeline, checkpoint }) = start else { return Ok(()) };
     if timeline == source.timeline {
         return Ok(());
     }
     if timeline > source.timeline {
-        return Err(Unusable::NewerTimeline { ours: timeline, theirs: source.timeline });
+        return Err(UnusableCopy::NewerTimeline { ours: timeline, theirs: source.timeline });
     }
     let end = source.ends.iter().find(|end| end.timeline == timeline);
     match end {
         Some(end) if checkpoint < end.switch_lsn => Ok(()),
-        Some(_) | None => Err(Unusable::LeftHistory { timeline, begins: checkpoint }),
+        Some(_) | None => Err(UnusableCopy::LeftHistory { timeline, begins: checkpoint }),
     }
 }
 
@@ -216,7 +218,7 @@ mod tests {
         };
         let judged = |timeline, at: &str| {
             let start = BackupStart { timeline: Timeline(timeline), checkpoint: lsn(at) };
-            judge(Some(&ours), Some(start), &source)
+            check_history(Some(&ours), Some(start), &source)
         };
         for (timeline, at) in
             [(1, "0/2000060"), (2, "0/6000060"), (3, "0/9000097"), (4, "0/B000060")]
@@ -225,14 +227,14 @@ mod tests {
         }
         for (timeline, at) in [(3, "0/B000060"), (3, "0/9000098"), (1, "0/6000060")] {
             let begins = lsn(at);
-            let left = Unusable::LeftHistory { timeline: Timeline(timeline), begins };
+            let left = UnusableCopy::LeftHistory { timeline: Timeline(timeline), begins };
             assert_eq!(judged(timeline, at), Err(left), "{timeline} {at}");
         }
-        let newer = Unusable::NewerTimeline { ours: Timeline(5), theirs: Timeline(4) };
+        let newer = UnusableCopy::NewerTimeline { ours: Timeline(5), theirs: Timeline(4) };
         assert_eq!(judged(5, "0/A000060"), Err(newer));
-        assert_eq!(judge(Some(&ours), None, &source), Ok(()), "no backup_label");
-        let elsewhere = Unusable::OtherCluster { ours: other.clone(), theirs: ours.clone() };
-        assert_eq!(judge(Some(&other), None, &source), Err(elsewhere));
+        assert_eq!(check_history(Some(&ours), None, &source), Ok(()), "no backup_label");
+        let elsewhere = UnusableCopy::OtherCluster { ours: other.clone(), theirs: ours.clone() };
+        assert_eq!(check_history(Some(&other), None, &source), Err(elsewhere));
     }
 
     /// Proves PG-600 (where a backup begins), with a label as pgBackRest writes it.

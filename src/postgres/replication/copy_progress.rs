@@ -30,7 +30,7 @@ const PAUSE_FACTOR: u32 = 20;
 /// Number of measurements from which the speed is computed: those of the last minute.
 const MEASUREMENTS: usize = 30;
 /// How often the source is asked for its size. A source that refuses logs each question.
-const QUESTIONS: usize = 2;
+const SIZE_QUERIES: usize = 2;
 /// Time limit in milliseconds for its answer.
 const QUERY_LIMIT_MS: u64 = 10_000;
 
@@ -100,13 +100,13 @@ impl CopyStatus {
         let settings = self.server.settings();
         let (mut before, mut is_logged) = (None, false);
         let mut measurements = Measurements::default();
-        let (mut size, mut questions) = (None, QUESTIONS);
+        let (mut size, mut queries_left) = (None, SIZE_QUERIES);
         loop {
             if let Some(source) = source
                 && size.is_none()
-                && questions > 0
+                && queries_left > 0
             {
-                questions -= 1;
+                queries_left -= 1;
                 size = self.query_source_size(source).await;
             }
             let tablespaces = match (&size, basebackup) {
@@ -118,7 +118,7 @@ impl CopyStatus {
             let copied = run_blocking(move || copied_bytes(&data_dir, &tablespaces)).await;
             let Some(copied) = copied else { return };
             if before.replace(copied).is_some_and(|before| before != copied) {
-                progress.note();
+                progress.record();
             }
             let idle = progress.idle();
             if idle >= SILENCE && !is_logged {
@@ -140,11 +140,11 @@ impl CopyStatus {
 
     async fn query_source_size(&self, source: &ServerAddress) -> Option<SourceSize> {
         let by = Deadline::in_ms(QUERY_LIMIT_MS);
-        let asked = async {
+        let query = async {
             let session = connect_to_address(&self.server, source, by).await?;
             session.rows(SIZE_OF_DATABASES, by).await.map_err(|why| why.to_string())
         };
-        let rows = match asked.await {
+        let rows = match query.await {
             Ok(rows) => rows,
             Err(why) => {
                 tracing::debug!(target: "hathi::postgres", "the size of the source is unknown: {why}");
@@ -243,12 +243,12 @@ pub(super) fn copied_bytes(data_dir: &Path, tablespaces: &[PathBuf]) -> u64 {
     let links = std::fs::read_dir(data_dir.join("pg_tblspc")).into_iter().flatten().flatten();
     let linked = links.map(|entry| entry.path());
     // A tablespace inside of the data directory has a relative location.
-    let named = tablespaces.iter().map(|location| data_dir.join(location));
-    let places = linked.chain(named).filter_map(|place| place.canonicalize().ok());
+    let configured = tablespaces.iter().map(|location| data_dir.join(location));
+    let roots = linked.chain(configured).filter_map(|root| root.canonicalize().ok());
     // The same directory may be linked and named.
-    let mut places: BTreeSet<PathBuf> = places.collect();
-    places.insert(data_dir.join("base"));
-    places.iter().map(|place| size_of_tree(place)).fold(0, u64::saturating_add)
+    let mut roots: BTreeSet<PathBuf> = roots.collect();
+    roots.insert(data_dir.join("base"));
+    roots.iter().map(|root| size_of_tree(root)).fold(0, u64::saturating_add)
 }
 
 /// Returns the size of all files below a directory. What vanishes meanwhile, or cannot be read, counts as nothing.
@@ -258,8 +258,8 @@ fn size_of_tree(root: &Path) -> u64 {
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
             match entry.metadata() {
-                Ok(found) if found.is_dir() => directories.push(entry.path()),
-                Ok(found) => size = size.saturating_add(found.len()),
+                Ok(metadata) if metadata.is_dir() => directories.push(entry.path()),
+                Ok(metadata) => size = size.saturating_add(metadata.len()),
                 Err(_) => {}
             }
         }

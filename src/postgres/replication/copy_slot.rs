@@ -33,7 +33,7 @@ pub(super) async fn prepare_copy_slot(
     server: &ServerState,
     settings: &PostgresSettings,
     source: &ServerAddress,
-    held: HeldWal,
+    held_wal: HeldWal,
 ) -> Option<String> {
     let is_users = settings.basebackup.iter().any(|(option, _)| {
         ["slot", "no-slot", "create-slot"].iter().any(|name| option.starts_with(name))
@@ -59,7 +59,7 @@ pub(super) async fn prepare_copy_slot(
             None => tokio::time::sleep(Duration::from_millis(25)).await,
         }
     };
-    if is_lost || held == HeldWal::Release {
+    if is_lost || held_wal == HeldWal::Release {
         let target = ConnectTarget::remote(source, &settings.replication, 0).pop()?;
         let mut link = ReplicationConnection::open(&target, by).await.ok()?;
         link.recreate_slot(&name, by).await.ok()?;

@@ -46,8 +46,8 @@ impl CopyTarget {
             return;
         }
         let reader = settings.clone();
-        let found = run_blocking(move || PreservedFiles::read(&reader)).await;
-        self.own_files.lock().get_or_insert(found.unwrap_or_default());
+        let files = run_blocking(move || PreservedFiles::read(&reader)).await;
+        self.own_files.lock().get_or_insert(files.unwrap_or_default());
     }
 
     pub(crate) async fn restore_own_files(
@@ -56,7 +56,7 @@ impl CopyTarget {
     ) -> Result<(), PgError> {
         let Some(own) = self.own_files.lock().take() else { return Ok(()) };
         let settings = settings.clone();
-        let done = run_blocking(move || own.put_back(&settings)).await;
+        let done = run_blocking(move || own.restore(&settings)).await;
         done.unwrap_or(Ok(()))
             .map_err(|why| PgError::failed("putting the node's own files back", why))
     }
@@ -80,13 +80,13 @@ impl CopyTarget {
         &self,
         settings: &Arc<PostgresSettings>,
     ) -> Result<(), PgError> {
-        let prepare = settings.clone();
+        let task_settings = settings.clone();
         let done = run_blocking(move || {
             // It belongs to the bootstrap of the source, not to this copy. (PG-541)
-            restore_progress::forget(&prepare.data_dir)?;
-            unfinished_copy::unmark(&prepare.data_dir)?;
-            restore_copies(&prepare)?;
-            remove_triggers(&prepare)
+            restore_progress::forget(&task_settings.data_dir)?;
+            unfinished_copy::unmark(&task_settings.data_dir)?;
+            restore_copies(&task_settings)?;
+            remove_triggers(&task_settings)
         });
         done.await.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))?;
         // A method that keeps the data has repaired them. (PG-125, PG-610)

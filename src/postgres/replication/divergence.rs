@@ -34,7 +34,7 @@ impl Rewinder {
         let (text, written) = tokio::time::timeout(by.left(), read).await.ok()??.ok()?;
         let mut ends = parse(&text);
         if let Some(last) = ends.last_mut() {
-            last.at = Some(iso(DateTime::<Local>::from(written)));
+            last.at = Some(format_iso_time(DateTime::<Local>::from(written)));
         }
         Some(ends)
     }
@@ -110,7 +110,7 @@ impl Rewinder {
             let share = by.left() / count.saturating_sub(at).max(1);
             let share = u64::try_from(share.as_millis()).unwrap_or(u64::MAX);
             let by = by.earlier(Deadline::in_ms(share));
-            match ask(target, link, own.as_ref(), by).await {
+            match query_history(target, link, own.as_ref(), by).await {
                 Ok(answer) if answer.in_recovery => in_recovery = in_recovery.or(Some(answer)),
                 Ok(answer) => {
                     self.checkpoint_source(&settings, source, target, &answer, by).await;
@@ -137,8 +137,8 @@ impl Rewinder {
             return;
         }
         if let Ok(session) = Session::open(target, by).await {
-            let asked = session.run("CHECKPOINT", by).await;
-            tracing::info!(target: "hathi::postgres", ?asked, "asked {} for a checkpoint", source.name);
+            let result = session.run("CHECKPOINT", by).await;
+            tracing::info!(target: "hathi::postgres", asked = ?result, "asked {} for a checkpoint", source.name);
         }
     }
 }
@@ -148,20 +148,20 @@ pub(super) fn file_name(timeline: Timeline) -> String {
 }
 
 /// Formats a time as ISO 8601 in the local zone, without a fraction if it is zero. (PG-314)
-fn iso(at: DateTime<Local>) -> String {
+fn format_iso_time(at: DateTime<Local>) -> String {
     at.format("%Y-%m-%dT%H:%M:%S%.6f%:z").to_string().replace(".000000", "")
 }
 
 /// Queries one host. All that following needs comes over a replication connection, as the WAL does. The ordinary login of
 /// the user for pg_rewind may be forbidden, or find no free connection. (HA-375)
-async fn ask(
+async fn query_history(
     target: &ConnectTarget,
     link: &ConnectTarget,
     own: Option<&SystemId>,
     by: Deadline,
 ) -> Result<SourceHistory, SqlError> {
     let for_rewind = async { Ok(query_host(target, by).await) };
-    let (history, for_rewind) = tokio::try_join!(ask_sender(link, own, by), for_rewind)?;
+    let (history, for_rewind) = tokio::try_join!(query_wal_sender(link, own, by), for_rewind)?;
     Ok(match for_rewind {
         Ok((checkpoint_timeline, oldest)) => {
             SourceHistory { checkpoint_timeline, oldest, ..history }
@@ -170,7 +170,7 @@ async fn ask(
     })
 }
 
-async fn ask_sender(
+async fn query_wal_sender(
     link: &ConnectTarget,
     own: Option<&SystemId>,
     by: Deadline,

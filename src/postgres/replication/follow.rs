@@ -51,7 +51,7 @@ impl Follower {
         let Some(disk) = self.data_dir.state_of_this_cycle(&settings, by).await else {
             return FollowChange::Nothing; // Neither a reload nor a restart could write its files.
         };
-        if disk.data_dir == DataDirContent::Present && !disk.stands_by {
+        if disk.data_dir == DataDirContent::Present && !disk.is_standby_mode {
             return FollowChange::Restart; // PG-218
         }
         let recovery = RecoverySettings::Standby(upstream.cloned());
@@ -76,16 +76,16 @@ impl Follower {
                 written_recovery(&text.and_then(Result::ok).unwrap_or_default())
             }
         };
-        let change = difference(major, &current, &wanted);
+        let change = required_change(major, &current, &wanted);
         let address = upstream.and_then(|upstream| ServerAddress::from_url(&upstream.conn_url));
         if let (FollowChange::Nothing, Some(address)) = (change, address) {
-            let found = disk.passfile.as_deref();
+            let passfile_text = disk.passfile.as_deref();
             let mut login = settings.replication.clone();
             if !streams && !login.other_passwords.is_empty() {
                 // The upstream may have another password than this server, which replays the change later. (PG-592)
                 login = self.config_files.accepted_login(&address, &login, by).await;
             }
-            if !passfile_is_right(&address, &login, found) {
+            if !passfile_is_right(&address, &login, passfile_text) {
                 return FollowChange::Reload;
             }
         }
@@ -94,9 +94,9 @@ impl Follower {
 
     /// Returns the row of this cycle's monitoring query, or queries the server if there is none.
     async fn row_of_this_cycle(&self, by: Deadline) -> Option<MonitoringRow> {
-        let facts = self.monitor.last_known();
-        if let Some(row) = facts.row
-            && facts.row_at.is_some_and(|at| at.elapsed() < MAX_AGE_IN_CYCLE)
+        let last_known = self.monitor.last_known();
+        if let Some(row) = last_known.row
+            && last_known.row_at.is_some_and(|at| at.elapsed() < MAX_AGE_IN_CYCLE)
         {
             return Some(row);
         }
@@ -180,17 +180,17 @@ const RECEIVER_POLL: Duration = Duration::from_millis(200);
 const UPSTREAM_CHANGE_LIMIT: Duration = Duration::from_secs(300);
 
 /// True if the passfile contains exactly the lines of one of the login's passwords, or none are required. (PG-219)
-fn passfile_is_right(address: &ServerAddress, login: &Login, found: Option<&str>) -> bool {
-    let is_found = |login: &Login| {
+fn passfile_is_right(address: &ServerAddress, login: &Login, passfile_text: Option<&str>) -> bool {
+    let is_in_passfile = |login: &Login| {
         let wanted = passfile(address, login);
-        wanted.is_none_or(|wanted| found == Some(wanted.as_str()))
+        wanted.is_none_or(|wanted| passfile_text == Some(wanted.as_str()))
     };
     let mut others = login.other_passwords.iter().map(|password| login.with_password(password));
-    is_found(login) || others.any(|login| is_found(&login))
+    is_in_passfile(login) || others.any(|login| is_in_passfile(&login))
 }
 
 /// Returns what is necessary to change `current` into `wanted`. (PG-220, PG-221)
-fn difference(
+fn required_change(
     major: u32,
     current: &BTreeMap<String, String>,
     wanted: &BTreeMap<String, String>,
@@ -257,12 +257,12 @@ mod tests {
             (13, map("port=1 host=a", "s", "cp"), FollowChange::Restart),
             (14, map("port=1 host=a", "s", "cp"), FollowChange::Reload),
         ] {
-            assert_eq!(difference(major, &current, &wanted), change, "{major} {wanted:?}");
+            assert_eq!(required_change(major, &current, &wanted), change, "{major} {wanted:?}");
         }
         let unreadable = map("host", "s", "");
-        assert_eq!(difference(15, &unreadable, &current), FollowChange::Reload);
+        assert_eq!(required_change(15, &unreadable, &current), FollowChange::Reload);
         let foreign = map("host=a port=1", "s", "theirs");
         let wanted = map("host=a port=1", "s", "");
-        assert_eq!(difference(15, &foreign, &wanted), FollowChange::Nothing);
+        assert_eq!(required_change(15, &foreign, &wanted), FollowChange::Nothing);
     }
 }

@@ -11,7 +11,7 @@
 use crate::blocking::run_blocking;
 use crate::data_dir::atomic_files;
 use crate::replication::timeline_history::begin_of_segment;
-use crate::sql::remote::bytes_of;
+use crate::sql::remote::decode_hex;
 use hathi_dcs::{Deadline, Lsn};
 use hathi_pgclient::session::{Session, literal};
 use std::io;
@@ -34,7 +34,7 @@ const SEGMENTS_QUERY: &str = "SELECT name, (SELECT setting FROM pg_settings WHER
      FROM pg_ls_dir('pg_wal', true, false) AS name WHERE name ~ '^[0-9A-F]{24}$' ORDER BY name";
 
 /// Copies the segments that hold the WAL from `needed` up to `oldest`, the beginning of the WAL that is here.
-/// They come into use with [`take_in`]. The error is the reason why they could not be copied; then none is left.
+/// They come into use with [`install_segments`]. The error is the reason why they could not be copied; then none is left.
 pub(super) async fn copy(
     source: &Session,
     data_dir: &Path,
@@ -44,7 +44,7 @@ pub(super) async fn copy(
     let copied = copy_segments(source, data_dir, needed, oldest).await;
     if copied.is_err() {
         let pg_wal = data_dir.join("pg_wal");
-        done(run_blocking(move || remove_copies(&pg_wal)).await)?;
+        write_result(run_blocking(move || remove_copies(&pg_wal)).await)?;
     }
     copied
 }
@@ -61,10 +61,10 @@ async fn copy_segments(
         let text = |at: usize| row.try_get(at).ok().flatten();
         Some((text(0)?.to_owned(), text(1)?.parse().ok()?))
     });
-    let segments = missing(segments.collect(), needed, oldest)?;
+    let segments = missing_segments(segments.collect(), needed, oldest)?;
     let pg_wal = data_dir.join("pg_wal");
     let cleaned = pg_wal.clone();
-    done(run_blocking(move || remove_copies(&cleaned)).await)?;
+    write_result(run_blocking(move || remove_copies(&cleaned)).await)?;
     let disk = rustix::fs::statvfs(&pg_wal).map_err(|why| why.to_string())?;
     if disk.f_bavail.saturating_mul(disk.f_frsize) < 4 * MAX_BYTES {
         return Err("there is too little free space for it".to_owned());
@@ -72,34 +72,34 @@ async fn copy_segments(
     let mode = atomic_files::mode_for(data_dir, &pg_wal.join("segment"));
     for (name, size) in segments {
         let path = pg_wal.join(format!("{name}{PARTIAL}"));
-        let place = literal(&format!("pg_wal/{name}"));
+        let path_literal = literal(&format!("pg_wal/{name}"));
         let mut begin = 0;
         while begin < size {
             let sql = format!(
-                "SELECT encode(pg_read_binary_file({place}, {begin}, {PIECE_BYTES}, false), 'hex')"
+                "SELECT encode(pg_read_binary_file({path_literal}, {begin}, {PIECE_BYTES}, false), 'hex')"
             );
             let row = source.row(&sql, Deadline::in_ms(PIECE_LIMIT_MS)).await;
             let row = row.map_err(|why| format!("{name}: {why}"))?;
-            let piece = row.try_get(0).ok().flatten().and_then(bytes_of);
+            let piece = row.try_get(0).ok().flatten().and_then(decode_hex);
             let piece = piece.ok_or_else(|| format!("{name} cannot be read"))?;
             begin += PIECE_BYTES;
             let path = path.clone();
             let written = run_blocking(move || append(&path, &piece, mode)).await;
-            done(written).map_err(|why| format!("{name}: {why}"))?;
+            write_result(written).map_err(|why| format!("{name}: {why}"))?;
         }
         let whole = pg_wal.join(format!("{name}{SUFFIX}"));
-        done(run_blocking(move || complete(&path, &whole)).await)?;
+        write_result(run_blocking(move || complete_segment(&path, &whole)).await)?;
     }
     Ok(())
 }
 
-fn done(written: Option<io::Result<()>>) -> Result<(), String> {
+fn write_result(written: Option<io::Result<()>>) -> Result<(), String> {
     written.ok_or("the agent ends")?.map_err(|why| why.to_string())
 }
 
 /// Returns the names and sizes of the segments with the WAL between both positions. The error says what the
 /// source lacks, or that it is too much.
-fn missing(
+fn missing_segments(
     segments: Vec<(String, u64)>,
     needed: Lsn,
     oldest: Lsn,
@@ -124,17 +124,17 @@ fn append(path: &Path, piece: &[u8], mode: u32) -> io::Result<()> {
     file.write_all(piece)
 }
 
-/// Gives a segment that was copied to its end the name with which [`take_in`] finds it.
-fn complete(partial: &Path, whole: &Path) -> io::Result<()> {
+/// Gives a segment that was copied to its end the name with which [`install_segments`] finds it.
+fn complete_segment(partial: &Path, whole: &Path) -> io::Result<()> {
     std::fs::File::open(partial)?.sync_all()?;
     std::fs::rename(partial, whole)
 }
 
 /// Gives the copied segments to the server, which is stopped. They count as archived: the leader has archived
 /// them, and many an `archive_command` refuses a file that the archive has.
-pub(super) fn take_in(data_dir: &Path) -> io::Result<()> {
+pub(super) fn install_segments(data_dir: &Path) -> io::Result<()> {
     let pg_wal = data_dir.join("pg_wal");
-    for name in copies(&pg_wal, SUFFIX)? {
+    for name in copied_segments(&pg_wal, SUFFIX)? {
         let copy = pg_wal.join(format!("{name}{SUFFIX}"));
         if pg_wal.join(&name).exists() {
             std::fs::remove_file(copy)?;
@@ -150,7 +150,7 @@ pub(super) fn take_in(data_dir: &Path) -> io::Result<()> {
 /// Removes what a copy that was cancelled left.
 fn remove_copies(pg_wal: &Path) -> io::Result<()> {
     for suffix in [PARTIAL, SUFFIX] {
-        for name in copies(pg_wal, suffix)? {
+        for name in copied_segments(pg_wal, suffix)? {
             atomic_files::remove(&pg_wal.join(format!("{name}{suffix}")))?;
         }
     }
@@ -158,7 +158,7 @@ fn remove_copies(pg_wal: &Path) -> io::Result<()> {
 }
 
 /// Returns the names of the segments with this suffix, without it.
-fn copies(pg_wal: &Path, suffix: &str) -> io::Result<Vec<String>> {
+fn copied_segments(pg_wal: &Path, suffix: &str) -> io::Result<Vec<String>> {
     let entries = std::fs::read_dir(pg_wal)?.flatten();
     let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
     Ok(names.filter_map(|name| name.strip_suffix(suffix).map(str::to_owned)).collect())
@@ -183,16 +183,18 @@ mod tests {
             "000000010000000000000004",
             "000000020000000000000003",
         ]);
-        let chosen = missing(there.clone(), Lsn(0x0200_0028), Lsn(0x0400_0000)).expect("all there");
+        let chosen =
+            missing_segments(there.clone(), Lsn(0x0200_0028), Lsn(0x0400_0000)).expect("all there");
         let names: Vec<&str> = chosen.iter().map(|(name, _)| name.as_str()).collect();
         let expected =
             ["000000010000000000000002", "000000010000000000000003", "000000020000000000000003"];
         assert_eq!(names, expected);
-        let gone = missing(there, Lsn(0x0100_0000), Lsn(0x0400_0000)).expect_err("segment 1");
+        let gone =
+            missing_segments(there, Lsn(0x0100_0000), Lsn(0x0400_0000)).expect_err("segment 1");
         assert!(gone.contains("0/1000000"), "{gone}");
         let many: Vec<String> = (0..100).map(|n| format!("0000000100000000{n:08X}")).collect();
         let many = many.into_iter().map(|name| (name, MIB_16)).collect();
-        let much = missing(many, Lsn(0), Lsn(100 * MIB_16)).expect_err("1600 MB");
+        let much = missing_segments(many, Lsn(0), Lsn(100 * MIB_16)).expect_err("1600 MB");
         assert!(much.contains("1600 MB"), "{much}");
     }
 
@@ -211,13 +213,13 @@ mod tests {
         append(&partial, b"co", 0o600).expect("a piece");
         append(&partial, b"py", 0o600).expect("a piece");
         assert_eq!(std::fs::read(&partial).expect("a copy"), b"copy");
-        take_in(dir.path()).expect("taken in");
+        install_segments(dir.path()).expect("taken in");
         assert!(partial.exists(), "it is not whole");
-        complete(&partial, &pg_wal.join(format!("{own}.copied"))).expect("whole");
-        take_in(dir.path()).expect("taken in");
+        complete_segment(&partial, &pg_wal.join(format!("{own}.copied"))).expect("whole");
+        install_segments(dir.path()).expect("taken in");
         let read = |name: &str| std::fs::read_to_string(pg_wal.join(name)).unwrap_or_default();
         assert_eq!((read(old).as_str(), read(own).as_str()), ("old", "own"));
         assert!(pg_wal.join("archive_status").join(format!("{old}.done")).exists());
-        assert!(copies(&pg_wal, SUFFIX).expect("a directory").is_empty());
+        assert!(copied_segments(&pg_wal, SUFFIX).expect("a directory").is_empty());
     }
 }

@@ -33,7 +33,7 @@ impl PreservedSlots {
     /// Reads the slots. Leaves out what cannot be read: the agent creates a missing slot after the start. Blocks
     /// on the disk.
     fn read(data_dir: &Path) -> Self {
-        let mut found = Self::default();
+        let mut preserved = Self::default();
         let slots = std::fs::read_dir(data_dir.join("pg_replslot")).into_iter().flatten().flatten();
         for slot in slots {
             let Ok(name) = slot.file_name().into_string() else { continue };
@@ -41,13 +41,13 @@ impl PreservedSlots {
             match is_physical(&state) {
                 _ if name.ends_with(".tmp") => {}
                 Some(true) => {
-                    found.physical.insert(name, state);
+                    preserved.physical.insert(name, state);
                 }
-                Some(false) => found.logical.push(name),
+                Some(false) => preserved.logical.push(name),
                 None => {}
             }
         }
-        found
+        preserved
     }
 }
 

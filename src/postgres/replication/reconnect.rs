@@ -23,7 +23,7 @@ impl Follower {
             }
             Some(RecoverySettings::Primary) => false,
             // An earlier agent chose the upstream.
-            Some(RecoverySettings::Given(_) | RecoverySettings::Existing) | None => true,
+            Some(RecoverySettings::Explicit(_) | RecoverySettings::Existing) | None => true,
         };
         if !may_follow
             || self.server.is_busy()

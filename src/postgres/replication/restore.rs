@@ -79,8 +79,8 @@ impl Bootstrapper {
             self.recover_restored(settings, custom, step).await?;
             self.record_step(settings, RestoreStep::Recovered).await?;
         }
-        let kept = if step == RestoreStep::Finished { step } else { RestoreStep::Recovered };
-        self.copy_target.set_preserved_bootstrap(Some(PreservedBootstrap::Restored(kept)));
+        let reached = if step == RestoreStep::Finished { step } else { RestoreStep::Recovered };
+        self.copy_target.set_preserved_bootstrap(Some(PreservedBootstrap::Restored(reached)));
         Ok(())
     }
 
@@ -90,9 +90,9 @@ impl Bootstrapper {
         step: RestoreStep,
     ) -> Result<(), PgError> {
         let data_dir = settings.data_dir.clone();
-        let noted = run_blocking(move || restore_progress::record(&data_dir, step)).await;
+        let recorded = run_blocking(move || restore_progress::record(&data_dir, step)).await;
         self.data_dir.invalidate_cache();
-        noted.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))
+        recorded.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))
     }
 
     /// Runs the configured command, and prepares the restored data for a start. (PG-103, PG-104)
@@ -109,19 +109,19 @@ impl Bootstrapper {
         for (name, value) in &custom.arguments {
             command.arg(format!("--{name}={value}"));
         }
-        SubprocessOptions::new(OPERATION).cancel(&self.server.cancel).success(command).await?;
+        SubprocessOptions::new(OPERATION).cancel(&self.server.cancel).run_checked(command).await?;
         if major_version(&settings.data_dir) == 0 {
             let why = format!("no PG_VERSION in {}", settings.data_dir.display());
             return Err(PgError::failed(OPERATION, why));
         }
-        let prepare = settings.clone();
+        let task_settings = settings.clone();
         let prepared = run_blocking(move || {
             // This dynamic configuration is that of the cluster that was backed up.
-            remove(&prepare.data_dir.join("patroni.dynamic.json"))?;
-            restore_copies(&prepare)?;
-            remove_generated(&prepare)?;
-            ensure_access_file(&prepare)?;
-            remove_triggers(&prepare)
+            remove(&task_settings.data_dir.join("patroni.dynamic.json"))?;
+            restore_copies(&task_settings)?;
+            remove_generated(&task_settings)?;
+            ensure_access_file(&task_settings)?;
+            remove_triggers(&task_settings)
         });
         prepared.await.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))
     }
@@ -141,7 +141,7 @@ impl Bootstrapper {
             // target.
             _ if step == RestoreStep::Recovering && !signalled => RecoverySettings::Primary,
             _ if custom.keep_existing_recovery_conf => RecoverySettings::Existing,
-            Some(given) => RecoverySettings::Given(given.clone()),
+            Some(recovery_conf) => RecoverySettings::Explicit(recovery_conf.clone()),
             None => RecoverySettings::Primary,
         };
         let mut unlocked = false;
@@ -224,20 +224,22 @@ impl Bootstrapper {
         settings: &PostgresSettings,
         recovery: &RecoverySettings,
     ) -> Result<bool, PgError> {
-        let mut found = Vec::new();
+        let mut targets = Vec::new();
         for name in ["_action", "", "_lsn", "_name", "_time", "_xid"] {
             let name = format!("recovery_target{name}");
-            found.push(match recovery {
+            targets.push(match recovery {
                 RecoverySettings::Primary | RecoverySettings::Standby(_) => return Ok(false),
-                RecoverySettings::Given(given) => given.get(&name).cloned().unwrap_or_default(),
+                RecoverySettings::Explicit(recovery_conf) => {
+                    recovery_conf.get(&name).cloned().unwrap_or_default()
+                }
                 RecoverySettings::Existing => {
                     read_parameter(&self.server.cancel, settings, &name).await?
                 }
             });
         }
-        let action = found.remove(0);
+        let action = targets.remove(0);
         let pauses = action.is_empty() || action.eq_ignore_ascii_case("pause");
-        Ok(pauses && found.iter().any(|target| !target.is_empty()))
+        Ok(pauses && targets.iter().any(|target| !target.is_empty()))
     }
 
     /// Waits until the server is a primary, however long that takes, and logs in. `None`: the backup has no
@@ -261,7 +263,7 @@ impl Bootstrapper {
             // A login before that would write a line into the server's log each time.
             if file.is_some_and(|file| file.pid == server.id.pid && file.status == "ready") {
                 match recovery_state(settings).await {
-                    Ok((session, RecoveryState::Yes)) => return Ok(Some(session)),
+                    Ok((session, RecoveryState::Finished)) => return Ok(Some(session)),
                     // Not at its target yet. After the resume the server ends, and it starts again with
                     // larger settings.
                     Ok((session, RecoveryState::Paused))
@@ -277,7 +279,7 @@ impl Bootstrapper {
                             settings.superuser.username.as_deref().unwrap_or("postgres"),
                         );
                     }
-                    Ok((_, RecoveryState::Paused | RecoveryState::No)) => {}
+                    Ok((_, RecoveryState::Paused | RecoveryState::Replaying)) => {}
                     Err(why) if is_locked_out(&why) && self.is_in_production().await => {
                         return Ok(None);
                     }
@@ -330,8 +332,8 @@ fn prepare_recovery_access(data_dir: &Path) -> io::Result<()> {
 }
 
 enum RecoveryState {
-    Yes,
-    No,
+    Finished,
+    Replaying,
     Paused,
 }
 
@@ -374,9 +376,9 @@ async fn recovery_state(settings: &PostgresSettings) -> Result<(Session, Recover
             continue;
         }
         let recovered = match row.get(0) {
-            None => RecoveryState::Yes,
+            None => RecoveryState::Finished,
             Some("t") => RecoveryState::Paused,
-            Some(_) => RecoveryState::No,
+            Some(_) => RecoveryState::Replaying,
         };
         return Ok((session, recovered));
     }

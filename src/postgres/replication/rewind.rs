@@ -8,10 +8,10 @@ use crate::config::postgresql_conf::RecoverySettings;
 use crate::data_dir::directory::DataDirectory;
 use crate::data_dir::major_version;
 use crate::data_dir::start_requirements::passfile_for;
-use crate::process::archiver::{Archiver, expand};
+use crate::process::archiver::{Archiver, expand_placeholders};
 use crate::process::left_behind;
 use crate::process::single_user::SingleUserMode;
-use crate::process::spawn::dead_postmaster;
+use crate::process::spawn::dead_postmaster_variable;
 use crate::process::subprocess::{SubprocessOptions, command_line};
 use crate::process::supervisor::Supervisor;
 use crate::process::supervisor::consistency::request_wal_record;
@@ -157,14 +157,14 @@ impl Rewinder {
                 .env("LC_ALL", "C")
                 .env("PGOPTIONS", &options)
                 .envs(settings.kerberos_service())
-                .envs(dead_postmaster(settings));
+                .envs(dead_postmaster_variable(settings));
             if settings.rewind_login().password.is_some() {
                 command.env("PGPASSFILE", passfile);
             }
             let before = std::mem::replace(is_half_written, true);
             let result = SubprocessOptions::new(OPERATION)
                 .cancel(&self.server.cancel)
-                .success(command)
+                .run_checked(command)
                 .await;
             let Err(why) = result else { return Ok(()) };
             if !wrote_nothing(&why.to_string()) {
@@ -200,7 +200,7 @@ impl Rewinder {
         command.current_dir(&settings.data_dir);
         SubprocessOptions::new("restore_command")
             .cancel(&self.server.cancel)
-            .success(command)
+            .run_checked(command)
             .await
             .map(|_| ())
     }
@@ -246,7 +246,7 @@ fn wrote_nothing(output: &str) -> bool {
 
 /// Splits and expands a restore command for one segment. (PG-157)
 pub(crate) fn restore_command(text: &str, segment: &str) -> Result<Command, PgError> {
-    command_line("restore_command", &expand(text, segment))
+    command_line("restore_command", &expand_placeholders(text, segment))
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use crate::replication::slots::logical_slots::{
     OPERATION, QUERY_LIMIT_MS, slot_files_query, write_slot,
 };
 use crate::replication::timeline_history::oldest_log;
-use crate::sql::remote::{bytes_of, connect_to_member};
+use crate::sql::remote::{connect_to_member, decode_hex};
 use crate::state::ServerState;
 use futures::StreamExt;
 use hathi_dcs::{Deadline, Lsn, State, boottime};
@@ -43,8 +43,8 @@ impl SlotCopier {
         names: &[String],
     ) -> Result<SlotFiles, PgError> {
         self.server.cancel.check()?;
-        let found = self.read_usable_slots(source, names).await;
-        found.map_err(|why| {
+        let files = self.read_usable_slots(source, names).await;
+        files.map_err(|why| {
             let why = format!("not copied from {}: {why}", source.name);
             self.server.warn_once(format!("{OPERATION} {}: {why}", names.join(", ")));
             PgError::failed(OPERATION, why)
@@ -76,7 +76,7 @@ impl SlotCopier {
             let text = |name: &str| row.try_get(name).ok().flatten();
             let Some(name) = text("slot_name") else { continue };
             let needs = text("restart_lsn").and_then(Lsn::parse);
-            match (text("lost"), needs, text("state").and_then(bytes_of)) {
+            match (text("lost"), needs, text("state").and_then(decode_hex)) {
                 (Some("t"), _, _) | (_, None, _) => refused.push(format!("{name} is lost there")),
                 (_, _, None) => refused.push(format!("{name} cannot be read")),
                 (_, Some(needs), Some(state)) => match oldest {
@@ -152,7 +152,7 @@ impl SlotCopier {
         self.slots.forget_comparisons(files);
         let (data_dir, files) = (settings.data_dir.clone(), files.clone());
         let written = run_blocking(move || {
-            missing_wal::take_in(&data_dir).map_err(|why| format!("their WAL: {why}"))?;
+            missing_wal::install_segments(&data_dir).map_err(|why| format!("their WAL: {why}"))?;
             files.iter().try_for_each(|(name, state)| {
                 write_slot(&data_dir, name, state).map_err(|why| format!("{name}: {why}"))
             })

@@ -36,10 +36,10 @@ fn later_histories(wal: &Path, after: Timeline) -> Vec<(Timeline, Vec<TimelineEn
         let text = (timeline > after).then(|| std::fs::read_to_string(entry.path()))?.ok()?;
         Some((timeline, timeline_history::parse(&text)))
     };
-    let mut found: Vec<_> =
+    let mut histories: Vec<_> =
         std::fs::read_dir(wal).into_iter().flatten().flatten().filter_map(read).collect();
-    found.sort_by_key(|(timeline, _)| std::cmp::Reverse(*timeline));
-    found
+    histories.sort_by_key(|(timeline, _)| std::cmp::Reverse(*timeline));
+    histories
 }
 
 fn fork(ends: &[TimelineEnd], from: Timeline) -> Option<Lsn> {

@@ -7,8 +7,8 @@ use crate::blocking::run_blocking;
 use crate::data_dir::atomic_files::mode_for;
 use crate::data_dir::backup_label::{WalPosition, redo_start};
 use crate::data_dir::major_version;
-use crate::replication::delta::{FIRST_MAJOR, blocking};
-use crate::sql::remote::{bytes_of, connect_to_address};
+use crate::replication::delta::{FIRST_MAJOR, run_file_io};
+use crate::sql::remote::{connect_to_address, decode_hex};
 use crate::state::ServerState;
 use hathi_dcs::{Deadline, Lsn};
 use hathi_pgclient::conninfo::ServerAddress;
@@ -95,26 +95,26 @@ async fn copy_one(
     name: &str,
     modified: Duration,
 ) -> Result<(), String> {
-    let place = format!("pg_wal/summaries/{name}");
-    let (data_dir, path) = (data_dir.to_owned(), data_dir.join(&place));
+    let relative_path = format!("pg_wal/summaries/{name}");
+    let (data_dir, path) = (data_dir.to_owned(), data_dir.join(&relative_path));
     // PostgreSQL uses this name for its own unfinished summary, and overwrites it.
     let partial = path.with_file_name("temp.summary");
     let created = partial.clone();
-    let mut file = blocking(move || {
+    let mut file = run_file_io(move || {
         std::fs::create_dir_all(data_dir.join("pg_wal/summaries"))?;
         let mode = mode_for(&data_dir, &created);
         std::fs::File::options().write(true).create(true).truncate(true).mode(mode).open(created)
     })
     .await?;
     for offset in (0..).step_by(PIECE_BYTES) {
-        let piece = read_remote(session, &place, offset, PIECE_BYTES).await?;
+        let piece = read_remote(session, &relative_path, offset, PIECE_BYTES).await?;
         let is_last = piece.len() < PIECE_BYTES;
-        file = blocking(move || file.write_all(&piece).map(|()| file)).await?;
+        file = run_file_io(move || file.write_all(&piece).map(|()| file)).await?;
         if is_last {
             break;
         }
     }
-    blocking(move || {
+    run_file_io(move || {
         file.set_modified(UNIX_EPOCH.checked_add(modified).unwrap_or(UNIX_EPOCH))?;
         file.sync_all()?;
         std::fs::rename(partial, path)
@@ -134,5 +134,9 @@ pub(super) async fn read_remote(
         literal(path)
     );
     let row = session.row(&sql, Deadline::in_ms(LIMIT_MS)).await.map_err(|why| why.to_string())?;
-    row.try_get(0).ok().flatten().and_then(bytes_of).ok_or_else(|| format!("{path} cannot be read"))
+    row.try_get(0)
+        .ok()
+        .flatten()
+        .and_then(decode_hex)
+        .ok_or_else(|| format!("{path} cannot be read"))
 }

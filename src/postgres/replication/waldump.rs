@@ -45,7 +45,7 @@ impl WalRecord {
     }
 }
 
-async fn dump(
+async fn run_waldump(
     settings: &PostgresSettings,
     timeline: Timeline,
     start: Lsn,
@@ -59,7 +59,7 @@ async fn dump(
         .args(["-t", &timeline.to_string(), "-s", &start.to_string(), "-n", count])
         .env("LANG", "C")
         .env("LC_ALL", "C");
-    let ended = SubprocessOptions::new("pg_waldump").by(by).quiet().ended(command).await?;
+    let ended = SubprocessOptions::new("pg_waldump").by(by).quiet().run(command).await?;
     Ok((ended.stdout.lines().filter_map(WalRecord::parse).collect(), ended.last_lines))
 }
 
@@ -76,13 +76,13 @@ pub async fn announced_position(
     if let Some(Some(position)) = read.await {
         return position;
     }
-    let Ok((records, _)) = dump(settings, timeline, checkpoint, "1", by).await else {
+    let Ok((records, _)) = run_waldump(settings, timeline, checkpoint, "1", by).await else {
         return checkpoint;
     };
     let Some(record) = records.first().filter(|record| record.is_shutdown_checkpoint()) else {
         return checkpoint;
     };
-    let Ok((before, _)) = dump(settings, timeline, record.prev, "1", by).await else {
+    let Ok((before, _)) = run_waldump(settings, timeline, record.prev, "1", by).await else {
         return checkpoint;
     };
     match before.first() {
@@ -98,7 +98,7 @@ pub async fn end_of_last_record(
     checkpoint: Lsn,
     by: Deadline,
 ) -> Option<Lsn> {
-    let (records, messages) = dump(settings, timeline, checkpoint, "2", by).await.ok()?;
+    let (records, messages) = run_waldump(settings, timeline, checkpoint, "2", by).await.ok()?;
     if records.len() != 1 {
         return None;
     }

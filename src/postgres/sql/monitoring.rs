@@ -141,7 +141,7 @@ pub fn parse(row: &SimpleQueryRow, known: Option<&MonitoringRow>) -> Option<Moni
         _ => Vec::new(),
     };
     let (slots, mut replication) = (rows("slots"), rows("replication"));
-    let senders = replication.iter_mut().filter_map(|row| sender(row, &slots)).collect();
+    let senders = replication.iter_mut().filter_map(|row| parse_wal_sender(row, &slots)).collect();
     let commit = match text("sync_commit") {
         Some("remote_write") => SynchronousCommit::Written,
         Some("remote_apply") => SynchronousCommit::Replayed,
@@ -168,7 +168,7 @@ pub fn parse(row: &SimpleQueryRow, known: Option<&MonitoringRow>) -> Option<Moni
         latest_end_lsn: lsn("latest_end").filter(|lsn| *lsn > Lsn(0)),
         replication,
     };
-    let slots = slots.iter().filter_map(slot).collect();
+    let slots = slots.iter().filter_map(parse_slot).collect();
     let loaded = owned("loaded");
     let pending = match (json("pending"), known) {
         (Some(Value::Object(map)), _) => pairs(map),
@@ -193,13 +193,13 @@ pub fn parse(row: &SimpleQueryRow, known: Option<&MonitoringRow>) -> Option<Moni
 
 /// Parses a WAL sender. Removes its pid and positions from the row, because REST answers show the rest.
 /// (REST-090)
-fn sender(row: &mut Value, slots: &[Value]) -> Option<WalSender> {
+fn parse_wal_sender(row: &mut Value, slots: &[Value]) -> Option<WalSender> {
     let row = row.as_object_mut()?;
     let pid = row.shift_remove("pid").filter(|pid| !pid.is_null());
     let slot = slots.iter().find(|slot| pid.is_some() && slot.get("pid") == pid.as_ref());
     let mut position = |name: &str| {
-        let taken = row.shift_remove(name);
-        taken.as_ref().and_then(Value::as_str).and_then(Lsn::parse).unwrap_or_default()
+        let removed = row.shift_remove(name);
+        removed.as_ref().and_then(Value::as_str).and_then(Lsn::parse).unwrap_or_default()
     };
     let (written, flushed, replayed) =
         (position("written"), position("flushed"), position("replayed"));
@@ -224,7 +224,7 @@ fn flag(value: &Value, key: &str) -> bool {
 }
 
 /// Parses a slot. The query omits temporary slots.
-fn slot(value: &Value) -> Option<Slot> {
+fn parse_slot(value: &Value) -> Option<Slot> {
     let flag = |key: &str| flag(value, key);
     let text = |key: &str| value.get(key).and_then(Value::as_str);
     let logical = (text("type") == Some("logical")).then(|| LogicalSlot {
@@ -280,7 +280,7 @@ mod tests {
         {
             let mut row = serde_json::json!({"pid": pid, "application_name": "b", "state": "streaming",
                 "client_addr": "192.0.2.7", "flushed": "0/10"});
-            let sender = sender(&mut row, &slots).unwrap();
+            let sender = parse_wal_sender(&mut row, &slots).unwrap();
             assert_eq!((sender.slot.as_deref(), sender.flushed), (slot, Lsn(16)));
             assert_eq!(sender.address.as_deref(), Some("192.0.2.7"));
             assert!(row.get("pid").is_none() && row.get("client_addr").is_some());
@@ -290,8 +290,8 @@ mod tests {
     #[test]
     fn slots_without_a_position_are_kept() {
         let json = serde_json::json!({"name": "beta", "active": false, "restart_lsn": null});
-        assert_eq!(slot(&json), Some(Slot { name: "beta".into(), ..Slot::default() }));
-        assert_eq!(slot(&Value::Null), None);
+        assert_eq!(parse_slot(&json), Some(Slot { name: "beta".into(), ..Slot::default() }));
+        assert_eq!(parse_slot(&Value::Null), None);
         let json = serde_json::json!({"name": "cdc", "active": true, "restart_lsn": "0/10", "lost": true,
             "expires": null, "failover": true, "synced": false, "holds_rows": false, "type": "logical", "database": "app", "plugin": "pgoutput", "confirmed": "0/20"});
         let logical = LogicalSlot {
@@ -309,6 +309,6 @@ mod tests {
             unsynced: true,
             ..Slot::default()
         };
-        assert_eq!(slot(&json), Some(expected));
+        assert_eq!(parse_slot(&json), Some(expected));
     }
 }

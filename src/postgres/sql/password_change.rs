@@ -38,15 +38,15 @@ impl PasswordChanger {
         // The cycles need this connection, too.
         let by = by.earlier(Deadline::in_ms(QUERY_LIMIT_MS));
         let stored = {
-            let Ok(mut held) = self.supervisor.session.lock(by).await else {
+            let Ok(mut session_guard) = self.supervisor.session.lock(by).await else {
                 return;
             };
-            let Some(session) = held.as_ref() else { return };
+            let Some(session) = session_guard.as_ref() else { return };
             match self.stored_passwords(session, by).await {
                 Ok(stored) => stored,
                 Err(why) => {
                     if why.code().is_none() {
-                        *held = None;
+                        *session_guard = None;
                     }
                     tracing::debug!(target: "hathi::postgres", "the passwords in force: {why}");
                     return;
@@ -54,10 +54,14 @@ impl PasswordChanger {
             }
         };
         let known = self.server.active_settings.known_passwords().clone();
-        let Some(found) = run_blocking(move || passwords_in_force(&known, &stored)).await else {
+        let Some(in_force) = run_blocking(move || passwords_in_force(&known, &stored)).await else {
             return;
         };
-        if self.server.active_settings.change_known_passwords(|known| known.note_stored(&found)) {
+        if self
+            .server
+            .active_settings
+            .change_known_passwords(|known| known.record_stored(&in_force))
+        {
             self.renew_passfile().await;
         }
     }
@@ -166,7 +170,8 @@ fn new_passwords(
     let new = |passwords: &UserPasswords| {
         let UserPasswords { username, configured, tried, .. } = passwords;
         let old = stored.get(username)?;
-        let is_stored = |password: &String| stored_password::is_of(old, username, password);
+        let is_stored =
+            |password: &String| stored_password::matches_password(old, username, password);
         let is_earlier = !is_stored(configured) && tried.iter().any(is_stored);
         is_earlier.then(|| (username.clone(), storage.stored(old, username, configured)))
     };
@@ -182,7 +187,8 @@ fn passwords_in_force(
         let UserPasswords { username, tried, .. } = passwords;
         let stored = stored.get(username);
         let is = |password: &&String| {
-            stored.is_some_and(|stored| stored_password::is_of(stored, username, password))
+            stored
+                .is_some_and(|stored| stored_password::matches_password(stored, username, password))
         };
         (*user, tried.iter().find(is).cloned())
     };

@@ -13,11 +13,11 @@ pub(crate) fn address_in(conninfo: &str) -> Option<ServerAddress> {
     Some(ServerAddress { host, port, dbname: info.remove("dbname").unwrap_or_default() })
 }
 
-pub(crate) fn list(names: &[String]) -> String {
+pub(crate) fn literal_list(names: &[String]) -> String {
     names.iter().map(|name| literal(name)).collect::<Vec<_>>().join(", ")
 }
 
-pub(crate) fn bytes_of(hex: &str) -> Option<Vec<u8>> {
+pub(crate) fn decode_hex(hex: &str) -> Option<Vec<u8>> {
     let digit = |at: usize| hex.as_bytes().get(at).and_then(|byte| char::from(*byte).to_digit(16));
     (0..hex.len())
         .step_by(2)
@@ -43,14 +43,14 @@ pub(crate) async fn connect_to_address(
     address: &ServerAddress,
     by: Deadline,
 ) -> Result<Session, String> {
-    let mut trouble = "it has no host".to_owned();
+    let mut last_error = "it has no host".to_owned();
     for target in ConnectTarget::remote(address, server.settings().rewind_login(), 5_000) {
         match Session::open(&target, by).await {
             Ok(session) => return Ok(session),
-            Err(why) => trouble = why.to_string(),
+            Err(why) => last_error = why.to_string(),
         }
     }
-    Err(trouble)
+    Err(last_error)
 }
 
 #[cfg(test)]
@@ -59,10 +59,10 @@ mod tests {
 
     #[test]
     fn hex_is_read_whole_or_not_at_all() {
-        assert_eq!(bytes_of("00ff7A"), Some(vec![0, 255, 122]));
-        assert_eq!(bytes_of(""), Some(Vec::new()));
+        assert_eq!(decode_hex("00ff7A"), Some(vec![0, 255, 122]));
+        assert_eq!(decode_hex(""), Some(Vec::new()));
         for wrong in ["0", "0g", "ä"] {
-            assert_eq!(bytes_of(wrong), None, "{wrong}");
+            assert_eq!(decode_hex(wrong), None, "{wrong}");
         }
     }
 }

@@ -14,7 +14,7 @@ const MD5: &str = "md5";
 const ITERATIONS: &str = "4096";
 
 /// True if `stored` was made of this password. Costs as much as a login.
-pub fn is_of(stored: &str, username: &str, password: &str) -> bool {
+pub fn matches_password(stored: &str, username: &str, password: &str) -> bool {
     if stored.starts_with(MD5) {
         return postgres_protocol::password::md5(password.as_bytes(), username) == stored;
     }
@@ -97,11 +97,11 @@ mod tests {
     #[test]
     fn a_stored_password_belongs_to_one_password() {
         for (username, password, stored) in STORED {
-            assert!(is_of(stored, username, password), "{username}");
-            assert!(!is_of(stored, username, "dummy-new"), "{username}");
+            assert!(matches_password(stored, username, password), "{username}");
+            assert!(!matches_password(stored, username, "dummy-new"), "{username}");
         }
         for other in ["", "dummy-old", "SCRAM-SHA-256$", "SCRAM-SHA-256$4096:x$y:z", "md5"] {
-            assert!(!is_of(other, "a", "dummy-old"), "{other:?}");
+            assert!(!matches_password(other, "a", "dummy-old"), "{other:?}");
         }
     }
 
@@ -123,7 +123,11 @@ mod tests {
         ] {
             let stored = storage.stored(old, "a", "dummy-new");
             assert!(stored.starts_with(expected), "{storage:?}");
-            assert_eq!(is_of(&stored, "a", "dummy-new"), stored != "dummy-new", "{storage:?}");
+            assert_eq!(
+                matches_password(&stored, "a", "dummy-new"),
+                stored != "dummy-new",
+                "{storage:?}"
+            );
         }
     }
 }

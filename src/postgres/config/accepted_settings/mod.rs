@@ -59,35 +59,36 @@ impl ParameterChecker {
         &self,
         settings: Arc<PostgresSettings>,
     ) -> Arc<PostgresSettings> {
-        let (prepare, running) = (settings.clone(), self.postmaster_id());
-        let question = run_blocking(move || {
+        let (task_settings, running) = (settings.clone(), self.postmaster_id());
+        let trial_key = run_blocking(move || {
             // The write that follows reports the same errors.
-            let _ = ensure_base(&prepare);
-            Some((prepare.missing_programs(), TrialKey::new(&prepare, running)?))
+            let _ = ensure_base(&task_settings);
+            Some((task_settings.missing_programs(), TrialKey::new(&task_settings, running)?))
         });
-        let Some(Some((missing_programs, question))) = question.await else { return settings };
-        let Some(taken) = self.run_trial(question, Deadline::in_ms(CHECK_LIMIT_MS)).await else {
+        let Some(Some((missing_programs, trial_key))) = trial_key.await else { return settings };
+        let Some(accepted) = self.run_trial(trial_key, Deadline::in_ms(CHECK_LIMIT_MS)).await
+        else {
             tracing::debug!(target: "hathi::postgres", "the configuration could not be tried beforehand");
             return settings;
         };
-        let held =
+        let held_back =
             Vec::from_iter(self.server.active_settings.start_memory().restore_command_remark());
-        self.report_remarks(&[missing_programs, held, taken.remarks.clone()].concat());
-        let mut fitted = fit(&settings, &taken);
-        if taken.major >= delta::FIRST_MAJOR
-            && settings.tries_delta_copy(taken.major)
-            && !fitted.parameters.contains_key("summarize_wal")
-            && self.has_reliable_summarizer(&settings, taken.major).await
+        self.report_remarks(&[missing_programs, held_back, accepted.remarks.clone()].concat());
+        let mut adapted = apply_accepted(&settings, &accepted);
+        if accepted.major >= delta::FIRST_MAJOR
+            && settings.tries_delta_copy(accepted.major)
+            && !adapted.parameters.contains_key("summarize_wal")
+            && self.has_reliable_summarizer(&settings, accepted.major).await
         {
-            fitted.parameters.insert("summarize_wal".into(), "on".into()); // PG-637
+            adapted.parameters.insert("summarize_wal".into(), "on".into()); // PG-637
         }
-        let fitted = Arc::new(fitted);
-        let write = fitted.clone();
-        let written = run_blocking(move || write_files(&write, &taken)).await;
+        let adapted = Arc::new(adapted);
+        let write = adapted.clone();
+        let written = run_blocking(move || write_files(&write, &accepted)).await;
         if let Some(Err(why)) = written {
             tracing::warn!(target: "hathi::postgres", "leaving out what PostgreSQL refuses: {why}");
         }
-        fitted
+        adapted
     }
 
     /// Returns one sentence for each setting that this PostgreSQL refuses, in whatever role. Changes nothing.
@@ -96,18 +97,18 @@ impl ParameterChecker {
         let running = self.postmaster_id();
         let mut remarks = Vec::new();
         for settings in settings.in_each_role() {
-            let question = run_blocking(move || {
-                let question = TrialKey::new(&settings, running)?;
+            let trial_key = run_blocking(move || {
+                let trial_key = TrialKey::new(&settings, running)?;
                 Some((
-                    [settings.missing_programs(), question.missing_resources(&settings.data_dir)]
+                    [settings.missing_programs(), trial_key.missing_resources(&settings.data_dir)]
                         .concat(),
-                    question,
+                    trial_key,
                 ))
             });
-            let Some(Some((missing, question))) = question.await else { continue };
-            add_new(&mut remarks, &missing);
-            if let Some(taken) = self.run_trial(question, by).await {
-                add_new(&mut remarks, &taken.remarks);
+            let Some(Some((missing, trial_key))) = trial_key.await else { continue };
+            add_new_remarks(&mut remarks, &missing);
+            if let Some(accepted) = self.run_trial(trial_key, by).await {
+                add_new_remarks(&mut remarks, &accepted.remarks);
             }
         }
         remarks
@@ -117,13 +118,17 @@ impl ParameterChecker {
         self.supervisor.postmaster().map(|postmaster| postmaster.id)
     }
 
-    async fn run_trial(&self, question: TrialKey, by: Deadline) -> Option<Arc<AcceptedParameters>> {
-        if let Some(known) = self.dry_runs.lock().find(&question) {
+    async fn run_trial(
+        &self,
+        trial_key: TrialKey,
+        by: Deadline,
+    ) -> Option<Arc<AcceptedParameters>> {
+        if let Some(known) = self.dry_runs.lock().find(&trial_key) {
             return Some(known);
         }
-        let taken = Arc::new(question.ask(by).await?);
-        self.dry_runs.lock().remember(question, taken.clone());
-        Some(taken)
+        let accepted = Arc::new(trial_key.run_trial(by).await?);
+        self.dry_runs.lock().remember(trial_key, accepted.clone());
+        Some(accepted)
     }
 
     /// Returns one sentence for each configured value that is not in force, because this PostgreSQL refuses it.
@@ -156,18 +161,18 @@ impl ParameterChecker {
 pub async fn objections(settings: PostgresSettings, by: Deadline) -> Vec<String> {
     let mut remarks = Vec::new();
     for settings in settings.in_each_role() {
-        let question = run_blocking(move || TrialKey::new(&settings, None)).await;
-        if let Some(Some(question)) = question
-            && let Some(taken) = question.ask(by).await
+        let trial_key = run_blocking(move || TrialKey::new(&settings, None)).await;
+        if let Some(Some(trial_key)) = trial_key
+            && let Some(accepted) = trial_key.run_trial(by).await
         {
-            add_new(&mut remarks, &taken.remarks);
+            add_new_remarks(&mut remarks, &accepted.remarks);
         }
     }
     remarks
 }
 
 /// Adds the remarks that are not there yet: most of them concern every role.
-fn add_new(all: &mut Vec<String>, remarks: &[String]) {
+fn add_new_remarks(all: &mut Vec<String>, remarks: &[String]) {
     for remark in remarks {
         if !all.contains(remark) {
             all.push(remark.clone());
@@ -175,13 +180,13 @@ fn add_new(all: &mut Vec<String>, remarks: &[String]) {
     }
 }
 
-fn fit(settings: &PostgresSettings, taken: &AcceptedParameters) -> PostgresSettings {
-    let mut fitted = settings.clone();
-    if settings.default_locks && taken.major >= FIRST_MAJOR_WITH_MORE_LOCKS {
-        fitted.parameters.insert("max_locks_per_transaction".into(), "128".into());
+fn apply_accepted(settings: &PostgresSettings, accepted: &AcceptedParameters) -> PostgresSettings {
+    let mut adapted = settings.clone();
+    if settings.default_locks && accepted.major >= FIRST_MAJOR_WITH_MORE_LOCKS {
+        adapted.parameters.insert("max_locks_per_transaction".into(), "128".into());
     }
-    for (name, value) in &taken.changed {
-        for parameters in [&mut fitted.parameters, &mut fitted.recovery_conf] {
+    for (name, value) in &accepted.changed {
+        for parameters in [&mut adapted.parameters, &mut adapted.recovery_conf] {
             match value {
                 Some(value) => {
                     if let Some(old) = parameters.get_mut(name) {
@@ -192,21 +197,21 @@ fn fit(settings: &PostgresSettings, taken: &AcceptedParameters) -> PostgresSetti
             }
         }
     }
-    if taken.included.is_some() {
-        fitted.custom_conf = Some(settings.accepted_file());
+    if accepted.included.is_some() {
+        adapted.custom_conf = Some(settings.accepted_file());
     }
-    fitted
+    adapted
 }
 
-fn write_files(settings: &PostgresSettings, taken: &AcceptedParameters) -> std::io::Result<()> {
-    if let Some(lines) = &taken.included {
+fn write_files(settings: &PostgresSettings, accepted: &AcceptedParameters) -> std::io::Result<()> {
+    if let Some(lines) = &accepted.included {
         let path = settings.config_dir.join(settings.accepted_file());
         let text = format!(
             "{HEADER}# Your own file, without the lines that this PostgreSQL refuses.\n{lines}"
         );
         replace_if_changed(&path, text.as_bytes(), mode_for(&settings.data_dir, &path))?;
     }
-    if let Some(text) = &taken.auto_conf {
+    if let Some(text) = &accepted.auto_conf {
         auto_conf::write_marked(&settings.data_dir, text)?;
     }
     Ok(())

@@ -35,7 +35,7 @@ pub(crate) enum AccessVerdict {
 pub(crate) type AccessLines = BTreeMap<AccessFile, Vec<String>>;
 
 pub(crate) async fn lines_on_disk(settings: Arc<PostgresSettings>) -> AccessLines {
-    let read = move || AccessFile::ALL.map(|file| (file, file.on_disk(&settings)));
+    let read = move || AccessFile::ALL.map(|file| (file, file.read_lines(&settings)));
     run_blocking(read).await.map(AccessLines::from).unwrap_or_default()
 }
 
@@ -62,7 +62,9 @@ impl ConfigFiles {
         let now = lines_on_disk(settings.clone()).await;
         let mut verdict = AccessVerdict::Accepted;
         for file in written {
-            let Some(refusal) = refusal(&session, file, &settings, by).await else { continue };
+            let Some(refusal) = first_refused_line(&session, file, &settings, by).await else {
+                continue;
+            };
             let last = self.server.active_settings.start_memory().accepted_lines(file);
             let others = before.get(&file).cloned().into_iter().chain(last);
             // Without a rule no client could log in, and PostgreSQL would not start either.
@@ -79,7 +81,7 @@ impl ConfigFiles {
                     );
                     self.server
                         .active_settings
-                        .change_start_memory(|memory| memory.hold_lines(file, lines));
+                        .change_start_memory(|memory| memory.hold_back_lines(file, lines));
                     verdict = AccessVerdict::Held;
                 }
                 None => {
@@ -103,7 +105,7 @@ fn is_rule(line: &str) -> bool {
 }
 
 /// Returns the first line of this file that the server refuses, with the reason.
-async fn refusal(
+async fn first_refused_line(
     session: &Session,
     file: AccessFile,
     settings: &PostgresSettings,
@@ -134,22 +136,22 @@ async fn refusal(
     if real(Path::new(text("path"))) != real(&path) {
         return None;
     }
-    let (place, number, error) = (text("place"), text("line_number"), text("error"));
-    let content = std::fs::read_to_string(place).unwrap_or_default();
+    let (included_file, number, error) = (text("place"), text("line_number"), text("error"));
+    let content = std::fs::read_to_string(included_file).unwrap_or_default();
     let at = number.parse::<usize>().ok().and_then(|number| number.checked_sub(1));
     let line = at.and_then(|at| content.lines().nth(at)).unwrap_or_default();
-    Some(format!("{:?}: {error} ({place} line {number})", without_secrets(line)))
+    Some(format!("{:?}: {error} ({included_file} line {number})", without_secrets(line)))
 }
 
 /// Returns the line without its passwords, for the log: methods such as ldap and radius contain them.
 fn without_secrets(line: &str) -> String {
-    let shown = |word: &str| match word.split_once('=') {
+    let mask = |word: &str| match word.split_once('=') {
         Some((name, _)) if name.contains("passwd") || name.contains("secret") => {
             format!("{name}=…")
         }
         _ => word.to_owned(),
     };
-    line.split_whitespace().map(shown).collect::<Vec<_>>().join(" ")
+    line.split_whitespace().map(mask).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]

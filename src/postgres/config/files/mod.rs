@@ -103,11 +103,11 @@ impl ConfigFiles {
         self.parameter_checker.forget_missing_libraries();
         let before = lines_on_disk(settings).await;
         let changed = self.rewrite_configuration().await?;
-        let was_asked = self
+        let was_checked = self
             .server
             .active_settings
             .change_start_memory(|memory| std::mem::replace(&mut memory.access_checked, true));
-        if !changed && was_asked {
+        if !changed && was_checked {
             return Ok(());
         }
         let by = Deadline::in_ms(QUERY_LIMIT_MS);
@@ -146,7 +146,7 @@ impl ConfigFiles {
         }
         let text = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
         let auto_conf = text(&settings.data_dir.join("postgresql.auto.conf"));
-        RecoverySettings::Given(given_recovery(&text(&settings.config_file()), &auto_conf))
+        RecoverySettings::Explicit(given_recovery(&text(&settings.config_file()), &auto_conf))
     }
 
     /// Sends SIGHUP and runs the callback. (PG-062)

@@ -48,11 +48,11 @@ impl ConfigFiles {
         let Some(started) = self.server.active_settings.start_memory().started.clone() else {
             return;
         };
-        let held = HeldBack::between(settings, &started);
-        if held.is_empty() {
+        let held_back = HeldBack::between(settings, &started);
+        if held_back.is_empty() {
             return;
         }
-        let names: Vec<String> = held.parameters.keys().map(|name| literal(name)).collect();
+        let names: Vec<String> = held_back.parameters.keys().map(|name| literal(name)).collect();
         let mut contexts = BTreeMap::new();
         if !names.is_empty() {
             let Ok(session) = self.supervisor.connect(2_000, by).await else { return };
@@ -72,7 +72,7 @@ impl ConfigFiles {
         };
         self.server.active_settings.change_start_memory(|memory| {
             let Some(started) = &mut memory.started else { return };
-            for (name, change) in held.parameters {
+            for (name, change) in held_back.parameters {
                 if is_proved_by_reload(&name, contexts.get(&name).map(String::as_str)) {
                     started.parameters.remove(&name);
                     started.parameters.extend(change.configured.map(|value| (name, value)));

@@ -23,9 +23,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SynchronizedSlots {
     /// The agent's list. `None`: not decided since the agent started, so the written file keeps its value.
-    agents: Option<String>,
+    agent_list: Option<String>,
     /// A value from another source, such as `ALTER SYSTEM`, with which the agent does not interfere.
-    users: Option<Vec<String>>,
+    operator_list: Option<Vec<String>>,
 }
 
 /// Returns an operator's list without the slot of this member, which does not exist on it. The same
@@ -51,18 +51,18 @@ impl ConfigFiles {
     ) -> Result<(), PgError> {
         let failed = |why: String| PgError::failed(OPERATION, why);
         let list = slots.iter().map(String::as_str).collect::<Vec<_>>().join(",");
-        let (before, _) = in_force(session, by).await.map_err(failed)?;
-        let is_undecided = self.synchronized_slots.lock().agents.is_none();
+        let (before, _) = query_list(session, by).await.map_err(failed)?;
+        let is_undecided = self.synchronized_slots.lock().agent_list.is_none();
         if is_undecided && !before.is_empty() && !self.has_written_list().await {
             self.leave_list_to_operator(before);
             return Ok(());
         }
-        self.synchronized_slots.lock().agents = Some(list.clone());
+        self.synchronized_slots.lock().agent_list = Some(list.clone());
         self.rewrite_configuration().await?;
-        let (_, loaded) = in_force(session, by).await.map_err(failed)?;
+        let (_, loaded) = query_list(session, by).await.map_err(failed)?;
         self.reload().await?;
         loop {
-            let (now, loaded_now) = in_force(session, by).await.map_err(failed)?;
+            let (now, loaded_now) = query_list(session, by).await.map_err(failed)?;
             if now == slot_names(&list) {
                 return Ok(());
             }
@@ -92,7 +92,7 @@ impl ConfigFiles {
             "PG-571: synchronized_standby_slots is set outside of the agent's configuration and stays '{}'",
             names.join(",")
         );
-        self.synchronized_slots.lock().users = Some(names);
+        self.synchronized_slots.lock().operator_list = Some(names);
     }
 
     /// True if an operator set the value that is in force.
@@ -102,7 +102,7 @@ impl ConfigFiles {
         in_force: &[String],
     ) -> bool {
         settings.parameters.contains_key(PARAMETER)
-            || self.synchronized_slots.lock().users.as_deref() == Some(in_force)
+            || self.synchronized_slots.lock().operator_list.as_deref() == Some(in_force)
     }
 
     /// Adds the agent's list to the parameters that are about to be written.
@@ -115,9 +115,9 @@ impl ConfigFiles {
         if *recovery != RecoverySettings::Primary || parameters.contains_key(PARAMETER) {
             return;
         }
-        let list = match self.synchronized_slots.lock().agents.clone() {
+        let list = match self.synchronized_slots.lock().agent_list.clone() {
             None if is_generated(written) => written_value(written, PARAMETER),
-            agents => agents,
+            agent_list => agent_list,
         };
         if let Some(list) = list.filter(|list| !list.is_empty()) {
             parameters.insert(PARAMETER.into(), list);
@@ -132,7 +132,7 @@ impl ConfigFiles {
 }
 
 /// Returns the names in force, and when this session last read the configuration.
-async fn in_force(session: &Session, by: Deadline) -> Result<(Vec<String>, String), String> {
+async fn query_list(session: &Session, by: Deadline) -> Result<(Vec<String>, String), String> {
     let row = session.row(IN_FORCE_QUERY, by).await.map_err(|why| why.to_string())?;
     let text = |name: &str| row.try_get(name).ok().flatten().unwrap_or_default().to_owned();
     Ok((slot_names(&text("slots")), text("loaded")))
@@ -171,19 +171,22 @@ mod tests {
         let settings = PostgresSettings::new("a", "s", dir.path(), 5432);
         let postgres = LocalPostgres::new(Arc::new(settings), PostmasterHooks::default());
         let of_primary = format!("{HEADER}{PARAMETER} = 'b'\n");
-        let written = |recovery: &RecoverySettings, file: &str, users: Option<&str>| {
+        let written = |recovery: &RecoverySettings, file: &str, operator_list: Option<&str>| {
             let mut parameters = BTreeMap::new();
-            parameters.extend(users.map(|list| (PARAMETER.to_owned(), list.to_owned())));
+            parameters.extend(operator_list.map(|list| (PARAMETER.to_owned(), list.to_owned())));
             postgres.config_files.insert_synchronized_slots(recovery, file, &mut parameters);
             parameters.remove(PARAMETER)
         };
         let (primary, standby) = (RecoverySettings::Primary, RecoverySettings::Standby(None));
         let undecided = written(&primary, &of_primary, None);
         assert_eq!(undecided.as_deref(), Some("b"), "until the agent decides");
-        postgres.config_files.synchronized_slots.lock().agents = Some("b,c".into());
+        postgres.config_files.synchronized_slots.lock().agent_list = Some("b,c".into());
         assert_eq!(written(&primary, &of_primary, None).as_deref(), Some("b,c"));
-        for users in ["x", ""] {
-            assert_eq!(written(&primary, &of_primary, Some(users)).as_deref(), Some(users));
+        for operator_list in ["x", ""] {
+            assert_eq!(
+                written(&primary, &of_primary, Some(operator_list)).as_deref(),
+                Some(operator_list)
+            );
         }
         postgres.config_files.forget_synchronized_slots();
         assert_eq!(written(&standby, &of_primary, None), None);

@@ -20,7 +20,7 @@ pub(crate) enum ManagedBy {
     /// Not decided since the agent started. A primary keeps the value of the written file, so that no
     /// commit is confirmed with fewer standbys than before. A standby needs no value.
     #[default]
-    Kept,
+    Undecided,
     /// The HA core; empty: commits wait for no standby.
     Core(String),
     /// The user's own configuration.
@@ -91,28 +91,28 @@ impl ConfigFiles {
         &self,
         recovery: &RecoverySettings,
         synchronous: bool,
-        on_disk: &str,
+        file_text: &str,
         parameters: &mut BTreeMap<String, String>,
     ) {
-        let managed = self.sync_names_managed_by.lock().clone();
-        let value = match (managed, recovery) {
+        let managed_by = self.sync_names_managed_by.lock().clone();
+        let value = match (managed_by, recovery) {
             (ManagedBy::User, _) => return,
             (ManagedBy::Core(names), _) => Some(names),
-            (ManagedBy::Kept, RecoverySettings::Primary) if is_generated(on_disk) => {
-                written_value(on_disk, PARAMETER)
+            (ManagedBy::Undecided, RecoverySettings::Primary) if is_generated(file_text) => {
+                written_value(file_text, PARAMETER)
             }
-            (ManagedBy::Kept, RecoverySettings::Primary) if synchronous => None,
-            (ManagedBy::Kept, RecoverySettings::Primary) => return,
+            (ManagedBy::Undecided, RecoverySettings::Primary) if synchronous => None,
+            (ManagedBy::Undecided, RecoverySettings::Primary) => return,
             (
-                ManagedBy::Kept,
+                ManagedBy::Undecided,
                 RecoverySettings::Standby(_)
-                | RecoverySettings::Given(_)
+                | RecoverySettings::Explicit(_)
                 | RecoverySettings::Existing,
             ) if synchronous => None,
             (
-                ManagedBy::Kept,
+                ManagedBy::Undecided,
                 RecoverySettings::Standby(_)
-                | RecoverySettings::Given(_)
+                | RecoverySettings::Explicit(_)
                 | RecoverySettings::Existing,
             ) => {
                 return;
@@ -127,9 +127,9 @@ impl ConfigFiles {
     /// Forgets the HA core's value, because commits do not wait for standbys of a standby, and consumers do
     /// not either. (PG-288, PG-570)
     pub(crate) fn forget_sync_names(&self) {
-        let mut managed = self.sync_names_managed_by.lock();
-        if let ManagedBy::Core(_) = *managed {
-            *managed = ManagedBy::Kept;
+        let mut managed_by = self.sync_names_managed_by.lock();
+        if let ManagedBy::Core(_) = *managed_by {
+            *managed_by = ManagedBy::Undecided;
         }
         self.forget_synchronized_slots();
     }

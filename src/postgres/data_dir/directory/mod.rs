@@ -43,7 +43,7 @@ pub(crate) struct DataDirState {
     /// Either signal file.
     pub has_standby_signal: bool,
     /// standby.signal itself. (PG-218)
-    pub stands_by: bool,
+    pub is_standby_mode: bool,
     pub pending_step: Option<PendingStep>,
     /// A delta copy that has not yet followed a leader. (PG-641)
     pub is_unused_copy: bool,
@@ -103,7 +103,7 @@ impl DataDirectory {
                 control: None,
                 major: 0,
                 has_standby_signal: false,
-                stands_by: false,
+                is_standby_mode: false,
                 pending_step: None,
                 is_unused_copy: false,
                 has_backup_label: false,
@@ -211,8 +211,12 @@ impl DataDirectory {
         tracing::debug!(target: "hathi::postgres", "{why}; asking pg_controldata");
         let mut command = tokio::process::Command::new(settings.binary("pg_controldata"));
         command.arg(&settings.data_dir).env("LANG", "C").env("LC_ALL", "C");
-        let ended =
-            SubprocessOptions::new("pg_controldata").by(by).quiet().success(command).await.ok()?;
+        let ended = SubprocessOptions::new("pg_controldata")
+            .by(by)
+            .quiet()
+            .run_checked(command)
+            .await
+            .ok()?;
         let control = control_file::parse_tool_output(&ended.stdout).ok()?;
         *self.pg_controldata_output.lock() = Some((bytes, control.clone()));
         Some(control)
@@ -295,7 +299,7 @@ fn read_disk(data_dir: &Path, passfile: &Path) -> (DataDirState, Option<ControlF
         Err(why) => (None, Some(why).filter(|_| present)),
     };
     let has = |name: &str| data_dir.join(name).exists();
-    let stands_by = has("standby.signal");
+    let is_standby_mode = has("standby.signal");
     let postmaster = hathi_process::find(data_dir);
     let has_backup_label = has("backup_label");
     let pending_step = if !present && Stage::of(data_dir).is_half_applied() {
@@ -308,9 +312,9 @@ fn read_disk(data_dir: &Path, passfile: &Path) -> (DataDirState, Option<ControlF
         control,
         major: major_version(data_dir),
         has_tablespaces: storage::has_tablespaces(data_dir),
-        kept_data: storage::kept_data(data_dir),
-        has_standby_signal: stands_by || has("recovery.signal"),
-        stands_by,
+        kept_data: storage::read_diverged_data_note(data_dir),
+        has_standby_signal: is_standby_mode || has("recovery.signal"),
+        is_standby_mode,
         has_backup_label,
         pending_step,
         is_unused_copy: unused_copy::is_marked(data_dir),

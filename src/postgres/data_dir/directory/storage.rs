@@ -14,13 +14,13 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 
 /// The file in the data directory that says why its data are kept. (HA-382)
-const KEPT_DATA_FILE: &str = "hathi.kept";
+const DIVERGED_DATA_FILE: &str = "hathi.kept";
 /// Time limit in milliseconds for looking at the tablespaces. One that hangs must not use up the time of an observation.
 const TABLESPACE_LIMIT_MS: u64 = 500;
 
 /// Blocks on the disk.
-pub(super) fn kept_data(data_dir: &Path) -> Option<DivergedData> {
-    serde_json::from_slice(&std::fs::read(data_dir.join(KEPT_DATA_FILE)).ok()?).ok()
+pub(super) fn read_diverged_data_note(data_dir: &Path) -> Option<DivergedData> {
+    serde_json::from_slice(&std::fs::read(data_dir.join(DIVERGED_DATA_FILE)).ok()?).ok()
 }
 
 /// Blocks on the disk of the data directory, and on no other.
@@ -103,7 +103,7 @@ impl DataDirectory {
 
     /// Writes or removes the note about kept data in the background. The next cycle repeats a failure.
     pub(crate) fn write_diverged_data_note(self: &Arc<Self>, data: Option<&DivergedData>) {
-        let file = self.server.settings().data_dir.join(KEPT_DATA_FILE);
+        let file = self.server.settings().data_dir.join(DIVERGED_DATA_FILE);
         let text = data.and_then(|data| serde_json::to_vec(data).ok());
         let directory = self.clone();
         tokio::spawn(async move {

@@ -96,19 +96,20 @@ impl Supervisor {
             return Some(postmaster);
         }
         let data_dir = self.server.settings().data_dir.clone();
-        let found = run_blocking(move || hathi_process::find(&data_dir)).await.flatten()?;
-        self.track_postmaster(found)
+        let id = run_blocking(move || hathi_process::find(&data_dir)).await.flatten()?;
+        self.track_postmaster(id)
     }
 
     /// Holds a postmaster: reports it to the guard, and waits for its end in a task.
     pub(crate) fn track_postmaster(self: &Arc<Self>, id: ProcessId) -> Option<Postmaster> {
         let postmaster = {
-            let mut held = self.postmaster.lock();
-            if let Some(known) = held.as_ref().filter(|known| known.id == id && known.is_alive()) {
+            let mut tracked = self.postmaster.lock();
+            if let Some(known) = tracked.as_ref().filter(|known| known.id == id && known.is_alive())
+            {
                 return Some(known.clone());
             }
             let postmaster = Postmaster::hold(id)?;
-            *held = Some(postmaster.clone());
+            *tracked = Some(postmaster.clone());
             *self.no_orphans_at.lock() = None;
             postmaster
         };
@@ -126,9 +127,9 @@ impl Supervisor {
     async fn handle_exit(&self, id: ProcessId) {
         self.end_orphans(&self.server.settings(), Deadline::in_ms(2000)).await;
         {
-            let mut held = self.postmaster.lock();
-            if held.as_ref().is_some_and(|known| known.id == id) {
-                *held = None;
+            let mut tracked = self.postmaster.lock();
+            if tracked.as_ref().is_some_and(|known| known.id == id) {
+                *tracked = None;
             } else {
                 return;
             }
@@ -161,11 +162,11 @@ impl Supervisor {
             let (data_dir, socket_locks) = (settings.data_dir.clone(), settings.socket_locks());
             let left = run_blocking(move || {
                 stale_locks::remove(&data_dir, socket_locks);
-                let found = hathi_process::orphans(&data_dir);
-                for orphan in &found {
+                let orphans = hathi_process::orphans(&data_dir);
+                for orphan in &orphans {
                     hathi_process::kill(*orphan, Signal::KILL);
                 }
-                found.len()
+                orphans.len()
             });
             let left = left.await;
             if left == Some(0) {

@@ -37,7 +37,7 @@ FROM startup s, client c WHERE CASE WHEN s.by_lock THEN EXISTS (
 impl Supervisor {
     /// Names the sessions that delay `what`, and ends them after two seconds. Continues until it is dropped.
     pub(crate) async fn end_replay_conflicts(&self, what: &str) -> Infallible {
-        let (mut session, mut named) = (None, BTreeSet::new());
+        let (mut session, mut logged_pids) = (None, BTreeSet::new());
         // One limit counts for all sessions: a later one has had its two seconds while the promotion waited
         // for others. A conflict that is gone at the next check does not count.
         let (mut since, mut checks) = (None, 0_u32);
@@ -63,7 +63,7 @@ impl Supervisor {
             }
             for row in &rows {
                 let Some(pid) = row.try_get("pid").ok().flatten() else { continue };
-                if named.insert(pid.to_owned()) {
+                if logged_pids.insert(pid.to_owned()) {
                     tracing::warn!(
                         target: "hathi::postgres",
                         "PG-546: {what} waits for the client {} (pid {pid}), which holds back the replay: \

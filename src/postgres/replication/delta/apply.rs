@@ -101,11 +101,11 @@ impl StageApplier<'_> {
     /// Returns the directories that become equal to the source's, relative to the data directory. Others, such as
     /// those for logs or certificates, are taken only if they are missing here.
     fn replaced_directories(&self) -> io::Result<Vec<PathBuf>> {
-        let (backup, mut found) = (self.stage.backup(), Vec::new());
+        let (backup, mut directories) = (self.stage.backup(), Vec::new());
         for name in SERVER_DIRECTORIES {
             let directory = backup.join(name);
             match directory.metadata() {
-                Ok(_) => found.push(PathBuf::from(name)),
+                Ok(_) => directories.push(PathBuf::from(name)),
                 // A link without its target may lead to a disk that is not mounted yet.
                 Err(why) if why.kind() == io::ErrorKind::NotFound && !directory.is_symlink() => {}
                 Err(why) => return Err(with_path(&self.stage.data_dir().join(name))(why)),
@@ -115,10 +115,10 @@ impl StageApplier<'_> {
         for tablespace in fs::read_dir(backup.join("pg_tblspc"))? {
             let tablespace = Path::new("pg_tblspc").join(tablespace?.file_name());
             for version in fs::read_dir(backup.join(&tablespace))? {
-                found.push(tablespace.join(version?.file_name()));
+                directories.push(tablespace.join(version?.file_name()));
             }
         }
-        Ok(found)
+        Ok(directories)
     }
 
     /// Removes the tablespaces that were dropped, and links the new ones.
@@ -140,8 +140,8 @@ impl StageApplier<'_> {
         }
         for (link, staged) in linked_directories(&backup) {
             let link = data.join(link.strip_prefix(&backup).map_err(io::Error::other)?);
-            if let Some(place) = staged.parent().filter(|_| !link.exists()) {
-                self.change(&link, |link| std::os::unix::fs::symlink(place, link))?;
+            if let Some(parent_dir) = staged.parent().filter(|_| !link.exists()) {
+                self.change(&link, |link| std::os::unix::fs::symlink(parent_dir, link))?;
             }
         }
         Ok(())

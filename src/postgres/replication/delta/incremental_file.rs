@@ -123,9 +123,9 @@ impl IncrementalFile {
     /// Turns the old segment into the new one. A repetition gives the same result, also after an interruption.
     pub fn apply(&self, segment: &Path) -> io::Result<()> {
         let target = File::options().write(true).open(segment)?;
-        let kept = u64::from(self.truncation_length) * PAGE_BYTES;
-        if target.metadata()?.len() != kept {
-            target.set_len(kept)?;
+        let retained_bytes = u64::from(self.truncation_length) * PAGE_BYTES;
+        if target.metadata()?.len() != retained_bytes {
+            target.set_len(retained_bytes)?;
         }
         let mut page = [0; PAGE_BYTES as usize];
         for (index, block) in (0..).zip(&self.blocks) {

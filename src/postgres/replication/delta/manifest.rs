@@ -14,12 +14,12 @@ pub fn write(stage: &Stage, local: &LocalData, whole: &WholeFiles) -> io::Result
     let path = stage.manifest();
     let mut file = BufWriter::new(File::create(&path).map_err(with_path(&path))?);
     let mut checksum = Sha256::new();
-    let mut put = |text: String| {
+    let mut append = |text: String| {
         checksum.update(&text);
         file.write_all(text.as_bytes()).map_err(with_path(&path))
     };
     let system_id = local.system_id.as_ref().map_or("0", |id| id.as_str());
-    put(format!(
+    append(format!(
         "{{\"PostgreSQL-Backup-Manifest-Version\": 2,\n\"System-Identifier\": {system_id},\n\"Files\": ["
     ))?;
     let mut separator = "";
@@ -32,11 +32,11 @@ pub fn write(stage: &Stage, local: &LocalData, whole: &WholeFiles) -> io::Result
             return Ok(());
         }
         let separator = std::mem::replace(&mut separator, ",");
-        put(format!("{separator}\n{{\"Path\": \"{path}\", \"Size\": {size}}}"))
+        append(format!("{separator}\n{{\"Path\": \"{path}\", \"Size\": {size}}}"))
     })?;
     // The source only uses the start. The agent itself checks the position of the newest page.
     let (timeline, lsn) = (local.base.timeline, local.base.lsn);
-    put(format!(
+    append(format!(
         "\n],\n\"WAL-Ranges\": [\n{{\"Timeline\": {timeline}, \"Start-LSN\": \"{lsn}\", \"End-LSN\": \"{lsn}\"}}\n],\n"
     ))?;
     writeln!(file, "\"Manifest-Checksum\": \"{:x}\"}}", checksum.finalize())?;

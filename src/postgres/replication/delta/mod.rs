@@ -51,7 +51,7 @@ impl PostgresSettings {
 }
 
 /// Runs work on files beside the event loop; the error is a line for the operator.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(super) async fn run_file_io<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, String> {
     run_blocking(work).await.ok_or("the agent ends")?.map_err(|why| why.to_string())

@@ -88,7 +88,7 @@ impl PageLsnService {
             .map_err(|why| OperatorReply::new(400, why))?;
         let later = |why: &str| OperatorReply::new(503, why);
         // Waiting requests must not take the places of operators' commands.
-        let _place = self.queue.try_acquire().map_err(|_| later("too many audits are running"))?;
+        let _permit = self.queue.try_acquire().map_err(|_| later("too many audits are running"))?;
         let turn = tokio::time::timeout(QUEUE_LIMIT, self.reader.clone().lock_owned()).await;
         let turn = turn.map_err(|_| later("the disk is busy with other audits"))?;
         let (reply, answer) = tokio::sync::oneshot::channel();
@@ -117,10 +117,14 @@ impl PageLsnService {
     }
 }
 
-fn parse(request: Value, me: &str, system_id: Option<String>) -> Result<PageLsnRequest, String> {
+fn parse(
+    request: Value,
+    own_name: &str,
+    system_id: Option<String>,
+) -> Result<PageLsnRequest, String> {
     let request: PageLsnRequest = serde_json::from_value(request).map_err(|why| why.to_string())?;
-    if request.member != me {
-        return Err(format!("this is the member {me}: check restapi.connect_address"));
+    if request.member != own_name {
+        return Err(format!("this is the member {own_name}: check restapi.connect_address"));
     }
     if request.system_id.is_some() && request.system_id != system_id {
         return Err(

@@ -44,8 +44,8 @@ fn descend(
     depth: u8,
     visit: &mut dyn FnMut(String, &DirEntry) -> io::Result<()>,
 ) -> io::Result<()> {
-    let place = root.join(directory);
-    for entry in std::fs::read_dir(&place).map_err(with_path(&place))? {
+    let full_path = root.join(directory);
+    for entry in std::fs::read_dir(&full_path).map_err(with_path(&full_path))? {
         let entry = entry?;
         let Ok(name) = entry.file_name().into_string() else { continue };
         let path = format!("{directory}/{name}");

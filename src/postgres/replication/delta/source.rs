@@ -37,7 +37,7 @@ pub struct SourceFacts {
 
 /// What the summaries say of a part of the WAL.
 #[derive(Debug, Deserialize)]
-pub struct Changes {
+pub struct ChangedBlocks {
     /// An estimate of what an incremental backup sends.
     pub bytes: u64,
     /// The files into which a truncation fell, each with its shortest length in pages. PostgreSQL's choice of the
@@ -151,7 +151,7 @@ impl DeltaSource {
         from: Lsn,
         to: Lsn,
         facts: &SourceFacts,
-    ) -> Result<Changes, String> {
+    ) -> Result<ChangedBlocks, String> {
         let every = facts.total_bytes / PAGE_BYTES / SAMPLE_PAGES + 1;
         let version_dir = literal(&facts.version_dir);
         // A limit of block 0 stands for a new relation, and with file number 0 for a new database.
@@ -175,7 +175,7 @@ impl DeltaSource {
                 'truncated', (SELECT coalesce(json_object_agg(path, truncated), '{{}}') \
                     FROM (SELECT * FROM files WHERE truncated > 0 LIMIT {MAX_WHOLE_FILES}) AS f))"
         );
-        let changes: Changes = self
+        let changes: ChangedBlocks = self
             .json(&sql, LONG_MS)
             .await
             .map_err(|why| format!("its WAL summaries cannot be read: {why}"))?;

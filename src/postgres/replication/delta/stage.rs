@@ -96,36 +96,43 @@ impl Stage {
             .iter()
             .filter_map(|(link, _)| link.canonicalize().ok())
             .collect();
-        let mut places = Vec::new();
+        let mut stage_dirs = Vec::new();
         for (oid, new) in tablespaces {
             let linked = self.0.join("pg_tblspc").join(oid).canonicalize();
-            let place = linked.or_else(|_| new.canonicalize()).unwrap_or_else(|_| new.clone());
-            if !own.contains(&place) && place.join(version_dir).exists() {
+            let stage_dir = linked.or_else(|_| new.canonicalize()).unwrap_or_else(|_| new.clone());
+            if !own.contains(&stage_dir) && stage_dir.join(version_dir).exists() {
                 let why = format!(
                     "the directory of a new tablespace, {}, has other data",
-                    place.display()
+                    stage_dir.display()
                 );
                 return Err(io::Error::other(why));
             }
-            places.push(place.join(NAME));
+            stage_dirs.push(stage_dir.join(NAME));
         }
         let top = self.0.join(NAME);
         std::fs::DirBuilder::new().mode(0o700).create(&top).map_err(with_path(&top))?;
-        replace(&self.path("places"), &serde_json::to_vec(&places)?, 0o600)
+        replace(&self.path("places"), &serde_json::to_vec(&stage_dirs)?, 0o600)
             .map_err(with_path(&top))?;
-        Ok(places)
+        Ok(stage_dirs)
     }
 
     /// Returns the parts of the stage outside of its main directory.
-    fn places(&self) -> Vec<PathBuf> {
+    fn external_directories(&self) -> Vec<PathBuf> {
         let text = std::fs::read(self.path("places")).unwrap_or_default();
-        let places: Vec<PathBuf> = serde_json::from_slice(&text).unwrap_or_default();
-        places.into_iter().filter(|place| place.ends_with(NAME)).chain([self.wal()]).collect()
+        let stage_dirs: Vec<PathBuf> = serde_json::from_slice(&text).unwrap_or_default();
+        stage_dirs
+            .into_iter()
+            .filter(|stage_dir| stage_dir.ends_with(NAME))
+            .chain([self.wal()])
+            .collect()
     }
 
     /// Returns the position at which the fetched backup begins.
     pub(super) fn start(&self) -> io::Result<WalPosition> {
-        if linked_directories(&self.backup()).iter().any(|(_, place)| !place.ends_with(NAME)) {
+        if linked_directories(&self.backup())
+            .iter()
+            .any(|(_, stage_dir)| !stage_dir.ends_with(NAME))
+        {
             return Err(io::Error::other("a tablespace was created while the copy began"));
         }
         redo_start(&self.backup()).ok_or_else(|| io::Error::other("its backup has no label"))
@@ -155,8 +162,13 @@ impl Stage {
     fn check_room(&self, bytes: u64) -> io::Result<()> {
         let tablespaces = linked_directories(&self.0).into_iter().map(|(link, _)| link);
         let mut free = BTreeMap::new();
-        for place in tablespaces.filter(|link| !link.ends_with("pg_wal")).chain([self.0.clone()]) {
-            free.insert(place.metadata().map_err(with_path(&place))?.dev(), free_bytes(&place)?);
+        for stage_dir in
+            tablespaces.filter(|link| !link.ends_with("pg_wal")).chain([self.0.clone()])
+        {
+            free.insert(
+                stage_dir.metadata().map_err(with_path(&stage_dir))?.dev(),
+                free_bytes(&stage_dir)?,
+            );
         }
         check_free(&self.0, free.values().sum(), bytes)
     }
@@ -164,10 +176,12 @@ impl Stage {
     /// Makes everything durable that was written to the stage or the data directory, directories included.
     pub(super) fn sync(&self) -> io::Result<()> {
         let mut file_systems = BTreeMap::new();
-        for place in self.places().into_iter().chain([self.0.join("base"), self.0.clone()]) {
+        for stage_dir in
+            self.external_directories().into_iter().chain([self.0.join("base"), self.0.clone()])
+        {
             // A tablespace may have been dropped before the backup began.
-            if place.exists() {
-                file_systems.insert(place.metadata()?.dev(), File::open(&place)?);
+            if stage_dir.exists() {
+                file_systems.insert(stage_dir.metadata()?.dev(), File::open(&stage_dir)?);
             }
         }
         Ok(file_systems.values().try_for_each(rustix::fs::syncfs)?)
@@ -177,26 +191,28 @@ impl Stage {
     pub fn remove(&self) -> io::Result<()> {
         remove(&self.proved_mark())?;
         // pg_basebackup has filled a linked directory, which it found empty.
-        let linked = linked_directories(&self.backup()).into_iter().map(|(_, place)| place);
-        for place in self.places().into_iter().chain(linked).chain([self.0.join(NAME)]) {
-            if place.exists() {
-                std::fs::remove_dir_all(&place).map_err(with_path(&place))?;
+        let linked = linked_directories(&self.backup()).into_iter().map(|(_, stage_dir)| stage_dir);
+        for stage_dir in
+            self.external_directories().into_iter().chain(linked).chain([self.0.join(NAME)])
+        {
+            if stage_dir.exists() {
+                std::fs::remove_dir_all(&stage_dir).map_err(with_path(&stage_dir))?;
             }
         }
         Ok(())
     }
 }
 
-pub(super) fn free_bytes(place: &Path) -> io::Result<u64> {
-    let space = rustix::fs::statvfs(place)?;
+pub(super) fn free_bytes(stage_dir: &Path) -> io::Result<u64> {
+    let space = rustix::fs::statvfs(stage_dir)?;
     Ok(space.f_bavail.saturating_mul(space.f_frsize))
 }
 
-pub(super) fn check_free(place: &Path, free: u64, needed: u64) -> io::Result<()> {
+pub(super) fn check_free(stage_dir: &Path, free: u64, needed: u64) -> io::Result<()> {
     if free >= needed {
         return Ok(());
     }
-    let (place, free, needed) = (place.display(), size_text(free), size_text(needed));
-    let why = format!("the disk of {place} has {free} free, and {needed} are needed");
+    let (stage_dir, free, needed) = (stage_dir.display(), size_text(free), size_text(needed));
+    let why = format!("the disk of {stage_dir} has {free} free, and {needed} are needed");
     Err(io::Error::new(io::ErrorKind::StorageFull, why))
 }

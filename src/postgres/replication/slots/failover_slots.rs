@@ -8,7 +8,7 @@
 
 use crate::replication::slots::SlotManager;
 use crate::sql::monitoring::lost;
-use crate::sql::remote::{connect_to_member, list};
+use crate::sql::remote::{connect_to_member, literal_list};
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
 use hathi_model::problem::ProblemKind;
@@ -81,7 +81,8 @@ impl SlotManager {
         if recovering.try_get(0).ok().flatten() != Some("f") {
             return Ok(()); // It is being promoted.
         }
-        let query = format!("{READY_SLOTS_QUERY} AND slot_name IN ({})", list(&unsynced.names));
+        let query =
+            format!("{READY_SLOTS_QUERY} AND slot_name IN ({})", literal_list(&unsynced.names));
         let there = names(&session.rows(&query, by).await.map_err(in_words)?);
         let only_here = unsynced.names.iter().filter(|name| !there.contains(name));
         let only_here: Vec<&str> = only_here.map(String::as_str).collect();

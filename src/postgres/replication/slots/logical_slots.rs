@@ -7,7 +7,7 @@
 use crate::replication::slots::SlotManager;
 use crate::replication::slots::slot_safety::ComparedSlot;
 use crate::sql::monitoring::lost;
-use crate::sql::remote::{bytes_of, connect_to_member, list};
+use crate::sql::remote::{connect_to_member, decode_hex, literal_list};
 use crate::state::ServerState;
 use hathi_dcs::{Deadline, Millis, boottime};
 use hathi_model::slots::{RowRelease, SlotFiles, UnprovenSlots, UnsyncedSlots, WantedLogicalSlot};
@@ -45,7 +45,7 @@ pub(crate) struct LogicalSlotState {
 
 /// True if the same attempt will fail again. A missing free slot, or a server that starts or stops, is
 /// temporary.
-fn is_lasting(code: &str) -> bool {
+fn is_permanent_error(code: &str) -> bool {
     !["53", "57"].iter().any(|class| code.starts_with(class))
 }
 
@@ -121,7 +121,7 @@ impl SlotManager {
         }
         let since = known.map_or(now, |failed| failed.since);
         let why = |why: SqlError| {
-            if wanted.position.is_none() && why.code().is_some_and(is_lasting) {
+            if wanted.position.is_none() && why.code().is_some_and(is_permanent_error) {
                 let failed = FailedSlot { wanted: wanted.clone(), since, last: now };
                 self.logical.lock().failed.insert(name.to_owned(), failed);
             }
@@ -146,14 +146,14 @@ impl SlotManager {
             return session.run(&sql, by).await.map_err(why);
         };
         let sql = format!("SELECT pg_replication_slot_advance({slot}, '{to}')");
-        let Err(trouble) = session.run(&sql, by).await else { return Ok(()) };
+        let Err(error) = session.run(&sql, by).await else { return Ok(()) };
         // The WAL that the slot needs is missing, or the slot is unusable: it needs a new copy. (PG-273)
-        if matches!(trouble.code(), Some("58P01" | "55000")) {
+        if matches!(error.code(), Some("58P01" | "55000")) {
             let dropped =
                 session.run(&format!("SELECT pg_drop_replication_slot({slot})"), by).await;
             dropped.map_err(why)?;
         }
-        Err(why(trouble))
+        Err(why(error))
     }
 
     /// Forgets failed slots, because another server may be able to create them.
@@ -185,7 +185,7 @@ pub(crate) async fn slot_files_after_rewind(
         let text = |name: &str| row.try_get(name).ok().flatten();
         let is_usable = text("lost") != Some("t") && text("restart_lsn").is_some();
         if let (true, Some(name), Some(state)) =
-            (is_usable, text("slot_name"), text("state").and_then(bytes_of))
+            (is_usable, text("slot_name"), text("state").and_then(decode_hex))
         {
             files.insert(name.to_owned(), state);
         }
@@ -203,7 +203,7 @@ pub(crate) fn slot_files_query(names: &[String]) -> String {
          WHERE slot_type = 'logical' AND NOT temporary AND j ->> 'failover' IS DISTINCT FROM 'true' \
          AND slot_name IN ({})",
         lost!(),
-        list(names)
+        literal_list(names)
     )
 }
 
@@ -211,8 +211,8 @@ pub(crate) fn slot_files_query(names: &[String]) -> String {
 /// `.tmp`.
 pub(crate) fn write_slot(data_dir: &Path, name: &str, state: &[u8]) -> std::io::Result<()> {
     let slots = data_dir.join("pg_replslot");
-    let (temporary, place) = (slots.join(format!("{name}.tmp")), slots.join(name));
-    for old in [&temporary, &place] {
+    let (temporary, slot_dir) = (slots.join(format!("{name}.tmp")), slots.join(name));
+    for old in [&temporary, &slot_dir] {
         match std::fs::remove_dir_all(old) {
             Ok(()) => {}
             Err(why) if why.kind() == std::io::ErrorKind::NotFound => {}
@@ -223,7 +223,7 @@ pub(crate) fn write_slot(data_dir: &Path, name: &str, state: &[u8]) -> std::io::
     std::fs::DirBuilder::new().mode(mode).create(&temporary)?;
     std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(mode))?;
     crate::data_dir::atomic_files::replace(&temporary.join("state"), state, mode & 0o666)?;
-    std::fs::rename(&temporary, &place)?;
+    std::fs::rename(&temporary, &slot_dir)?;
     std::fs::File::open(&slots)?.sync_all()
 }
 

@@ -63,44 +63,45 @@ impl SlotManager {
             return Ok(());
         }
         let late = |_| PgError::failed(OPERATION, "the connection is busy");
-        let mut held = self.supervisor.session.lock(by).await.map_err(late)?;
-        if held.as_ref().is_none_or(Session::is_closed) {
+        let mut session_guard = self.supervisor.session.lock(by).await.map_err(late)?;
+        if session_guard.as_ref().is_none_or(Session::is_closed) {
             let opened = self.monitor.open_session(by).await;
-            *held = Some(opened.map_err(|why| PgError::failed(OPERATION, why))?);
+            *session_guard = Some(opened.map_err(|why| PgError::failed(OPERATION, why))?);
         }
         let mut todo = Vec::new();
         let mut plan = plan.clone();
-        let (mut listed, mut result) = (Ok(()), Ok(()));
-        if let Some(session) = held.as_ref() {
+        let (mut list_result, mut result) = (Ok(()), Ok(()));
+        if let Some(session) = session_guard.as_ref() {
             if let Some(slots) = plan.synchronized.take() {
-                listed = self.config_files.change_synchronized_slots(session, &slots, by).await;
+                list_result =
+                    self.config_files.change_synchronized_slots(session, &slots, by).await;
             }
-            if listed.is_err() {
+            if list_result.is_err() {
                 // Consumers would wait for a dropped slot without end. (PG-570)
                 plan.unwanted.clear();
             }
-            result = work(session, &plan, &mut todo, by).await;
+            result = apply_plan_now(session, &plan, &mut todo, by).await;
         }
         self.start_logical_worker(todo);
         if result.as_ref().is_err_and(|why| why.code().is_none()) {
-            *held = None;
+            *session_guard = None;
         }
-        listed.and(result.map_err(|why| PgError::failed(OPERATION, why)))
+        list_result.and(result.map_err(|why| PgError::failed(OPERATION, why)))
     }
 }
 
-async fn work(
+async fn apply_plan_now(
     session: &Session,
     plan: &SlotPlan,
     todo: &mut Vec<SlotWork>,
     by: Deadline,
 ) -> Result<(), SqlError> {
-    let found = read(session, by).await?;
+    let existing = read_slots(session, by).await?;
     // First, because the other work may take long.
     let releases = plan.releases.clone();
     todo.extend((!releases.is_empty()).then_some(SlotWork::ReleaseRows(releases)));
     let mut first_error = None;
-    let mut note = |result: Result<(), SqlError>| match result {
+    let mut defer_server_error = |result: Result<(), SqlError>| match result {
         Ok(()) => Ok(()),
         Err(why) if why.code().is_some() => {
             first_error.get_or_insert(why);
@@ -111,7 +112,7 @@ async fn work(
     };
     for (name, wanted) in &plan.logical {
         let mut wanted = wanted.clone();
-        match found.get(name) {
+        match existing.get(name) {
             None if wanted.position.is_some() => continue,
             None => {}
             // A slot that is in use, or that is not logical, must not be moved.
@@ -125,7 +126,7 @@ async fn work(
                          the changes after {}",
                         slot.confirmed.unwrap_or_default()
                     );
-                    note(session.run(&drop_slot(name), by).await)?;
+                    defer_server_error(session.run(&drop_slot_query(name), by).await)?;
                 }
                 (Some(to), _) if slot.confirmed < Some(*to) => {}
                 (Some(to), _) if slot.expires => *to = slot.confirmed.unwrap_or(*to),
@@ -138,14 +139,14 @@ async fn work(
     todo.extend(plan.unsynced.clone().map(SlotWork::Unsynced));
     todo.extend(plan.copies_failover_slots.then_some(SlotWork::CopyFailoverSlots));
     for (name, position) in &plan.physical {
-        let sql = match found.get(name) {
-            None => create(name),
+        let sql = match existing.get(name) {
+            None => create_slot_query(name),
             Some(slot) if slot.active => continue,
             Some(slot) => {
                 if let Some(why) = slot.is_useless() {
                     tracing::info!(target: "hathi::postgres", "PG-266: the slot {name} {why}: created again");
-                    note(session.run(&drop_slot(name), by).await)?;
-                    create(name)
+                    defer_server_error(session.run(&drop_slot_query(name), by).await)?;
+                    create_slot_query(name)
                 } else if let (Some(to), Some(restart)) = (position, slot.restart)
                     && (*to > restart || slot.expires)
                 {
@@ -156,12 +157,12 @@ async fn work(
                 }
             }
         };
-        note(session.run(&sql, by).await)?;
+        defer_server_error(session.run(&sql, by).await)?;
     }
     for name in &plan.unwanted {
-        if found.get(name).is_some_and(|slot| !slot.active) {
+        if existing.get(name).is_some_and(|slot| !slot.active) {
             tracing::info!(target: "hathi::postgres", "PG-267: the slot {name} is not wanted any more: dropped");
-            note(session.run(&drop_slot(name), by).await)?;
+            defer_server_error(session.run(&drop_slot_query(name), by).await)?;
         }
     }
     first_error.map_or(Ok(()), Err)
@@ -179,15 +180,18 @@ impl ServerSlot {
     }
 }
 
-fn create(name: &str) -> String {
+fn create_slot_query(name: &str) -> String {
     format!("SELECT pg_create_physical_replication_slot({}, true)", literal(name))
 }
 
-fn drop_slot(name: &str) -> String {
+fn drop_slot_query(name: &str) -> String {
     format!("SELECT pg_drop_replication_slot({})", literal(name))
 }
 
-async fn read(session: &Session, by: Deadline) -> Result<BTreeMap<String, ServerSlot>, SqlError> {
+async fn read_slots(
+    session: &Session,
+    by: Deadline,
+) -> Result<BTreeMap<String, ServerSlot>, SqlError> {
     const SLOTS: &str = concat!(
         "SELECT slot_name, slot_type, active, restart_lsn, confirmed_flush_lsn, ",
         expires!(),
@@ -196,7 +200,7 @@ async fn read(session: &Session, by: Deadline) -> Result<BTreeMap<String, Server
         " THEN coalesce(j ->> 'invalidation_reason', 'wal_removed') END AS lost \
          FROM pg_get_replication_slots() s CROSS JOIN LATERAL to_jsonb(s) j WHERE NOT temporary"
     );
-    let mut found = BTreeMap::new();
+    let mut existing = BTreeMap::new();
     for row in session.rows(SLOTS, by).await? {
         let text = |name: &str| row.try_get(name).ok().flatten();
         let Some(name) = text("slot_name") else { continue };
@@ -208,7 +212,7 @@ async fn read(session: &Session, by: Deadline) -> Result<BTreeMap<String, Server
             lost: text("lost").map(str::to_owned),
             expires: text("expires") == Some("t"),
         };
-        found.insert(name.to_owned(), slot);
+        existing.insert(name.to_owned(), slot);
     }
-    Ok(found)
+    Ok(existing)
 }

@@ -6,7 +6,7 @@
 //! agent reports in place of the standby that no query runs there.
 
 use crate::replication::slots::SlotManager;
-use crate::sql::remote::list;
+use crate::sql::remote::literal_list;
 use crate::sql::replication_protocol::{FullXid, ReplicationConnection};
 use hathi_dcs::Deadline;
 use hathi_model::slots::RowRelease;
@@ -52,7 +52,9 @@ impl SlotManager {
                 RowRelease::All => None,
                 RowRelease::AllButCatalog => {
                     let number = |name: &str| text(name).and_then(|text| text.parse().ok());
-                    number("catalog_xmin").zip(number("next")).map(|(xid, next)| full(xid, next))
+                    number("catalog_xmin")
+                        .zip(number("next"))
+                        .map(|(xid, next)| add_epoch(xid, next))
                 }
             };
             match standby.report_needed_rows(name, catalog, flushed, by).await {
@@ -74,12 +76,12 @@ fn idle_slots_query(names: &[String]) -> String {
         "SELECT slot_name, catalog_xmin, pg_snapshot_xmax(pg_current_snapshot()) AS next \
          FROM pg_get_replication_slots() \
          WHERE slot_type = 'physical' AND NOT active AND slot_name IN ({})",
-        list(names)
+        literal_list(names)
     )
 }
 
 /// Adds the epoch to a transaction number that is older than `next`.
-fn full(xid: u64, next: FullXid) -> FullXid {
+fn add_epoch(xid: u64, next: FullXid) -> FullXid {
     let with_epoch = (next >> 32 << 32) | xid;
     if with_epoch > next { with_epoch.saturating_sub(1 << 32) } else { with_epoch }
 }
@@ -97,7 +99,7 @@ mod tests {
             (700, (5 << 32) | 800, (5 << 32) | 700),
             (4_000_000_000, (5 << 32) | 800, (4 << 32) | 4_000_000_000),
         ] {
-            assert_eq!(full(xid, next), expected, "{xid} before {next}");
+            assert_eq!(add_epoch(xid, next), expected, "{xid} before {next}");
         }
     }
 }

@@ -11,7 +11,7 @@
 //! the leader's logical slot had at that moment. So the copy is safe once it has passed this number.
 
 use crate::replication::slots::SlotManager;
-use crate::sql::remote::{connect_to_member, list};
+use crate::sql::remote::{connect_to_member, literal_list};
 use hathi_dcs::{Deadline, MemberName};
 use hathi_model::slots::{Slot, SlotFiles, UnprovenSlots};
 use hathi_pgclient::session::{Session, SqlError};
@@ -111,7 +111,7 @@ async fn catalog_xmins(
     let sql = format!(
         "SELECT slot_name, catalog_xmin FROM pg_get_replication_slots() \
          WHERE catalog_xmin IS NOT NULL AND slot_name IN ({})",
-        list(names)
+        literal_list(names)
     );
     let rows = session.rows(&sql, by).await?;
     let slot = |row: &tokio_postgres::SimpleQueryRow| {

@@ -68,17 +68,17 @@ impl Monitor {
     /// Runs the monitoring query over the long-lived connection. A broken connection is replaced once.
     pub(crate) async fn query_row(&self, by: Deadline) -> Result<MonitoringRow, SqlError> {
         let late = |_| SqlError::TimedOut { waited_ms: 0 };
-        let mut held = self.supervisor.session.lock(by).await.map_err(late)?;
+        let mut session_guard = self.supervisor.session.lock(by).await.map_err(late)?;
         let mut attempts = 0;
         loop {
             attempts += 1;
-            let is_old = held.as_ref().is_some_and(|session| !session.is_closed());
+            let is_old = session_guard.as_ref().is_some_and(|session| !session.is_closed());
             if !is_old {
-                *held = None;
-                *held = Some(self.open_session(by).await?);
+                *session_guard = None;
+                *session_guard = Some(self.open_session(by).await?);
             }
             let known = self.last_known().row;
-            let answer = match held.as_ref() {
+            let answer = match session_guard.as_ref() {
                 Some(session) => session.row(&monitoring::query(known.as_ref()), by).await,
                 None => Err(SqlError::Other("not connected".into())),
             };
@@ -93,7 +93,7 @@ impl Monitor {
                         return Err(why);
                     }
                     // Drop the connection, because its state is unknown.
-                    *held = None;
+                    *session_guard = None;
                     let again = is_old && attempts < 2 && !matches!(why, SqlError::TimedOut { .. });
                     if !again {
                         return Err(why);

@@ -35,7 +35,7 @@ impl Monitor {
             };
             let (settings, postmaster) =
                 (self.server.settings(), self.supervisor.postmaster().map(|it| it.id));
-            let shown = run_blocking(move || {
+            let log_reason = run_blocking(move || {
                 let startup = || Some(title(startup_process(postmaster?)?.pid));
                 let works_on = || {
                     Some(format!(
@@ -45,7 +45,7 @@ impl Monitor {
                 };
                 last_error(&settings).or_else(works_on)
             });
-            refusal.or(shown.await?)
+            refusal.or(log_reason.await?)
         };
         tokio::time::timeout(by.left(), find).await.ok()?
     }

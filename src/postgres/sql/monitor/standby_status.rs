@@ -22,7 +22,7 @@ use tokio_postgres::error::SqlState;
 /// for.
 const QUERY_LIMIT_MS: u64 = 500;
 /// Time after which a monitoring query without an answer may be waiting for a lock.
-const QUERY_PATIENCE: Duration = Duration::from_millis(400);
+const LOCK_SUSPICION_DELAY: Duration = Duration::from_millis(400);
 
 /// What a server has said about itself.
 pub(crate) enum ServerAnswer {
@@ -47,7 +47,7 @@ impl Monitor {
     /// and clients may hold all connections. Neither must keep the standby out of the election. (PG-652)
     pub(crate) async fn query_status(&self, by: Deadline) -> Result<ServerAnswer, SqlError> {
         let instead = async {
-            tokio::time::sleep(QUERY_PATIENCE).await;
+            tokio::time::sleep(LOCK_SUSPICION_DELAY).await;
             self.query_status_by_replication(by).await
         };
         let queried = tokio::select! {
@@ -126,12 +126,14 @@ impl Monitor {
         let own = standby.timeline;
         // On a timeline after that of the checkpoint, the replay has passed the first fork by right.
         let applied = if own > from.timeline { from.lsn } else { applied };
-        let found = self
+        let end_on_disk = self
             .data_dir
             .read_wal(by, move |wal| wal_end::find(wal, from, applied))
             .await
             .ok_or_else(late)?;
-        if let Some(end) = found.filter(|end| end.timeline >= own && end.reach >= standby.lsn()) {
+        if let Some(end) =
+            end_on_disk.filter(|end| end.timeline >= own && end.reach >= standby.lsn())
+        {
             (standby.timeline, standby.on_disk) = (end.timeline, Some(end));
         }
         Ok(())
@@ -140,28 +142,28 @@ impl Monitor {
     /// Corrects the timeline in the row of a standby whose WAL receiver does not report one.
     async fn complete_timeline(&self, mut row: MonitoringRow, by: Deadline) -> MonitoringRow {
         let ServerStatus::Standby(standby) = &mut row.server else { return row };
-        let asked = match row.received_timeline {
+        let replayed = match row.received_timeline {
             Some(_) => None,
             None => self.replayed_timeline(by.earlier(Deadline::in_ms(QUERY_LIMIT_MS))).await,
         };
-        let said = row.received_timeline.max(asked);
+        let reported = row.received_timeline.max(replayed);
         let started = &row.details.postmaster_start_time;
-        let known = known(&mut self.last_known.lock().timeline, started, said);
+        let known = update_known_timeline(&mut self.last_known.lock().timeline, started, reported);
         if row.received_timeline.is_none() {
-            standby.timeline = newest(standby.timeline, known);
+            standby.timeline = newest_timeline(standby.timeline, known);
         }
         row
     }
 }
 
 /// Returns the newest timeline that the server with this start time has ever reported.
-fn known(
+fn update_known_timeline(
     memory: &mut Option<(String, Timeline)>,
     started: &str,
-    said: Option<Timeline>,
+    reported: Option<Timeline>,
 ) -> Option<Timeline> {
     let earlier = memory.as_ref().filter(|(server, _)| server == started);
-    let known = said.max(earlier.map(|(_, timeline)| *timeline));
+    let known = reported.max(earlier.map(|(_, timeline)| *timeline));
     if let Some(known) = known {
         *memory = Some((started.to_owned(), known));
     }
@@ -170,7 +172,7 @@ fn known(
 
 /// Returns the newest timeline. Received WAL may not be replayed yet, and replayed WAL may come from an
 /// archive.
-fn newest(control: Timeline, known: Option<Timeline>) -> Timeline {
+fn newest_timeline(control: Timeline, known: Option<Timeline>) -> Timeline {
     known.map_or(control, |known| known.max(control))
 }
 
@@ -191,8 +193,12 @@ mod tests {
         ];
         for (name, control, before, now, expected) in table {
             let mut memory = None;
-            known(&mut memory, "today", before);
-            assert_eq!(newest(control, known(&mut memory, "today", now)), expected, "{name}");
+            update_known_timeline(&mut memory, "today", before);
+            assert_eq!(
+                newest_timeline(control, update_known_timeline(&mut memory, "today", now)),
+                expected,
+                "{name}"
+            );
         }
     }
 
@@ -200,8 +206,14 @@ mod tests {
     #[test]
     fn another_server_begins_anew() {
         let mut memory = None;
-        assert_eq!(known(&mut memory, "today", Some(Timeline(3))), Some(Timeline(3)));
-        assert_eq!(known(&mut memory, "tomorrow", None), None);
-        assert_eq!(known(&mut memory, "tomorrow", Some(Timeline(2))), Some(Timeline(2)));
+        assert_eq!(
+            update_known_timeline(&mut memory, "today", Some(Timeline(3))),
+            Some(Timeline(3))
+        );
+        assert_eq!(update_known_timeline(&mut memory, "tomorrow", None), None);
+        assert_eq!(
+            update_known_timeline(&mut memory, "tomorrow", Some(Timeline(2))),
+            Some(Timeline(2))
+        );
     }
 }

@@ -10,7 +10,8 @@ use crate::replication::delta::page_lsns::{MAX_PAGES, MAX_RANGES, PageLsnRequest
 use crate::replication::delta::source::DeltaSource;
 use crate::replication::delta::stage::{Stage, check_free, free_bytes};
 use crate::replication::delta::{
-    MAX_WHOLE_FILES, PAGE_BYTES, WholeFiles, apply, blocking, page_lsns, relation_files, with_path,
+    MAX_WHOLE_FILES, PAGE_BYTES, WholeFiles, apply, page_lsns, relation_files, run_file_io,
+    with_path,
 };
 use crate::replication::wal_summaries::read_remote;
 use hathi_dcs::{CopyProgress, CopyStep, Deadline, Lsn, boottime};
@@ -44,7 +45,7 @@ enum PageVerdict {
 }
 
 /// `there`: `None` if the source has no such page. `start`: the position from which the copy replays WAL.
-fn judge(here: Lsn, there: Option<Lsn>, start: Lsn) -> PageVerdict {
+fn judge_page(here: Lsn, there: Option<Lsn>, start: Lsn) -> PageVerdict {
     match there {
         // The replay removes the page, or replaces it by an image. The LSN of a page is the end of a record.
         None => PageVerdict::Right,
@@ -86,10 +87,10 @@ impl DeltaCopier {
         start: Lsn,
     ) -> Result<AuditOutcome, String> {
         let measured = stage.clone();
-        let total = blocking(move || measure(&measured)).await?;
+        let total = run_file_io(move || measure_stage(&measured)).await?;
         let (sender, mut batches) = mpsc::channel::<Batch>(1);
         let read = stage.clone();
-        let reading = blocking(move || {
+        let reading = run_file_io(move || {
             read_batches(&read, &mut |batch| {
                 sender.blocking_send(batch).map_err(|_| io::ErrorKind::BrokenPipe.into())
             })
@@ -105,7 +106,7 @@ impl DeltaCopier {
                     batch.iter().zip(self.source_lsns(request, ranges).await?)
                 {
                     let wrong = result.compare(range, here, &there, start);
-                    if !repair(stage, source, &range.path, &wrong).await? {
+                    if !repair_pages(stage, source, &range.path, &wrong).await? {
                         result.unrepaired.insert(range.path.clone());
                     }
                 }
@@ -174,18 +175,18 @@ impl AuditResult {
         for (block, here) in (range.first..).zip(here) {
             let there = there.next();
             self.has_unproved |= here.is_some() && there.is_none_or(|there| there > start);
-            let is_example = match here.map_or(PageVerdict::Right, |here| judge(here, there, start))
-            {
-                PageVerdict::Right => continue,
-                PageVerdict::Older | PageVerdict::Emptied => {
-                    self.older += 1;
-                    self.older == 1
-                }
-                PageVerdict::Newer => {
-                    self.newer += 1;
-                    self.example.is_none()
-                }
-            };
+            let is_example =
+                match here.map_or(PageVerdict::Right, |here| judge_page(here, there, start)) {
+                    PageVerdict::Right => continue,
+                    PageVerdict::Older | PageVerdict::Emptied => {
+                        self.older += 1;
+                        self.older == 1
+                    }
+                    PageVerdict::Newer => {
+                        self.newer += 1;
+                        self.example.is_none()
+                    }
+                };
             if is_example {
                 self.example = Some(format!("block {block} of {}", range.path));
             }
@@ -196,7 +197,7 @@ impl AuditResult {
 }
 
 /// Adds the source's version of these pages to the stage. False: the file has to be fetched whole instead.
-async fn repair(
+async fn repair_pages(
     stage: &Stage,
     source: &DeltaSource,
     path: &str,
@@ -217,7 +218,7 @@ async fn repair(
             return Ok(false);
         }
         let (stage, path) = (stage.clone(), path.to_owned());
-        blocking(move || apply::add_repair(&stage, &path, block, &page)).await?;
+        run_file_io(move || apply::add_repair(&stage, &path, block, &page)).await?;
     }
     Ok(true)
 }
@@ -234,7 +235,7 @@ fn each_incremental(
 }
 
 /// Returns the bytes to audit. Checks that each segment can be written, and that the disks have room for its growth.
-fn measure(stage: &Stage) -> io::Result<u64> {
+fn measure_stage(stage: &Stage) -> io::Result<u64> {
     let (mut total, mut growth) = (0, BTreeMap::<u64, u64>::new());
     each_incremental(stage, &mut |path, changes| {
         let path = stage.data_dir().join(path);
@@ -264,8 +265,8 @@ fn read_batches(stage: &Stage, send: &mut dyn FnMut(Batch) -> io::Result<()>) ->
                 PageRange { path: path.clone(), first, count: room.min(changes.pages() - first) };
             let mut old = page_lsns::read(stage.data_dir(), &range)?.into_iter();
             let lsns = (first..first + range.count).map(|block| {
-                let kept = old.next().filter(|_| block < changes.truncation_length());
-                (!changes.has(block)).then(|| kept.unwrap_or_default())
+                let old_lsn = old.next().filter(|_| block < changes.truncation_length());
+                (!changes.has(block)).then(|| old_lsn.unwrap_or_default())
             });
             (first, room) = (first + range.count, room - range.count);
             batch.push((range, lsns.collect()));
@@ -297,7 +298,11 @@ mod tests {
             (60, Some(50), PageVerdict::Newer),
             (50, Some(0), PageVerdict::Emptied),
         ] {
-            assert_eq!(judge(Lsn(here), there.map(Lsn), Lsn(100)), expected, "{here} {there:?}");
+            assert_eq!(
+                judge_page(Lsn(here), there.map(Lsn), Lsn(100)),
+                expected,
+                "{here} {there:?}"
+            );
         }
     }
 

@@ -12,7 +12,7 @@ use crate::replication::copy_slot::{HeldWal, prepare_copy_slot};
 use crate::replication::delta::copier::plan::DeltaPlan;
 use crate::replication::delta::copier::{DeltaCopier, DeltaFailure};
 use crate::replication::delta::stage::Stage;
-use crate::replication::delta::{FIRST_MAJOR, blocking, manifest};
+use crate::replication::delta::{FIRST_MAJOR, manifest, run_file_io};
 use hathi_dcs::{CopyProgress, CopyStep, boottime};
 use hathi_model::delta_copy::{DeltaReason, DeltaRequest};
 use hathi_pgclient::conninfo::Conninfo;
@@ -44,15 +44,17 @@ impl DeltaCopier {
         let tablespaces: Vec<_> = plan.source.tablespaces.iter().map(here).collect();
         let (new, local, whole) = (stage.clone(), plan.local.clone(), plan.whole.clone());
         let version_dir = plan.source.version_dir.clone();
-        let created = blocking(move || {
-            let places = new.create(&tablespaces, &version_dir)?;
-            manifest::write(&new, &local, &whole).map(|()| places)
+        let created = run_file_io(move || {
+            let directories = new.create(&tablespaces, &version_dir)?;
+            manifest::write(&new, &local, &whole).map(|()| directories)
         });
-        let held =
+        let held_wal =
             if request.reason == DeltaReason::Asked { HeldWal::Keep } else { HeldWal::Release };
-        let (places, slot) =
-            tokio::join!(created, prepare_copy_slot(&self.server, settings, &plan.address, held));
-        let places = places?;
+        let (directories, slot) = tokio::join!(
+            created,
+            prepare_copy_slot(&self.server, settings, &plan.address, held_wal)
+        );
+        let directories = directories?;
         let written = self
             .config_files
             .write_passfile(&settings.pgpass, &plan.address, &settings.replication)
@@ -71,8 +73,8 @@ impl DeltaCopier {
         ]);
         command.arg("--incremental").arg(stage.manifest()).arg("--waldir").arg(stage.wal());
         // A reader moves the slot, and data that could still stream would lose their WAL.
-        command.args(slot.filter(|_| held == HeldWal::Release));
-        for ((_, there), here) in plan.source.tablespaces.iter().zip(&places) {
+        command.args(slot.filter(|_| held_wal == HeldWal::Release));
+        for ((_, there), here) in plan.source.tablespaces.iter().zip(&directories) {
             let sides =
                 [there.as_str(), &here.to_string_lossy()].map(|side| side.replace('=', "\\="));
             command.arg("-T").arg(sides.join("="));
@@ -85,29 +87,29 @@ impl DeltaCopier {
         let options =
             SubprocessOptions::new("pg_basebackup").idle_limit(&progress, idle_limit(settings));
         tokio::select! {
-            ended = options.success(command) => ended.map_err(|why| failure(why.to_string()))?,
-            why = self.measure_fetch(&stage, &places, plan.changed_bytes, &progress) => return Err(why.into()),
+            ended = options.run_checked(command) => ended.map_err(|why| classify_failure(why.to_string()))?,
+            why = self.measure_fetch(&stage, &directories, plan.changed_bytes, &progress) => return Err(why.into()),
         };
-        Ok(fetched_bytes(&stage, &places).await?)
+        Ok(fetched_bytes(&stage, &directories).await?)
     }
 
     /// Publishes the progress. Returns only with an error.
     async fn measure_fetch(
         &self,
         stage: &Stage,
-        places: &[PathBuf],
+        directories: &[PathBuf],
         expected: u64,
         progress: &LastProgress,
     ) -> String {
         let (mut measurements, mut before) = (Measurements::default(), 0);
         loop {
             let began = boottime();
-            let bytes = match fetched_bytes(stage, places).await {
+            let bytes = match fetched_bytes(stage, directories).await {
                 Ok(bytes) => bytes,
                 Err(why) => return why,
             };
             if std::mem::replace(&mut before, bytes) != bytes {
-                progress.note();
+                progress.record();
             }
             let measured = measurements.add(boottime(), bytes, Some(expected));
             self.copy_status
@@ -126,7 +128,7 @@ impl DeltaCopier {
     ) -> Result<(), String> {
         let mut command = Command::new(settings.binary("pg_verifybackup"));
         command.args(["--no-parse-wal", "--quiet", "--exit-on-error"]).arg(stage.backup());
-        let verified = SubprocessOptions::new("pg_verifybackup").success(command).await;
+        let verified = SubprocessOptions::new("pg_verifybackup").run_checked(command).await;
         verified.map(drop).map_err(|why| why.to_string())
     }
 }
@@ -134,28 +136,30 @@ impl DeltaCopier {
 /// Sorts an error of pg_basebackup. The stage needs room beside the old data, which a full copy does not. Any other error
 /// that does not name the incremental part may hit a full copy, too: a damaged page
 /// on the source, a wrong option, a broken connection.
-fn failure(why: String) -> DeltaFailure {
+fn classify_failure(why: String) -> DeltaFailure {
     let is_of_delta = ["manifest", "WAL summar", "incremental", "No space left"]
         .iter()
         .any(|word| why.contains(word));
     DeltaFailure { why, full_copy_may_help: is_of_delta }
 }
 
-async fn fetched_bytes(stage: &Stage, places: &[PathBuf]) -> Result<u64, String> {
-    let (backup, places) = (stage.backup(), places.to_vec());
-    blocking(move || Ok(copied_bytes(&backup, &places))).await
+async fn fetched_bytes(stage: &Stage, directories: &[PathBuf]) -> Result<u64, String> {
+    let (backup, directories) = (stage.backup(), directories.to_vec());
+    run_file_io(move || Ok(copied_bytes(&backup, &directories))).await
 }
 
 /// Removes what a delta copy fetched, unless that is half applied. A failure costs only space, and is logged.
 pub(crate) async fn discard_stage(settings: &PostgresSettings) {
     let stage = Stage::of(&settings.data_dir);
-    let found = stage.clone();
-    if run_blocking(move || found.exists() && !found.is_half_applied()).await != Some(true) {
+    let task_stage = stage.clone();
+    if run_blocking(move || task_stage.exists() && !task_stage.is_half_applied()).await
+        != Some(true)
+    {
         return;
     }
     let removed = async {
         left_behind::end("pg_basebackup", vec![target_option(&stage).into()]).await?;
-        blocking(move || stage.remove()).await
+        run_file_io(move || stage.remove()).await
     };
     if let Err(why) = removed.await {
         tracing::warn!(target: "hathi::postgres", "the files of an earlier delta copy stay: {why}");

@@ -20,7 +20,7 @@ use crate::replication::delta::incremental_file::IncrementalFile;
 use crate::replication::delta::page_lsns::PageLsnClient;
 use crate::replication::delta::source::DeltaSource;
 use crate::replication::delta::stage::Stage;
-use crate::replication::delta::{WholeFiles, apply, blocking, conditions, unused_copy};
+use crate::replication::delta::{WholeFiles, apply, conditions, run_file_io, unused_copy};
 use crate::replication::wal_summaries::copy_summaries;
 use crate::state::ServerState;
 use hathi_config::{DeltaCopyMode, size_text};
@@ -152,8 +152,8 @@ impl DeltaCopier {
     pub(crate) async fn copy_delta(&self, request: &DeltaRequest) -> Result<(), DeltaRefusal> {
         let (_busy, began, settings) =
             (self.server.mark_busy(), boottime(), self.server.settings());
-        let keep = |why: PgError| DeltaRefusal::KeepData(why.to_string());
-        self.supervisor.refuse_while_running(OPERATION).await.map_err(keep)?;
+        let keep_data = |why: PgError| DeltaRefusal::KeepData(why.to_string());
+        self.supervisor.refuse_while_running(OPERATION).await.map_err(keep_data)?;
         self.copy_status.set_progress(None);
         self.server.set_state(State::CreatingReplica);
         let refusal = match self.unless_cancelled(self.stage_delta(&settings, request)).await {
@@ -236,14 +236,14 @@ impl DeltaCopier {
     ) -> Result<WholeFiles, String> {
         let stage = Stage::of(&settings.data_dir);
         let staged = stage.clone();
-        let start = blocking(move || staged.start()).await?;
+        let start = run_file_io(move || staged.start()).await?;
         conditions::check_start(&plan.local, plan.history.timeline, start)?;
         // The audit ends with a query of this session, which proves that the same server has run all the time.
         let source = DeltaSource::open(settings, &plan.address).await?;
         let truncated =
             source.changes(plan.local.base.lsn, start.lsn, &plan.source).await?.truncated;
         let staged = stage.clone();
-        let truncated = blocking(move || {
+        let truncated = run_file_io(move || {
             let mut at_risk = WholeFiles::new();
             for (path, length) in truncated {
                 let file = staged.incremental_file(&path);
@@ -264,7 +264,7 @@ impl DeltaCopier {
         if has_unproved {
             let (staged, end) =
                 (stage.clone(), WalPosition { lsn: source.wal_end().await?, ..start });
-            blocking(move || staged.demand_replay(end)).await?;
+            run_file_io(move || staged.demand_replay(end)).await?;
         }
         if unrepaired.is_empty() {
             copy_summaries(&self.server, &plan.address, &stage.backup()).await;
@@ -285,7 +285,8 @@ impl DeltaCopier {
         let stage = Stage::of(&settings.data_dir);
         let data_dir = settings.data_dir.clone();
         let applied =
-            blocking(move || unused_copy::mark(&data_dir).and_then(|()| apply::run(&stage))).await;
+            run_file_io(move || unused_copy::mark(&data_dir).and_then(|()| apply::run(&stage)))
+                .await;
         self.data_dir.invalidate_cache();
         applied.map_err(|why| PgError::failed(OPERATION, why))?;
         self.copy_status.set_failure(None);

@@ -11,7 +11,7 @@ use crate::replication::delta::conditions::LocalData;
 use crate::replication::delta::copier::DeltaCopier;
 use crate::replication::delta::source::{DeltaSource, SourceFacts};
 use crate::replication::delta::stage::Stage;
-use crate::replication::delta::{FIRST_MAJOR, WholeFiles, blocking, conditions};
+use crate::replication::delta::{FIRST_MAJOR, WholeFiles, conditions, run_file_io};
 use crate::replication::timeline_history;
 use crate::replication::timeline_history::{begin_of_segment, oldest_log};
 use hathi_config::DeltaCopyMode;
@@ -53,7 +53,7 @@ impl DeltaCopier {
         }
         let (local, data_dir) = (local?, settings.data_dir.clone());
         let base = local.base;
-        if is_rewound && blocking(move || Ok(has_wal_of_divergence(&data_dir, base))).await? {
+        if is_rewound && run_file_io(move || Ok(has_wal_of_divergence(&data_dir, base))).await? {
             return Ok(None);
         }
         let history = timelines_of(settings, &address, Deadline::in_ms(LIMIT_MS));
@@ -94,14 +94,14 @@ impl DeltaCopier {
         let data_dir = settings.data_dir.clone();
         // The source leaves out the databases to which this user may not connect.
         facts.total_bytes =
-            facts.total_bytes.max(blocking(move || Ok(copied_bytes(&data_dir, &[]))).await?);
+            facts.total_bytes.max(run_file_io(move || Ok(copied_bytes(&data_dir, &[]))).await?);
         let changes = source.changes(local.base.lsn, Lsn(u64::MAX), &facts).await?;
         let (changed_bytes, whole) = (changes.bytes, changes.truncated.into_keys().collect());
         if may_choose {
             conditions::check_gain(changed_bytes, facts.total_bytes)?;
         }
         let stage = Stage::of(&settings.data_dir);
-        blocking(move || stage.check_space(changed_bytes)).await?;
+        run_file_io(move || stage.check_space(changed_bytes)).await?;
         Ok(Some(DeltaPlan { address, local, history, source: facts, changed_bytes, whole }))
     }
 
@@ -110,7 +110,7 @@ impl DeltaCopier {
         settings: &Arc<PostgresSettings>,
     ) -> Result<LocalData, String> {
         let dir = settings.data_dir.clone();
-        let (major, label, rewind) = blocking(move || {
+        let (major, label, rewind) = run_file_io(move || {
             Ok((major_version(&dir), redo_start(&dir), unfinished_rewind::find(&dir)))
         })
         .await?;
@@ -150,7 +150,7 @@ impl DeltaCopier {
         tracing::info!(target: "hathi::postgres", "delta copy: verifying the checksums of the data here");
         let mut command = Command::new(settings.binary("pg_checksums"));
         command.arg("--check").arg("-D").arg(&settings.data_dir).env("LC_ALL", "C");
-        let checked = SubprocessOptions::new("pg_checksums").quiet().ended(command).await;
+        let checked = SubprocessOptions::new("pg_checksums").quiet().run(command).await;
         let checked = checked.map_err(|why| why.to_string())?;
         if checked.status.success() {
             return Ok(());
