@@ -390,7 +390,8 @@ impl ActiveConfig {
     /// One line; the old configuration stays in force.
     pub async fn reload(&self) -> Result<(), String> {
         let (local, warnings) =
-            config::load(self.path.as_deref(), &self.environment).map_err(|e| e.to_string())?;
+            config::load(self.path.as_deref(), &self.environment, hathi_stores::COMPILED_STORES)
+                .map_err(|e| e.to_string())?;
         for warning in warnings {
             tracing::warn!("{warning}");
         }
@@ -737,7 +738,8 @@ mod tests {
         config::merge(&mut document, Map::from_iter([("restapi".to_owned(), restapi.into())]));
         let document = Value::Object(document);
         let environment = [("PATRONI_CONFIGURATION".to_owned(), document.to_string())];
-        let loaded = config::load(None, &environment.into_iter().collect());
+        let loaded =
+            config::load(None, &environment.into_iter().collect(), hathi_config::ALL_STORES);
         let (local, warnings) = loaded.unwrap_or_else(|error| panic!("{error}"));
         assert!(warnings.is_empty(), "{warnings:?}");
         local

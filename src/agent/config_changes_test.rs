@@ -50,7 +50,7 @@ async fn scene() -> Scene {
     write(&dir, json!({}));
     let path = dir.path().join("node.yml");
     let environment = config::Environment::new();
-    let (local, _) = config::load(Some(&path), &environment).unwrap();
+    let (local, _) = config::load(Some(&path), &environment, hathi_config::ALL_STORES).unwrap();
     let dynamic = map(json!({"ttl": 30}));
     let (settings, _) = config::effective(&local, &dynamic);
     let api = ApiServer::bind(for_api(&local)).await.unwrap();

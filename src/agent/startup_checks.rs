@@ -149,7 +149,9 @@ mod tests {
             },
         });
         let variable = ("PATRONI_CONFIGURATION".to_owned(), document.to_string());
-        config::load(None, &[variable].into()).unwrap_or_else(|error| panic!("{error}")).0
+        config::load(None, &[variable].into(), hathi_config::ALL_STORES)
+            .unwrap_or_else(|error| panic!("{error}"))
+            .0
     }
 
     fn recorded(url: &str) -> ClusterView {

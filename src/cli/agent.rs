@@ -12,7 +12,7 @@ use std::path::Path;
 /// The problems, one line each. Those that the checks find leave everything untouched.
 pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
     let environment = environment();
-    let loaded = config::load(path, &environment);
+    let loaded = config::load(path, &environment, hathi_stores::COMPILED_STORES);
     let (local, warnings) = loaded.inspect_err(|error| checks::print_warnings(&error.warnings))?;
     let (settings, _) = config::effective(&local, &local.first_dynamic());
     let is_replacement = hathi_agent::is_replacement();

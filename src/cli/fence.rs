@@ -17,7 +17,8 @@ pub struct FenceArgs {
 /// # Errors
 /// The configuration names no data directory, or the shared memory of the agent cannot be read.
 pub fn run(args: &FenceArgs) -> anyhow::Result<()> {
-    let (local, _) = config::load(args.config.as_deref(), &environment())?;
+    let (local, _) =
+        config::load(args.config.as_deref(), &environment(), hathi_stores::COMPILED_STORES)?;
     match guard::after_agent(&local.postgresql.data_dir)? {
         FenceOutcome::Nothing | FenceOutcome::Agent | FenceOutcome::Guarded => {}
         FenceOutcome::Stopped(pid) => println!(

@@ -92,7 +92,6 @@ mod tests {
 
     /// Proves CFG-127, CFG-138, CFG-139, CFG-468: the sample is accepted without a warning, its sections have
     /// their order, and values from the environment are in it.
-    #[cfg(feature = "raft")]
     #[test]
     fn the_sample_is_a_valid_file() {
         let dir = tempfile::tempdir().unwrap();
@@ -104,7 +103,8 @@ mod tests {
         let text = configuration_file::text(&sample(&node("10.0.0.1"), bin_dir, from_environment));
         std::fs::write(&file, &text).unwrap();
         let environment = [("HOME".to_owned(), "/home/x".to_owned())].into();
-        let (local, warnings) = config::load(Some(&file), &environment).unwrap();
+        let (local, warnings) =
+            config::load(Some(&file), &environment, hathi_config::ALL_STORES).unwrap();
         assert!(warnings.is_empty(), "{warnings:?}\n{text}");
         assert_eq!((local.name.as_str(), local.scope.scope()), ("node-1", "orders"));
         assert_eq!(local.postgresql.bin_dir.as_deref(), Some(Path::new("/pg/bin")));

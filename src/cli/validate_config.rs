@@ -40,7 +40,7 @@ pub struct ValidateConfigArgs {
 pub fn run(args: &ValidateConfigArgs) -> ExitCode {
     let path = args.config.as_deref();
     let environment = environment();
-    let (local, warnings) = match config::load(path, &environment) {
+    let (local, warnings) = match config::load(path, &environment, hathi_stores::COMPILED_STORES) {
         Ok(loaded) => loaded,
         Err(error) => {
             checks::print_warnings(&error.warnings);

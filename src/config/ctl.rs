@@ -34,6 +34,7 @@ pub fn load_ctl(
     path: Option<&Path>,
     environment: &Environment,
     url: Option<&DcsUrl>,
+    compiled_stores: &[&str],
 ) -> Result<CtlConfig, ConfigError> {
     let (mut document, _) = read_sources(path, environment)?;
     // An operator may not be allowed to read the secrets of the node, and most commands need none.
@@ -45,7 +46,7 @@ pub fn load_ctl(
     let strict = ReadFindings::new(&document.origins);
     let reader = Reader::root(&strict, &root);
     let has_store = stores::DCS_SECTIONS.iter().any(|name| reader.get(name).is_there());
-    let dcs = if has_store { stores::choose(&reader) } else { None };
+    let dcs = if has_store { stores::choose(&reader, compiled_stores) } else { None };
     if has_store {
         // Warnings about the store are for the agent that runs on it.
         strict.finish(dcs.clone())?;
@@ -102,12 +103,11 @@ mod tests {
         let environment =
             variables.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let url = url.map(|url| DcsUrl::parse(url).unwrap());
-        load_ctl(Some(file.path()), &environment, url.as_ref()).unwrap()
+        load_ctl(Some(file.path()), &environment, url.as_ref(), crate::ALL_STORES).unwrap()
     }
 
     /// Proves CTL-012, CTL-013, CTL-020.
     #[test]
-    #[cfg_attr(not(feature = "full"), ignore = "needs all stores; scripts/test runs it")]
     fn a_short_file_is_enough() {
         let config = loaded(
             "scope: batman\netcd3: {host: 'h:2379'}\nrestapi: {authentication: {username: u, password: p}}\n",
@@ -121,7 +121,6 @@ mod tests {
 
     /// Proves CTL-014 (a URL replaces the sections of the file), CTL-015.
     #[test]
-    #[cfg_attr(not(feature = "full"), ignore = "needs all stores; scripts/test runs it")]
     fn a_url_replaces_the_store() {
         let yaml = "consul: {host: a}\nredis: {host: b, password: old}\n";
         let config = loaded(yaml, &[], Some("redis://c/other"));

@@ -39,7 +39,6 @@ fn files() -> Vec<Value> {
 
 /// Proves CFG-498: a key that is accepted without a warning is read.
 #[test]
-#[cfg_attr(not(feature = "full"), ignore = "needs all stores; scripts/test runs it")]
 fn every_known_key_is_read_or_listed() {
     asked::take();
     for file in files() {

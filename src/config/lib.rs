@@ -7,9 +7,21 @@
 //!  /config in the DCS, or bootstrap.dcs (dynamic document) ────────┘        once per change
 //! ```
 //!
-//! This module holds reading, merging, precedence and checks; every message names the path of the key. Never
-//! in here: a DCS client, a socket, PostgreSQL, a decision. Other modules use [`Local`], [`Settings`] and
-//! their parts, not the YAML or JSON behind them.
+//! This crate reads, merges and checks; every message names the path of the key. It has no Cargo feature, and never
+//! opens a socket, runs PostgreSQL or makes a decision. Other crates use [`Local`], [`Settings`] and their parts as
+//! they are, not the YAML or JSON behind them.
+//!
+//! ```
+//! use hathi_config::{ALL_STORES, ConfigError, Environment, Settings, effective, load};
+//! use std::path::Path;
+//!
+//! /// Reads the configuration file of a node, and returns the settings with which a new cluster begins.
+//! fn first_settings(file: &Path) -> Result<Settings, ConfigError> {
+//!     let (local, _warnings) = load(Some(file), &Environment::new(), ALL_STORES)?;
+//!     let (settings, _warnings) = effective(&local, &local.first_dynamic());
+//!     Ok(settings)
+//! }
+//! ```
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
@@ -81,4 +93,5 @@ pub use settings::{
     Callbacks, DeltaCopyMode, Parameters, Postgresql, ReplicaMethod, RoleSettings, ServerRole,
     Settings, StandbyCluster, SynchronousMode,
 };
+pub use stores::ALL_STORES;
 pub use yaml::is_plain_text;

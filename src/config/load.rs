@@ -20,19 +20,21 @@ const RESERVED_NAME: &str = "__patroni_strict_sync_replica_placeholder__";
 
 /// Loads the configuration of this node: from `path` (a file or a directory) if it is given and
 /// exists, otherwise from the document in `PATRONI_CONFIGURATION`, otherwise from the environment
-/// alone. (CFG-001 … CFG-003)
+/// alone. `compiled_stores` are those of [`ALL_STORES`](super::ALL_STORES) that the program has; the section of
+/// another store is never selected. (CFG-001 … CFG-003, CFG-006)
 ///
 /// # Errors
 /// All problems, each with file, line and path of the key: show them and exit with 1.
 pub fn load(
     path: Option<&Path>,
     environment: &Environment,
+    compiled_stores: &[&str],
 ) -> Result<(Local, Vec<Warning>), ConfigError> {
     let (document, mut warnings) = read(path, environment)?;
     let root = Value::Object(document.values);
     let findings = ReadFindings::new(&document.origins);
     let reader = Reader::root(&findings, &root);
-    let local = typed(&reader, environment).map(|mut local| {
+    let local = typed(&reader, environment, compiled_stores).map(|mut local| {
         local.document = LocalDocument { values: root.clone(), origins: document.origins.clone() };
         local
     });
@@ -246,7 +248,7 @@ fn one(problem: Problem) -> ConfigError {
 
 /// Reads the typed configuration; `None` if something required is missing, which is then reported.
 /// Everything is read before the function returns, so that one run shows every problem. (CFG-469)
-fn typed(root: &Reader<'_>, environment: &Environment) -> Option<Local> {
+fn typed(root: &Reader<'_>, environment: &Environment, compiled_stores: &[&str]) -> Option<Local> {
     let older = root.get("postgresql").get("name");
     let name =
         if older.is_there() && !root.get("name").is_there() { older } else { root.get("name") };
@@ -266,7 +268,7 @@ fn typed(root: &Reader<'_>, environment: &Environment) -> Option<Local> {
     }
     let restapi = if section.is_map() { services::restapi(&section) } else { None };
     let ctl = services::ctl(&root.get("ctl"), restapi.as_ref());
-    let dcs = stores::choose(root);
+    let dcs = stores::choose(root, compiled_stores);
     let bootstrap = services::bootstrap(&root.get("bootstrap"));
     let section = root.get("postgresql");
     if !section.is_there() {

@@ -13,15 +13,6 @@ use super::{
 use serde_json::Value;
 use std::path::PathBuf;
 
-/// Availability of a section's backend in this program.
-enum Backend {
-    Here,
-    /// The Cargo feature that adds the backend.
-    NotCompiledIn(&'static str),
-    /// The advice for the operator.
-    Unknown(&'static str),
-}
-
 /// The advice for etcd's v2 API. The keys of v2 and v3 are separate: a node that uses one never
 /// sees a node that uses the other. (DCS-100, DCS-106)
 const ETCD_V2_ADVICE: &str = "etcd's v2 API is not spoken; use section etcd3, on all members of the cluster at once: \
@@ -36,50 +27,40 @@ const EXHIBITOR_ADVICE: &str =
 pub(super) const DCS_SECTIONS: [&str; 8] =
     ["consul", "etcd", "etcd3", "exhibitor", "kubernetes", "raft", "redis", "zookeeper"];
 
-fn backend(section: &str) -> Backend {
-    match section {
-        "consul" if cfg!(feature = "consul") => Backend::Here,
-        "consul" => Backend::NotCompiledIn("consul"),
-        "etcd3" if cfg!(feature = "etcd") => Backend::Here,
-        "etcd3" => Backend::NotCompiledIn("etcd"),
-        "kubernetes" if cfg!(feature = "kubernetes") => Backend::Here,
-        "kubernetes" => Backend::NotCompiledIn("kubernetes"),
-        "raft" if cfg!(feature = "raft") => Backend::Here,
-        "raft" => Backend::NotCompiledIn("raft"),
-        "redis" if cfg!(feature = "redis") => Backend::Here,
-        "redis" => Backend::NotCompiledIn("redis"),
-        "zookeeper" if cfg!(feature = "zookeeper") => Backend::Here,
-        "zookeeper" => Backend::NotCompiledIn("zookeeper"),
-        "etcd" => Backend::Unknown(ETCD_V2_ADVICE),
-        "exhibitor" => Backend::Unknown(EXHIBITOR_ADVICE),
-        _ => Backend::Unknown(
-            "this version has no such backend; use section etcd3, consul, zookeeper, kubernetes, redis \
-             or raft",
-        ),
+/// The Cargo features of all stores. A program passes those that it was built with to [`load`](super::load).
+pub const ALL_STORES: &[&str] = &["consul", "etcd", "kubernetes", "raft", "redis", "zookeeper"];
+
+/// Checks that this program has a backend for one of [`DCS_SECTIONS`]. The error is the advice for the operator.
+fn check_backend(section: &str, compiled_stores: &[&str]) -> Result<(), String> {
+    let feature = match section {
+        "etcd" => return Err(ETCD_V2_ADVICE.to_owned()),
+        "exhibitor" => return Err(EXHIBITOR_ADVICE.to_owned()),
+        "etcd3" => "etcd",
+        other => other,
+    };
+    if compiled_stores.contains(&feature) {
+        return Ok(());
     }
+    Err(format!("this hathi was built without it; build with: cargo build --features {feature}"))
 }
 
 /// Reads the selected section. `None`: there is no usable one, and the reason was reported.
-pub(super) fn choose(root: &Reader<'_>) -> Option<DcsSection> {
+pub(super) fn choose(root: &Reader<'_>, compiled_stores: &[&str]) -> Option<DcsSection> {
     let there: Vec<&str> =
         DCS_SECTIONS.into_iter().filter(|name| root.get(name).is_there()).collect();
-    let usable = there.iter().find(|name| matches!(backend(name), Backend::Here));
-    let Some(chosen) = usable else {
-        match there.first() {
-            None => root.fail(
-                "no section for a store; add one: raft (the agents form it themselves), etcd3, \
-                 consul, zookeeper or kubernetes",
-            ),
-            Some(first) => root.get(first).fail(match backend(first) {
-                Backend::NotCompiledIn(feature) => format!(
-                    "this hathi was built without it; build with: cargo build --features {feature}"
-                ),
-                Backend::Unknown(advice) => advice.to_owned(),
-                Backend::Here => "cannot be used".to_owned(),
-            }),
-        }
+    let Some(first) = there.first() else {
+        root.fail(
+            "no section for a store; add one: raft (the agents form it themselves), etcd3, \
+             consul, zookeeper or kubernetes",
+        );
         return None;
     };
+    let usable = there.iter().find(|name| check_backend(name, compiled_stores).is_ok());
+    let chosen = usable.unwrap_or(first);
+    if let Err(advice) = check_backend(chosen, compiled_stores) {
+        root.get(chosen).fail(advice);
+        return None;
+    }
     for other in there.iter().filter(|name| *name != chosen) {
         root.get(other).warn(format!("ignored, because section {chosen} is used for the DCS"));
     }

@@ -2,7 +2,6 @@
 
 mod effective_values;
 mod key_tables;
-#[cfg(feature = "full")]
 mod reference;
 mod sources;
 
@@ -19,7 +18,7 @@ fn environment(variables: &[(&str, &str)]) -> Environment {
 pub(super) fn load_text(text: &str) -> Result<(Local, Vec<Warning>), ConfigError> {
     let mut file = tempfile::Builder::new().suffix(".yml").tempfile().unwrap();
     file.write_all(text.as_bytes()).unwrap();
-    load(Some(file.path()), &environment(&[("HOME", "/home/x")]))
+    load(Some(file.path()), &environment(&[("HOME", "/home/x")]), ALL_STORES)
 }
 
 /// A whole valid file, with `change` merged over it.
@@ -333,9 +332,12 @@ fn errors_name_file_and_line() {
     }
     assert!(load_text("").unwrap_err().to_string().contains("mapping is expected"));
     assert!(load_text("{}").unwrap_err().to_string().contains("is empty"));
-    let nowhere = load(Some(Path::new("/nonexistent.yml")), &Environment::new()).unwrap_err();
+    let nowhere =
+        load(Some(Path::new("/nonexistent.yml")), &Environment::new(), ALL_STORES).unwrap_err();
     assert!(nowhere.to_string().starts_with("/nonexistent.yml: no such file"), "{nowhere}");
-    assert!(load(None, &Environment::new()).unwrap_err().to_string().contains("is empty"));
+    assert!(
+        load(None, &Environment::new(), ALL_STORES).unwrap_err().to_string().contains("is empty")
+    );
 }
 
 /// Proves CFG-001, CFG-002, CFG-003, CFG-030.
@@ -348,21 +350,24 @@ fn sources_and_their_order() {
     write("b.yml", json!({"name": "second", "log": {"level": "DEBUG"}}));
     write("a.yaml", with(json!({"name": "first"})));
     write("c.txt", json!({"name": "third"}));
-    let (local, _) = load(Some(dir.path()), &Environment::new()).unwrap();
+    let (local, _) = load(Some(dir.path()), &Environment::new(), ALL_STORES).unwrap();
     assert_eq!((local.name.as_str(), local.log.level), ("second", tracing::Level::DEBUG));
 
     let variables = environment(&[("PATRONI_NAME", "env"), ("PATRONI_LOG_LEVEL", "ERROR")]);
-    let (local, _) = load(Some(dir.path()), &variables).unwrap();
+    let (local, _) = load(Some(dir.path()), &variables, ALL_STORES).unwrap();
     assert_eq!((local.name.as_str(), local.log.level), ("env", tracing::Level::ERROR));
 
     // A whole document in a variable replaces all other variables.
     let text = with(json!({"name": "whole"})).to_string();
     let variables = environment(&[("PATRONI_NAME", "env"), ("PATRONI_CONFIGURATION", &text)]);
-    assert_eq!(load(None, &variables).unwrap().0.name.as_str(), "whole");
-    assert_eq!(load(Some(Path::new("/nonexistent")), &variables).unwrap().0.name.as_str(), "whole");
+    assert_eq!(load(None, &variables, ALL_STORES).unwrap().0.name.as_str(), "whole");
+    assert_eq!(
+        load(Some(Path::new("/nonexistent")), &variables, ALL_STORES).unwrap().0.name.as_str(),
+        "whole"
+    );
 
     write("d.yml", json!([1]));
-    assert!(load(Some(dir.path()), &Environment::new()).is_err());
+    assert!(load(Some(dir.path()), &Environment::new(), ALL_STORES).is_err());
 }
 
 /// Proves CFG-001, CFG-050, CFG-055, CFG-056: a node that is configured by the environment alone.
@@ -381,7 +386,7 @@ fn the_environment_alone_is_enough() {
         ("PATRONI_RAFT_SELF_ADDR", "h:1"),
         ("PATRONI_RAFT_DATA_DIR", "/r"),
     ]);
-    let (local, warnings) = load(None, &variables).unwrap();
+    let (local, warnings) = load(None, &variables, ALL_STORES).unwrap();
     assert_eq!(warnings, []);
     assert_eq!(local.postgresql.authentication.replication.username.as_deref(), Some("r"));
     assert!(local.bootstrap.is_none());
@@ -410,7 +415,6 @@ fn unsupported_stores_are_refused_in_one_line() {
 
 /// Proves DCS-142 and DCS-143: the old form of Exhibitor's section and SASL are refused, each with
 /// advice on what to write instead.
-#[cfg(feature = "zookeeper")]
 #[test]
 fn zookeeper_without_sasl_and_exhibitor() {
     for (section, path, advice) in [
@@ -441,25 +445,21 @@ fn the_store_is_chosen_by_its_section() {
         let message = load_text(&without(section).to_string()).unwrap_err().to_string();
         assert!(message.contains(text), "{message}");
     }
-    if !cfg!(feature = "etcd") {
-        let file = without(json!({"etcd3": {"host": "h"}})).to_string();
-        let message = load_text(&file).unwrap_err().to_string();
-        assert!(message.contains("build with: cargo build --features etcd"), "{message}");
-    }
-    if !cfg!(feature = "zookeeper") {
-        let file = without(json!({"zookeeper": {"hosts": "h"}})).to_string();
-        let message = load_text(&file).unwrap_err().to_string();
-        assert!(message.contains("build with: cargo build --features zookeeper"), "{message}");
-    }
-    if !cfg!(feature = "consul") {
-        let file = without(json!({"consul": {"host": "h"}})).to_string();
-        let message = load_text(&file).unwrap_err().to_string();
-        assert!(message.contains("build with: cargo build --features consul"), "{message}");
-    }
-    if !cfg!(feature = "kubernetes") {
-        let file = without(json!({"kubernetes": {"labels": {"a": "b"}}})).to_string();
-        let message = load_text(&file).unwrap_err().to_string();
-        assert!(message.contains("build with: cargo build --features kubernetes"), "{message}");
+    let load_with = |file: &Value, compiled_stores: &[&str]| {
+        let variables = environment(&[("PATRONI_CONFIGURATION", &file.to_string())]);
+        load(None, &variables, compiled_stores)
+    };
+    for (section, feature) in [
+        (json!({"etcd3": {"host": "h"}}), "etcd"),
+        (json!({"zookeeper": {"hosts": "h"}}), "zookeeper"),
+        (json!({"consul": {"host": "h"}}), "consul"),
+        (json!({"kubernetes": {"labels": {"a": "b"}}}), "kubernetes"),
+        (json!({"redis": {"host": "h"}}), "redis"),
+    ] {
+        let message = load_with(&without(section.clone()), &["raft"]).unwrap_err().to_string();
+        assert!(message.ends_with(&format!("cargo build --features {feature}")), "{message}");
+        assert_eq!(load_with(&with(section.clone()), &["raft"]).unwrap().0.dcs.name(), "raft");
+        assert_ne!(load_with(&with(section), &[feature]).unwrap().0.dcs.name(), "raft");
     }
     let (local, warnings) = loaded(json!({"zookeeper": {"hosts": "h"}}));
     assert_eq!(local.dcs.name(), "raft");
@@ -467,7 +467,6 @@ fn the_store_is_chosen_by_its_section() {
 }
 
 /// Proves CFG-320, CFG-321, CFG-322, CFG-323, CFG-424 and the environment of CFG-062.
-#[cfg(feature = "zookeeper")]
 #[test]
 fn zookeeper_servers() {
     for (hosts, found) in [
@@ -506,7 +505,6 @@ fn zookeeper_servers() {
 }
 
 /// Proves CFG-330 … CFG-338, CFG-061 (both names of a variable), and the top-level namespace of CFG-331.
-#[cfg(feature = "kubernetes")]
 #[test]
 fn kubernetes_objects() {
     let section = json!({"labels": {"application": "patroni", "tier": 1}});
@@ -554,7 +552,7 @@ fn kubernetes_objects() {
     ]);
     let mut file = tempfile::Builder::new().suffix(".yml").tempfile().unwrap();
     file.write_all(with(json!({"raft": null})).to_string().as_bytes()).unwrap();
-    let (local, warnings) = load(Some(file.path()), &variables).unwrap();
+    let (local, warnings) = load(Some(file.path()), &variables, ALL_STORES).unwrap();
     assert!(warnings.is_empty(), "{warnings:?}");
     let DcsSection::Kubernetes(found) = local.dcs else { panic!("not kubernetes") };
     assert_eq!((found.labels["a"].as_str(), found.use_endpoints), ("b", true));
@@ -563,7 +561,6 @@ fn kubernetes_objects() {
 }
 
 /// Proves CFG-410, and that a warning names what Redis does not guarantee.
-#[cfg(feature = "redis")]
 #[test]
 fn redis_servers() {
     let redis = |section: Value| {
@@ -603,7 +600,6 @@ fn redis_servers() {
 }
 
 /// Proves CFG-310, CFG-311, CFG-312, CFG-313, CFG-314 and CFG-315.
-#[cfg(feature = "consul")]
 #[test]
 fn consul_agents() {
     for (section, hosts, https) in [
@@ -652,7 +648,6 @@ fn merge_values(mut base: Value, over: Value) -> Value {
 }
 
 /// Proves CFG-300, CFG-301, CFG-302, CFG-304, CFG-305.
-#[cfg(feature = "etcd")]
 #[test]
 fn etcd_servers() {
     for (section, hosts, https, proxies) in [
@@ -682,7 +677,6 @@ fn etcd_servers() {
 
 /// Proves CFG-042 (the older names of the domain), CFG-303 and CFG-485: a domain beside or instead of
 /// servers, and a proxy that replaces both; an invalid domain is reported in one line.
-#[cfg(feature = "etcd")]
 #[test]
 fn etcd_by_dns() {
     let read = |section: Value| {
@@ -716,7 +710,7 @@ fn etcd_by_dns() {
     let file = with(json!({"raft": null})).to_string();
     let mut with_file = tempfile::Builder::new().suffix(".yml").tempfile().unwrap();
     with_file.write_all(file.as_bytes()).unwrap();
-    let (local, _) = load(Some(with_file.path()), &variables).unwrap();
+    let (local, _) = load(Some(with_file.path()), &variables, ALL_STORES).unwrap();
     let DcsSection::Etcd3(etcd) = local.dcs else { panic!("not etcd3") };
     let srv = EtcdSrv { domain: "e.org".into(), suffix: Some("west".into()) };
     assert_eq!(etcd.srv, Some(srv));
@@ -1159,7 +1153,6 @@ fn insecure_false_does_not_make_agents_verify() {
 }
 
 /// Proves DCS-143: a list of servers makes Exhibitor superfluous, which is said.
-#[cfg(feature = "zookeeper")]
 #[test]
 fn exhibitor_beside_hosts_is_reported() {
     let section = json!({"hosts": "z:2181", "exhibitor": {"hosts": ["e"], "port": 8181}});
@@ -1184,7 +1177,6 @@ fn older_forms_are_understood() {
 }
 
 /// The file that a real Patroni used is read completely.
-#[cfg(feature = "etcd")]
 #[test]
 fn patronis_own_file_loads_without_a_warning() {
     let text = include_str!("golden/patroni-alpha.yml");
@@ -1206,17 +1198,7 @@ fn the_examples_load_without_a_warning() {
     let consul = include_str!("../../config-examples/consul.yml");
     let zookeeper = include_str!("../../config-examples/zookeeper.yml");
     let kubernetes = include_str!("../../config-examples/kubernetes.yml");
-    for (text, compiled) in [
-        (raft, cfg!(feature = "raft")),
-        (etcd, cfg!(feature = "etcd")),
-        (consul, cfg!(feature = "consul")),
-        (zookeeper, cfg!(feature = "zookeeper")),
-        (kubernetes, cfg!(feature = "kubernetes")),
-    ] {
-        if !compiled {
-            assert!(load_text(text).unwrap_err().to_string().contains("cargo build --features"));
-            continue;
-        }
+    for text in [raft, etcd, consul, zookeeper, kubernetes] {
         let (local, warnings) = load_text(text).unwrap();
         assert_eq!(warnings, []);
         let (settings, warnings) = effective(&local, &local.first_dynamic());

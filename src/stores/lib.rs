@@ -1,10 +1,27 @@
-//! Creates the DCS client for a section of the configuration. This is the only place that does so.
+//! Creates the DCS client for a section of the configuration. This is the only crate that names a backend,
+//! and the only one below the program with Cargo features for them. It never reads or writes a record.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 use hathi_config::{Address, DcsSection, RaftSection};
 use hathi_dcs::{Dcs, MemberName, Scope, Timing};
 use std::sync::Arc;
+
+/// The Cargo features of the stores that this program has, for [`hathi_config::load`].
+pub const COMPILED_STORES: &[&str] = &[
+    #[cfg(feature = "consul")]
+    "consul",
+    #[cfg(feature = "etcd")]
+    "etcd",
+    #[cfg(feature = "kubernetes")]
+    "kubernetes",
+    #[cfg(feature = "raft")]
+    "raft",
+    #[cfg(feature = "redis")]
+    "redis",
+    #[cfg(feature = "zookeeper")]
+    "zookeeper",
+];
 
 /// Reason why the DCS client cannot be created: one line that also names the remedy.
 #[derive(Debug, thiserror::Error)]
@@ -348,6 +365,22 @@ mod tests {
     use super::*;
     use hathi_config::Address;
     use hathi_dcs::{Deadline, Expect, Freshness};
+
+    #[test]
+    fn the_book_has_the_defaults_of_the_embedded_store() {
+        let (page, raft) =
+            (include_str!("../config/reference/stores.md.in"), hathi_raft::RaftConfig::new("", ""));
+        for (key, ms) in [
+            ("min_timeout", raft.min_timeout_ms),
+            ("max_timeout", raft.max_timeout_ms),
+            ("connection_timeout", raft.connection_timeout_ms),
+            ("append_entries_period", raft.append_entries_period_ms),
+        ] {
+            let entry =
+                format!("@ raft.{key} | seconds, with fractions | `{}` |", ms as f64 / 1000.0);
+            assert!(page.contains(&entry), "src/config/reference/stores.md.in lacks {entry}");
+        }
+    }
 
     /// Proves DCS-314: a tool with the section of a node reaches the agent's store beside that agent, and
     /// touches no directory.

@@ -454,7 +454,7 @@ fn comment(mark: &str, text: &str) -> String {
     lines + &line + "\n"
 }
 
-#[cfg(all(test, feature = "raft"))]
+#[cfg(test)]
 mod tests {
     use super::*;
 
@@ -521,7 +521,8 @@ mod tests {
         let file = dir.path().join("node.yml");
         std::fs::write(&file, text).unwrap();
         let environment = [("HOME".to_owned(), "/home/x".to_owned())].into();
-        let (local, warnings) = config::load(Some(&file), &environment).unwrap();
+        let (local, warnings) =
+            config::load(Some(&file), &environment, hathi_config::ALL_STORES).unwrap();
         assert!(warnings.is_empty(), "{warnings:?}\n{text}");
         let (settings, _) = config::effective(&local, &local.first_dynamic());
         (local, settings)

@@ -45,7 +45,7 @@ fn each_value_has_its_origin() {
     });
     std::fs::write(&file, with(change).to_string()).unwrap();
     let variables = environment(&[("PATRONI_LOG_LEVEL", "ERROR"), ("HOME", "/home/x")]);
-    let (local, _) = load(Some(&file), &variables).unwrap();
+    let (local, _) = load(Some(&file), &variables, ALL_STORES).unwrap();
     let dynamic = json!({
         "ttl": 15, "master_start_timeout": 50, "typo": 1, "slots": {"feed": {"type": "physical"}},
         "postgresql": {"pg_hba": ["host"], "krbsrvname": "pg", "pg_hba_primary": ["local", "host"],

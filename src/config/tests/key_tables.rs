@@ -219,7 +219,6 @@ fn keys_of_postgresql_for_one_node() {
 }
 
 /// Proves CFG-306, CFG-307.
-#[cfg(feature = "etcd")]
 #[test]
 fn keys_of_etcd() {
     let found = |text: &str| match loaded(yaml(text)).0.dcs {
@@ -242,7 +241,6 @@ fn keys_of_etcd() {
 }
 
 /// Proves CFG-332, CFG-333, CFG-334, CFG-335, CFG-336, CFG-337.
-#[cfg(feature = "kubernetes")]
 #[test]
 fn keys_of_kubernetes() {
     let found = |text: &str| {

@@ -7,13 +7,13 @@
 //! ```
 //!
 //! The code tells which keys exist, which document may contain them, and most defaults; that field is empty then.
-//! A default of a store that is written as `value` is checked against the reader.
+//! A default of a store that is written as `value` is checked against the reader; those of `raft` are checked by
+//! a test of src/stores.
 
 use super::super::effective_values::DEFAULTS;
 use super::super::{keys, parse_yaml};
 use super::loaded;
 use hathi_dcs::Timing;
-use hathi_raft::RaftConfig;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::fs;
@@ -41,16 +41,11 @@ fn keys_of(known: &keys::KnownKeys) -> BTreeSet<String> {
 }
 
 fn default_in_code(key: &str) -> Option<String> {
-    let (timing, raft) = (Timing::default(), RaftConfig::new("", ""));
-    let seconds = |ms: u64| (ms as f64 / 1000.0).to_string();
+    let timing = Timing::default();
     Some(match key {
         "ttl" => timing.ttl.to_string(),
         "loop_wait" => timing.loop_wait.to_string(),
         "retry_timeout" => timing.retry_timeout.to_string(),
-        "raft.min_timeout" => seconds(raft.min_timeout_ms),
-        "raft.max_timeout" => seconds(raft.max_timeout_ms),
-        "raft.connection_timeout" => seconds(raft.connection_timeout_ms),
-        "raft.append_entries_period" => seconds(raft.append_entries_period_ms),
         _ => DEFAULTS.iter().find(|(path, _)| *path == key)?.1.to_owned(),
     })
 }

@@ -21,7 +21,7 @@ fn secrets_may_stand_in_files() {
         let document = with(change).to_string();
         let file = dir.path().join("node.yml");
         std::fs::write(&file, document).unwrap();
-        load(Some(&file), &environment(variables))
+        load(Some(&file), &environment(variables), ALL_STORES)
     };
     let boss = secret("boss", "one\n", 0o600);
     let copy = secret("copy", "two\nnot this\n", 0o600);

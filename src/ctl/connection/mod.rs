@@ -60,8 +60,13 @@ impl<'a> Context<'a> {
         let url = options.dcs_url.as_deref().filter(|url| !url.is_empty());
         let url = url.map(DcsUrl::parse).transpose().map_err(CtlError::refused)?;
         let file = find_config_file(options)?;
-        let mut config = config::load_ctl(file.as_deref(), &environment, url.as_ref())
-            .map_err(|error| CtlError::refused(error.to_string()))?;
+        let mut config = config::load_ctl(
+            file.as_deref(),
+            &environment,
+            url.as_ref(),
+            hathi_stores::COMPILED_STORES,
+        )
+        .map_err(|error| CtlError::refused(error.to_string()))?;
         let seconds = if options.time_limit.is_finite() { options.time_limit } else { 10.0 };
         let limit = Duration::from_secs_f64(seconds.clamp(0.1, 86_400.0));
         let api_url = options.api_url.as_deref().filter(|url| !url.is_empty());

@@ -59,7 +59,10 @@ mod tests {
     fn store(ports: [u16; 2]) -> DcsSection {
         let url = format!("raft://127.0.0.1:{},127.0.0.1:{}", ports[0], ports[1]);
         let url = DcsUrl::parse(&url).unwrap();
-        load_ctl(None, &Environment::new(), Some(&url)).unwrap().dcs.unwrap()
+        load_ctl(None, &Environment::new(), Some(&url), hathi_config::ALL_STORES)
+            .unwrap()
+            .dcs
+            .unwrap()
     }
 
     /// Proves CTL-368: all servers have to refuse, and a server that accepts connections may be as slow as it likes.

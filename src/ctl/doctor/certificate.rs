@@ -150,7 +150,13 @@ mod tests {
         let yaml = "etcd3: {host: 'h:2379', protocol: https, cacert: /ca, cert: /own}\n\
                     ctl: {cacert: /ca, certfile: /mine}\n";
         std::fs::write(&file, yaml).unwrap();
-        let config = hathi_config::load_ctl(Some(&file), &Default::default(), None).unwrap();
+        let config = hathi_config::load_ctl(
+            Some(&file),
+            &Default::default(),
+            None,
+            hathi_config::ALL_STORES,
+        )
+        .unwrap();
         let files = files(&config, None);
         let settings: Vec<_> =
             files.iter().map(|file| (file.setting.as_str(), file.path.to_str().unwrap())).collect();

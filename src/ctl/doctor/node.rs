@@ -24,7 +24,7 @@ pub fn load(context: &Context<'_>, view: Option<&ClusterView>) -> (Option<Local>
             "no node's configuration: the checks of a node are left out; name its file with -c";
         return (None, vec![Finding::skipped(Check::Configuration, "this node", what)]);
     }
-    match config::load(path, &context.environment) {
+    match config::load(path, &context.environment, hathi_stores::COMPILED_STORES) {
         Ok((local, warnings)) => {
             let has_config = view.is_some_and(|view| view.config.is_some());
             let findings = check_warnings(&subject, &warnings, has_config);

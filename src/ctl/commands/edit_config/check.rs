@@ -32,7 +32,11 @@ pub struct ConfigCheck {
 
 impl ConfigCheck {
     pub fn new(context: &Context<'_>, cluster_name: &str) -> Self {
-        let loaded = config::load(context.config_file.as_deref(), &context.environment);
+        let loaded = config::load(
+            context.config_file.as_deref(),
+            &context.environment,
+            hathi_stores::COMPILED_STORES,
+        );
         let local = loaded.ok().map(|(local, _)| local);
         let warns_if_unchecked = context.api_url.is_none() && std::io::stderr().is_terminal();
         Self {
@@ -123,7 +127,9 @@ mod tests {
         let mut node = config::parse_yaml("", example).unwrap();
         node["postgresql"]["parameters"] = json!({"shared_buffers": "1GB"});
         std::fs::write(&file, node.to_string()).unwrap();
-        let (local, _) = config::load(Some(&file), &config::Environment::default()).unwrap();
+        let (local, _) =
+            config::load(Some(&file), &config::Environment::default(), hathi_config::ALL_STORES)
+                .unwrap();
         let check = ConfigCheck { local: Some(local), warns_if_unchecked: false };
         let after = json!({"postgresql": {"parameters": {"port": 1, "shared_buffers": "2GB", "work_mem": "9MB"}}});
         let after = after.as_object().unwrap();
