@@ -526,8 +526,7 @@ impl ActiveConfig {
     pub async fn objections(&self, dynamic: &Map<String, Value>, by: Deadline) -> Objections {
         let local = self.state().local.clone();
         let (settings, warnings) = config::effective(&local, dynamic);
-        let warnings = warnings.into_iter().map(|config::Warning(problem)| problem);
-        let by_agent = warnings.map(in_document).chain(left_out(&settings)).collect();
+        let by_agent = warnings.into_iter().map(in_document).chain(left_out(&settings)).collect();
         let of_postgres = postgres::PostgresSettings::from_config(&local, &settings);
         let by_postgres = self.postgres.parameter_checker.objections(of_postgres, by).await;
         Objections { by_agent, by_postgres }
@@ -582,8 +581,8 @@ impl ActiveConfig {
 }
 
 /// Formats path and reason. The client knows which document they are about.
-fn in_document(problem: config::Problem) -> String {
-    config::Problem { origin: None, ..problem }.to_string()
+fn in_document(issue: config::ConfigIssue) -> String {
+    config::ConfigIssue { origin: None, ..issue }.to_string()
 }
 
 fn replace(path: &Path, text: &str) -> std::io::Result<()> {

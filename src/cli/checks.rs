@@ -1,12 +1,12 @@
 //! Checks for problems that can be found before anything is touched. Each problem is one line:
 //! what, where, what to do.
 
-use hathi_config::{self as config, DcsSection, Listen, Local, Warning};
+use hathi_config::{self as config, ConfigIssue, DcsSection, Listen, Local};
 use std::io::ErrorKind;
 use std::net::{TcpListener, ToSocketAddrs};
 
 /// Prints warnings to stderr, for commands that a person runs. The agent logs them instead.
-pub fn print_warnings(warnings: &[Warning]) {
+pub fn print_warnings(warnings: &[ConfigIssue]) {
     for warning in warnings {
         eprintln!("warning: {warning}");
     }

@@ -3,7 +3,7 @@
 
 use super::document::value_of;
 use super::local::LocalDocument;
-use super::{BaseUnit, Local, Origin, Problem, Warning, effective, integer, keys, yaml};
+use super::{BaseUnit, ConfigIssue, Local, Origin, effective, integer, keys, yaml};
 use serde_json::{Map, Value};
 
 /// The times that members correct if they do not fit together. (CFG-037)
@@ -11,45 +11,34 @@ const TIMES: [&str; 3] = ["ttl", "loop_wait", "retry_timeout"];
 /// Keys of which two or more tell the file of a node.
 const OF_A_NODE: [&str; 5] = ["scope", "name", "restapi", "bootstrap", "log"];
 
-/// One objection to a dynamic document.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Objection {
-    pub problem: Problem,
-    /// False: members use the document nearly as it is meant, or another program may know the key.
-    pub is_mistake: bool,
-}
-
 /// Parses YAML as the configuration's files are parsed. `name` is the text's name in messages. (CFG-021)
 ///
 /// # Errors
 /// The line, and what is wrong with it.
-pub fn parse_yaml(name: &str, text: &str) -> Result<Value, Problem> {
-    yaml::parse(text).map(|root| value_of(&root)).map_err(|fault| Problem {
-        origin: Some(Origin::File { file: name.to_owned(), line: fault.line }),
-        path: String::new(),
-        text: format!("bad YAML: {}", fault.text),
+pub fn parse_yaml(name: &str, text: &str) -> Result<Value, ConfigIssue> {
+    yaml::parse(text).map(|root| value_of(&root)).map_err(|fault| {
+        let origin = Origin::File { file: name.to_owned(), line: fault.line };
+        ConfigIssue::error(Some(origin), "", format!("bad YAML: {}", fault.text))
     })
 }
 
 /// Lists what is wrong with a dynamic document. `local` is the configuration of a member, if one is at hand: some
-/// keys depend on it.
-pub fn check_dynamic(local: Option<&Local>, dynamic: &Map<String, Value>) -> Vec<Objection> {
-    let mistake = |path: &str, text: &str| Objection {
-        problem: Problem { origin: None, path: path.to_owned(), text: text.to_owned() },
-        is_mistake: true,
-    };
+/// keys depend on it. An issue is only a warning if members use the document nearly as it is meant, or if another
+/// program may know the key.
+pub fn check_dynamic(local: Option<&Local>, dynamic: &Map<String, Value>) -> Vec<ConfigIssue> {
     if OF_A_NODE.iter().filter(|key| dynamic.contains_key(**key)).count() > 1 {
-        return vec![mistake(
+        return vec![ConfigIssue::error(
+            None,
             "",
             "this is the file of a node, and no dynamic configuration: only what stands below bootstrap.dcs \
              belongs here",
         )];
     }
-    let mut objections = Vec::new();
+    let mut issues = Vec::new();
     if dynamic.is_empty() {
         let text =
             "an empty document changes nothing: members keep the configuration that they have";
-        objections.push(mistake("", text));
+        issues.push(ConfigIssue::error(None, "", text));
     }
     let nothing = LocalDocument::default();
     let section = local.map_or(&nothing, |local| &local.document);
@@ -60,11 +49,13 @@ pub fn check_dynamic(local: Option<&Local>, dynamic: &Map<String, Value>) -> Vec
         TIMES.contains(&path) && value.is_none_or(|value| integer(value, BaseUnit::None).is_some())
     };
     let (_, warnings) = effective::with_section(section, dynamic);
-    objections.extend(warnings.into_iter().map(|Warning(problem)| Objection {
-        is_mistake: !strange.contains(&problem.path) && !corrected(&problem.path),
-        problem: Problem { origin: None, ..problem },
+    issues.extend(warnings.into_iter().map(|ConfigIssue { path, text, .. }| {
+        match strange.contains(&path) || corrected(&path) {
+            true => ConfigIssue::warning(None, &path, text),
+            false => ConfigIssue::error(None, &path, text),
+        }
     }));
-    objections
+    issues
 }
 
 #[cfg(test)]
@@ -94,7 +85,7 @@ mod tests {
         ] {
             let found = check_dynamic(None, document.as_object().unwrap());
             let found: Vec<_> =
-                found.iter().map(|one| (one.problem.path.as_str(), one.is_mistake)).collect();
+                found.iter().map(|one| (one.path.as_str(), one.is_error())).collect();
             let expected: Vec<_> = path.map(|path| (path, is_mistake)).into_iter().collect();
             assert_eq!(found, expected, "{document}");
         }

@@ -7,8 +7,8 @@ use super::postgresql::{
 };
 use super::reader::{ReadFindings, Reader, is_nothing};
 use super::{
-    BaseUnit, Local, Origin, Settings, StandbyCluster, SynchronousMode, Warning, boolean, integer,
-    keys,
+    BaseUnit, ConfigIssue, Local, Origin, Settings, StandbyCluster, SynchronousMode, boolean,
+    integer, keys,
 };
 use hathi_dcs::Timing;
 use hathi_model::cluster_settings::ClusterSettings;
@@ -26,7 +26,7 @@ const RECOMMENDED_TTL: u32 = 10;
 /// The function is pure: call it again after each change of the document. Once settings are in
 /// force, do not pass an empty document (CFG-039). The warnings concern only the document; those of
 /// the local configuration came with [`super::load`].
-pub fn effective(local: &Local, dynamic: &Map<String, Value>) -> (Settings, Vec<Warning>) {
+pub fn effective(local: &Local, dynamic: &Map<String, Value>) -> (Settings, Vec<ConfigIssue>) {
     with_section(&local.document, dynamic)
 }
 
@@ -40,7 +40,7 @@ pub fn read_dynamic(dynamic: &Map<String, Value>) -> Settings {
 pub(super) fn with_section(
     local: &LocalDocument,
     dynamic: &Map<String, Value>,
-) -> (Settings, Vec<Warning>) {
+) -> (Settings, Vec<ConfigIssue>) {
     let ours = ReadFindings::forgiving(&local.origins);
     let section = Reader::at(&ours, "postgresql", local.postgresql());
     apply(&section, dynamic, &Origins::all_from(Origin::Dynamic), "")
@@ -53,12 +53,12 @@ pub(super) fn apply(
     dynamic: &Map<String, Value>,
     origins: &Origins,
     base: &str,
-) -> (Settings, Vec<Warning>) {
+) -> (Settings, Vec<ConfigIssue>) {
     let findings = ReadFindings::forgiving(origins);
     let document = Value::Object(dynamic.clone());
     let settings = settings(&Reader::at(&findings, base, &document), section);
     keys::dynamic().check(&findings, base, dynamic);
-    (settings, findings.warnings())
+    (settings, findings.into_issues())
 }
 
 fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {

@@ -3,7 +3,7 @@
 
 use super::document::{Document, value_of};
 use super::secret_files::secret_of;
-use super::{BaseUnit, Origin, Problem, Warning, boolean, integer, yaml};
+use super::{BaseUnit, ConfigIssue, Origin, boolean, integer, yaml};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -179,7 +179,7 @@ const SECTION_KEYS: &[(&str, ValueKind)] = &[
 ];
 
 /// Merges the variables over the document. (CFG-003)
-pub(super) fn apply(document: &mut Document, environment: &Environment) -> Vec<Warning> {
+pub(super) fn apply(document: &mut Document, environment: &Environment) -> Vec<ConfigIssue> {
     let mut warnings = Vec::new();
     let mut later = Vec::new();
     for (name, text) in environment {
@@ -303,9 +303,9 @@ fn described(read: ValueKind) -> &'static str {
     }
 }
 
-fn warning(name: &str, path: &str, text: String) -> Warning {
+fn warning(name: &str, path: &str, text: String) -> ConfigIssue {
     let origin = Some(Origin::Environment(name.to_owned()));
-    Warning(Problem { origin, path: path.to_owned(), text })
+    ConfigIssue::warning(origin, path, text)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The problems of a configuration, each in one line.
+//! The errors and warnings of a configuration, each in one line.
 
 use std::fmt;
 
@@ -25,29 +25,45 @@ impl fmt::Display for Origin {
     }
 }
 
-/// Something that was ignored or read differently from its probable intention. The agent continues.
-/// Log each warning once, unchanged.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Warning(pub Problem);
-
-impl fmt::Display for Warning {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
+/// The weight of a [`ConfigIssue`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IssueSeverity {
+    /// Something was ignored, or read differently from its probable intention. The agent continues.
+    Warning,
+    /// The author has to correct the configuration.
+    Error,
 }
 
-/// A problem in one line: `ORIGIN: path.to.key: what was wrong, what was expected, what to do`.
-/// Never contains a secret.
+/// Something that is wrong with a configuration, in one line: `ORIGIN: path.to.key: what was wrong, what was expected,
+/// what to do`. Never contains a secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
-    /// `None` for a problem that belongs to no file or variable.
+pub struct ConfigIssue {
+    pub severity: IssueSeverity,
+    /// `None` for an issue that belongs to no file or variable.
     pub origin: Option<Origin>,
     /// The keys, separated by dots; empty for the document as a whole.
     pub path: String,
     pub text: String,
 }
 
-impl fmt::Display for Problem {
+impl ConfigIssue {
+    /// Creates an issue with which the configuration can be used.
+    pub fn warning(origin: Option<Origin>, path: &str, text: impl Into<String>) -> Self {
+        Self { severity: IssueSeverity::Warning, origin, path: path.to_owned(), text: text.into() }
+    }
+
+    /// Creates an issue that has to be corrected.
+    pub fn error(origin: Option<Origin>, path: &str, text: impl Into<String>) -> Self {
+        Self { severity: IssueSeverity::Error, ..Self::warning(origin, path, text) }
+    }
+
+    /// True if the issue has to be corrected.
+    pub fn is_error(&self) -> bool {
+        self.severity == IssueSeverity::Error
+    }
+}
+
+impl fmt::Display for ConfigIssue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(origin) = &self.origin {
             write!(f, "{origin}: ")?;
@@ -62,10 +78,16 @@ impl fmt::Display for Problem {
 /// The configuration of this node cannot be used. At start: show the error with its warnings, and
 /// exit with 1 (CFG-469). At a reload: log it and keep the old configuration (CFG-071).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}", .problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
+#[error("{}", .errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
 pub struct ConfigError {
     /// Never empty; each is one line.
-    pub problems: Vec<Problem>,
-    /// The warnings found as well. They often explain a problem: a missing key, and a misspelt one.
-    pub warnings: Vec<Warning>,
+    pub errors: Vec<ConfigIssue>,
+    /// The warnings found as well. They often explain an error: a missing key, and a misspelt one.
+    pub warnings: Vec<ConfigIssue>,
+}
+
+impl From<ConfigIssue> for ConfigError {
+    fn from(error: ConfigIssue) -> Self {
+        Self { errors: vec![error], warnings: Vec::new() }
+    }
 }

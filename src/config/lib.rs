@@ -62,12 +62,12 @@ pub use address::{Address, Listen};
 pub use ctl::{CtlConfig, load_ctl};
 pub use dcs_url::DcsUrl;
 pub use document::merge;
-pub use dynamic_check::{Objection, check_dynamic, parse_yaml};
+pub use dynamic_check::{check_dynamic, parse_yaml};
 pub use effective::{effective, read_dynamic};
 pub use effective_values::{EffectiveValue, effective_values, with_overrides};
 pub use emit::{to_flow_yaml, to_sorted_yaml, to_yaml};
 pub use environment::{Environment, is_ours};
-pub use error::{ConfigError, Origin, Problem, Warning};
+pub use error::{ConfigError, ConfigIssue, IssueSeverity, Origin};
 pub use load::load_program;
 pub use load::{WitnessConfig, load, load_witness, merged};
 pub use local::{

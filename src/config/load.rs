@@ -7,8 +7,8 @@ use super::odd_numbers::odd_numbers;
 use super::reader::{ReadFindings, Reader};
 use super::yaml::{self, YamlValue};
 use super::{
-    ConfigError, Environment, Local, LogSection, Origin, Problem, RaftSection, Warning, effective,
-    keys, postgresql, secret_files, services, stores,
+    ConfigError, ConfigIssue, Environment, Local, LogSection, Origin, RaftSection, effective, keys,
+    postgresql, secret_files, services, stores,
 };
 use hathi_dcs::{MemberName, Scope};
 use serde_json::{Map, Value};
@@ -29,7 +29,7 @@ pub fn load(
     path: Option<&Path>,
     environment: &Environment,
     compiled_stores: &[&str],
-) -> Result<(Local, Vec<Warning>), ConfigError> {
+) -> Result<(Local, Vec<ConfigIssue>), ConfigError> {
     let (document, mut warnings) = read(path, environment)?;
     let root = Value::Object(document.values);
     let findings = ReadFindings::new(&document.origins);
@@ -91,7 +91,7 @@ pub struct WitnessConfig {
 pub fn load_witness(
     path: Option<&Path>,
     environment: &Environment,
-) -> Result<(WitnessConfig, Vec<Warning>), ConfigError> {
+) -> Result<(WitnessConfig, Vec<ConfigIssue>), ConfigError> {
     let (document, mut warnings) = read(path, environment)?;
     let root = Value::Object(document.values);
     let findings = ReadFindings::new(&document.origins);
@@ -130,7 +130,7 @@ pub fn load_program<T>(
     own_keys: &'static str,
     sections: &[&str],
     read_settings: impl FnOnce(&Reader<'_>) -> Option<T>,
-) -> Result<(T, Vec<Warning>), ConfigError> {
+) -> Result<(T, Vec<ConfigIssue>), ConfigError> {
     let of_systemd = |(name, _): &(&String, &String)| name.as_str() == "CREDENTIALS_DIRECTORY";
     let environment = environment.iter().filter(of_systemd);
     let environment = environment.map(|(name, value)| (name.clone(), value.clone())).collect();
@@ -150,7 +150,7 @@ pub fn load_program<T>(
 pub(super) fn read_sources(
     path: Option<&Path>,
     environment: &Environment,
-) -> Result<(Document, Vec<Warning>), ConfigError> {
+) -> Result<(Document, Vec<ConfigIssue>), ConfigError> {
     let mut document = Document::default();
     let mut warnings = Vec::new();
     let whole = environment.get(CONFIGURATION_VARIABLE).filter(|text| !text.is_empty());
@@ -158,7 +158,7 @@ pub(super) fn read_sources(
         (Some(path), _, _) => {
             for file in files(path)? {
                 let text = std::fs::read_to_string(&file)
-                    .map_err(|error| problem(&file, format!("cannot be read: {error}")))?;
+                    .map_err(|error| file_error(&file, format!("cannot be read: {error}")))?;
                 warnings.extend(add(&mut document, &file.display().to_string(), &text)?);
             }
             warnings.extend(apply_environment(&mut document, environment));
@@ -170,7 +170,7 @@ pub(super) fn read_sources(
             warnings = apply_environment(&mut document, environment);
             if document.values.is_empty() {
                 let text = "no such file or directory; name the YAML file of this node";
-                return Err(problem(path, text.to_owned()));
+                return Err(file_error(path, text.to_owned()));
             }
         }
         (None, None, None) => warnings = apply_environment(&mut document, environment),
@@ -181,7 +181,7 @@ pub(super) fn read_sources(
 fn read(
     path: Option<&Path>,
     environment: &Environment,
-) -> Result<(Document, Vec<Warning>), ConfigError> {
+) -> Result<(Document, Vec<ConfigIssue>), ConfigError> {
     let (mut document, mut warnings) = read_sources(path, environment)?;
     warnings.extend(secret_files::resolve(&mut document, environment)?);
     if document.values.is_empty() {
@@ -193,7 +193,7 @@ fn read(
                     .to_owned()
             }
         };
-        return Err(one(Problem { origin: None, path: String::new(), text }));
+        return Err(ConfigIssue::error(None, "", text).into());
     }
     Ok((document, warnings))
 }
@@ -205,7 +205,7 @@ fn files(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
         return Ok(vec![path.to_owned()]);
     }
     let entries = std::fs::read_dir(path)
-        .map_err(|error| problem(path, format!("cannot be listed: {error}")))?;
+        .map_err(|error| file_error(path, format!("cannot be listed: {error}")))?;
     let yaml = |file: &PathBuf| {
         let extension = file.extension().and_then(|extension| extension.to_str());
         matches!(extension, Some("yml" | "yaml")) && file.is_file()
@@ -214,17 +214,17 @@ fn files(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
         entries.filter_map(|entry| entry.ok().map(|entry| entry.path())).filter(yaml).collect();
     files.sort();
     if files.is_empty() {
-        return Err(problem(path, "holds no *.yml and no *.yaml file".to_owned()));
+        return Err(file_error(path, "holds no *.yml and no *.yaml file".to_owned()));
     }
     Ok(files)
 }
 
 /// Merges one document over the present values. The document must be a mapping.
 /// Returns the warnings about its numbers.
-fn add(document: &mut Document, file: &str, text: &str) -> Result<Vec<Warning>, ConfigError> {
+fn add(document: &mut Document, file: &str, text: &str) -> Result<Vec<ConfigIssue>, ConfigError> {
     let at = |line: usize, text: String| {
         let origin = Some(Origin::File { file: file.to_owned(), line });
-        one(Problem { origin, path: String::new(), text })
+        ConfigError::from(ConfigIssue::error(origin, "", text))
     };
     let root =
         yaml::parse(text).map_err(|fault| at(fault.line, format!("bad YAML: {}", fault.text)))?;
@@ -238,12 +238,8 @@ fn add(document: &mut Document, file: &str, text: &str) -> Result<Vec<Warning>, 
     Ok(odd_numbers(file, &root))
 }
 
-fn problem(path: &Path, text: String) -> ConfigError {
-    one(Problem { origin: None, path: String::new(), text: format!("{}: {text}", path.display()) })
-}
-
-fn one(problem: Problem) -> ConfigError {
-    ConfigError { problems: vec![problem], warnings: Vec::new() }
+fn file_error(path: &Path, text: String) -> ConfigError {
+    ConfigIssue::error(None, "", format!("{}: {text}", path.display())).into()
 }
 
 /// Reads the typed configuration; `None` if something required is missing, which is then reported.

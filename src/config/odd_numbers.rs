@@ -3,16 +3,16 @@
 
 use super::document::join;
 use super::yaml::{YamlNode, YamlValue};
-use super::{Origin, Problem, Warning};
+use super::{ConfigIssue, Origin};
 
 /// Lists them, each with its line. The value itself is not shown: it may be a password.
-pub(super) fn odd_numbers(file: &str, root: &YamlNode) -> Vec<Warning> {
+pub(super) fn odd_numbers(file: &str, root: &YamlNode) -> Vec<ConfigIssue> {
     let mut found = Vec::new();
     collect(file, "", root, &mut found);
     found
 }
 
-fn collect(file: &str, path: &str, node: &YamlNode, found: &mut Vec<Warning>) {
+fn collect(file: &str, path: &str, node: &YamlNode, found: &mut Vec<ConfigIssue>) {
     match &node.kind {
         YamlValue::Map(map) => {
             for entry in map {
@@ -31,7 +31,7 @@ fn collect(file: &str, path: &str, node: &YamlNode, found: &mut Vec<Warning>) {
                         quotes if it is text"
                 .to_owned();
             let origin = Some(Origin::File { file: file.to_owned(), line: node.line });
-            found.push(Warning(Problem { origin, path: path.to_owned(), text }));
+            found.push(ConfigIssue::warning(origin, path, text));
         }
     }
 }

@@ -2,72 +2,65 @@
 
 use super::document::{Origins, join};
 use super::{
-    Address, BaseUnit, ConfigError, Listen, Problem, Secret, Warning, boolean, integer, python_text,
+    Address, BaseUnit, ConfigError, ConfigIssue, Listen, Secret, boolean, integer, python_text,
 };
 use serde_json::{Map, Value};
 use std::cell::RefCell;
 use std::path::PathBuf;
 
-/// Problems and warnings found while reading one document.
+/// Errors and warnings found while reading one document.
 pub struct ReadFindings<'a> {
     origins: &'a Origins,
-    problems: RefCell<Vec<Problem>>,
-    warnings: RefCell<Vec<Warning>>,
+    issues: RefCell<Vec<ConfigIssue>>,
     /// Unreadable values are left out with a warning; the rest of the document is used.
     forgiving: bool,
 }
 
 impl<'a> ReadFindings<'a> {
     pub fn new(origins: &'a Origins) -> Self {
-        let (problems, warnings) = Default::default();
-        Self { origins, problems, warnings, forgiving: false }
+        Self { origins, issues: RefCell::default(), forgiving: false }
     }
 
-    /// Creates findings for the document of a running cluster: only warnings, no problems. (CFG-038)
+    /// Creates findings for the document of a running cluster: only warnings, no errors. (CFG-038)
     pub fn forgiving(origins: &'a Origins) -> Self {
         Self { forgiving: true, ..Self::new(origins) }
     }
 
-    fn problem(&self, path: &str, text: String) -> Problem {
-        Problem { origin: self.origins.of(path), path: path.to_owned(), text }
+    fn add(&self, issue: ConfigIssue) {
+        let mut issues = self.issues.borrow_mut();
+        // One user may stand for others, and is read for each.
+        if !issues.contains(&issue) {
+            issues.push(issue);
+        }
     }
 
     pub fn fail(&self, path: &str, text: impl Into<String>) {
         if self.forgiving {
             return self.warn(path, format!("{}; left out", text.into()));
         }
-        let problem = self.problem(path, text.into());
-        let mut problems = self.problems.borrow_mut();
-        // One user may stand for others, and is read for each.
-        if !problems.contains(&problem) {
-            problems.push(problem);
-        }
+        self.add(ConfigIssue::error(self.origins.of(path), path, text));
     }
 
     pub fn warn(&self, path: &str, text: impl Into<String>) {
-        let warning = Warning(self.problem(path, text.into()));
-        let mut warnings = self.warnings.borrow_mut();
-        if !warnings.contains(&warning) {
-            warnings.push(warning);
-        }
+        self.add(ConfigIssue::warning(self.origins.of(path), path, text));
     }
 
-    /// Returns the warnings in the order in which they were found.
-    pub fn warnings(self) -> Vec<Warning> {
-        self.warnings.into_inner()
+    /// Returns the issues in the order in which they were found.
+    pub fn into_issues(self) -> Vec<ConfigIssue> {
+        self.issues.into_inner()
     }
 
-    /// The value if no problem was found.
-    pub fn finish<T>(self, value: Option<T>) -> Result<(T, Vec<Warning>), ConfigError> {
-        let (mut problems, warnings) = (self.problems.into_inner(), self.warnings.into_inner());
+    /// Returns the value and the warnings, if no error was found.
+    pub fn finish<T>(self, value: Option<T>) -> Result<(T, Vec<ConfigIssue>), ConfigError> {
+        let (mut errors, warnings): (Vec<_>, _) =
+            self.into_issues().into_iter().partition(ConfigIssue::is_error);
         match value {
-            Some(value) if problems.is_empty() => Ok((value, warnings)),
+            Some(value) if errors.is_empty() => Ok((value, warnings)),
             Some(_) | None => {
-                if problems.is_empty() {
-                    let text = "the configuration cannot be used".to_owned();
-                    problems.push(Problem { origin: None, path: String::new(), text });
+                if errors.is_empty() {
+                    errors.push(ConfigIssue::error(None, "", "the configuration cannot be used"));
                 }
-                Err(ConfigError { problems, warnings })
+                Err(ConfigError { errors, warnings })
             }
         }
     }

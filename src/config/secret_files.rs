@@ -5,7 +5,7 @@
 
 use super::document::{Document, join};
 use super::environment::Environment;
-use super::{ConfigError, Origin, Problem, Warning};
+use super::{ConfigError, ConfigIssue, Origin};
 use serde_json::{Map, Value};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -28,36 +28,39 @@ pub(super) fn secret_of(key: &str) -> Option<&str> {
 pub(super) fn resolve(
     document: &mut Document,
     environment: &Environment,
-) -> Result<Vec<Warning>, ConfigError> {
+) -> Result<Vec<ConfigIssue>, ConfigError> {
     let directory = environment.get("CREDENTIALS_DIRECTORY").map(PathBuf::from);
     let mut named = Vec::new();
     take_names("", &mut document.values, &mut named);
-    let (mut problems, mut warnings) = (Vec::new(), Vec::new());
+    let (mut errors, mut warnings) = (Vec::new(), Vec::new());
     for (path, file) in named {
         let place = join_file(directory.as_deref(), &file);
-        let about =
-            |text: String| Problem { origin: document.origins.of(&path), path: path.clone(), text };
+        let origin = document.origins.of(&path);
         let secret = path.strip_suffix(SUFFIX).unwrap_or(&path).to_owned();
         let is_given = value_at(&document.values, &secret).is_some_and(|value| !value.is_null());
         if is_given {
-            warnings
-                .push(Warning(about(format!("is not read, because {secret} is given as well"))));
+            let text = format!("is not read, because {secret} is given as well");
+            warnings.push(ConfigIssue::warning(origin, &path, text));
             continue;
         }
         match std::fs::read_to_string(&place) {
             Ok(text) => {
                 if directory.is_none() && is_open(&place) {
                     let text = "other users can read this file; change its mode to 0600";
-                    warnings.push(Warning(about(text.to_owned())));
+                    warnings.push(ConfigIssue::warning(origin, &path, text));
                 }
                 let line = text.lines().next().unwrap_or_default().to_owned();
                 let origin = Origin::WholeFile(place.display().to_string());
                 document.set(&secret, line.into(), origin);
             }
-            Err(why) => problems.push(about(format!("{}: {why}", place.display()))),
+            Err(why) => errors.push(ConfigIssue::error(
+                origin,
+                &path,
+                format!("{}: {why}", place.display()),
+            )),
         }
     }
-    if problems.is_empty() { Ok(warnings) } else { Err(ConfigError { problems, warnings }) }
+    if errors.is_empty() { Ok(warnings) } else { Err(ConfigError { errors, warnings }) }
 }
 
 /// Sections below `postgresql` that hold logins. Other mappings there are methods that create replicas.

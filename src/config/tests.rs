@@ -15,7 +15,7 @@ fn environment(variables: &[(&str, &str)]) -> Environment {
     variables.iter().map(|(name, text)| (name.to_string(), text.to_string())).collect()
 }
 
-pub(super) fn load_text(text: &str) -> Result<(Local, Vec<Warning>), ConfigError> {
+pub(super) fn load_text(text: &str) -> Result<(Local, Vec<ConfigIssue>), ConfigError> {
     let mut file = tempfile::Builder::new().suffix(".yml").tempfile().unwrap();
     file.write_all(text.as_bytes()).unwrap();
     load(Some(file.path()), &environment(&[("HOME", "/home/x")]), ALL_STORES)
@@ -192,7 +192,7 @@ fn bad_values_are_named_with_path() {
     ] {
         let file = with(change.clone()).to_string();
         let error = load_text(&file).expect_err(&file);
-        let found = error.problems.iter().find(|p| p.path == path && p.text.contains(text));
+        let found = error.errors.iter().find(|p| p.path == path && p.text.contains(text));
         assert!(found.is_some(), "{change}: {error}");
         assert!(!error.to_string().contains("geheim"), "a secret: {error}");
     }
@@ -312,7 +312,7 @@ fn odd_shapes_mean_what_they_mean_to_patroni() {
 #[test]
 fn warnings_stand_beside_problems() {
     let error = load_text(&with(json!({"name": null, "nmae": "a"})).to_string()).unwrap_err();
-    assert_eq!(error.problems.len(), 1, "{error}");
+    assert_eq!(error.errors.len(), 1, "{error}");
     assert!(error.to_string().contains(": name: is not defined"), "{error}");
     assert!(error.warnings[0].to_string().contains("did you mean name?"), "{:?}", error.warnings);
 }

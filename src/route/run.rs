@@ -54,7 +54,7 @@ impl Source {
     ///
     /// # Errors
     /// The operator has to correct the file.
-    pub fn read(&self) -> Result<(RouterSettings, Vec<hathi_config::Warning>), RouterError> {
+    pub fn read(&self) -> Result<(RouterSettings, Vec<hathi_config::ConfigIssue>), RouterError> {
         let (settings, warnings) = settings::load(&self.file, &self.environment)?;
         match settings.haproxy.is_none() && settings.pgbouncer.is_none() {
             true => Err(RouterError::NoBalancer(self.file.clone())),

@@ -2,8 +2,8 @@
 
 use super::api_url::ApiUrl;
 use hathi_config::{
-    self as config, Address, BaseUnit, ConfigError, Ctl, Environment, LogSection, Reader, Secret,
-    Warning,
+    self as config, Address, BaseUnit, ConfigError, ConfigIssue, Ctl, Environment, LogSection,
+    Reader, Secret,
 };
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -131,7 +131,7 @@ pub struct PoolSettings {
 pub fn load(
     file: &Path,
     environment: &Environment,
-) -> Result<(RouterSettings, Vec<Warning>), ConfigError> {
+) -> Result<(RouterSettings, Vec<ConfigIssue>), ConfigError> {
     config::load_program(file, environment, OWN_KEYS, &COMMON_SECTIONS, read)
 }
 

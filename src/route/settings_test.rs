@@ -1,6 +1,6 @@
 use super::*;
 
-fn loaded(yaml: &str) -> Result<(RouterSettings, Vec<Warning>), ConfigError> {
+fn loaded(yaml: &str) -> Result<(RouterSettings, Vec<ConfigIssue>), ConfigError> {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("route.yml");
     std::fs::write(&file, yaml).unwrap();

@@ -63,9 +63,9 @@ fn check_configuration(view: &ClusterView) -> Vec<Finding> {
         return vec![Finding::error(Check::Configuration, subject, what, advice)];
     }
     let Some(config) = &view.config else { return Vec::new() };
-    let mistakes = check_dynamic(None, &config.value).into_iter().filter(|issue| issue.is_mistake);
+    let mistakes = check_dynamic(None, &config.value).into_iter().filter(|issue| issue.is_error());
     let finding = |text: String| Finding::warning(Check::Configuration, subject, text, advice);
-    mistakes.map(|mistake| finding(mistake.problem.to_string())).collect()
+    mistakes.map(|mistake| finding(mistake.to_string())).collect()
 }
 
 #[cfg(test)]

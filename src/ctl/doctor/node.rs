@@ -4,7 +4,7 @@
 use super::finding::{Check, Finding};
 use super::run_blocking;
 use crate::connection::Context;
-use hathi_config::{self as config, Local, Settings, Warning};
+use hathi_config::{self as config, ConfigIssue, Local, Settings};
 use hathi_dcs::{ClusterView, Deadline};
 use hathi_postgres as postgres;
 use std::os::unix::fs::MetadataExt;
@@ -32,7 +32,7 @@ pub fn load(context: &Context<'_>, view: Option<&ClusterView>) -> (Option<Local>
         }
         Err(error) => {
             let advice = "correct it: an agent would not start with it";
-            let problems = error.problems.iter().map(|problem| {
+            let problems = error.errors.iter().map(|problem| {
                 Finding::error(Check::Configuration, &subject, problem.to_string(), advice)
             });
             (None, problems.collect())
@@ -40,13 +40,12 @@ pub fn load(context: &Context<'_>, view: Option<&ClusterView>) -> (Option<Local>
     }
 }
 
-fn check_warnings(subject: &str, warnings: &[Warning], has_config: bool) -> Vec<Finding> {
+fn check_warnings(subject: &str, warnings: &[ConfigIssue], has_config: bool) -> Vec<Finding> {
     // `bootstrap.dcs` is for a new cluster only.
-    let counts =
-        |Warning(problem): &&Warning| !has_config || !problem.path.starts_with("bootstrap.dcs");
-    let finding = |warning: &Warning| {
+    let counts = |warning: &&ConfigIssue| !has_config || !warning.path.starts_with("bootstrap.dcs");
+    let finding = |warning: &ConfigIssue| {
         // No change of the file ends this warning, and monitoring must be able to see 0.
-        if warning.0.path == "redis" {
+        if warning.path == "redis" {
             return Finding::good(Check::Configuration, subject, warning.to_string());
         }
         let advice = "correct it, and reload the agent";
@@ -120,14 +119,11 @@ mod tests {
     use super::super::finding::Severity;
     use super::super::finding::tests::assert_findings;
     use super::*;
-    use hathi_config::Problem;
 
     /// Proves CTL-383 (the file of a node).
     #[test]
     fn warnings_of_the_first_configuration_end_with_it() {
-        let warning = |path: &str| {
-            Warning(Problem { origin: None, path: path.to_owned(), text: "unknown key".to_owned() })
-        };
+        let warning = |path: &str| ConfigIssue::warning(None, path, "unknown key");
         let all = [warning("restapi.x"), warning("bootstrap.dcs.ttll")];
         let (own, first) = ((Severity::Warning, "restapi.x: "), (Severity::Warning, "dcs.ttll: "));
         assert_findings(&check_warnings("a.yml", &all, false), &[own, first]);

@@ -4,7 +4,7 @@
 //! cluster, the node's PostgreSQL checks its parameters, too.
 
 use crate::connection::Context;
-use hathi_config::{self as config, Local, Objection, check_dynamic};
+use hathi_config::{self as config, Local, check_dynamic};
 use hathi_dcs::Deadline;
 use hathi_model::settings::PermanentSlot;
 use hathi_postgres as postgres;
@@ -95,9 +95,9 @@ impl ConfigCheck {
 
     async fn check_document(&self, document: &Map<String, Value>) -> CheckFindings {
         let mut findings = CheckFindings::default();
-        for Objection { problem, is_mistake } in check_dynamic(self.local.as_ref(), document) {
-            let list = if is_mistake { &mut findings.mistakes } else { &mut findings.remarks };
-            list.push(problem.to_string());
+        for issue in check_dynamic(self.local.as_ref(), document) {
+            let list = if issue.is_error() { &mut findings.mistakes } else { &mut findings.remarks };
+            list.push(issue.to_string());
         }
         let slots = document.get("slots").and_then(Value::as_object).into_iter().flatten();
         findings

@@ -5,7 +5,7 @@ use super::programs;
 use crate::console::Console;
 use crate::outcome::CtlError;
 use hathi_config::to_sorted_yaml;
-use hathi_config::{Origin, Problem, parse_yaml};
+use hathi_config::{ConfigIssue, Origin, parse_yaml};
 use serde_json::{Map, Value};
 use std::io::IsTerminal;
 use std::os::unix::process::ExitStatusExt;
@@ -119,7 +119,7 @@ fn parse_document(text: &str) -> Result<Option<Map<String, Value>>, TextFault> {
             let text = "a mapping of keys to values is expected".to_owned();
             Err(TextFault { line: None, texts: vec![text] })
         }
-        Err(Problem { origin, text, .. }) => {
+        Err(ConfigIssue { origin, text, .. }) => {
             let line = match origin {
                 Some(Origin::File { line, .. }) => Some(line),
                 _ => None,
