@@ -2,7 +2,7 @@
 //! change. (HA-002, HA-019, CFG-007, CFG-038, CFG-039)
 
 use async_trait::async_trait;
-use hathi_api::{self as api, RestConfig};
+use hathi_api as api;
 use hathi_config::{self as config, Local};
 use hathi_dcs::{Dcs, Deadline, Timing};
 use hathi_model::ports::Configuration;
@@ -11,7 +11,6 @@ use hathi_postgres::{self as postgres, LocalPostgres};
 use hathi_watchdog::{self as watchdog, KernelWatchdog};
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Map, Value};
-use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -63,60 +62,6 @@ pub struct ActiveConfig {
     api: api::ApiHandle,
     watchdog: Arc<KernelWatchdog>,
     effects: ConfigEffects,
-}
-
-/// Returns the settings of the REST server for this configuration.
-pub fn for_api(local: &Local) -> RestConfig {
-    let rest = &local.restapi;
-    let mut config = RestConfig::on(rest.listen.to_string());
-    config.credentials = rest.authentication.as_ref().map(|auth| api::Credentials {
-        username: auth.username.clone(),
-        password: auth.password.expose().to_owned(),
-    });
-    config.allowlist.clone_from(&rest.allowlist);
-    config.allowlist_include_members = rest.allowlist_include_members;
-    config.certfile.clone_from(&rest.certfile);
-    config.keyfile.clone_from(&rest.keyfile);
-    config.keyfile_password = rest.keyfile_password.as_ref().map(|s| s.expose().to_owned());
-    config.cafile.clone_from(&rest.cafile);
-    config.ciphers.clone_from(&rest.ciphers);
-    config.verify_client = match rest.verify_client {
-        config::VerifyClient::None => api::VerifyClient::None,
-        config::VerifyClient::Optional => api::VerifyClient::Optional,
-        config::VerifyClient::Required => api::VerifyClient::Required,
-    };
-    config.server_tokens = match rest.server_tokens {
-        config::ServerTokens::Original => api::ServerTokens::Original,
-        config::ServerTokens::Minimal => api::ServerTokens::Minimal,
-        config::ServerTokens::ProductOnly => api::ServerTokens::ProductOnly,
-    };
-    config.http_extra_headers.clone_from(&rest.http_extra_headers);
-    config.https_extra_headers.clone_from(&rest.https_extra_headers);
-    config.request_queue_size = rest.request_queue_size;
-    config.handshake_timeout = Duration::from_secs(rest.handshake_timeout.into());
-    config.request_timeout = Duration::from_secs(rest.request_timeout.into());
-    config.max_connections = usize::try_from(rest.max_connections).unwrap_or(usize::MAX);
-    config.unix_socket.clone_from(&rest.unix_socket);
-    config
-}
-
-/// Lists what is left out and deserves a warning.
-fn left_out(settings: &config::Settings) -> Vec<String> {
-    permanent_slots(settings).1
-}
-
-/// Returns the permanent slots, and what is wrong with the invalid ones. (PG-269)
-fn permanent_slots(
-    settings: &config::Settings,
-) -> (BTreeMap<String, hathi_model::settings::PermanentSlot>, Vec<String>) {
-    let (mut slots, mut wrong) = (BTreeMap::new(), Vec::new());
-    for (name, value) in &settings.slots {
-        match hathi_model::settings::PermanentSlot::parse(name, value) {
-            Ok(slot) => drop(slots.insert(name.clone(), slot)),
-            Err(why) => wrong.push(why),
-        }
-    }
-    (slots, wrong)
 }
 
 /// Returns the dynamic document to start with, and its source: the cached copy, else
@@ -231,7 +176,11 @@ pub fn for_core(
             .bootstrap
             .as_ref()
             .is_some_and(|section| section.method != config::BootstrapMethod::Never),
-        copies_without_leader: now.replica_methods().iter().any(config::ReplicaMethod::no_leader),
+        copies_without_leader: now
+            .postgresql
+            .replica_methods
+            .values()
+            .any(|method| method.no_leader),
         remove_data_directory_on_rewind_failure: now
             .postgresql
             .remove_data_directory_on_rewind_failure,
@@ -250,7 +199,7 @@ pub fn for_core(
             .proxy_address
             .as_ref()
             .map(|address| postgres_url(address, database)),
-        synchronous: synchronous(now),
+        synchronous: now.synchronous,
         nosync: local.tags.nosync,
         sync_priority: local.tags.sync_priority,
         standby_cluster: now
@@ -259,69 +208,28 @@ pub fn for_core(
             .map(|remote| standby_cluster(remote, database)),
         reinitialize_without_wal: now.postgresql.reinitialize_without_wal,
         primary_disk_timeout_ms: u64::from(now.primary_disk_timeout) * 1000,
-        slots: permanent_slots(now).0,
-        ignore_slots: ignored_slots(now),
+        slots: now.slots.clone(),
+        ignore_slots: now.ignore_slots.clone(),
     }
-}
-
-/// Returns the slots that must be left alone: those of `ignore_slots`, and those whose declaration
-/// cannot be read, because it is unknown whether the existing slot matches the declaration.
-/// (CFG-494)
-fn ignored_slots(settings: &config::Settings) -> Vec<hathi_model::settings::IgnoredSlot> {
-    let declared = permanent_slots(settings).0;
-    let unreadable = settings.slots.keys().filter(|name| !declared.contains_key(*name));
-    let unreadable = unreadable.map(|name| hathi_model::settings::IgnoredSlot {
-        name: Some(name.clone()),
-        ..hathi_model::settings::IgnoredSlot::default()
-    });
-    let ignored = settings.ignore_slots.iter().map(hathi_model::settings::IgnoredSlot::parse);
-    ignored.chain(unreadable).collect()
 }
 
 /// Returns the watchdog's settings for this configuration. (CFG-145 … CFG-148)
 pub fn for_watchdog(local: &Local, timing: Timing) -> watchdog::WatchdogSettings {
-    let section = &local.watchdog;
-    watchdog::WatchdogSettings {
-        mode: match section.mode {
-            config::WatchdogMode::Off => watchdog::WatchdogMode::Off,
-            config::WatchdogMode::Automatic => watchdog::WatchdogMode::Automatic,
-            config::WatchdogMode::Required => watchdog::WatchdogMode::Required,
-        },
-        driver: match section.driver {
-            config::WatchdogDriver::Default => watchdog::DriverKind::Linux,
-            config::WatchdogDriver::Testing => watchdog::DriverKind::Testing,
-        },
-        device: section.device.clone(),
-        safety_margin: section.safety_margin,
-        timing,
-    }
-}
-
-fn synchronous(now: &config::Settings) -> hathi_model::settings::SynchronousSettings {
-    use hathi_model::settings::SynchronousMode as Mode;
-    hathi_model::settings::SynchronousSettings {
-        mode: match now.synchronous_mode {
-            config::SynchronousMode::Off => Mode::Off,
-            config::SynchronousMode::On => Mode::Priority,
-            config::SynchronousMode::Quorum => Mode::Quorum,
-        },
-        strict: now.synchronous_mode_strict,
-        node_count: now.synchronous_node_count,
-        maximum_lag: now.maximum_lag_on_syncnode,
-    }
+    let config::WatchdogSection { mode, driver, device, safety_margin } = local.watchdog.clone();
+    watchdog::WatchdogSettings { mode, driver, device, safety_margin, timing }
 }
 
 fn standby_cluster(
     remote: &config::StandbyCluster,
     database: &str,
-) -> hathi_model::settings::StandbyCluster {
+) -> hathi_model::settings::RemotePrimary {
     let port = remote.port.unwrap_or(5432);
     let conn_url = remote.host.as_ref().map(|hosts| {
         let each = hosts.split(',').map(str::trim).filter(|host| !host.is_empty());
         let each: Vec<_> = each.map(|host| format!("{}:{port}", in_url(host))).collect();
         format!("postgres://{}/{database}", each.join(","))
     });
-    hathi_model::settings::StandbyCluster { conn_url }
+    hathi_model::settings::RemotePrimary { conn_url }
 }
 
 /// Escapes a host for a URL: an IPv6 address in brackets, a socket directory without slashes.
@@ -365,7 +273,7 @@ impl ActiveConfig {
         (postgres, api, watchdog): (LocalPostgres, api::ApiHandle, Arc<KernelWatchdog>),
         effects: ConfigEffects,
     ) -> Self {
-        for what in left_out(settings) {
+        for what in &settings.slot_errors {
             tracing::warn!("{what}");
         }
         let leases = LeaseLimits::of(&*dcs);
@@ -429,7 +337,7 @@ impl ActiveConfig {
 
     /// Gives the REST server its new settings. On an error the old listener continues.
     async fn move_api(&self, local: &Local) -> Result<(), String> {
-        let moved = self.api.reconfigure(for_api(local));
+        let moved = self.api.reconfigure(local.restapi.clone());
         match tokio::time::timeout(REST_RELOAD_LIMIT, moved).await {
             Ok(moved) => moved.map_err(|error| error.to_string()),
             Err(_) => Err("the REST server did not take its new settings".into()),
@@ -442,8 +350,8 @@ impl ActiveConfig {
         (dynamic, basis): (Map<String, Value>, ConfigSource),
         settings: &config::Settings,
     ) -> Result<(), String> {
-        let known = left_out(&self.state().asked);
-        for what in left_out(settings).iter().filter(|what| !known.contains(what)) {
+        let known = self.state().asked.slot_errors.clone();
+        for what in settings.slot_errors.iter().filter(|what| !known.contains(what)) {
             tracing::warn!("{what}"); // PG-456
         }
         let mut leases = self.state().leases;
@@ -526,7 +434,8 @@ impl ActiveConfig {
     pub async fn objections(&self, dynamic: &Map<String, Value>, by: Deadline) -> Objections {
         let local = self.state().local.clone();
         let (settings, warnings) = config::effective(&local, dynamic);
-        let by_agent = warnings.into_iter().map(in_document).chain(left_out(&settings)).collect();
+        let by_agent =
+            warnings.into_iter().map(in_document).chain(settings.slot_errors.clone()).collect();
         let of_postgres = postgres::PostgresSettings::from_config(&local, &settings);
         let by_postgres = self.postgres.parameter_checker.objections(of_postgres, by).await;
         Objections { by_agent, by_postgres }
@@ -685,7 +594,7 @@ mod tests {
     /// Proves PG-248 (the member record until the next start).
     #[test]
     fn a_new_port_is_published_when_it_is_in_force() {
-        let mut local = local(json!({}));
+        let mut local = local();
         for (port, connect, expected) in [
             (None, 5432, 5432),
             (Some(5432), 5432, 5432),
@@ -701,7 +610,7 @@ mod tests {
     /// Proves PG-325 and PG-322 (the default).
     #[test]
     fn the_member_publishes_its_urls() {
-        let mut node = local(json!({}));
+        let mut node = local();
         let (mut settings, _) = config::effective(&node, &Map::new());
         let urls = |node: &Local, settings: &config::Settings| {
             let leases = LeaseLimits { short: false, shortest: 20, longest: None };
@@ -717,7 +626,7 @@ mod tests {
         assert_eq!(urls(&node, &settings), ("postgres://127.0.0.1:5432/app".into(), proxied));
     }
 
-    fn local(restapi: Value) -> Local {
+    fn local() -> Local {
         let document = json!({
             "scope": "demo", "name": "a",
             "restapi": {"listen": "127.0.0.1:8008"},
@@ -731,65 +640,12 @@ mod tests {
                 },
             },
         });
-        let (Value::Object(mut document), Value::Object(restapi)) = (document, restapi) else {
-            panic!("two objects")
-        };
-        config::merge(&mut document, Map::from_iter([("restapi".to_owned(), restapi.into())]));
-        let document = Value::Object(document);
         let environment = [("PATRONI_CONFIGURATION".to_owned(), document.to_string())];
         let loaded =
             config::load(None, &environment.into_iter().collect(), hathi_config::ALL_STORES);
         let (local, warnings) = loaded.unwrap_or_else(|error| panic!("{error}"));
         assert!(warnings.is_empty(), "{warnings:?}");
         local
-    }
-
-    /// Proves REST-291, REST-292, REST-293, REST-294, REST-295, REST-296, REST-302, REST-303, REST-304.
-    /// Proves REST-305, REST-315, REST-363: each key of the section arrives at the server.
-    #[test]
-    fn the_section_arrives_at_the_server() {
-        let plain = local(json!({}));
-        let config = for_api(&plain);
-        assert_eq!(plain.api_url(), "http://127.0.0.1:8008/patroni");
-        assert_eq!(config.listen, "127.0.0.1:8008");
-        assert!(config.credentials.is_none() && config.certfile.is_none());
-        assert!(config.allowlist.is_empty() && !config.allowlist_include_members);
-        assert_eq!(config.verify_client, api::VerifyClient::None);
-        assert_eq!(config.server_tokens, api::ServerTokens::Original);
-        let times = (config.handshake_timeout.as_secs(), config.request_timeout.as_secs());
-        assert_eq!((times, config.request_queue_size, config.max_connections), ((2, 5), 5, 512));
-
-        let full = local(json!({
-            "listen": "a,b:1", "connect_address": "[::1]:2",
-            "authentication": {"username": "u", "password": "dummy"},
-            "certfile": "/c", "keyfile": "/k", "keyfile_password": "dummy-key", "cafile": "/ca",
-            "ciphers": "HIGH", "verify_client": "Required", "allowlist": ["x", "10.0.0.0/8"],
-            "allowlist_include_members": "on", "http_extra_headers": {"A": "b"},
-            "https_extra_headers": {"C": 1}, "server_tokens": "minimal", "request_queue_size": 7,
-            "handshake_timeout": 0, "request_timeout": 8,
-            "max_connections": 99, "unix_socket": "/s", "strict_config": true,
-        }));
-        let config = for_api(&full);
-        assert_eq!(full.api_url(), "https://[::1]:2/patroni");
-        assert!(full.restapi.strict_config);
-        assert_eq!(config.listen, "a,b:1");
-        let credentials = config.credentials.expect("credentials");
-        assert_eq!((credentials.username.as_str(), credentials.password.as_str()), ("u", "dummy"));
-        let file = |path: Option<PathBuf>| path.map(|path| path.display().to_string());
-        assert_eq!(file(config.certfile).as_deref(), Some("/c"));
-        assert_eq!(file(config.keyfile).as_deref(), Some("/k"));
-        assert_eq!(config.keyfile_password.as_deref(), Some("dummy-key"));
-        assert_eq!(file(config.cafile).as_deref(), Some("/ca"));
-        assert_eq!(file(config.unix_socket).as_deref(), Some("/s"));
-        assert_eq!(config.ciphers.as_deref(), Some("HIGH"));
-        assert_eq!(config.verify_client, api::VerifyClient::Required);
-        assert_eq!(config.server_tokens, api::ServerTokens::Minimal);
-        assert_eq!(config.allowlist, ["x", "10.0.0.0/8"]);
-        assert!(config.allowlist_include_members);
-        assert_eq!(config.http_extra_headers, [("A".to_owned(), "b".to_owned())]);
-        assert_eq!(config.https_extra_headers, [("C".to_owned(), "1".to_owned())]);
-        let times = (config.handshake_timeout.as_secs(), config.request_timeout.as_secs());
-        assert_eq!((times, config.request_queue_size, config.max_connections), ((1, 8), 7, 99));
     }
 
     /// Proves HA-113 (what does not promote) and CFG-495: a section that is still there but
@@ -823,7 +679,7 @@ mod tests {
     #[test]
     fn a_damaged_copy_is_not_the_same_as_none() {
         let data = tempfile::tempdir().unwrap();
-        let mut node = local(json!({}));
+        let mut node = local();
         node.postgresql.data_dir = data.path().to_owned();
         assert_eq!(first_document(&node), (Map::new(), ConfigSource::Assumed));
         for (text, basis) in [
@@ -839,18 +695,5 @@ mod tests {
         std::fs::remove_file(data.path().join(DYNAMIC_CONFIG_FILE)).unwrap();
         std::fs::create_dir(data.path().join(DYNAMIC_CONFIG_FILE)).unwrap();
         assert_eq!(first_document(&node).1, ConfigSource::CopyUnreadable);
-    }
-
-    /// Proves CFG-494 (slots): a slot whose declaration cannot be read is not dropped.
-    #[test]
-    fn slots_with_unreadable_declarations_are_kept() {
-        let document = json!({
-            "slots": {"report": {"type": "logical"}, "copy": {"type": "physical"}, "feed": "logical"},
-            "ignore_slots": ["theirs"],
-        });
-        let (settings, _) = config::effective(&local(json!({})), document.as_object().unwrap());
-        let ignored = ignored_slots(&settings);
-        let names: Vec<_> = ignored.iter().filter_map(|slot| slot.name.as_deref()).collect();
-        assert_eq!(names, ["theirs", "report", "feed"], "{ignored:?}");
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of the active configuration without an agent around it: what a new `/config`, and a file that is read
 //! again, change.
 
-use super::active_config::{ActiveConfig, ConfigEffects, for_api, for_watchdog};
+use super::active_config::{ActiveConfig, ConfigEffects, for_watchdog};
 use hathi_api::ApiServer;
 use hathi_config as config;
 use hathi_dcs::Timing;
@@ -53,7 +53,7 @@ async fn scene() -> Scene {
     let (local, _) = config::load(Some(&path), &environment, hathi_config::ALL_STORES).unwrap();
     let dynamic = map(json!({"ttl": 30}));
     let (settings, _) = config::effective(&local, &dynamic);
-    let api = ApiServer::bind(for_api(&local)).await.unwrap();
+    let api = ApiServer::bind(local.restapi.clone()).await.unwrap();
     let dcs = hathi_stores::client(&local.dcs, local.scope.clone(), Timing::default()).unwrap();
     let of_postgres = Arc::new(postgres::PostgresSettings::from_config(&local, &settings));
     let postgres = LocalPostgres::new(of_postgres, PostmasterHooks::default());

@@ -81,7 +81,7 @@ pub async fn run(
     let client = HttpClient::new(&client_settings(&local))?;
     let is_taken = !is_replacement && startup_checks::own_address_answers(&local, &client).await;
     // A socket belongs to the runtime it was bound in.
-    let server = serving.spawn(api::ApiServer::bind(active_config::for_api(&local)));
+    let server = serving.spawn(api::ApiServer::bind(local.restapi.clone()));
     let server = server.await.map_err(|why| system("REST API")(why.into()))??;
     let (events, queue) = Events::new();
 

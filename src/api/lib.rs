@@ -18,8 +18,7 @@
 //! * `render`: fills the status document, and caches the rendered responses. The types of the documents are in
 //!   [`hathi_rest`].
 //! * `metrics`: `/metrics`, and the counters of the server and of the agent behind it.
-//! * [`snapshot`], [`command`], [`settings`]: the interface to the agent. What the API answers
-//!   from, what it asks for, and how it is configured.
+//! * [`snapshot`], [`command`]: the interface to the agent. What the API answers from, and what it asks for.
 //! * `pausing_routers`: the routers for which a switchover waits.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
@@ -31,7 +30,6 @@ mod pausing_routers;
 mod render;
 pub mod routes;
 mod server;
-pub mod settings;
 pub mod snapshot;
 
 #[cfg(test)]
@@ -43,5 +41,4 @@ pub use crate::pausing_routers::PausingRouters;
 pub use crate::server::error::ApiError;
 pub use crate::server::listen::ListenError;
 pub use crate::server::{ApiHandle, ApiServer, inherited, serve};
-pub use settings::{Credentials, RestConfig, ServerTokens, VerifyClient};
 pub use snapshot::{ShownSyncMode, Snapshot};

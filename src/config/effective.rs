@@ -3,7 +3,7 @@
 use super::document::Origins;
 use super::local::LocalDocument;
 use super::postgresql::{
-    ignored_slots, permanent_slots, replica_methods, seconds, shared, use_slots,
+    ReplicaMethods, ignored_slots, permanent_slots, replica_methods, seconds, shared, use_slots,
 };
 use super::reader::{ReadFindings, Reader, is_nothing};
 use super::{
@@ -12,7 +12,9 @@ use super::{
 };
 use hathi_dcs::Timing;
 use hathi_model::cluster_settings::ClusterSettings;
+use hathi_model::settings::{IgnoredSlot, PermanentSlot, SynchronousSettings};
 use serde_json::{Map, Value};
+use std::collections::BTreeMap;
 
 /// The short lease of the examples, which explain it themselves. (docs/quick-lease.md)
 const RECOMMENDED_TTL: u32 = 10;
@@ -67,8 +69,9 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         postgresql.map();
     }
     let wished_timing = timing(root);
-    let standby_cluster = standby_cluster(&root.get("standby_cluster"), &postgresql, local);
-    let synchronous = synchronous_mode(&root.get("synchronous_mode"));
+    let (standby_cluster, standby_methods) =
+        standby_cluster(&root.get("standby_cluster"), &postgresql, local).unzip();
+    let mode = synchronous_mode(&root.get("synchronous_mode"));
     let pause = root.get("pause");
     let pause_is_unclear =
         pause.raw().is_some_and(|value| !is_nothing(value) && boolean(value).is_none());
@@ -78,10 +81,21 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
              is promoted unless an operator asks for it, as during a pause",
         );
     }
-    let (slots, left_alone) =
+    let (declarations, left_alone) =
         permanent_slots(&root.first(&["slots", "permanent_slots", "permanent_replication_slots"]));
-    let mut ignore_slots = ignored_slots(&root.get("ignore_slots"));
-    ignore_slots.extend(left_alone);
+    let ignore_slots = ignored_slots(&root.get("ignore_slots"));
+    let mut ignore_slots: Vec<_> =
+        ignore_slots.iter().chain(&left_alone).map(IgnoredSlot::parse).collect();
+    let (mut slots, mut slot_errors) = (BTreeMap::new(), Vec::new());
+    for (name, declaration) in declarations {
+        match PermanentSlot::parse(&name, &declaration) {
+            Ok(slot) => drop(slots.insert(name, slot)),
+            Err(why) => {
+                slot_errors.push(why);
+                ignore_slots.push(IgnoredSlot { name: Some(name), ..IgnoredSlot::default() });
+            }
+        }
+    }
     let default = ClusterSettings::default();
     let cluster = ClusterSettings {
         maximum_lag_on_failover: root
@@ -112,27 +126,33 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         unknown_slots_ttl: seconds(&root.get("unknown_slots_ttl"), default.unknown_slots_ttl),
         use_slots: use_slots(&postgresql),
     };
-    Settings {
+    let mut settings = Settings {
         timing: wished_timing.adjusted(),
         wished_timing,
         cluster,
-        maximum_lag_on_syncnode: root
-            .get("maximum_lag_on_syncnode")
-            .integer(BaseUnit::None, -1)
-            .unwrap_or(-1),
-        primary_disk_timeout: root.get("primary_disk_timeout").integer_u32(0),
-        // Synchronous mode is off in a standby cluster. (CFG-282)
-        synchronous_mode: match standby_cluster {
-            Some(_) => SynchronousMode::Off,
-            None => synchronous,
+        synchronous: SynchronousSettings {
+            maximum_lag: root
+                .get("maximum_lag_on_syncnode")
+                .integer(BaseUnit::None, -1)
+                .unwrap_or(-1),
+            // Synchronous mode is off in a standby cluster. (CFG-282)
+            mode: if standby_cluster.is_some() { SynchronousMode::Off } else { mode },
+            strict: root.get("synchronous_mode_strict").flag(),
+            node_count: root.get("synchronous_node_count").integer_u32(1),
         },
-        synchronous_mode_strict: root.get("synchronous_mode_strict").flag(),
-        synchronous_node_count: root.get("synchronous_node_count").integer_u32(1),
+        primary_disk_timeout: root.get("primary_disk_timeout").integer_u32(0),
         slots,
+        slot_errors,
         ignore_slots,
         standby_cluster,
         postgresql: shared(&postgresql, local),
+    };
+    if let Some((names, custom)) = standby_methods.flatten() {
+        // PG-121
+        settings.postgresql.create_replica_methods = names;
+        settings.postgresql.replica_methods = custom;
     }
+    settings
 }
 
 /// The greatest `router_pause_timeout` in milliseconds. An operator's request waits twice as long for its outcome.
@@ -205,24 +225,26 @@ fn synchronous_mode(reader: &Reader<'_>) -> SynchronousMode {
             SynchronousMode::Quorum
         }
         Some(value) => match boolean(value) {
-            Some(true) => SynchronousMode::On,
+            Some(true) => SynchronousMode::Priority,
             Some(false) => SynchronousMode::Off,
             None => {
                 reader.warn("is neither true, false nor quorum; true is used, which loses no row");
-                SynchronousMode::On
+                SynchronousMode::Priority
             }
         },
     }
 }
 
-/// Reads `standby_cluster`. Any of host, port and restore_command makes this a standby cluster,
+/// Reads `standby_cluster`, and its own methods of making a replica, if it has any.
+///
+/// Any of host, port and restore_command makes this a standby cluster,
 /// even if its value is unreadable; so does a section that is no mapping. No member is promoted to
 /// primary then. (CFG-277, CFG-495)
 fn standby_cluster<'a>(
     section: &Reader<'_>,
     dynamic: &Reader<'a>,
     local: &Reader<'a>,
-) -> Option<StandbyCluster> {
+) -> Option<(StandbyCluster, Option<ReplicaMethods>)> {
     let Value::Object(_) = section.raw()? else {
         let off =
             section.raw().is_some_and(|value| is_nothing(value) || boolean(value) == Some(false));
@@ -232,7 +254,7 @@ fn standby_cluster<'a>(
                  primary; write host and port below it, or remove it",
             );
         }
-        return (!off).then(StandbyCluster::default);
+        return (!off).then(Default::default);
     };
     let port = section.get("port").integer(BaseUnit::None, 1);
     let methods = section.get("create_replica_methods");
@@ -251,14 +273,11 @@ fn standby_cluster<'a>(
         port: port.and_then(|port| u16::try_from(port).ok()),
         restore_command: given(section.get("restore_command").text()),
         primary_slot_name: section.get("primary_slot_name").text(),
-        create_replica_methods: match methods.is_there() {
-            true => replica_methods(&methods, &section_of),
-            false => Vec::new(),
-        },
         archive_cleanup_command: section.get("archive_cleanup_command").text(),
         recovery_min_apply_delay: section.get("recovery_min_apply_delay").text(),
     };
+    let methods = methods.is_there().then(|| replica_methods(&methods, &section_of));
     let says_something = |key: &str| section.get(key).raw().is_some_and(|value| !is_nothing(value));
     let named = ["host", "port", "restore_command"].into_iter().any(says_something);
-    named.then_some(standby)
+    named.then_some((standby, methods))
 }

@@ -64,12 +64,6 @@ struct Section {
     fields: Vec<(String, String)>,
 }
 
-/// Fields that no module outside of `config` uses by name, and the reasons.
-const USED_OTHERWISE: [(&str, &str, &str); 2] = [
-    ("Postgresql", "create_replica_methods", "Settings::replica_methods returns it"),
-    ("StandbyCluster", "create_replica_methods", "Settings::replica_methods returns it"),
-];
-
 fn sections(source: &str) -> Vec<Section> {
     let mut found: Vec<Section> = Vec::new();
     for line in source.lines() {
@@ -147,14 +141,18 @@ fn every_field_of_the_configuration_is_used() {
         let all = sections.iter().flat_map(|section| &section.fields);
         let holders: Vec<&String> =
             all.filter(|(_, of)| names(of, name)).map(|(holder, _)| holder).collect();
+        // `PostgresSettings` dereferences to `Postgresql`.
+        let name_in_use = if name == "Postgresql" { "PostgresSettings" } else { name };
         let users: Vec<&String> = files
             .iter()
-            .filter(|code| names(code, name) || holders.iter().any(|holder| reads(code, holder)))
+            .filter(|code| {
+                names(code, name)
+                    || names(code, name_in_use)
+                    || holders.iter().any(|holder| reads(code, holder))
+            })
             .collect();
         for (field, _) in fields {
-            let otherwise =
-                USED_OTHERWISE.iter().any(|(of, other, _)| of == name && other == field);
-            if !otherwise && !users.iter().any(|code| reads(code, field)) {
+            if !users.iter().any(|code| reads(code, field)) {
                 unused.insert(format!("{name}::{field}"));
             }
         }

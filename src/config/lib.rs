@@ -68,16 +68,15 @@ pub use effective_values::{EffectiveValue, effective_values, with_overrides};
 pub use emit::{to_flow_yaml, to_sorted_yaml, to_yaml};
 pub use environment::{Environment, is_ours};
 pub use error::{ConfigError, ConfigIssue, IssueSeverity, Origin};
-pub use load::load_program;
-pub use load::{WitnessConfig, load, load_witness, merged};
+pub use hathi_model::settings::{SynchronousMode, WatchdogDriver, WatchdogMode};
+pub use load::{WitnessConfig, load, load_program, load_witness, merged};
 pub use local::{
     Authentication, BasicAuth, BootstrapMethod, BootstrapSection, Credentials, Ctl,
-    CustomBootstrap, Guard, GuardMode, InitdbOption, Local, LogSection, LogType, PostgresqlLocal,
-    RestApi, ServerTokens, Tags, VerifyClient, WatchdogDriver, WatchdogMode, WatchdogSection,
+    CustomBootstrap, Guard, GuardMode, Local, LogSection, LogType, PostgresqlLocal, RestConfig,
+    ServerTokens, Tags, ToolOption, VerifyClient, WatchdogSection,
 };
 pub use log_control::LogControl;
-pub use masking::MASK;
-pub use masking::masked;
+pub use masking::{MASK, masked};
 pub use numbers::{BaseUnit, boolean, integer, parse_size, python_text, size_text};
 pub use parameters::{AGENT_PARAMETERS, RECOVERY_PARAMETERS, shared_value};
 pub use postgresql::LOGIN_OPTIONS;
@@ -90,8 +89,8 @@ pub use sections::{
 };
 pub use services::{ctl as read_ctl, log as read_log};
 pub use settings::{
-    Callbacks, DeltaCopyMode, Parameters, Postgresql, ReplicaMethod, RoleSettings, ServerRole,
-    Settings, StandbyCluster, SynchronousMode,
+    DeltaCopyMode, Parameters, Postgresql, ReplicaMethod, RoleSettings, ServerRole, Settings,
+    StandbyCluster,
 };
 pub use stores::ALL_STORES;
 pub use yaml::is_plain_text;

@@ -2,12 +2,13 @@
 //! changes afterwards.
 
 use super::document::Origins;
-use super::{Address, DcsSection, Listen, Secret};
+use super::{Address, DcsSection, Listen, Secret, WatchdogDriver, WatchdogMode};
 use hathi_dcs::{MemberName, Scope};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// The local configuration of one member.
 #[derive(Clone, Debug, PartialEq)]
@@ -16,7 +17,7 @@ pub struct Local {
     pub name: MemberName,
     /// Namespace and cluster name. (CFG-081, CFG-082)
     pub scope: Scope,
-    pub restapi: RestApi,
+    pub restapi: RestConfig,
     pub ctl: Ctl,
     pub dcs: DcsSection,
     /// `None`: this node never bootstraps a cluster. (CFG-130)
@@ -74,7 +75,7 @@ pub struct BasicAuth {
 
 /// The section `restapi`. (CFG-097 … CFG-108)
 #[derive(Clone, Debug, PartialEq)]
-pub struct RestApi {
+pub struct RestConfig {
     pub listen: Listen,
     /// `listen` unless given.
     pub connect_address: Address,
@@ -85,6 +86,7 @@ pub struct RestApi {
     pub keyfile: Option<PathBuf>,
     pub keyfile_password: Option<Secret>,
     pub cafile: Option<PathBuf>,
+    /// An OpenSSL cipher list. The supported suites in it are offered for TLS 1.2. (REST-492)
     pub ciphers: Option<String>,
     pub verify_client: VerifyClient,
     /// The hosts, addresses and CIDR networks that may send unsafe requests; empty: no restriction.
@@ -92,23 +94,55 @@ pub struct RestApi {
     pub allowlist_include_members: bool,
     /// Headers for every response, in the order given.
     pub http_extra_headers: Vec<(String, String)>,
-    /// Further headers for every response over TLS.
+    /// Further headers for every response over TLS; they override `http_extra_headers`. (REST-302)
     pub https_extra_headers: Vec<(String, String)>,
     pub server_tokens: ServerTokens,
-    /// The backlog of the listening socket. (CFG-106)
+    /// The backlog of the listening socket; at least 1024 is used. (CFG-106, REST-401)
     pub request_queue_size: u32,
-    /// The time limit of a TLS handshake, in seconds; at least 1. (REST-363)
-    pub handshake_timeout: u32,
-    /// The time limit for a client to send a request, and to send the next one, in seconds; at
-    /// least 1. (REST-363)
-    pub request_timeout: u32,
-    /// The limit of connections that are open at the same time; at least 16. (REST-451)
-    pub max_connections: u32,
+    /// The time limit of a TLS handshake. (REST-363)
+    pub handshake_timeout: Duration,
+    /// The time limit for the header, for the body, for progress of each write, and between two requests of one
+    /// connection. (REST-363)
+    pub request_timeout: Duration,
+    /// The limit of open connections. Beyond it, the connection that was idle longest is closed. (REST-451)
+    pub max_connections: usize,
+    /// The interval at which the certificate's files are checked for changes. No key sets it. (REST-453)
+    pub certificate_check: Duration,
     /// Refuse a dynamic configuration that contains unreadable entries. (REST-465)
     pub strict_config: bool,
     /// A Unix socket on which the API listens as well, for the local user that owns the file.
     /// (REST-315)
     pub unix_socket: Option<PathBuf>,
+}
+
+impl RestConfig {
+    /// Returns the section with this address, and the defaults for everything else.
+    pub fn on(listen: Listen) -> Self {
+        let host = listen.hosts.first().cloned().unwrap_or_default();
+        Self {
+            connect_address: Address { host, port: listen.port },
+            listen,
+            authentication: None,
+            certfile: None,
+            keyfile: None,
+            keyfile_password: None,
+            cafile: None,
+            ciphers: None,
+            verify_client: VerifyClient::None,
+            allowlist: Vec::new(),
+            allowlist_include_members: false,
+            http_extra_headers: Vec::new(),
+            https_extra_headers: Vec::new(),
+            server_tokens: ServerTokens::Original,
+            request_queue_size: 5,
+            handshake_timeout: Duration::from_secs(2),
+            request_timeout: Duration::from_secs(5),
+            max_connections: 512,
+            certificate_check: Duration::from_secs(10),
+            strict_config: false,
+            unix_socket: None,
+        }
+    }
 }
 
 /// The requests for which a client needs a certificate. (CFG-102)
@@ -152,7 +186,7 @@ pub struct BootstrapSection {
     pub dcs: Map<String, Value>,
     pub method: BootstrapMethod,
     /// The options of `initdb`, in the order given. (CFG-133, PG-102)
-    pub initdb: Vec<InitdbOption>,
+    pub initdb: Vec<ToolOption>,
     /// A command line. (CFG-135, PG-082)
     pub post_bootstrap: Option<String>,
     /// Lines that the bootstrap adds to `pg_hba.conf`. (CFG-136, PG-107)
@@ -170,7 +204,7 @@ pub enum BootstrapMethod {
 }
 
 /// The section `bootstrap.<method>`. (CFG-134, PG-103 … PG-105)
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct CustomBootstrap {
     pub name: String,
     pub command: String,
@@ -179,15 +213,11 @@ pub struct CustomBootstrap {
     pub keep_existing_recovery_conf: bool,
     pub recovery_conf: Option<BTreeMap<String, String>>,
     /// The other keys, in the order given; the values in Python's spelling. (CFG-027)
-    pub options: Vec<(String, String)>,
+    pub arguments: Vec<(String, String)>,
 }
 
-/// One option of a PostgreSQL tool: `word` becomes `--word`, a pair `--name=value`. (PG-102)
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum InitdbOption {
-    Flag(String),
-    Pair(String, String),
-}
+/// An option on the command line of a PostgreSQL tool: `--name` or `--name=value`. (PG-102)
+pub type ToolOption = (String, Option<String>);
 
 /// The part of `postgresql` that only the local file sets. The keys that the dynamic document may
 /// change are in [`super::Postgresql`]. (section 8, src L)
@@ -250,27 +280,9 @@ pub struct WatchdogSection {
 impl Default for WatchdogSection {
     fn default() -> Self {
         let device = PathBuf::from("/dev/watchdog");
-        let driver = WatchdogDriver::Default;
+        let driver = WatchdogDriver::Linux;
         Self { mode: WatchdogMode::Automatic, device, safety_margin: 5, driver }
     }
-}
-
-/// Requirement for the watchdog.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WatchdogMode {
-    Off,
-    /// Used if the device works.
-    Automatic,
-    /// Without a working device this member cannot become leader.
-    Required,
-}
-
-/// The driver of the watchdog device. (CFG-148)
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum WatchdogDriver {
-    #[default]
-    Default,
-    Testing,
 }
 
 /// The section `guard`, which Patroni does not have: the process that stops PostgreSQL when the

@@ -2,7 +2,7 @@
 
 use super::document::join;
 use super::reader::{Reader, kind};
-use super::{CustomBootstrap, InitdbOption, Parameters, ReplicaMethod, python_text};
+use super::{CustomBootstrap, Parameters, ReplicaMethod, ToolOption, python_text};
 use serde_json::Value;
 
 /// Options of `initdb` that the operator must not set: hathi sets them itself, or they would break
@@ -38,7 +38,7 @@ pub(super) enum Tool {
 /// Reads the options of a tool: a list of words and one-pair mappings, or a mapping (empty values
 /// are left out). For initdb, other forms are read by their probable intention. For pg_basebackup
 /// they are left out, as Patroni does.
-pub(super) fn tool_options(reader: &Reader<'_>, tool: Tool) -> Vec<InitdbOption> {
+pub(super) fn tool_options(reader: &Reader<'_>, tool: Tool) -> Vec<ToolOption> {
     match reader.raw() {
         Some(Value::Object(_)) => {
             reader.entries().iter().filter_map(|(key, value)| pair(key, value, tool)).collect()
@@ -55,7 +55,7 @@ pub(super) fn tool_options(reader: &Reader<'_>, tool: Tool) -> Vec<InitdbOption>
     }
 }
 
-fn item(item: &Reader<'_>, tool: Tool) -> Vec<InitdbOption> {
+fn item(item: &Reader<'_>, tool: Tool) -> Vec<ToolOption> {
     match item.raw() {
         Some(Value::Object(map)) if map.len() > 1 && tool == Tool::Basebackup => {
             item.warn("holds several options and is left out; write each as its own list item");
@@ -67,7 +67,7 @@ fn item(item: &Reader<'_>, tool: Tool) -> Vec<InitdbOption> {
             }
             item.entries().iter().filter_map(|(key, value)| pair(key, value, tool)).collect()
         }
-        Some(Value::String(_)) => item.text().map(InitdbOption::Flag).into_iter().collect(),
+        Some(Value::String(_)) => item.text().map(|name| (name, None)).into_iter().collect(),
         _ => {
             item.warn("is no option and is left out; write its name as text");
             Vec::new()
@@ -75,11 +75,11 @@ fn item(item: &Reader<'_>, tool: Tool) -> Vec<InitdbOption> {
     }
 }
 
-fn pair(key: &str, value: &Reader<'_>, tool: Tool) -> Option<InitdbOption> {
+fn pair(key: &str, value: &Reader<'_>, tool: Tool) -> Option<ToolOption> {
     match value.raw()? {
         Value::Bool(true) if tool == Tool::Initdb => {
             value.warn(format!("is a boolean; write the option alone: - {key}"));
-            Some(InitdbOption::Flag(key.to_owned()))
+            Some((key.to_owned(), None))
         }
         Value::Bool(_) => {
             value.warn(format!(
@@ -92,7 +92,7 @@ fn pair(key: &str, value: &Reader<'_>, tool: Tool) -> Option<InitdbOption> {
             value.warn("is no single value, and the option is left out");
             None
         }
-        _ => Some(InitdbOption::Pair(key.to_owned(), unquoted(&value.text()?))),
+        _ => Some((key.to_owned(), Some(unquoted(&value.text()?)))),
     }
 }
 
@@ -105,9 +105,8 @@ fn unquoted(text: &str) -> String {
 }
 
 /// Leaves out options that the operator must not set, with a warning.
-pub(super) fn refuse(reader: &Reader<'_>, options: &mut Vec<InitdbOption>, forbidden: &[&str]) {
-    options.retain(|option| {
-        let (InitdbOption::Flag(name) | InitdbOption::Pair(name, _)) = option;
+pub(super) fn refuse(reader: &Reader<'_>, options: &mut Vec<ToolOption>, forbidden: &[&str]) {
+    options.retain(|(name, _)| {
         let word = name.split('=').next().unwrap_or(name);
         let refused = forbidden.contains(&word);
         if refused {
@@ -171,29 +170,25 @@ pub(super) fn custom_bootstrap(name: &str, section: &Reader<'_>) -> Option<Custo
         no_params: section.get("no_params").flag(),
         keep_existing_recovery_conf: section.get("keep_existing_recovery_conf").flag(),
         recovery_conf: recovery_conf.is_there().then(|| parameters(&recovery_conf)),
-        options: arguments(section, &own),
+        arguments: arguments(section, &own),
     })
 }
 
 /// Reads one method of making a replica. The command of a custom method defaults to its name.
 /// (PG-123)
 pub(super) fn replica_method(name: &str, section: &Reader<'_>) -> ReplicaMethod {
-    if name == "basebackup" {
-        return ReplicaMethod::Basebackup;
-    }
     let no_params = section.get("no_params").flag();
     let mut own = vec!["command"];
     if no_params {
         own.extend(["no_params", "no_leader", "no_master", "keep_data"]);
     }
-    ReplicaMethod::Custom {
-        name: name.to_owned(),
+    ReplicaMethod {
         command: section.get("command").command().unwrap_or_else(|| name.to_owned()),
         keep_data: section.get("keep_data").flag(),
         no_params,
         // Files for Patroni before 4.0 have the older name. (CFG-042)
         no_leader: section.first(&["no_leader", "no_master"]).flag(),
-        options: arguments(section, &own),
+        arguments: arguments(section, &own),
     }
 }
 

@@ -3,11 +3,12 @@
 use super::options::{REWIND_FORBIDDEN, Tool, parameters, refuse, replica_method, tool_options};
 use super::reader::Reader;
 use super::{
-    Address, Authentication, BaseUnit, Callbacks, Credentials, Environment, Listen, Postgresql,
+    Address, Authentication, BaseUnit, Credentials, Environment, Listen, Postgresql,
     PostgresqlLocal, ReplicaMethod, RoleSettings, ServerRole,
 };
 use crate::DeltaCopyMode;
 use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 /// libpq's options a user may carry. (PG-320)
@@ -180,6 +181,9 @@ pub(super) fn shared(dynamic: &Reader<'_>, local: &Reader<'_>) -> Postgresql {
         ("off", DeltaCopyMode::Off),
         ("required", DeltaCopyMode::Required),
     ];
+    let events = ["on_start", "on_stop", "on_restart", "on_reload", "on_role_change"];
+    let callback = |event: &str| Some((event.to_owned(), callbacks.get(event).callback()?));
+    let (create_replica_methods, replica_methods) = replica_methods(&methods, &pick);
     Postgresql {
         parameters: all,
         recovery_conf,
@@ -206,35 +210,32 @@ pub(super) fn shared(dynamic: &Reader<'_>, local: &Reader<'_>) -> Postgresql {
         krbsrvname: pick("krbsrvname").text(),
         database: pick("database").text().unwrap_or_else(|| "postgres".to_owned()),
         bin_name: bin_name.iter().filter_map(|(k, v)| Some((k.clone(), v.text()?))).collect(),
-        create_replica_methods: replica_methods(&methods, &pick),
+        create_replica_methods,
+        replica_methods,
         basebackup: tool_options(&pick("basebackup"), Tool::Basebackup),
-        rewind,
-        callbacks: Callbacks {
-            on_start: callbacks.get("on_start").callback(),
-            on_stop: callbacks.get("on_stop").callback(),
-            on_restart: callbacks.get("on_restart").callback(),
-            on_reload: callbacks.get("on_reload").callback(),
-            on_role_change: callbacks.get("on_role_change").callback(),
-        },
+        rewind_options: rewind,
+        callbacks: events.into_iter().filter_map(callback).collect(),
         pre_promote: pick("pre_promote").command(),
         before_stop: pick("before_stop").command(),
     }
 }
 
-/// The methods of a list of names; `basebackup` alone if there are none. (CFG-182, PG-121)
+/// The names of methods in their order, and the operator's own methods by name.
+pub(super) type ReplicaMethods = (Vec<String>, BTreeMap<String, ReplicaMethod>);
+
+/// Reads the methods of a list of names; `basebackup` alone if there are none. (CFG-182, PG-121)
 pub(super) fn replica_methods<'a>(
     names: &Reader<'_>,
     section_of: &dyn Fn(&str) -> Reader<'a>,
-) -> Vec<ReplicaMethod> {
-    let names = names.names();
+) -> ReplicaMethods {
+    let mut names = names.names();
     if names.is_empty() {
-        return vec![ReplicaMethod::Basebackup];
+        names.push("basebackup".to_owned());
     }
-    let method = |name: &String| match name.as_str() {
-        "basebackup" => ReplicaMethod::Basebackup,
-        other => replica_method(other, &section_of(other)),
-    };
-    names.iter().map(method).collect()
+    let custom = names.iter().filter(|name| *name != "basebackup");
+    let custom =
+        custom.map(|name| (name.clone(), replica_method(name, &section_of(name)))).collect();
+    (names, custom)
 }
 
 /// `use_slots`: the dynamic document's alone, on unless switched off. (CFG-181, CFG-033)

@@ -3,12 +3,13 @@
 use super::options::{INITDB_FORBIDDEN, Tool, custom_bootstrap, refuse, tool_options};
 use super::reader::Reader;
 use super::{
-    Address, BaseUnit, BasicAuth, BootstrapMethod, BootstrapSection, Ctl, Guard, GuardMode,
-    LogSection, LogType, RestApi, ServerTokens, Tags, VerifyClient, WatchdogDriver, WatchdogMode,
+    BaseUnit, BasicAuth, BootstrapMethod, BootstrapSection, Ctl, Guard, GuardMode, LogSection,
+    LogType, RestConfig, ServerTokens, Tags, VerifyClient, WatchdogDriver, WatchdogMode,
     WatchdogSection,
 };
 use hathi_dcs::MemberName;
 use serde_json::{Map, Value, json};
+use std::time::Duration;
 use tracing::Level;
 
 /// Refuses a Citus group. Its nodes have their keys at another place in the DCS, where this node
@@ -25,16 +26,15 @@ pub(super) fn citus(section: &Reader<'_>) {
     }
 }
 
-pub(super) fn restapi(section: &Reader<'_>) -> Option<RestApi> {
+pub(super) fn restapi(section: &Reader<'_>) -> Option<RestConfig> {
     let listen = section.get("listen").listen(None);
     let connect = section.get("connect_address");
     let port = listen.as_ref().map(|listen| listen.port);
-    let connect_address = match connect.is_given() {
-        true => connect.address(port),
-        false => listen.as_ref().map(|listen| {
-            let host = listen.hosts.first().cloned().unwrap_or_default();
-            Address { host, port: listen.port }
-        }),
+    let connect_address = connect.is_given().then(|| connect.address(port));
+    let default = RestConfig::on(listen?);
+    let seconds = |key: &str, default: Duration| {
+        let seconds = section.get(key).integer_u32(default.as_secs() as u32);
+        Duration::from_secs(seconds.max(1).into())
     };
     let headers = |key: &str| -> Vec<(String, String)> {
         let entries = section.get(key).entries();
@@ -50,9 +50,8 @@ pub(super) fn restapi(section: &Reader<'_>) -> Option<RestApi> {
         ("minimal", ServerTokens::Minimal),
         ("productonly", ServerTokens::ProductOnly),
     ];
-    Some(RestApi {
-        listen: listen?,
-        connect_address: connect_address?,
+    Some(RestConfig {
+        connect_address: connect_address.unwrap_or(Some(default.connect_address))?,
         authentication: basic_auth(&section.get("authentication")),
         certfile: section.get("certfile").file(),
         keyfile: section.get("keyfile").file(),
@@ -65,17 +64,23 @@ pub(super) fn restapi(section: &Reader<'_>) -> Option<RestApi> {
         http_extra_headers: headers("http_extra_headers"),
         https_extra_headers: headers("https_extra_headers"),
         server_tokens: section.get("server_tokens").word(&tokens).unwrap_or_default(),
-        request_queue_size: section.get("request_queue_size").integer_u32(5),
-        handshake_timeout: section.get("handshake_timeout").integer_u32(2).max(1),
-        request_timeout: section.get("request_timeout").integer_u32(5).max(1),
-        max_connections: section.get("max_connections").integer_u32(512).max(16),
+        request_queue_size: section
+            .get("request_queue_size")
+            .integer_u32(default.request_queue_size),
+        handshake_timeout: seconds("handshake_timeout", default.handshake_timeout),
+        request_timeout: seconds("request_timeout", default.request_timeout),
+        max_connections: section
+            .get("max_connections")
+            .integer_u32(default.max_connections as u32)
+            .max(16) as usize,
         strict_config: section.get("strict_config").flag(),
         unix_socket: section.get("unix_socket").file(),
+        ..default
     })
 }
 
 /// Reads the section `ctl`. What it lacks is taken from `restapi`, if there is one.
-pub fn ctl(section: &Reader<'_>, restapi: Option<&RestApi>) -> Ctl {
+pub fn ctl(section: &Reader<'_>, restapi: Option<&RestConfig>) -> Ctl {
     let own = basic_auth(&section.get("authentication"));
     let cacert = section.get("cacert").file();
     let (insecure, certfile) = (section.get("insecure").boolean(), section.get("certfile").file());
@@ -158,7 +163,7 @@ pub(super) fn watchdog(section: &Reader<'_>) -> WatchdogSection {
         ("required", Required),
         ("require", Required),
     ];
-    let drivers = [("default", WatchdogDriver::Default), ("testing", WatchdogDriver::Testing)];
+    let drivers = [("default", WatchdogDriver::Linux), ("testing", WatchdogDriver::Testing)];
     let mode = section.get("mode");
     let unset = if mode.is_there() { Off } else { default.mode };
     let margin = section.get("safety_margin").integer(BaseUnit::None, -1);

@@ -1,17 +1,17 @@
 //! The settings in force: the dynamic document, and the local configuration where it takes
 //! precedence.
 
-use super::InitdbOption;
+use super::ToolOption;
 use hathi_dcs::Timing;
 use hathi_model::cluster_settings::ClusterSettings;
-use serde_json::{Map, Value};
+use hathi_model::settings::{IgnoredSlot, PermanentSlot, SynchronousSettings};
 use std::collections::BTreeMap;
 
 /// PostgreSQL parameters: the names in lower case, the values as they are written to the file.
 /// (CFG-027)
 pub type Parameters = BTreeMap<String, String>;
 
-/// The settings in force. [`super::effective`] makes them anew at each change of the dynamic
+/// The settings in force. [`super::effective`] makes them again at each change of the dynamic
 /// document.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
@@ -22,33 +22,21 @@ pub struct Settings {
     pub wished_timing: Timing,
     /// The settings that the HA loop uses as they are.
     pub cluster: ClusterSettings,
-    /// Bytes; zero or less: off. (CFG-264)
-    pub maximum_lag_on_syncnode: i64,
     /// The time limit for a test write to the data directory, in seconds; 0: the disk is not
     /// checked. (HA-314, CFG-491)
     pub primary_disk_timeout: u32,
-    /// Off in a standby cluster. (CFG-268, CFG-282)
-    pub synchronous_mode: SynchronousMode,
-    /// Commits wait even if there is no synchronous standby. (CFG-269)
-    pub synchronous_mode_strict: bool,
-    /// Wanted number of synchronous standbys. (CFG-270)
-    pub synchronous_node_count: u32,
-    /// The permanent slots by name, with their options as JSON. (CFG-275)
-    pub slots: Map<String, Value>,
-    /// Slots that hathi must not touch, as JSON objects to match. (CFG-276)
-    pub ignore_slots: Vec<Value>,
+    /// The mode is off in a standby cluster. (CFG-282)
+    pub synchronous: SynchronousSettings,
+    /// The permanent slots by name. (CFG-275)
+    pub slots: BTreeMap<String, PermanentSlot>,
+    /// What is wrong with the other entries of `slots`; one line each. (PG-269)
+    pub slot_errors: Vec<String>,
+    /// Slots that hathi must not touch: those of `ignore_slots`, and those whose declaration cannot be read, because
+    /// it is unknown whether the existing slot matches the declaration. (CFG-276, CFG-494)
+    pub ignore_slots: Vec<IgnoredSlot>,
     /// The source of a standby cluster; `None` in a normal cluster. (CFG-277)
     pub standby_cluster: Option<StandbyCluster>,
     pub postgresql: Postgresql,
-}
-
-/// The value of `synchronous_mode`. (CFG-268)
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum SynchronousMode {
-    #[default]
-    Off,
-    On,
-    Quorum,
 }
 
 /// The source that a standby cluster follows. (CFG-277 … CFG-279)
@@ -60,8 +48,6 @@ pub struct StandbyCluster {
     pub restore_command: Option<String>,
     /// The slot on the remote primary; `None`: no slot is used. (PG-215)
     pub primary_slot_name: Option<String>,
-    /// Empty: the methods of `postgresql` apply. (PG-121)
-    pub create_replica_methods: Vec<ReplicaMethod>,
     pub archive_cleanup_command: Option<String>,
     pub recovery_min_apply_delay: Option<String>,
 }
@@ -112,13 +98,17 @@ pub struct Postgresql {
     pub database: String,
     /// The names of PostgreSQL's programs, if they differ from the usual ones. (CFG-167)
     pub bin_name: BTreeMap<String, String>,
-    /// The methods in the order in which they are tried; never empty. (CFG-182, PG-121)
-    pub create_replica_methods: Vec<ReplicaMethod>,
+    /// The names of the methods, in the order in which they are tried; never empty. Those of `standby_cluster` take
+    /// precedence. (CFG-182, PG-121)
+    pub create_replica_methods: Vec<String>,
+    /// Those methods by name, except `basebackup`, which is built in.
+    pub replica_methods: BTreeMap<String, ReplicaMethod>,
     /// The options of pg_basebackup, in the order given. (CFG-184, PG-127)
-    pub basebackup: Vec<InitdbOption>,
+    pub basebackup: Vec<ToolOption>,
     /// Further options of pg_rewind, in the order given. (CFG-422, PG-393)
-    pub rewind: Vec<InitdbOption>,
-    pub callbacks: Callbacks,
+    pub rewind_options: Vec<ToolOption>,
+    /// Command lines by event, such as `on_start`; the agent does not wait for them. (CFG-185, PG-083)
+    pub callbacks: BTreeMap<String, String>,
     /// Command lines that run before a promotion and before a stop. (CFG-186, PG-080, PG-081)
     pub pre_promote: Option<String>,
     pub before_stop: Option<String>,
@@ -176,58 +166,18 @@ pub struct RoleSettings {
     pub pg_ident: Vec<String>,
 }
 
-/// A method of making a replica's data directory. (CFG-183, PG-123)
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ReplicaMethod {
-    /// pg_basebackup from the leader or from another member.
-    Basebackup,
-    /// A command of the operator.
-    Custom {
-        name: String,
-        command: String,
-        /// Keep what is in the data directory.
-        keep_data: bool,
-        /// Pass only the keys of the method's section to the command.
-        no_params: bool,
-        /// The method works without a running server to copy from.
-        no_leader: bool,
-        /// All other keys of the method's section, and `no_leader` and `keep_data` as given, in the
-        /// order of the file.
-        options: Vec<(String, String)>,
-    },
-}
-
-/// Command lines that run after an event; the agent does not wait for them. (CFG-185, PG-083)
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Callbacks {
-    pub on_start: Option<String>,
-    pub on_stop: Option<String>,
-    pub on_restart: Option<String>,
-    pub on_reload: Option<String>,
-    pub on_role_change: Option<String>,
-}
-
-impl Settings {
-    /// The methods of copying a data directory in this cluster, in the order in which they are
-    /// tried. (PG-121)
-    pub fn replica_methods(&self) -> &[ReplicaMethod] {
-        match &self.standby_cluster {
-            Some(standby) if !standby.create_replica_methods.is_empty() => {
-                &standby.create_replica_methods
-            }
-            Some(_) | None => &self.postgresql.create_replica_methods,
-        }
-    }
-}
-
-impl ReplicaMethod {
-    /// True if the method works without a running server to copy from. (PG-122)
-    pub fn no_leader(&self) -> bool {
-        match self {
-            Self::Basebackup => false,
-            Self::Custom { no_leader, .. } => *no_leader,
-        }
-    }
+/// A command of the operator that makes a replica's data directory. (CFG-183, PG-123)
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplicaMethod {
+    pub command: String,
+    /// Keep what is in the data directory.
+    pub keep_data: bool,
+    /// Pass only the keys of the method's section to the command.
+    pub no_params: bool,
+    /// The method works without a running server to copy from. (PG-122)
+    pub no_leader: bool,
+    /// The keys of the method's section that are passed to the command, in the order of the file.
+    pub arguments: Vec<(String, String)>,
 }
 
 /// `postgresql.delta_copy`: whether existing data are brought up to date by the pages that changed. (CFG-511)

@@ -6,6 +6,7 @@ mod reference;
 mod sources;
 
 use super::*;
+use hathi_model::settings::IgnoredSlot;
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 use std::io::Write;
@@ -86,7 +87,7 @@ fn the_smallest_file_and_its_defaults() {
         (pg.pg_ctl_timeout, pg.database.as_str(), pg.use_pg_rewind),
         (60, "postgres", false)
     );
-    assert_eq!(pg.create_replica_methods, [ReplicaMethod::Basebackup]);
+    assert_eq!(pg.create_replica_methods, ["basebackup"]);
 }
 
 /// Proves CFG-098, CFG-161 and CFG-469: an empty address, as templates leave it, is the one to listen on. An empty
@@ -280,14 +281,13 @@ fn odd_shapes_mean_what_they_mean_to_patroni() {
         json!({}),
     );
     let pg = &got.postgresql;
-    let [ReplicaMethod::Custom { command, .. }, ReplicaMethod::Basebackup] =
-        &pg.create_replica_methods[..]
-    else {
-        panic!("{:?}", pg.create_replica_methods)
-    };
-    assert_eq!(command, "fetch");
-    let checkpoint = InitdbOption::Pair("checkpoint".into(), "fast".into());
-    assert_eq!(pg.basebackup, [InitdbOption::Flag("verbose".into()), checkpoint]);
+    assert_eq!(pg.create_replica_methods, ["wal_g", "basebackup"]);
+    assert_eq!(
+        (pg.replica_methods.len(), pg.replica_methods["wal_g"].command.as_str()),
+        (1, "fetch")
+    );
+    let checkpoint = ("checkpoint".into(), Some("fast".into()));
+    assert_eq!(pg.basebackup, [("verbose".into(), None), checkpoint]);
     assert_eq!(pg.pg_hba, ["local all all peer", "host all all 10.1.0.0/16 scram-sha-256"]);
     // The command fails, and so does each promotion: no member is promoted without the requested
     // fencing.
@@ -301,8 +301,8 @@ fn odd_shapes_mean_what_they_mean_to_patroni() {
     }}));
     let bootstrap = local.bootstrap.unwrap();
     assert_eq!(bootstrap.method, BootstrapMethod::Initdb);
-    let pair = |name: &str, value: &str| InitdbOption::Pair(name.into(), value.into());
-    let checksums = InitdbOption::Flag("data-checksums".into());
+    let pair = |name: &str, value: &str| (name.to_owned(), Some(value.to_owned()));
+    let checksums = ("data-checksums".into(), None);
     assert_eq!(bootstrap.initdb, [checksums, pair("encoding", "UTF8"), pair("k", "v")]);
     let (local, _) = loaded(json!({"restapi": {"connect_address": "pg7.example"}}));
     assert_eq!(local.restapi.connect_address.to_string(), "pg7.example:8008");
@@ -807,7 +807,10 @@ fn services() {
     assert_eq!(local.restapi.verify_client, VerifyClient::Required);
     assert_eq!(local.restapi.server_tokens, ServerTokens::ProductOnly);
     assert_eq!(local.restapi.request_queue_size, 10);
-    assert_eq!((local.restapi.handshake_timeout, local.restapi.request_timeout), (1, 9));
+    assert_eq!(
+        (local.restapi.handshake_timeout.as_secs(), local.restapi.request_timeout.as_secs()),
+        (1, 9)
+    );
     assert_eq!((local.watchdog.mode, local.watchdog.safety_margin), (WatchdogMode::Off, -1));
     assert_eq!(local.guard.mode, GuardMode::Off);
     let (local, warnings) = loaded(json!({"watchdog": {"mode": "nonsense"}}));
@@ -842,15 +845,15 @@ fn bootstrap() {
     assert_eq!(
         bootstrap.initdb,
         [
-            InitdbOption::Pair("encoding".into(), "UTF8".into()),
-            InitdbOption::Flag("data-checksums".into()),
-            InitdbOption::Pair("locale".into(), "C.UTF-8".into()),
+            ("encoding".into(), Some("UTF8".into())),
+            ("data-checksums".into(), None),
+            ("locale".into(), Some("C.UTF-8".into())),
         ]
     );
     assert_eq!(bootstrap.post_bootstrap.as_deref(), Some("/p x"));
     let BootstrapMethod::Custom(custom) = bootstrap.method else { panic!("not custom") };
     assert!(custom.no_params && !custom.keep_existing_recovery_conf);
-    assert_eq!(custom.options, [("fast".into(), "True".into()), ("n".into(), "5".into())]);
+    assert_eq!(custom.arguments, [("fast".into(), "True".into()), ("n".into(), "5".into())]);
     assert_eq!(custom.recovery_conf.unwrap()["restore_command"], "cp");
 }
 
@@ -892,7 +895,7 @@ fn parameters_are_merged_and_checked() {
 /// Proves PG-393: hathi sets some options of pg_rewind itself; the others arrive.
 #[test]
 fn options_of_pg_rewind() {
-    let progress = InitdbOption::Flag("progress".into());
+    let progress = ("progress".into(), None);
     for name in [
         "target-pgdata",
         "source-pgdata",
@@ -909,12 +912,12 @@ fn options_of_pg_rewind() {
     ] {
         let rewind = json!({"postgresql": {"rewind": [name, "progress"]}});
         let (got, warnings) = settings(json!({}), rewind);
-        assert_eq!(got.postgresql.rewind, std::slice::from_ref(&progress), "{name}");
+        assert_eq!(got.postgresql.rewind_options, std::slice::from_ref(&progress), "{name}");
         assert!(warnings.iter().any(|line| line.contains(name)), "{name}: {warnings:?}");
     }
     let rewind = json!({"postgresql": {"rewind": [{"sync-method": "fsync"}, {"dry-run": "x"}]}});
     let (got, _) = settings(json!({}), rewind);
-    assert_eq!(got.postgresql.rewind, [InitdbOption::Pair("sync-method".into(), "fsync".into())]);
+    assert_eq!(got.postgresql.rewind_options, [("sync-method".into(), Some("fsync".into()))]);
 }
 
 /// Proves CFG-034: lists and sections of the node replace those of the cluster as a whole.
@@ -933,18 +936,12 @@ fn local_values_win_whole() {
         (pg.pg_hba.as_slice(), pg.pg_ident.as_slice()),
         (&["local".into()][..], &["i".into()][..])
     );
-    assert_eq!(
-        (pg.callbacks.on_start.as_deref(), pg.callbacks.on_stop.as_deref()),
-        (None, Some("l"))
-    );
+    assert_eq!(pg.callbacks, [("on_stop".into(), "l".into())].into());
     assert!(pg.use_pg_rewind && got.cluster.use_slots);
-    let ReplicaMethod::Custom { command, no_leader, options, .. } = &pg.create_replica_methods[0]
-    else {
-        panic!("not custom")
-    };
+    let ReplicaMethod { command, no_leader, arguments, .. } = &pg.replica_methods["wal_e"];
     assert_eq!((command.as_str(), *no_leader), ("restore", true));
-    assert_eq!(options[1], ("threads".into(), "4".into()));
-    assert_eq!(pg.create_replica_methods[1], ReplicaMethod::Basebackup);
+    assert_eq!(arguments[1], ("threads".into(), "4".into()));
+    assert_eq!(pg.create_replica_methods, ["wal_e", "basebackup"]);
 }
 
 /// Proves CFG-042, PG-122: files for Patroni before 4.0 say `no_master` where newer ones say `no_leader`. A
@@ -959,11 +956,8 @@ fn a_method_without_a_leader_has_an_older_name() {
     ] {
         let section = json!({"create_replica_method": ["from_archive"], "from_archive": method});
         let (got, warnings) = settings(json!({"postgresql": section}), json!({"ttl": 30}));
-        let ReplicaMethod::Custom { no_leader, options, .. } =
-            &got.postgresql.create_replica_methods[0]
-        else {
-            panic!("not custom: {method}")
-        };
+        let ReplicaMethod { no_leader, arguments: options, .. } =
+            &got.postgresql.replica_methods["from_archive"];
         let names: Vec<&str> = options.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!((*no_leader, names), (works_alone, arguments), "{method}");
         assert!(warnings.is_empty(), "{method}: {warnings:?}");
@@ -981,7 +975,7 @@ fn dynamic_values() {
     );
     let t = got.timing;
     assert_eq!((t.ttl, t.loop_wait, t.retry_timeout), (20, 1, 9));
-    assert_eq!(got.synchronous_mode, SynchronousMode::Quorum);
+    assert_eq!(got.synchronous.mode, SynchronousMode::Quorum);
     assert!(got.cluster.pause && got.cluster.check_timeline && !got.cluster.failsafe_mode);
     assert_eq!(got.cluster.maximum_lag_on_failover, 1_048_576);
     assert_eq!((got.cluster.primary_start_timeout, got.cluster.member_slots_ttl), (7, 1800));
@@ -994,7 +988,7 @@ fn dynamic_values() {
         json!({"synchronous_mode": true, "standby_cluster": {"host": "h", "port": "5433"},
                "slots": {"s": {"type": "physical"}}}),
     );
-    assert_eq!(got.synchronous_mode, SynchronousMode::Off);
+    assert_eq!(got.synchronous.mode, SynchronousMode::Off);
     assert_eq!(got.standby_cluster.unwrap().port, Some(5433));
     assert!(got.slots.contains_key("s"));
 }
@@ -1045,8 +1039,8 @@ fn values_that_are_no_text_are_left_out() {
         let (got, warnings) = settings(file, dynamic);
         let pg = &got.postgresql;
         assert_eq!(pg.pg_hba, ["local all all peer", "host all all 10.2.0.0/16 reject"]);
-        assert!(pg.pg_ident.is_empty() && pg.callbacks.on_stop.is_none());
-        assert_eq!(pg.callbacks.on_start.as_deref(), Some("/bin/true"));
+        assert!(pg.pg_ident.is_empty() && !pg.callbacks.contains_key("on_stop"));
+        assert_eq!(pg.callbacks["on_start"], "/bin/true");
         assert_eq!(pg.pre_promote.as_deref(), Some(r#"["/bin/true"]"#), "no promotion without it");
         let mut told = warnings;
         told.extend(of_file.iter().map(ToString::to_string));
@@ -1088,10 +1082,21 @@ fn an_entry_that_cannot_be_read_costs_nothing_else() {
     }
     let (got, _) =
         settings(json!({}), json!({"slots": ["feed", {"name": "copy"}], "ignore_slots": "x"}));
-    assert_eq!(
-        got.ignore_slots,
-        [json!({"name": "x"}), json!({"name": "feed"}), json!({"name": "copy"})]
-    );
+    let named = |name: &str| IgnoredSlot { name: Some(name.to_owned()), ..IgnoredSlot::default() };
+    assert_eq!(got.ignore_slots, ["x", "feed", "copy"].map(named));
+}
+
+/// Proves CFG-494 (slots): a slot whose declaration cannot be read is not dropped.
+#[test]
+fn slots_with_unreadable_declarations_are_kept() {
+    let document = json!({
+        "slots": {"report": {"type": "logical"}, "copy": {"type": "physical"}, "feed": "logical"},
+        "ignore_slots": ["theirs"],
+    });
+    let (got, _) = settings(json!({}), document);
+    let names: Vec<_> = got.ignore_slots.iter().filter_map(|slot| slot.name.as_deref()).collect();
+    assert_eq!(names, ["theirs", "report", "feed"], "{:?}", got.ignore_slots);
+    assert_eq!((got.slots.len(), got.slot_errors.len()), (1, 2));
 }
 
 /// Proves CFG-495: entries that decide which member may write are read the safe way.
@@ -1116,14 +1121,14 @@ fn unreadable_modes_are_read_the_safe_way() {
         assert!(!follows || section["host"].is_array() || !warnings.is_empty(), "{section}");
     }
     for (value, mode) in [
-        (json!("strict"), SynchronousMode::On),
-        (json!({"enabled": true}), SynchronousMode::On),
+        (json!("strict"), SynchronousMode::Priority),
+        (json!({"enabled": true}), SynchronousMode::Priority),
         (json!(" quorum"), SynchronousMode::Quorum),
         (json!(""), SynchronousMode::Off),
         (json!("no"), SynchronousMode::Off),
     ] {
         let (got, _) = settings(json!({}), json!({"synchronous_mode": value}));
-        assert_eq!(got.synchronous_mode, mode, "{value}");
+        assert_eq!(got.synchronous.mode, mode, "{value}");
     }
     for (value, pause, unclear) in [
         (json!("ture"), false, true),
@@ -1159,6 +1164,59 @@ fn exhibitor_beside_hosts_is_reported() {
     let (_, warnings) = loaded(json!({"raft": null, "zookeeper": section}));
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     assert!(warnings[0].contains("zookeeper.exhibitor: has no effect"), "{warnings:?}");
+}
+
+/// Proves REST-291, REST-292, REST-293, REST-294, REST-295, REST-296, REST-302, REST-303, REST-304.
+/// Proves REST-305, REST-315, REST-363: each key of the section arrives in the settings of the server.
+#[test]
+fn the_keys_of_restapi_are_read() {
+    let rest = |section: Value| {
+        let (local, warnings) = loaded(json!({"restapi": section}));
+        assert!(warnings.is_empty(), "{warnings:?}");
+        local
+    };
+    let plain = rest(json!({"connect_address": null}));
+    let config = plain.restapi.clone();
+    assert_eq!(plain.api_url(), "http://10.0.0.1:8008/patroni");
+    assert_eq!(config.listen.to_string(), "10.0.0.1:8008");
+    assert!(config.authentication.is_none() && config.certfile.is_none());
+    assert!(config.allowlist.is_empty() && !config.allowlist_include_members);
+    assert_eq!(config.verify_client, VerifyClient::None);
+    assert_eq!(config.server_tokens, ServerTokens::Original);
+    let times = (config.handshake_timeout.as_secs(), config.request_timeout.as_secs());
+    assert_eq!((times, config.request_queue_size, config.max_connections), ((2, 5), 5, 512));
+
+    let full = rest(json!({
+        "listen": "a,b:1", "connect_address": "[::1]:2",
+        "authentication": {"username": "u", "password": "dummy"},
+        "certfile": "/c", "keyfile": "/k", "keyfile_password": "dummy-key", "cafile": "/ca",
+        "ciphers": "HIGH", "verify_client": "Required", "allowlist": ["x", "10.0.0.0/8"],
+        "allowlist_include_members": "on", "http_extra_headers": {"A": "b"},
+        "https_extra_headers": {"C": 1}, "server_tokens": "minimal", "request_queue_size": 7,
+        "handshake_timeout": 0, "request_timeout": 8,
+        "max_connections": 99, "unix_socket": "/s", "strict_config": true,
+    }));
+    let config = full.restapi.clone();
+    assert_eq!(full.api_url(), "https://[::1]:2/patroni");
+    assert!(full.restapi.strict_config);
+    assert_eq!(config.listen.to_string(), "a,b:1");
+    let credentials = config.authentication.expect("credentials");
+    assert_eq!((credentials.username.as_str(), credentials.password.expose()), ("u", "dummy"));
+    let file = |path: Option<std::path::PathBuf>| path.map(|path| path.display().to_string());
+    assert_eq!(file(config.certfile).as_deref(), Some("/c"));
+    assert_eq!(file(config.keyfile).as_deref(), Some("/k"));
+    assert_eq!(config.keyfile_password.as_ref().map(Secret::expose), Some("dummy-key"));
+    assert_eq!(file(config.cafile).as_deref(), Some("/ca"));
+    assert_eq!(file(config.unix_socket).as_deref(), Some("/s"));
+    assert_eq!(config.ciphers.as_deref(), Some("HIGH"));
+    assert_eq!(config.verify_client, VerifyClient::Required);
+    assert_eq!(config.server_tokens, ServerTokens::Minimal);
+    assert_eq!(config.allowlist, ["x", "10.0.0.0/8"]);
+    assert!(config.allowlist_include_members);
+    assert_eq!(config.http_extra_headers, [("A".to_owned(), "b".to_owned())]);
+    assert_eq!(config.https_extra_headers, [("C".to_owned(), "1".to_owned())]);
+    let times = (config.handshake_timeout.as_secs(), config.request_timeout.as_secs());
+    assert_eq!((times, config.request_queue_size, config.max_connections), ((1, 8), 7, 99));
 }
 
 /// Proves CFG-042.

@@ -50,7 +50,7 @@ pub struct HaSettings {
     /// (CFG-151)
     pub sync_priority: i64,
     /// This cluster follows another one. (section 15 of ha-loop.md)
-    pub standby_cluster: Option<StandbyCluster>,
+    pub standby_cluster: Option<RemotePrimary>,
     /// The dynamic configuration asks for a `ttl` below Patroni's minimum, and this DCS supports
     /// such a lease. It is in force only while every member reports the same. (HA-324)
     #[serde(default)]
@@ -243,13 +243,13 @@ impl IgnoredSlot {
 
 /// The address of the remote primary. (HA-110, HA-115)
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StandbyCluster {
+pub struct RemotePrimary {
     /// `postgres://host:port/database`, several hosts separated by commas; `None`: only from the
     /// archive.
     pub conn_url: Option<String>,
 }
 
-impl StandbyCluster {
+impl RemotePrimary {
     /// The remote primary as a server to follow. (HA-110)
     pub fn remote(&self) -> Upstream {
         Upstream {
@@ -259,6 +259,27 @@ impl StandbyCluster {
             alias: false,
         }
     }
+}
+
+/// `watchdog.mode`. (HA-170, CFG-145)
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum WatchdogMode {
+    Off,
+    /// Used if it works.
+    #[default]
+    Automatic,
+    /// A node on which the watchdog does not work never leads.
+    Required,
+}
+
+/// `watchdog.driver`. (CFG-148)
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum WatchdogDriver {
+    #[default]
+    Linux,
+    /// An ordinary file or a named pipe that a test reads: `Ctimeout=<seconds>` and a line feed
+    /// instead of the ioctl, then the same bytes as the device gets.
+    Testing,
 }
 
 /// The version in the member record: the version of Patroni whose records and behaviour this agent

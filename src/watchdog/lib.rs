@@ -14,6 +14,7 @@ mod linux;
 #[cfg(test)]
 mod tests;
 
+pub use hathi_model::settings::{WatchdogDriver, WatchdogMode};
 pub use linux::LinuxDriver;
 
 use hathi_dcs::{Millis, Timing};
@@ -23,32 +24,11 @@ use parking_lot::{Mutex, MutexGuard};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// `watchdog.mode`. (HA-170, CFG-145)
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum WatchdogMode {
-    Off,
-    /// Used if it works.
-    #[default]
-    Automatic,
-    /// A node on which the watchdog does not work never leads.
-    Required,
-}
-
-/// `watchdog.driver`. (CFG-148)
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum DriverKind {
-    #[default]
-    Linux,
-    /// An ordinary file or a named pipe that a test reads: `Ctimeout=<seconds>` and a line feed
-    /// instead of the ioctl, then the same bytes as the device gets.
-    Testing,
-}
-
 /// Section `watchdog`, and the times of the HA loop that it has to fit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchdogSettings {
     pub mode: WatchdogMode,
-    pub driver: DriverKind,
+    pub driver: WatchdogDriver,
     pub device: PathBuf,
     /// Seconds between the reset of the machine and the end of the leader lock; -1: half of ttl.
     pub safety_margin: i32,

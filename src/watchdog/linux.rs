@@ -1,6 +1,6 @@
 //! The kernel's watchdog device, and the file or pipe that replaces it in tests. (CFG-146, CFG-148)
 
-use crate::{Device, Driver, DriverKind, WatchdogSettings};
+use crate::{Device, Driver, WatchdogDriver, WatchdogSettings};
 use rustix::fs::{Access, access};
 use rustix::ioctl::{Getter, Updater, ioctl, opcode};
 use std::ffi::c_int;
@@ -37,8 +37,8 @@ impl Driver for LinuxDriver {
             .open(&settings.device)
             .map_err(|why| format!("{path}: {why}"))?;
         match settings.driver {
-            DriverKind::Testing => Ok(Box::new(TestDevice { file, timeout: 60 })),
-            DriverKind::Linux => match KernelDevice::support(&file) {
+            WatchdogDriver::Testing => Ok(Box::new(TestDevice { file, timeout: 60 })),
+            WatchdogDriver::Linux => match KernelDevice::support(&file) {
                 Ok(options) => Ok(Box::new(KernelDevice { file, options })),
                 Err(why) => {
                     // The countdown began when the device was opened.
@@ -57,8 +57,10 @@ impl Driver for LinuxDriver {
     /// Reads the state from `/sys`, if the kernel was built to provide it.
     fn counts_on(&self, settings: &WatchdogSettings) -> bool {
         match settings.driver {
-            DriverKind::Testing => false,
-            DriverKind::Linux => state_of(&settings.device).is_some_and(|state| state == "active"),
+            WatchdogDriver::Testing => false,
+            WatchdogDriver::Linux => {
+                state_of(&settings.device).is_some_and(|state| state == "active")
+            }
         }
     }
 }

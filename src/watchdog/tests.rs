@@ -87,7 +87,7 @@ impl Device for ModelDriver {
 fn settings(mode: WatchdogMode) -> WatchdogSettings {
     WatchdogSettings {
         mode,
-        driver: DriverKind::Linux,
+        driver: WatchdogDriver::Linux,
         device: "/dev/watchdog".into(),
         safety_margin: 5,
         timing: Timing::default(),
@@ -255,7 +255,7 @@ fn settings_change_under_way() {
     assert!(watchdog.is_running());
 }
 
-fn driver_at(path: &Path, driver: DriverKind) -> WatchdogSettings {
+fn driver_at(path: &Path, driver: WatchdogDriver) -> WatchdogSettings {
     WatchdogSettings { driver, device: path.to_path_buf(), ..settings(WatchdogMode::Required) }
 }
 
@@ -265,7 +265,7 @@ fn the_testing_driver_writes_what_a_reader_expects() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("watchdog");
     std::fs::write(&path, "").unwrap();
-    let settings = driver_at(&path, DriverKind::Testing);
+    let settings = driver_at(&path, WatchdogDriver::Testing);
     let watchdog = KernelWatchdog::new(settings, Arc::new(LinuxDriver), || second(1_000));
     assert_eq!(watchdog.unhealthy(), None);
     watchdog.activate(second(1_028)).unwrap();
@@ -288,16 +288,18 @@ fn what_is_no_watchdog() {
     let made = std::process::Command::new("mkfifo").arg(&pipe).status().unwrap();
     assert!(made.success());
     let nothing = dir.path().join("nothing");
-    for (path, driver) in
-        [(&file, DriverKind::Linux), (&pipe, DriverKind::Testing), (&nothing, DriverKind::Linux)]
-    {
+    for (path, driver) in [
+        (&file, WatchdogDriver::Linux),
+        (&pipe, WatchdogDriver::Testing),
+        (&nothing, WatchdogDriver::Linux),
+    ] {
         let settings = driver_at(path, driver);
         let watchdog = KernelWatchdog::new(settings, Arc::new(LinuxDriver), || second(1_000));
         let why = watchdog.activate(second(1_028)).unwrap_err();
         assert!(why.contains(dir.path().to_str().unwrap()), "{why}");
         assert!(!watchdog.is_running());
     }
-    let settings = driver_at(&nothing, DriverKind::Linux);
+    let settings = driver_at(&nothing, WatchdogDriver::Linux);
     let watchdog = KernelWatchdog::new(settings, Arc::new(LinuxDriver), || second(1_000));
     assert!(watchdog.unhealthy().is_some());
 }

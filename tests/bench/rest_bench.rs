@@ -1,7 +1,8 @@
 //! Serves one snapshot without a cluster behind it, to measure the speed of the API itself: `cargo run
 //! --release -p hathi-bench --bin rest_bench [SECONDS] [PATH] [CONNECTIONS]`
 
-use hathi_api::{AgentCommand, ApiServer, RestConfig, Snapshot};
+use hathi_api::{AgentCommand, ApiServer, Snapshot};
+use hathi_config::{Listen, RestConfig};
 use hathi_dcs::{Lsn, Millis, Role, State, Timeline, Version, ViewBuilder, boottime};
 use hathi_model::observation::{
     DataDirContent, Observation, ServerDetails, ServerStatus as Postgres,
@@ -70,7 +71,8 @@ fn main() -> anyhow::Result<()> {
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let (snapshots, seen) = watch::channel(Arc::new(primary()));
     let (orders, mut asked) = mpsc::channel(16);
-    let server = serving.block_on(ApiServer::bind(RestConfig::on("127.0.0.1:0")))?;
+    let listen = Listen { hosts: vec!["127.0.0.1".to_owned()], port: 0 };
+    let server = serving.block_on(ApiServer::bind(RestConfig::on(listen)))?;
     let address = server.addresses()[0];
     serving.spawn(server.run(seen, orders, std::future::pending()));
     // A PostgreSQL that answers at once.

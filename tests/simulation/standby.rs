@@ -7,7 +7,7 @@ use crate::server::Postmaster;
 use crate::wal::Tip;
 use crate::world::{MS, SECOND, World};
 use hathi_dcs::{Expect, MemberName, Timeline};
-use hathi_model::settings::StandbyCluster;
+use hathi_model::settings::RemotePrimary;
 use serde_json::{Map, Value, json};
 
 /// The remote primary that this cluster follows.
@@ -26,8 +26,8 @@ pub struct Remote {
 /// Name of the remote primary's node. The core uses the same name.
 const NAME: &str = "remote_member";
 
-pub fn section() -> StandbyCluster {
-    StandbyCluster { conn_url: Some("postgres://far:5432/postgres".into()) }
+pub fn section() -> RemotePrimary {
+    RemotePrimary { conn_url: Some("postgres://far:5432/postgres".into()) }
 }
 
 pub fn document() -> Value {

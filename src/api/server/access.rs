@@ -1,10 +1,10 @@
 //! Access checks for requests that change something: address, then certificate, then password.
 //! (section 10 of docs/spec/rest-api.md)
 
-use crate::settings::{RestConfig, VerifyClient};
 use crate::snapshot::Snapshot;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use hathi_config::{RestConfig, VerifyClient};
 use hathi_dcs::{Millis, boottime};
 use http::StatusCode;
 use http::header::{AUTHORIZATION, HeaderMap};
@@ -79,8 +79,8 @@ pub struct Access {
 
 impl Access {
     pub fn new(config: &RestConfig) -> Self {
-        let expected_credentials = config.credentials.as_ref().map(|credentials| {
-            STANDARD.encode(format!("{}:{}", credentials.username, credentials.password))
+        let expected_credentials = config.authentication.as_ref().map(|credentials| {
+            STANDARD.encode(format!("{}:{}", credentials.username, credentials.password.expose()))
         });
         let (mut networks, mut names) = (Vec::new(), Vec::new());
         for entry in &config.allowlist {

@@ -338,7 +338,6 @@ async fn serve_connection<S, IO>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::RestConfig;
     use std::future::Ready;
     use std::task::{Context, Poll};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -362,7 +361,7 @@ mod tests {
 
     /// A server with this connection limit: its address, and what keeps it running.
     async fn opened(max_connections: usize) -> (SocketAddr, impl Sized) {
-        let config = RestConfig::on("127.0.0.1:0");
+        let config = crate::tests::rest_config("127.0.0.1:0");
         let (config_sender, current) =
             watch::channel(ReloadableConfig::of(&config).expect("a configuration"));
         let (closing, closed) = watch::channel(false);
@@ -380,7 +379,7 @@ mod tests {
             closed,
             alive: weak,
         };
-        let listeners = crate::server::listen::bind(&config.listen, 64).await.expect("a free port");
+        let listeners = crate::server::listen::bind("127.0.0.1:0", 64).await.expect("a free port");
         let address = listeners[0].local_addr().expect("bound");
         (
             address,

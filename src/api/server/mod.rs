@@ -23,8 +23,8 @@ use crate::server::error::ApiError;
 use crate::server::listen::ListenError;
 use crate::server::reloadable_config::ReloadableConfig;
 use crate::server::unix_socket::LocalSocket;
-use crate::settings::RestConfig;
 use crate::snapshot::Snapshot;
+use hathi_config::RestConfig;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -84,7 +84,7 @@ pub async fn serve(
 const MIN_ACCEPT_QUEUE: u32 = 1024;
 
 async fn bind_listeners(config: &RestConfig) -> Result<Vec<TcpListener>, ListenError> {
-    listen::bind(&config.listen, config.request_queue_size.max(MIN_ACCEPT_QUEUE)).await
+    listen::bind(&config.listen.to_string(), config.request_queue_size.max(MIN_ACCEPT_QUEUE)).await
 }
 
 async fn bind_unix_socket(config: &RestConfig) -> Result<Option<LocalSocket>, ListenError> {
@@ -207,7 +207,9 @@ impl<S: Routes> RunningServer<S> {
         };
         if new_config.listen != self.config.listen {
             let bound = match bind_listeners(&new_config).await {
-                Err(ListenError::InUse { address }) if self.listens_on(address.port()) => {
+                Err(ListenError::InUse { address })
+                    if address.port() == self.config.listen.port =>
+                {
                     self.move_within_port(&new_config).await?
                 }
                 bound => bound?,
@@ -233,10 +235,6 @@ impl<S: Routes> RunningServer<S> {
         self.certificate = tls::file_stamps(&new_config);
         self.config = new_config;
         Ok(())
-    }
-
-    fn listens_on(&self, port: u16) -> bool {
-        listen::parse(&self.config.listen).is_ok_and(|(_, own_port)| own_port == port)
     }
 
     /// Moves from one address of a port to all addresses, or back. The two cannot be bound at the

@@ -4,7 +4,7 @@ use crate::server::access::Access;
 use crate::server::error::ApiError;
 use crate::server::response_headers::ResponseHeaders;
 use crate::server::tls;
-use crate::settings::RestConfig;
+use hathi_config::RestConfig;
 use rustls::ServerConfig;
 use std::sync::Arc;
 use std::time::Duration;

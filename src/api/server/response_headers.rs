@@ -1,7 +1,8 @@
 //! The headers that every normal response carries. (REST-002, REST-302, REST-303)
 
 use crate::render::response::WithConfiguredHeaders;
-use crate::settings::RestConfig;
+use hathi_config::{RestConfig, ServerTokens};
+use hathi_model::settings::EMULATED_VERSION;
 use http::header::{CONTENT_TYPE, HeaderName, HeaderValue, SERVER};
 use warp::reply::Response;
 
@@ -27,8 +28,13 @@ impl ResponseHeaders {
             extra.retain(|(earlier, _)| *earlier != name);
             extra.push((name, value));
         }
-        let server = HeaderValue::try_from(config.server_tokens.header())
-            .map_err(|_| "Server".to_owned())?;
+        // REST-303, REST-491
+        let server = match config.server_tokens {
+            ServerTokens::Original => concat!("hathi/", env!("CARGO_PKG_VERSION")).to_owned(),
+            ServerTokens::ProductOnly => "Patroni".to_owned(),
+            ServerTokens::Minimal => format!("Patroni/{EMULATED_VERSION}"),
+        };
+        let server = HeaderValue::try_from(server).map_err(|_| "Server".to_owned())?;
         Ok(Self { server, extra })
     }
 

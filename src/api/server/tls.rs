@@ -2,7 +2,7 @@
 //!
 //! No ALPN: a client that offers only `http/1.0` would be refused at the handshake.
 
-use crate::settings::{RestConfig, VerifyClient};
+use hathi_config::{RestConfig, Secret, VerifyClient};
 use hathi_keyfile::trust::Authorities;
 use hathi_keyfile::verifier::{self, ClientVerifier};
 use hathi_keyfile::{Identity, KeyError};
@@ -35,7 +35,7 @@ pub fn load(config: &RestConfig) -> Result<Option<Arc<ServerConfig>>, TlsError> 
     let chain = hathi_keyfile::certificates(certfile);
     let chain = chain.map_err(|why| file_error("certfile", certfile, why))?;
     let keyfile = config.keyfile.as_ref().unwrap_or(certfile);
-    let key = hathi_keyfile::read(keyfile, config.keyfile_password.as_deref())
+    let key = hathi_keyfile::read(keyfile, config.keyfile_password.as_ref().map(Secret::expose))
         .map_err(|why| TlsError::Key { file: keyfile.clone(), why })?;
     let provider = Arc::new(provider(config.ciphers.as_deref()));
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))

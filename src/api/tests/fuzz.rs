@@ -10,6 +10,7 @@ use crate::routes::probes::is_ready;
 use crate::routes::read_request::Query;
 use crate::routes::restart::parse_restart;
 use crate::routes::{switchover, write_request};
+use crate::tests::rest_config;
 use chrono::Utc;
 use hathi_config::parse_size;
 use hathi_dcs::{boottime, timestamp};
@@ -364,7 +365,7 @@ async fn requests() {
     ];
     let inputs = changed(known, pieces);
     let mut runner = TestRunner::new(Config { failure_persistence: None, ..Config::default() });
-    let mut config = crate::RestConfig::on("127.0.0.1:0");
+    let mut config = rest_config("127.0.0.1:0");
     config.request_timeout = Duration::from_millis(200);
     let served = obedient(config, primary()).await;
     let (began, many) = (Instant::now(), (cases() / 40).max(200));

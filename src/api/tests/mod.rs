@@ -19,7 +19,8 @@ mod transport;
 mod ui;
 mod writes;
 
-use crate::{AgentCommand, ApiServer, RestConfig, Snapshot};
+use crate::{AgentCommand, ApiServer, Snapshot};
+use hathi_config::RestConfig;
 use hathi_dcs::{
     ClusterView, Lsn, Millis, Role, State, SystemId, Timeline, Version, ViewBuilder, boottime,
 };
@@ -144,6 +145,11 @@ pub fn standby() -> StandbyStatus {
     }
 }
 
+/// Returns the default settings of a server on this address.
+pub fn rest_config(listen: &str) -> RestConfig {
+    RestConfig::on(hathi_config::Listen::parse(listen, None).expect("an address"))
+}
+
 /// A snapshot that is served. Commands arrive in `orders`, unless a test answers them.
 pub struct Served {
     pub address: SocketAddr,
@@ -156,7 +162,7 @@ pub struct Served {
 
 impl Served {
     pub async fn new(snapshot: Snapshot) -> Self {
-        Self::with(RestConfig::on("127.0.0.1:0"), snapshot).await
+        Self::with(rest_config("127.0.0.1:0"), snapshot).await
     }
 
     pub async fn with(config: RestConfig, snapshot: Snapshot) -> Self {

@@ -3,7 +3,9 @@
 use super::{Served, primary};
 use crate::routes::openapi::DESCRIPTION;
 use crate::routes::segments;
-use crate::{AgentCommand, ConfigOutcome, RestConfig, Snapshot};
+use crate::tests::rest_config;
+use crate::{AgentCommand, ConfigOutcome, Snapshot};
+use hathi_config::RestConfig;
 use hathi_model::command::OperatorReply;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
@@ -71,7 +73,7 @@ async fn the_description_is_what_is_served() {
         (&description["openapi"], &description["info"]["version"]),
         (&json!("3.1.0"), &json!(version))
     );
-    let served = obedient(RestConfig::on("127.0.0.1:0"), primary()).await;
+    let served = obedient(rest_config("127.0.0.1:0"), primary()).await;
     assert_eq!(served.get("/openapi.json").await.json(), description);
     let operations = operations(&description);
     let described: BTreeSet<(String, String)> =
@@ -115,7 +117,7 @@ async fn the_description_is_what_is_served() {
 /// health check's 503 or 501 is described.
 #[tokio::test]
 async fn nothing_served_is_left_out() {
-    let served = obedient(RestConfig::on("127.0.0.1:0"), primary()).await;
+    let served = obedient(rest_config("127.0.0.1:0"), primary()).await;
     let described: BTreeSet<(String, String)> =
         operations(&description()).into_iter().map(|(path, method, _)| (path, method)).collect();
     let others = [
@@ -183,7 +185,7 @@ fn the_description_is_whole() {
 async fn documents_have_the_described_keys() {
     let description = description();
     let schemas = &description["components"]["schemas"];
-    let served = obedient(RestConfig::on("127.0.0.1:0"), primary()).await;
+    let served = obedient(rest_config("127.0.0.1:0"), primary()).await;
     let keys = |document: &Map<String, Value>, schema: &str| {
         let known = schemas[schema]["properties"].as_object().expect("properties");
         for key in document.keys() {

@@ -1,7 +1,9 @@
 //! Answers to readers over the wire, and how fast they follow a change of state.
 
 use super::{Served, observation, primary, replica};
-use crate::{RestConfig, ServerTokens, Snapshot};
+use crate::Snapshot;
+use crate::tests::rest_config;
+use hathi_config::ServerTokens;
 use hathi_dcs::{Millis, Role, Timeline, boottime};
 use hathi_model::observation::ServerStatus;
 use hathi_model::status::LoopStatus;
@@ -137,7 +139,7 @@ async fn a_view_ages_between_two_snapshots() {
 /// Proves REST-302, REST-303, REST-491, CFG-407.
 #[tokio::test]
 async fn headers_follow_the_configuration() {
-    let mut config = RestConfig::on("127.0.0.1:0");
+    let mut config = rest_config("127.0.0.1:0");
     config.server_tokens = ServerTokens::Minimal;
     config.http_extra_headers =
         vec![("X-Frame-Options".into(), "SAMEORIGIN".into()), ("X-Two".into(), "a b".into())];

@@ -2,8 +2,10 @@
 //! ours: everything that the REST API decides before a command reaches the agent.
 
 use super::{KeptConnection, Served, map, primary, replica};
-use crate::{AgentCommand, ConfigOutcome, Credentials, RestConfig, ServerTokens, Snapshot};
+use crate::tests::rest_config;
+use crate::{AgentCommand, ConfigOutcome, Snapshot};
 use chrono::{DateTime, TimeDelta, Utc};
+use hathi_config::{BasicAuth, Secret, ServerTokens};
 use hathi_model::command::OperatorReply;
 use serde_json::Value;
 use std::net::Ipv4Addr;
@@ -240,9 +242,9 @@ async fn failsafe_is_the_same() {
 /// Proves REST-270, REST-271, REST-278, REST-279, REST-302 by every answer captured; REST-459.
 #[tokio::test]
 async fn passwords_are_asked_for_as_by_patroni() {
-    let mut config = RestConfig::on("127.0.0.1:0");
-    config.credentials =
-        Some(Credentials { username: "admin".into(), password: "dummy-rest".into() });
+    let mut config = rest_config("127.0.0.1:0");
+    config.authentication =
+        Some(BasicAuth { username: "admin".into(), password: Secret::new("dummy-rest") });
     config.http_extra_headers =
         vec![("X-Frame-Options".into(), "SAMEORIGIN".into()), ("X-Two".into(), "a b".into())];
     let mut served = Served::with(config, primary()).await;
@@ -277,11 +279,11 @@ async fn addresses_are_checked_as_by_patroni() {
         ("allowlist_include_members without allowlist", vec![], true, false),
         ("Allowlist and authentication together", vec!["127.0.0.2"], false, true),
     ] {
-        let mut config = RestConfig::on("127.0.0.1:0");
+        let mut config = rest_config("127.0.0.1:0");
         config.allowlist = list.into_iter().map(str::to_owned).collect();
         config.allowlist_include_members = members;
-        config.credentials = password
-            .then(|| Credentials { username: "admin".into(), password: "dummy-rest".into() });
+        config.authentication = password
+            .then(|| BasicAuth { username: "admin".into(), password: Secret::new("dummy-rest") });
         let mut served = Served::with(config, replica()).await;
         let agent = agent(&mut served);
         let exact = sections()
@@ -310,7 +312,7 @@ async fn addresses_are_checked_as_by_patroni() {
 #[tokio::test]
 async fn the_server_names_itself_as_asked() {
     for request in requests("restapi.server_tokens") {
-        let mut config = RestConfig::on("127.0.0.1:0");
+        let mut config = rest_config("127.0.0.1:0");
         let case = text(&request, "case");
         config.server_tokens = match case {
             "Minimal" => ServerTokens::Minimal,

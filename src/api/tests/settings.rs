@@ -2,14 +2,16 @@
 
 use super::openapi::obedient;
 use super::{Served, map, primary};
-use crate::{AgentCommand, ConfigOutcome, Credentials, RestConfig, Snapshot};
+use crate::tests::rest_config;
+use crate::{AgentCommand, ConfigOutcome, Snapshot};
+use hathi_config::{BasicAuth, Secret};
 use serde_json::json;
 
 /// Proves REST-476 (access): the answer shows the local file, so reading it needs the login that writes need.
 #[tokio::test]
 async fn settings_need_the_login_of_writes() {
-    let mut config = RestConfig::on("127.0.0.1:0");
-    config.credentials = Some(Credentials { username: "u".into(), password: "p".into() });
+    let mut config = rest_config("127.0.0.1:0");
+    config.authentication = Some(BasicAuth { username: "u".into(), password: Secret::new("p") });
     let served = obedient(config, primary()).await;
     for method in ["GET", "HEAD", "OPTIONS", "POST"] {
         let refused = served.send(method, "/settings", r#"{"ttl": 20}"#).await;

@@ -3,7 +3,9 @@
 //! they cost in milliseconds.
 
 use super::{KeptConnection, Served, WAIT_LIMIT, primary, replica};
-use crate::{AgentCommand, RestConfig, Snapshot};
+use crate::tests::rest_config;
+use crate::{AgentCommand, Snapshot};
+use hathi_config::RestConfig;
 use hathi_model::command::OperatorReply;
 use hathi_test_support::certs::Certs;
 use std::net::SocketAddr;
@@ -20,7 +22,7 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A server whose timeouts close no slow connection during a test.
 fn patient() -> RestConfig {
-    let mut config = RestConfig::on("127.0.0.1:0");
+    let mut config = rest_config("127.0.0.1:0");
     config.request_timeout = CLIENT_TIMEOUT;
     config.handshake_timeout = CLIENT_TIMEOUT;
     config
@@ -237,7 +239,7 @@ async fn slow_clients_do_not_delay_the_shutdown() {
 /// number from other commands. A refused command was not carried out.
 #[tokio::test]
 async fn waiting_commands_do_not_exclude_readers() {
-    let mut config = RestConfig::on("127.0.0.1:0");
+    let mut config = rest_config("127.0.0.1:0");
     config.max_connections = 40;
     let mut served = Served::with(config, primary()).await;
     let body = r#"{"leader":"a"}"#;

@@ -1,7 +1,9 @@
 //! Addresses of the server: families, several addresses, a socket file, and moving between them.
 
 use super::{KeptConnection, Served, WAIT_LIMIT, primary};
-use crate::{ApiServer, Credentials, RestConfig, VerifyClient};
+use crate::ApiServer;
+use crate::tests::rest_config;
+use hathi_config::{BasicAuth, Secret, VerifyClient};
 use hathi_test_support::certs::Certs;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -46,7 +48,7 @@ async fn every_kind_of_address_is_served() {
         ("localhost", vec![v4(1).into()], vec![v4(2).into()]),
     ] {
         let port = free_port().await;
-        let mut served = Served::with(RestConfig::on(format!("{hosts}:{port}")), primary()).await;
+        let mut served = Served::with(rest_config(&format!("{hosts}:{port}")), primary()).await;
         for host in here {
             assert!(answers(SocketAddr::new(host, port)).await, "{hosts}: {host}");
         }
@@ -65,7 +67,7 @@ async fn every_kind_of_address_is_served() {
 /// accepted, fit into the queue. Beyond that, the client's kernel tries again a second later.
 #[tokio::test]
 async fn the_accept_queue_holds_a_burst() {
-    let server = ApiServer::bind(RestConfig::on("127.0.0.1:0")).await.expect("a free port");
+    let server = ApiServer::bind(rest_config("127.0.0.1:0")).await.expect("a free port");
     let address = server.addresses()[0];
     let coming = (0..600).map(|_| TcpStream::connect(address));
     let come = tokio::time::timeout(WAIT_LIMIT, futures::future::join_all(coming)).await;
@@ -77,7 +79,7 @@ async fn the_accept_queue_holds_a_burst() {
 #[tokio::test]
 async fn the_address_changes_on_the_same_port() {
     let port = free_port().await;
-    let at = |host: &str| RestConfig::on(format!("{host}:{port}"));
+    let at = |host: &str| rest_config(&format!("{host}:{port}"));
     let served = Served::with(at("127.0.0.1"), primary()).await;
     let other = SocketAddr::from((Ipv4Addr::new(127, 0, 0, 2), port));
     assert!(!answers(other).await);
@@ -98,7 +100,7 @@ async fn a_socket_file_for_this_machine() {
     let dir = tempfile::tempdir().expect("a directory");
     let certs = Certs::make(dir.path());
     let path = dir.path().join("api.sock");
-    let mut config = RestConfig::on("127.0.0.1:0");
+    let mut config = rest_config("127.0.0.1:0");
     config.unix_socket = Some(path.clone());
     config.allowlist = vec!["192.0.2.1".into()];
     config.certfile = Some(certs.cert.clone());
@@ -122,7 +124,7 @@ async fn a_socket_file_for_this_machine() {
     assert!(second.contains("restapi.unix_socket") && second.contains("already"), "{second}");
     assert_eq!(ask("GET", "/primary").await, 200);
 
-    config.credentials = Some(Credentials { username: "u".into(), password: "p".into() });
+    config.authentication = Some(BasicAuth { username: "u".into(), password: Secret::new("p") });
     served.handle.reconfigure(config.clone()).await.expect("a good configuration");
     assert_eq!(ask("POST", "/sigterm").await, 401);
 
@@ -147,7 +149,7 @@ async fn a_socket_file_for_this_machine() {
 async fn the_socket_file_is_removed_at_the_end() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("api.sock");
-    let mut config = RestConfig::on("127.0.0.1:0");
+    let mut config = rest_config("127.0.0.1:0");
     config.unix_socket = Some(path.clone());
     let server = ApiServer::bind(config).await.expect("a free port");
     let (_snapshots, seen) = watch::channel(std::sync::Arc::new(primary()));

@@ -1,7 +1,9 @@
 //! https: which clients are accepted with which certificate. (REST-293 … REST-310)
 
 use super::{KeptConnection, Reply, Served, WAIT_LIMIT, primary};
-use crate::{ApiServer, RestConfig, VerifyClient};
+use crate::ApiServer;
+use crate::tests::rest_config;
+use hathi_config::{RestConfig, Secret, VerifyClient};
 use hathi_dcs::Deadline;
 use hathi_keyfile::{ClientFiles, Verify};
 use hathi_rest::client::{ClientSettings, HttpClient};
@@ -17,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 fn config(certs: &Certs, verify_client: VerifyClient) -> RestConfig {
-    let mut config = RestConfig::on("127.0.0.1:0");
+    let mut config = rest_config("127.0.0.1:0");
     config.certfile = Some(certs.cert.clone());
     config.keyfile = Some(certs.key.clone());
     config.cafile = Some(certs.ca.clone());
@@ -123,7 +125,7 @@ async fn keys_may_have_a_password() {
     let locked = certs.locked_key("dummy-key");
     let mut config = config(&certs, VerifyClient::Required);
     config.keyfile = Some(locked.clone());
-    config.keyfile_password = Some("dummy-key".to_owned());
+    config.keyfile_password = Some(Secret::new("dummy-key"));
     let served = Served::with(config.clone(), primary()).await;
     let url = format!("https://127.0.0.1:{}/liveness", served.address.port());
     let mut settings = ClientSettings {
@@ -141,7 +143,8 @@ async fn keys_may_have_a_password() {
         (Some("another"), "the password does not open the key"),
     ] {
         let password = password.map(str::to_owned);
-        let wrong = RestConfig { keyfile_password: password.clone(), ..config.clone() };
+        let wrong =
+            RestConfig { keyfile_password: password.clone().map(Secret::new), ..config.clone() };
         let line = ApiServer::bind(wrong.clone()).await.expect_err("not servable").to_string();
         assert!(line.contains(says) && line.contains("locked.key"), "{line}");
         served.handle.reconfigure(wrong).await.expect_err("a reload is refused");
@@ -357,7 +360,7 @@ async fn https_comes_and_goes_by_reload() {
     let dir = tempfile::tempdir().expect("a directory");
     let certs = Certs::make(dir.path());
     let served = Served::new(primary()).await;
-    let plain = RestConfig::on("127.0.0.1:0");
+    let plain = rest_config("127.0.0.1:0");
     let secured = config(&certs, VerifyClient::None);
     let mut kept = served.connect().await;
     assert_eq!(kept.ask("GET", "/primary", "", b"").await.expect("an answer").status, 200);

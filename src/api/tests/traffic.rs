@@ -6,7 +6,9 @@ use crate::context::MAX_ROUTERS;
 use crate::render::status_document::PostgresStatus;
 use crate::routes::health::{HealthCheck, HealthInput, check};
 use crate::routes::read_request::Query;
-use crate::{AgentCommand, Credentials, RestConfig, Snapshot};
+use crate::tests::rest_config;
+use crate::{AgentCommand, Snapshot};
+use hathi_config::{BasicAuth, Secret};
 use hathi_dcs::{Lsn, Millis, Role, boottime};
 use hathi_model::command::OperatorReply;
 use hathi_model::handover::{AnnouncedHandover, HandoverTimes};
@@ -217,9 +219,9 @@ async fn a_switchover_is_counted_once() {
 /// Proves REST-502: a switchover waits for a router that may request one, until it has paused its clients or is gone.
 #[tokio::test]
 async fn a_router_that_pauses_is_waited_for() {
-    let mut config = RestConfig::on("127.0.0.1:0");
-    config.credentials =
-        Some(Credentials { username: "admin".into(), password: "dummy:rest".into() });
+    let mut config = rest_config("127.0.0.1:0");
+    config.authentication =
+        Some(BasicAuth { username: "admin".into(), password: Secret::new("dummy:rest") });
     let right = "Authorization: Basic YWRtaW46ZHVtbXk6cmVzdA==\r\n";
     let leader = primary();
     let routers = leader.pausing_routers.clone();
@@ -293,7 +295,7 @@ async fn the_times_of_a_switchover_are_in_its_answer() {
 /// Proves REST-507: routers have a limit of their own, and keep their places while others are idle.
 #[tokio::test]
 async fn routers_keep_their_places() {
-    let mut config = RestConfig::on("127.0.0.1:0");
+    let mut config = rest_config("127.0.0.1:0");
     config.max_connections = 16;
     let served = Served::with(config, known(primary())).await;
     let mut router = EventClient::asks(&served, TRAFFIC, "").await;

@@ -1,7 +1,7 @@
 //! Misbehaving clients, and the shutdown of the server.
 
 use super::{KeptConnection, Served, WAIT_LIMIT, primary};
-use crate::RestConfig;
+use crate::tests::rest_config;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -73,7 +73,7 @@ async fn a_target_without_a_path_is_answered() {
 /// request, or nothing, is disconnected. Other clients are not affected.
 #[tokio::test]
 async fn slow_clients_are_disconnected() {
-    let mut config = RestConfig::on("127.0.0.1:0");
+    let mut config = rest_config("127.0.0.1:0");
     config.request_timeout = Duration::from_secs(2);
     let served = Served::with(config, primary()).await;
     let mut silent = served.connect().await;
@@ -90,7 +90,7 @@ async fn slow_clients_are_disconnected() {
 /// Proves REST-320, REST-451 (thousands of idle clients, 10 ms).
 #[tokio::test]
 async fn thousands_of_idle_clients_delay_no_answer() {
-    let mut config = RestConfig::on("127.0.0.1:0");
+    let mut config = rest_config("127.0.0.1:0");
     config.max_connections = 64;
     let served = Served::with(config, primary()).await;
     let median = async || {
@@ -121,7 +121,7 @@ async fn thousands_of_idle_clients_delay_no_answer() {
 /// answer do not delay the shutdown.
 #[tokio::test]
 async fn the_shutdown_does_not_wait_for_clients() {
-    let mut config = RestConfig::on("127.0.0.1:0");
+    let mut config = rest_config("127.0.0.1:0");
     // Clients would delay the shutdown for longer than the test waits.
     config.request_timeout = 10 * WAIT_LIMIT;
     let mut served = Served::with(config, primary()).await;
@@ -164,11 +164,11 @@ async fn a_running_request_is_answered() {
 
 #[tokio::test]
 async fn startup_errors_are_reported_before_serving() {
-    let mut config = RestConfig::on("127.0.0.1:0");
+    let mut config = rest_config("127.0.0.1:0");
     config.http_extra_headers = vec![("bad name".into(), "x".into())];
     let why = crate::ApiServer::bind(config).await.expect_err("a bad header").to_string();
     assert!(why.contains("bad name"), "{why}");
-    let mut config = RestConfig::on("127.0.0.1:0");
+    let mut config = rest_config("127.0.0.1:0");
     config.certfile = Some("/nowhere/server.pem".into());
     let why = crate::ApiServer::bind(config).await.expect_err("no certificate").to_string();
     assert!(why.contains("restapi.certfile") && why.contains("/nowhere/server.pem"), "{why}");
@@ -185,8 +185,11 @@ async fn a_reload_is_all_or_nothing() {
 
     let busy = format!("127.0.0.1:{}", hathi_test_support::ports::free_port());
     let taken = tokio::net::TcpListener::bind(&busy).await.expect("a free port");
-    let mut secured = RestConfig::on(busy.clone());
-    secured.credentials = Some(crate::Credentials { username: "u".into(), password: "p".into() });
+    let mut secured = rest_config(&busy);
+    secured.authentication = Some(hathi_config::BasicAuth {
+        username: "u".into(),
+        password: hathi_config::Secret::new("p"),
+    });
     let why = served.handle.reconfigure(secured.clone()).await.expect_err("the port is taken");
     assert!(why.to_string().contains("in use"), "{why}");
     assert_eq!(served.ask("POST", "/sigterm", "", b"").await.status, 202, "as it was");
@@ -204,7 +207,7 @@ async fn a_reload_is_all_or_nothing() {
     assert_eq!(served.get("/primary").await.status, 200);
     served.stop();
     tokio::time::timeout(WAIT_LIMIT, &mut served.running).await.expect("ends").expect("cleanly");
-    let ended = served.handle.reconfigure(RestConfig::on("127.0.0.1:0")).await;
+    let ended = served.handle.reconfigure(rest_config("127.0.0.1:0")).await;
     assert!(matches!(ended, Err(crate::ApiError::Ended)), "{ended:?}");
 }
 

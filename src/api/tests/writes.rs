@@ -2,8 +2,10 @@
 
 use super::{Served, map, primary, replica};
 use crate::routes::switchover::parse;
-use crate::{AgentCommand, ConfigOutcome, Credentials, RestConfig, Snapshot};
+use crate::tests::rest_config;
+use crate::{AgentCommand, ConfigOutcome, Snapshot};
 use chrono::{DateTime, Utc};
+use hathi_config::{BasicAuth, RestConfig, Secret};
 use hathi_dcs::{Failover, MemberName};
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use hathi_model::ports::Promises;
@@ -159,8 +161,8 @@ async fn bad_bodies_do_nothing() {
 /// Proves REST-006: before any access check, for every method and path without a handler.
 #[tokio::test]
 async fn unknown_paths_are_501() {
-    let mut config = RestConfig::on("127.0.0.1:0");
-    config.credentials = Some(Credentials { username: "u".into(), password: "p".into() });
+    let mut config = rest_config("127.0.0.1:0");
+    config.authentication = Some(BasicAuth { username: "u".into(), password: Secret::new("p") });
     config.allowlist = vec!["192.0.2.1".into()];
     let served = Served::with(config, primary()).await;
     for (method, path) in [
@@ -359,9 +361,9 @@ async fn who_accepts_a_failsafe_request() {
 /// Proves REST-278, REST-279, REST-270.
 #[tokio::test]
 async fn passwords_are_asked_for() {
-    let mut config = RestConfig::on("127.0.0.1:0");
-    config.credentials =
-        Some(Credentials { username: "admin".into(), password: "dummy:rest".into() });
+    let mut config = rest_config("127.0.0.1:0");
+    config.authentication =
+        Some(BasicAuth { username: "admin".into(), password: Secret::new("dummy:rest") });
     let served = Served::with(config, primary()).await;
     let right = "Basic YWRtaW46ZHVtbXk6cmVzdA==";
     for (authorization, status, text) in [
@@ -394,7 +396,7 @@ async fn addresses_are_checked_first() {
         Served::with(config, snapshot).await.ask("POST", path, "", b"").await
     };
     let allow = |list: &[&str], members: bool| {
-        let mut config = RestConfig::on("127.0.0.1:0");
+        let mut config = rest_config("127.0.0.1:0");
         config.allowlist = list.iter().map(|entry| (*entry).to_owned()).collect();
         config.allowlist_include_members = members;
         config
@@ -429,14 +431,14 @@ async fn addresses_are_checked_first() {
         "let through"
     );
     let mut both = allow(&["127.0.0.2"], false);
-    both.credentials = Some(Credentials { username: "u".into(), password: "p".into() });
+    both.authentication = Some(BasicAuth { username: "u".into(), password: Secret::new("p") });
     assert_eq!(reload(both, primary(), "/sigterm").await.status, 403);
 }
 
 /// Proves REST-276: a client of a dual-stack socket is an IPv4 client.
 #[tokio::test]
 async fn mapped_addresses_are_unmapped() {
-    let mut config = RestConfig::on("*:0");
+    let mut config = rest_config("*:0");
     config.allowlist = vec!["127.0.0.1".into()];
     let mut served = Served::with(config, primary()).await;
     served.address.set_ip(std::net::Ipv4Addr::LOCALHOST.into());
@@ -446,8 +448,8 @@ async fn mapped_addresses_are_unmapped() {
 /// Proves REST-468: a client that is refused while it is still sending sees the answer, not a reset.
 #[tokio::test]
 async fn refusals_have_a_reason() {
-    let mut config = RestConfig::on("127.0.0.1:0");
-    config.credentials = Some(Credentials { username: "u".into(), password: "p".into() });
+    let mut config = rest_config("127.0.0.1:0");
+    config.authentication = Some(BasicAuth { username: "u".into(), password: Secret::new("p") });
     let served = Served::with(config, primary()).await;
     let body = format!("{{\"a\":\"{}\"}}", "x".repeat(900_000));
     for _ in 0..5 {

@@ -542,7 +542,9 @@ mod tests {
         }
         assert_eq!(settings.postgresql.pg_hba, takeover.server.pg_hba);
         assert_eq!(settings.postgresql.pg_ident, takeover.server.pg_ident);
-        assert_eq!(settings.ignore_slots, [json!({"name": "reports", "type": "logical"})]);
+        let [slot] = &settings.ignore_slots[..] else { panic!("{:?}", settings.ignore_slots) };
+        assert_eq!((slot.name.as_deref(), slot.logical), (Some("reports"), Some(true)));
+        assert_eq!((&slot.database, &slot.plugin), (&None, &None));
         let own = &local.postgresql;
         assert_eq!((own.listen.hosts_text().as_str(), own.listen.port), ("*", 5433));
         assert_eq!(own.config_dir, Path::new("/etc/postgresql/17/main"));

@@ -354,9 +354,9 @@ type SharedRow = (
 );
 
 fn methods(postgresql: &Postgresql) -> String {
-    let name = |method: &ReplicaMethod| match method {
-        ReplicaMethod::Basebackup => "basebackup".to_owned(),
-        ReplicaMethod::Custom { name, command, .. } => format!("{name}={command}"),
+    let name = |name: &String| match postgresql.replica_methods.get(name) {
+        Some(method) => format!("{name}={}", method.command),
+        None => name.clone(),
     };
     postgresql.create_replica_methods.iter().map(name).collect::<Vec<_>>().join(" ")
 }
@@ -471,17 +471,17 @@ fn keys_of_postgresql_for_the_cluster() {
             "basebackup",
             |it| shown(&it.basebackup),
             "[]",
-            ("[verbose, {max-rate: 50M}]", r#"[Flag("verbose"), Pair("max-rate", "50M")]"#),
-            ("{checkpoint: spread}", r#"[Pair("checkpoint", "spread")]"#),
+            ("[verbose, {max-rate: 50M}]", r#"[("verbose", None), ("max-rate", Some("50M"))]"#),
+            ("{checkpoint: spread}", r#"[("checkpoint", Some("spread"))]"#),
         ),
         // CFG-422: what the agent sets itself is left out.
         (
             "rewind",
-            |it| shown(&it.rewind),
+            |it| shown(&it.rewind_options),
             "[]",
             (
                 "[debug, {sync-method: syncfs}, dry-run]",
-                r#"[Flag("debug"), Pair("sync-method", "syncfs")]"#,
+                r#"[("debug", None), ("sync-method", Some("syncfs"))]"#,
             ),
             ("{progress: ''}", "[]"),
         ),
@@ -489,10 +489,8 @@ fn keys_of_postgresql_for_the_cluster() {
         (
             "callbacks",
             |it| {
-                let it = &it.callbacks;
-                let all =
-                    [&it.on_start, &it.on_stop, &it.on_restart, &it.on_reload, &it.on_role_change];
-                all.map(|command| command.as_deref().unwrap_or("-")).join(" ")
+                let events = ["on_start", "on_stop", "on_restart", "on_reload", "on_role_change"];
+                events.map(|event| it.callbacks.get(event).map_or("-", String::as_str)).join(" ")
             },
             "- - - - -",
             (
@@ -572,13 +570,13 @@ fn keys_of_the_dynamic_document() {
         ("primary_stop_timeout: 30", |it| shown(it.cluster.primary_stop_timeout), "0", "30"),
         ("master_stop_timeout: 40", |it| shown(it.cluster.primary_stop_timeout), "0", "40"),
         // CFG-268
-        ("synchronous_mode: on", |it| shown(it.synchronous_mode), "Off", "On"),
-        ("synchronous_mode: 'yes'", |it| shown(it.synchronous_mode), "Off", "On"),
-        ("synchronous_mode: QUORUM", |it| shown(it.synchronous_mode), "Off", "Quorum"),
+        ("synchronous_mode: on", |it| shown(it.synchronous.mode), "Off", "Priority"),
+        ("synchronous_mode: 'yes'", |it| shown(it.synchronous.mode), "Off", "Priority"),
+        ("synchronous_mode: QUORUM", |it| shown(it.synchronous.mode), "Off", "Quorum"),
         // CFG-269
-        ("synchronous_mode_strict: 'on'", |it| shown(it.synchronous_mode_strict), "false", "true"),
+        ("synchronous_mode_strict: 'on'", |it| shown(it.synchronous.strict), "false", "true"),
         // CFG-270
-        ("synchronous_node_count: 2", |it| shown(it.synchronous_node_count), "1", "2"),
+        ("synchronous_node_count: 2", |it| shown(it.synchronous.node_count), "1", "2"),
         // CFG-271
         ("failsafe_mode: 'True'", |it| shown(it.cluster.failsafe_mode), "false", "true"),
         // CFG-272
@@ -597,15 +595,11 @@ fn keys_of_the_dynamic_document() {
               create_replica_methods: [walg], archive_cleanup_command: tidy, recovery_min_apply_delay: 5min}}",
             |it| {
                 let standby = it.standby_cluster.clone().unwrap_or_default();
-                let method = match it.replica_methods() {
-                    [ReplicaMethod::Custom { command, .. }] => command.clone(),
-                    [ReplicaMethod::Basebackup] => "basebackup".to_owned(),
-                    other => shown(other),
-                };
+                let method = methods(&it.postgresql);
                 shown((method, standby.archive_cleanup_command, standby.recovery_min_apply_delay))
             },
             r#"("basebackup", None, None)"#,
-            r#"("fetch-all", Some("tidy"), Some("5min"))"#,
+            r#"("walg=fetch-all", Some("tidy"), Some("5min"))"#,
         ),
         // CFG-420
         ("primary_race_backoff: 3", |it| shown(it.cluster.primary_race_backoff), "0", "3"),

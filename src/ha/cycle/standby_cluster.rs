@@ -177,7 +177,7 @@ fn place(cycle: &Cycle<'_>, role: Role, line: String) -> FollowPlan {
 
 /// The remote primary that `standby_cluster` names.
 pub fn remote(cycle: &Cycle<'_>) -> Option<Upstream> {
-    cycle.settings.standby_cluster.as_ref().map(hathi_model::settings::StandbyCluster::remote)
+    cycle.settings.standby_cluster.as_ref().map(hathi_model::settings::RemotePrimary::remote)
 }
 
 /// The servers that can tell whether this member's WAL is part of the leader's history, and to

@@ -84,7 +84,7 @@ fn when_a_handover_waits() {
     assert_eq!(waits(|script| script.settings.router_pause_timeout_ms = 0), None);
     let follows = |script: &mut TestWorld| {
         let conn_url = Some("postgres://far:5432/postgres".to_owned());
-        script.settings.standby_cluster = Some(hathi_model::settings::StandbyCluster { conn_url });
+        script.settings.standby_cluster = Some(hathi_model::settings::RemotePrimary { conn_url });
     };
     assert_eq!(waits(follows), None);
     for how in [Demotion::Immediate, Demotion::LostLock, Demotion::Offline { until: None }] {

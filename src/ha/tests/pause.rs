@@ -157,7 +157,7 @@ fn deleted_records_are_written_again() {
 fn a_standby_leader_in_pause() {
     let remote = |script: &mut crate::tests::harness::TestWorld| {
         script.settings.standby_cluster =
-            Some(hathi_model::settings::StandbyCluster { conn_url: None });
+            Some(hathi_model::settings::RemotePrimary { conn_url: None });
         script.pg.server = crate::tests::harness::standby(1000);
         script.pg.is_primary = false;
         script.pg.role = Role::StandbyLeader;

@@ -166,8 +166,8 @@ fn came_task() -> Task {
     turn(&mut scene).task.expect("to copy")
 }
 
-fn far() -> hathi_model::settings::StandbyCluster {
-    hathi_model::settings::StandbyCluster { conn_url: Some("postgres://far:5432/postgres".into()) }
+fn far() -> hathi_model::settings::RemotePrimary {
+    hathi_model::settings::RemotePrimary { conn_url: Some("postgres://far:5432/postgres".into()) }
 }
 
 /// Proves PG-270 and PG-459: `cluster_type` is honoured; PG-269: there is no such slot on a node that never

@@ -11,14 +11,14 @@ use hathi_model::observation::{
     ControlState, DataDirContent, Observation, ServerStatus, StandbyStatus,
 };
 use hathi_model::peers::PeerStatus;
-use hathi_model::settings::{HaSettings, StandbyCluster};
+use hathi_model::settings::{HaSettings, RemotePrimary};
 use hathi_model::task::{Demotion, Task, TaskKind};
 use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-fn section() -> Option<StandbyCluster> {
-    Some(StandbyCluster { conn_url: Some("postgres://far:5432/postgres".into()) })
+fn section() -> Option<RemotePrimary> {
+    Some(RemotePrimary { conn_url: Some("postgres://far:5432/postgres".into()) })
 }
 
 /// a is a replica of the standby leader b.
@@ -502,7 +502,7 @@ fn the_record_of_a_standby_leader() {
 fn fed_by_an_archive() {
     let archive = || {
         leader().set(|script| {
-            script.settings.standby_cluster = Some(StandbyCluster { conn_url: None });
+            script.settings.standby_cluster = Some(RemotePrimary { conn_url: None });
             script.follow = FollowChange::Reload;
         })
     };

@@ -5,7 +5,7 @@ use crate::tests::harness::{CycleOutcome, Scenario, control, down, unreachable};
 use hathi_dcs::{Leader, Lsn, Millis, State, Timeline, Version};
 use hathi_model::effects::PgError;
 use hathi_model::observation::{ControlState, ServerStatus, UnfinishedRewind};
-use hathi_model::settings::StandbyCluster;
+use hathi_model::settings::RemotePrimary;
 use hathi_model::task::{ReinitReason, Task};
 use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd};
 
@@ -121,7 +121,7 @@ fn the_owner_of_the_lock_releases_it_first() {
         .remember(|loop_state| loop_state.rewind = RewindState::Failed)
         .cycle();
     assert!(owner.task.is_none() && owner.did("release"), "{owner:?}");
-    let section = || StandbyCluster { conn_url: Some("postgres://far:5432/postgres".into()) };
+    let section = || RemotePrimary { conn_url: Some("postgres://far:5432/postgres".into()) };
     // The only member of a standby cluster has no leader to copy from but the remote primary.
     let alone = |alone: bool| {
         half_written(Scenario::leaderless())

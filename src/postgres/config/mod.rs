@@ -16,29 +16,18 @@ pub mod overridden_values;
 pub mod parameter_check;
 pub mod postgresql_conf;
 
-use hathi_config::{DeltaCopyMode, RoleSettings, ServerRole};
+pub use hathi_config::{CustomBootstrap, ReplicaMethod, ToolOption};
+
+use hathi_config::{Postgresql, RoleSettings, ServerRole, StandbyCluster};
 use hathi_dcs::{MemberName, Role};
 use hathi_pgclient::Login;
 use std::collections::BTreeMap;
+use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// An option on the command line of initdb or pg_basebackup: `--name` or `--name=value`. (PG-102)
-pub type ToolOption = (String, Option<String>);
-
-/// A bootstrap method other than initdb. (PG-103)
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CustomBootstrap {
-    pub command: String,
-    /// The other keys of the section, in file order, as they are passed on the command line.
-    pub arguments: Vec<(String, String)>,
-    /// Neither `--scope` nor `--datadir` are passed.
-    pub no_params: bool,
-    pub keep_existing_recovery_conf: bool,
-    pub recovery_conf: Option<BTreeMap<String, String>>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// How a new cluster is made.
+#[derive(Clone, Debug, Default)]
 pub struct Bootstrap {
     /// `initdb`, or a key of `custom`. (PG-101, PG-481)
     pub method: String,
@@ -50,73 +39,35 @@ pub struct Bootstrap {
     pub pg_hba: Vec<String>,
 }
 
-/// A way of creating a replica other than `basebackup`. (PG-123)
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReplicaMethod {
-    pub command: String,
-    pub arguments: Vec<(String, String)>,
-    pub no_params: bool,
-    pub no_leader: bool,
-    pub keep_data: bool,
-}
-
-/// The parts of `standby_cluster` that only the standby leader uses.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RemoteRecovery {
-    /// `None`: the standby leader uses no slot of the remote cluster. (PG-215)
-    pub primary_slot_name: Option<String>,
-    pub recovery_min_apply_delay: Option<String>,
-}
-
 /// All settings of the one PostgreSQL that this agent manages.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct PostgresSettings {
     pub name: MemberName,
     pub scope: String,
+    /// The keys that the dynamic document may set, adapted to this member. They are read as fields of this struct:
+    /// `settings.parameters`. [`PostgresSettings::in_role`] applies those of one role. (PG-392)
+    pub section: Postgresql,
     pub data_dir: PathBuf,
     /// The directory of postgresql.conf; the data directory unless configured. (PG-170)
     pub config_dir: PathBuf,
     /// `None`: the binaries are found through `PATH`. (PG-008)
     pub bin_dir: Option<PathBuf>,
-    pub bin_name: BTreeMap<String, String>,
     /// The host part of `postgresql.listen`; empty: no address, only sockets.
     pub listen_addresses: String,
     pub port: u16,
-    pub use_unix_socket: bool,
-    pub use_unix_socket_repl: bool,
-    pub database: String,
     pub pgpass: PathBuf,
-    pub krbsrvname: Option<String>,
     pub superuser: Login,
     pub replication: Login,
     /// The user for pg_rewind; `None`: the superuser. (PG-158)
     pub rewind: Option<Login>,
-    /// All parameters, including the forced ones, valid for this major version. Recovery parameters are in
-    /// `recovery_conf`. The agent itself sets `listen_addresses`, `port` and `cluster_name`. (PG-180 …)
-    pub parameters: BTreeMap<String, String>,
     /// `max_locks_per_transaction` is not configured: the default of the major version applies. (PG-189)
     pub default_locks: bool,
-    pub recovery_conf: BTreeMap<String, String>,
     /// Applies only while this member follows the remote cluster of a standby cluster. (PG-215 … PG-217)
-    pub standby_cluster: Option<RemoteRecovery>,
-    pub pg_hba: Vec<String>,
-    pub pg_ident: Vec<String>,
-    /// What differs in single roles. [`PostgresSettings::in_role`] applies it. (PG-392)
-    pub by_role: BTreeMap<ServerRole, RoleSettings>,
+    pub standby_cluster: Option<StandbyCluster>,
     /// The role whose own settings are applied; `None`: only those of all roles.
     pub role: Option<ServerRole>,
-    pub custom_conf: Option<String>,
     /// `postgresql` unless configured. (PG-170)
     pub config_base_name: String,
-    /// Maximum time of a start in seconds, unless the caller sets another one. (PG-026)
-    pub pg_ctl_timeout: u32,
-    /// Seconds that a callback may take while another one waits; 0: no limit. (HA-319)
-    pub callback_timeout: u32,
-    /// Seconds without progress after which a method of `create_replica_methods` is ended; 0: never. (PG-602)
-    pub replica_method_timeout: u32,
-    /// Seconds after which `pre_promote` and `before_stop` are ended; 0: never. (PG-621)
-    pub script_timeout: u32,
-    pub use_pg_rewind: bool,
     pub use_slots: bool,
     /// This member has the tag `replicatefrom`.
     pub is_cascading: bool,
@@ -125,22 +76,23 @@ pub struct PostgresSettings {
     /// Synchronous mode is on: the agent sets `synchronous_standby_names`, not the user. (PG-198, PG-280)
     pub synchronous: bool,
     pub bootstrap: Bootstrap,
-    /// Names, in the order in which they are tried; `basebackup` is built in. (PG-121)
-    pub create_replica_methods: Vec<String>,
-    pub replica_methods: BTreeMap<String, ReplicaMethod>,
-    pub basebackup: Vec<ToolOption>,
-    pub delta_copy: DeltaCopyMode,
-    /// MB/s; 0: no limit. (CFG-512)
-    pub delta_copy_audit_rate: u32,
-    /// Further options of pg_rewind. (PG-393)
-    pub rewind_options: Vec<ToolOption>,
-    /// Command lines by action: `on_start`, `on_stop`, `on_restart`, `on_reload`, `on_role_change`.
-    pub callbacks: BTreeMap<String, String>,
-    pub pre_promote: Option<String>,
-    pub before_stop: Option<String>,
     /// File for the output of the postmaster before its logging collector starts; `None`: the agent's own
     /// standard output and error, as in Patroni. (PG-023)
     pub server_output: Option<PathBuf>,
+}
+
+impl Deref for PostgresSettings {
+    type Target = Postgresql;
+
+    fn deref(&self) -> &Postgresql {
+        &self.section
+    }
+}
+
+impl DerefMut for PostgresSettings {
+    fn deref_mut(&mut self) -> &mut Postgresql {
+        &mut self.section
+    }
 }
 
 /// The parameters that all members must agree on, in the order of the command line. (PG-180 … PG-189)
@@ -180,49 +132,31 @@ impl PostgresSettings {
         Self {
             name: MemberName::from(name),
             scope: scope.to_owned(),
+            section: Postgresql {
+                parameters: parameters.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect(),
+                database: "postgres".into(),
+                pg_ctl_timeout: 60,
+                create_replica_methods: vec!["basebackup".into()],
+                ..Postgresql::default()
+            },
             config_dir: data_dir.clone(),
             pgpass: data_dir.with_extension("pgpass"),
             data_dir,
             bin_dir: None,
-            bin_name: BTreeMap::new(),
             listen_addresses: "localhost".into(),
             port,
-            use_unix_socket: false,
-            use_unix_socket_repl: false,
-            database: "postgres".into(),
-            krbsrvname: None,
             superuser: Login::default(),
             replication: Login::default(),
             rewind: None,
-            parameters: parameters.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect(),
             default_locks: true,
-            recovery_conf: BTreeMap::new(),
             standby_cluster: None,
-            pg_hba: Vec::new(),
-            pg_ident: Vec::new(),
-            by_role: BTreeMap::new(),
             role: None,
-            custom_conf: None,
             config_base_name: "postgresql".into(),
-            pg_ctl_timeout: 60,
-            callback_timeout: 0,
-            replica_method_timeout: 0,
-            script_timeout: 0,
-            use_pg_rewind: false,
             use_slots: true,
             is_cascading: false,
             watch_disk: false,
             synchronous: false,
             bootstrap: Bootstrap { method: "initdb".into(), ..Bootstrap::default() },
-            create_replica_methods: vec!["basebackup".into()],
-            replica_methods: BTreeMap::new(),
-            basebackup: Vec::new(),
-            delta_copy: DeltaCopyMode::Auto,
-            delta_copy_audit_rate: 0,
-            rewind_options: Vec::new(),
-            callbacks: BTreeMap::new(),
-            pre_promote: None,
-            before_stop: None,
             server_output: None,
         }
     }

@@ -256,7 +256,7 @@ pub(crate) fn slot_names(value: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::RemoteRecovery;
+    use hathi_config::StandbyCluster;
     use hathi_dcs::MemberName;
     use hathi_pgclient::Login;
 
@@ -317,9 +317,10 @@ mod tests {
     fn a_standby_leader_gets_patronis_settings() {
         let mut settings = golden("delta", 22442);
         settings.pgpass = "/srv/pg2/delta/pgpass".into();
-        settings.standby_cluster = Some(RemoteRecovery {
+        settings.standby_cluster = Some(StandbyCluster {
             primary_slot_name: Some("Standby-Site".into()),
             recovery_min_apply_delay: Some("5min".into()),
+            ..StandbyCluster::default()
         });
         let follow = |settings: &PostgresSettings, conn_url: &str, remote: bool| {
             let name = MemberName::from("x");
@@ -345,7 +346,7 @@ mod tests {
             !archive.contains_key("primary_conninfo") && !archive.contains_key("primary_slot_name")
         );
         assert_eq!(archive["recovery_min_apply_delay"], "5min");
-        settings.standby_cluster = Some(RemoteRecovery::default());
+        settings.standby_cluster = Some(StandbyCluster::default());
         let block = follow(&settings, "postgres://127.0.0.1:22432/postgres", true);
         assert!(!block.contains_key("primary_slot_name"), "no slot unless one is named");
     }

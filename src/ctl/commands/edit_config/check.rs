@@ -96,7 +96,8 @@ impl ConfigCheck {
     async fn check_document(&self, document: &Map<String, Value>) -> CheckFindings {
         let mut findings = CheckFindings::default();
         for issue in check_dynamic(self.local.as_ref(), document) {
-            let list = if issue.is_error() { &mut findings.mistakes } else { &mut findings.remarks };
+            let list =
+                if issue.is_error() { &mut findings.mistakes } else { &mut findings.remarks };
             list.push(issue.to_string());
         }
         let slots = document.get("slots").and_then(Value::as_object).into_iter().flatten();

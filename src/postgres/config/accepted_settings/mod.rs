@@ -186,7 +186,7 @@ fn apply_accepted(settings: &PostgresSettings, accepted: &AcceptedParameters) ->
         adapted.parameters.insert("max_locks_per_transaction".into(), "128".into());
     }
     for (name, value) in &accepted.changed {
-        for parameters in [&mut adapted.parameters, &mut adapted.recovery_conf] {
+        for parameters in [&mut adapted.section.parameters, &mut adapted.section.recovery_conf] {
             match value {
                 Some(value) => {
                     if let Some(old) = parameters.get_mut(name) {
