@@ -1,7 +1,7 @@
 //! Tests of the active configuration without an agent around it: what a new `/config`, and a file that is read
 //! again, change.
 
-use super::active_config::{ActiveConfig, ConfigEffects, for_watchdog};
+use super::active_config::{ActiveConfig, ConfigConsumers, StartConfig, for_watchdog};
 use hathi_api::ApiServer;
 use hathi_config as config;
 use hathi_dcs::Timing;
@@ -62,22 +62,26 @@ async fn scene() -> Scene {
     let documents = Arc::new(Mutex::new(Vec::new()));
     let levels = Arc::new(Mutex::new(Vec::new()));
     let (changed, reloaded) = (documents.clone(), levels.clone());
-    let effects = ConfigEffects {
-        changed: Box::new(move |_, document| changed.lock().unwrap().push(document)),
-        reloaded: Box::new(move |local| {
+    let consumers = ConfigConsumers {
+        dcs,
+        postgres,
+        api: api.handle(),
+        watchdog: Arc::new(watchdog),
+        on_change: Box::new(move |_, document| changed.lock().unwrap().push(document)),
+        on_reload: Box::new(move |local| {
             reloaded.lock().unwrap().push(local.log.level);
             if local.log.dir.is_some() { Err("log.dir: refused".to_owned()) } else { Ok(()) }
         }),
     };
-    let configuration = ActiveConfig::new(
+    let start = StartConfig {
+        path: Some(path),
+        environment,
         local,
-        (dynamic, ConfigSource::Read),
-        &settings,
-        (Some(path), environment),
-        dcs,
-        (postgres, api.handle(), Arc::new(watchdog)),
-        effects,
-    );
+        dynamic,
+        source: ConfigSource::Read,
+        settings,
+    };
+    let configuration = ActiveConfig::new(start, consumers);
     Scene { configuration, documents, levels, api, dir }
 }
 

@@ -1,7 +1,7 @@
 //! Starts the agent from its configuration, and runs it to its end.
 
 use crate::active_config;
-use crate::active_config::{ActiveConfig, ConfigEffects, OnReload};
+use crate::active_config::{ActiveConfig, ConfigConsumers, OnReload, StartConfig};
 use crate::clock::{RealClock, TaskSpawner};
 use crate::command_handler;
 use crate::command_handler::CommandHandler;
@@ -25,6 +25,7 @@ use hathi_ha::lease::{self, Lease};
 use hathi_model::event::{Event, LoopExit};
 use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
 use hathi_model::ports::{Fence, Ports};
+use hathi_model::settings::ConfigSource;
 use hathi_postgres::{self as postgres, LocalPostgres, PostmasterHooks};
 use hathi_process::memory_trim;
 use hathi_process::systemd::notify;
@@ -60,14 +61,14 @@ pub enum AgentError {
 /// Time after which memory that only the start needed is released.
 const MEMORY_TRIM_DELAY: Duration = Duration::from_secs(60);
 
-/// Runs the agent until a signal stops it. `source`: the file and the environment of the configuration, for a
+/// Runs the agent until a signal stops it. `file` and `environment`: the sources of the configuration, for a
 /// reload; `serving`: the runtime of the REST API; `log`: the log of this process.
 ///
 /// # Errors
 /// A problem that the operator has to solve. Before the HA loop began, nothing was touched.
 pub async fn run(
     local: Local,
-    source: (Option<PathBuf>, config::Environment),
+    (file, environment): (Option<PathBuf>, config::Environment),
     serving: Handle,
     log: Arc<dyn LogControl>,
 ) -> Result<(), AgentError> {
@@ -75,8 +76,8 @@ pub async fn run(
         |what| move |why: std::io::Error| AgentError::System { what, why: why.to_string() };
     let mut signals = Signals::new().map_err(system("signals"))?;
     let replace_requests = signal(SignalKind::user_defined2()).map_err(system("signals"))?;
-    let (file, is_replacement) = (source.0.clone(), replacement::is_replacement());
-    let (dynamic, basis) = active_config::first_document(&local);
+    let is_replacement = replacement::is_replacement();
+    let (dynamic, source) = active_config::first_document(&local);
     let (settings, _) = config::effective(&local, &dynamic);
     let client = HttpClient::new(&client_settings(&local))?;
     let is_taken = !is_replacement && startup_checks::own_address_answers(&local, &client).await;
@@ -107,30 +108,33 @@ pub async fn run(
     .await?;
     let dcs_failures = Arc::new(DcsFailures::default());
     let dcs = InstrumentedDcs::of(dcs, agent_metrics, dcs_failures.clone());
-    let for_core =
-        active_config::for_core(&local, &settings, active_config::LeaseLimits::of(&*dcs));
-    publisher.change(|snapshot| snapshot.set_settings(&for_core, dynamic.clone()));
+    let leases = active_config::LeaseLimits::of(&*dcs);
+    let ha_settings = active_config::for_core(&local, &settings, leases, ConfigSource::Read);
+    publisher.change(|snapshot| snapshot.set_settings(&ha_settings, dynamic.clone()));
     let watchdog = watchdog(&local, settings.timing);
     let peers = Arc::new(HttpPeers::new(client.clone(), local.scope.scope()));
     postgres.delta_copier.set_page_lsn_client(peers.clone());
-    let in_use = {
-        let shown = publisher.clone();
-        let effects = ConfigEffects {
-            changed: Box::new(move |settings, dynamic| {
-                shown.change(|snapshot| snapshot.set_settings(settings, dynamic));
-            }),
-            reloaded: reloaded(log, peers.clone(), publisher.clone()),
-        };
-        Arc::new(ActiveConfig::new(
-            local.clone(),
-            (dynamic, basis),
-            &settings,
+    let of_changes = publisher.clone();
+    let in_use = Arc::new(ActiveConfig::new(
+        StartConfig {
+            path: file.clone(),
+            environment,
+            local: local.clone(),
+            dynamic,
             source,
-            dcs.clone(),
-            (postgres.clone(), server.handle(), watchdog.clone()),
-            effects,
-        ))
-    };
+            settings,
+        },
+        ConfigConsumers {
+            dcs: dcs.clone(),
+            postgres: postgres.clone(),
+            api: server.handle(),
+            watchdog: watchdog.clone(),
+            on_change: Box::new(move |settings, dynamic| {
+                of_changes.change(|snapshot| snapshot.set_settings(settings, dynamic));
+            }),
+            on_reload: reloaded(log, peers.clone(), publisher.clone()),
+        },
+    ));
     publisher.serves(&in_use);
     let ports = Ports {
         dcs: dcs.clone(),
@@ -196,7 +200,7 @@ pub async fn run(
     {
         return Err(AgentError::Fatal(line));
     }
-    if let Some(line) = startup_checks::check_identity(&local, &view, &seen, basis) {
+    if let Some(line) = startup_checks::check_identity(&local, &view, &seen, source) {
         return Err(AgentError::Fatal(line));
     }
     let lease = Arc::new(Lease::default());

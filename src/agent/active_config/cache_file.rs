@@ -1,0 +1,101 @@
+//! The copy of the last `/config` in the data directory, for a start without the DCS. (CFG-007, PG-357)
+
+use super::ActiveConfig;
+use hathi_config::Local;
+use hathi_model::settings::ConfigSource;
+use serde_json::{Map, Value};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+const DYNAMIC_CONFIG_FILE: &str = "patroni.dynamic.json";
+
+/// Returns the dynamic document to start with, and its source: the cached copy, else
+/// `bootstrap.dcs`. A copy that exists and cannot be read is not treated like a missing one.
+/// (CFG-007, CFG-008, CFG-494)
+pub fn first_document(local: &Local) -> (Map<String, Value>, ConfigSource) {
+    let path = local.postgresql.data_dir.join(DYNAMIC_CONFIG_FILE);
+    let why = match std::fs::read(&path).map(|text| serde_json::from_slice(&text)) {
+        Ok(Ok(Value::Object(document))) => return (document, ConfigSource::Read),
+        Ok(Ok(_)) => "it holds no JSON mapping".to_owned(),
+        Ok(Err(why)) => why.to_string(),
+        Err(why) if matches!(why.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            return (local.first_dynamic(), ConfigSource::Assumed);
+        }
+        Err(why) => why.to_string(),
+    };
+    tracing::warn!(
+        "{}: {why}; this member does not become a primary until it has read /config from the DCS",
+        path.display()
+    );
+    (local.first_dynamic(), ConfigSource::CopyUnreadable)
+}
+
+/// Returns the dynamic document that a start would use, and the file that holds it; `None`: it is that of
+/// `bootstrap.dcs`.
+pub fn document_at_start(local: &Local) -> (Map<String, Value>, Option<PathBuf>) {
+    let (document, source) = first_document(local);
+    let copy =
+        (source == ConfigSource::Read).then(|| local.postgresql.data_dir.join(DYNAMIC_CONFIG_FILE));
+    (document, copy)
+}
+
+impl ActiveConfig {
+    /// Writes the cache file if its content differs from the document in force and the data
+    /// directory exists.
+    pub fn write_cache(&self) {
+        let (path, document) = {
+            let mut state = self.state.lock();
+            let data_dir = state.local.postgresql.data_dir.clone();
+            let same = state.cached.as_ref() == Some(&state.dynamic);
+            // An assumed document must not pass for a copy of `/config` after a restart. (CFG-494)
+            let read = state.source == ConfigSource::Read;
+            if same || !read || !data_dir.join("global/pg_control").exists() {
+                return;
+            }
+            state.cached = Some(state.dynamic.clone());
+            (data_dir.join(DYNAMIC_CONFIG_FILE), state.dynamic.clone())
+        };
+        if let Err(why) = replace(&path, &Value::Object(document).to_string()) {
+            tracing::warn!("{}: {why}", path.display());
+        }
+    }
+}
+
+fn replace(path: &Path, text: &str) -> std::io::Result<()> {
+    use std::io::Write;
+    use std::os::unix::fs::PermissionsExt;
+    let directory = path.parent().unwrap_or(Path::new("."));
+    let mut file = tempfile::NamedTempFile::new_in(directory)?;
+    file.write_all(text.as_bytes())?;
+    file.as_file().set_permissions(std::fs::Permissions::from_mode(0o600))?;
+    file.persist(path)?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::local;
+    use super::*;
+
+    /// Proves CFG-007, CFG-008 and CFG-494 (the copy in the data directory).
+    #[test]
+    fn a_damaged_copy_is_not_the_same_as_none() {
+        let data = tempfile::tempdir().unwrap();
+        let mut node = local();
+        node.postgresql.data_dir = data.path().to_owned();
+        assert_eq!(first_document(&node), (Map::new(), ConfigSource::Assumed));
+        for (text, source) in [
+            (&br#"{"ttl": 25}"#[..], ConfigSource::Read),
+            (b"", ConfigSource::CopyUnreadable),
+            (br#"{"ttl": 2"#, ConfigSource::CopyUnreadable),
+            (b"[25]", ConfigSource::CopyUnreadable),
+            (b"{\"ttl\": \"\xff\"}", ConfigSource::CopyUnreadable),
+        ] {
+            std::fs::write(data.path().join(DYNAMIC_CONFIG_FILE), text).unwrap();
+            assert_eq!(first_document(&node).1, source, "{text:?}");
+        }
+        std::fs::remove_file(data.path().join(DYNAMIC_CONFIG_FILE)).unwrap();
+        std::fs::create_dir(data.path().join(DYNAMIC_CONFIG_FILE)).unwrap();
+        assert_eq!(first_document(&node).1, ConfigSource::CopyUnreadable);
+    }
+}

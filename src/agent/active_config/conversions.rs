@@ -1,0 +1,161 @@
+//! Derives the settings of the HA loop and of the watchdog, which combine the local file with the dynamic document.
+
+use super::lease_limits::LeaseLimits;
+use hathi_config::{self as config, Local};
+use hathi_dcs::Timing;
+use hathi_model::settings::{ConfigSource, HaSettings, RemotePrimary};
+use hathi_watchdog::WatchdogSettings;
+
+/// Returns the settings of the HA loop for this configuration.
+pub fn for_core(
+    local: &Local,
+    now: &config::Settings,
+    leases: LeaseLimits,
+    config_source: ConfigSource,
+) -> HaSettings {
+    let database = &now.postgresql.database;
+    HaSettings {
+        me: local.name.clone(),
+        scope: local.scope.scope().to_owned(),
+        timing: leases.timing(now),
+        short_ttl: leases.short_is_possible(local, now),
+        cluster: now.cluster.clone(),
+        config_source,
+        may_bootstrap: local
+            .bootstrap
+            .as_ref()
+            .is_some_and(|section| section.method != config::BootstrapMethod::Never),
+        copies_without_leader: now
+            .postgresql
+            .replica_methods
+            .values()
+            .any(|method| method.no_leader),
+        remove_data_directory_on_rewind_failure: now
+            .postgresql
+            .remove_data_directory_on_rewind_failure,
+        remove_data_directory_on_diverged_timelines: now
+            .postgresql
+            .remove_data_directory_on_diverged_timelines,
+        tags: local.tags.published.clone(),
+        nofailover: local.tags.nofailover,
+        failover_priority: local.tags.failover_priority,
+        replicatefrom: local.tags.replicatefrom.clone(),
+        nostream: local.tags.nostream,
+        conn_url: postgres_url(&local.postgresql.connect_address, database),
+        api_url: local.api_url(),
+        proxy_url: local
+            .postgresql
+            .proxy_address
+            .as_ref()
+            .map(|address| postgres_url(address, database)),
+        synchronous: now.synchronous,
+        nosync: local.tags.nosync,
+        sync_priority: local.tags.sync_priority,
+        standby_cluster: now
+            .standby_cluster
+            .as_ref()
+            .map(|remote| standby_cluster(remote, database)),
+        reinitialize_without_wal: now.postgresql.reinitialize_without_wal,
+        primary_disk_timeout_ms: u64::from(now.primary_disk_timeout) * 1000,
+        slots: now.slots.clone(),
+        ignore_slots: now.ignore_slots.clone(),
+    }
+}
+
+/// Returns the watchdog's settings for this configuration. (CFG-145 … CFG-148)
+pub fn for_watchdog(local: &Local, timing: Timing) -> WatchdogSettings {
+    let config::WatchdogSection { mode, driver, device, safety_margin } = local.watchdog.clone();
+    WatchdogSettings { mode, driver, device, safety_margin, timing }
+}
+
+/// Returns the address of a PostgreSQL as member records have it.
+fn postgres_url(address: &config::Address, database: &str) -> String {
+    format!("postgres://{address}/{database}")
+}
+
+/// Returns the address at which other members reach PostgreSQL now. A changed port of `postgresql.listen` is
+/// in force only after the next start; `port` is the one in force, if the server runs. (PG-248)
+pub(super) fn url_in_force(local: &Local, database: &str, port: Option<u16>) -> String {
+    let (listen, connect) = (&local.postgresql.listen, &local.postgresql.connect_address);
+    // If `connect_address` has another port, a proxy forwards the connections.
+    let port = port.filter(|_| connect.port == listen.port).unwrap_or(connect.port);
+    postgres_url(&config::Address { port, ..connect.clone() }, database)
+}
+
+fn standby_cluster(remote: &config::StandbyCluster, database: &str) -> RemotePrimary {
+    let port = remote.port.unwrap_or(5432);
+    let conn_url = remote.host.as_ref().map(|hosts| {
+        let each = hosts.split(',').map(str::trim).filter(|host| !host.is_empty());
+        let each: Vec<_> = each.map(|host| format!("{}:{port}", in_url(host))).collect();
+        format!("postgres://{}/{database}", each.join(","))
+    });
+    RemotePrimary { conn_url }
+}
+
+/// Escapes a host for a URL: an IPv6 address in brackets, a socket directory without slashes.
+fn in_url(host: &str) -> String {
+    let bracketed = host.starts_with('[') || !host.contains(':');
+    let host = host.replace('%', "%25").replace('/', "%2F").replace('@', "%40").replace('?', "%3F");
+    if bracketed { host } else { format!("[{host}]") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::local;
+    use super::*;
+    use serde_json::Map;
+
+    /// Proves CFG-277: several hosts share the port; every kind of host fits into a URL.
+    #[test]
+    fn the_remote_member_has_a_url() {
+        for (hosts, url) in [
+            ("10.0.0.1", Some("postgres://10.0.0.1:5433/app")),
+            ("a, b", Some("postgres://a:5433,b:5433/app")),
+            ("::1", Some("postgres://[::1]:5433/app")),
+            ("/var/run/pg", Some("postgres://%2Fvar%2Frun%2Fpg:5433/app")),
+            ("", None),
+        ] {
+            let remote = config::StandbyCluster {
+                host: Some(hosts.to_owned()).filter(|hosts| !hosts.is_empty()),
+                port: Some(5433),
+                ..config::StandbyCluster::default()
+            };
+            assert_eq!(standby_cluster(&remote, "app").conn_url.as_deref(), url, "{hosts}");
+        }
+    }
+
+    /// Proves PG-248 (the member record until the next start).
+    #[test]
+    fn a_new_port_is_published_when_it_is_in_force() {
+        let mut local = local();
+        for (port, connect, expected) in [
+            (None, 5432, 5432),
+            (Some(5432), 5432, 5432),
+            (Some(5433), 5432, 5433),
+            (Some(5433), 6432, 6432),
+        ] {
+            local.postgresql.connect_address.port = connect;
+            let url = format!("postgres://127.0.0.1:{expected}/app");
+            assert_eq!(url_in_force(&local, "app", port), url, "{port:?} {connect}");
+        }
+    }
+
+    /// Proves PG-325 and PG-322 (the default).
+    #[test]
+    fn the_member_publishes_its_urls() {
+        let mut node = local();
+        let (mut settings, _) = config::effective(&node, &Map::new());
+        let urls = |node: &Local, settings: &config::Settings| {
+            let leases = LeaseLimits { short: false, shortest: 20, longest: None };
+            let core = for_core(node, settings, leases, ConfigSource::Read);
+            (core.conn_url, core.proxy_url)
+        };
+        assert_eq!(urls(&node, &settings), ("postgres://127.0.0.1:5432/postgres".into(), None));
+        let mut proxy = node.postgresql.connect_address.clone();
+        proxy.port = 6432;
+        node.postgresql.proxy_address = Some(proxy);
+        settings.postgresql.database = "app".into();
+        let proxied = Some("postgres://127.0.0.1:6432/app".into());
+        assert_eq!(urls(&node, &settings), ("postgres://127.0.0.1:5432/app".into(), proxied));
+    }
+}

@@ -1,0 +1,74 @@
+//! What the REST API asks about the configuration: the values in force, and the issues of another document.
+
+use super::ActiveConfig;
+use hathi_config as config;
+use hathi_dcs::Deadline;
+use hathi_model::settings::ConfigSource;
+use hathi_postgres::PostgresSettings;
+use serde_json::{Map, Value};
+
+/// What is wrong with a dynamic document; one sentence each.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Objections {
+    /// Entries that the agent would not apply as written.
+    pub by_agent: Vec<String>,
+    /// Values that PostgreSQL refuses.
+    pub by_postgres: Vec<String>,
+}
+
+impl Objections {
+    /// Leaves out the objections that are `known`.
+    pub fn without(mut self, known: &Self) -> Self {
+        self.by_agent.retain(|text| !known.by_agent.contains(text));
+        self.by_postgres.retain(|text| !known.by_postgres.contains(text));
+        self
+    }
+}
+
+impl ActiveConfig {
+    /// Lists the entries of a dynamic document that would not be applied as written; one sentence
+    /// each. (REST-465) They include PostgreSQL's objections to its parameters, if PostgreSQL
+    /// answers before `by`. (CFG-463)
+    pub async fn objections(&self, dynamic: &Map<String, Value>, by: Deadline) -> Objections {
+        let local = self.state.lock().local.clone();
+        let (settings, warnings) = config::effective(&local, dynamic);
+        let by_agent =
+            warnings.into_iter().map(in_document).chain(settings.slot_errors.clone()).collect();
+        let of_postgres = PostgresSettings::from_config(&local, &settings);
+        let by_postgres = self.consumers.postgres.parameter_checker.objections(of_postgres, by).await;
+        Objections { by_agent, by_postgres }
+    }
+
+    /// Lists the values in force with their origins, and those that PostgreSQL refuses. Secrets are masked.
+    /// (REST-476)
+    pub async fn shown(&self) -> Value {
+        let (local, dynamic, source) = {
+            let state = self.state.lock();
+            (state.local.clone(), state.dynamic.clone(), state.source)
+        };
+        let values = match source {
+            // `/config` was not read yet.
+            ConfigSource::Assumed | ConfigSource::CopyUnreadable => {
+                local.values_at_start(&dynamic, None)
+            }
+            ConfigSource::Read => {
+                config::effective_values(&local, &dynamic, &|_| Some(config::Origin::Dynamic))
+            }
+        };
+        let values =
+            config::with_overrides(values, self.consumers.postgres.overridden_values().await);
+        let values: Map<String, Value> =
+            values.iter().map(|value| (value.path.clone(), value.to_json())).collect();
+        serde_json::json!({ "values": values, "refused": self.consumers.postgres.parameter_checker.refused_settings() })
+    }
+
+    /// True if documents with objections are refused. (REST-465)
+    pub fn is_strict(&self) -> bool {
+        self.state.lock().local.restapi.strict_config
+    }
+}
+
+/// Formats path and reason. The client knows which document they are about.
+fn in_document(issue: config::ConfigIssue) -> String {
+    config::ConfigIssue { origin: None, ..issue }.to_string()
+}

@@ -1,0 +1,63 @@
+//! Reads the local file again, after SIGHUP or `POST /reload`. (CFG-070 … CFG-074)
+
+use super::ActiveConfig;
+use hathi_config::{self as config, Local};
+use std::time::Duration;
+
+/// Time limit for reading certificates and resolving addresses; after it the reload is refused.
+const REST_RELOAD_LIMIT: Duration = Duration::from_secs(10);
+
+impl ActiveConfig {
+    /// Reads the file again and merges the environment into it. The REST server moves to its new
+    /// addresses, certificates and passwords. (CFG-071 … CFG-073, REST-453)
+    ///
+    /// # Errors
+    /// One line; the old configuration stays in force.
+    pub async fn reload(&self) -> Result<(), String> {
+        let (local, warnings) =
+            config::load(self.path.as_deref(), &self.environment, hathi_stores::COMPILED_STORES)
+                .map_err(|e| e.to_string())?;
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
+        let (dynamic, source, old) = {
+            let state = self.state.lock();
+            let old = &state.local;
+            let fixed = local.name == old.name
+                && local.scope == old.scope
+                && local.postgresql.data_dir == old.postgresql.data_dir;
+            if !fixed {
+                return Err("name, scope and postgresql.data_dir need a restart of hathi".into());
+            }
+            for (what, changed) in [
+                ("the section of the DCS", local.dcs != old.dcs),
+                ("section guard", local.guard != old.guard),
+            ] {
+                if changed {
+                    tracing::warn!("changes of {what} need a restart");
+                }
+            }
+            (state.dynamic.clone(), state.source, old.clone())
+        };
+        let (settings, _) = config::effective(&local, &dynamic);
+        (self.consumers.on_reload)(&local)?;
+        // Certificates are read again even if only the files changed. (REST-453)
+        if (local.restapi != old.restapi || local.restapi.certfile.is_some())
+            && let Err(why) = self.move_api(&local).await
+        {
+            // A reload applies the whole file or nothing of it. (CFG-074)
+            (self.consumers.on_reload)(&old)?;
+            return Err(why);
+        }
+        self.put_in_force(local, dynamic, source, &settings).await
+    }
+
+    /// Gives the REST server its new settings. On an error the old listener continues.
+    async fn move_api(&self, local: &Local) -> Result<(), String> {
+        let moved = self.consumers.api.reconfigure(local.restapi.clone());
+        match tokio::time::timeout(REST_RELOAD_LIMIT, moved).await {
+            Ok(moved) => moved.map_err(|error| error.to_string()),
+            Err(_) => Err("the REST server did not take its new settings".into()),
+        }
+    }
+}
