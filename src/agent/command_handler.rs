@@ -1,6 +1,6 @@
 //! Executes the commands of the REST API, each under its own deadline. (docs/design.md section 6)
 
-use crate::active_config::{ActiveConfig, Objections};
+use crate::active_config::{ActiveConfig, DocumentIssues};
 use crate::event_sources::reload;
 use crate::peers::HttpPeers;
 use crate::publisher::Publisher;
@@ -43,14 +43,14 @@ pub struct CommandHandler {
 
 /// Executes commands until all senders are gone.
 pub async fn serve(mut commands: mpsc::Receiver<AgentCommand>, handler: CommandHandler) {
-    let mut under_way = JoinSet::new();
+    let mut running = JoinSet::new();
     while let Some(command) = commands.recv().await {
-        while under_way.len() >= MAX_CONCURRENT_COMMANDS {
-            under_way.join_next().await;
+        while running.len() >= MAX_CONCURRENT_COMMANDS {
+            running.join_next().await;
         }
-        while under_way.try_join_next().is_some() {}
+        while running.try_join_next().is_some() {}
         let handler = handler.clone();
-        under_way.spawn(async move { handler.carry_out(command).await });
+        running.spawn(async move { handler.execute(command).await });
     }
 }
 
@@ -64,33 +64,33 @@ fn log_reasons(what: &str, answer: OperatorReply) -> OperatorReply {
 
 impl CommandHandler {
     /// Executes one command, even if its client has disconnected and gets no answer.
-    async fn carry_out(&self, command: AgentCommand) {
+    async fn execute(&self, command: AgentCommand) {
         match command {
             AgentCommand::PatchConfig { document, force, reply } => {
                 let outcome = self.patch(&document, force).await;
-                self.show_change(matches!(outcome, ConfigOutcome::Stored { .. })).await;
+                self.publish_change(matches!(outcome, ConfigOutcome::Stored { .. })).await;
                 let _ = reply.send(outcome);
             }
             AgentCommand::PutConfig { document, force, reply } => {
                 let outcome = self.put(document, force).await;
-                self.show_change(matches!(outcome, ConfigOutcome::Stored { .. })).await;
+                self.publish_change(matches!(outcome, ConfigOutcome::Stored { .. })).await;
                 let _ = reply.send(outcome);
             }
             AgentCommand::CheckConfig { document, reply } => {
                 let by = Deadline::in_ms(PARAMETER_CHECK_LIMIT_MS);
-                let found = self.configuration.objections(&document, by).await;
-                let _ = reply.send(found.by_postgres);
+                let issues = self.configuration.check_document(&document, by).await;
+                let _ = reply.send(issues.by_postgres);
             }
             AgentCommand::ReadPageLsns { request, reply } => {
                 let _ = reply.send(self.postgres.page_lsns.serve_page_lsns(request.into()).await);
             }
             AgentCommand::ShowSettings { reply } => {
-                let _ = reply.send(self.configuration.shown().await);
+                let _ = reply.send(self.configuration.effective_values().await);
             }
             AgentCommand::Manual { request, reply } => {
                 let answer =
                     log_reasons("switchover or failover", self.change_leader(&request).await);
-                self.show_change(answer.status < 300).await;
+                self.publish_change(answer.status < 300).await;
                 let _ = reply.send(answer);
             }
             AgentCommand::Member { command, reply } => {
@@ -102,19 +102,19 @@ impl CommandHandler {
             }
             AgentCommand::DeleteSchedule { reply } => {
                 let answer = self.delete_schedule().await;
-                self.show_change(answer.status < 300).await;
+                self.publish_change(answer.status < 300).await;
                 let _ = reply.send(answer);
             }
             AgentCommand::FreshStatus { reply } => {
-                let asked = boottime();
-                if let Some(seen) = self
+                let requested_at = boottime();
+                if let Some(observation) = self
                     .postgres
                     .observer
-                    .observe_shared(Deadline(asked.plus(OBSERVATION_LIMIT_MS)))
+                    .observe_shared(Deadline(requested_at.plus(OBSERVATION_LIMIT_MS)))
                     .await
                 {
-                    self.publisher.observed(&seen, asked);
-                    let _ = reply.send(seen);
+                    self.publisher.set_observation(&observation, requested_at);
+                    let _ = reply.send(observation);
                 }
             }
             AgentCommand::Reload { reply } => {
@@ -126,9 +126,9 @@ impl CommandHandler {
 
     /// Shows what a successful command changed in the DCS, before its client gets the answer: the client may
     /// ask this member next. (REST-475)
-    async fn show_change(&self, is_done: bool) {
+    async fn publish_change(&self, is_done: bool) {
         if is_done {
-            self.publisher.show_cluster(&*self.ports.dcs).await;
+            self.publisher.publish_cluster(&*self.ports.dcs).await;
         }
     }
 
@@ -143,17 +143,17 @@ impl CommandHandler {
     ///
     /// # Errors
     /// The refusal: `restapi.strict_config` is on for this node, or no member can use any of the change.
-    async fn judge(
+    async fn check_change(
         &self,
         how: &str,
         (before, after): (&Map<String, Value>, &Map<String, Value>),
         view: Option<&ClusterView>,
     ) -> Result<Vec<String>, ConfigOutcome> {
         let by = Deadline::in_ms(PARAMETER_CHECK_LIMIT_MS);
-        let known = self.configuration.objections(before, by).await;
-        let new = self.configuration.objections(after, by).await.without(&known);
+        let known = self.configuration.check_document(before, by).await;
+        let new = self.configuration.check_document(after, by).await.without(&known);
         let refused = refused_paths(&new.by_postgres);
-        let Objections { by_agent: mut all, by_postgres } = new;
+        let DocumentIssues { by_agent: mut all, by_postgres } = new;
         let is_strict = self.configuration.is_strict();
         let replaced = replaced_by_defaults(&all);
         let useless = refused.iter().cloned().chain(replaced.iter().map(|text| path_of(text)));
@@ -163,9 +163,9 @@ impl CommandHandler {
             let others = view.members.iter().filter(|member| member.name != settings.me);
             let others = others.filter(|_| !refused.is_empty());
             let by = Deadline::in_ms(MEMBERS_CHECK_LIMIT_MS);
-            let asked = others.map(|member| self.peers.refusals(&member.data, after, by));
+            let requests = others.map(|member| self.peers.refusals(&member.data, after, by));
             // A member that does not answer may accept the change.
-            let answers = futures::future::join_all(asked).await;
+            let answers = futures::future::join_all(requests).await;
             if answers.iter().all(|answer| {
                 answer.as_ref().is_some_and(|theirs| refused.is_subset(&refused_paths(theirs)))
             }) {
@@ -193,8 +193,8 @@ impl CommandHandler {
         let Some(new) = apply_patch(&current.value, patch) else {
             return ConfigOutcome::Stored { document: current.value, objections: Vec::new() };
         };
-        let asked = (!force).then_some(&view);
-        let objections = match self.judge("PATCH", (&current.value, &new), asked).await {
+        let cluster = (!force).then_some(&view);
+        let objections = match self.check_change("PATCH", (&current.value, &new), cluster).await {
             Ok(objections) => objections,
             Err(refused) => return refused,
         };
@@ -212,14 +212,14 @@ impl CommandHandler {
     /// Reads `/config` after a failed write: a write without an answer may have taken effect.
     async fn verify_write(
         &self,
-        wanted: Map<String, Value>,
+        new: Map<String, Value>,
         objections: Vec<String>,
         error: &DcsError,
     ) -> ConfigOutcome {
         match self.ports.dcs.load(Freshness::Latest, self.deadline()).await {
-            Ok(view) if view.config.as_ref().is_some_and(|stored| stored.value == wanted) => {
+            Ok(view) if view.config.as_ref().is_some_and(|stored| stored.value == new) => {
                 self.events.post(Event::Poke("/config"));
-                ConfigOutcome::Stored { document: wanted, objections }
+                ConfigOutcome::Stored { document: new, objections }
             }
             Ok(_) => ConfigOutcome::Failed(error.to_string()),
             Err(_) => ConfigOutcome::Failed(format!(
@@ -239,8 +239,8 @@ impl CommandHandler {
         if current == document {
             return ConfigOutcome::Stored { document, objections: Vec::new() };
         }
-        let asked = (!force).then_some(&view);
-        let objections = match self.judge("PUT", (&current, &document), asked).await {
+        let cluster = (!force).then_some(&view);
+        let objections = match self.check_change("PUT", (&current, &document), cluster).await {
             Ok(objections) => objections,
             Err(refused) => return refused,
         };

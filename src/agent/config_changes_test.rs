@@ -1,7 +1,7 @@
 //! Tests of the active configuration without an agent around it: what a new `/config`, and a file that is read
 //! again, change.
 
-use super::active_config::{ActiveConfig, ConfigConsumers, StartConfig, for_watchdog};
+use super::active_config::{ActiveConfig, ConfigConsumers, StartConfig, watchdog_settings};
 use hathi_api::ApiServer;
 use hathi_config as config;
 use hathi_dcs::Timing;
@@ -57,7 +57,7 @@ async fn scene() -> Scene {
     let dcs = hathi_stores::client(&local.dcs, local.scope.clone(), Timing::default()).unwrap();
     let of_postgres = Arc::new(postgres::PostgresSettings::from_config(&local, &settings));
     let postgres = LocalPostgres::new(of_postgres, PostmasterHooks::default());
-    let watchdog = for_watchdog(&local, settings.timing);
+    let watchdog = watchdog_settings(&local, settings.timing);
     let watchdog = KernelWatchdog::new(watchdog, Arc::new(LinuxDriver), hathi_dcs::boottime);
     let documents = Arc::new(Mutex::new(Vec::new()));
     let levels = Arc::new(Mutex::new(Vec::new()));

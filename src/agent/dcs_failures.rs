@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 
 /// Time for which a call may get no answer, in milliseconds. The DCS may be electing a leader of its own.
-const PATIENCE_MS: u64 = 10_000;
+const UNREACHABLE_GRACE_MS: u64 = 10_000;
 /// The names of the calls that read the cluster begin with this.
 const LOAD: &str = "load";
 
@@ -26,7 +26,7 @@ pub struct DcsFailures(Mutex<BTreeMap<&'static str, Failures>>);
 
 impl DcsFailures {
     /// Notes the outcome of a call.
-    pub fn note(&self, operation: &'static str, error: Option<&DcsError>, now: Millis) {
+    pub fn record_outcome(&self, operation: &'static str, error: Option<&DcsError>, now: Millis) {
         let mut calls = self.0.lock();
         let before = calls.remove(operation);
         match error {
@@ -44,10 +44,10 @@ impl DcsFailures {
     /// forgotten.
     pub fn problem(&self, now: Millis, ttl_ms: u64) -> Option<Problem> {
         let mut calls = self.0.lock();
-        calls.retain(|_, call| now.since(call.last) <= ttl_ms.max(2 * PATIENCE_MS));
+        calls.retain(|_, call| now.since(call.last) <= ttl_ms.max(2 * UNREACHABLE_GRACE_MS));
         let (operation, call) = calls.iter().find(|(_, call)| {
             !matches!(call.error, DcsError::Unreachable { .. })
-                || call.last.since(call.first) >= PATIENCE_MS
+                || call.last.since(call.first) >= UNREACHABLE_GRACE_MS
         })?;
         Some(Problem::new(
             ProblemKind::Dcs,
@@ -66,21 +66,21 @@ mod tests {
         let calls = DcsFailures::default();
         let reported = |now| calls.problem(Millis(now), 30_000).map(|problem| problem.what);
         let full = DcsError::Refused { store: "etcd".into(), why: "no space".into() };
-        calls.note("write status", Some(&full), Millis(0));
-        calls.note(LOAD, None, Millis(1));
+        calls.record_outcome("write status", Some(&full), Millis(0));
+        calls.record_outcome(LOAD, None, Millis(1));
         assert!(reported(2).is_some_and(|what| what.contains("no space")), "reads prove nothing");
-        calls.note("write status", None, Millis(3));
+        calls.record_outcome("write status", None, Millis(3));
         assert_eq!(reported(4), None);
 
         let silence = DcsError::unreachable("etcd", 1, "timed out");
         for (now, is_reported) in [(1_000, false), (10_999, false), (11_000, true)] {
-            calls.note(LOAD, Some(&silence), Millis(now));
-            calls.note("renew leader", Some(&silence), Millis(now));
+            calls.record_outcome(LOAD, Some(&silence), Millis(now));
+            calls.record_outcome("renew leader", Some(&silence), Millis(now));
             assert_eq!(reported(now).is_some(), is_reported, "{now}");
         }
-        calls.note(LOAD, None, Millis(12_000));
+        calls.record_outcome(LOAD, None, Millis(12_000));
         assert_eq!(reported(12_000), None);
-        calls.note("write failover", Some(&full), Millis(20_000));
+        calls.record_outcome("write failover", Some(&full), Millis(20_000));
         assert_eq!(reported(50_001), None, "it was not repeated");
     }
 }

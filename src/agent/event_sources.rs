@@ -21,11 +21,11 @@ pub async fn watch_dcs(dcs: Arc<dyn Dcs>, events: Events) {
 }
 
 /// Shows each new leader as soon as the DCS reports it. (REST-475)
-pub async fn show_leaders(dcs: Arc<dyn Dcs>, publisher: Arc<Publisher>) {
+pub async fn publish_leaders(dcs: Arc<dyn Dcs>, publisher: Arc<Publisher>) {
     let mut changes = dcs.watch();
     while let Some(change) = changes.next().await {
         if matches!(change, Change::Leader | Change::Everything) {
-            publisher.show_cluster(&*dcs).await;
+            publisher.publish_cluster(&*dcs).await;
         }
     }
 }

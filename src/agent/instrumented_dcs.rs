@@ -18,7 +18,7 @@ pub struct InstrumentedDcs {
     agent_metrics: Arc<AgentMetrics>,
     failures: Arc<DcsFailures>,
     /// The last call about the leader lock, and its outcome.
-    said: Mutex<Option<(&'static str, &'static str)>>,
+    logged: Mutex<Option<(&'static str, &'static str)>>,
 }
 
 impl InstrumentedDcs {
@@ -29,7 +29,7 @@ impl InstrumentedDcs {
         failures: Arc<DcsFailures>,
     ) -> Arc<dyn Dcs> {
         middleware::with(
-            Self { store: store.kind(), agent_metrics, failures, said: Mutex::default() },
+            Self { store: store.kind(), agent_metrics, failures, logged: Mutex::default() },
             store,
         )
     }
@@ -49,7 +49,7 @@ impl DcsMiddleware for InstrumentedDcs {
             outcome.as_ref().err().map(kind),
             began.elapsed(),
         );
-        self.failures.note(operation, outcome.as_ref().err(), hathi_dcs::boottime());
+        self.failures.record_outcome(operation, outcome.as_ref().err(), hathi_dcs::boottime());
         outcome
     }
 
@@ -70,8 +70,8 @@ impl DcsMiddleware for InstrumentedDcs {
         let store = self.store;
         let now = Some((operation, verdict));
         let before = {
-            let mut said = self.said.lock();
-            std::mem::replace(&mut *said, now)
+            let mut logged = self.logged.lock();
+            std::mem::replace(&mut *logged, now)
         };
         if before == now {
             tracing::debug!(store, operation, verdict, took_ms, %why, "the lock");
@@ -141,12 +141,12 @@ mod tests {
         let dcs = InstrumentedDcs::of(store.clone(), Arc::default(), Arc::default());
         let by = || Deadline::in_ms(20_000);
         dcs.acquire_leader(by()).await.unwrap();
-        let said = lines.taken();
-        assert_eq!(said.len(), 1, "{said:?}");
+        let logged = lines.taken();
+        assert_eq!(logged.len(), 1, "{logged:?}");
         for part in
             [r#"store="raft""#, r#"operation="acquire leader""#, r#"verdict="done""#, "took_ms="]
         {
-            assert!(said[0].contains(part), "{part}: {}", said[0]);
+            assert!(logged[0].contains(part), "{part}: {}", logged[0]);
         }
         for _ in 0..3 {
             dcs.renew_leader(by()).await.unwrap();
@@ -156,10 +156,10 @@ mod tests {
         assert!(lines.taken().is_empty(), "no verdict on the lock");
         dcs.release_leader(None, by()).await.unwrap();
         dcs.release_leader(None, by()).await.unwrap_err();
-        let said = lines.taken();
-        assert_eq!(said.len(), 2, "{said:?}");
-        assert!(said[1].contains(r#"verdict="not owner""#), "{}", said[1]);
-        assert!(said[1].contains("does not own the leader lock"), "{}", said[1]);
+        let logged = lines.taken();
+        assert_eq!(logged.len(), 2, "{logged:?}");
+        assert!(logged[1].contains(r#"verdict="not owner""#), "{}", logged[1]);
+        assert!(logged[1].contains("does not own the leader lock"), "{}", logged[1]);
         store.shutdown().await;
     }
 }

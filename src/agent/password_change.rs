@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval at which the members are asked while a password changes.
-const ASK_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time limit in milliseconds of each step.
 const STEP_LIMIT_MS: u64 = 3_000;
 
@@ -30,12 +30,12 @@ impl PasswordChange {
     /// Works for as long as the agent lives. Without a new password it waits, and costs nothing.
     pub async fn serve(self) {
         let mut awaited = self.postgres.server.active_settings.awaited_passwords();
-        let mut told = None;
+        let mut logged = None;
         loop {
             let users = keys(&awaited.borrow_and_update());
-            self.publisher.awaits_passwords(&users);
+            self.publisher.set_awaited_passwords(&users);
             if users.is_empty() {
-                told = None;
+                logged = None;
                 if awaited.changed().await.is_err() {
                     return;
                 }
@@ -43,12 +43,12 @@ impl PasswordChange {
             }
             self.postgres.passwords.check_passwords(Deadline::in_ms(STEP_LIMIT_MS)).await;
             let obstacle = self.change().await;
-            if let Some(obstacle) = obstacle.as_ref().filter(|_| obstacle != told) {
+            if let Some(obstacle) = obstacle.as_ref().filter(|_| obstacle != logged) {
                 tracing::warn!("PG-590: {obstacle}");
             }
-            told = obstacle;
+            logged = obstacle;
             // A further change of the configuration ends the wait.
-            let _ = tokio::time::timeout(ASK_INTERVAL, awaited.changed()).await;
+            let _ = tokio::time::timeout(POLL_INTERVAL, awaited.changed()).await;
         }
     }
 
@@ -65,9 +65,9 @@ impl PasswordChange {
         }
         let users_text = keys(&users).join(", ");
         let others = view.members.iter().filter(|member| member.name != self.me);
-        let asked = others.map(|member| self.lacks(member, &users, by));
+        let requests = others.map(|member| self.check_member(member, &users, by));
         let lacking: Vec<String> =
-            futures::future::join_all(asked).await.into_iter().flatten().collect();
+            futures::future::join_all(requests).await.into_iter().flatten().collect();
         if !lacking.is_empty() {
             return Some(format!(
                 "the new password of {users_text} comes into force when every member has it. Change the \
@@ -83,7 +83,7 @@ impl PasswordChange {
 
     /// Returns the member with the reason, if it does not have all of these new passwords. A member with Patroni
     /// cannot tell, and is not waited for.
-    async fn lacks(
+    async fn check_member(
         &self,
         member: &Member,
         users: &BTreeSet<AgentUser>,

@@ -42,15 +42,15 @@ pub async fn run(
             Ok(()) = snapshots.changed() => {}
             else => return,
         }
-        let shown = snapshots.borrow_and_update().clone();
-        let mut problems = postgres.known_problems(&shown.postgres);
+        let latest = snapshots.borrow_and_update().clone();
+        let mut problems = postgres.known_problems(&latest.postgres);
         problems.extend_from_slice(&of_disk);
-        problems.extend(dcs.problem(hathi_dcs::boottime(), shown.timing.ttl_ms()));
-        let lacks_tablespace = shown.postgres.storage.missing_tablespace.is_some();
+        problems.extend(dcs.problem(hathi_dcs::boottime(), latest.timing.ttl_ms()));
+        let lacks_tablespace = latest.postgres.storage.missing_tablespace.is_some();
         let ineligible =
-            |why: &String| Problem::ineligible(why, lacks_tablespace, shown.is_diverged);
-        problems.extend(shown.ineligible.iter().map(ineligible));
-        if let Some(mut wait) = shown.overdue.clone() {
+            |why: &String| Problem::ineligible(why, lacks_tablespace, latest.is_diverged);
+        problems.extend(latest.ineligible.iter().map(ineligible));
+        if let Some(mut wait) = latest.overdue.clone() {
             searched.take_if(|(kind, at, _)| *kind != wait.kind || at.elapsed() > REASON_INTERVAL);
             if searched.is_none() {
                 let reason = postgres.monitor.find_reason(wait.kind).await;
@@ -64,8 +64,8 @@ pub async fn run(
             problems.push(wait);
         }
         problems.sort_by_key(|problem| problem.kind);
-        if problems != shown.problems {
-            log_changes(&shown.problems, &problems);
+        if problems != latest.problems {
+            log_changes(&latest.problems, &problems);
             publisher.change(|snapshot| snapshot.problems = problems);
         }
     }

@@ -30,7 +30,7 @@ pub struct Publisher {
     status_log: StatusLog,
     log: Arc<dyn LogControl>,
     /// The logged warnings that still apply.
-    warned: Mutex<Vec<String>>,
+    logged_warnings: Mutex<Vec<String>>,
     last_read: Mutex<Millis>,
     /// The version of `/config` that was reported as unreadable.
     unreadable: Mutex<Option<Version>>,
@@ -58,7 +58,7 @@ impl Publisher {
             snapshot,
             status_log: StatusLog::new(deduplicates),
             log,
-            warned: Mutex::default(),
+            logged_warnings: Mutex::default(),
             last_read: Mutex::default(),
             unreadable: Mutex::default(),
             last_config: AtomicU32::new(0),
@@ -71,7 +71,7 @@ impl Publisher {
     }
 
     /// Sets whether equal status lines of successive cycles are logged once. (CFG-096)
-    pub fn deduplicate(&self, is_wanted: bool) {
+    pub fn set_deduplication(&self, is_wanted: bool) {
         self.status_log.deduplicates.store(is_wanted, Ordering::Relaxed);
     }
 
@@ -96,12 +96,12 @@ impl Publisher {
     }
 
     /// Sets the configuration whose cache file is kept up to date.
-    pub fn serves(&self, configuration: &Arc<ActiveConfig>) {
+    pub fn set_configuration(&self, configuration: &Arc<ActiveConfig>) {
         *self.configuration.lock() = Arc::downgrade(configuration);
     }
 
     /// Counts a decision for `/metrics`. (REST-469)
-    fn count(&self, decision: &DecisionEntry) {
+    fn count_decision(&self, decision: &DecisionEntry) {
         self.agent_metrics.record_cycle(Duration::from_millis(decision.took_ms));
         if let Some(task) = &decision.started {
             let rule = decision.reasons.first().map_or("none", |reason| reason.rule);
@@ -111,14 +111,14 @@ impl Publisher {
 
     /// Warns once about each version of `/config` that cannot be read. (CFG-038, CFG-494)
     fn warn_of_configuration(&self, view: &ClusterView) {
-        let mut said = self.unreadable.lock();
-        if *said != view.unreadable_config && view.unreadable_config.is_some() {
+        let mut logged = self.unreadable.lock();
+        if *logged != view.unreadable_config && view.unreadable_config.is_some() {
             tracing::warn!(
                 "/config holds no JSON mapping: what was read before stays in force; write a correct one \
                  (PUT /config)"
             );
         }
-        *said = view.unreadable_config;
+        *logged = view.unreadable_config;
     }
 
     /// Returns the hash of the `/config` whose effect this cycle has observed. A cycle observes PostgreSQL before it applies
@@ -173,7 +173,7 @@ impl Publisher {
     }
 
     /// Shows the configured values that PostgreSQL refuses. (REST-477)
-    pub fn refuses(&self, refusals: &[String]) {
+    pub fn set_refused_settings(&self, refusals: &[String]) {
         self.snapshot.send_if_modified(|snapshot| {
             let is_new = snapshot.refused_settings != refusals;
             if is_new {
@@ -184,7 +184,7 @@ impl Publisher {
     }
 
     /// Shows the users whose configured password is not in force yet. (REST-480)
-    pub fn awaits_passwords(&self, users: &[&'static str]) {
+    pub fn set_awaited_passwords(&self, users: &[&'static str]) {
         self.snapshot.send_if_modified(|snapshot| {
             let is_new = snapshot.awaited_passwords != users;
             if is_new {
@@ -196,18 +196,20 @@ impl Publisher {
 
     /// Reads the DCS and shows the result at once. The cycles do so when they end, some tenths of a second
     /// later. (REST-475)
-    pub async fn show_cluster(&self, dcs: &dyn Dcs) {
-        let asked = boottime();
-        if let Ok(view) = dcs.load(Freshness::Latest, Deadline(asked.plus(READ_LIMIT_MS))).await {
+    pub async fn publish_cluster(&self, dcs: &dyn Dcs) {
+        let requested_at = boottime();
+        if let Ok(view) =
+            dcs.load(Freshness::Latest, Deadline(requested_at.plus(READ_LIMIT_MS))).await
+        {
             self.change(|snapshot| {
-                snapshot.set_view(Some((Arc::new(view), boottime())), asked);
+                snapshot.set_view(Some((Arc::new(view), boottime())), requested_at);
                 snapshot.dcs_last_seen = Utc::now().timestamp();
             });
         }
     }
 
     /// Takes over an observation that was made on request, and when it began.
-    pub fn observed(&self, postgres: &Observation, began: Millis) {
+    pub fn set_observation(&self, postgres: &Observation, began: Millis) {
         self.change(|snapshot| snapshot.set_postgres(postgres, began));
     }
 }
@@ -225,7 +227,7 @@ impl StatusLog {
         Self { deduplicates: AtomicBool::new(deduplicates), last: Mutex::default() }
     }
 
-    fn say(&self, line: &str, reasons: &[Reason]) {
+    fn write(&self, line: &str, reasons: &[Reason]) {
         let why: Vec<String> =
             reasons.iter().map(|reason| format!("{}: {}", reason.rule, reason.why)).collect();
         let rules: Vec<&'static str> = reasons.iter().map(|reason| reason.rule).collect();
@@ -245,7 +247,7 @@ impl StatusLog {
 }
 
 /// Logs everything about one cycle at debug level. (HA-320)
-fn say(decision: &DecisionEntry) {
+fn log_decision(decision: &DecisionEntry) {
     tracing::debug!(
         target: "hathi::decision",
         number = decision.number,
@@ -267,46 +269,46 @@ const WARNING_RULES: [&str; 8] =
     ["HA-340", "HA-350", "HA-351", "PG-271", "PG-274", "PG-456", "PG-571", "PG-572"];
 
 impl Publisher {
-    fn warn(&self, reasons: &[Reason]) {
-        let loud = reasons.iter().filter(|reason| WARNING_RULES.contains(&reason.rule));
-        let now: Vec<String> = loud.map(|reason| reason.why.clone()).collect();
-        let mut said = self.warned.lock();
-        for line in now.iter().filter(|line| !said.contains(line)) {
+    fn log_warnings(&self, reasons: &[Reason]) {
+        let warnings = reasons.iter().filter(|reason| WARNING_RULES.contains(&reason.rule));
+        let now: Vec<String> = warnings.map(|reason| reason.why.clone()).collect();
+        let mut logged = self.logged_warnings.lock();
+        for line in now.iter().filter(|line| !logged.contains(line)) {
             tracing::warn!(target: "hathi::cycle", "{line}");
         }
-        *said = now;
+        *logged = now;
     }
 }
 
 impl Publish for Publisher {
-    fn publish(&self, mut seen: LoopStatus) {
-        let of_cycle = seen.view.as_ref().filter(|_| seen.decision.is_some());
+    fn publish(&self, mut status: LoopStatus) {
+        let of_cycle = status.view.as_ref().filter(|_| status.decision.is_some());
         let config_hash = of_cycle.and_then(|(view, _)| self.observed_config(view));
-        if let Some(decision) = seen.decision.take() {
-            say(&decision);
-            self.count(&decision);
+        if let Some(decision) = status.decision.take() {
+            log_decision(&decision);
+            self.count_decision(&decision);
             self.decision_log.add(decision);
         }
-        if let Some((view, _)) = &seen.view {
+        if let Some((view, _)) = &status.view {
             self.warn_of_configuration(view);
         }
-        let read_at = seen.view.as_ref().map(|(_, at)| *at);
-        let read_anew = {
+        let read_at = status.view.as_ref().map(|(_, at)| *at);
+        let is_new_read = {
             let mut last = self.last_read.lock();
-            let anew = read_at.is_some_and(|at| at > *last);
+            let is_new = read_at.is_some_and(|at| at > *last);
             *last = read_at.unwrap_or(*last).max(*last);
-            anew
+            is_new
         };
         self.change(|snapshot| {
-            snapshot.set_loop_status(&seen);
+            snapshot.set_loop_status(&status);
             snapshot.config_hash = config_hash.unwrap_or(snapshot.config_hash);
-            if read_anew {
+            if is_new_read {
                 snapshot.dcs_last_seen = Utc::now().timestamp();
             }
         });
         self.describe_member();
-        self.warn(&seen.reasons);
-        self.status_log.say(&seen.line, &seen.reasons);
+        self.log_warnings(&status.reasons);
+        self.status_log.write(&status.line, &status.reasons);
         if let Some(configuration) = self.configuration.lock().upgrade() {
             configuration.write_cache();
         }
@@ -353,7 +355,9 @@ mod tests {
                 .with_writer(move || writer.clone());
             let log = StatusLog::new(deduplicates);
             tracing::subscriber::with_default(subscriber.finish(), || {
-                ["idle", "idle", "busy", "idle", "idle"].iter().for_each(|line| log.say(line, &[]));
+                ["idle", "idle", "busy", "idle", "idle"]
+                    .iter()
+                    .for_each(|line| log.write(line, &[]));
             });
             let text = String::from_utf8(lines.0.lock().clone()).unwrap();
             assert_eq!(text.lines().map(str::trim).collect::<Vec<_>>(), expected);

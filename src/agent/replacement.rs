@@ -98,8 +98,8 @@ impl Replacement {
     async fn prepare(&self) -> Result<(), String> {
         self.check_idle()?;
         let by = Deadline::in_ms(self.ports.configuration.settings().timing.retry_timeout_ms());
-        let silent = |_| "the DCS does not answer".to_owned();
-        let view = self.ports.dcs.load(Freshness::Latest, by).await.map_err(silent)?;
+        let no_answer = |_| "the DCS does not answer".to_owned();
+        let view = self.ports.dcs.load(Freshness::Latest, by).await.map_err(no_answer)?;
         if view.leader_name() == Some(&self.ports.configuration.settings().me) {
             self.await_renewal().await?;
         }
@@ -143,8 +143,8 @@ impl Replacement {
         let why = match tokio::time::timeout(CHECK_LIMIT, command.output()).await {
             Ok(Ok(output)) if output.status.success() => return Ok(()),
             Ok(Ok(output)) => {
-                let said = String::from_utf8_lossy(&output.stderr);
-                let problem = said.lines().find(|line| !line.starts_with("warning: "));
+                let message = String::from_utf8_lossy(&output.stderr);
+                let problem = message.lines().find(|line| !line.starts_with("warning: "));
                 problem.map_or_else(|| output.status.to_string(), str::to_owned)
             }
             Ok(Err(why)) => why.to_string(),

@@ -39,7 +39,7 @@ impl Routers for FollowingRouters {
     async fn show_server(&self) {
         // Not an observation that other clients wait for: that one may have begun before the promotion.
         let began = boottime();
-        let seen = self.postgres.observe(Deadline(began.plus(OBSERVATION_LIMIT_MS))).await;
-        self.publisher.observed(&seen, began);
+        let observation = self.postgres.observe(Deadline(began.plus(OBSERVATION_LIMIT_MS))).await;
+        self.publisher.set_observation(&observation, began);
     }
 }

@@ -6,7 +6,7 @@ use crate::clock::{RealClock, TaskSpawner};
 use crate::command_handler;
 use crate::command_handler::CommandHandler;
 use crate::dcs_failures::DcsFailures;
-use crate::event_sources::{Signals, reconnect_standby, show_leaders, watch_dcs};
+use crate::event_sources::{Signals, publish_leaders, reconnect_standby, watch_dcs};
 use crate::instrumented_dcs::InstrumentedDcs;
 use crate::password_change::PasswordChange;
 use crate::peers::HttpPeers;
@@ -77,18 +77,19 @@ pub async fn run(
     let mut signals = Signals::new().map_err(system("signals"))?;
     let replace_requests = signal(SignalKind::user_defined2()).map_err(system("signals"))?;
     let is_replacement = replacement::is_replacement();
-    let (dynamic, source) = active_config::first_document(&local);
+    let (dynamic, source) = active_config::read_first_document(&local);
     let (settings, _) = config::effective(&local, &dynamic);
     let client = HttpClient::new(&client_settings(&local))?;
-    let is_taken = !is_replacement && startup_checks::own_address_answers(&local, &client).await;
+    let is_taken = !is_replacement && startup_checks::is_own_address_taken(&local, &client).await;
     // A socket belongs to the runtime it was bound in.
     let server = serving.spawn(api::ApiServer::bind(local.restapi.clone()));
     let server = server.await.map_err(|why| system("REST API")(why.into()))??;
     let (events, queue) = Events::new();
 
-    let (fence, guard) = fence(&local)?;
-    let watched = systemd_watchdog::SystemdFence::new(fence.clone());
-    let fence = watched.clone().map_or(fence, |watched| watched as Arc<dyn Fence>);
+    let (fence, guard) = start_guard(&local)?;
+    let systemd_fence = systemd_watchdog::SystemdFence::new(fence.clone());
+    let fence =
+        systemd_fence.clone().map_or(fence, |systemd_fence| systemd_fence as Arc<dyn Fence>);
     let first = first_snapshot(&local);
     let (promise_guard, agent_metrics) = (first.promise_guard.clone(), first.agent_metrics.clone());
     let pausing_routers = first.pausing_routers.clone();
@@ -97,7 +98,7 @@ pub async fn run(
     let publisher = Arc::new(publisher);
     let postgres = LocalPostgres::new(
         Arc::new(postgres::PostgresSettings::from_config(&local, &settings)),
-        hooks(guard, watched.clone(), publisher.clone(), events.clone()),
+        postmaster_hooks(guard, systemd_fence.clone(), publisher.clone(), events.clone()),
     );
     let dcs = hathi_stores::open(
         &local.dcs,
@@ -109,13 +110,13 @@ pub async fn run(
     let dcs_failures = Arc::new(DcsFailures::default());
     let dcs = InstrumentedDcs::of(dcs, agent_metrics, dcs_failures.clone());
     let leases = active_config::LeaseLimits::of(&*dcs);
-    let ha_settings = active_config::for_core(&local, &settings, leases, ConfigSource::Read);
+    let ha_settings = active_config::ha_settings(&local, &settings, leases, ConfigSource::Read);
     publisher.change(|snapshot| snapshot.set_settings(&ha_settings, dynamic.clone()));
-    let watchdog = watchdog(&local, settings.timing);
+    let watchdog = create_watchdog(&local, settings.timing);
     let peers = Arc::new(HttpPeers::new(client.clone(), local.scope.scope()));
     postgres.delta_copier.set_page_lsn_client(peers.clone());
     let of_changes = publisher.clone();
-    let in_use = Arc::new(ActiveConfig::new(
+    let active_config = Arc::new(ActiveConfig::new(
         StartConfig {
             path: file.clone(),
             environment,
@@ -132,10 +133,10 @@ pub async fn run(
             on_change: Box::new(move |settings, dynamic| {
                 of_changes.change(|snapshot| snapshot.set_settings(settings, dynamic));
             }),
-            on_reload: reloaded(log, peers.clone(), publisher.clone()),
+            on_reload: reload_handler(log, peers.clone(), publisher.clone()),
         },
     ));
-    publisher.serves(&in_use);
+    publisher.set_configuration(&active_config);
     let ports = Ports {
         dcs: dcs.clone(),
         postgres: Arc::new(postgres.clone()),
@@ -149,15 +150,15 @@ pub async fn run(
             postgres: postgres.clone(),
         }),
         clock: Arc::new(RealClock),
-        configuration: in_use.clone(),
+        configuration: active_config.clone(),
         publish: publisher.clone(),
         spawn: Arc::new(TaskSpawner(Handle::current())),
     };
     // Attaches to a PostgreSQL that runs already: the guard must know it before the agent waits for
     // the DCS.
     let began = hathi_dcs::boottime();
-    let seen = ports.postgres.observe(Deadline::in_ms(2_000)).await;
-    publisher.observed(&seen, began);
+    let observation = ports.postgres.observe(Deadline::in_ms(2_000)).await;
+    publisher.set_observation(&observation, began);
     let problem_task = tokio::spawn(problem_monitor::run(
         postgres.clone(),
         dcs_failures,
@@ -167,12 +168,12 @@ pub async fn run(
 
     let (command, commands) = mpsc::channel(64);
     let (end_api, api_ends) = oneshot::channel::<()>();
-    let (shown, first_due) = (snapshot.clone(), snapshot.borrow().next_cycle);
+    let (snapshots, first_due) = (snapshot.clone(), snapshot.borrow().next_cycle);
     let serving = serving.spawn(async move {
         if is_replacement {
-            replacement::first_cycle(shown.clone(), first_due).await;
+            replacement::first_cycle(snapshots.clone(), first_due).await;
         }
-        server.run(shown, command, async move { api_ends.await.unwrap_or_default() }).await;
+        server.run(snapshots, command, async move { api_ends.await.unwrap_or_default() }).await;
     });
     let password_change = PasswordChange {
         me: local.name.clone(),
@@ -187,7 +188,7 @@ pub async fn run(
         events: events.clone(),
         postgres: postgres.clone(),
         publisher: publisher.clone(),
-        configuration: in_use.clone(),
+        configuration: active_config.clone(),
     };
     let command_task = tokio::spawn(command_handler::serve(commands, handler));
 
@@ -200,17 +201,17 @@ pub async fn run(
     {
         return Err(AgentError::Fatal(line));
     }
-    if let Some(line) = startup_checks::check_identity(&local, &view, &seen, source) {
+    if let Some(line) = startup_checks::check_identity(&local, &view, &observation, source) {
         return Err(AgentError::Fatal(line));
     }
     let lease = Arc::new(Lease::default());
-    let keeper = keeper(ports.clone(), lease.clone(), events.clone())?;
+    let keeper = start_lease_keeper(ports.clone(), lease.clone(), events.clone())?;
     let watch_task = tokio::spawn(watch_dcs(dcs.clone(), events.clone()));
-    let leader_task = tokio::spawn(show_leaders(dcs.clone(), publisher));
+    let leader_task = tokio::spawn(publish_leaders(dcs.clone(), publisher));
     let reconnect_task =
         tokio::spawn(reconnect_standby(dcs.clone(), postgres.clone(), local.name.clone()));
     let password_task = tokio::spawn(password_change.serve());
-    let signal_task = tokio::spawn(signals.serve(events.clone(), in_use));
+    let signal_task = tokio::spawn(signals.serve(events.clone(), active_config));
     let replacement = Replacement {
         file,
         postgres: postgres.clone(),
@@ -226,9 +227,9 @@ pub async fn run(
         tracing::debug!("{bytes} bytes of program text are only read again when they are needed");
     });
     notify(&[sd_notify::NotifyState::Ready]);
-    let systemd_task = watched.map(|watched| {
+    let systemd_task = systemd_fence.map(|systemd_fence| {
         let (lease, configuration) = (lease.clone(), ports.configuration.clone());
-        tokio::spawn(watched.keep(lease, move || configuration.settings().timing))
+        tokio::spawn(systemd_fence.send_keepalives(lease, move || configuration.settings().timing))
     });
     tracing::info!("{} of cluster {} begins", local.name, local.scope.scope());
 
@@ -266,7 +267,7 @@ pub async fn run(
 /// process to stop.
 type GuardPorts = (Arc<dyn Fence>, Option<Arc<GuardClient>>);
 
-fn fence(local: &Local) -> Result<GuardPorts, AgentError> {
+fn start_guard(local: &Local) -> Result<GuardPorts, AgentError> {
     match local.guard.mode {
         GuardMode::Off => {
             tracing::warn!(
@@ -284,7 +285,7 @@ fn fence(local: &Local) -> Result<GuardPorts, AgentError> {
 
 /// Returns what applies the sections `log` and `ctl` of a file that was read again. On an error nothing changes.
 /// (CFG-072)
-fn reloaded(
+fn reload_handler(
     log: Arc<dyn LogControl>,
     peers: Arc<HttpPeers>,
     publisher: Arc<Publisher>,
@@ -293,15 +294,15 @@ fn reloaded(
         let client = HttpClient::new(&client_settings(local)).map_err(|why| why.to_string())?;
         log.apply(&local.log).map_err(|why| format!("log.dir: {why}"))?;
         peers.use_client(client);
-        publisher.deduplicate(local.log.deduplicate_heartbeat_logs);
+        publisher.set_deduplication(local.log.deduplicate_heartbeat_logs);
         Ok(())
     })
 }
 
 /// Creates the watchdog. (section 17 of docs/spec/ha-loop.md)
-fn watchdog(local: &Local, timing: Timing) -> Arc<KernelWatchdog> {
+fn create_watchdog(local: &Local, timing: Timing) -> Arc<KernelWatchdog> {
     use hathi_model::ports::Watchdog as _;
-    let settings = active_config::for_watchdog(local, timing);
+    let settings = active_config::watchdog_settings(local, timing);
     let watchdog = KernelWatchdog::new(settings, Arc::new(LinuxDriver), hathi_dcs::boottime);
     if let Some(why) = watchdog.unhealthy() {
         tracing::error!("the watchdog is required, and this node will not lead: {why}");
@@ -309,9 +310,9 @@ fn watchdog(local: &Local, timing: Timing) -> Arc<KernelWatchdog> {
     Arc::new(watchdog)
 }
 
-fn hooks(
+fn postmaster_hooks(
     guard: Option<Arc<GuardClient>>,
-    watched: Option<Arc<systemd_watchdog::SystemdFence>>,
+    systemd_fence: Option<Arc<systemd_watchdog::SystemdFence>>,
     publisher: Arc<Publisher>,
     events: Events,
 ) -> PostmasterHooks {
@@ -319,13 +320,13 @@ fn hooks(
     PostmasterHooks {
         parent: Box::new(move || starter.as_ref().map(|guard| guard.parent()).unwrap_or_default()),
         on_stop: Box::new(move || stopping.stop_begins()),
-        on_refusals: Box::new(move |refusals| refusing.refuses(refusals)),
+        on_refusals: Box::new(move |refusals| refusing.set_refused_settings(refusals)),
         on_postmaster: Box::new(move |process| {
             if let Some(guard) = &guard {
                 guard.postmaster(process);
             }
-            if let Some(watched) = watched.as_ref().filter(|_| process.is_none()) {
-                watched.released();
+            if let Some(systemd_fence) = systemd_fence.as_ref().filter(|_| process.is_none()) {
+                systemd_fence.restore_unit_timeout();
             }
         }),
         on_exit: Box::new(move || {
@@ -336,7 +337,7 @@ fn hooks(
 }
 
 /// Starts the lease keeper on a thread and a runtime that nothing else can delay. (HA-303)
-fn keeper(
+fn start_lease_keeper(
     ports: Ports,
     lease: Arc<Lease>,
     events: Events,
@@ -351,11 +352,11 @@ fn keeper(
 }
 
 fn first_snapshot(local: &Local) -> Snapshot {
-    Snapshot::new(local.name.clone(), local.scope.scope(), nothing_observed())
+    Snapshot::new(local.name.clone(), local.scope.scope(), empty_observation())
 }
 
 /// Returns the observation of a server that is down and has no data.
-pub(super) fn nothing_observed() -> Observation {
+pub(super) fn empty_observation() -> Observation {
     Observation {
         data_dir: DataDirContent::Empty,
         alive: false,

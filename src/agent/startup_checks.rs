@@ -16,15 +16,15 @@ const ATTEMPT_LIMIT_MS: u64 = 10_000;
 /// Waits until the DCS answers. A running PostgreSQL is not touched meanwhile; its guard enforces
 /// the end of the lease.
 pub async fn wait_for_dcs(dcs: &Arc<dyn Dcs>) -> ClusterView {
-    let mut said = None;
+    let mut logged = None;
     loop {
         match dcs.load(Freshness::Latest, Deadline::in_ms(ATTEMPT_LIMIT_MS)).await {
             Ok(view) => return view,
             Err(error) => {
                 let line = error_kind(&error);
-                if said.as_ref() != Some(&line) {
+                if logged.as_ref() != Some(&line) {
                     tracing::warn!("waiting for the DCS ({}): {error}", dcs.kind());
-                    said = Some(line);
+                    logged = Some(line);
                 }
             }
         }
@@ -50,14 +50,14 @@ const OWN_ADDRESS_LIMIT_MS: u64 = 1_500;
 /// Detects another process at this agent's own address. Call this before the agent listens
 /// anywhere, or it may find itself. It finds a copied file that kept `restapi.connect_address`,
 /// which leads to the original node. (REST-345)
-pub async fn own_address_answers(local: &Local, client: &HttpClient) -> bool {
+pub async fn is_own_address_taken(local: &Local, client: &HttpClient) -> bool {
     let Some(url) = endpoint(&local.api_url(), "/liveness") else { return false };
     client.get(&url, Deadline::in_ms(OWN_ADDRESS_LIMIT_MS)).await.is_ok()
 }
 
 /// Detects another agent with this agent's name, and returns the error message. Any HTTP answer at
 /// the address in the member record proves that the name is taken. `answered`: the result of
-/// [`own_address_answers`]. (REST-345)
+/// [`is_own_address_taken`]. (REST-345)
 pub async fn check_duplicate_member(
     local: &Local,
     view: &ClusterView,
@@ -88,17 +88,17 @@ pub async fn check_duplicate_member(
 pub fn check_identity(
     local: &Local,
     view: &ClusterView,
-    seen: &Observation,
+    observation: &Observation,
     source: ConfigSource,
 ) -> Option<String> {
-    let (mine, theirs) = (seen.system_id.as_ref()?, view.system_id()?);
+    let (local_id, cluster_id) = (observation.system_id.as_ref()?, view.system_id()?);
     let is_paused = view.config_value("pause").and_then(config::boolean) == Some(true);
-    let is_new = seen.alive && source == ConfigSource::Assumed && !is_paused;
-    (is_new && *mine != theirs).then(|| {
+    let is_new = observation.alive && source == ConfigSource::Assumed && !is_paused;
+    (is_new && *local_id != cluster_id).then(|| {
         let scope = local.scope.scope();
         format!(
             "PostgreSQL in {} does not belong to the cluster {scope}, which the DCS knows already: its system \
-             identifier is {mine}, the cluster's is {theirs}. It runs on untouched. Choose another scope, or forget \
+             identifier is {local_id}, the cluster's is {cluster_id}. It runs on untouched. Choose another scope, or forget \
              the old cluster if it is gone: hathi ctl remove {scope}",
             local.postgresql.data_dir.display()
         )
@@ -163,8 +163,8 @@ mod tests {
     /// Answers one request with this code. Its task returns the request.
     async fn answering(code: &'static str) -> (String, tokio::task::JoinHandle<String>) {
         // No other test takes this port after the server's end.
-        let place = ("127.0.0.1", free_port());
-        let listener = TcpListener::bind(place).await.expect("a free port");
+        let socket = ("127.0.0.1", free_port());
+        let listener = TcpListener::bind(socket).await.expect("a free port");
         let url = format!("http://{}/patroni", listener.local_addr().expect("an address"));
         let server = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.expect("a client");
@@ -210,19 +210,19 @@ mod tests {
         let running = |id: &str| Observation {
             alive: true,
             system_id: SystemId::parse(id),
-            ..crate::run::nothing_observed()
+            ..crate::run::empty_observation()
         };
         let (foreign, own) = (running("7711467298858911111"), running("7711467298858918990"));
         let stopped = Observation { alive: false, ..foreign.clone() };
         let (never, before) = (ConfigSource::Assumed, ConfigSource::Read);
-        for (what, seen, source, config, is_refused) in [
+        for (what, observation, source, config, is_refused) in [
             ("another cluster's", &foreign, never, "{}", true),
             ("its own", &own, never, "{}", false),
             ("stopped", &stopped, never, "{}", false),
             ("managed before", &foreign, before, "{}", false),
             ("in a pause", &foreign, never, "{\"pause\": true}", false),
         ] {
-            let why = check_identity(&local(), &view(config), seen, source);
+            let why = check_identity(&local(), &view(config), observation, source);
             assert_eq!(why.is_some(), is_refused, "{what}: {why:?}");
             assert!(why.is_none_or(|why| why.contains("hathi ctl remove demo")), "{what}");
         }
@@ -240,14 +240,14 @@ mod tests {
         let address = url.trim_start_matches("http://").trim_end_matches("/patroni");
         copied.restapi.connect_address = config::Address::parse(address, None).expect("an address");
         assert_eq!(copied.api_url(), url);
-        assert!(own_address_answers(&copied, &client).await);
+        assert!(is_own_address_taken(&copied, &client).await);
         server.await.expect("the server");
         let why = check_duplicate_member(&copied, &recorded(&url), &client, true)
             .await
             .expect("it is taken");
         assert!(why.contains("connect_address"), "{why}");
         // An agent that comes back after a crash: nothing listens there any more.
-        assert!(!own_address_answers(&copied, &client).await);
+        assert!(!is_own_address_taken(&copied, &client).await);
         assert_eq!(check_duplicate_member(&copied, &recorded(&url), &client, false).await, None);
     }
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 pub struct SystemdFence {
     fence: Arc<dyn Fence>,
     /// `WatchdogSec` of the unit.
-    patience: Duration,
+    timeout: Duration,
     /// True while systemd's timeout follows the lease.
     leads: AtomicBool,
 }
@@ -26,25 +26,25 @@ pub struct SystemdFence {
 impl SystemdFence {
     /// Returns `None` if the unit has no `WatchdogSec`, or there is no systemd.
     pub fn new(fence: Arc<dyn Fence>) -> Option<Arc<Self>> {
-        let patience = sd_notify::watchdog_enabled().filter(|patience| !patience.is_zero())?;
-        Some(Arc::new(Self { fence, patience, leads: AtomicBool::new(false) }))
+        let timeout = sd_notify::watchdog_enabled().filter(|timeout| !timeout.is_zero())?;
+        Some(Arc::new(Self { fence, timeout, leads: AtomicBool::new(false) }))
     }
 
     /// Returns to the unit's own timeout: PostgreSQL is down or cannot be written to, so no lease
     /// has to be enforced.
-    pub fn released(&self) {
+    pub fn restore_unit_timeout(&self) {
         if self.leads.swap(false, Ordering::SeqCst) {
-            notify_watchdog(self.patience);
+            notify_watchdog(self.timeout);
         }
     }
 
     /// Sends the notifications of an agent that does not lead, until the future is dropped.
-    pub async fn keep(self: Arc<Self>, lease: Arc<Lease>, timing: impl Fn() -> Timing) {
+    pub async fn send_keepalives(self: Arc<Self>, lease: Arc<Lease>, timing: impl Fn() -> Timing) {
         loop {
             if !self.leads.load(Ordering::SeqCst) && !lease.is_stuck(boottime(), timing()) {
-                notify_watchdog(self.patience);
+                notify_watchdog(self.timeout);
             }
-            tokio::time::sleep(self.patience / 3).await;
+            tokio::time::sleep(self.timeout / 3).await;
         }
     }
 }
@@ -60,7 +60,7 @@ impl Fence for SystemdFence {
 
     fn disarm(&self) {
         self.fence.disarm();
-        self.released();
+        self.restore_unit_timeout();
     }
 
     fn broken(&self) -> Option<String> {
@@ -69,7 +69,7 @@ impl Fence for SystemdFence {
 }
 
 /// Notifies the watchdog, and sets the time until the next notification is due.
-fn notify_watchdog(patience: Duration) {
-    let usec = u32::try_from(patience.as_micros()).unwrap_or(u32::MAX).max(1);
+fn notify_watchdog(timeout: Duration) {
+    let usec = u32::try_from(timeout.as_micros()).unwrap_or(u32::MAX).max(1);
     notify(&[NotifyState::Watchdog, NotifyState::WatchdogUsec(usec)]);
 }

@@ -1,9 +1,9 @@
 //! Loads what `hathi ctl` needs: from the file of a node, from `patronictl.yaml`, or from the
 //! environment. (CTL-010 … CTL-023)
 
-use super::dcs_url::{DcsUrl, PLACES};
+use super::dcs_url::{ADDRESS_KEYS, DcsUrl};
 use super::load::read_sources;
-use super::reader::{ReadFindings, Reader};
+use super::reader::{IssueCollector, Reader};
 use super::{BaseUnit, ConfigError, Ctl, DcsSection, Environment, secret_files, services, stores};
 use serde_json::{Map, Value};
 use std::path::Path;
@@ -43,15 +43,15 @@ pub fn load_ctl(
         replace_stores(&mut document.values, url);
     }
     let root = Value::Object(document.values);
-    let strict = ReadFindings::new(&document.origins);
+    let strict = IssueCollector::new(&document.origins);
     let reader = Reader::root(&strict, &root);
-    let has_store = stores::DCS_SECTIONS.iter().any(|name| reader.get(name).is_there());
+    let has_store = stores::DCS_SECTIONS.iter().any(|name| reader.get(name).is_present());
     let dcs = if has_store { stores::choose(&reader, compiled_stores) } else { None };
     if has_store {
         // Warnings about the store are for the agent that runs on it.
         strict.finish(dcs.clone())?;
     }
-    let lenient = ReadFindings::forgiving(&document.origins);
+    let lenient = IssueCollector::forgiving(&document.origins);
     let reader = Reader::root(&lenient, &root);
     let restapi = reader.get("restapi");
     let mut ctl = services::ctl(&reader.get("ctl"), None);
@@ -59,7 +59,7 @@ pub fn load_ctl(
         ctl.authentication.or_else(|| services::basic_auth(&restapi.get("authentication")));
     ctl.cacert = ctl.cacert.or_else(|| restapi.get("cafile").file());
     let own_api = restapi.first(&["connect_address", "listen"]).text().map(|address| {
-        let scheme = if restapi.get("certfile").is_there() { "https" } else { "http" };
+        let scheme = if restapi.get("certfile").is_present() { "https" } else { "http" };
         format!("{scheme}://{address}")
     });
     Ok(CtlConfig {
@@ -79,8 +79,8 @@ fn replace_stores(values: &mut Map<String, Value>, url: &DcsUrl) {
         Some(Value::Object(section)) => section.clone(),
         _ => Map::new(),
     };
-    for place in PLACES {
-        section.shift_remove(place);
+    for key in ADDRESS_KEYS {
+        section.shift_remove(key);
     }
     section.extend(url.keys.clone());
     for name in stores::DCS_SECTIONS {

@@ -29,7 +29,7 @@ const SCHEMES: [(&str, &str, Option<u16>); 9] = [
 
 /// The keys that say where the servers of a DCS are. A URL replaces them all; certificates and other
 /// options of the same section stay.
-pub(super) const PLACES: [&str; 14] = [
+pub(super) const ADDRESS_KEYS: [&str; 14] = [
     "host",
     "hosts",
     "port",
@@ -62,13 +62,16 @@ impl DcsUrl {
         if path.contains('@') {
             return Err("the URL of the DCS has a / in its password; write it as %2F".into());
         }
-        let (login, places) = match authority.rsplit_once('@') {
-            Some((login, places)) => (Some(login), places),
+        let (login, servers) = match authority.rsplit_once('@') {
+            Some((login, servers)) => (Some(login), servers),
             None => (None, authority),
         };
-        let first_port =
-            places.split(',').next().and_then(|place| place.rsplit_once(':')).map(|(_, port)| port);
-        let found = match &scheme {
+        let first_port = servers
+            .split(',')
+            .next()
+            .and_then(|server| server.rsplit_once(':'))
+            .map(|(_, port)| port);
+        let entry = match &scheme {
             Some(scheme) => SCHEMES.iter().find(|(name, ..)| name == scheme),
             None => {
                 let by_port = first_port.and_then(|port| port.parse::<u16>().ok());
@@ -76,18 +79,18 @@ impl DcsUrl {
                 by_port.or_else(|| SCHEMES.iter().find(|(name, ..)| *name == "etcd3"))
             }
         };
-        let Some(&(name, section, port)) = found else {
+        let Some(&(name, section, port)) = entry else {
             return Err(format!("Unknown dcs scheme: {}", scheme.unwrap_or_default()));
         };
-        let hosts: Vec<String> = places
+        let hosts: Vec<String> = servers
             .split(',')
-            .map(|place| {
-                let place = place.trim();
-                let (host, own) = match place.rsplit_once(':') {
+            .map(|server| {
+                let server = server.trim();
+                let (host, own) = match server.rsplit_once(':') {
                     // An IPv6 address in brackets without a port.
-                    Some(_) if place.ends_with(']') => (place, None),
+                    Some(_) if server.ends_with(']') => (server, None),
                     Some((host, port)) => (host, Some(port.to_owned())),
-                    None => (place, None),
+                    None => (server, None),
                 };
                 let host = if host.is_empty() { "localhost" } else { host };
                 match own.or_else(|| port.map(|port| port.to_string())) {

@@ -54,7 +54,7 @@ impl Document {
             over = map;
         }
         self.origins.otherwise = Some(Origin::WholeFile(file.to_owned()));
-        note_lines(&mut self.origins, file, "", root);
+        record_lines(&mut self.origins, file, "", root);
         merge(&mut self.values, over);
     }
 
@@ -129,10 +129,10 @@ pub(super) fn value_of(node: &YamlNode) -> Value {
     }
 }
 
-fn note_lines(origins: &mut Origins, file: &str, path: &str, node: &YamlNode) {
+fn record_lines(origins: &mut Origins, file: &str, path: &str, node: &YamlNode) {
     let mut note = |path: String, line: usize, node: &YamlNode| {
         origins.set(&path, Origin::File { file: file.to_owned(), line });
-        note_lines(origins, file, &path, node);
+        record_lines(origins, file, &path, node);
     };
     match &node.kind {
         YamlValue::Map(map) => {

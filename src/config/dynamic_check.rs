@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 /// The times that members correct if they do not fit together. (CFG-037)
 const TIMES: [&str; 3] = ["ttl", "loop_wait", "retry_timeout"];
 /// Keys of which two or more tell the file of a node.
-const OF_A_NODE: [&str; 5] = ["scope", "name", "restapi", "bootstrap", "log"];
+const NODE_KEYS: [&str; 5] = ["scope", "name", "restapi", "bootstrap", "log"];
 
 /// Parses YAML as the configuration's files are parsed. `name` is the text's name in messages. (CFG-021)
 ///
@@ -26,7 +26,7 @@ pub fn parse_yaml(name: &str, text: &str) -> Result<Value, ConfigIssue> {
 /// keys depend on it. An issue is only a warning if members use the document nearly as it is meant, or if another
 /// program may know the key.
 pub fn check_dynamic(local: Option<&Local>, dynamic: &Map<String, Value>) -> Vec<ConfigIssue> {
-    if OF_A_NODE.iter().filter(|key| dynamic.contains_key(**key)).count() > 1 {
+    if NODE_KEYS.iter().filter(|key| dynamic.contains_key(**key)).count() > 1 {
         return vec![ConfigIssue::error(
             None,
             "",
@@ -42,7 +42,7 @@ pub fn check_dynamic(local: Option<&Local>, dynamic: &Map<String, Value>) -> Vec
     }
     let nothing = LocalDocument::default();
     let section = local.map_or(&nothing, |local| &local.document);
-    let strange = keys::dynamic().strange(dynamic);
+    let foreign_keys = keys::dynamic().foreign_keys(dynamic);
     // A time that is not given may be corrected, too, because another one leaves no room for it.
     let corrected = |path: &str| {
         let value = dynamic.get(path);
@@ -50,7 +50,7 @@ pub fn check_dynamic(local: Option<&Local>, dynamic: &Map<String, Value>) -> Vec
     };
     let (_, warnings) = effective::with_section(section, dynamic);
     issues.extend(warnings.into_iter().map(|ConfigIssue { path, text, .. }| {
-        match strange.contains(&path) || corrected(&path) {
+        match foreign_keys.contains(&path) || corrected(&path) {
             true => ConfigIssue::warning(None, &path, text),
             false => ConfigIssue::error(None, &path, text),
         }
@@ -83,11 +83,11 @@ mod tests {
             (json!({"scope": "x", "name": "y", "restapi": {}, "postgresql": {}}), Some(""), true),
             (json!({}), Some(""), true),
         ] {
-            let found = check_dynamic(None, document.as_object().unwrap());
-            let found: Vec<_> =
-                found.iter().map(|one| (one.path.as_str(), one.is_error())).collect();
+            let issues = check_dynamic(None, document.as_object().unwrap());
+            let issues: Vec<_> =
+                issues.iter().map(|issue| (issue.path.as_str(), issue.is_error())).collect();
             let expected: Vec<_> = path.map(|path| (path, is_mistake)).into_iter().collect();
-            assert_eq!(found, expected, "{document}");
+            assert_eq!(issues, expected, "{document}");
         }
     }
 

@@ -3,9 +3,10 @@
 use super::document::Origins;
 use super::local::LocalDocument;
 use super::postgresql::{
-    ReplicaMethods, ignored_slots, permanent_slots, replica_methods, seconds, shared, use_slots,
+    ReplicaMethods, ignored_slots, permanent_slots, read_merged_section, replica_methods, seconds,
+    use_slots,
 };
-use super::reader::{ReadFindings, Reader, is_nothing};
+use super::reader::{IssueCollector, Reader, is_falsy};
 use super::{
     BaseUnit, ConfigIssue, Local, Origin, Settings, StandbyCluster, SynchronousMode, boolean,
     integer, keys,
@@ -43,8 +44,8 @@ pub(super) fn with_section(
     local: &LocalDocument,
     dynamic: &Map<String, Value>,
 ) -> (Settings, Vec<ConfigIssue>) {
-    let ours = ReadFindings::forgiving(&local.origins);
-    let section = Reader::at(&ours, "postgresql", local.postgresql());
+    let findings = IssueCollector::forgiving(&local.origins);
+    let section = Reader::at(&findings, "postgresql", local.postgresql());
     apply(&section, dynamic, &Origins::all_from(Origin::Dynamic), "")
 }
 
@@ -56,7 +57,7 @@ pub(super) fn apply(
     origins: &Origins,
     base: &str,
 ) -> (Settings, Vec<ConfigIssue>) {
-    let findings = ReadFindings::forgiving(origins);
+    let findings = IssueCollector::forgiving(origins);
     let document = Value::Object(dynamic.clone());
     let settings = settings(&Reader::at(&findings, base, &document), section);
     keys::dynamic().check(&findings, base, dynamic);
@@ -65,16 +66,16 @@ pub(super) fn apply(
 
 fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
     let postgresql = root.get("postgresql");
-    if postgresql.is_there() {
+    if postgresql.is_present() {
         postgresql.map();
     }
-    let wished_timing = timing(root);
+    let requested_timing = timing(root);
     let (standby_cluster, standby_methods) =
         standby_cluster(&root.get("standby_cluster"), &postgresql, local).unzip();
     let mode = synchronous_mode(&root.get("synchronous_mode"));
     let pause = root.get("pause");
     let pause_is_unclear =
-        pause.raw().is_some_and(|value| !is_nothing(value) && boolean(value).is_none());
+        pause.raw().is_some_and(|value| !is_falsy(value) && boolean(value).is_none());
     if pause_is_unclear {
         pause.warn(
             "is neither true nor false: PostgreSQL is managed and fenced as without a pause, and no standby \
@@ -127,8 +128,8 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         use_slots: use_slots(&postgresql),
     };
     let mut settings = Settings {
-        timing: wished_timing.adjusted(),
-        wished_timing,
+        timing: requested_timing.adjusted(),
+        requested_timing,
         cluster,
         synchronous: SynchronousSettings {
             maximum_lag: root
@@ -145,7 +146,7 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         slot_errors,
         ignore_slots,
         standby_cluster,
-        postgresql: shared(&postgresql, local),
+        postgresql: read_merged_section(&postgresql, local),
     };
     if let Some((names, custom)) = standby_methods.flatten() {
         // PG-121
@@ -160,14 +161,14 @@ const MAX_ROUTER_PAUSE_MS: u64 = 10_000;
 
 /// Reads `router_pause_timeout`: seconds, with fractions. (CFG-499)
 fn router_pause_timeout_ms(reader: &Reader<'_>) -> u64 {
-    if reader.raw().is_none_or(is_nothing) {
+    if reader.raw().is_none_or(is_falsy) {
         return 0;
     }
-    let wished = reader.milliseconds().unwrap_or(0);
-    if wished > MAX_ROUTER_PAUSE_MS {
+    let configured = reader.milliseconds().unwrap_or(0);
+    if configured > MAX_ROUTER_PAUSE_MS {
         reader.warn(format!("is more than {} seconds, which are used", MAX_ROUTER_PAUSE_MS / 1000));
     }
-    wished.min(MAX_ROUTER_PAUSE_MS)
+    configured.min(MAX_ROUTER_PAUSE_MS)
 }
 
 /// Reads the timing. A value that is no number counts as absent; every correction is a warning.
@@ -185,34 +186,36 @@ fn timing(root: &Reader<'_>) -> Timing {
             }
         }
     };
-    let wished = Timing {
+    let configured = Timing {
         ttl: number("ttl", default.ttl),
         loop_wait: number("loop_wait", default.loop_wait),
         retry_timeout: number("retry_timeout", default.retry_timeout),
     };
-    let used = wished.adjusted();
-    for (key, wished, used) in [
-        ("ttl", wished.ttl, used.ttl),
-        ("loop_wait", wished.loop_wait, used.loop_wait),
-        ("retry_timeout", wished.retry_timeout, used.retry_timeout),
+    let used = configured.adjusted();
+    for (key, configured, used) in [
+        ("ttl", configured.ttl, used.ttl),
+        ("loop_wait", configured.loop_wait, used.loop_wait),
+        ("retry_timeout", configured.retry_timeout, used.retry_timeout),
     ] {
-        if key == "ttl" && wished == RECOMMENDED_TTL {
+        if key == "ttl" && configured == RECOMMENDED_TTL {
             continue;
         }
-        if key == "ttl" && (Timing::SHORTEST_TTL..Timing::PATRONIS_SHORTEST_TTL).contains(&wished) {
+        if key == "ttl"
+            && (Timing::SHORTEST_TTL..Timing::PATRONIS_SHORTEST_TTL).contains(&configured)
+        {
             root.get(key).warn(format!(
-                "{wished} is used only while all members are hathi's and the store keeps so short a \
+                "{configured} is used only while all members are hathi's and the store keeps so short a \
                  lease, and a store that does not answer for a moment costs the leadership; else \
                  {used} is used"
             ));
-        } else if wished != used {
+        } else if configured != used {
             root.get(key).warn(format!(
-                "{wished} does not fit (minimum, or loop_wait + 2 * retry_timeout <= ttl); \
+                "{configured} does not fit (minimum, or loop_wait + 2 * retry_timeout <= ttl); \
                  {used} is used"
             ));
         }
     }
-    wished
+    configured
 }
 
 /// Reads a boolean or `quorum`. Any other value counts as `true`: its author wanted commits to wait
@@ -220,7 +223,7 @@ fn timing(root: &Reader<'_>) -> Timing {
 fn synchronous_mode(reader: &Reader<'_>) -> SynchronousMode {
     match reader.raw() {
         None => SynchronousMode::Off,
-        Some(value) if is_nothing(value) => SynchronousMode::Off,
+        Some(value) if is_falsy(value) => SynchronousMode::Off,
         Some(Value::String(text)) if text.trim().eq_ignore_ascii_case("quorum") => {
             SynchronousMode::Quorum
         }
@@ -247,7 +250,7 @@ fn standby_cluster<'a>(
 ) -> Option<(StandbyCluster, Option<ReplicaMethods>)> {
     let Value::Object(_) = section.raw()? else {
         let off =
-            section.raw().is_some_and(|value| is_nothing(value) || boolean(value) == Some(false));
+            section.raw().is_some_and(|value| is_falsy(value) || boolean(value) == Some(false));
         if !off {
             section.warn(
                 "is no mapping: the cluster counts as a standby cluster without a source, and has no \
@@ -260,24 +263,24 @@ fn standby_cluster<'a>(
     let methods = section.get("create_replica_methods");
     let section_of = |name: &str| {
         let reader = local.get(name);
-        if reader.is_there() { reader } else { dynamic.get(name) }
+        if reader.is_present() { reader } else { dynamic.get(name) }
     };
-    let given = |text: Option<String>| text.filter(|text| !text.trim().is_empty());
+    let non_blank = |text: Option<String>| text.filter(|text| !text.trim().is_empty());
     let hosts = section.get("host");
     let host = match hosts.raw() {
         Some(Value::Array(_)) => Some(hosts.texts().join(",")),
         _ => hosts.text(),
     };
     let standby = StandbyCluster {
-        host: given(host),
+        host: non_blank(host),
         port: port.and_then(|port| u16::try_from(port).ok()),
-        restore_command: given(section.get("restore_command").text()),
+        restore_command: non_blank(section.get("restore_command").text()),
         primary_slot_name: section.get("primary_slot_name").text(),
         archive_cleanup_command: section.get("archive_cleanup_command").text(),
         recovery_min_apply_delay: section.get("recovery_min_apply_delay").text(),
     };
-    let methods = methods.is_there().then(|| replica_methods(&methods, &section_of));
-    let says_something = |key: &str| section.get(key).raw().is_some_and(|value| !is_nothing(value));
-    let named = ["host", "port", "restore_command"].into_iter().any(says_something);
+    let methods = methods.is_present().then(|| replica_methods(&methods, &section_of));
+    let is_set = |key: &str| section.get(key).raw().is_some_and(|value| !is_falsy(value));
+    let named = ["host", "port", "restore_command"].into_iter().any(is_set);
     named.then_some((standby, methods))
 }

@@ -120,13 +120,13 @@ impl EffectiveValue {
 
     /// The value as the REST API shows it: `{"value": …, "origin": …}`, with `configured` and `overrides` if there are any.
     pub fn to_json(&self) -> Value {
-        let mut shown = json!({"value": self.value, "origin": self.origin_text()});
+        let mut rendered = json!({"value": self.value, "origin": self.origin_text()});
         for (key, value) in [("configured", &self.configured), ("overrides", &self.overrides)] {
-            if let (Some(value), Some(shown)) = (value, shown.as_object_mut()) {
-                shown.insert(key.to_owned(), value.clone());
+            if let (Some(value), Some(rendered)) = (value, rendered.as_object_mut()) {
+                rendered.insert(key.to_owned(), value.clone());
             }
         }
-        shown
+        rendered
     }
 
     fn origin_text(&self) -> String {
@@ -137,14 +137,14 @@ impl EffectiveValue {
 /// One line of YAML with the origin as a comment.
 impl fmt::Display for EffectiveValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shown = |value: &Value| match value {
+        let rendered = |value: &Value| match value {
             Value::String(text) => emit::text(text),
             other => other.to_string(),
         };
-        write!(f, "{}: {}  # {}", self.path, shown(&self.value), self.origin_text())?;
+        write!(f, "{}: {}  # {}", self.path, rendered(&self.value), self.origin_text())?;
         match (&self.configured, &self.overrides) {
-            (Some(configured), _) => write!(f, ", which says {}", shown(configured)),
-            (None, Some(replaced)) => write!(f, ", which overrides {}", shown(replaced)),
+            (Some(configured), _) => write!(f, ", which says {}", rendered(configured)),
+            (None, Some(replaced)) => write!(f, ", which overrides {}", rendered(replaced)),
             (None, None) => Ok(()),
         }
     }
@@ -160,7 +160,7 @@ pub fn effective_values(
     let empty = Map::new();
     let file = local.document.values.as_object().unwrap_or(&empty);
     let origins = &local.document.origins;
-    let mut found = BTreeMap::new();
+    let mut collected = BTreeMap::new();
     let mut put = |path: &str, value: &Value, origin: Option<Origin>| {
         let newer = OLDER_NAMES.iter().find(|(older, _)| *older == path).map(|(_, newer)| *newer);
         let path = newer.unwrap_or(path).to_owned();
@@ -172,8 +172,8 @@ pub fn effective_values(
             overrides: None,
         };
         // The older name of a key counts only if the newer one is absent.
-        if newer.is_none() || !found.contains_key(&value.path) {
-            found.insert(value.path.clone(), value);
+        if newer.is_none() || !collected.contains_key(&value.path) {
+            collected.insert(value.path.clone(), value);
         }
     };
     let own = file.get(POSTGRESQL).and_then(Value::as_object).unwrap_or(&empty);
@@ -192,11 +192,11 @@ pub fn effective_values(
             put(&path, value, origins.of(&path));
         }
     }
-    let has = |found: &BTreeMap<String, EffectiveValue>, key: &str| {
-        found.keys().any(|path| path == key || path.starts_with(&format!("{key}.")))
+    let has = |collected: &BTreeMap<String, EffectiveValue>, key: &str| {
+        collected.keys().any(|path| path == key || path.starts_with(&format!("{key}.")))
     };
     for (path, text) in DEFAULTS {
-        if !has(&found, path) {
+        if !has(&collected, path) {
             let value = super::parse_yaml("", text).unwrap_or_default();
             let value = EffectiveValue {
                 path: path.to_owned(),
@@ -205,7 +205,7 @@ pub fn effective_values(
                 configured: None,
                 overrides: None,
             };
-            found.insert(path.to_owned(), value);
+            collected.insert(path.to_owned(), value);
         }
     }
     let (settings, _) = effective(local, dynamic);
@@ -219,7 +219,7 @@ pub fn effective_values(
             path,
             overrides: None,
         };
-        found.insert(value.path.clone(), value);
+        collected.insert(value.path.clone(), value);
     };
     // Members correct times that do not fit together. (CFG-037)
     let timing = settings.timing;
@@ -243,17 +243,17 @@ pub fn effective_values(
     let of_cluster = dynamic.get(POSTGRESQL);
     let mut list = |section: &str, all: &Parameters| {
         let of_cluster = of_cluster.and_then(|it| it.get(section));
-        let place = join(POSTGRESQL, section);
+        let section_path = join(POSTGRESQL, section);
         for (name, value) in all {
             let of_file = own.get(section).filter(|_| !parameters::is_forced(name));
             // PostgreSQL 12 had another unit, and so another name. (PG-187)
             let older = entry(of_cluster, "wal_keep_segments").filter(|_| name == "wal_keep_size");
             let given = match (entry(of_file, name), entry(of_cluster, name).or(older)) {
-                (Some((key, given)), _) => Some((given, origins.of(&join(&place, key)))),
-                (None, Some((key, given))) => Some((given, origin_of(&join(&place, key)))),
+                (Some((key, given)), _) => Some((given, origins.of(&join(&section_path, key)))),
+                (None, Some((key, given))) => Some((given, origin_of(&join(&section_path, key)))),
                 (None, None) => None,
             };
-            in_force(join(&place, name), value.as_str().into(), given);
+            in_force(join(&section_path, name), value.as_str().into(), given);
         }
     };
     list(PARAMETERS, &settings.postgresql.parameters);
@@ -261,7 +261,7 @@ pub fn effective_values(
         list(role.parameters_key(), &of_role.parameters);
         list(role.parameters_key(), &of_role.recovery_conf);
     }
-    found.into_values().collect()
+    collected.into_values().collect()
 }
 
 /// Replaces parameters by those that override them, whatever the role. Of several with one name the last counts.
@@ -312,21 +312,23 @@ fn leaves<'a>(document: &'a Map<String, Value>, unused: &[String]) -> Vec<(Strin
         at: &str,
         map: &'a Map<String, Value>,
         unused: &[String],
-        found: &mut Vec<(String, &'a Value)>,
+        collected: &mut Vec<(String, &'a Value)>,
     ) {
         for (key, value) in map {
             let path = join(at, key);
             match value {
                 _ if unused.contains(&path) => {}
                 Value::Null => {}
-                Value::Object(inner) if !inner.is_empty() => collect(&path, inner, unused, found),
-                value => found.push((path, value)),
+                Value::Object(inner) if !inner.is_empty() => {
+                    collect(&path, inner, unused, collected)
+                }
+                value => collected.push((path, value)),
             }
         }
     }
-    let mut found = Vec::new();
-    collect("", document, unused, &mut found);
-    found
+    let mut collected = Vec::new();
+    collect("", document, unused, &mut collected);
+    collected
 }
 
 impl Local {

@@ -233,7 +233,7 @@ pub(super) fn apply(document: &mut Document, environment: &Environment) -> Vec<C
 
 /// True for a variable that hathi reads. Child processes of the agent do not inherit these
 /// variables. (CFG-004)
-pub fn is_ours(name: &str) -> bool {
+pub fn is_config_variable(name: &str) -> bool {
     let short = name.strip_prefix(PREFIX);
     name == CONFIGURATION_VARIABLE
         || short.is_some_and(|s| target(s).is_some() || is_store_login(s))
@@ -463,10 +463,10 @@ mod tests {
         for name in
             ["PATRONI_CONFIGURATION", "PATRONI_SUPERUSER_PASSWORD", "PATRONI_ETCD3_PASSWORD"]
         {
-            assert!(is_ours(name), "{name}");
+            assert!(is_config_variable(name), "{name}");
         }
         for name in ["PATH", "PATRONI_", "PATRONI_WHATEVER"] {
-            assert!(!is_ours(name), "{name}");
+            assert!(!is_config_variable(name), "{name}");
         }
     }
 }

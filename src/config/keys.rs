@@ -2,7 +2,7 @@
 
 use super::document::join;
 use super::python_text;
-use super::reader::ReadFindings;
+use super::reader::IssueCollector;
 use serde_json::{Map, Value};
 
 /// The keys of the local file, as dotted paths; `*` is any name, `**` is anything below.
@@ -197,7 +197,7 @@ impl KnownKeys {
     }
 
     /// Adds a warning for each unknown key. `base` is the path of the document in its file.
-    pub fn check(&self, findings: &ReadFindings<'_>, base: &str, values: &Map<String, Value>) {
+    pub fn check(&self, findings: &IssueCollector<'_>, base: &str, values: &Map<String, Value>) {
         self.level(base, &[], values, &mut |path, fault| match fault {
             KeyFault::Misplaced => findings.warn(path, self.misplaced),
             KeyFault::Misspelt(word) => {
@@ -209,7 +209,7 @@ impl KnownKeys {
     }
 
     /// Returns the paths of the keys that resemble no known one. Another program may know them.
-    pub fn strange(&self, values: &Map<String, Value>) -> Vec<String> {
+    pub fn foreign_keys(&self, values: &Map<String, Value>) -> Vec<String> {
         let mut paths = Vec::new();
         self.level("", &[], values, &mut |path, fault| {
             if fault == KeyFault::Unknown {
@@ -329,7 +329,7 @@ mod tests {
 
     fn warnings(known: &KnownKeys, values: &Value) -> Vec<String> {
         let origins = Origins::default();
-        let findings = ReadFindings::new(&origins);
+        let findings = IssueCollector::new(&origins);
         known.check(&findings, "", values.as_object().unwrap());
         let ((), warnings) = findings.finish(Some(())).unwrap();
         warnings.iter().map(ToString::to_string).collect()

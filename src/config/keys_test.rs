@@ -5,7 +5,7 @@
 
 use super::keys::INEFFECTIVE;
 use super::tests::{load_text, with};
-use super::{keys, reader::asked};
+use super::{keys, reader::requested_keys};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -40,16 +40,16 @@ fn files() -> Vec<Value> {
 /// Proves CFG-498: a key that is accepted without a warning is read.
 #[test]
 fn every_known_key_is_read_or_listed() {
-    asked::take();
+    requested_keys::take();
     for file in files() {
         load_text(&file.to_string()).unwrap_or_else(|error| panic!("{file}: {error}"));
     }
-    let asked = asked::take();
+    let requested_keys = requested_keys::take();
     for (known, base) in [(keys::local(), ""), (keys::dynamic(), "bootstrap.dcs.")] {
         for path in known.paths() {
             let listed = INEFFECTIVE.iter().any(|ineffective| ineffective.path == path);
             assert!(
-                asked.contains(&format!("{base}{path}")) != listed,
+                requested_keys.contains(&format!("{base}{path}")) != listed,
                 "{base}{path} is accepted: read it into the configuration, or give the reason why it has no effect \
                  in keys::INEFFECTIVE (not both)"
             );

@@ -4,7 +4,7 @@ use super::document::{Document, value_of};
 use super::environment::{CONFIGURATION_VARIABLE, apply as apply_environment};
 use super::local::LocalDocument;
 use super::odd_numbers::odd_numbers;
-use super::reader::{ReadFindings, Reader};
+use super::reader::{IssueCollector, Reader};
 use super::yaml::{self, YamlValue};
 use super::{
     ConfigError, ConfigIssue, Environment, Local, LogSection, Origin, RaftSection, effective, keys,
@@ -32,9 +32,9 @@ pub fn load(
 ) -> Result<(Local, Vec<ConfigIssue>), ConfigError> {
     let (document, mut warnings) = read(path, environment)?;
     let root = Value::Object(document.values);
-    let findings = ReadFindings::new(&document.origins);
+    let findings = IssueCollector::new(&document.origins);
     let reader = Reader::root(&findings, &root);
-    let local = typed(&reader, environment, compiled_stores).map(|mut local| {
+    let local = read_local(&reader, environment, compiled_stores).map(|mut local| {
         local.document = LocalDocument { values: root.clone(), origins: document.origins.clone() };
         local
     });
@@ -94,10 +94,10 @@ pub fn load_witness(
 ) -> Result<(WitnessConfig, Vec<ConfigIssue>), ConfigError> {
     let (document, mut warnings) = read(path, environment)?;
     let root = Value::Object(document.values);
-    let findings = ReadFindings::new(&document.origins);
+    let findings = IssueCollector::new(&document.origins);
     let reader = Reader::root(&findings, &root);
     let section = reader.get("raft");
-    if !section.is_there() {
+    if !section.is_present() {
         section
             .fail("is not defined; a witness votes in the embedded store and needs this section");
     }
@@ -136,7 +136,7 @@ pub fn load_program<T>(
     let environment = environment.map(|(name, value)| (name.clone(), value.clone())).collect();
     let (document, mut warnings) = read(Some(path), &environment)?;
     let root = Value::Object(document.values);
-    let findings = ReadFindings::new(&document.origins);
+    let findings = IssueCollector::new(&document.origins);
     let settings = read_settings(&Reader::root(&findings, &root));
     if let Value::Object(values) = &root {
         keys::of_program(own_keys, sections).check(&findings, "", values);
@@ -231,8 +231,8 @@ fn add(document: &mut Document, file: &str, text: &str) -> Result<Vec<ConfigIssu
     match &root.kind {
         YamlValue::Map(_) => document.merge_file(file, &root),
         _ => {
-            let found = super::reader::kind(&value_of(&root));
-            return Err(at(root.line, format!("is {found}, a mapping is expected")));
+            let actual = super::reader::kind(&value_of(&root));
+            return Err(at(root.line, format!("is {actual}, a mapping is expected")));
         }
     }
     Ok(odd_numbers(file, &root))
@@ -244,10 +244,14 @@ fn file_error(path: &Path, text: String) -> ConfigError {
 
 /// Reads the typed configuration; `None` if something required is missing, which is then reported.
 /// Everything is read before the function returns, so that one run shows every problem. (CFG-469)
-fn typed(root: &Reader<'_>, environment: &Environment, compiled_stores: &[&str]) -> Option<Local> {
+fn read_local(
+    root: &Reader<'_>,
+    environment: &Environment,
+    compiled_stores: &[&str],
+) -> Option<Local> {
     let older = root.get("postgresql").get("name");
     let name =
-        if older.is_there() && !root.get("name").is_there() { older } else { root.get("name") };
+        if older.is_present() && !root.get("name").is_present() { older } else { root.get("name") };
     let name = name.required();
     let scope = root.get("scope").required();
     if name.as_ref().is_some_and(|text| text.contains('/')) {
@@ -259,7 +263,7 @@ fn typed(root: &Reader<'_>, environment: &Environment, compiled_stores: &[&str])
     }
     let namespace = root.get("namespace").text().unwrap_or_else(|| "service".to_owned());
     let section = root.get("restapi");
-    if !section.is_there() {
+    if !section.is_present() {
         section.fail("is not defined; add restapi with listen and connect_address");
     }
     let restapi = if section.is_map() { services::restapi(&section) } else { None };
@@ -267,7 +271,7 @@ fn typed(root: &Reader<'_>, environment: &Environment, compiled_stores: &[&str])
     let dcs = stores::choose(root, compiled_stores);
     let bootstrap = services::bootstrap(&root.get("bootstrap"));
     let section = root.get("postgresql");
-    if !section.is_there() {
+    if !section.is_present() {
         section.fail("is not defined; add postgresql with listen, data_dir and authentication");
     }
     let postgresql = if section.is_map() { postgresql::local(&section, environment) } else { None };

@@ -33,31 +33,31 @@ pub fn masked(path: &str, value: &Value) -> Value {
 /// Hides the passwords in a command line, a connection string or a line of pg_hba.conf: what follows
 /// `password=`, quoted or not.
 fn masked_text(text: &str) -> String {
-    let (mut shown, mut rest) = (String::new(), text);
+    let (mut output, mut rest) = (String::new(), text);
     while !rest.is_empty() {
         let word = rest.split(char::is_whitespace).next().unwrap_or_default();
         match word.split_once('=').filter(|(name, _)| is_secret(name)) {
             Some((name, _)) => {
-                shown.push_str(&format!("{name}={MASK}"));
+                output.push_str(&format!("{name}={MASK}"));
                 let value = &rest[name.len() + 1..];
                 rest = &value[length_of_value(value)..];
             }
             // `--password VALUE`
             None if word.starts_with("--") && !word.starts_with("--no-") && is_secret(word) => {
                 let value = rest[word.len()..].trim_start();
-                shown.push_str(&format!("{word} {MASK}"));
+                output.push_str(&format!("{word} {MASK}"));
                 rest = &value[length_of_value(value)..];
             }
             None => {
-                shown.push_str(&masked_url(word));
+                output.push_str(&masked_url(word));
                 rest = &rest[word.len()..];
             }
         }
         let blanks = rest.len() - rest.trim_start().len();
-        shown.push_str(&rest[..blanks]);
+        output.push_str(&rest[..blanks]);
         rest = &rest[blanks..];
     }
-    shown
+    output
 }
 
 /// Returns the length of the value at the beginning of this text: up to the closing quote, or to the next blank.
@@ -71,16 +71,18 @@ fn length_of_value(text: &str) -> usize {
 
 /// Hides the passwords of `scheme://user:password@host/path?password=…`.
 fn masked_url(word: &str) -> String {
-    if let Some((place, query)) = word.split_once('?').filter(|(place, _)| place.contains("://")) {
+    if let Some((location, query)) =
+        word.split_once('?').filter(|(location, _)| location.contains("://"))
+    {
         let parts = query.split('&').map(|part| match part.split_once('=') {
             Some((name, _)) if is_secret(name) => format!("{name}={MASK}"),
             _ => part.to_owned(),
         });
-        return format!("{}?{}", masked_url(place), parts.collect::<Vec<_>>().join("&"));
+        return format!("{}?{}", masked_url(location), parts.collect::<Vec<_>>().join("&"));
     }
     let Some((scheme, rest)) = word.split_once("://") else { return word.to_owned() };
-    let place = rest.split('/').next().unwrap_or(rest);
-    match place.rsplit_once('@').and_then(|(login, _)| login.split_once(':')) {
+    let location = rest.split('/').next().unwrap_or(rest);
+    match location.rsplit_once('@').and_then(|(login, _)| login.split_once(':')) {
         Some((user, password)) => {
             let after = &rest[user.len() + 1 + password.len()..];
             format!("{scheme}://{user}:{MASK}{after}")
@@ -97,7 +99,7 @@ mod tests {
     /// Proves CFG-460 (secrets are masked).
     #[test]
     fn secrets_are_hidden() {
-        for (path, value, shown) in [
+        for (path, value, output) in [
             ("postgresql.authentication.superuser.password", json!("geheim"), json!("***")),
             ("restapi.keyfile_password", json!(1234), json!("***")),
             ("consul.token", json!("geheim"), json!("***")),
@@ -128,7 +130,7 @@ mod tests {
             ),
             ("ttl", json!(30), json!(30)),
         ] {
-            assert_eq!(masked(path, &value), shown, "{path}");
+            assert_eq!(masked(path, &value), output, "{path}");
         }
     }
 }

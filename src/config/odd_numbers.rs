@@ -7,21 +7,21 @@ use super::{ConfigIssue, Origin};
 
 /// Lists them, each with its line. The value itself is not shown: it may be a password.
 pub(super) fn odd_numbers(file: &str, root: &YamlNode) -> Vec<ConfigIssue> {
-    let mut found = Vec::new();
-    collect(file, "", root, &mut found);
-    found
+    let mut warnings = Vec::new();
+    collect(file, "", root, &mut warnings);
+    warnings
 }
 
-fn collect(file: &str, path: &str, node: &YamlNode, found: &mut Vec<ConfigIssue>) {
+fn collect(file: &str, path: &str, node: &YamlNode, warnings: &mut Vec<ConfigIssue>) {
     match &node.kind {
         YamlValue::Map(map) => {
             for entry in map {
-                collect(file, &join(path, &entry.key), &entry.value, found);
+                collect(file, &join(path, &entry.key), &entry.value, warnings);
             }
         }
         YamlValue::List(list) => {
             for (index, item) in list.iter().enumerate() {
-                collect(file, &join(path, &index.to_string()), item, found);
+                collect(file, &join(path, &index.to_string()), item, warnings);
             }
         }
         // The permissions of files are octal numbers.
@@ -31,7 +31,7 @@ fn collect(file: &str, path: &str, node: &YamlNode, found: &mut Vec<ConfigIssue>
                         quotes if it is text"
                 .to_owned();
             let origin = Some(Origin::File { file: file.to_owned(), line: node.line });
-            found.push(ConfigIssue::warning(origin, path, text));
+            warnings.push(ConfigIssue::warning(origin, path, text));
         }
     }
 }

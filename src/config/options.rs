@@ -105,7 +105,11 @@ fn unquoted(text: &str) -> String {
 }
 
 /// Leaves out options that the operator must not set, with a warning.
-pub(super) fn refuse(reader: &Reader<'_>, options: &mut Vec<ToolOption>, forbidden: &[&str]) {
+pub(super) fn remove_forbidden(
+    reader: &Reader<'_>,
+    options: &mut Vec<ToolOption>,
+    forbidden: &[&str],
+) {
     options.retain(|(name, _)| {
         let word = name.split('=').next().unwrap_or(name);
         let refused = forbidden.contains(&word);
@@ -128,11 +132,11 @@ pub(super) fn parameters(reader: &Reader<'_>) -> Parameters {
                 value.warn("is a list, a single value is expected; its items are joined by commas");
                 parameters.insert(name.to_lowercase(), text);
             }
-            Some(found @ (Value::Array(_) | Value::Object(_))) => {
-                value.warn(format!("is {}, a single value is expected; left out", kind(found)));
+            Some(raw_value @ (Value::Array(_) | Value::Object(_))) => {
+                value.warn(format!("is {}, a single value is expected; left out", kind(raw_value)));
             }
-            Some(found) => {
-                parameters.insert(name.to_lowercase(), python_text(found));
+            Some(raw_value) => {
+                parameters.insert(name.to_lowercase(), python_text(raw_value));
             }
             None => {}
         }
@@ -156,7 +160,7 @@ pub(super) fn custom_bootstrap(name: &str, section: &Reader<'_>) -> Option<Custo
         "datadir",
     ];
     let recovery_conf = section.get("recovery_conf");
-    if !section.get("command").is_there() {
+    if !section.get("command").is_present() {
         section.warn(format!(
             "bootstrap.method is {name} but {} is not defined: a new cluster would be made by initdb, empty; \
              add it, or use method: initdb",
@@ -169,7 +173,7 @@ pub(super) fn custom_bootstrap(name: &str, section: &Reader<'_>) -> Option<Custo
         command: section.get("command").command()?,
         no_params: section.get("no_params").flag(),
         keep_existing_recovery_conf: section.get("keep_existing_recovery_conf").flag(),
-        recovery_conf: recovery_conf.is_there().then(|| parameters(&recovery_conf)),
+        recovery_conf: recovery_conf.is_present().then(|| parameters(&recovery_conf)),
         arguments: arguments(section, &own),
     })
 }

@@ -2,7 +2,7 @@
 //! them, within limits. (PG-180 … PG-189, CFG-034, CFG-035)
 
 use super::document::Origins;
-use super::reader::{ReadFindings, Reader};
+use super::reader::{IssueCollector, Reader};
 use super::{BaseUnit, Parameters, boolean, integer, python_text};
 use serde_json::{Map, Value};
 
@@ -97,7 +97,7 @@ fn without_forced(dynamic: &Reader<'_>, local: &Reader<'_>) -> (Parameters, Para
 /// that the members share. (PG-183 … PG-189)
 pub fn shared_value(name: &str, value: &Value) -> Option<String> {
     let origins = Origins::default();
-    let findings = ReadFindings::forgiving(&origins);
+    let findings = IssueCollector::forgiving(&origins);
     let document = Value::Object(Map::from_iter([(name.to_owned(), value.clone())]));
     forced(&Reader::at(&findings, "", &document)).remove(name)
 }

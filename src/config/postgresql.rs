@@ -1,6 +1,8 @@
 //! Reads the section `postgresql`: the keys of this node alone, and those that the cluster shares.
 
-use super::options::{REWIND_FORBIDDEN, Tool, parameters, refuse, replica_method, tool_options};
+use super::options::{
+    REWIND_FORBIDDEN, Tool, parameters, remove_forbidden, replica_method, tool_options,
+};
 use super::reader::Reader;
 use super::{
     Address, Authentication, BaseUnit, Credentials, Environment, Listen, Postgresql,
@@ -96,29 +98,29 @@ fn authentication(section: &Reader<'_>) -> Authentication {
     let users = section.get("authentication");
     let user = |new: &str, old: &str| {
         let reader = users.get(new);
-        if reader.is_there() { reader } else { section.get(old) }
+        if reader.is_present() { reader } else { section.get(old) }
     };
     let rewind = user("rewind", "pg_rewind");
     let superuser = match user("superuser", "superuser") {
-        reader if reader.is_there() => reader,
+        reader if reader.is_present() => reader,
         _ => section.get("pg_rewind"),
     };
-    if !superuser.is_there() {
+    if !superuser.is_present() {
         users.get("superuser").warn(
             "is not defined: the agent logs in as the user it runs as, without a password, which \
              pg_hba has to allow (local all postgres peer, with use_unix_socket: true)",
         );
     }
     let replication = user("replication", "replication");
-    if !replication.is_there() {
+    if !replication.is_present() {
         users.get("replication").warn(
             "is not defined: replicas log in as the superuser; add it with username and password",
         );
     }
     Authentication {
         superuser: credentials(&superuser),
-        replication: credentials(if replication.is_there() { &replication } else { &superuser }),
-        rewind: credentials(if rewind.is_there() { &rewind } else { &superuser }),
+        replication: credentials(if replication.is_present() { &replication } else { &superuser }),
+        rewind: credentials(if rewind.is_present() { &rewind } else { &superuser }),
     }
 }
 
@@ -142,10 +144,10 @@ fn credentials(reader: &Reader<'_>) -> Credentials {
 
 /// Reads the keys that both documents may set: the local value if there is one, else the dynamic one.
 /// (CFG-034)
-pub(super) fn shared(dynamic: &Reader<'_>, local: &Reader<'_>) -> Postgresql {
+pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> Postgresql {
     let pick = |key: &str| {
         let reader = local.get(key);
-        if reader.is_there() { reader } else { dynamic.get(key) }
+        if reader.is_present() { reader } else { dynamic.get(key) }
     };
     let (all, from_parameters) =
         super::parameters::merged(&dynamic.get("parameters"), &local.get("parameters"));
@@ -156,7 +158,7 @@ pub(super) fn shared(dynamic: &Reader<'_>, local: &Reader<'_>) -> Postgresql {
         callbacks.warn("is no mapping; write on_start, on_stop … below it; ignored");
     }
     let methods = match pick("create_replica_methods") {
-        reader if reader.is_there() => reader,
+        reader if reader.is_present() => reader,
         _ => pick("create_replica_method"),
     };
     let of_role = |role: ServerRole| {
@@ -173,9 +175,9 @@ pub(super) fn shared(dynamic: &Reader<'_>, local: &Reader<'_>) -> Postgresql {
     };
     let bin_name = pick("bin_name").entries();
     let mut rewind = tool_options(&pick("rewind"), Tool::Basebackup);
-    refuse(&pick("rewind"), &mut rewind, &REWIND_FORBIDDEN);
+    remove_forbidden(&pick("rewind"), &mut rewind, &REWIND_FORBIDDEN);
     // (CFG-042) In the older form, the presence of the user decides whether to rewind.
-    let legacy = !local.get("authentication").is_there() && local.get("pg_rewind").is_there();
+    let legacy = !local.get("authentication").is_present() && local.get("pg_rewind").is_present();
     let delta_copy_modes = [
         ("auto", DeltaCopyMode::Auto),
         ("off", DeltaCopyMode::Off),

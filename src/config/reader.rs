@@ -9,14 +9,14 @@ use std::cell::RefCell;
 use std::path::PathBuf;
 
 /// Errors and warnings found while reading one document.
-pub struct ReadFindings<'a> {
+pub struct IssueCollector<'a> {
     origins: &'a Origins,
     issues: RefCell<Vec<ConfigIssue>>,
     /// Unreadable values are left out with a warning; the rest of the document is used.
     forgiving: bool,
 }
 
-impl<'a> ReadFindings<'a> {
+impl<'a> IssueCollector<'a> {
     pub fn new(origins: &'a Origins) -> Self {
         Self { origins, issues: RefCell::default(), forgiving: false }
     }
@@ -69,25 +69,25 @@ impl<'a> ReadFindings<'a> {
 /// A place in the document, there or not. Null counts as not there.
 #[derive(Clone)]
 pub struct Reader<'a> {
-    findings: &'a ReadFindings<'a>,
+    findings: &'a IssueCollector<'a>,
     value: Option<&'a Value>,
     path: String,
 }
 
 impl<'a> Reader<'a> {
-    pub fn root(findings: &'a ReadFindings<'a>, values: &'a Value) -> Self {
+    pub fn root(findings: &'a IssueCollector<'a>, values: &'a Value) -> Self {
         Self { findings, value: Some(values), path: String::new() }
     }
 
     /// A value that stands at `path` of the document.
-    pub fn at(findings: &'a ReadFindings<'a>, path: &str, value: &'a Value) -> Self {
+    pub fn at(findings: &'a IssueCollector<'a>, path: &str, value: &'a Value) -> Self {
         Self { findings, value: Some(value), path: path.to_owned() }
     }
 
     pub fn get(&self, key: &str) -> Self {
         let path = join(&self.path, key);
         #[cfg(test)]
-        asked::note(&path);
+        requested_keys::record(&path);
         let value = match self.value {
             Some(Value::Object(map)) => map.get(key).filter(|value| !value.is_null()),
             _ => None,
@@ -97,17 +97,17 @@ impl<'a> Reader<'a> {
 
     /// The first of the names that is there; the first name if none is.
     pub fn first(&self, keys: &[&str]) -> Self {
-        let found = keys.iter().map(|key| self.get(key)).find(Self::is_there);
-        found.unwrap_or_else(|| self.get(keys.first().copied().unwrap_or_default()))
+        let present = keys.iter().map(|key| self.get(key)).find(Self::is_present);
+        present.unwrap_or_else(|| self.get(keys.first().copied().unwrap_or_default()))
     }
 
-    pub fn is_there(&self) -> bool {
+    pub fn is_present(&self) -> bool {
         self.value.is_some()
     }
 
     /// True for a value that Patroni does not treat as absent.
     pub fn is_given(&self) -> bool {
-        self.value.is_some_and(|value| !is_nothing(value))
+        self.value.is_some_and(|value| !is_falsy(value))
     }
 
     pub fn path(&self) -> &str {
@@ -130,9 +130,12 @@ impl<'a> Reader<'a> {
     pub fn map(&self) -> Map<String, Value> {
         match self.value {
             Some(Value::Object(map)) => map.clone(),
-            Some(nothing) if is_nothing(nothing) => {
+            Some(nothing) if is_falsy(nothing) => {
                 if !matches!(nothing, Value::Array(_) | Value::String(_)) {
-                    self.warn(format!("is {}, a mapping is expected; ignored", shown(nothing)));
+                    self.warn(format!(
+                        "is {}, a mapping is expected; ignored",
+                        value_text(nothing)
+                    ));
                 }
                 Map::new()
             }
@@ -148,7 +151,7 @@ impl<'a> Reader<'a> {
     pub fn is_map(&self) -> bool {
         match self.value {
             Some(Value::Object(_)) => true,
-            Some(nothing) if is_nothing(nothing) => {
+            Some(nothing) if is_falsy(nothing) => {
                 self.fail("is empty, a mapping is expected");
                 false
             }
@@ -163,7 +166,7 @@ impl<'a> Reader<'a> {
     /// The entries of a mapping, nulls left out.
     pub fn entries(&self) -> Vec<(String, Self)> {
         let map = self.map();
-        map.keys().map(|key| (key.clone(), self.get(key))).filter(|(_, r)| r.is_there()).collect()
+        map.keys().map(|key| (key.clone(), self.get(key))).filter(|(_, r)| r.is_present()).collect()
     }
 
     /// The items of a list; a single scalar is a list of one.
@@ -178,7 +181,7 @@ impl<'a> Reader<'a> {
                     path: join(&self.path, &index.to_string()),
                 })
                 .collect(),
-            Some(nothing) if is_nothing(nothing) => Vec::new(),
+            Some(nothing) if is_falsy(nothing) => Vec::new(),
             Some(Value::Object(_)) => {
                 self.fail("is a mapping, a list is expected");
                 Vec::new()
@@ -203,7 +206,7 @@ impl<'a> Reader<'a> {
     }
 
     pub fn required(&self) -> Option<String> {
-        if !self.is_there() {
+        if !self.is_present() {
             self.fail("is not defined; add it");
             return None;
         }
@@ -219,7 +222,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Text of something that `false` switches off.
-    fn unless_off(&self) -> Option<String> {
+    fn text_unless_false(&self) -> Option<String> {
         match self.value? {
             Value::Bool(false) => None,
             _ => self.text(),
@@ -227,20 +230,20 @@ impl<'a> Reader<'a> {
     }
 
     pub fn file(&self) -> Option<PathBuf> {
-        self.unless_off().map(PathBuf::from)
+        self.text_unless_false().map(PathBuf::from)
     }
 
     /// A command line. One that cannot be split into words, or is no text, is kept, so that it fails when it is
     /// run. An action that depends on its success, such as a promotion with `pre_promote`, is then not done.
     pub fn command(&self) -> Option<String> {
-        if let Some(value) = self.no_text() {
-            let found = kind(value);
+        if let Some(value) = self.as_collection() {
+            let actual = kind(value);
             self.warn(format!(
-                "is {found}, a command line is expected; it fails whenever it is run"
+                "is {actual}, a command line is expected; it fails whenever it is run"
             ));
             return Some(value.to_string());
         }
-        let text = self.unless_off()?;
+        let text = self.text_unless_false()?;
         if shell_words::split(&text).map_or(true, |words| words.is_empty()) {
             self.warn("is no command line and will fail whenever it is run; check its quotes");
         }
@@ -249,7 +252,7 @@ impl<'a> Reader<'a> {
 
     /// A command that nothing depends on: one that is no text is left out. (CFG-497)
     pub fn callback(&self) -> Option<String> {
-        if let Some(value) = self.no_text() {
+        if let Some(value) = self.as_collection() {
             self.warn(format!("is {}, a command line is expected; left out", kind(value)));
             return None;
         }
@@ -257,9 +260,9 @@ impl<'a> Reader<'a> {
     }
 
     /// The list or mapping that stands where one text belongs.
-    fn no_text(&self) -> Option<&'a Value> {
+    fn as_collection(&self) -> Option<&'a Value> {
         let is_several = |value: &&Value| matches!(value, Value::Array(_) | Value::Object(_));
-        self.value.filter(is_several).filter(|value| !is_nothing(value))
+        self.value.filter(is_several).filter(|value| !is_falsy(value))
     }
 
     /// A list of texts; a single text is split at commas.
@@ -302,7 +305,7 @@ impl<'a> Reader<'a> {
                 text.lines().filter(|line| !line.trim().is_empty()).map(str::to_owned).collect()
             }
             Some(Value::Array(_)) => self.items().iter().filter_map(Self::line).collect(),
-            Some(nothing) if is_nothing(nothing) => Vec::new(),
+            Some(nothing) if is_falsy(nothing) => Vec::new(),
             Some(other) => {
                 self.warn(format!("is {}, a list of lines is expected; ignored", kind(other)));
                 Vec::new()
@@ -316,9 +319,9 @@ impl<'a> Reader<'a> {
             Value::String(_) => self.text(),
             Value::Null => None,
             other => {
-                let found = kind(other);
+                let actual = kind(other);
                 self.warn(format!(
-                    "is {found} and no line of text; left out: put the line in quotes"
+                    "is {actual} and no line of text; left out: put the line in quotes"
                 ));
                 None
             }
@@ -330,7 +333,7 @@ impl<'a> Reader<'a> {
         let value = self.value?;
         let parsed = boolean(value);
         if parsed.is_none() {
-            self.warn(format!("is {}, true or false is expected; ignored", shown(value)));
+            self.warn(format!("is {}, true or false is expected; ignored", value_text(value)));
         }
         parsed
     }
@@ -345,7 +348,7 @@ impl<'a> Reader<'a> {
         match integer(value, base) {
             Some(number) if number >= min => Some(number),
             Some(_) => {
-                self.warn(format!("is {}, at least {min} is expected; ignored", shown(value)));
+                self.warn(format!("is {}, at least {min} is expected; ignored", value_text(value)));
                 None
             }
             None => {
@@ -353,7 +356,7 @@ impl<'a> Reader<'a> {
                     BaseUnit::None => " without a unit",
                     BaseUnit::Bytes | BaseUnit::Megabytes | BaseUnit::Seconds => "",
                 };
-                let text = format!("is {}, a whole number{units} is expected", shown(value));
+                let text = format!("is {}, a whole number{units} is expected", value_text(value));
                 self.warn(format!("{text}; ignored, the default is used"));
                 None
             }
@@ -366,7 +369,7 @@ impl<'a> Reader<'a> {
         let seconds = python_text(value).trim().parse::<f64>().ok();
         let valid = seconds.filter(|seconds| seconds.is_finite() && (0.001..1e6).contains(seconds));
         if valid.is_none() {
-            self.warn(format!("is {}, seconds are expected; ignored", shown(value)));
+            self.warn(format!("is {}, seconds are expected; ignored", value_text(value)));
         }
         valid.map(|seconds| (seconds * 1000.0) as u64)
     }
@@ -377,7 +380,7 @@ impl<'a> Reader<'a> {
     }
 
     pub fn address(&self, default_port: Option<u16>) -> Option<Address> {
-        let text = self.unless_off()?;
+        let text = self.text_unless_false()?;
         let address = Address::parse(&text, default_port);
         if address.is_none() {
             let several = text.trim().contains([' ', ',', '\t', '\n']);
@@ -404,18 +407,18 @@ impl<'a> Reader<'a> {
             Value::Bool(false) => "off".to_owned(),
             other => python_text(other).to_lowercase(),
         };
-        let found = words.iter().find(|(word, _)| word.eq_ignore_ascii_case(&text));
-        if found.is_none() {
+        let matching = words.iter().find(|(word, _)| word.eq_ignore_ascii_case(&text));
+        if matching.is_none() {
             let known: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
             let known = known.join(", ");
-            self.warn(format!("is {}, one of {known} is expected; ignored", shown(value)));
+            self.warn(format!("is {}, one of {known} is expected; ignored", value_text(value)));
         }
-        found.map(|(_, value)| *value)
+        matching.map(|(_, value)| *value)
     }
 }
 
 /// True for values that Patroni treats as absent, because they are false in Python.
-pub(super) fn is_nothing(value: &Value) -> bool {
+pub(super) fn is_falsy(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Bool(value) => !value,
@@ -438,7 +441,7 @@ pub(super) fn kind(value: &Value) -> &'static str {
 }
 
 /// A value as a message may show it. Only for values that are no secrets.
-fn shown(value: &Value) -> String {
+fn value_text(value: &Value) -> String {
     match value {
         Value::Array(_) | Value::Object(_) => kind(value).to_owned(),
         Value::String(text) => format!("{text:?}"),
@@ -448,7 +451,7 @@ fn shown(value: &Value) -> String {
 
 /// The keys that were asked for in this thread, whether they were there or not.
 #[cfg(test)]
-pub(super) mod asked {
+pub(super) mod requested_keys {
     use std::cell::RefCell;
     use std::collections::BTreeSet;
 
@@ -456,7 +459,7 @@ pub(super) mod asked {
         static KEYS: RefCell<BTreeSet<String>> = RefCell::default();
     }
 
-    pub fn note(path: &str) {
+    pub fn record(path: &str) {
         KEYS.with_borrow_mut(|keys| keys.insert(path.to_owned()));
     }
 

@@ -34,7 +34,7 @@ pub(super) fn resolve(
     take_names("", &mut document.values, &mut named);
     let (mut errors, mut warnings) = (Vec::new(), Vec::new());
     for (path, file) in named {
-        let place = join_file(directory.as_deref(), &file);
+        let location = join_file(directory.as_deref(), &file);
         let origin = document.origins.of(&path);
         let secret = path.strip_suffix(SUFFIX).unwrap_or(&path).to_owned();
         let is_given = value_at(&document.values, &secret).is_some_and(|value| !value.is_null());
@@ -43,20 +43,20 @@ pub(super) fn resolve(
             warnings.push(ConfigIssue::warning(origin, &path, text));
             continue;
         }
-        match std::fs::read_to_string(&place) {
+        match std::fs::read_to_string(&location) {
             Ok(text) => {
-                if directory.is_none() && is_open(&place) {
+                if directory.is_none() && is_readable_by_others(&location) {
                     let text = "other users can read this file; change its mode to 0600";
                     warnings.push(ConfigIssue::warning(origin, &path, text));
                 }
                 let line = text.lines().next().unwrap_or_default().to_owned();
-                let origin = Origin::WholeFile(place.display().to_string());
+                let origin = Origin::WholeFile(location.display().to_string());
                 document.set(&secret, line.into(), origin);
             }
             Err(why) => errors.push(ConfigIssue::error(
                 origin,
                 &path,
-                format!("{}: {why}", place.display()),
+                format!("{}: {why}", location.display()),
             )),
         }
     }
@@ -67,12 +67,12 @@ pub(super) fn resolve(
 const LOGINS: [&str; 4] = ["authentication", "superuser", "replication", "pg_rewind"];
 
 /// Removes the keys that name files, and returns them with the files.
-fn take_names(at: &str, map: &mut Map<String, Value>, found: &mut Vec<(String, String)>) {
+fn take_names(at: &str, map: &mut Map<String, Value>, references: &mut Vec<(String, String)>) {
     let names: Vec<String> = map.keys().filter(|key| secret_of(key).is_some()).cloned().collect();
     for key in names {
         if let Some(Value::String(file)) = map.get(&key).cloned() {
             map.shift_remove(&key);
-            found.push((join(at, &key), file));
+            references.push((join(at, &key), file));
         }
     }
     for (key, value) in map {
@@ -81,7 +81,7 @@ fn take_names(at: &str, map: &mut Map<String, Value>, found: &mut Vec<(String, S
             && !inner.contains_key("command")
             && (at != "postgresql" || LOGINS.contains(&key.as_str()))
         {
-            take_names(&join(at, key), inner, found);
+            take_names(&join(at, key), inner, references);
         }
     }
 }
@@ -97,6 +97,6 @@ fn join_file(directory: Option<&Path>, file: &str) -> PathBuf {
 }
 
 /// True if the group or others may read the file.
-fn is_open(file: &Path) -> bool {
+fn is_readable_by_others(file: &Path) -> bool {
     std::fs::metadata(file).is_ok_and(|meta| meta.permissions().mode() & 0o044 != 0)
 }

@@ -1,6 +1,6 @@
 //! Reads `restapi`, `ctl`, `bootstrap`, `watchdog`, `guard`, `tags` and `log`. (sections 6 and 7)
 
-use super::options::{INITDB_FORBIDDEN, Tool, custom_bootstrap, refuse, tool_options};
+use super::options::{INITDB_FORBIDDEN, Tool, custom_bootstrap, remove_forbidden, tool_options};
 use super::reader::Reader;
 use super::{
     BaseUnit, BasicAuth, BootstrapMethod, BootstrapSection, Ctl, Guard, GuardMode, LogSection,
@@ -105,7 +105,7 @@ pub fn ctl(section: &Reader<'_>, restapi: Option<&RestConfig>) -> Ctl {
 /// Reads a login. One of username and password alone is a problem, because it would protect
 /// nothing. An empty value is accepted with a warning. (CFG-041, CFG-099)
 pub(super) fn basic_auth(section: &Reader<'_>) -> Option<BasicAuth> {
-    if !section.is_there() || section.map().is_empty() {
+    if !section.is_present() || section.map().is_empty() {
         return None;
     }
     let part = |key: &str| {
@@ -121,20 +121,20 @@ pub(super) fn basic_auth(section: &Reader<'_>) -> Option<BasicAuth> {
 }
 
 pub(super) fn bootstrap(section: &Reader<'_>) -> Option<BootstrapSection> {
-    if !section.is_there() {
+    if !section.is_present() {
         return None;
     }
     section.map();
-    if section.get("users").is_there() {
+    if section.get("users").is_present() {
         section.get("users").warn(
             "is no longer understood (as in Patroni since 4.0): create users in post_bootstrap",
         );
     }
     let mut initdb = tool_options(&section.get("initdb"), Tool::Initdb);
-    refuse(&section.get("initdb"), &mut initdb, &INITDB_FORBIDDEN);
+    remove_forbidden(&section.get("initdb"), &mut initdb, &INITDB_FORBIDDEN);
     let method = match section.get("method").text().as_deref() {
         None | Some("initdb") => BootstrapMethod::Initdb,
-        Some("none") if !section.get("none").is_there() => BootstrapMethod::Never,
+        Some("none") if !section.get("none").is_present() => BootstrapMethod::Never,
         Some(name) => match custom_bootstrap(name, &section.get(name)) {
             Some(custom) => BootstrapMethod::Custom(custom),
             None => BootstrapMethod::Initdb,
@@ -165,7 +165,7 @@ pub(super) fn watchdog(section: &Reader<'_>) -> WatchdogSection {
     ];
     let drivers = [("default", WatchdogDriver::Linux), ("testing", WatchdogDriver::Testing)];
     let mode = section.get("mode");
-    let unset = if mode.is_there() { Off } else { default.mode };
+    let unset = if mode.is_present() { Off } else { default.mode };
     let margin = section.get("safety_margin").integer(BaseUnit::None, -1);
     WatchdogSection {
         mode: mode.word(&modes).unwrap_or(unset),
@@ -184,7 +184,7 @@ pub(super) fn guard(section: &Reader<'_>) -> Guard {
 
 /// Reads a boolean and a priority that mean the same. If they contradict each other, the boolean
 /// takes precedence. (CFG-076)
-fn twins(tags: &Reader<'_>, no: &str, priority: &str) -> (bool, i64) {
+fn flag_and_priority(tags: &Reader<'_>, no: &str, priority: &str) -> (bool, i64) {
     let (flag, number) = (tags.get(no).boolean(), tags.get(priority));
     let number = number.integer(BaseUnit::None, i64::MIN);
     if let (Some(flag), Some(number)) = (flag, number)
@@ -201,8 +201,9 @@ fn twins(tags: &Reader<'_>, no: &str, priority: &str) -> (bool, i64) {
 }
 
 pub(super) fn tags(section: &Reader<'_>) -> Tags {
-    let (nofailover, failover_priority) = twins(section, "nofailover", "failover_priority");
-    let (nosync, sync_priority) = twins(section, "nosync", "sync_priority");
+    let (nofailover, failover_priority) =
+        flag_and_priority(section, "nofailover", "failover_priority");
+    let (nosync, sync_priority) = flag_and_priority(section, "nosync", "sync_priority");
     let all = section.map();
     let mut published = Map::new();
     for (name, value) in &all {
@@ -210,12 +211,12 @@ pub(super) fn tags(section: &Reader<'_>) -> Tags {
             "nofailover" | "nosync" | "clonefrom" | "noloadbalance" | "nostream" => {
                 // An unset boolean leaves the decision to its priority.
                 let flag = section.get(name).boolean();
-                let twin = match name.as_str() {
+                let has_priority = match name.as_str() {
                     "nofailover" => all.contains_key("failover_priority"),
                     "nosync" => all.contains_key("sync_priority"),
                     _ => false,
                 };
-                flag.filter(|flag| *flag || twin).map(|flag| json!(flag))
+                flag.filter(|flag| *flag || has_priority).map(|flag| json!(flag))
             }
             // A priority of 0 is published too, because it excludes the member. (CFG-157)
             _ => Some(value.clone()),

@@ -19,7 +19,7 @@ pub struct Settings {
     pub timing: Timing,
     /// The timing as the document has it. In a cluster whose members all run hathi, a shorter `ttl`
     /// can take effect. (HA-324)
-    pub wished_timing: Timing,
+    pub requested_timing: Timing,
     /// The settings that the HA loop uses as they are.
     pub cluster: ClusterSettings,
     /// The time limit for a test write to the data directory, in seconds; 0: the disk is not

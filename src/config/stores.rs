@@ -46,22 +46,22 @@ fn check_backend(section: &str, compiled_stores: &[&str]) -> Result<(), String> 
 
 /// Reads the selected section. `None`: there is no usable one, and the reason was reported.
 pub(super) fn choose(root: &Reader<'_>, compiled_stores: &[&str]) -> Option<DcsSection> {
-    let there: Vec<&str> =
-        DCS_SECTIONS.into_iter().filter(|name| root.get(name).is_there()).collect();
-    let Some(first) = there.first() else {
+    let present: Vec<&str> =
+        DCS_SECTIONS.into_iter().filter(|name| root.get(name).is_present()).collect();
+    let Some(first) = present.first() else {
         root.fail(
             "no section for a store; add one: raft (the agents form it themselves), etcd3, \
              consul, zookeeper or kubernetes",
         );
         return None;
     };
-    let usable = there.iter().find(|name| check_backend(name, compiled_stores).is_ok());
+    let usable = present.iter().find(|name| check_backend(name, compiled_stores).is_ok());
     let chosen = usable.unwrap_or(first);
     if let Err(advice) = check_backend(chosen, compiled_stores) {
         root.get(chosen).fail(advice);
         return None;
     }
-    for other in there.iter().filter(|name| *name != chosen) {
+    for other in present.iter().filter(|name| *name != chosen) {
         root.get(other).warn(format!("ignored, because section {chosen} is used for the DCS"));
     }
     let section = root.get(chosen);
@@ -93,7 +93,7 @@ pub(super) fn raft(section: &Reader<'_>) -> Option<RaftSection> {
     }
     let self_addr = self_addr?;
     partner_addrs.retain(|address| *address != self_addr);
-    if !section.get("data_dir").is_there() {
+    if !section.get("data_dir").is_present() {
         section.get("data_dir").warn("is not defined; the current directory is used");
     }
     if partner_addrs.len() == 1 {
@@ -123,7 +123,7 @@ fn consul(section: &Reader<'_>) -> Option<ConsulSection> {
         ("consistent", ConsulConsistency::Consistent),
         ("stale", ConsulConsistency::Stale),
     ];
-    let mut found = ConsulSection {
+    let mut settings = ConsulSection {
         hosts: Vec::new(),
         https: https.unwrap_or(false),
         token: section.get("token").secret(),
@@ -140,24 +140,24 @@ fn consul(section: &Reader<'_>) -> Option<ConsulSection> {
     let listed = section.first(&["hosts", "host"]);
     if let Some(text) = url.text() {
         let (scheme, rest) = text.split_once("://").unwrap_or(("http", text.as_str()));
-        let place = rest.split('/').next().unwrap_or_default();
-        found.https = scheme == "https";
-        match Address::parse(place, Some(port)) {
-            Some(address) => found.hosts.push(address),
+        let authority = rest.split('/').next().unwrap_or_default();
+        settings.https = scheme == "https";
+        match Address::parse(authority, Some(port)) {
+            Some(address) => settings.hosts.push(address),
             None => url.fail("is no URL of the form http://host:8500"),
         }
-    } else if listed.is_there() {
+    } else if listed.is_present() {
         for text in listed.texts() {
             match Address::parse(&text, Some(port)) {
-                Some(address) => found.hosts.push(address),
+                Some(address) => settings.hosts.push(address),
                 None => listed.fail(format!("{text:?} is no host:port")),
             }
         }
     } else {
         // The Consul agent on this machine, which usually exists.
-        found.hosts.extend(Address::parse("127.0.0.1", Some(port)));
+        settings.hosts.extend(Address::parse("127.0.0.1", Some(port)));
     }
-    (!found.hosts.is_empty()).then_some(found)
+    (!settings.hosts.is_empty()).then_some(settings)
 }
 
 /// Reads the options of the entry in Consul's catalogue. (CFG-314, CFG-315)
@@ -176,10 +176,10 @@ fn service(section: &Reader<'_>) -> ConsulService {
 fn etcd3(section: &Reader<'_>) -> Option<Etcd3Section> {
     let default_port = section.get("port").integer(BaseUnit::None, 1);
     let default_port = default_port.and_then(|port| u16::try_from(port).ok()).unwrap_or(2379);
-    let mut found = Etcd3Section {
+    let mut settings = Etcd3Section {
         hosts: Vec::new(),
         srv: None,
-        use_proxies: section.get("use_proxies").flag() || section.get("proxy").is_there(),
+        use_proxies: section.get("use_proxies").flag() || section.get("proxy").is_present(),
         https: false,
         username: section.get("username").text(),
         password: section.get("password").secret(),
@@ -188,12 +188,12 @@ fn etcd3(section: &Reader<'_>) -> Option<Etcd3Section> {
         key: section.get("key").file(),
     };
     let words = [("http", false), ("https", true)];
-    found.https = section.get("protocol").word(&words).unwrap_or(false);
+    settings.https = section.get("protocol").word(&words).unwrap_or(false);
     let url = section.first(&["proxy", "url"]);
     let listed = section.first(&["hosts", "host"]);
-    if url.is_there() {
-        read_url(&url, default_port, &mut found)?;
-    } else if listed.is_there() {
+    if url.is_present() {
+        read_url(&url, default_port, &mut settings)?;
+    } else if listed.is_present() {
         if matches!(listed.raw(), Some(Value::Object(_))) {
             listed.fail("is a mapping, a list of host:port is expected");
             return None;
@@ -201,22 +201,22 @@ fn etcd3(section: &Reader<'_>) -> Option<Etcd3Section> {
         for text in listed.texts() {
             // Some files have the scheme in the list.
             let (scheme, rest) = text.split_once("://").unwrap_or(("", text.as_str()));
-            found.https |= scheme == "https";
+            settings.https |= scheme == "https";
             match Address::parse(rest.trim_end_matches('/'), Some(default_port)) {
-                Some(address) => found.hosts.push(address),
+                Some(address) => settings.hosts.push(address),
                 None => listed.fail(format!("{text:?} is no host:port")),
             }
         }
     }
     // With a proxy only the proxy is used, whatever else is given.
-    if !section.get("proxy").is_there() {
-        found.srv = etcd_srv(section)?;
+    if !section.get("proxy").is_present() {
+        settings.srv = etcd_srv(section)?;
     }
-    if found.hosts.is_empty() && found.srv.is_none() {
+    if settings.hosts.is_empty() && settings.srv.is_none() {
         section.fail("none of host, hosts, srv, url, proxy is defined; add hosts: [host:2379]");
         return None;
     }
-    Some(found)
+    Some(settings)
 }
 
 /// Reads the domain of the DNS records. As in Patroni, the older names of the key take precedence
@@ -255,28 +255,28 @@ fn is_dns_name(text: &str) -> bool {
 
 /// Reads `scheme://user:password@host:port/`. The URL takes precedence over the other keys.
 /// (CFG-302)
-fn read_url(reader: &Reader<'_>, default_port: u16, found: &mut Etcd3Section) -> Option<()> {
+fn read_url(reader: &Reader<'_>, default_port: u16, settings: &mut Etcd3Section) -> Option<()> {
     let text = reader.text()?;
     let (scheme, rest) = text.split_once("://").unwrap_or(("http", text.as_str()));
-    let (login, place) = match rest.rsplit_once('@') {
-        Some((login, place)) => (Some(login), place),
+    let (login, authority) = match rest.rsplit_once('@') {
+        Some((login, authority)) => (Some(login), authority),
         None => (None, rest),
     };
-    let place = place.split('/').next().unwrap_or_default();
-    let (https, Some(address)) = (scheme == "https", Address::parse(place, Some(default_port)))
+    let authority = authority.split('/').next().unwrap_or_default();
+    let (https, Some(address)) = (scheme == "https", Address::parse(authority, Some(default_port)))
     else {
         reader.fail("is no URL of the form http://host:2379");
         return None;
     };
-    found.https = https;
-    found.hosts.push(address);
+    settings.https = https;
+    settings.hosts.push(address);
     if let Some(login) = login {
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
         let plain = |text: &str| {
             percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
         };
-        found.username = Some(plain(user));
-        found.password = Some(Secret::new(plain(password)));
+        settings.username = Some(plain(user));
+        settings.password = Some(Secret::new(plain(password)));
     }
     Some(())
 }

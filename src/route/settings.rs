@@ -144,8 +144,8 @@ fn read(root: &Reader<'_>) -> Option<RouterSettings> {
         members: self::members(&root.get("members")),
         ctl: config::read_ctl(&root.get("ctl"), None),
         replicas: lag_limit(&root.get("replicas")),
-        haproxy: haproxy.is_there().then(|| self::haproxy(&haproxy)),
-        pgbouncer: pgbouncer.is_there().then(|| self::pgbouncer(&pgbouncer)),
+        haproxy: haproxy.is_present().then(|| self::haproxy(&haproxy)),
+        pgbouncer: pgbouncer.is_present().then(|| self::pgbouncer(&pgbouncer)),
         log: config::read_log(&root.get("log")),
         scope: scope?,
     })
@@ -199,11 +199,11 @@ fn haproxy(section: &Reader<'_>) -> HaproxySettings {
     let backend =
         |key: &str| section.get(key).file().and_then(|name| name.to_str().map(str::to_owned));
     // A backend that the file does not name may not exist.
-    let (writes, reads) = match section.get("writes").is_there() || section.get("reads").is_there()
-    {
-        true => (backend("writes"), backend("reads")),
-        false => (Some("writes".to_owned()), Some("reads".to_owned())),
-    };
+    let (writes, reads) =
+        match section.get("writes").is_present() || section.get("reads").is_present() {
+            true => (backend("writes"), backend("reads")),
+            false => (Some("writes".to_owned()), Some("reads".to_owned())),
+        };
     HaproxySettings { sockets, writes, reads }
 }
 

@@ -180,13 +180,13 @@ fn raft_config(raft: &RaftSection) -> hathi_raft::RaftConfig {
     config.bind_addr = Some(raft.bind_addr.to_string());
     config.partner_addrs = raft.partner_addrs.iter().map(ToString::to_string).collect();
     config.password = raft.password.as_ref().map(|secret| secret.expose().to_owned());
-    for (wanted, value) in [
+    for (configured, value) in [
         (raft.min_timeout_ms, &mut config.min_timeout_ms),
         (raft.max_timeout_ms, &mut config.max_timeout_ms),
         (raft.connection_timeout_ms, &mut config.connection_timeout_ms),
         (raft.append_entries_period_ms, &mut config.append_entries_period_ms),
     ] {
-        *value = wanted.unwrap_or(*value);
+        *value = configured.unwrap_or(*value);
     }
     config
 }

@@ -12,7 +12,7 @@ const DYNAMIC_CONFIG_FILE: &str = "patroni.dynamic.json";
 /// Returns the dynamic document to start with, and its source: the cached copy, else
 /// `bootstrap.dcs`. A copy that exists and cannot be read is not treated like a missing one.
 /// (CFG-007, CFG-008, CFG-494)
-pub fn first_document(local: &Local) -> (Map<String, Value>, ConfigSource) {
+pub fn read_first_document(local: &Local) -> (Map<String, Value>, ConfigSource) {
     let path = local.postgresql.data_dir.join(DYNAMIC_CONFIG_FILE);
     let why = match std::fs::read(&path).map(|text| serde_json::from_slice(&text)) {
         Ok(Ok(Value::Object(document))) => return (document, ConfigSource::Read),
@@ -33,7 +33,7 @@ pub fn first_document(local: &Local) -> (Map<String, Value>, ConfigSource) {
 /// Returns the dynamic document that a start would use, and the file that holds it; `None`: it is that of
 /// `bootstrap.dcs`.
 pub fn document_at_start(local: &Local) -> (Map<String, Value>, Option<PathBuf>) {
-    let (document, source) = first_document(local);
+    let (document, source) = read_first_document(local);
     let copy =
         (source == ConfigSource::Read).then(|| local.postgresql.data_dir.join(DYNAMIC_CONFIG_FILE));
     (document, copy)
@@ -46,22 +46,22 @@ impl ActiveConfig {
         let (path, document) = {
             let mut state = self.state.lock();
             let data_dir = state.local.postgresql.data_dir.clone();
-            let same = state.cached.as_ref() == Some(&state.dynamic);
+            let is_cached = state.cached.as_ref() == Some(&state.dynamic);
             // An assumed document must not pass for a copy of `/config` after a restart. (CFG-494)
-            let read = state.source == ConfigSource::Read;
-            if same || !read || !data_dir.join("global/pg_control").exists() {
+            let is_from_dcs = state.source == ConfigSource::Read;
+            if is_cached || !is_from_dcs || !data_dir.join("global/pg_control").exists() {
                 return;
             }
             state.cached = Some(state.dynamic.clone());
             (data_dir.join(DYNAMIC_CONFIG_FILE), state.dynamic.clone())
         };
-        if let Err(why) = replace(&path, &Value::Object(document).to_string()) {
+        if let Err(why) = replace_file(&path, &Value::Object(document).to_string()) {
             tracing::warn!("{}: {why}", path.display());
         }
     }
 }
 
-fn replace(path: &Path, text: &str) -> std::io::Result<()> {
+fn replace_file(path: &Path, text: &str) -> std::io::Result<()> {
     use std::io::Write;
     use std::os::unix::fs::PermissionsExt;
     let directory = path.parent().unwrap_or(Path::new("."));
@@ -83,7 +83,7 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let mut node = local();
         node.postgresql.data_dir = data.path().to_owned();
-        assert_eq!(first_document(&node), (Map::new(), ConfigSource::Assumed));
+        assert_eq!(read_first_document(&node), (Map::new(), ConfigSource::Assumed));
         for (text, source) in [
             (&br#"{"ttl": 25}"#[..], ConfigSource::Read),
             (b"", ConfigSource::CopyUnreadable),
@@ -92,10 +92,10 @@ mod tests {
             (b"{\"ttl\": \"\xff\"}", ConfigSource::CopyUnreadable),
         ] {
             std::fs::write(data.path().join(DYNAMIC_CONFIG_FILE), text).unwrap();
-            assert_eq!(first_document(&node).1, source, "{text:?}");
+            assert_eq!(read_first_document(&node).1, source, "{text:?}");
         }
         std::fs::remove_file(data.path().join(DYNAMIC_CONFIG_FILE)).unwrap();
         std::fs::create_dir(data.path().join(DYNAMIC_CONFIG_FILE)).unwrap();
-        assert_eq!(first_document(&node).1, ConfigSource::CopyUnreadable);
+        assert_eq!(read_first_document(&node).1, ConfigSource::CopyUnreadable);
     }
 }

@@ -7,33 +7,33 @@ use hathi_model::settings::{ConfigSource, HaSettings, RemotePrimary};
 use hathi_watchdog::WatchdogSettings;
 
 /// Returns the settings of the HA loop for this configuration.
-pub fn for_core(
+pub fn ha_settings(
     local: &Local,
-    now: &config::Settings,
+    settings: &config::Settings,
     leases: LeaseLimits,
     config_source: ConfigSource,
 ) -> HaSettings {
-    let database = &now.postgresql.database;
+    let database = &settings.postgresql.database;
     HaSettings {
         me: local.name.clone(),
         scope: local.scope.scope().to_owned(),
-        timing: leases.timing(now),
-        short_ttl: leases.short_is_possible(local, now),
-        cluster: now.cluster.clone(),
+        timing: leases.timing(settings),
+        short_ttl: leases.is_short_ttl_possible(local, settings),
+        cluster: settings.cluster.clone(),
         config_source,
         may_bootstrap: local
             .bootstrap
             .as_ref()
             .is_some_and(|section| section.method != config::BootstrapMethod::Never),
-        copies_without_leader: now
+        copies_without_leader: settings
             .postgresql
             .replica_methods
             .values()
             .any(|method| method.no_leader),
-        remove_data_directory_on_rewind_failure: now
+        remove_data_directory_on_rewind_failure: settings
             .postgresql
             .remove_data_directory_on_rewind_failure,
-        remove_data_directory_on_diverged_timelines: now
+        remove_data_directory_on_diverged_timelines: settings
             .postgresql
             .remove_data_directory_on_diverged_timelines,
         tags: local.tags.published.clone(),
@@ -48,22 +48,22 @@ pub fn for_core(
             .proxy_address
             .as_ref()
             .map(|address| postgres_url(address, database)),
-        synchronous: now.synchronous,
+        synchronous: settings.synchronous,
         nosync: local.tags.nosync,
         sync_priority: local.tags.sync_priority,
-        standby_cluster: now
+        standby_cluster: settings
             .standby_cluster
             .as_ref()
-            .map(|remote| standby_cluster(remote, database)),
-        reinitialize_without_wal: now.postgresql.reinitialize_without_wal,
-        primary_disk_timeout_ms: u64::from(now.primary_disk_timeout) * 1000,
-        slots: now.slots.clone(),
-        ignore_slots: now.ignore_slots.clone(),
+            .map(|remote| remote_primary(remote, database)),
+        reinitialize_without_wal: settings.postgresql.reinitialize_without_wal,
+        primary_disk_timeout_ms: u64::from(settings.primary_disk_timeout) * 1000,
+        slots: settings.slots.clone(),
+        ignore_slots: settings.ignore_slots.clone(),
     }
 }
 
 /// Returns the watchdog's settings for this configuration. (CFG-145 … CFG-148)
-pub fn for_watchdog(local: &Local, timing: Timing) -> WatchdogSettings {
+pub fn watchdog_settings(local: &Local, timing: Timing) -> WatchdogSettings {
     let config::WatchdogSection { mode, driver, device, safety_margin } = local.watchdog.clone();
     WatchdogSettings { mode, driver, device, safety_margin, timing }
 }
@@ -82,18 +82,18 @@ pub(super) fn url_in_force(local: &Local, database: &str, port: Option<u16>) -> 
     postgres_url(&config::Address { port, ..connect.clone() }, database)
 }
 
-fn standby_cluster(remote: &config::StandbyCluster, database: &str) -> RemotePrimary {
+fn remote_primary(remote: &config::StandbyCluster, database: &str) -> RemotePrimary {
     let port = remote.port.unwrap_or(5432);
     let conn_url = remote.host.as_ref().map(|hosts| {
         let each = hosts.split(',').map(str::trim).filter(|host| !host.is_empty());
-        let each: Vec<_> = each.map(|host| format!("{}:{port}", in_url(host))).collect();
+        let each: Vec<_> = each.map(|host| format!("{}:{port}", escape_host(host))).collect();
         format!("postgres://{}/{database}", each.join(","))
     });
     RemotePrimary { conn_url }
 }
 
 /// Escapes a host for a URL: an IPv6 address in brackets, a socket directory without slashes.
-fn in_url(host: &str) -> String {
+fn escape_host(host: &str) -> String {
     let bracketed = host.starts_with('[') || !host.contains(':');
     let host = host.replace('%', "%25").replace('/', "%2F").replace('@', "%40").replace('?', "%3F");
     if bracketed { host } else { format!("[{host}]") }
@@ -120,7 +120,7 @@ mod tests {
                 port: Some(5433),
                 ..config::StandbyCluster::default()
             };
-            assert_eq!(standby_cluster(&remote, "app").conn_url.as_deref(), url, "{hosts}");
+            assert_eq!(remote_primary(&remote, "app").conn_url.as_deref(), url, "{hosts}");
         }
     }
 
@@ -147,8 +147,8 @@ mod tests {
         let (mut settings, _) = config::effective(&node, &Map::new());
         let urls = |node: &Local, settings: &config::Settings| {
             let leases = LeaseLimits { short: false, shortest: 20, longest: None };
-            let core = for_core(node, settings, leases, ConfigSource::Read);
-            (core.conn_url, core.proxy_url)
+            let for_loop = ha_settings(node, settings, leases, ConfigSource::Read);
+            (for_loop.conn_url, for_loop.proxy_url)
         };
         assert_eq!(urls(&node, &settings), ("postgres://127.0.0.1:5432/postgres".into(), None));
         let mut proxy = node.postgresql.connect_address.clone();

@@ -9,14 +9,14 @@ use serde_json::{Map, Value};
 
 /// What is wrong with a dynamic document; one sentence each.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Objections {
+pub struct DocumentIssues {
     /// Entries that the agent would not apply as written.
     pub by_agent: Vec<String>,
     /// Values that PostgreSQL refuses.
     pub by_postgres: Vec<String>,
 }
 
-impl Objections {
+impl DocumentIssues {
     /// Leaves out the objections that are `known`.
     pub fn without(mut self, known: &Self) -> Self {
         self.by_agent.retain(|text| !known.by_agent.contains(text));
@@ -29,19 +29,24 @@ impl ActiveConfig {
     /// Lists the entries of a dynamic document that would not be applied as written; one sentence
     /// each. (REST-465) They include PostgreSQL's objections to its parameters, if PostgreSQL
     /// answers before `by`. (CFG-463)
-    pub async fn objections(&self, dynamic: &Map<String, Value>, by: Deadline) -> Objections {
+    pub async fn check_document(
+        &self,
+        dynamic: &Map<String, Value>,
+        by: Deadline,
+    ) -> DocumentIssues {
         let local = self.state.lock().local.clone();
         let (settings, warnings) = config::effective(&local, dynamic);
         let by_agent =
-            warnings.into_iter().map(in_document).chain(settings.slot_errors.clone()).collect();
+            warnings.into_iter().map(without_origin).chain(settings.slot_errors.clone()).collect();
         let of_postgres = PostgresSettings::from_config(&local, &settings);
-        let by_postgres = self.consumers.postgres.parameter_checker.objections(of_postgres, by).await;
-        Objections { by_agent, by_postgres }
+        let by_postgres =
+            self.consumers.postgres.parameter_checker.objections(of_postgres, by).await;
+        DocumentIssues { by_agent, by_postgres }
     }
 
     /// Lists the values in force with their origins, and those that PostgreSQL refuses. Secrets are masked.
     /// (REST-476)
-    pub async fn shown(&self) -> Value {
+    pub async fn effective_values(&self) -> Value {
         let (local, dynamic, source) = {
             let state = self.state.lock();
             (state.local.clone(), state.dynamic.clone(), state.source)
@@ -69,6 +74,6 @@ impl ActiveConfig {
 }
 
 /// Formats path and reason. The client knows which document they are about.
-fn in_document(issue: config::ConfigIssue) -> String {
+fn without_origin(issue: config::ConfigIssue) -> String {
     config::ConfigIssue { origin: None, ..issue }.to_string()
 }

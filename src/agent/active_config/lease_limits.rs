@@ -1,6 +1,6 @@
 //! The `ttl` in force: what the configuration asks for, within what the members and the DCS support.
 
-use super::conversions::for_watchdog;
+use super::conversions::watchdog_settings;
 use hathi_config::{self as config, Local};
 use hathi_dcs::{Dcs, Timing};
 
@@ -21,15 +21,19 @@ impl LeaseLimits {
 
     /// True if the configuration asks for a `ttl` below Patroni's minimum and the watchdog allows
     /// it. A required watchdog without enough time would keep every member from leading.
-    pub(super) fn short_is_possible(self, local: &Local, now: &config::Settings) -> bool {
-        let wished = now.wished_timing.adjusted_for(self.shortest);
-        wished.ttl < Timing::PATRONIS_SHORTEST_TTL && for_watchdog(local, wished).allows(wished)
+    pub(super) fn is_short_ttl_possible(self, local: &Local, settings: &config::Settings) -> bool {
+        let configured = settings.requested_timing.adjusted_for(self.shortest);
+        configured.ttl < Timing::PATRONIS_SHORTEST_TTL
+            && watchdog_settings(local, configured).allows(configured)
     }
 
     /// Returns the timing in force for these settings.
-    pub(super) fn timing(self, now: &config::Settings) -> Timing {
-        let timing =
-            if self.short { now.wished_timing.adjusted_for(self.shortest) } else { now.timing };
+    pub(super) fn timing(self, settings: &config::Settings) -> Timing {
+        let timing = if self.short {
+            settings.requested_timing.adjusted_for(self.shortest)
+        } else {
+            settings.timing
+        };
         match self.longest.filter(|longest| *longest < timing.ttl) {
             Some(ttl) => Timing { ttl, ..timing }.adjusted_for(Timing::SHORTEST_TTL),
             None => timing,

@@ -7,9 +7,9 @@ mod inspection;
 mod lease_limits;
 mod reload;
 
-pub use cache_file::{document_at_start, first_document};
-pub use conversions::{for_core, for_watchdog};
-pub use inspection::Objections;
+pub use cache_file::{document_at_start, read_first_document};
+pub use conversions::{ha_settings, watchdog_settings};
+pub use inspection::DocumentIssues;
 pub use lease_limits::LeaseLimits;
 
 use async_trait::async_trait;
@@ -64,7 +64,7 @@ struct ActiveState {
     leases: LeaseLimits,
     /// The settings that the document asks for. The `ttl` in force can differ: the members have to
     /// agree on it, and the DCS has to support it.
-    asked: config::Settings,
+    configured: config::Settings,
     settings: Arc<HaSettings>,
     /// The content of the cache file.
     cached: Option<Map<String, Value>>,
@@ -82,36 +82,37 @@ pub struct ActiveConfig {
 /// cluster ends when its section is removed, not when the section is incomplete: a typo must
 /// neither promote the cluster nor make it lose its upstream. Everything else in the new document
 /// comes into force. `None`: the new document can be used as it is. (HA-113, CFG-038, CFG-495)
-fn with_the_old_standby_cluster(
+fn with_previous_standby_cluster(
     old: &Map<String, Value>,
     new: &Map<String, Value>,
 ) -> Option<Map<String, Value>> {
     const SECTION: &str = "standby_cluster";
-    let names_somebody = |section: &Value| {
-        let each = ["host", "port", "restore_command"].into_iter();
-        each.filter_map(|key| section.get(key)).any(|value| {
+    let names_remote = |section: &Value| {
+        let keys = ["host", "port", "restore_command"].into_iter();
+        keys.filter_map(|key| section.get(key)).any(|value| {
             !matches!(value, Value::Null | Value::Bool(false)) && *value != "" && *value != 0
         })
     };
-    let followed = old.get(SECTION).filter(|section| names_somebody(section))?;
-    let written = new.get(SECTION).filter(|section| !section.is_null())?;
-    (!names_somebody(written)).then(|| {
-        let mut kept = new.clone();
-        kept.insert(SECTION.to_owned(), followed.clone());
-        kept
+    let previous = old.get(SECTION).filter(|section| names_remote(section))?;
+    let new_section = new.get(SECTION).filter(|section| !section.is_null())?;
+    (!names_remote(new_section)).then(|| {
+        let mut corrected = new.clone();
+        corrected.insert(SECTION.to_owned(), previous.clone());
+        corrected
     })
 }
 
 impl ActiveConfig {
     /// Starts with a configuration that the consumers have already.
     pub fn new(start: StartConfig, consumers: ConfigConsumers) -> Self {
-        let StartConfig { path, environment, local, dynamic, source, settings: asked } = start;
-        for error in &asked.slot_errors {
+        let StartConfig { path, environment, local, dynamic, source, settings: configured } = start;
+        for error in &configured.slot_errors {
             tracing::warn!("{error}");
         }
         let leases = LeaseLimits::of(&*consumers.dcs);
-        let settings = Arc::new(for_core(&local, &asked, leases, source));
-        let state = ActiveState { local, dynamic, source, leases, asked, settings, cached: None };
+        let settings = Arc::new(ha_settings(&local, &configured, leases, source));
+        let state =
+            ActiveState { local, dynamic, source, leases, configured, settings, cached: None };
         Self { state: Mutex::new(state), path, environment, consumers }
     }
 
@@ -123,65 +124,71 @@ impl ActiveConfig {
         source: ConfigSource,
         settings: &config::Settings,
     ) -> Result<(), String> {
-        let known = self.state.lock().asked.slot_errors.clone();
-        for what in settings.slot_errors.iter().filter(|what| !known.contains(what)) {
-            tracing::warn!("{what}"); // PG-456
+        let logged = self.state.lock().configured.slot_errors.clone();
+        for error in settings.slot_errors.iter().filter(|error| !logged.contains(error)) {
+            tracing::warn!("{error}"); // PG-456
         }
         let mut leases = self.state.lock().leases;
-        if self.state.lock().asked.wished_timing.ttl != settings.wished_timing.ttl {
+        if self.state.lock().configured.requested_timing.ttl != settings.requested_timing.ttl {
             // After a change of `ttl`, the DCS reports again what it supports.
             leases.longest = None;
         }
-        let core = Arc::new(for_core(&local, settings, leases, source));
+        let for_loop = Arc::new(ha_settings(&local, settings, leases, source));
         let of_postgres = PostgresSettings::from_config(&local, settings);
-        self.consumers.watchdog.configure(for_watchdog(&local, core.timing));
+        self.consumers.watchdog.configure(watchdog_settings(&local, for_loop.timing));
         let timing_changed = {
             let mut state = self.state.lock();
-            let changed = state.settings.timing != core.timing;
-            self.grow(&state, core.timing);
+            let changed = state.settings.timing != for_loop.timing;
+            self.extend_lease_first(&state, for_loop.timing);
             *state = ActiveState {
                 local,
                 dynamic: dynamic.clone(),
                 source,
                 leases,
-                asked: settings.clone(),
-                settings: core.clone(),
+                configured: settings.clone(),
+                settings: for_loop.clone(),
                 cached: state.cached.take(),
             };
             changed
         };
         if timing_changed {
-            self.consumers.dcs.set_timing(core.timing);
+            self.consumers.dcs.set_timing(for_loop.timing);
         }
-        (self.consumers.on_change)(&core, dynamic);
+        (self.consumers.on_change)(&for_loop, dynamic);
         self.consumers.postgres.set_settings(Arc::new(of_postgres));
-        self.consumers.postgres.config_files.apply_configuration().await.map_err(|error| error.to_string())
+        self.consumers
+            .postgres
+            .config_files
+            .apply_configuration()
+            .await
+            .map_err(|error| error.to_string())
     }
 
     /// Tells the DCS about a longer lease before the agent counts on it, so that the agent never
     /// assumes a longer lease than the DCS grants.
-    fn grow(&self, now: &ActiveState, timing: Timing) {
-        if timing.ttl > now.settings.timing.ttl {
+    fn extend_lease_first(&self, state: &ActiveState, timing: Timing) {
+        if timing.ttl > state.settings.timing.ttl {
             self.consumers.dcs.set_timing(timing);
         }
     }
 
     /// Changes the limits of the lease, and applies the new `ttl` if it differs from the one in
     /// force.
-    fn agree_on(&self, change: impl FnOnce(&mut LeaseLimits)) {
-        let (core, dynamic, of_watchdog, longest) = {
+    fn change_lease_limits(&self, change: impl FnOnce(&mut LeaseLimits)) {
+        let (for_loop, dynamic, of_watchdog, longest) = {
             let mut state = self.state.lock();
             change(&mut state.leases);
-            let core = Arc::new(for_core(&state.local, &state.asked, state.leases, state.source));
-            if core.timing == state.settings.timing {
+            let for_loop =
+                Arc::new(ha_settings(&state.local, &state.configured, state.leases, state.source));
+            if for_loop.timing == state.settings.timing {
                 return;
             }
-            self.grow(&state, core.timing);
-            state.settings = core.clone();
-            let of_watchdog = for_watchdog(&state.local, core.timing);
-            (core, state.dynamic.clone(), of_watchdog, state.leases.longest)
+            self.extend_lease_first(&state, for_loop.timing);
+            state.settings = for_loop.clone();
+            let of_watchdog = watchdog_settings(&state.local, for_loop.timing);
+            (for_loop, state.dynamic.clone(), of_watchdog, state.leases.longest)
         };
-        let ttl = core.timing.ttl;
+        let ttl = for_loop.timing.ttl;
         if longest == Some(ttl) {
             let store = self.consumers.dcs.kind();
             tracing::warn!(
@@ -191,8 +198,8 @@ impl ActiveConfig {
             tracing::info!("ttl: {ttl} s from now on");
         }
         self.consumers.watchdog.configure(of_watchdog);
-        self.consumers.dcs.set_timing(core.timing);
-        (self.consumers.on_change)(&core, dynamic);
+        self.consumers.dcs.set_timing(for_loop.timing);
+        (self.consumers.on_change)(&for_loop, dynamic);
     }
 }
 
@@ -201,11 +208,11 @@ impl Configuration for ActiveConfig {
     fn settings(&self) -> Arc<HaSettings> {
         let longest = self.consumers.dcs.longest_ttl();
         if self.state.lock().leases.longest != longest {
-            self.agree_on(|leases| leases.longest = longest);
+            self.change_lease_limits(|leases| leases.longest = longest);
         }
         let port = self.consumers.postgres.data_dir.port_in_force();
         let state = self.state.lock();
-        let conn_url = url_in_force(&state.local, &state.asked.postgresql.database, port);
+        let conn_url = url_in_force(&state.local, &state.configured.postgresql.database, port);
         if conn_url == state.settings.conn_url {
             return state.settings.clone();
         }
@@ -225,21 +232,21 @@ impl Configuration for ActiveConfig {
             if state.dynamic == *dynamic {
                 // The assumed document is confirmed; only its source changes.
                 state.source = ConfigSource::Read;
-                let known =
+                let confirmed =
                     HaSettings { config_source: ConfigSource::Read, ..(*state.settings).clone() };
-                state.settings = Arc::new(known);
+                state.settings = Arc::new(confirmed);
                 return Ok(());
             }
             (state.local.clone(), state.dynamic.clone())
         };
-        let kept = with_the_old_standby_cluster(&old, dynamic);
-        if kept.is_some() {
+        let corrected = with_previous_standby_cluster(&old, dynamic);
+        if corrected.is_some() {
             tracing::warn!(
                 "/config: standby_cluster names neither host, port nor restore_command: the previous section stays \
                  in force; to make this a primary cluster, remove the section"
             );
         }
-        let dynamic = kept.unwrap_or_else(|| dynamic.clone());
+        let dynamic = corrected.unwrap_or_else(|| dynamic.clone());
         let (settings, warnings) = config::effective(&local, &dynamic);
         for warning in warnings {
             tracing::warn!("{warning}");
@@ -252,7 +259,7 @@ impl Configuration for ActiveConfig {
     }
 
     fn allow_short_ttl(&self, yes: bool) {
-        self.agree_on(|leases| leases.short = yes);
+        self.change_lease_limits(|leases| leases.short = yes);
     }
 }
 
@@ -293,20 +300,21 @@ mod tests {
         for section in
             [json!({}), json!({"primary_slot_name": "x"}), json!("far"), json!({"port": ""})]
         {
-            let written = map(json!({"ttl": 40, "standby_cluster": section}));
-            let kept = with_the_old_standby_cluster(&far, &written).expect("the old section");
+            let document = map(json!({"ttl": 40, "standby_cluster": section}));
+            let corrected =
+                with_previous_standby_cluster(&far, &document).expect("the old section");
             assert_eq!(
-                (&kept["ttl"], &kept["standby_cluster"]),
+                (&corrected["ttl"], &corrected["standby_cluster"]),
                 (&json!(40), &far["standby_cluster"])
             );
-            assert_eq!(with_the_old_standby_cluster(&near, &written), None, "a primary cluster");
+            assert_eq!(with_previous_standby_cluster(&near, &document), None, "a primary cluster");
         }
         for order in [
             json!({"standby_cluster": null}),
             json!({"ttl": 30}),
             json!({"standby_cluster": {"restore_command": "fetch %f %p"}}),
         ] {
-            assert_eq!(with_the_old_standby_cluster(&far, &map(order.clone())), None, "{order}");
+            assert_eq!(with_previous_standby_cluster(&far, &map(order.clone())), None, "{order}");
         }
     }
 }

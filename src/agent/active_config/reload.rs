@@ -23,10 +23,10 @@ impl ActiveConfig {
         let (dynamic, source, old) = {
             let state = self.state.lock();
             let old = &state.local;
-            let fixed = local.name == old.name
+            let is_same_member = local.name == old.name
                 && local.scope == old.scope
                 && local.postgresql.data_dir == old.postgresql.data_dir;
-            if !fixed {
+            if !is_same_member {
                 return Err("name, scope and postgresql.data_dir need a restart of hathi".into());
             }
             for (what, changed) in [
@@ -43,7 +43,7 @@ impl ActiveConfig {
         (self.consumers.on_reload)(&local)?;
         // Certificates are read again even if only the files changed. (REST-453)
         if (local.restapi != old.restapi || local.restapi.certfile.is_some())
-            && let Err(why) = self.move_api(&local).await
+            && let Err(why) = self.reconfigure_api(&local).await
         {
             // A reload applies the whole file or nothing of it. (CFG-074)
             (self.consumers.on_reload)(&old)?;
@@ -53,10 +53,10 @@ impl ActiveConfig {
     }
 
     /// Gives the REST server its new settings. On an error the old listener continues.
-    async fn move_api(&self, local: &Local) -> Result<(), String> {
-        let moved = self.consumers.api.reconfigure(local.restapi.clone());
-        match tokio::time::timeout(REST_RELOAD_LIMIT, moved).await {
-            Ok(moved) => moved.map_err(|error| error.to_string()),
+    async fn reconfigure_api(&self, local: &Local) -> Result<(), String> {
+        let outcome = self.consumers.api.reconfigure(local.restapi.clone());
+        match tokio::time::timeout(REST_RELOAD_LIMIT, outcome).await {
+            Ok(outcome) => outcome.map_err(|error| error.to_string()),
             Err(_) => Err("the REST server did not take its new settings".into()),
         }
     }

@@ -9,8 +9,8 @@ const DEFAULT_PORT: u16 = 5432;
 
 pub(super) fn kubernetes(section: &Reader<'_>, root: &Reader<'_>) -> Option<KubernetesSection> {
     let labels = section.get("labels");
-    let found = texts(&labels);
-    if found.is_empty() {
+    let selector = texts(&labels);
+    if selector.is_empty() {
         labels.fail(
             "is not defined; add the labels of the cluster's Pods, as in labels: {application: \
              patroni}",
@@ -26,7 +26,8 @@ pub(super) fn kubernetes(section: &Reader<'_>, root: &Reader<'_>) -> Option<Kube
         number
     });
     let role = "role_label";
-    if section.get("scope_label").text() == section.get(role).text() && section.get(role).is_there()
+    if section.get("scope_label").text() == section.get(role).text()
+        && section.get(role).is_present()
     {
         section.get(role).fail("is the scope_label, too; the two must differ");
     }
@@ -46,7 +47,7 @@ pub(super) fn kubernetes(section: &Reader<'_>, root: &Reader<'_>) -> Option<Kube
         retriable_http_codes: retriable_http_codes.collect(),
         cacert: section.get("cacert").file(),
         context: section.get("context").text(),
-        labels: (!found.is_empty()).then_some(found)?,
+        labels: (!selector.is_empty()).then_some(selector)?,
     })
 }
 
@@ -96,7 +97,7 @@ fn pod_ip(reader: &Reader<'_>) -> Option<String> {
 }
 
 fn ports(listed: &Reader<'_>) -> Vec<KubernetesPort> {
-    let mut found = Vec::new();
+    let mut ports = Vec::new();
     for one in listed.items() {
         if !one.is_map() {
             continue;
@@ -104,13 +105,13 @@ fn ports(listed: &Reader<'_>) -> Vec<KubernetesPort> {
         let port = one.get("port").integer(BaseUnit::None, 1);
         let port = port.and_then(|port| u16::try_from(port).ok()).unwrap_or(DEFAULT_PORT);
         let (name, protocol) = (one.get("name").text(), one.get("protocol").text());
-        found.push(KubernetesPort { name, port, protocol });
+        ports.push(KubernetesPort { name, port, protocol });
     }
-    if found.len() > 1 && found.iter().any(|port| port.name.is_none()) {
+    if ports.len() > 1 && ports.iter().any(|port| port.name.is_none()) {
         listed.fail("has several ports; each of them needs a name then");
     }
-    if found.is_empty() {
-        found.push(KubernetesPort { name: None, port: DEFAULT_PORT, protocol: None });
+    if ports.is_empty() {
+        ports.push(KubernetesPort { name: None, port: DEFAULT_PORT, protocol: None });
     }
-    found
+    ports
 }

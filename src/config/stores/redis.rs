@@ -11,15 +11,15 @@ pub(super) fn redis(section: &Reader<'_>) -> Option<RedisSection> {
     let port = port.and_then(|port| u16::try_from(port).ok()).unwrap_or(DEFAULT_PORT);
     let sentinels = sentinels(section);
     let listed = section.first(&["hosts", "host"]);
-    if !listed.is_there() && sentinels.is_none() {
+    if !listed.is_present() && sentinels.is_none() {
         listed.fail("is not defined; add hosts: [host:6379], or sentinels: [host:26379]");
         return None;
     }
-    if listed.is_there() && sentinels.is_some() {
+    if listed.is_present() && sentinels.is_some() {
         listed.warn("is not used: sentinels name the writable server");
     }
     let hosts = addresses(&listed, port);
-    if section.get("sentinel").is_there() {
+    if section.get("sentinel").is_present() {
         section.get("sentinel").fail("is no option; write sentinels: [host:26379]");
     }
     let tls = section.get("use_ssl").flag().then(|| RedisTlsSection {
@@ -28,8 +28,8 @@ pub(super) fn redis(section: &Reader<'_>) -> Option<RedisSection> {
         key: section.get("key").file(),
     });
     let number = |name: &str| {
-        let found = section.get(name).integer(BaseUnit::None, 0);
-        found.and_then(|number| u32::try_from(number).ok())
+        let parsed = section.get(name).integer(BaseUnit::None, 0);
+        parsed.and_then(|number| u32::try_from(number).ok())
     };
     // Together with the writable server these are a majority.
     let least = match sentinels {
@@ -63,25 +63,25 @@ pub(super) fn redis(section: &Reader<'_>) -> Option<RedisSection> {
 }
 
 fn addresses(listed: &Reader<'_>, port: u16) -> Vec<Address> {
-    let mut found = Vec::new();
+    let mut parsed = Vec::new();
     for text in listed.texts() {
         match Address::parse(&text, Some(port)) {
-            Some(address) => found.push(address),
+            Some(address) => parsed.push(address),
             None => listed.fail(format!("{text:?} is no host:port")),
         }
     }
-    found
+    parsed
 }
 
 /// Reads the Sentinels that name the writable server.
 fn sentinels(section: &Reader<'_>) -> Option<RedisSentinels> {
     let listed = section.get("sentinels");
     let hosts = addresses(&listed, DEFAULT_SENTINEL_PORT);
-    let found = RedisSentinels {
+    let parsed = RedisSentinels {
         hosts,
         master: section.get("sentinel_master").text().unwrap_or_else(|| "mymaster".to_owned()),
         username: section.get("sentinel_username").text(),
         password: section.get("sentinel_password").secret(),
     };
-    (!found.hosts.is_empty()).then_some(found)
+    (!parsed.hosts.is_empty()).then_some(parsed)
 }

@@ -7,14 +7,14 @@ const DEFAULT_PORT: u16 = 2181;
 
 pub(super) fn zookeeper(section: &Reader<'_>) -> Option<ZooKeeperSection> {
     let (listed, exhibitor) = (section.get("hosts"), section.get("exhibitor"));
-    if exhibitor.is_there() {
-        if !listed.is_there() {
+    if exhibitor.is_present() {
+        if !listed.is_present() {
             exhibitor.fail(super::EXHIBITOR_ADVICE);
             return None;
         }
         exhibitor.warn("has no effect: the servers are those of zookeeper.hosts");
     }
-    if !listed.is_there() {
+    if !listed.is_present() {
         listed.fail("is not defined; add hosts: [host:2181]");
         return None;
     }
@@ -25,16 +25,16 @@ pub(super) fn zookeeper(section: &Reader<'_>) -> Option<ZooKeeperSection> {
             None => listed.fail(format!("{text:?} is no host:port")),
         }
     }
-    let shown = section.get("auth_data");
-    if shown.get("sasl").is_there() {
+    let auth_data = section.get("auth_data");
+    if auth_data.get("sasl").is_present() {
         // The server would not know the scheme `sasl` and would close the connection. (DCS-142)
-        shown.get("sasl").fail(
+        auth_data.get("sasl").fail(
             "SASL is not spoken; use a digest (auth_data: {digest: \"user:password\"}) or a client's \
              certificate (use_ssl, cert, key)",
         );
         return None;
     }
-    let auth = shown.entries().into_iter().filter_map(|(scheme, credential)| {
+    let auth = auth_data.entries().into_iter().filter_map(|(scheme, credential)| {
         credential.text().map(|text| (scheme, Secret::new(text)))
     });
     Some(ZooKeeperSection {
