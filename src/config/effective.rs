@@ -33,8 +33,8 @@ pub fn effective(local: &Local, dynamic: &Map<String, Value>) -> (Settings, Vec<
     with_section(&local.document, dynamic)
 }
 
-/// As [`effective`], for a tool that has no configuration of a node. Only [`Settings::postgresql`] and the methods of
-/// a standby cluster's copies can differ on a member. (CTL-410)
+/// As [`effective`], for a tool that has no configuration of a node. Only [`Settings::postgresql`] can differ on a
+/// member. (CTL-410)
 pub fn read_dynamic(dynamic: &Map<String, Value>) -> Settings {
     with_section(&LocalDocument::default(), dynamic).0
 }
@@ -87,6 +87,7 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
     let ignore_slots = ignored_slots(&root.get("ignore_slots"));
     let mut ignore_slots: Vec<_> =
         ignore_slots.iter().chain(&left_alone).map(IgnoredSlot::parse).collect();
+    let slot_names = declarations.keys().cloned().collect();
     let (mut slots, mut slot_errors) = (BTreeMap::new(), Vec::new());
     for (name, declaration) in declarations {
         match PermanentSlot::parse(&name, &declaration) {
@@ -143,6 +144,7 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         },
         primary_disk_timeout: root.get("primary_disk_timeout").integer_u32(0),
         slots,
+        slot_names,
         slot_errors,
         ignore_slots,
         standby_cluster,

@@ -29,7 +29,9 @@ pub struct Settings {
     pub synchronous: SynchronousSettings,
     /// The permanent slots by name. (CFG-275)
     pub slots: BTreeMap<String, PermanentSlot>,
-    /// What is wrong with the other entries of `slots`; one line each. (PG-269)
+    /// The names of all entries of `slots`, valid or not, in the order of the document.
+    pub slot_names: Vec<String>,
+    /// What is wrong with the invalid entries of `slots`; one line each. (PG-269)
     pub slot_errors: Vec<String>,
     /// Slots that hathi must not touch: those of `ignore_slots`, and those whose declaration cannot be read, because
     /// it is unknown whether the existing slot matches the declaration. (CFG-276, CFG-494)

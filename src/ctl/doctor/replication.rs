@@ -73,10 +73,8 @@ fn check_slots(view: &ClusterView) -> Vec<Finding> {
         })
         .collect();
     let configured = dynamic_settings::read(view).slots;
-    let is_elsewhere = |name: &str| {
-        let slot = configured.get(name);
-        slot.and_then(|slot| slot.get("cluster_type")).is_some_and(|kind| !kind.is_null())
-    };
+    let is_elsewhere =
+        |name: &str| configured.get(name).is_some_and(|slot| slot.cluster_type.is_some());
     let is_failover_slot = |name: &String| {
         view.leader_member().is_some_and(|leader| leader.data.failover_slots.contains(name))
     };

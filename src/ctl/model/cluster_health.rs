@@ -84,7 +84,7 @@ pub fn synchronous_standbys(view: &ClusterView) -> Result<Vec<&MemberName>, Stri
     if !is_synchronous(view) {
         return Err("synchronous_mode is off in the dynamic configuration".to_owned());
     }
-    let required = dynamic_settings::read(view).synchronous_node_count.max(1);
+    let required = dynamic_settings::read(view).synchronous.node_count.max(1);
     let record = view.sync.as_ref().map(|stored| &stored.value);
     let record = record.filter(|record| record.leader.as_ref() == view.leader_name());
     let is_standby = |member: &&Member| {

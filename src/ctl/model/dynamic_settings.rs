@@ -13,7 +13,7 @@ pub fn read(view: &ClusterView) -> Settings {
 pub fn timing(view: &ClusterView) -> Timing {
     let settings = read(view);
     match view.members.iter().all(|member| member.data.short_ttl) {
-        true => settings.wished_timing.adjusted_for(Timing::SHORTEST_TTL),
+        true => settings.requested_timing.adjusted_for(Timing::SHORTEST_TTL),
         false => settings.timing,
     }
 }
@@ -30,7 +30,7 @@ pub fn is_standby_cluster(view: &ClusterView) -> bool {
 
 /// Returns whether commits wait for synchronous standbys, which a standby cluster has none of. (CFG-282)
 pub fn is_synchronous(view: &ClusterView) -> bool {
-    read(view).synchronous_mode != SynchronousMode::Off
+    read(view).synchronous.mode != SynchronousMode::Off
 }
 
 #[cfg(test)]
@@ -51,7 +51,9 @@ mod tests {
     fn the_tool_and_a_member_read_the_same_settings() {
         let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../config-examples/raft.yml");
         let environment = hathi_config::Environment::default();
-        let (local, _) = hathi_config::load(Some(file.as_ref()), &environment).unwrap();
+        let (local, _) =
+            hathi_config::load(Some(file.as_ref()), &environment, hathi_config::ALL_STORES)
+                .unwrap();
         for config in [
             json!({}),
             json!({"ttl": 21, "loop_wait": 30, "retry_timeout": 0}),

@@ -452,10 +452,10 @@ fn next_leaders(
 
 /// Returns the permanent slots of the configuration, without those of members. (PG-269)
 pub fn permanent_slots(view: &ClusterView) -> Vec<String> {
-    let slots = dynamic_settings::read(view).slots;
+    let slots = dynamic_settings::read(view).slot_names;
     let is_members =
         |slot: &&String| view.members.iter().any(|member| member.name.slot_name() == **slot);
-    slots.keys().filter(|slot| !is_members(slot)).cloned().collect()
+    slots.iter().filter(|slot| !is_members(slot)).cloned().collect()
 }
 
 #[cfg(test)]
