@@ -246,6 +246,7 @@ tests! {
     faults::a_write_while_paused_is_found_by_reading_again,
     faults::requests_that_do_not_arrive_change_nothing,
     faults::slow_answers_cost_time_only,
+    faults::a_renewal_at_the_end_of_a_lease_counts_in_full,
     faults::withdrawn_rights_are_no_lost_lock,
     faults::a_lost_answer_is_no_lost_lock,
     faults::a_lost_answer_is_no_second_bootstrap,

@@ -336,6 +336,33 @@ pub async fn slow_answers_cost_time_only(harness: &dyn Harness) -> Outcome {
     Ok(())
 }
 
+/// Proves DCS-T2 for a renewal that is sent before the lease ends and answered after that. It may fail. If
+/// it succeeds, the lock lasts for a whole new ttl.
+pub async fn a_renewal_at_the_end_of_a_lease_counts_in_full(harness: &dyn Harness) -> Outcome {
+    let store = harness.fresh(super::Requirement::LostAnswers).await;
+    let case = TestStore { store, timing: harness.quick() };
+    let ttl_ms = case.timing.ttl_ms();
+    let (a, b) = case.pair().await;
+    latest(&*b).await;
+    a.acquire_leader(soon()).await.expect("a free lock");
+    tokio::time::sleep(Duration::from_millis(ttl_ms - 150)).await;
+    case.store.inflict(Fault::SlowAnswers(300)).await?;
+    let lease_end = Deadline::in_ms(ttl_ms * 95 / 100);
+    let renewal = a.renew_leader(soon()).await;
+    case.store.inflict(Fault::SlowAnswers(0)).await?;
+    if renewal.is_err() {
+        return Ok(());
+    }
+    loop {
+        let owner = holder(&*b).await;
+        if lease_end.left().is_zero() {
+            return Ok(());
+        }
+        assert_eq!(owner.as_deref(), Some("a"), "the lock ended before the renewed lease");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
 /// Proves DCS-T8 (rights withdrawn while running), DCS-036 and DCS-041: a member without the right
 /// to read learns nothing about the leader lock. The lock is neither lost nor free, and the cluster
 /// is not empty.

@@ -30,7 +30,13 @@ const ROWS: &[(&str, &[&str])] = &[
     ),
     ("cut from the agent to the store", &["faults::requests_that_do_not_arrive_change_nothing"]),
     ("carried out after its time-out", &["faults::a_write_while_paused_is_found_by_reading_again"]),
-    ("slow answers", &["faults::slow_answers_cost_time_only"]),
+    (
+        "slow answers",
+        &[
+            "faults::slow_answers_cost_time_only",
+            "faults::a_renewal_at_the_end_of_a_lease_counts_in_full",
+        ],
+    ),
     (
         "connection cut between a write and its answer",
         &[
