@@ -88,7 +88,17 @@ async fn switchover_by_patronictl(cluster: &Cluster, writers: &Writers, to: usiz
     let (leader, candidate) = (cluster.nodes[from].name.clone(), cluster.nodes[to].name.clone());
     let args = ["switchover", "--leader", &leader, "--candidate", &candidate, "--force"];
     let said = patronictl(cluster, &args);
-    assert!(said.contains("Successfully switched over"), "{said}\n{}", cluster.report());
+    // Patroni polls for the result, and on ZooKeeper it reads one key after the other. If the candidate acquires the
+    // lock and empties /failover between two of them, as Patroni's own candidates do too, the poll sees neither a
+    // leader nor a request, and reports a failure. What really happened is checked below.
+    let may_misread = cluster.nodes[from].agent == Agent::Patroni
+        && matches!(cluster.store(), Store::ZooKeeper { .. });
+    assert!(
+        said.contains("Successfully switched over")
+            || may_misread && said.contains("503, Switchover failed"),
+        "{said}\n{}",
+        cluster.report()
+    );
     let accepted = writers.accepts_after(Instant::now()).await;
     assert_eq!(accepted.map(|a| a.node), Ok(to), "{}", cluster.report());
     assert_eq!(cluster.healthy().await, to, "{}", cluster.report());
