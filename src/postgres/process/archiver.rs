@@ -137,7 +137,7 @@ impl Archiver {
         let (ready, done) =
             (status.join(format!("{name}.ready")), status.join(format!("{name}.done")));
         let renamed = run_blocking(move || std::fs::rename(ready, done)).await;
-        renamed.unwrap_or(Ok(())).map_err(|why| why.to_string())
+        renamed.ok_or("the rename was interrupted")?.map_err(|why| why.to_string())
     }
 
     /// Archives finished segments that are not archived yet, because a rewind would lose them. A segment

@@ -1,6 +1,6 @@
 //! Starts the server. (PG-020 … PG-032, PG-190)
 
-use crate::blocking::run_blocking;
+use crate::blocking::{run_blocking, try_blocking};
 use crate::callbacks::CallbackRunner;
 use crate::config::PostgresSettings;
 use crate::config::accepted_settings::ParameterChecker;
@@ -251,7 +251,7 @@ impl Starter {
         self.monitor.reset_for_start(raised, control.as_ref());
         let task_settings = settings.clone();
         let signals = recovery.clone();
-        let prepared = run_blocking(move || {
+        let prepared = try_blocking(OPERATION, move || {
             for directory in needed_directories(&task_settings) {
                 ensure_writable(&directory)?;
             }
@@ -259,7 +259,7 @@ impl Starter {
         });
         let prepared = prepared.await;
         self.data_dir.invalidate_cache();
-        prepared.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))?;
+        prepared?;
         if let RecoverySettings::Standby(Some(upstream)) = &recovery
             && let Some(address) = ServerAddress::from_url(&upstream.conn_url)
         {

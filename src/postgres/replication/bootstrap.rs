@@ -1,6 +1,6 @@
 //! Creates a new cluster. (PG-100 … PG-113) The module `restore` makes one from a backup.
 
-use crate::blocking::run_blocking;
+use crate::blocking::{run_blocking, try_blocking};
 use crate::callbacks::{CallbackAction, CallbackRunner};
 use crate::config::PostgresSettings;
 use crate::config::file_operations::{ensure_base, write_access_files};
@@ -136,8 +136,7 @@ impl Bootstrapper {
         SubprocessOptions::new("initdb").cancel(&self.server.cancel).run_checked(command).await?;
         drop(password_file);
         let task_settings = settings.clone();
-        let hba = run_blocking(move || append_hba(&task_settings)).await;
-        hba.unwrap_or(Ok(())).map_err(failed)?;
+        try_blocking("initdb", move || append_hba(&task_settings)).await?;
         self.config_files.save_copies(settings.clone()).await;
         Ok(())
     }
@@ -161,9 +160,10 @@ impl Bootstrapper {
             self.copy_target
                 .set_preserved_bootstrap(Some(PreservedBootstrap::Restored(RestoreStep::Finished)));
             let data_dir = settings.data_dir.clone();
-            let forgotten = run_blocking(move || restore_progress::forget(&data_dir)).await;
+            let forgotten =
+                try_blocking(OPERATION, move || restore_progress::forget(&data_dir)).await;
             self.data_dir.invalidate_cache();
-            forgotten.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))?;
+            forgotten?;
         }
         self.server.set_state(State::Running);
         self.config_files.save_copies(settings).await;

@@ -1,6 +1,6 @@
 //! Makes the data directory a copy of another server. (PG-120 … PG-128, PG-350)
 
-use crate::blocking::run_blocking;
+use crate::blocking::{run_blocking, try_blocking};
 use crate::config::files::ConfigFiles;
 use crate::config::{PostgresSettings, ReplicaMethod};
 use crate::data_dir::directory::DataDirectory;
@@ -280,9 +280,7 @@ impl Cloner {
         // reports why.
         let Some(cluster) = cluster else { return Ok(()) };
         let data_dir = settings.data_dir.clone();
-        let cleared =
-            run_blocking(move || wal_dir::clear_wal(&directory, &data_dir, &cluster)).await;
-        cleared.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))
+        try_blocking(OPERATION, move || wal_dir::clear_wal(&directory, &data_dir, &cluster)).await
     }
 
     /// Runs a method other than `basebackup`. (PG-123, PG-124, PG-125)

@@ -1,6 +1,6 @@
 //! The data directory as the target of a copy or a restore: what is preserved before, and completed afterwards.
 
-use crate::blocking::run_blocking;
+use crate::blocking::{run_blocking, try_blocking};
 use crate::config::PostgresSettings;
 use crate::config::file_operations::{remove_triggers, restore_copies};
 use crate::data_dir::atomic_files::{remove_tree, rename_tree};
@@ -56,9 +56,7 @@ impl CopyTarget {
     ) -> Result<(), PgError> {
         let Some(own) = self.own_files.lock().take() else { return Ok(()) };
         let settings = settings.clone();
-        let done = run_blocking(move || own.restore(&settings)).await;
-        done.unwrap_or(Ok(()))
-            .map_err(|why| PgError::failed("putting the node's own files back", why))
+        try_blocking("putting the node's own files back", move || own.restore(&settings)).await
     }
 
     /// Marks what a failed method left, so that it counts as an empty data directory. (PG-601)
@@ -81,14 +79,14 @@ impl CopyTarget {
         settings: &Arc<PostgresSettings>,
     ) -> Result<(), PgError> {
         let task_settings = settings.clone();
-        let done = run_blocking(move || {
+        try_blocking(OPERATION, move || {
             // It belongs to the bootstrap of the source, not to this copy. (PG-541)
             restore_progress::forget(&task_settings.data_dir)?;
             unfinished_copy::unmark(&task_settings.data_dir)?;
             restore_copies(&task_settings)?;
             remove_triggers(&task_settings)
-        });
-        done.await.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))?;
+        })
+        .await?;
         // A method that keeps the data has repaired them. (PG-125, PG-610)
         self.data_dir.clear_rewind_mark().await?;
         self.restore_own_files(settings).await?;
@@ -100,7 +98,7 @@ impl CopyTarget {
     pub(crate) async fn clear_data_dir(&self, settings: &PostgresSettings) -> Result<(), PgError> {
         let data_dir = settings.data_dir.clone();
         self.set_preserved_bootstrap(None);
-        let cleared = run_blocking(move || {
+        try_blocking("removing the data directory", move || {
             // A delta copy must not be continued in what an interrupted removal leaves. (PG-635)
             let stage = Stage::of(&data_dir);
             if stage.is_half_applied() {
@@ -112,11 +110,7 @@ impl CopyTarget {
                 tracing::error!(target: "hathi::postgres", "removing {}: {why}", data_dir.display());
                 rename_tree(&data_dir).map(|_| ())
             })
-        });
-        cleared
-            .await
-            .unwrap_or(Ok(()))
-            .map_err(|why| PgError::failed("removing the data directory", why))
+        }).await
     }
 
     pub(crate) fn preserved_bootstrap(&self) -> Option<PreservedBootstrap> {

@@ -12,7 +12,7 @@
 //! [`RESTORE_DIR`] also records the progress of the bootstrap. A restore may have taken hours: if a later step
 //! fails, or the agent ends, the next start continues from there.
 
-use crate::blocking::run_blocking;
+use crate::blocking::{run_blocking, try_blocking};
 use crate::config::file_operations::{
     ensure_access_file, remove_generated, remove_triggers, restore_copies,
 };
@@ -90,9 +90,10 @@ impl Bootstrapper {
         step: RestoreStep,
     ) -> Result<(), PgError> {
         let data_dir = settings.data_dir.clone();
-        let recorded = run_blocking(move || restore_progress::record(&data_dir, step)).await;
+        let recorded =
+            try_blocking(OPERATION, move || restore_progress::record(&data_dir, step)).await;
         self.data_dir.invalidate_cache();
-        recorded.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))
+        recorded
     }
 
     /// Runs the configured command, and prepares the restored data for a start. (PG-103, PG-104)
@@ -115,15 +116,15 @@ impl Bootstrapper {
             return Err(PgError::failed(OPERATION, why));
         }
         let task_settings = settings.clone();
-        let prepared = run_blocking(move || {
+        try_blocking(OPERATION, move || {
             // This dynamic configuration is that of the cluster that was backed up.
             remove(&task_settings.data_dir.join("patroni.dynamic.json"))?;
             restore_copies(&task_settings)?;
             remove_generated(&task_settings)?;
             ensure_access_file(&task_settings)?;
             remove_triggers(&task_settings)
-        });
-        prepared.await.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))
+        })
+        .await
     }
 
     /// Recovers to the configured target, and sets the password of the superuser. (PG-106)
@@ -149,8 +150,7 @@ impl Bootstrapper {
             self.config_files.write_configuration(&recovery, None).await?;
             let hot_standby = self.pauses_at_target(settings, &recovery).await?;
             let data_dir = settings.data_dir.clone();
-            let prepared = run_blocking(move || prepare_recovery_access(&data_dir)).await;
-            prepared.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))?;
+            try_blocking(OPERATION, move || prepare_recovery_access(&data_dir)).await?;
             let before = self.data_dir.required_limits(by).await;
             let words = [
                 "--listen_addresses=".to_owned(),

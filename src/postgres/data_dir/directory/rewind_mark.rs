@@ -25,9 +25,9 @@ impl DataDirectory {
     /// Removes the mark, because the data directory is whole. (PG-610)
     pub(crate) async fn clear_rewind_mark(&self) -> Result<(), PgError> {
         let data_dir = self.server.settings().data_dir.clone();
-        let cleared = run_blocking(move || unfinished_rewind::clear(&data_dir)).await;
+        let cleared = try_blocking(OPERATION, move || unfinished_rewind::clear(&data_dir)).await;
         self.invalidate_cache();
-        cleared.unwrap_or(Ok(())).map_err(|why| PgError::failed(OPERATION, why))
+        cleared
     }
 
     /// Removes the mark of a server that runs as a primary: an operator started it by hand, and it is the
