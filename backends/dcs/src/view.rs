@@ -1,6 +1,5 @@
 //! The cluster as one read of the DCS returned it.
 
-use crate::records::{parse_config, versioned};
 use crate::{
     Failover, Failsafe, History, Lsn, MemberData, MemberName, Status, SyncState, SystemId, Version,
 };
@@ -129,7 +128,7 @@ impl ViewBuilder {
                 view.initialize_version = Some(version);
             }
             "config" => {
-                view.config = parse_config(value).map(|map| versioned(map, version));
+                view.config = parse_config(value).map(|value| Stored { value, version });
                 let says_nothing = matches!(value.trim(), "" | "null");
                 let unreadable = view.config.is_none() && !says_nothing;
                 view.unreadable_config = unreadable.then_some(version);
@@ -140,8 +139,8 @@ impl ViewBuilder {
                 view.status = Status::parse(value);
             }
             "optime/leader" => self.legacy_optime = value.trim().parse().ok().map(Lsn),
-            "failover" => view.failover = Some(versioned(Failover::parse(value), version)),
-            "sync" => view.sync = Some(versioned(SyncState::parse(value), version)),
+            "failover" => view.failover = Some(Stored { value: Failover::parse(value), version }),
+            "sync" => view.sync = Some(Stored { value: SyncState::parse(value), version }),
             "history" => view.history = History::parse(value),
             "failsafe" => view.failsafe = Failsafe::parse(value),
             other => {
@@ -168,6 +167,14 @@ impl ViewBuilder {
         }
         self.view.members.sort_by(|a, b| a.name.cmp(&b.name));
         self.view
+    }
+}
+
+/// Parses the dynamic configuration from `config`; `None` for anything but an object. (DCS-053)
+fn parse_config(text: &str) -> Option<Map<String, Value>> {
+    match serde_json::from_str(text) {
+        Ok(Value::Object(map)) => Some(map),
+        _ => None,
     }
 }
 

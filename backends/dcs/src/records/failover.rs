@@ -1,0 +1,118 @@
+//! The record `failover`: an operator's request for another leader.
+
+use crate::timestamp::{self, ParsedTimestamp};
+use crate::{MemberName, json};
+use chrono::{DateTime, FixedOffset};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+/// The value of `failover`: an operator's request. With `leader` it is a switchover, with only a
+/// candidate a manual failover, with neither it asks for nothing. (DCS-055)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failover {
+    /// The leader that should hand over.
+    pub leader: Option<MemberName>,
+    /// The member that should become leader; `None` for any eligible one.
+    pub candidate: Option<MemberName>,
+    /// Time at which the request takes effect; `None`: at once. An unreadable time is read as one long past,
+    /// which is removed as stale. (HA-070, HA-074)
+    pub scheduled_at: Option<DateTime<FixedOffset>>,
+}
+
+impl Failover {
+    /// Parses an object, or the old text `leader:candidate`; garbage asks for nothing. (DCS-055)
+    pub fn parse(text: &str) -> Self {
+        let name_of =
+            |text: &str| Some(text.trim()).filter(|n| !n.is_empty()).map(MemberName::from);
+        match serde_json::from_str(text) {
+            Ok(Value::Object(map)) => {
+                let field = |key: &str| map.get(key).and_then(Value::as_str);
+                Self {
+                    leader: field("leader").and_then(name_of),
+                    candidate: field("member").or(field("candidate")).and_then(name_of),
+                    scheduled_at: map.get("scheduled_at").and_then(schedule),
+                }
+            }
+            Ok(_) => Self::default(),
+            Err(_) => match text.split_once(':') {
+                Some((leader, candidate)) => Self {
+                    leader: name_of(leader),
+                    candidate: name_of(candidate),
+                    scheduled_at: None,
+                },
+                None => Self { leader: name_of(text), candidate: None, scheduled_at: None },
+            },
+        }
+    }
+
+    /// True if the record asks for nothing: it has neither a leader nor a candidate. (DCS-055)
+    pub fn is_empty(&self) -> bool {
+        self.leader.is_none() && self.candidate.is_none()
+    }
+
+    /// The value as it is written to the DCS; `{}` if it asks for nothing.
+    pub fn to_wire(&self) -> String {
+        let mut map = Map::new();
+        if let Some(leader) = &self.leader {
+            map.insert("leader".into(), leader.as_str().into());
+        }
+        if let Some(candidate) = &self.candidate {
+            map.insert("member".into(), candidate.as_str().into());
+        }
+        if let Some(at) = &self.scheduled_at {
+            map.insert("scheduled_at".into(), timestamp::iso(at).into());
+        }
+        json::compact(&map)
+    }
+}
+
+/// Reads an unreadable time as one long past, which is removed as stale: it must not mean "now".
+/// (HA-070, HA-074)
+fn schedule(value: &Value) -> Option<DateTime<FixedOffset>> {
+    match value {
+        Value::Null => None,
+        Value::String(text) if text.is_empty() => None,
+        Value::String(text) => match timestamp::read(text) {
+            ParsedTimestamp::At(at) => Some(at),
+            ParsedTimestamp::WithoutZone | ParsedTimestamp::Unreadable => Some(long_past()),
+        },
+        Value::Bool(_) | Value::Number(_) | Value::Array(_) | Value::Object(_) => Some(long_past()),
+    }
+}
+
+fn long_past() -> DateTime<FixedOffset> {
+    DateTime::UNIX_EPOCH.fixed_offset()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves DCS-055, DCS-014 (the bytes).
+    #[test]
+    fn failover_is_read_and_written() {
+        let wire = r#"{"leader":"pg2","member":"pg1","scheduled_at":"2026-11-23T20:42:16+00:00"}"#;
+        assert_eq!(Failover::parse(wire).to_wire(), wire);
+        assert_eq!(Failover::default().to_wire(), "{}");
+        assert!(Failover::parse("{}").is_empty());
+        assert!(Failover::parse("").is_empty());
+        let old = Failover::parse("pg1:pg2");
+        assert_eq!((old.leader, old.candidate), (Some("pg1".into()), Some("pg2".into())));
+    }
+
+    /// Proves HA-074 (an unreadable time is never "now").
+    #[test]
+    fn an_unreadable_schedule_is_long_past() {
+        for (wire, at) in [
+            (r#"{"leader":"a","scheduled_at":"soon"}"#, Some(0)),
+            (r#"{"leader":"a","scheduled_at":"2026-11-23T20:42:16"}"#, Some(0)),
+            (r#"{"leader":"a","scheduled_at":12}"#, Some(0)),
+            (r#"{"leader":"a","scheduled_at":"1970-01-01 00:01 UTC"}"#, Some(60)),
+            (r#"{"leader":"a","scheduled_at":null}"#, None),
+            (r#"{"leader":"a","scheduled_at":""}"#, None),
+        ] {
+            let read = Failover::parse(wire).scheduled_at;
+            assert_eq!(read.map(|at| at.timestamp()), at, "{wire}");
+        }
+    }
+}

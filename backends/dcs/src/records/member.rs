@@ -1,0 +1,340 @@
+//! The record `members/<name>`: what a member publishes about itself.
+
+use crate::{Lsn, MemberName, Role, State, Timeline, is_truthy, json};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+
+/// The change of one parameter for which a restart is pending. (PG-243)
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingChange {
+    /// The value in force.
+    pub old_value: String,
+    /// The value after a restart; `?` if unknown.
+    pub new_value: String,
+}
+
+/// How far a member is with the copy of another server's data. (PG-580)
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyProgress {
+    /// The size of the databases' files that are there, in bytes.
+    pub copied_bytes: u64,
+    /// The size of these files on the source, in bytes; `None`: the source did not tell it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub total_bytes: Option<u64>,
+    /// The time until the rest is copied, at the speed of the last minute; `None`: unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remaining_seconds: Option<u64>,
+    /// The step of a delta copy to which the numbers belong; `None`: it is a full copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub step: Option<CopyStep>,
+}
+
+/// A step of a delta copy. (PG-630)
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CopyStep {
+    /// The changed pages arrive.
+    Fetch,
+    /// The other pages are compared with the source's.
+    Audit,
+    /// The data directory is changed.
+    Apply,
+}
+
+/// The part of a member in the last planned change of the leader, as it measured it itself: what the old
+/// leader did before it released the lock, or what the next leader did afterwards. (REST-504)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HandoverPart {
+    /// Written by the old leader only: its announcement.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub announced: Option<HandoverAnnouncement>,
+    /// The WAL position in `/status` when the lock was released. Both parts of one change have the same.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub optime: Option<Lsn>,
+    /// The steps that are done, each with the milliseconds since the step before it.
+    pub steps_ms: BTreeMap<String, u64>,
+}
+
+/// The announcement of a planned change of the leader. (REST-500)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HandoverAnnouncement {
+    /// Unique among the changes of this cluster.
+    pub id: String,
+    /// `switchover`, `failover` or `shutdown`.
+    pub reason: String,
+    /// The old leader's wall clock, in ISO 8601.
+    pub at: String,
+}
+
+/// The value of `members/<name>`, its fields in the order in which they are written. (HA-121)
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberData {
+    /// The address at which other members reach this PostgreSQL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub conn_url: Option<String>,
+    /// The URL of the member's REST API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub api_url: Option<String>,
+    /// The state of the member's PostgreSQL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state: Option<State>,
+    /// The role of the member's PostgreSQL.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub role: Option<Role>,
+    /// The member's Patroni version: dotted integers, at least 4.0.0 for hathi. (DCS-060, REST-350)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
+    /// The address of a connection pool or proxy in front of this PostgreSQL, if configured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub proxy_url: Option<String>,
+    /// `Some(false)` from a promotion until its checkpoint is complete, and always on a standby leader
+    /// (HA-117); never written as true.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoint_after_promote: Option<bool>,
+    /// The member's tags, from its configuration.
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    pub tags: Map<String, Value>,
+    /// A changed parameter takes effect only after a restart.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub pending_restart: bool,
+    /// The parameters that need the restart, by name. (PG-243)
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub pending_restart_reason: BTreeMap<String, PendingChange>,
+    /// The WAL position: on a primary the written one, on a standby the last one received or
+    /// replayed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub xlog_location: Option<Lsn>,
+    /// On a standby: the position up to which WAL was replayed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replay_lsn: Option<Lsn>,
+    /// On a standby: the position up to which WAL was received.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub receive_lsn: Option<Lsn>,
+    /// On a standby: `streaming` or `in archive recovery`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replication_state: Option<String>,
+    /// The timeline of the member's PostgreSQL; absent if unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timeline: Option<Timeline>,
+    /// The accepted restart request, as Patroni stores it. This crate only reads and shows it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scheduled_restart: Option<Value>,
+    /// The member has observed that the cluster is paused.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub pause: bool,
+    /// Only hathi writes this: the member supports a `ttl` below Patroni's minimum. Written if the
+    /// dynamic configuration asks for such a `ttl`. (HA-324)
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub short_ttl: bool,
+    /// Only hathi writes this, on a primary: members whose name another standby uses as well. These
+    /// members stream from the primary under an alias. (HA-341)
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub namesakes: Vec<MemberName>,
+    /// Only hathi writes this: the process for which the stop of this member's PostgreSQL is
+    /// waiting, or what keeps PostgreSQL from starting. (PG-520, HA-350, HA-351)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waits_for: Option<String>,
+    /// Only hathi writes this: the failover slots with which consumers can continue on this member.
+    /// (PG-574)
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub failover_slots: Vec<String>,
+    /// Only hathi writes this: the member is about to restart, or restarts, to copy logical slots.
+    /// The others wait. (PG-458)
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub copies_slots: bool,
+    /// Only hathi writes this, while the member copies the data of another one. (PG-580)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copy_progress: Option<CopyProgress>,
+    /// Only hathi writes this: its part in the last planned change of the leader. (REST-504)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub handover: Option<HandoverPart>,
+}
+
+impl MemberData {
+    /// Parses the value of the key; a field of the wrong type counts as absent. (DCS-051)
+    pub fn parse(text: &str) -> Self {
+        if text.starts_with("postgres") {
+            return Self::parse_legacy(text);
+        }
+        let Ok(Value::Object(mut map)) = serde_json::from_str(text) else { return Self::default() };
+        let text_of = |value: Option<&Value>| value.and_then(Value::as_str).map(str::to_owned);
+        let lsn_of = |value: Option<&Value>| value.and_then(Value::as_u64).map(Lsn);
+        let reason = map
+            .get("pending_restart_reason")
+            .and_then(|value| BTreeMap::deserialize(value).ok())
+            .unwrap_or_default();
+        Self {
+            conn_url: text_of(map.get("conn_url")),
+            api_url: text_of(map.get("api_url")),
+            state: map.get("state").and_then(Value::as_str).and_then(State::from_wire),
+            role: map.get("role").and_then(Value::as_str).and_then(Role::from_wire),
+            version: text_of(map.get("version")),
+            proxy_url: text_of(map.get("proxy_url")),
+            checkpoint_after_promote: map.get("checkpoint_after_promote").and_then(Value::as_bool),
+            pending_restart: map.get("pending_restart").and_then(Value::as_bool).unwrap_or(false),
+            pending_restart_reason: reason,
+            xlog_location: lsn_of(map.get("xlog_location")),
+            replay_lsn: lsn_of(map.get("replay_lsn")),
+            receive_lsn: lsn_of(map.get("receive_lsn")),
+            replication_state: text_of(map.get("replication_state")),
+            timeline: map
+                .get("timeline")
+                .and_then(Value::as_u64)
+                .and_then(|n| u32::try_from(n).ok())
+                .map(Timeline),
+            scheduled_restart: map.remove("scheduled_restart").filter(Value::is_object),
+            pause: map.get("pause").and_then(Value::as_bool).unwrap_or(false),
+            short_ttl: map.get("short_ttl").and_then(Value::as_bool).unwrap_or(false),
+            namesakes: map
+                .get("namesakes")
+                .and_then(|value| Vec::deserialize(value).ok())
+                .unwrap_or_default(),
+            waits_for: text_of(map.get("waits_for")),
+            failover_slots: map
+                .get("failover_slots")
+                .and_then(|value| Vec::deserialize(value).ok())
+                .unwrap_or_default(),
+            copies_slots: map.get("copies_slots").and_then(Value::as_bool).unwrap_or(false),
+            copy_progress: map
+                .get("copy_progress")
+                .and_then(|value| CopyProgress::deserialize(value).ok()),
+            handover: map.get("handover").and_then(|value| HandoverPart::deserialize(value).ok()),
+            tags: match map.remove("tags") {
+                Some(Value::Object(tags)) => tags,
+                _ => Map::new(),
+            },
+        }
+    }
+
+    /// Parses the format before Patroni 1.0: a URL whose `application_name` parameter is the REST
+    /// address.
+    fn parse_legacy(text: &str) -> Self {
+        let (conn_url, query) = text.split_once('?').unwrap_or((text, ""));
+        let api_url = query
+            .split('&')
+            .find_map(|pair| pair.strip_prefix("application_name="))
+            .map(str::to_owned);
+        Self { conn_url: Some(conn_url.to_owned()), api_url, ..Self::default() }
+    }
+
+    /// The value as it is written to the DCS.
+    pub fn to_wire(&self) -> String {
+        json::compact(self)
+    }
+
+    /// True if Python would treat the tag's value as true: `"false"` is true, `0` and `""` are not.
+    /// (CFG-024)
+    pub fn tag_is_truthy(&self, name: &str) -> bool {
+        self.tags.get(name).is_some_and(is_truthy)
+    }
+
+    /// True if this member must never become leader. The boolean tag takes precedence over the
+    /// priority. (HA-089, CFG-150)
+    pub fn nofailover(&self) -> bool {
+        self.is_excluded("nofailover", self.failover_priority())
+    }
+
+    /// The `failover_priority` tag; 1 when unset or unreadable. (CFG-151)
+    pub fn failover_priority(&self) -> i64 {
+        self.priority("failover_priority")
+    }
+
+    /// True if this member must never be a synchronous standby. The boolean tag takes precedence
+    /// over the priority. (HA-097, CFG-152)
+    pub fn nosync(&self) -> bool {
+        self.is_excluded("nosync", self.sync_priority())
+    }
+
+    /// The `sync_priority` tag; 1 when unset or unreadable. It orders the members that may be
+    /// synchronous. (CFG-152)
+    pub fn sync_priority(&self) -> i64 {
+        self.priority("sync_priority")
+    }
+
+    /// The boolean tag decides if it is there, else the priority.
+    fn is_excluded(&self, tag: &str, priority: i64) -> bool {
+        match self.tags.get(tag) {
+            Some(value) if !value.is_null() => is_truthy(value),
+            _ => priority <= 0,
+        }
+    }
+
+    fn priority(&self, tag: &str) -> i64 {
+        match self.tags.get(tag) {
+            Some(Value::Number(number)) => number.as_i64().unwrap_or(1),
+            Some(Value::String(text)) => text.trim().parse().unwrap_or(1),
+            _ => 1,
+        }
+    }
+
+    /// The member from which this one should stream instead of the leader.
+    pub fn replicatefrom(&self) -> Option<MemberName> {
+        self.tags
+            .get("replicatefrom")
+            .and_then(Value::as_str)
+            .filter(|name| !name.is_empty())
+            .map(MemberName::from)
+    }
+
+    /// The furthest position that this member reported: written, received or replayed.
+    pub fn lsn(&self) -> Option<Lsn> {
+        self.xlog_location.into_iter().chain(self.receive_lsn).chain(self.replay_lsn).max()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves HA-121 (the order of fields), DCS-009 (the bytes).
+    #[test]
+    fn a_member_reads_and_writes_the_same_bytes() {
+        for wire in [
+            r#"{"conn_url":"postgres://127.0.0.1:22433/postgres","api_url":"http://127.0.0.1:22009/patroni","state":"running","role":"replica","version":"4.1.5","xlog_location":67108864,"replay_lsn":67108864,"receive_lsn":67108864,"replication_state":"streaming","timeline":1}"#,
+            r#"{"state":"creating replica","copy_progress":{"copied_bytes":7,"total_bytes":20,"remaining_seconds":3}}"#,
+            r#"{"state":"creating replica","copy_progress":{"copied_bytes":7}}"#,
+            r#"{"state":"stopping","handover":{"announced":{"id":"1-a","reason":"switchover","at":"2026-12-22T08:30:00+00:00"},"optime":7,"steps_ms":{"writes_stopped":9}}}"#,
+            r#"{"conn_url":"postgres://h:1/postgres","api_url":"http://h:2/patroni","state":"stopped","role":"demoted","version":"4.1.5","checkpoint_after_promote":false,"tags":{"datacenter":"dc1","rack":7},"pending_restart":true,"pending_restart_reason":{"max_connections":{"old_value":"40","new_value":"60"}},"pause":true}"#,
+        ] {
+            assert_eq!(MemberData::parse(wire).to_wire(), wire);
+        }
+    }
+
+    /// Proves DCS-051.
+    #[test]
+    fn garbage_in_a_member_is_empty_data() {
+        for garbage in ["", "[]", "nonsense", "3", "null"] {
+            assert_eq!(MemberData::parse(garbage), MemberData::default(), "{garbage}");
+        }
+        let odd = r#"{"state":7,"xlog_location":"x","role":"master","tags":[],"copy_progress":{},"handover":7}"#;
+        let odd = MemberData::parse(odd);
+        assert_eq!(odd, MemberData { role: Some(Role::Primary), ..MemberData::default() });
+        let old = MemberData::parse("postgres://h:1/postgres?application_name=http://h:2/patroni");
+        assert_eq!(old.conn_url.as_deref(), Some("postgres://h:1/postgres"));
+        assert_eq!(old.api_url.as_deref(), Some("http://h:2/patroni"));
+    }
+
+    /// Proves HA-089 (the tags), CFG-150, CFG-151, CFG-152.
+    #[test]
+    fn the_boolean_tag_wins_over_the_priority() {
+        for (tags, nofailover) in [
+            (r#"{}"#, false),
+            (r#"{"nofailover":true}"#, true),
+            (r#"{"failover_priority":0}"#, true),
+            (r#"{"failover_priority":2}"#, false),
+            (r#"{"failover_priority":"0"}"#, true),
+            (r#"{"nofailover":null,"failover_priority":-1}"#, true),
+            (r#"{"nofailover":false,"failover_priority":0}"#, false),
+            (r#"{"nofailover":"false"}"#, true),
+        ] {
+            let data = MemberData::parse(&format!(r#"{{"tags":{tags}}}"#));
+            assert_eq!(data.nofailover(), nofailover, "{tags}");
+            let tags = tags.replace("nofailover", "nosync").replace("failover_", "sync_");
+            let data = MemberData::parse(&format!(r#"{{"tags":{tags}}}"#));
+            assert_eq!(data.nosync(), nofailover, "{tags}");
+        }
+    }
+}

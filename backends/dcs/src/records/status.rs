@@ -1,0 +1,85 @@
+//! The record `status`: the leader's WAL position and its slots.
+
+use crate::{Lsn, json};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// The value of `status`: the leader's WAL position and the positions of the slots. (DCS-057,
+/// HA-066)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Status {
+    /// The leader's flushed WAL position.
+    pub optime: Lsn,
+    /// The position of each replication slot, by its name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub slots: BTreeMap<String, Lsn>,
+    /// The names of member slots to keep: each until `member_slots_ttl` after its member was last seen.
+    /// (DCS-061)
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub retain_slots: Vec<String>,
+}
+
+impl Status {
+    /// Parses an object, or the bare integer of old members. The inner maps may be JSON text
+    /// themselves. (DCS-057)
+    pub fn parse(text: &str) -> Self {
+        let unpack = |value: Option<&Value>| match value {
+            Some(Value::String(inner)) => serde_json::from_str(inner).ok(),
+            other => other.cloned(),
+        };
+        match serde_json::from_str::<Value>(text) {
+            Ok(Value::Number(number)) => {
+                Self { optime: Lsn(number.as_u64().unwrap_or(0)), ..Self::default() }
+            }
+            Ok(Value::Object(map)) => {
+                let optime = match map.get("optime") {
+                    Some(Value::Number(number)) => number.as_u64().unwrap_or(0),
+                    Some(Value::String(text)) => text.parse().unwrap_or(0),
+                    _ => 0,
+                };
+                let slots = match unpack(map.get("slots")) {
+                    Some(Value::Object(slots)) => slots
+                        .iter()
+                        .filter_map(|(name, lsn)| Some((name.clone(), Lsn(lsn.as_u64()?))))
+                        .collect(),
+                    _ => BTreeMap::new(),
+                };
+                let retain_slots = match unpack(map.get("retain_slots")) {
+                    Some(Value::Array(names)) => {
+                        names.iter().filter_map(Value::as_str).map(str::to_owned).collect()
+                    }
+                    _ => Vec::new(),
+                };
+                Self { optime: Lsn(optime), slots, retain_slots }
+            }
+            _ => Self::default(),
+        }
+    }
+
+    /// The value as it is written to the DCS.
+    pub fn to_wire(&self) -> String {
+        json::compact(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves DCS-057.
+    #[test]
+    fn status_is_read_in_all_its_forms() {
+        let wire = r#"{"optime":50331744,"slots":{"pg1":1,"pg2":2},"retain_slots":["pg1","pg2"]}"#;
+        assert_eq!(Status::parse(wire).to_wire(), wire);
+        assert_eq!(Status::parse("42").optime, Lsn(42));
+        assert_eq!(Status::parse("garbage"), Status::default());
+        let nested = r#"{"optime":"7","slots":"{\"a\":3}","retain_slots":"[\"a\"]"}"#;
+        assert_eq!(
+            Status::parse(nested).to_wire(),
+            r#"{"optime":7,"slots":{"a":3},"retain_slots":["a"]}"#
+        );
+        assert_eq!(Status { optime: Lsn(5), ..Status::default() }.to_wire(), r#"{"optime":5}"#);
+    }
+}
