@@ -1,6 +1,5 @@
 //! Configuration section `consul`: how to reach Consul.
 
-use crate::ServiceConfig;
 use std::path::PathBuf;
 
 /// The section `consul`, resolved. (CFG-310 … CFG-313)
@@ -45,6 +44,17 @@ impl Default for ConsulConfig {
             service: None,
         }
     }
+}
+
+/// The settings of the service. The rest of the registration comes from the member record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceConfig {
+    /// Tags of the service, in addition to the role.
+    pub tags: Vec<String>,
+    /// Interval of the health check, as Consul reads durations: `5s`.
+    pub check_interval: String,
+    /// The name that the certificate of the REST API must have, if Consul is to verify it.
+    pub check_tls_server_name: Option<String>,
 }
 
 /// Consistency of a read. (CFG-312)

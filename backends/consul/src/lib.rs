@@ -39,6 +39,5 @@ mod tls;
 mod txn;
 mod watcher;
 
-pub use config::{Consistency, ConsulConfig};
-pub use service::ServiceConfig;
+pub use config::{Consistency, ConsulConfig, ServiceConfig};
 pub use store::{Consul, open};

@@ -38,7 +38,7 @@ impl Shared {
 impl LeaderKey for Shared {
     async fn acquire(&self, by: Deadline) -> Result<(), DcsError> {
         for _ in 0..MAX_ATTEMPTS {
-            let session = self.prolong_session(by).await?;
+            let session = self.sessions.prolong_session(&self.agents, by).await?;
             match self.txn(by, &self.create_leader(&session)).await? {
                 TxnResult::Committed { .. } => return Ok(()),
                 TxnResult::SessionGone => self.sessions.lease.forget(&session),
@@ -60,7 +60,7 @@ impl LeaderKey for Shared {
 
     async fn take(&self, by: Deadline) -> Result<(), DcsError> {
         for _ in 0..MAX_ATTEMPTS {
-            let session = self.prolong_session(by).await?;
+            let session = self.sessions.prolong_session(&self.agents, by).await?;
             let key = self.key(LEADER_KEY);
             let ops = [
                 TxnOperation::delete(key.clone()),
@@ -79,7 +79,7 @@ impl LeaderKey for Shared {
     /// least as long as the renewal promises.
     async fn renew(&self, by: Deadline) -> Result<(), DcsError> {
         for _ in 0..MAX_ATTEMPTS {
-            let session = self.prolong_session(by).await?;
+            let session = self.sessions.prolong_session(&self.agents, by).await?;
             let done = match self.read_entry(LEADER_KEY, by).await? {
                 Some(entry) if !self.is_mine(&entry) => return Err(owned_by(Some(&entry))),
                 Some(entry) if entry.lease == session => {

@@ -16,7 +16,7 @@ impl Shared {
     async fn publish(&self, value: &str, by: Deadline) -> Result<(), DcsError> {
         let name = format!("members/{}", self.me);
         for _ in 0..2 {
-            let session = self.session_for_member(by).await?;
+            let session = self.sessions.session_for_member(&self.agents, by).await?;
             let same = |entry: &Entry| entry.value == value && entry.lease == session;
             if self.own_writes.known(&name).as_ref().is_some_and(same) {
                 return Ok(());
@@ -89,7 +89,7 @@ impl Records for Shared {
     /// Writes the record first, because decisions depend on it. The catalogue is only for clients.
     async fn set_member(&self, value: String, by: Deadline) -> Result<(), DcsError> {
         let written = self.publish(&value, by).await;
-        self.register(&value, by).await;
+        self.service.register(&self.agents, &self.sessions, &value, by).await;
         written
     }
 
@@ -100,7 +100,7 @@ impl Records for Shared {
     async fn begin_bootstrap(&self, by: Deadline) -> Result<(), DcsError> {
         let name = "initialize";
         let key = self.key(name);
-        let session = self.prolong_session(by).await?;
+        let session = self.sessions.prolong_session(&self.agents, by).await?;
         let race =
             [TxnOperation::absent(key.clone()), TxnOperation::lock(key.clone(), "", &session)];
         match self.txn(by, &race).await? {

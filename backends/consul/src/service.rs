@@ -4,10 +4,10 @@
 //! The catalogue is only for clients. No decision depends on it, and a failed registration is repeated with
 //! the next member record.
 
-use crate::http::ConsulRequest;
-use crate::session::seconds;
-use crate::store::Shared;
-use hathi_dcs::{Deadline, MemberData, Role, State};
+use crate::ServiceConfig;
+use crate::http::{Agents, ConsulRequest};
+use crate::session::{Sessions, seconds};
+use hathi_dcs::{Deadline, MemberData, MemberName, Role, State};
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
@@ -18,20 +18,11 @@ const REGISTRATION_LIMIT: Duration = Duration::from_secs(1);
 /// Longest service name that still fits into a DNS label with Consul's additions. (DCS-123)
 const MAX_NAME_LENGTH: usize = 230;
 
-/// The settings of the service. The rest of the registration comes from the member record.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServiceConfig {
-    /// Tags of the service, in addition to the role.
-    pub tags: Vec<String>,
-    /// Interval of the health check, as Consul reads durations: `5s`.
-    pub check_interval: String,
-    /// The name that the certificate of the REST API must have, if Consul is to verify it.
-    pub check_tls_server_name: Option<String>,
-}
-
-/// The last registration that the agent accepted.
-#[derive(Default)]
+/// This member's entry in the catalogue.
 pub(crate) struct Service {
+    name: String,
+    id: String,
+    /// The last registration that the agent accepted.
     last_action: Mutex<Option<ServiceAction>>,
 }
 
@@ -70,9 +61,13 @@ fn with_path(url: &str, path: &str) -> Option<String> {
     Some(format!("{scheme}://{authority}/{path}"))
 }
 
-impl Shared {
-    fn service_id(&self) -> String {
-        format!("{}/{}", self.scope, self.me)
+impl Service {
+    pub fn new(scope: &str, me: &MemberName) -> Self {
+        Self {
+            name: service_name(scope),
+            id: format!("{scope}/{me}"),
+            last_action: Mutex::default(),
+        }
     }
 
     /// Returns what the member record requires of the catalogue; `None` leaves the last registration as it
@@ -80,6 +75,7 @@ impl Shared {
     fn required_action(
         &self,
         config: &ServiceConfig,
+        sessions: &Sessions,
         member: &MemberData,
     ) -> Option<ServiceAction> {
         match member.state.as_ref()? {
@@ -97,7 +93,7 @@ impl Shared {
         let mut check = json!({
             "HTTP": with_path(member.api_url.as_deref()?, role)?,
             "Interval": config.check_interval,
-            "DeregisterCriticalServiceAfter": seconds(self.sessions.wanted_ms().1 * 10),
+            "DeregisterCriticalServiceAfter": seconds(sessions.wanted_ms().1 * 10),
         });
         if let (Some(name), Some(check)) = (&config.check_tls_server_name, check.as_object_mut()) {
             check.insert("TLSServerName".to_owned(), Value::from(name.as_str()));
@@ -108,19 +104,27 @@ impl Shared {
             tags.push("master".to_owned());
         }
         let body = json!({
-            "ID": self.service_id(), "Name": service_name(&self.scope), "Address": address,
+            "ID": self.id, "Name": self.name, "Address": address,
             "Port": port, "Tags": tags, "EnableTagOverride": true, "Checks": [check],
         });
         Some(ServiceAction::Register(body.to_string()))
     }
 
     /// Tells the local agent what changed since the last successful registration.
-    pub(crate) async fn register(&self, record: &str, by: Deadline) {
-        let Some(config) = &self.agents.config().service else { return };
-        let Some(required_action) = self.required_action(config, &MemberData::parse(record)) else {
+    pub(crate) async fn register(
+        &self,
+        agents: &Agents,
+        sessions: &Sessions,
+        record: &str,
+        by: Deadline,
+    ) {
+        let Some(config) = &agents.config().service else { return };
+        let Some(required_action) =
+            self.required_action(config, sessions, &MemberData::parse(record))
+        else {
             return;
         };
-        let last = || self.service.last_action.lock();
+        let last = || self.last_action.lock();
         if last().as_ref() == Some(&required_action) {
             return;
         }
@@ -129,18 +133,15 @@ impl Shared {
                 ConsulRequest::put("/v1/agent/service/register".into(), body.clone())
             }
             ServiceAction::Deregister => {
-                let id = utf8_percent_encode(&self.service_id(), NON_ALPHANUMERIC).to_string();
+                let id = utf8_percent_encode(&self.id, NON_ALPHANUMERIC).to_string();
                 ConsulRequest::put(format!("/v1/agent/service/deregister/{id}"), "")
             }
         };
-        match self.agents.call_local(by.left().min(REGISTRATION_LIMIT), &call).await {
+        match agents.call_local(by.left().min(REGISTRATION_LIMIT), &call).await {
             Ok(answer)
                 if answer.status.is_success() || required_action == ServiceAction::Deregister =>
             {
-                tracing::info!(
-                    "Consul's catalogue has {} as {required_action:?}",
-                    self.service_id()
-                );
+                tracing::info!("Consul's catalogue has {} as {required_action:?}", self.id);
                 *last() = Some(required_action);
             }
             Ok(answer) => self.not_registered(&String::from_utf8_lossy(&answer.body)),
@@ -149,7 +150,7 @@ impl Shared {
     }
 
     fn not_registered(&self, why: &str) {
-        tracing::warn!("{} is not registered in Consul's catalogue yet: {why}", self.service_id());
+        tracing::warn!("{} is not registered in Consul's catalogue yet: {why}", self.id);
     }
 }
 

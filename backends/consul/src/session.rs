@@ -5,8 +5,7 @@
 //! takes exactly two, and a new leading server restarts that time. So this backend requests half of the
 //! agent's ttl, as Patroni does.
 
-use crate::http::ConsulRequest;
-use crate::store::Shared;
+use crate::http::{Agents, ConsulRequest};
 use hathi_dcs::kv::StoreLease;
 use hathi_dcs::{DcsError, Deadline, Millis, Timing, boottime};
 use serde_json::{Value, json};
@@ -48,55 +47,55 @@ impl Sessions {
     fn in_time(&self, kept: Millis, now: Millis) -> bool {
         now.since(kept) < 2 * self.wanted_ms().1
     }
-}
 
-/// Formats a duration as Patroni does: `15.0s`.
-pub(crate) fn seconds(ms: u64) -> String {
-    let (whole, rest) = (ms / 1000, ms % 1000);
-    if rest % 100 == 0 { format!("{whole}.{}s", rest / 100) } else { format!("{whole}.{rest:03}s") }
-}
-
-impl Shared {
     /// Renews the session by a request of this very call, or creates a new one if the old one is gone or may
     /// be ending. A caller that counts the ttl from before this call therefore never counts too long.
-    pub(crate) async fn prolong_session(&self, by: Deadline) -> Result<String, DcsError> {
-        if let Some((id, kept)) = self.sessions.lease.held_since() {
+    pub(crate) async fn prolong_session(
+        &self,
+        agents: &Agents,
+        by: Deadline,
+    ) -> Result<String, DcsError> {
+        if let Some((id, kept)) = self.lease.held_since() {
             let sent = boottime();
-            let dc = self.agents.dc();
+            let dc = agents.dc();
             let path = format!("/v1/session/renew/{id}?{}", dc.trim_start_matches('&'));
-            let answer = self.agents.hedged(by, &ConsulRequest::put(path, "")).await?;
-            if answer.status.is_success() && self.sessions.in_time(kept, boottime()) {
-                self.sessions.lease.renewed(&id, sent);
+            let answer = agents.hedged(by, &ConsulRequest::put(path, "")).await?;
+            if answer.status.is_success() && self.in_time(kept, boottime()) {
+                self.lease.renewed(&id, sent);
                 return Ok(id);
             }
-            self.sessions.lease.forget(&id);
+            self.lease.forget(&id);
         }
-        self.create_session(by).await
+        self.create_session(agents, by).await
     }
 
     /// Returns a session that exists, renewing it at most once per loop_wait.
-    pub(crate) async fn session_for_member(&self, by: Deadline) -> Result<String, DcsError> {
-        match self.sessions.lease.recently_renewed() {
+    pub(crate) async fn session_for_member(
+        &self,
+        agents: &Agents,
+        by: Deadline,
+    ) -> Result<String, DcsError> {
+        match self.lease.recently_renewed() {
             Some(id) => Ok(id),
-            None => self.prolong_session(by).await,
+            None => self.prolong_session(agents, by).await,
         }
     }
 
-    async fn create_session(&self, by: Deadline) -> Result<String, DcsError> {
-        let _making = self.sessions.lease.make("consul", by).await?;
+    async fn create_session(&self, agents: &Agents, by: Deadline) -> Result<String, DcsError> {
+        let _making = self.lease.make("consul", by).await?;
         loop {
-            if let Some(id) = self.sessions.lease.held() {
+            if let Some(id) = self.lease.held() {
                 return Ok(id);
             }
-            let (ttl, ms) = self.sessions.wanted_ms();
+            let (ttl, ms) = self.wanted_ms();
             let body = json!({
-                "name": self.sessions.name, "checks": self.agents.config().checks,
+                "name": self.name, "checks": agents.config().checks,
                 "lockdelay": "0.001s", "behavior": "delete", "ttl": seconds(ms),
             });
-            let dc = self.agents.dc();
+            let dc = agents.dc();
             let path = format!("/v1/session/create?{}", dc.trim_start_matches('&'));
             let sent = boottime();
-            let answer = self.agents.call(by, &ConsulRequest::put(path, body.to_string())).await?;
+            let answer = agents.call(by, &ConsulRequest::put(path, body.to_string())).await?;
             let text = String::from_utf8_lossy(&answer.body);
             if !answer.status.is_success() {
                 self.adopt_limits(&text, ms)?;
@@ -107,7 +106,7 @@ impl Shared {
             let Some(id) = id else {
                 return Err(DcsError::unreachable("consul", 0, "a session without name"));
             };
-            if self.sessions.lease.begin(id.clone(), ttl, sent) {
+            if self.lease.begin(id.clone(), ttl, sent) {
                 return Ok(id);
             }
         }
@@ -119,7 +118,7 @@ impl Shared {
     fn adopt_limits(&self, text: &str, asked: u64) -> Result<(), DcsError> {
         let (minimum_ms, maximum_ms) = limits_ms(text);
         if let Some(maximum_ms) = maximum_ms.filter(|most| *most < asked) {
-            self.sessions.maximum_ms.store(maximum_ms, Ordering::Relaxed);
+            self.maximum_ms.store(maximum_ms, Ordering::Relaxed);
             return Err(DcsError::unreachable("consul", 0, text));
         }
         if minimum_ms <= asked {
@@ -131,9 +130,15 @@ impl Shared {
              leader's lock is free after {} ms, not after ttl",
             2 * minimum_ms
         );
-        self.sessions.minimum_ms.store(minimum_ms, Ordering::Relaxed);
+        self.minimum_ms.store(minimum_ms, Ordering::Relaxed);
         Ok(())
     }
+}
+
+/// Formats a duration as Patroni does: `15.0s`.
+pub(crate) fn seconds(ms: u64) -> String {
+    let (whole, rest) = (ms / 1000, ms % 1000);
+    if rest % 100 == 0 { format!("{whole}.{}s", rest / 100) } else { format!("{whole}.{rest:03}s") }
 }
 
 /// Reads the server's limits from "must be between [10s=24h0m0s]". Without such a text the minimum is ten

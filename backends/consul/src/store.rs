@@ -24,7 +24,6 @@ pub struct Shared {
     pub(crate) agents: Agents,
     /// The cluster's prefix, without the leading slash that other stores have. (DCS-050)
     pub(crate) prefix: String,
-    pub(crate) scope: String,
     pub(crate) me: MemberName,
     pub(crate) sessions: Sessions,
     pub(crate) own_writes: OwnWrites<String>,
@@ -122,10 +121,9 @@ pub fn open(config: ConsulConfig, scope: Scope, me: MemberName, timing: Timing) 
         agents: Agents::new(config),
         prefix: scope.prefix().trim_start_matches('/').to_owned(),
         own_writes: OwnWrites::new(&me),
-        scope: scope.scope().to_owned(),
+        service: Service::new(scope.scope(), &me),
         me,
         sessions,
-        service: Service::default(),
     }))
 }
 

@@ -49,6 +49,24 @@ pub(crate) fn hears_leader(node: &RaftNode, from: u64, vote: &Vote, applied: u64
     PeerResponse::Alive { follows, complete }
 }
 
+/// Notes a renewal that the leader sent to this member.
+pub(crate) fn note_renewal(
+    node: &RaftNode,
+    from: u64,
+    vote: &Vote,
+    applied: u64,
+    lease: u64,
+) -> PeerResponse {
+    let answer = hears_leader(node, from, vote, applied);
+    if let PeerResponse::Alive { follows: true, complete: true } = answer
+        && !node.state.copy().keep(lease, boottime())
+    {
+        // Without such a lease, this member has applied more than the leader, which then leads no longer.
+        return PeerResponse::Alive { follows: true, complete: false };
+    }
+    answer
+}
+
 /// Sends a heartbeat to every member. If a member does not follow this leader or lacks entries, openraft's
 /// own heartbeat is sent, too, which repairs that.
 async fn send_heartbeats(node: &Arc<RaftNode>) {

@@ -13,7 +13,6 @@
 //! applied, and this leader must never have proposed to end this lease in its present state: a proposal whose
 //! outcome is unknown may still be committed.
 
-use crate::election;
 use crate::node::RaftNode;
 use crate::rpc::{PeerRequest, PeerResponse};
 use crate::state_machine::{LeaseRequest, Reply, StateOperation};
@@ -80,24 +79,6 @@ fn unchanged(copy: &StateCopy, last: Option<LogId>, op: &StateOperation) -> Opti
     let lease = copy.machine.leases.get(id)?;
     let same = lease.ttl_ms == *ttl_ms && lease.owner == *owner && copy.may_keep(*id);
     same.then_some((applied, Reply::Done(version)))
-}
-
-/// Notes a renewal that the leader sent to this member.
-pub(crate) fn note_renewal(
-    node: &RaftNode,
-    from: u64,
-    vote: &Vote,
-    applied: u64,
-    lease: u64,
-) -> PeerResponse {
-    let answer = election::hears_leader(node, from, vote, applied);
-    if let PeerResponse::Alive { follows: true, complete: true } = answer
-        && !node.state.copy().keep(lease, boottime())
-    {
-        // Without such a lease, this member has applied more than the leader, which then leads no longer.
-        return PeerResponse::Alive { follows: true, complete: false };
-    }
-    answer
 }
 
 #[cfg(test)]

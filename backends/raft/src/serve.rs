@@ -6,7 +6,7 @@ use crate::node::{RaftNode, VotingPhase};
 use crate::rpc::{PeerRequest, PeerResponse, RequestFrame, ResponseFrame};
 use crate::types::{AppendReply, VoteReply};
 use crate::wire::{self, Conn, Hello, WireError};
-use crate::{client_requests, election, formation, lease_renewal};
+use crate::{client_requests, election, formation};
 use hathi_dcs::boottime;
 use openraft::LogId;
 use std::net::SocketAddr;
@@ -117,7 +117,7 @@ async fn answer_all(node: Arc<RaftNode>, peer: u64, mut conn: Conn) -> WireError
                         Some(election::hears_leader(&node, peer, vote, *applied))
                     }
                     PeerRequest::Keep { vote, applied, lease } => {
-                        Some(lease_renewal::note_renewal(&node, peer, vote, *applied, *lease))
+                        Some(election::note_renewal(&node, peer, vote, *applied, *lease))
                     }
                     _ => None,
                 };
@@ -202,7 +202,7 @@ async fn answer(node: &Arc<RaftNode>, from: u64, ask: PeerRequest) -> PeerRespon
         }
         PeerRequest::Alive { vote, applied } => election::hears_leader(node, from, &vote, applied),
         PeerRequest::Keep { vote, applied, lease } => {
-            lease_renewal::note_renewal(node, from, &vote, applied, lease)
+            election::note_renewal(node, from, &vote, applied, lease)
         }
         PeerRequest::TakeOver => match election::take_over(node).await {
             Ok(()) => PeerResponse::TakeOver,

@@ -174,25 +174,6 @@ fn view(copy: &StateCopy, prefix: &str) -> ClusterView {
     builder.build()
 }
 
-fn change(prefix: &str, key: &str) -> Option<Change> {
-    let key = key.strip_prefix(prefix)?;
-    Some(match key {
-        "initialize" => Change::Initialize,
-        "config" => Change::Config,
-        "leader" => Change::Leader,
-        "status" | "optime/leader" => Change::Status,
-        "sync" => Change::Sync,
-        "failover" => Change::Failover,
-        "history" => Change::History,
-        "failsafe" => Change::Failsafe,
-        other => {
-            let name = other.strip_prefix("members/")?;
-            let plain = !name.is_empty() && !name.contains('/');
-            return plain.then(|| Change::Member(MemberName::from(name)));
-        }
-    })
-}
-
 #[async_trait]
 impl Dcs for RaftStore {
     fn kind(&self) -> &'static str {
@@ -347,7 +328,10 @@ impl Dcs for RaftStore {
         stream::unfold(state, |(mut events, thread, prefix)| async move {
             loop {
                 let found = match events.recv().await {
-                    Ok(StateEvent::Key(key)) => change(&prefix, &key),
+                    // A renewal sends no event, so each event of the leader key is a change.
+                    Ok(StateEvent::Key(key)) => {
+                        key.strip_prefix(&prefix).and_then(|key| Change::of(key, None, Some("")))
+                    }
                     Ok(StateEvent::Everything) | Err(RecvError::Lagged(_)) => {
                         Some(Change::Everything)
                     }

@@ -1,6 +1,5 @@
 //! Configuration section `redis`: how to reach Redis.
 
-use crate::Sentinels;
 use crate::transport::RedisTransport;
 use hathi_keyfile::ClientFiles;
 use redis::{ProtocolVersion, RedisConnectionInfo};
@@ -22,6 +21,17 @@ pub struct RedisConfig {
     pub replicas: u32,
     /// Sentinels that are asked for the writable server. Without any, `hosts` is used.
     pub sentinels: Sentinels,
+}
+
+/// The Sentinels, and the credentials for them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sentinels {
+    /// Empty if Sentinel is not used.
+    pub hosts: Vec<(String, u16)>,
+    /// The name of the servers in `sentinel monitor`.
+    pub master: String,
+    pub username: Option<String>,
+    pub password: Option<String>,
 }
 
 /// TLS to the servers and to the Sentinels.

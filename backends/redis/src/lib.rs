@@ -44,6 +44,5 @@ mod store;
 mod transport;
 mod watcher;
 
-pub use config::{RedisConfig, RedisTls};
-pub use sentinel::Sentinels;
+pub use config::{RedisConfig, RedisTls, Sentinels};
 pub use store::{Redis, open};

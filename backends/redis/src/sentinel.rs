@@ -10,17 +10,6 @@ use redis::{RedisError, Value, from_redis_value};
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// The Sentinels, and the credentials for them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Sentinels {
-    /// Empty if Sentinel is not used.
-    pub hosts: Vec<(String, u16)>,
-    /// The name of the servers in `sentinel monitor`.
-    pub master: String,
-    pub username: Option<String>,
-    pub password: Option<String>,
-}
-
 /// Answer of one Sentinel.
 pub(crate) struct NamedMaster {
     pub server: (String, u16),

@@ -2,7 +2,7 @@
 //! decision. (DCS-042, DCS-043, DCS-301, DCS-305)
 
 use crate::session::Session;
-use crate::store::Shared;
+use crate::store::{Shared, text};
 use hathi_dcs::{DcsError, Deadline, boottime};
 use std::sync::Arc;
 use std::time::Duration;
@@ -125,10 +125,4 @@ impl Shared {
             Err(error) => Err(error),
         }
     }
-}
-
-/// Converts bytes of the store to text. Invalid UTF-8 is unusable anyway, and is read as such. (DCS-050)
-pub(crate) fn text(bytes: Vec<u8>) -> String {
-    String::from_utf8(bytes)
-        .unwrap_or_else(|bad| String::from_utf8_lossy(bad.as_bytes()).into_owned())
 }

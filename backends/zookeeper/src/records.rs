@@ -5,7 +5,7 @@
 
 use crate::lock::commit;
 use crate::session::Session;
-use crate::store::Shared;
+use crate::store::{DELETED_VALUE, Shared, is_deleted};
 use async_trait::async_trait;
 use hathi_dcs::kv::Records;
 use hathi_dcs::kv::watch_cache::{KeyValue, version};
@@ -14,19 +14,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use zookeeper_client::{CreateMode, Error};
 
-/// Value that means that there is no `sync` record.
-pub(crate) const DELETED_VALUE: &str = "{}";
 /// Number of attempts if the node changes between the read and the write.
 const MAX_ATTEMPTS: u32 = 4;
 
 fn too_many_conflicts<T>() -> Result<T, Error> {
     // `call` tries again after a pause.
     Err(Error::ConnectionLoss)
-}
-
-/// True if this value means that the record was deleted.
-pub(crate) fn is_deleted(name: &str, value: &str) -> bool {
-    name == "sync" && value.trim() == DELETED_VALUE
 }
 
 impl Shared {

@@ -1,8 +1,6 @@
 //! [`KvStore`] for ZooKeeper: reads of all records, and the state that calls and the watch share.
 
 use crate::ZooKeeperConfig;
-use crate::call::text;
-use crate::records::is_deleted;
 use crate::session::{Session, Sessions};
 use async_trait::async_trait;
 use hathi_dcs::kv::watch_cache;
@@ -32,6 +30,20 @@ const RECORD_NAMES: [&str; 9] = [
     "history",
     "failsafe",
 ];
+
+/// Converts bytes of the store to text. Invalid UTF-8 is unusable anyway, and is read as such. (DCS-050)
+pub(crate) fn text(bytes: Vec<u8>) -> String {
+    String::from_utf8(bytes)
+        .unwrap_or_else(|bad| String::from_utf8_lossy(bad.as_bytes()).into_owned())
+}
+
+/// Value that means that there is no `sync` record.
+pub(crate) const DELETED_VALUE: &str = "{}";
+
+/// True if this value means that the record was deleted.
+pub(crate) fn is_deleted(name: &str, value: &str) -> bool {
+    name == "sync" && value.trim() == DELETED_VALUE
+}
 
 /// State that the calls and the watch share.
 pub struct Shared {
