@@ -39,7 +39,7 @@ pub fn run(args: &GenerateSampleConfigArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the sample. `given` is merged over it.
+/// Returns the sample. `from_environment` is merged over it.
 fn sample(
     node: &LocalHost,
     bin_dir: Option<PathBuf>,

@@ -37,7 +37,7 @@ impl ScheduledRestart {
     /// `scheduled_restart` of the member record.
     pub fn to_wire(&self) -> Value {
         let mut map = self.request.clone();
-        let started = self.postmaster_start_time.as_deref().map(timestamp::shown);
+        let started = self.postmaster_start_time.as_deref().map(timestamp::format_for_status);
         map.insert("postmaster_start_time".into(), started.map_or(Value::Null, Value::String));
         Value::Object(map)
     }

@@ -2,7 +2,7 @@
 //! ASCII only. (REST-005)
 
 use hathi_config::python_text;
-use hathi_dcs::json::{write_ascii, written};
+use hathi_dcs::json::{to_string_with, write_ascii};
 use serde::Serialize;
 use serde_json::ser::Formatter;
 use std::io::{self, Write};
@@ -37,7 +37,7 @@ impl Formatter for PythonFormatter {
 
 /// Formats a value as JSON, as described above.
 pub fn text<T: Serialize + ?Sized>(value: &T) -> String {
-    written(value, PythonFormatter)
+    to_string_with(value, PythonFormatter)
 }
 
 #[cfg(test)]

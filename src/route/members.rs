@@ -57,7 +57,7 @@ struct FollowerTask {
 }
 
 impl Members {
-    /// Connects nothing yet. `paused` reports which clients wait for a switchover.
+    /// Connects nothing yet. `pause_notices` reports which clients wait for a switchover.
     ///
     /// # Errors
     /// The operator has to correct the section `ctl`.

@@ -24,10 +24,10 @@ use tokio::time::timeout;
 const UNESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 /// Size limit of an answer, in bytes. A cluster with hundreds of members needs far less.
-const BODY_LIMIT: usize = 16 << 20;
+const MAX_BODY_BYTES: usize = 16 << 20;
 /// Shortest time limit of one attempt, unless the deadline is nearer. With much time left, the limit is a
 /// third of that time, or half of it if there is only one agent.
-const MIN_ATTEMPT_LIMIT_MS: u64 = 1_500;
+const MIN_ATTEMPT_TIMEOUT_MS: u64 = 1_500;
 
 /// One request, as it is sent to any of the agents.
 #[derive(Clone, Debug)]
@@ -86,22 +86,22 @@ pub(crate) struct Agents {
     client: OnceLock<Result<HyperClient, String>>,
     current: AtomicUsize,
     /// Changes when the calls leave an agent.
-    moved: watch::Sender<()>,
+    server_switched: watch::Sender<()>,
 }
 
 impl Agents {
     pub fn new(config: ConsulConfig) -> Self {
         Self {
             config,
-            timeout_floor: Duration::from_millis(MIN_ATTEMPT_LIMIT_MS),
+            timeout_floor: Duration::from_millis(MIN_ATTEMPT_TIMEOUT_MS),
             client: OnceLock::new(),
             current: AtomicUsize::new(0),
-            moved: watch::Sender::new(()),
+            server_switched: watch::Sender::new(()),
         }
     }
 
-    pub fn moved(&self) -> watch::Receiver<()> {
-        self.moved.subscribe()
+    pub fn server_switched(&self) -> watch::Receiver<()> {
+        self.server_switched.subscribe()
     }
 
     pub fn config(&self) -> &ConsulConfig {
@@ -128,7 +128,7 @@ impl Agents {
     }
 
     fn client(&self) -> Result<&HyperClient, DcsError> {
-        let made = self.client.get_or_init(|| {
+        let client = self.client.get_or_init(|| {
             let mut tcp = HttpConnector::new();
             tcp.enforce_http(false);
             tcp.set_nodelay(true);
@@ -145,7 +145,7 @@ impl Agents {
                 .retry_canceled_requests(false)
                 .build(connector))
         });
-        made.as_ref().map_err(|why| DcsError::NotRetriable {
+        client.as_ref().map_err(|why| DcsError::NotRetriable {
             store: "consul".into(),
             why: format!("TLS cannot be set up: {why}"),
         })
@@ -153,13 +153,13 @@ impl Agents {
 
     /// The agent in use, and its index.
     fn host(&self) -> (usize, &str) {
-        let which = self.current.load(Ordering::Relaxed);
-        (which, self.host_at(which))
+        let index = self.current.load(Ordering::Relaxed);
+        (index, self.host_at(index))
     }
 
-    fn host_at(&self, which: usize) -> &str {
+    fn host_at(&self, index: usize) -> &str {
         let hosts = &self.config.hosts;
-        hosts.get(which % hosts.len().max(1)).map_or("127.0.0.1:8500", String::as_str)
+        hosts.get(index % hosts.len().max(1)).map_or("127.0.0.1:8500", String::as_str)
     }
 
     fn next_host(&self, from: usize) {
@@ -168,9 +168,9 @@ impl Agents {
 
     fn move_to(&self, from: usize, to: usize) {
         // Another call may have moved on already.
-        let done = self.current.compare_exchange(from, to, Ordering::Relaxed, Ordering::Relaxed);
-        if done.is_ok() {
-            self.moved.send_modify(|()| {});
+        let result = self.current.compare_exchange(from, to, Ordering::Relaxed, Ordering::Relaxed);
+        if result.is_ok() {
+            self.server_switched.send_modify(|()| {});
         }
     }
 
@@ -182,41 +182,41 @@ impl Agents {
         call: &ConsulRequest,
     ) -> Result<ConsulResponse, DcsError> {
         let client = self.client()?;
-        let began = boottime();
-        let mut pauses = RetryBackoff::default();
+        let started_at = boottime();
+        let mut backoff = RetryBackoff::default();
         let mut repeated = false;
-        let mut last = "no time to ask".to_owned();
-        let mut asked = 0_usize;
-        let unreachable = |last: String| {
-            let tried = boottime().since(began);
-            Err(DcsError::unreachable(format!("consul {}", self.host().1), tried, last))
+        let mut last_error = "no time to ask".to_owned();
+        let mut attempts = 0_usize;
+        let unreachable = |last_error: String| {
+            let tried_ms = boottime().since(started_at);
+            Err(DcsError::unreachable(format!("consul {}", self.host().1), tried_ms, last_error))
         };
         loop {
             let left = by.left();
             if left.is_zero() {
-                return unreachable(last);
+                return unreachable(last_error);
             }
-            let (which, host) = self.host();
+            let (index, host) = self.host();
             // With one agent a slow answer is better than none: the second attempt gets all the remaining
             // time.
-            let alone = self.config.hosts.len() <= 1;
-            let share = if alone { left / 2 } else { left / 3 };
+            let is_only_agent = self.config.hosts.len() <= 1;
+            let share = if is_only_agent { left / 2 } else { left / 3 };
             let limit = left.min(share.max(self.timeout_floor));
             match self.attempt(client, host, limit, call).await? {
-                Attempt::Answered(answer) => return Ok(ConsulResponse { repeated, ..answer }),
+                Attempt::Answered(response) => return Ok(ConsulResponse { repeated, ..response }),
                 Attempt::Unknown(why) => {
                     repeated = true;
-                    last = why;
+                    last_error = why;
                 }
-                Attempt::NotNow(why) => last = why,
+                Attempt::NotNow(why) => last_error = why,
             }
-            self.next_host(which);
-            asked += 1;
+            self.next_host(index);
+            attempts += 1;
             // Pause after each round over all agents.
-            if asked.is_multiple_of(self.config.hosts.len().max(1)) {
-                match pauses.next(by, None) {
+            if attempts.is_multiple_of(self.config.hosts.len().max(1)) {
+                match backoff.next(by, None) {
                     Some(wait) => tokio::time::sleep(wait).await,
-                    None => return unreachable(last),
+                    None => return unreachable(last_error),
                 }
             }
         }
@@ -230,50 +230,50 @@ impl Agents {
         call: &ConsulRequest,
     ) -> Result<ConsulResponse, DcsError> {
         let client = self.client()?;
-        let began = boottime();
-        let (which, first) = self.host();
-        let last = Mutex::new("no answer".to_owned());
-        let settled = hedged(by, |number| {
-            let last = &last;
+        let started_at = boottime();
+        let (index, first) = self.host();
+        let last_error = Mutex::new("no answer".to_owned());
+        let outcome = hedged(by, |number| {
+            let last_error = &last_error;
             async move {
-                let host = self.host_at(which.wrapping_add(number));
+                let host = self.host_at(index.wrapping_add(number));
                 match self.attempt(client, host, by.left(), call).await {
-                    Ok(Attempt::Answered(answer)) => Some(Ok(answer)),
+                    Ok(Attempt::Answered(response)) => Some(Ok(response)),
                     Ok(Attempt::Unknown(why) | Attempt::NotNow(why)) => {
-                        *last.lock() = why;
+                        *last_error.lock() = why;
                         None
                     }
                     Err(error) => Some(Err(error)),
                 }
             }
         });
-        match settled.await {
-            Some((number, settled)) => {
+        match outcome.await {
+            Some((number, outcome)) => {
                 if number > 0 {
-                    self.move_to(which, which.wrapping_add(number));
+                    self.move_to(index, index.wrapping_add(number));
                 }
-                Ok(ConsulResponse { repeated: number > 0, ..settled? })
+                Ok(ConsulResponse { repeated: number > 0, ..outcome? })
             }
             None if by.left().is_zero() => {
-                let (store, tried) = (format!("consul {first}"), boottime().since(began));
-                Err(DcsError::unreachable(store, tried, last.into_inner()))
+                let (store, tried_ms) = (format!("consul {first}"), boottime().since(started_at));
+                Err(DcsError::unreachable(store, tried_ms, last_error.into_inner()))
             }
             None => Ok(ConsulResponse { repeated: true, ..self.call(by, call).await? }),
         }
     }
 
     /// Sends one request, and never sends it twice: for blocking queries.
-    pub async fn once(
+    pub async fn call_once(
         &self,
         limit: Duration,
         call: &ConsulRequest,
     ) -> Result<ConsulResponse, DcsError> {
         let client = self.client()?;
-        let (which, host) = self.host();
+        let (index, host) = self.host();
         match self.attempt(client, host, limit, call).await? {
-            Attempt::Answered(answer) => Ok(answer),
+            Attempt::Answered(response) => Ok(response),
             Attempt::Unknown(why) | Attempt::NotNow(why) => {
-                self.next_host(which);
+                self.next_host(index);
                 Err(DcsError::unreachable(format!("consul {host}"), 0, why))
             }
         }
@@ -288,7 +288,7 @@ impl Agents {
         let client = self.client()?;
         let host = self.config.hosts.first().map_or("127.0.0.1:8500", String::as_str);
         match self.attempt(client, host, limit, call).await? {
-            Attempt::Answered(answer) => Ok(answer),
+            Attempt::Answered(response) => Ok(response),
             Attempt::Unknown(why) | Attempt::NotNow(why) => {
                 Err(DcsError::unreachable(format!("consul {host}"), 0, why))
             }
@@ -324,7 +324,7 @@ impl Agents {
                 if why.is_connect() { Attempt::NotNow(text) } else { Attempt::Unknown(text) }
             })?;
             let (head, body) = response.into_parts();
-            let body = Limited::new(body, BODY_LIMIT).collect().await;
+            let body = Limited::new(body, MAX_BODY_BYTES).collect().await;
             let body = body.map_err(|why| Attempt::Unknown(why.to_string()))?.to_bytes();
             Ok((head, body))
         };
@@ -337,31 +337,31 @@ impl Agents {
         };
         let index = head.headers.get("X-Consul-Index").and_then(|value| value.to_str().ok());
         let index = index.and_then(|text| text.parse().ok()).unwrap_or(0);
-        let answer = ConsulResponse { status: head.status, index, body, repeated: false };
-        judge(host, answer)
+        let response = ConsulResponse { status: head.status, index, body, repeated: false };
+        classify_response(host, response)
     }
 }
 
 /// Classifies an answer by status and text. (DCS-038 … DCS-041)
-fn judge(host: &str, answer: ConsulResponse) -> Result<Attempt, DcsError> {
+fn classify_response(host: &str, response: ConsulResponse) -> Result<Attempt, DcsError> {
     let text =
-        || String::from_utf8_lossy(&answer.body).trim().chars().take(200).collect::<String>();
+        || String::from_utf8_lossy(&response.body).trim().chars().take(200).collect::<String>();
     let store = || format!("consul {host}");
-    match answer.status.as_u16() {
-        200 | 404 | 409 => Ok(Attempt::Answered(answer)),
+    match response.status.as_u16() {
+        200 | 404 | 409 => Ok(Attempt::Answered(response)),
         401 | 403 => Err(DcsError::Refused { store: store(), why: text() }),
         // The caller handles a session that is unknown or too short.
-        500 if speaks_of_session(&text()) => Ok(Attempt::Answered(answer)),
+        500 if is_session_error(&text()) => Ok(Attempt::Answered(response)),
         // "No cluster leader", "rpc error ...", or a leadership that was just lost: the request may have been
         // carried out.
-        500..=599 => Ok(Attempt::Unknown(format!("{} {}", answer.status.as_u16(), text()))),
+        500..=599 => Ok(Attempt::Unknown(format!("{} {}", response.status.as_u16(), text()))),
         429 => Ok(Attempt::NotNow(text())),
         413 | 400 => Err(DcsError::NotRetriable { store: store(), why: text() }),
-        _ => Ok(Attempt::NotNow(format!("{} {}", answer.status.as_u16(), text()))),
+        _ => Ok(Attempt::NotNow(format!("{} {}", response.status.as_u16(), text()))),
     }
 }
 
-pub(crate) fn speaks_of_session(text: &str) -> bool {
+pub(crate) fn is_session_error(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     text.contains("invalid session") || text.contains("unknown session")
 }
@@ -382,7 +382,7 @@ mod tests {
         let ask = |status: u16, text: &'static str| {
             let status = StatusCode::from_u16(status).unwrap();
             let body = Bytes::from_static(text.as_bytes());
-            judge("h:1", ConsulResponse { status, index: 0, body, repeated: false })
+            classify_response("h:1", ConsulResponse { status, index: 0, body, repeated: false })
         };
         assert!(matches!(ask(200, "true"), Ok(Attempt::Answered(_))));
         assert!(matches!(ask(404, ""), Ok(Attempt::Answered(_))));

@@ -4,7 +4,7 @@
 //! Patroni binds the key to a new session in two requests. Another member may win the lock between them,
 //! which Patroni would not notice (DCS-322). Here both are one step.
 
-use crate::store::{Entry, Shared};
+use crate::store::{ConsulStore, Entry};
 use crate::txn::{TxnOperation, TxnResult};
 use async_trait::async_trait;
 use hathi_dcs::kv::LeaderKey;
@@ -14,8 +14,8 @@ const LEADER_KEY: &str = "leader";
 /// Number of attempts if the key changes between the read and the write.
 const MAX_ATTEMPTS: u32 = 4;
 
-fn owned_by(found: Option<&Entry>) -> DcsError {
-    let holder = found.map(|entry| MemberName(entry.value.clone()));
+fn not_owner_error(current: Option<&Entry>) -> DcsError {
+    let holder = current.map(|entry| MemberName(entry.value.clone()));
     DcsError::NotOwner { holder }
 }
 
@@ -23,7 +23,7 @@ fn too_many_conflicts() -> DcsError {
     DcsError::unreachable("consul", 0, "the leader key changed at every try")
 }
 
-impl Shared {
+impl ConsulStore {
     fn create_leader(&self, session: &str) -> [TxnOperation; 2] {
         let key = self.key(LEADER_KEY);
         [TxnOperation::absent(key.clone()), TxnOperation::lock(key, self.me.as_str(), session)]
@@ -35,10 +35,10 @@ impl Shared {
 }
 
 #[async_trait]
-impl LeaderKey for Shared {
+impl LeaderKey for ConsulStore {
     async fn acquire(&self, by: Deadline) -> Result<(), DcsError> {
         for _ in 0..MAX_ATTEMPTS {
-            let session = self.sessions.prolong_session(&self.agents, by).await?;
+            let session = self.sessions.renew_or_create(&self.agents, by).await?;
             match self.txn(by, &self.create_leader(&session)).await? {
                 TxnResult::Committed { .. } => return Ok(()),
                 TxnResult::SessionGone => self.sessions.lease.forget(&session),
@@ -46,21 +46,21 @@ impl LeaderKey for Shared {
                     // Only this process has this session, so an earlier attempt has won the key: one of this
                     // call, or of a call that was given up.
                     Some(entry) if self.is_mine(&entry) && entry.lease == session => {
-                        self.found_written(&entry);
+                        self.record_unconfirmed_write(&entry);
                         return Ok(());
                     }
-                    Some(entry) => return Err(owned_by(Some(&entry))),
+                    Some(entry) => return Err(not_owner_error(Some(&entry))),
                     // The key was released after the refusal.
                     None => {}
                 },
             }
         }
-        Err(owned_by(None))
+        Err(not_owner_error(None))
     }
 
     async fn take(&self, by: Deadline) -> Result<(), DcsError> {
         for _ in 0..MAX_ATTEMPTS {
-            let session = self.sessions.prolong_session(&self.agents, by).await?;
+            let session = self.sessions.renew_or_create(&self.agents, by).await?;
             let key = self.key(LEADER_KEY);
             let ops = [
                 TxnOperation::delete(key.clone()),
@@ -79,11 +79,11 @@ impl LeaderKey for Shared {
     /// least as long as the renewal promises.
     async fn renew(&self, by: Deadline) -> Result<(), DcsError> {
         for _ in 0..MAX_ATTEMPTS {
-            let session = self.sessions.prolong_session(&self.agents, by).await?;
-            let done = match self.read_entry(LEADER_KEY, by).await? {
-                Some(entry) if !self.is_mine(&entry) => return Err(owned_by(Some(&entry))),
+            let session = self.sessions.renew_or_create(&self.agents, by).await?;
+            let result = match self.read_entry(LEADER_KEY, by).await? {
+                Some(entry) if !self.is_mine(&entry) => return Err(not_owner_error(Some(&entry))),
                 Some(entry) if entry.lease == session => {
-                    self.found_written(&entry);
+                    self.record_unconfirmed_write(&entry);
                     return Ok(());
                 }
                 Some(entry) => {
@@ -98,7 +98,7 @@ impl LeaderKey for Shared {
                 }
                 None => self.txn(by, &self.create_leader(&session)).await?,
             };
-            match done {
+            match result {
                 TxnResult::Committed { .. } => return Ok(()),
                 TxnResult::SessionGone => self.sessions.lease.forget(&session),
                 TxnResult::Refused { .. } => {}
@@ -115,10 +115,10 @@ impl LeaderKey for Shared {
                 Some(entry) if self.is_mine(&entry) => entry,
                 // An earlier attempt of this call has deleted the key.
                 None if sent_before => {
-                    self.wrote(0);
+                    self.record_write(0);
                     return Ok(());
                 }
-                found => return Err(owned_by(found.as_ref())),
+                current => return Err(not_owner_error(current.as_ref())),
             };
             let key = self.key(LEADER_KEY);
             let index = u64::try_from(entry.version).unwrap_or(0);
@@ -130,7 +130,7 @@ impl LeaderKey for Shared {
             ops.push(TxnOperation::delete(key));
             match self.txn(by, &ops).await? {
                 TxnResult::Committed { .. } => {
-                    self.wrote(0);
+                    self.record_write(0);
                     return Ok(());
                 }
                 TxnResult::Refused { repeated } => sent_before |= repeated,

@@ -1,6 +1,6 @@
 //! All records except the leader key. A write is skipped if nothing changes, and conditional if requested.
 
-use crate::store::{Entry, Shared};
+use crate::store::{ConsulStore, Entry};
 use crate::txn::{TxnOperation, TxnResult};
 use async_trait::async_trait;
 use hathi_dcs::kv::Records;
@@ -11,24 +11,24 @@ fn too_many_conflicts(name: &str) -> DcsError {
     DcsError::unreachable("consul", 0, format!("the session was lost twice while writing {name}"))
 }
 
-impl Shared {
+impl ConsulStore {
     /// Writes this member's record, bound to its session. (DCS-118)
-    async fn publish(&self, value: &str, by: Deadline) -> Result<(), DcsError> {
+    async fn write_member_record(&self, value: &str, by: Deadline) -> Result<(), DcsError> {
         let name = format!("members/{}", self.me);
         for _ in 0..2 {
             let session = self.sessions.session_for_member(&self.agents, by).await?;
             let same = |entry: &Entry| entry.value == value && entry.lease == session;
-            if self.own_writes.known(&name).as_ref().is_some_and(same) {
+            if self.own_writes.cached_entry(&name).as_ref().is_some_and(same) {
                 return Ok(());
             }
             self.own_writes.forget(&name);
             let lock = TxnOperation::lock(self.key(&name), value, &session);
-            let mut done = self.txn(by, std::slice::from_ref(&lock)).await?;
-            if let TxnResult::Refused { .. } = done {
+            let mut result = self.txn(by, std::slice::from_ref(&lock)).await?;
+            if let TxnResult::Refused { .. } = result {
                 // The record is bound to the session from before an agent restart.
-                done = self.txn(by, &[TxnOperation::delete(self.key(&name)), lock]).await?;
+                result = self.txn(by, &[TxnOperation::delete(self.key(&name)), lock]).await?;
             }
-            match done {
+            match result {
                 TxnResult::Committed { index } => {
                     let index = i64::try_from(index).unwrap_or(0);
                     let value = value.to_owned();
@@ -46,7 +46,7 @@ impl Shared {
 }
 
 #[async_trait]
-impl Records for Shared {
+impl Records for ConsulStore {
     /// Writes the record if the expectation is met. The new version is the index of the write. (DCS-119)
     async fn set(
         &self,
@@ -75,7 +75,7 @@ impl Records for Shared {
             // it, or another client that wanted the same value. (DCS-025)
             TxnResult::Refused { repeated: true } => match self.read_entry(name, by).await? {
                 Some(entry) if entry.value == value => {
-                    self.found_written(&entry);
+                    self.record_unconfirmed_write(&entry);
                     Ok(version(entry.version))
                 }
                 Some(_) | None => Err(DcsError::conflict(name)),
@@ -88,9 +88,9 @@ impl Records for Shared {
 
     /// Writes the record first, because decisions depend on it. The catalogue is only for clients.
     async fn set_member(&self, value: String, by: Deadline) -> Result<(), DcsError> {
-        let written = self.publish(&value, by).await;
+        let result = self.write_member_record(&value, by).await;
         self.service.register(&self.agents, &self.sessions, &value, by).await;
-        written
+        result
     }
 
     /// Takes part in the race for the right to bootstrap. All members write the same empty value, so a lost
@@ -100,7 +100,7 @@ impl Records for Shared {
     async fn begin_bootstrap(&self, by: Deadline) -> Result<(), DcsError> {
         let name = "initialize";
         let key = self.key(name);
-        let session = self.sessions.prolong_session(&self.agents, by).await?;
+        let session = self.sessions.renew_or_create(&self.agents, by).await?;
         let race =
             [TxnOperation::absent(key.clone()), TxnOperation::lock(key.clone(), "", &session)];
         match self.txn(by, &race).await? {
@@ -118,7 +118,7 @@ impl Records for Shared {
             TxnResult::Committed { .. } => Ok(()),
             TxnResult::Refused { repeated: true } => match self.read_entry(name, by).await? {
                 Some(entry) if entry.lease.is_empty() && entry.value.is_empty() => {
-                    self.found_written(&entry);
+                    self.record_unconfirmed_write(&entry);
                     Ok(())
                 }
                 Some(_) | None => Err(DcsError::conflict(name)),
@@ -144,12 +144,12 @@ impl Records for Shared {
         match self.txn(by, &ops).await? {
             TxnResult::Committed { .. } => {
                 // The index in the answer is that of the check, not of the deletion.
-                self.wrote(0);
+                self.record_write(0);
                 Ok(())
             }
             TxnResult::Refused { repeated: true } => match self.read_entry(name, by).await? {
                 None => {
-                    self.wrote(0);
+                    self.record_write(0);
                     Ok(())
                 }
                 Some(_) => Err(DcsError::conflict(name)),

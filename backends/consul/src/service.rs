@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 /// Time limit for the local agent, which only has to note the registration.
-const REGISTRATION_LIMIT: Duration = Duration::from_secs(1);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest service name that still fits into a DNS label with Consul's additions. (DCS-123)
 const MAX_NAME_LENGTH: usize = 230;
 
@@ -46,11 +46,11 @@ fn service_name(scope: &str) -> String {
 }
 
 /// Returns host and port of a URL.
-fn place(url: &str) -> Option<(String, u16)> {
+fn host_and_port(url: &str) -> Option<(String, u16)> {
     let (_, rest) = url.split_once("://")?;
     let authority = rest.split(['/', '?']).next()?;
-    let place = authority.rsplit('@').next()?;
-    let (host, port) = place.rsplit_once(':')?;
+    let address = authority.rsplit('@').next()?;
+    let (host, port) = address.rsplit_once(':')?;
     Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
 }
 
@@ -89,11 +89,11 @@ impl Service {
             Role::StandbyLeader => "standby-leader",
             _ => return None,
         };
-        let (address, port) = place(member.conn_url.as_deref()?)?;
+        let (address, port) = host_and_port(member.conn_url.as_deref()?)?;
         let mut check = json!({
             "HTTP": with_path(member.api_url.as_deref()?, role)?,
             "Interval": config.check_interval,
-            "DeregisterCriticalServiceAfter": seconds(sessions.wanted_ms().1 * 10),
+            "DeregisterCriticalServiceAfter": seconds(sessions.ttls().1 * 10),
         });
         if let (Some(name), Some(check)) = (&config.check_tls_server_name, check.as_object_mut()) {
             check.insert("TLSServerName".to_owned(), Value::from(name.as_str()));
@@ -137,19 +137,19 @@ impl Service {
                 ConsulRequest::put(format!("/v1/agent/service/deregister/{id}"), "")
             }
         };
-        match agents.call_local(by.left().min(REGISTRATION_LIMIT), &call).await {
-            Ok(answer)
-                if answer.status.is_success() || required_action == ServiceAction::Deregister =>
+        match agents.call_local(by.left().min(REGISTRATION_TIMEOUT), &call).await {
+            Ok(response)
+                if response.status.is_success() || required_action == ServiceAction::Deregister =>
             {
                 tracing::info!("Consul's catalogue has {} as {required_action:?}", self.id);
                 *last() = Some(required_action);
             }
-            Ok(answer) => self.not_registered(&String::from_utf8_lossy(&answer.body)),
-            Err(error) => self.not_registered(&error.to_string()),
+            Ok(response) => self.log_failure(&String::from_utf8_lossy(&response.body)),
+            Err(error) => self.log_failure(&error.to_string()),
         }
     }
 
-    fn not_registered(&self, why: &str) {
+    fn log_failure(&self, why: &str) {
         tracing::warn!("{} is not registered in Consul's catalogue yet: {why}", self.id);
     }
 }
@@ -164,9 +164,9 @@ mod tests {
         assert_eq!(service_name("My.Cl_1 é"), "my-cl-1-u0233");
         assert_eq!(service_name(&"x".repeat(300)).len(), MAX_NAME_LENGTH);
         let expected = Some(("h".to_owned(), 5432));
-        assert_eq!(place("postgres://user:p@h:5432/postgres"), expected);
-        assert_eq!(place("postgres://[::1]:5/postgres"), Some(("::1".to_owned(), 5)));
-        assert_eq!(place("nonsense"), None);
+        assert_eq!(host_and_port("postgres://user:p@h:5432/postgres"), expected);
+        assert_eq!(host_and_port("postgres://[::1]:5/postgres"), Some(("::1".to_owned(), 5)));
+        assert_eq!(host_and_port("nonsense"), None);
         let url = with_path("https://h:8008/patroni", "replica");
         assert_eq!(url.as_deref(), Some("https://h:8008/replica"));
     }

@@ -27,7 +27,7 @@ impl Sessions {
 
     /// Returns the agent's ttl in seconds, and the session's in milliseconds: half of it, or the server's
     /// minimum.
-    pub fn wanted_ms(&self) -> (u32, u64) {
+    pub fn ttls(&self) -> (u32, u64) {
         let timing = self.lease.timing();
         (timing.ttl, (timing.ttl_ms() / 2).max(self.minimum_ms.load(Ordering::Relaxed)))
     }
@@ -41,27 +41,27 @@ impl Sessions {
         }
     }
 
-    /// True if a renewal counts that was answered at `now`, after the previous one was sent at `kept`. A
+    /// True if a renewal counts that was answered at `now`, after the previous one was sent at `renewed_at`. A
     /// server that hung for a while finds at the same moment that the session has expired and that a renewal
     /// is waiting. It may confirm the renewal and end the session all the same. (DCS-112)
-    fn in_time(&self, kept: Millis, now: Millis) -> bool {
-        now.since(kept) < 2 * self.wanted_ms().1
+    fn is_renewal_in_time(&self, renewed_at: Millis, now: Millis) -> bool {
+        now.since(renewed_at) < 2 * self.ttls().1
     }
 
     /// Renews the session by a request of this very call, or creates a new one if the old one is gone or may
     /// be ending. A caller that counts the ttl from before this call therefore never counts too long.
-    pub(crate) async fn prolong_session(
+    pub(crate) async fn renew_or_create(
         &self,
         agents: &Agents,
         by: Deadline,
     ) -> Result<String, DcsError> {
-        if let Some((id, kept)) = self.lease.held_since() {
-            let sent = boottime();
+        if let Some((id, renewed_at)) = self.lease.current_with_renewal_time() {
+            let sent_at = boottime();
             let dc = agents.dc();
             let path = format!("/v1/session/renew/{id}?{}", dc.trim_start_matches('&'));
-            let answer = agents.hedged(by, &ConsulRequest::put(path, "")).await?;
-            if answer.status.is_success() && self.in_time(kept, boottime()) {
-                self.lease.renewed(&id, sent);
+            let response = agents.hedged(by, &ConsulRequest::put(path, "")).await?;
+            if response.status.is_success() && self.is_renewal_in_time(renewed_at, boottime()) {
+                self.lease.record_renewal(&id, sent_at);
                 return Ok(id);
             }
             self.lease.forget(&id);
@@ -77,36 +77,37 @@ impl Sessions {
     ) -> Result<String, DcsError> {
         match self.lease.recently_renewed() {
             Some(id) => Ok(id),
-            None => self.prolong_session(agents, by).await,
+            None => self.renew_or_create(agents, by).await,
         }
     }
 
     async fn create_session(&self, agents: &Agents, by: Deadline) -> Result<String, DcsError> {
-        let _making = self.lease.make("consul", by).await?;
+        let _creation_lock = self.lease.lock_for_creation("consul", by).await?;
         loop {
-            if let Some(id) = self.lease.held() {
+            if let Some(id) = self.lease.current() {
                 return Ok(id);
             }
-            let (ttl, ms) = self.wanted_ms();
+            let (ttl, ms) = self.ttls();
             let body = json!({
                 "name": self.name, "checks": agents.config().checks,
                 "lockdelay": "0.001s", "behavior": "delete", "ttl": seconds(ms),
             });
             let dc = agents.dc();
             let path = format!("/v1/session/create?{}", dc.trim_start_matches('&'));
-            let sent = boottime();
-            let answer = agents.call(by, &ConsulRequest::put(path, body.to_string())).await?;
-            let text = String::from_utf8_lossy(&answer.body);
-            if !answer.status.is_success() {
+            let sent_at = boottime();
+            let response = agents.call(by, &ConsulRequest::put(path, body.to_string())).await?;
+            let text = String::from_utf8_lossy(&response.body);
+            if !response.status.is_success() {
                 self.adopt_limits(&text, ms)?;
                 continue;
             }
-            let made: Option<Value> = serde_json::from_str(&text).ok();
-            let id = made.as_ref().and_then(|made| made.get("ID")?.as_str().map(str::to_owned));
+            let created: Option<Value> = serde_json::from_str(&text).ok();
+            let id =
+                created.as_ref().and_then(|created| created.get("ID")?.as_str().map(str::to_owned));
             let Some(id) = id else {
                 return Err(DcsError::unreachable("consul", 0, "a session without name"));
             };
-            if self.lease.begin(id.clone(), ttl, sent) {
+            if self.lease.adopt(id.clone(), ttl, sent_at) {
                 return Ok(id);
             }
         }
@@ -115,13 +116,13 @@ impl Sessions {
     /// Adopts the limits that the server named. With a longer minimum, sessions outlive the agent's ttl,
     /// which costs time but no safety. With a shorter maximum, there is no lock until the agent requests a
     /// shorter ttl. (DCS-040, DCS-313)
-    fn adopt_limits(&self, text: &str, asked: u64) -> Result<(), DcsError> {
+    fn adopt_limits(&self, text: &str, requested_ms: u64) -> Result<(), DcsError> {
         let (minimum_ms, maximum_ms) = limits_ms(text);
-        if let Some(maximum_ms) = maximum_ms.filter(|most| *most < asked) {
+        if let Some(maximum_ms) = maximum_ms.filter(|most| *most < requested_ms) {
             self.maximum_ms.store(maximum_ms, Ordering::Relaxed);
             return Err(DcsError::unreachable("consul", 0, text));
         }
-        if minimum_ms <= asked {
+        if minimum_ms <= requested_ms {
             // Another error, which a repetition does not solve.
             return Err(DcsError::NotRetriable { store: "consul".into(), why: text.into() });
         }
@@ -198,16 +199,16 @@ mod tests {
     #[test]
     fn a_session_lasts_half_of_the_ttl() {
         let sessions = Sessions::new("b-a".into(), Timing::default());
-        assert_eq!(sessions.wanted_ms(), (30, 15_000));
+        assert_eq!(sessions.ttls(), (30, 15_000));
         sessions.minimum_ms.store(20_000, Ordering::Relaxed);
-        assert_eq!(sessions.wanted_ms(), (30, 20_000));
+        assert_eq!(sessions.ttls(), (30, 20_000));
     }
 
     /// Proves DCS-112: a renewal does not count if the session may have been ending already.
     #[test]
     fn a_late_renewal_does_not_count() {
         let sessions = Sessions::new("b-a".into(), Timing::default());
-        let late = |ms: u64| sessions.in_time(Millis(5), Millis(5 + ms));
+        let late = |ms: u64| sessions.is_renewal_in_time(Millis(5), Millis(5 + ms));
         assert_eq!((late(29_999), late(30_000)), (true, false));
     }
 }

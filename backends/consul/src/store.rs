@@ -20,7 +20,7 @@ pub(crate) type Entry = watch_cache::KeyValue<String>;
 pub(crate) type Keys = BTreeMap<String, Entry>;
 
 /// State that the calls and the watch share.
-pub struct Shared {
+pub struct ConsulStore {
     pub(crate) agents: Agents,
     /// The cluster's prefix, without the leading slash that other stores have. (DCS-050)
     pub(crate) prefix: String,
@@ -33,7 +33,7 @@ pub struct Shared {
 /// One key as Consul lists it.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Listed {
+struct ListedKey {
     key: String,
     value: Option<String>,
     modify_index: i64,
@@ -41,19 +41,19 @@ struct Listed {
     session: String,
 }
 
-impl Shared {
+impl ConsulStore {
     /// The whole key of a record; `key("")` is the cluster's prefix.
     pub(crate) fn key(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
     }
 
     /// Reads the keys in an answer, by the part after the prefix. 404 means that there are none.
-    pub(crate) fn keys_in(&self, answer: &ConsulResponse) -> Result<Keys, DcsError> {
-        if answer.status == 404 {
+    pub(crate) fn parse_keys(&self, response: &ConsulResponse) -> Result<Keys, DcsError> {
+        if response.status == 404 {
             return Ok(Keys::new());
         }
         let unexpected_answer = |why: String| DcsError::unreachable("consul", 0, why);
-        let listed: Vec<Listed> = serde_json::from_slice(&answer.body)
+        let listed: Vec<ListedKey> = serde_json::from_slice(&response.body)
             .map_err(|why| unexpected_answer(format!("an invalid list of keys: {why}")))?;
         let entries = listed.into_iter().filter_map(|kv| {
             let name = kv.key.strip_prefix(&self.prefix)?.to_owned();
@@ -66,21 +66,21 @@ impl Shared {
 
     /// Reads every key of the cluster, as agreed by a majority of the servers. (DCS-001, DCS-120)
     async fn read_all(&self, by: Deadline) -> Result<ClusterView, DcsError> {
-        let before = self.own_writes.so_far();
+        let before = self.own_writes.write_mark();
         let path = format!("{}?recurse=1{}", key_path(&self.key("")), self.agents.flags(true));
-        let answer = self.agents.call(by, &ConsulRequest::get(path)).await?;
-        let keys = self.keys_in(&answer)?;
+        let response = self.agents.call(by, &ConsulRequest::get(path)).await?;
+        let keys = self.parse_keys(&response)?;
         if keys.is_empty() {
-            self.may_read(by).await?;
+            self.check_read_access(by).await?;
         }
-        let index = i64::try_from(answer.index).unwrap_or(0);
-        self.own_writes.note_read(before, index, &keys);
+        let index = i64::try_from(response.index).unwrap_or(0);
+        self.own_writes.record_read(before, index, &keys);
         Ok(view_of(&keys))
     }
 
     /// Checks the right to read. Consul leaves out of a list what the token may not read, so a missing right
     /// looks like an empty cluster. A read of one key by its name is refused.
-    pub(crate) async fn may_read(&self, by: Deadline) -> Result<(), DcsError> {
+    pub(crate) async fn check_read_access(&self, by: Deadline) -> Result<(), DcsError> {
         self.read_entry("leader", by).await.map(drop)
     }
 
@@ -92,32 +92,32 @@ impl Shared {
     ) -> Result<Option<Entry>, DcsError> {
         let flags = self.agents.flags(true);
         let path = format!("{}?{}", key_path(&self.key(name)), flags.trim_start_matches('&'));
-        let answer = self.agents.hedged(by, &ConsulRequest::get(path)).await?;
-        Ok(self.keys_in(&answer)?.remove(name))
+        let response = self.agents.hedged(by, &ConsulRequest::get(path)).await?;
+        Ok(self.parse_keys(&response)?.remove(name))
     }
 
     /// Notes the index of a write of this member; 0 for a deletion, which has none.
-    pub(crate) fn wrote(&self, index: u64) {
+    pub(crate) fn record_write(&self, index: u64) {
         let index = i64::try_from(index).unwrap_or(0);
-        self.own_writes.wrote(if index == 0 { UNKNOWN_REVISION } else { index });
+        self.own_writes.record_write(if index == 0 { UNKNOWN_REVISION } else { index });
     }
 
     /// Notes a key of this member that an attempt without an answer may have written.
-    pub(crate) fn found_written(&self, entry: &Entry) {
+    pub(crate) fn record_unconfirmed_write(&self, entry: &Entry) {
         if entry.version > self.own_writes.revision() {
-            self.own_writes.wrote(entry.version);
+            self.own_writes.record_write(entry.version);
         }
     }
 }
 
 /// One cluster in Consul, as one member uses it.
-pub type Consul = KvDcs<Shared>;
+pub type Consul = KvDcs<ConsulStore>;
 
 /// Creates the backend. This uses neither the network nor a file; the first call does. A wrong token is then
 /// reported as `Refused`, an unreadable certificate as `NotRetriable`.
 pub fn open(config: ConsulConfig, scope: Scope, me: MemberName, timing: Timing) -> Arc<Consul> {
     let sessions = Sessions::new(format!("{}-{me}", scope.scope()), timing);
-    KvDcs::new(Arc::new(Shared {
+    KvDcs::new(Arc::new(ConsulStore {
         agents: Agents::new(config),
         prefix: scope.prefix().trim_start_matches('/').to_owned(),
         own_writes: OwnWrites::new(&me),
@@ -128,7 +128,7 @@ pub fn open(config: ConsulConfig, scope: Scope, me: MemberName, timing: Timing) 
 }
 
 #[async_trait]
-impl KvStore for Shared {
+impl KvStore for ConsulStore {
     type Lease = String;
     const KIND: &'static str = "consul";
 
@@ -151,7 +151,7 @@ impl KvStore for Shared {
         self.read_all(by).await
     }
 
-    async fn watch_once(&self, wake: &WatchNotifier) -> WatchEnd {
-        self.follow(wake).await
+    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
+        self.run_watch(notifier).await
     }
 }

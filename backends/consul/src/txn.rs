@@ -1,7 +1,7 @@
 //! Transactions: a list of conditions and writes that is carried out completely or not at all. (DCS-306)
 
-use crate::http::{ConsulRequest, ConsulResponse, speaks_of_session};
-use crate::store::Shared;
+use crate::http::{ConsulRequest, ConsulResponse, is_session_error};
+use crate::store::ConsulStore;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hathi_dcs::{DcsError, Deadline};
@@ -26,26 +26,26 @@ impl TxnOperation {
         Self { verb, key, value: None, index: None, session: None }
     }
 
-    fn valued(self, value: &str) -> Self {
+    fn with_value(self, value: &str) -> Self {
         Self { value: Some(STANDARD.encode(value)), ..self }
     }
 
     pub fn set(key: String, value: &str) -> Self {
-        Self::new("set", key).valued(value)
+        Self::new("set", key).with_value(value)
     }
 
     /// Writes the key if it has this index; 0: only if the key does not exist.
     pub fn cas(key: String, value: &str, index: u64) -> Self {
-        Self { index: Some(index), ..Self::new("cas", key).valued(value) }
+        Self { index: Some(index), ..Self::new("cas", key).with_value(value) }
     }
 
     /// Writes the key and binds it to the session. Fails if another session holds the key.
     pub fn lock(key: String, value: &str, session: &str) -> Self {
-        Self { session: Some(session.into()), ..Self::new("lock", key).valued(value) }
+        Self { session: Some(session.into()), ..Self::new("lock", key).with_value(value) }
     }
 
     pub fn unlock(key: String, value: &str, session: &str) -> Self {
-        Self { session: Some(session.into()), ..Self::new("unlock", key).valued(value) }
+        Self { session: Some(session.into()), ..Self::new("unlock", key).with_value(value) }
     }
 
     pub fn delete(key: String) -> Self {
@@ -112,7 +112,7 @@ struct TxnRequest<'a> {
     kv: &'a TxnOperation,
 }
 
-impl Shared {
+impl ConsulStore {
     /// Runs the operations as one transaction: all of them, or none.
     pub(crate) async fn txn(
         &self,
@@ -122,12 +122,12 @@ impl Shared {
         let lines: Vec<TxnRequest<'_>> = ops.iter().map(|kv| TxnRequest { kv }).collect();
         let body = serde_json::to_vec(&lines).map_err(|why| unexpected_answer(&why))?;
         let path = format!("/v1/txn?{}", self.agents.dc().trim_start_matches('&'));
-        let answer = self.agents.call(by, &ConsulRequest::put(path, body)).await?;
-        let done = read(&answer)?;
-        if let TxnResult::Committed { index } = done {
-            self.wrote(index);
+        let response = self.agents.call(by, &ConsulRequest::put(path, body)).await?;
+        let result = parse_result(&response)?;
+        if let TxnResult::Committed { index } = result {
+            self.record_write(index);
         }
-        Ok(done)
+        Ok(result)
     }
 }
 
@@ -135,27 +135,27 @@ fn unexpected_answer(why: &dyn std::fmt::Display) -> DcsError {
     DcsError::unreachable("consul", 0, format!("an invalid answer: {why}"))
 }
 
-fn read(answer: &ConsulResponse) -> Result<TxnResult, DcsError> {
-    if speaks_of_session(&String::from_utf8_lossy(&answer.body)) {
+fn parse_result(response: &ConsulResponse) -> Result<TxnResult, DcsError> {
+    if is_session_error(&String::from_utf8_lossy(&response.body)) {
         return Ok(TxnResult::SessionGone);
     }
     let reply: TxnReply =
-        serde_json::from_slice(&answer.body).map_err(|why| unexpected_answer(&why))?;
-    match answer.status.as_u16() {
+        serde_json::from_slice(&response.body).map_err(|why| unexpected_answer(&why))?;
+    match response.status.as_u16() {
         200 => {
             let written = reply.results.into_iter().flatten().filter_map(|line| line.kv);
             let index = written.map(|kv| kv.modify_index).max().unwrap_or(0);
             Ok(TxnResult::Committed { index })
         }
         409 => {
-            for trouble in reply.errors.into_iter().flatten() {
+            for error in reply.errors.into_iter().flatten() {
                 // This proves nothing about the key, because the token has no right to read it. (DCS-041)
-                if trouble.what.contains("Permission denied") {
-                    return Err(DcsError::Refused { store: "consul".into(), why: trouble.what });
+                if error.what.contains("Permission denied") {
+                    return Err(DcsError::Refused { store: "consul".into(), why: error.what });
                 }
-                tracing::trace!("consul refused a transaction: {}", trouble.what);
+                tracing::trace!("consul refused a transaction: {}", error.what);
             }
-            Ok(TxnResult::Refused { repeated: answer.repeated })
+            Ok(TxnResult::Refused { repeated: response.repeated })
         }
         other => Err(unexpected_answer(&format!("status {other}"))),
     }
@@ -167,7 +167,7 @@ mod tests {
     use bytes::Bytes;
     use http::StatusCode;
 
-    fn answer(status: u16, text: &'static str) -> ConsulResponse {
+    fn response(status: u16, text: &'static str) -> ConsulResponse {
         let status = StatusCode::from_u16(status).unwrap();
         ConsulResponse {
             status,
@@ -186,15 +186,24 @@ mod tests {
         assert_eq!(wire, expected);
         let committed =
             r#"{"Results":[{"KV":{"Key":"k","ModifyIndex":18,"CreateIndex":14}}],"Errors":null}"#;
-        assert_eq!(read(&answer(200, committed)).unwrap(), TxnResult::Committed { index: 18 });
+        assert_eq!(
+            parse_result(&response(200, committed)).unwrap(),
+            TxnResult::Committed { index: 18 }
+        );
         let nothing = r#"{"Results":[],"Errors":null}"#;
-        assert_eq!(read(&answer(200, nothing)).unwrap(), TxnResult::Committed { index: 0 });
+        assert_eq!(
+            parse_result(&response(200, nothing)).unwrap(),
+            TxnResult::Committed { index: 0 }
+        );
         let refused = r#"{"Results":null,"Errors":[{"OpIndex":0,"What":"key \"k\" exists"}]}"#;
-        assert_eq!(read(&answer(409, refused)).unwrap(), TxnResult::Refused { repeated: true });
+        assert_eq!(
+            parse_result(&response(409, refused)).unwrap(),
+            TxnResult::Refused { repeated: true }
+        );
         let gone = r#"{"Results":null,"Errors":[{"OpIndex":0,"What":"invalid session \"x\""}]}"#;
-        assert_eq!(read(&answer(409, gone)).unwrap(), TxnResult::SessionGone);
+        assert_eq!(parse_result(&response(409, gone)).unwrap(), TxnResult::SessionGone);
         let denied = r#"{"Results":null,"Errors":[{"OpIndex":0,"What":"Permission denied"}]}"#;
-        assert!(matches!(read(&answer(409, denied)), Err(DcsError::Refused { .. })));
-        assert!(read(&answer(200, "<html>")).is_err());
+        assert!(matches!(parse_result(&response(409, denied)), Err(DcsError::Refused { .. })));
+        assert!(parse_result(&response(200, "<html>")).is_err());
     }
 }

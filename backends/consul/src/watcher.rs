@@ -10,7 +10,7 @@
 //! hang there until the query's own time limit.
 
 use crate::http::{ConsulRequest, key_path};
-use crate::store::{Keys, Shared};
+use crate::store::{ConsulStore, Keys};
 use hathi_dcs::kv::watch_cache::differences;
 use hathi_dcs::kv::{UNKNOWN_REVISION, WatchEnd, WatchNotifier};
 use hathi_dcs::{Change, DcsError, Deadline};
@@ -21,68 +21,68 @@ use std::time::Duration;
 const QUERY_WAIT_S: u64 = 10;
 /// Time limit of a query. The server adds up to a sixteenth to the wait, to spread the queries of many
 /// clients.
-const QUERY_LIMIT: Duration = Duration::from_millis(QUERY_WAIT_S * 1_000 * 17 / 16 + 1_500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(QUERY_WAIT_S * 1_000 * 17 / 16 + 1_500);
 /// Time limit of the first read.
-const SETUP_LIMIT: Duration = Duration::from_secs(2);
+const SETUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Shared {
-    pub(crate) async fn follow(&self, wake: &WatchNotifier) -> WatchEnd {
-        let mut served = false;
-        let why = self.follow_keys(wake, &mut served).await.to_string();
-        WatchEnd { served, why }
+impl ConsulStore {
+    pub(crate) async fn run_watch(&self, notifier: &WatchNotifier) -> WatchEnd {
+        let mut was_established = false;
+        let why = self.follow_keys(notifier, &mut was_established).await.to_string();
+        WatchEnd { was_established, why }
     }
 
-    async fn follow_keys(&self, wake: &WatchNotifier, served: &mut bool) -> DcsError {
+    async fn follow_keys(&self, notifier: &WatchNotifier, was_established: &mut bool) -> DcsError {
         let base = format!("{}?recurse=1{}", key_path(&self.key("")), self.agents.flags(false));
-        let mut seen: Option<(u64, Keys)> = None;
-        let mut moved = self.agents.moved();
+        let mut last_read: Option<(u64, Keys)> = None;
+        let mut server_switched = self.agents.server_switched();
         loop {
-            let (path, limit) = match &seen {
-                None => (base.clone(), SETUP_LIMIT),
+            let (path, limit) = match &last_read {
+                None => (base.clone(), SETUP_TIMEOUT),
                 Some((index, _)) => {
-                    (format!("{base}&index={index}&wait={QUERY_WAIT_S}s"), QUERY_LIMIT)
+                    (format!("{base}&index={index}&wait={QUERY_WAIT_S}s"), QUERY_TIMEOUT)
                 }
             };
             let call = ConsulRequest::get(path);
-            let before = self.own_writes.so_far();
-            let asked = tokio::select! {
-                asked = self.agents.once(limit, &call) => asked,
-                _ = moved.changed() => {
+            let before = self.own_writes.write_mark();
+            let result = tokio::select! {
+                result = self.agents.call_once(limit, &call) => result,
+                _ = server_switched.changed() => {
                     return DcsError::unreachable("consul", 0, "the calls went to another agent");
                 }
             };
-            let answer = match asked {
-                Ok(answer) => answer,
+            let response = match result {
+                Ok(response) => response,
                 Err(error) => return error,
             };
-            let keys = match self.keys_in(&answer) {
+            let keys = match self.parse_keys(&response) {
                 Ok(keys) => keys,
                 Err(error) => return error,
             };
             if keys.is_empty()
                 && let Err(error) =
-                    self.may_read(Deadline::in_ms(SETUP_LIMIT.as_millis() as u64)).await
+                    self.check_read_access(Deadline::in_ms(SETUP_TIMEOUT.as_millis() as u64)).await
             {
                 return error;
             }
-            let index = i64::try_from(answer.index).unwrap_or(0);
-            let (woken, went_back) = match &seen {
+            let index = i64::try_from(response.index).unwrap_or(0);
+            let (changes, went_back) = match &last_read {
                 None => (vec![Change::Everything], before.are_missing_at(index)),
-                Some((last, _)) if answer.index < *last => (vec![Change::Everything], true),
+                Some((last, _)) if response.index < *last => (vec![Change::Everything], true),
                 Some((_, old)) => (differences(old, &keys), false),
             };
             if went_back {
                 // The store was restored, or this server lags. A read by the majority tells which.
-                self.own_writes.wrote(UNKNOWN_REVISION);
+                self.own_writes.record_write(UNKNOWN_REVISION);
             }
             self.own_writes.copy.replace(index, keys.clone());
             self.own_writes.copy.mark_usable();
-            *served = true;
-            for change in woken {
-                wake.send(change);
+            *was_established = true;
+            for change in changes {
+                notifier.send(change);
             }
             // With an index of 0 the query would not block at all.
-            seen = Some((answer.index.max(1), keys));
+            last_read = Some((response.index.max(1), keys));
         }
     }
 }

@@ -29,7 +29,7 @@ pub struct BoottimeTimer {
 #[derive(Clone, Debug)]
 pub struct TimerHandle {
     fd: Arc<OwnedFd>,
-    set: Arc<Mutex<Option<Millis>>>,
+    armed_at: Arc<Mutex<Option<Millis>>>,
 }
 
 impl BoottimeTimer {
@@ -40,7 +40,7 @@ impl BoottimeTimer {
     pub fn new() -> io::Result<Self> {
         let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
         let fd = Arc::new(timerfd_create(TimerfdClockId::Boottime, flags)?);
-        let handle = TimerHandle { fd: fd.clone(), set: Arc::default() };
+        let handle = TimerHandle { fd: fd.clone(), armed_at: Arc::default() };
         // SAFETY: the registration owns the descriptor for as long as it lives.
         let fd = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?;
         Ok(Self { fd, handle })
@@ -82,8 +82,8 @@ impl TimerHandle {
     /// # Errors
     /// None that the manual mentions.
     pub fn set(&self, at: Millis) -> io::Result<()> {
-        let mut set = self.set.lock();
-        if *set == Some(at) {
+        let mut armed_at = self.armed_at.lock();
+        if *armed_at == Some(at) {
             return Ok(());
         }
         let value = Timespec {
@@ -93,7 +93,7 @@ impl TimerHandle {
         let once = Timespec { tv_sec: 0, tv_nsec: 0 };
         let when = Itimerspec { it_interval: once, it_value: value };
         timerfd_settime(&self.fd, TimerfdTimerFlags::ABSTIME, &when)?;
-        *set = Some(at);
+        *armed_at = Some(at);
         Ok(())
     }
 }

@@ -43,14 +43,14 @@ pub fn write_ascii<W: ?Sized + io::Write>(writer: &mut W, fragment: &str) -> io:
 
 /// Serializes a value to the bytes that Patroni stores in the DCS.
 pub fn compact<T: Serialize + ?Sized>(value: &T) -> String {
-    written(value, AsciiFormatter)
+    to_string_with(value, AsciiFormatter)
 }
 
 /// Serializes a value with this formatter. A value that JSON cannot express (a map whose keys are
 /// no text) gives the empty string; hathi has no such value.
-pub fn written<T: Serialize + ?Sized>(value: &T, manner: impl Formatter) -> String {
+pub fn to_string_with<T: Serialize + ?Sized>(value: &T, formatter: impl Formatter) -> String {
     let mut bytes = Vec::with_capacity(256);
-    let mut serializer = Serializer::with_formatter(&mut bytes, manner);
+    let mut serializer = Serializer::with_formatter(&mut bytes, formatter);
     match value.serialize(&mut serializer) {
         Ok(()) => String::from_utf8(bytes).unwrap_or_default(),
         Err(_) => String::new(),

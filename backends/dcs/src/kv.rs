@@ -15,7 +15,7 @@ mod watch_task;
 
 pub use crate::kv::hedge::{MAX_ATTEMPTS, hedged};
 pub use crate::kv::kv_dcs::KvDcs;
-pub use crate::kv::own_writes::{OwnWrites, UNKNOWN_REVISION, WritesSoFar};
+pub use crate::kv::own_writes::{OwnWrites, UNKNOWN_REVISION, WriteMark};
 pub use crate::kv::retry_backoff::RetryBackoff;
 pub use crate::kv::store_lease::StoreLease;
 pub use crate::kv::watch_task::{WatchEnd, WatchNotifier};
@@ -103,5 +103,5 @@ pub trait KvStore: LeaderKey + Records {
     /// Reads all keys into the copy, follows the DCS from there, and reports each change. Ends with
     /// the first error. It need not report what it missed: the caller then discards the copy and
     /// starts a new watch.
-    async fn watch_once(&self, wake: &WatchNotifier) -> WatchEnd;
+    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd;
 }

@@ -33,12 +33,12 @@ pub trait DcsMiddleware: Send + std::marker::Sync + 'static {
 }
 
 /// Wraps this backend in the middleware.
-pub fn with(around: impl DcsMiddleware, store: Arc<dyn Dcs>) -> Arc<dyn Dcs> {
-    Arc::new(WithMiddleware { around, store })
+pub fn with(middleware: impl DcsMiddleware, store: Arc<dyn Dcs>) -> Arc<dyn Dcs> {
+    Arc::new(WithMiddleware { middleware, store })
 }
 
 struct WithMiddleware<A> {
-    around: A,
+    middleware: A,
     store: Arc<dyn Dcs>,
 }
 
@@ -65,35 +65,35 @@ impl<A: DcsMiddleware> Dcs for WithMiddleware<A> {
             Freshness::Latest => "load",
             Freshness::Watched => "load watched",
         };
-        self.around.call(what, by, self.store.load(freshness, by)).await
+        self.middleware.call(what, by, self.store.load(freshness, by)).await
     }
 
     async fn acquire_leader(&self, by: Deadline) -> Result<(), DcsError> {
-        self.around.verdict("acquire leader", by, self.store.acquire_leader(by)).await
+        self.middleware.verdict("acquire leader", by, self.store.acquire_leader(by)).await
     }
 
     async fn take_leader(&self, by: Deadline) -> Result<(), DcsError> {
-        self.around.verdict("take leader", by, self.store.take_leader(by)).await
+        self.middleware.verdict("take leader", by, self.store.take_leader(by)).await
     }
 
     async fn renew_leader(&self, by: Deadline) -> Result<(), DcsError> {
-        self.around.verdict("renew leader", by, self.store.renew_leader(by)).await
+        self.middleware.verdict("renew leader", by, self.store.renew_leader(by)).await
     }
 
     async fn release_leader(&self, status: Option<&Status>, by: Deadline) -> Result<(), DcsError> {
-        self.around.verdict("release leader", by, self.store.release_leader(status, by)).await
+        self.middleware.verdict("release leader", by, self.store.release_leader(status, by)).await
     }
 
     async fn write_member(&self, data: &MemberData, by: Deadline) -> Result<(), DcsError> {
-        self.around.call("write member", by, self.store.write_member(data, by)).await
+        self.middleware.call("write member", by, self.store.write_member(data, by)).await
     }
 
     async fn write_status(&self, status: &Status, by: Deadline) -> Result<(), DcsError> {
-        self.around.call("write status", by, self.store.write_status(status, by)).await
+        self.middleware.call("write status", by, self.store.write_status(status, by)).await
     }
 
     async fn write_failsafe(&self, failsafe: &Failsafe, by: Deadline) -> Result<(), DcsError> {
-        self.around.call("write failsafe", by, self.store.write_failsafe(failsafe, by)).await
+        self.middleware.call("write failsafe", by, self.store.write_failsafe(failsafe, by)).await
     }
 
     async fn write_initialize(
@@ -103,11 +103,11 @@ impl<A: DcsMiddleware> Dcs for WithMiddleware<A> {
         by: Deadline,
     ) -> Result<(), DcsError> {
         let work = self.store.write_initialize(value, expect, by);
-        self.around.call("write initialize", by, work).await
+        self.middleware.call("write initialize", by, work).await
     }
 
     async fn delete_initialize(&self, by: Deadline) -> Result<(), DcsError> {
-        self.around.call("delete initialize", by, self.store.delete_initialize(by)).await
+        self.middleware.call("delete initialize", by, self.store.delete_initialize(by)).await
     }
 
     async fn write_config(
@@ -116,7 +116,7 @@ impl<A: DcsMiddleware> Dcs for WithMiddleware<A> {
         expect: Expect,
         by: Deadline,
     ) -> Result<Version, DcsError> {
-        self.around.call("write config", by, self.store.write_config(config, expect, by)).await
+        self.middleware.call("write config", by, self.store.write_config(config, expect, by)).await
     }
 
     async fn write_failover(
@@ -126,7 +126,7 @@ impl<A: DcsMiddleware> Dcs for WithMiddleware<A> {
         by: Deadline,
     ) -> Result<Version, DcsError> {
         let work = self.store.write_failover(failover, expect, by);
-        self.around.call("write failover", by, work).await
+        self.middleware.call("write failover", by, work).await
     }
 
     async fn write_sync(
@@ -135,19 +135,19 @@ impl<A: DcsMiddleware> Dcs for WithMiddleware<A> {
         expect: Expect,
         by: Deadline,
     ) -> Result<Version, DcsError> {
-        self.around.call("write sync", by, self.store.write_sync(sync, expect, by)).await
+        self.middleware.call("write sync", by, self.store.write_sync(sync, expect, by)).await
     }
 
     async fn delete_sync(&self, expect: Expect, by: Deadline) -> Result<(), DcsError> {
-        self.around.call("delete sync", by, self.store.delete_sync(expect, by)).await
+        self.middleware.call("delete sync", by, self.store.delete_sync(expect, by)).await
     }
 
     async fn write_history(&self, history: &History, by: Deadline) -> Result<(), DcsError> {
-        self.around.call("write history", by, self.store.write_history(history, by)).await
+        self.middleware.call("write history", by, self.store.write_history(history, by)).await
     }
 
     async fn delete_cluster(&self, by: Deadline) -> Result<(), DcsError> {
-        self.around.call("delete cluster", by, self.store.delete_cluster(by)).await
+        self.middleware.call("delete cluster", by, self.store.delete_cluster(by)).await
     }
 
     fn watch(&self) -> BoxStream<'static, Change> {

@@ -31,7 +31,7 @@ pub fn read(text: &str) -> ParsedTimestamp {
 
 /// Formats a timestamp as the status document shows it: `YYYY-MM-DD HH:MM:SS[.ffffff]±HH:MM`.
 /// Unreadable text is returned unchanged. (REST-005)
-pub fn shown(text: &str) -> String {
+pub fn format_for_status(text: &str) -> String {
     match read(text) {
         ParsedTimestamp::At(at) if at.nanosecond() / 1000 == 0 => {
             at.format("%Y-%m-%d %H:%M:%S%:z").to_string()
@@ -143,7 +143,7 @@ mod tests {
             ("2026-11-23 20:35:41.444611+00:00", "2026-11-23 20:35:41.444611+00:00"),
             ("infinity", "infinity"),
         ] {
-            assert_eq!(shown(postgres), shown_as);
+            assert_eq!(format_for_status(postgres), shown_as);
         }
         assert_eq!(epoch("2026-11-23 20:35:41.444611+00"), Some((1_795_466_141, 444_611)));
     }
@@ -181,7 +181,7 @@ mod tests {
 
         #[test]
         fn nearly_right_does_not_panic(text in "[0-9]{1,6}-[0-9]{1,3}-[0-9]{1,3}[T ][0-9:.]{0,20}[-+Z][0-9:]{0,12}") {
-            let _ = shown(&text);
+            let _ = format_for_status(&text);
         }
     }
 }

@@ -129,8 +129,8 @@ impl ViewBuilder {
             }
             "config" => {
                 view.config = parse_config(value).map(|value| Stored { value, version });
-                let says_nothing = matches!(value.trim(), "" | "null");
-                let unreadable = view.config.is_none() && !says_nothing;
+                let is_empty = matches!(value.trim(), "" | "null");
+                let unreadable = view.config.is_none() && !is_empty;
                 view.unreadable_config = unreadable.then_some(version);
             }
             "leader" => view.leader = Some(Leader { name: MemberName::from(value), version }),

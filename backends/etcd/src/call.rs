@@ -1,8 +1,8 @@
 //! Sends one request to as many servers as it takes, under one deadline. (DCS-030 … DCS-036, DCS-070,
 //! DCS-072, DCS-301, DCS-302)
 
-use crate::endpoints::{ConnectError, Endpoint, Endpoints, HeldClient};
-use crate::error::{ErrorKind, classify, never_sent, whole_text};
+use crate::endpoints::{ConnectError, Endpoint, EndpointClient, Endpoints};
+use crate::error::{ErrorKind, classify, describe_error, never_sent};
 use etcd_client::{
     Client, DeleteResponse, GetResponse, LeaseGrantResponse, MemberListResponse, PutResponse,
     ResponseHeader, TxnResponse,
@@ -35,8 +35,8 @@ pub(crate) trait HasHeader {
 }
 
 macro_rules! has_header {
-    ($($answer:ty),+) => {
-        $(impl HasHeader for $answer {
+    ($($response:ty),+) => {
+        $(impl HasHeader for $response {
             fn header(&self) -> Option<&ResponseHeader> {
                 self.header()
             }
@@ -65,50 +65,53 @@ impl HasHeader for KeepAliveResponse {
 impl Endpoints {
     /// Sends a request to this endpoint and the next ones, until one answers or the deadline has passed.
     ///
-    /// Sending `ask` twice must do no harm. If [`EtcdResponse::repeated`] is set, the caller must consider
+    /// Sending `request` twice must do no harm. If [`EtcdResponse::repeated`] is set, the caller must consider
     /// that an earlier attempt may have been applied.
     pub async fn call<T, A, F>(
         self: &Arc<Self>,
         by: Deadline,
-        ask: A,
+        request: A,
     ) -> Result<EtcdResponse<T>, CallError>
     where
         T: HasHeader,
         A: Fn(Client) -> F,
         F: Future<Output = Result<T, etcd_client::Error>>,
     {
-        let began = boottime();
+        let started_at = boottime();
         let budget = by.left();
-        let mut pauses = RetryBackoff::default();
+        let mut backoff = RetryBackoff::default();
         let mut failures = 0;
         let mut logins = 0;
         let mut repeated = false;
         let mut why = String::from("the deadline had passed");
-        let mut named = self.begin(by).await;
+        let mut dns_result = self.resolve_servers_if_due(by).await;
         loop {
             let Some((endpoint, count)) = self.current() else {
-                let Err(dns_error) = named else {
+                let Err(dns_error) = dns_result else {
                     let why = "no endpoints are configured".into();
                     let store = "etcd".into();
                     return Err(CallError::Failed(DcsError::NotRetriable { store, why }));
                 };
-                match pauses.next(by, None) {
+                match backoff.next(by, None) {
                     Some(wait) => tokio::time::sleep(wait).await,
                     None => {
-                        let tried_ms = boottime().since(began);
+                        let tried_ms = boottime().since(started_at);
                         let error = DcsError::unreachable("etcd", tried_ms, dns_error);
                         return Err(CallError::Failed(error));
                     }
                 }
-                named = self.begin(by).await;
+                dns_result = self.resolve_servers_if_due(by).await;
                 continue;
             };
             if by.left().is_zero() {
-                return Err(unreachable(&endpoint, began, &with_dns_error(&why, &named)));
+                return Err(unreachable(&endpoint, started_at, &with_dns_error(&why, &dns_result)));
             }
-            let mut sent = None;
+            let mut sent_on = None;
             let share = attempt_time(budget, count);
-            let kind = match self.limited_attempt(&endpoint, &ask, &mut sent, share, by).await {
+            let kind = match self
+                .limited_attempt(&endpoint, &request, &mut sent_on, share, by)
+                .await
+            {
                 Ok(Ok(value)) => {
                     if !self.is_stale(value.header()) {
                         self.discover_if_due();
@@ -123,65 +126,65 @@ impl Endpoints {
                     return Err(CallError::Failed(DcsError::NotRetriable { store, why: text }));
                 }
                 Ok(Err(ConnectError::Etcd(error))) => {
-                    why = whole_text(&error);
+                    why = describe_error(&error);
                     let kind = classify(&error);
-                    if sent.is_some() && kind == ErrorKind::OtherEndpoint && !never_sent(&why) {
+                    if sent_on.is_some() && kind == ErrorKind::OtherEndpoint && !never_sent(&why) {
                         repeated = true;
                     }
                     kind
                 }
                 Err(_elapsed) => {
                     why = "no answer".to_owned();
-                    repeated |= sent.is_some();
+                    repeated |= sent_on.is_some();
                     ErrorKind::OtherEndpoint
                 }
             };
             tracing::debug!(endpoint = endpoint.url, %why, ?kind, "etcd gave no answer");
             match kind {
                 ErrorKind::OtherEndpoint => {
-                    self.give_up(&endpoint);
+                    self.switch_from(&endpoint);
                     failures += 1;
                     // An error of DNS in this call is reported when the call fails.
-                    named = self.begin(by).await.and(named);
+                    dns_result = self.resolve_servers_if_due(by).await.and(dns_result);
                     if failures < count {
                         continue;
                     }
                     if failures == count {
-                        self.back_to_configured();
+                        self.reset_to_configured();
                     }
                 }
                 ErrorKind::Later => {}
                 ErrorKind::Login if logins < 2 => {
                     logins += 1;
-                    match sent {
+                    match sent_on {
                         // All users of this connection get the new token.
-                        Some(held) if held.logged_in && logins == 1 => {
-                            match timeout(by.left(), held.client.refresh_token()).await {
+                        Some(connected) if connected.logged_in && logins == 1 => {
+                            match timeout(by.left(), connected.client.refresh_token()).await {
                                 Ok(Err(error)) if classify(&error) == ErrorKind::Refused => {
-                                    return Err(refused(&endpoint, whole_text(&error)));
+                                    return Err(refused(&endpoint, describe_error(&error)));
                                 }
                                 Ok(_) => {}
                                 // Only the login of a new connection outlasts its call.
-                                Err(_elapsed) => self.give_up(&endpoint),
+                                Err(_elapsed) => self.switch_from(&endpoint),
                             }
                         }
                         Some(_) | None => {
-                            endpoint.forget();
+                            endpoint.drop_connection();
                         }
                     }
                     continue;
                 }
                 ErrorKind::NoLogin if logins < 2 => {
                     logins += 1;
-                    endpoint.forget();
+                    endpoint.drop_connection();
                     continue;
                 }
                 ErrorKind::Login | ErrorKind::NoLogin | ErrorKind::Refused => {
-                    endpoint.forget();
+                    endpoint.drop_connection();
                     return Err(refused(&endpoint, why));
                 }
                 ErrorKind::LeaseGone => return Err(CallError::LeaseGone),
-                ErrorKind::Permanent => return Err(unreachable(&endpoint, began, &why)),
+                ErrorKind::Permanent => return Err(unreachable(&endpoint, started_at, &why)),
                 ErrorKind::NoSpace => {
                     let why = "it is over its quota and has the alarm NOSPACE: run etcdctl compact, defrag, and \
                                alarm disarm";
@@ -193,9 +196,15 @@ impl Endpoints {
                     return Err(CallError::Failed(DcsError::NotRetriable { store, why }));
                 }
             }
-            match pauses.next(by, None) {
+            match backoff.next(by, None) {
                 Some(wait) => tokio::time::sleep(wait).await,
-                None => return Err(unreachable(&endpoint, began, &with_dns_error(&why, &named))),
+                None => {
+                    return Err(unreachable(
+                        &endpoint,
+                        started_at,
+                        &with_dns_error(&why, &dns_result),
+                    ));
+                }
             }
         }
     }
@@ -205,63 +214,64 @@ impl Endpoints {
     pub async fn hedged<T, A, F>(
         self: &Arc<Self>,
         by: Deadline,
-        ask: A,
+        request: A,
     ) -> Result<EtcdResponse<T>, CallError>
     where
         T: HasHeader,
         A: Fn(Client) -> F,
         F: Future<Output = Result<T, etcd_client::Error>>,
     {
-        let began = boottime();
+        let started_at = boottime();
         // Without any known server, the `call` below reports the error.
-        let _ = self.begin(by).await;
+        let _ = self.resolve_servers_if_due(by).await;
         let endpoints = self.in_order(MAX_ATTEMPTS);
         let why = Mutex::new("no answer".to_owned());
-        let settled = hedged(by, |number| {
-            let (endpoint, ask, why) = (endpoints.get(number), &ask, &why);
+        let outcome = hedged(by, |number| {
+            let (endpoint, request, why) = (endpoints.get(number), &request, &why);
             let earlier = endpoints.iter().take(number);
-            let again =
-                endpoint.is_some_and(|this| earlier.clone().any(|one| Arc::ptr_eq(one, this)));
+            let is_same_endpoint =
+                endpoint.is_some_and(|this| earlier.clone().any(|other| Arc::ptr_eq(other, this)));
             async move {
                 let endpoint = endpoint?;
                 // The same endpoint as before: use another connection. If a login hangs there, this attempt must not
                 // wait for it, so it gets a connection of its own.
-                let own =
-                    (again && !endpoint.forget()).then(|| Endpoint::new(endpoint.url.clone()));
-                let answer = self.attempt(own.as_ref().unwrap_or(endpoint), ask).await;
-                self.verdict(endpoint, answer, why)
+                let fresh_endpoint = (is_same_endpoint && !endpoint.drop_connection())
+                    .then(|| Endpoint::new(endpoint.url.clone()));
+                let response =
+                    self.attempt(fresh_endpoint.as_ref().unwrap_or(endpoint), request).await;
+                self.attempt_result(endpoint, response, why)
             }
         });
-        match (settled.await, endpoints.first()) {
-            (Some((number, settled)), _) => {
+        match (outcome.await, endpoints.first()) {
+            (Some((number, outcome)), _) => {
                 if let Some(endpoint) = endpoints.get(number) {
                     self.prefer(endpoint);
                 }
                 self.discover_if_due();
-                settled.map(|value| EtcdResponse { value, repeated: number > 0 })
+                outcome.map(|value| EtcdResponse { value, repeated: number > 0 })
             }
             (None, Some(endpoint)) if by.left().is_zero() => {
-                Err(unreachable(endpoint, began, &why.into_inner()))
+                Err(unreachable(endpoint, started_at, &why.into_inner()))
             }
             // `call` handles these errors: it sends the request again and meets them again.
             (None, _) => {
-                let answer = self.call(by, &ask).await?;
-                Ok(EtcdResponse { repeated: true, ..answer })
+                let response = self.call(by, &request).await?;
+                Ok(EtcdResponse { repeated: true, ..response })
             }
         }
     }
 
     /// The result of the whole call, if this attempt determines it.
-    fn verdict<T: HasHeader>(
+    fn attempt_result<T: HasHeader>(
         &self,
         endpoint: &Arc<Endpoint>,
-        answer: Result<T, ConnectError>,
+        response: Result<T, ConnectError>,
         why: &Mutex<String>,
     ) -> Option<Result<T, CallError>> {
-        let (kind, text) = match &answer {
-            Ok(value) if !self.is_stale(value.header()) => return answer.ok().map(Ok),
+        let (kind, text) = match &response {
+            Ok(value) if !self.is_stale(value.header()) => return response.ok().map(Ok),
             Ok(_) => (ErrorKind::OtherEndpoint, "it missed an election".to_owned()),
-            Err(ConnectError::Etcd(error)) => (classify(error), whole_text(error)),
+            Err(ConnectError::Etcd(error)) => (classify(error), describe_error(error)),
             Err(ConnectError::Config(text)) => (ErrorKind::Wrong, text.clone()),
         };
         tracing::debug!(endpoint = endpoint.url, why = text, ?kind, "etcd gave no answer");
@@ -269,7 +279,7 @@ impl Endpoints {
         match kind {
             ErrorKind::LeaseGone => Some(Err(CallError::LeaseGone)),
             ErrorKind::OtherEndpoint => {
-                self.give_up(endpoint);
+                self.switch_from(endpoint);
                 None
             }
             ErrorKind::Later
@@ -283,13 +293,13 @@ impl Endpoints {
     }
 
     /// Like [`Endpoints::attempt`], with `share` as the time limit for the connection, and again for the answer: a
-    /// connection is given up if there is no answer, and a slow login would leave too little time for one. `sent`
+    /// connection is given up if there is no answer, and a slow login would leave too little time for one. `sent_on`
     /// becomes the client that sent the request, once there is a connection.
     async fn limited_attempt<T, A, F>(
         &self,
         endpoint: &Arc<Endpoint>,
-        ask: &A,
-        sent: &mut Option<HeldClient>,
+        request: &A,
+        sent_on: &mut Option<EndpointClient>,
         share: Duration,
         by: Deadline,
     ) -> Result<Result<T, ConnectError>, Elapsed>
@@ -297,24 +307,28 @@ impl Endpoints {
         A: Fn(Client) -> F,
         F: Future<Output = Result<T, etcd_client::Error>>,
     {
-        let held = match timeout(share.min(by.left()), self.client_of(endpoint)).await? {
-            Ok(held) => held,
+        let connected = match timeout(share.min(by.left()), self.client_of(endpoint)).await? {
+            Ok(connected) => connected,
             Err(error) => return Ok(Err(error)),
         };
-        let asked = ask(held.client.clone());
-        *sent = Some(held);
-        let answer = timeout(share.min(by.left()), asked).await?;
-        Ok(answer.map_err(ConnectError::Etcd))
+        let pending = request(connected.client.clone());
+        *sent_on = Some(connected);
+        let response = timeout(share.min(by.left()), pending).await?;
+        Ok(response.map_err(ConnectError::Etcd))
     }
 
     /// Sends one request to one server.
-    async fn attempt<T, A, F>(&self, endpoint: &Arc<Endpoint>, ask: &A) -> Result<T, ConnectError>
+    async fn attempt<T, A, F>(
+        &self,
+        endpoint: &Arc<Endpoint>,
+        request: &A,
+    ) -> Result<T, ConnectError>
     where
         A: Fn(Client) -> F,
         F: Future<Output = Result<T, etcd_client::Error>>,
     {
-        let held = self.client_of(endpoint).await?;
-        ask(held.client).await.map_err(ConnectError::Etcd)
+        let connected = self.client_of(endpoint).await?;
+        request(connected.client).await.map_err(ConnectError::Etcd)
     }
 }
 
@@ -330,15 +344,15 @@ fn attempt_time(budget: Duration, endpoints: usize) -> Duration {
 }
 
 /// The last server's error, and that of DNS if there was one.
-fn with_dns_error(why: &str, named: &Result<(), String>) -> String {
-    match named {
+fn with_dns_error(why: &str, dns_result: &Result<(), String>) -> String {
+    match dns_result {
         Ok(()) => why.to_owned(),
         Err(dns_error) => format!("{why}; {dns_error}"),
     }
 }
 
-fn unreachable(endpoint: &Endpoint, began: Millis, why: &str) -> CallError {
-    let tried_ms = boottime().since(began);
+fn unreachable(endpoint: &Endpoint, started_at: Millis, why: &str) -> CallError {
+    let tried_ms = boottime().since(started_at);
     CallError::Failed(DcsError::unreachable(endpoint.url.clone(), tried_ms, why))
 }
 

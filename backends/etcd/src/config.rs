@@ -6,11 +6,11 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-pub(crate) const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between pings. Only a watch waits on an idle connection. etcd treats pings more frequent than one
 /// in 5 s as abuse and closes the connection. (DCS-074)
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(6);
-pub(crate) const PING_LIMIT: Duration = Duration::from_secs(3);
+pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The section `etcd3`, resolved. (CFG-300 … CFG-307)
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,8 +90,8 @@ impl EtcdConfig {
     /// Client options for one endpoint. [`crate::tls`] adds those for https.
     pub(crate) fn options(&self, login: bool) -> ConnectOptions {
         let options = ConnectOptions::new()
-            .with_connect_timeout(CONNECT_LIMIT)
-            .with_keep_alive(PING_INTERVAL, PING_LIMIT)
+            .with_connect_timeout(CONNECT_TIMEOUT)
+            .with_keep_alive(PING_INTERVAL, PING_TIMEOUT)
             .with_require_leader(true);
         match self.user().filter(|_| login) {
             Some((name, password)) => options.with_user(name, password),

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Time limit for a name server. An attempt to connect lasts a second or more.
-const QUERY_LIMIT: Duration = Duration::from_millis(500);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 type ResolvedAddresses = std::io::Result<Vec<SocketAddr>>;
 
@@ -25,40 +25,40 @@ struct CachedName {
 }
 
 pub(crate) struct DnsCache {
-    known: Mutex<HashMap<String, CachedName>>,
+    entries: Mutex<HashMap<String, CachedName>>,
     lookup: fn(String) -> BoxFuture<'static, ResolvedAddresses>,
 }
 
-fn ask_system(name: String) -> BoxFuture<'static, ResolvedAddresses> {
+fn system_lookup(name: String) -> BoxFuture<'static, ResolvedAddresses> {
     async move { Ok(tokio::net::lookup_host(name).await?.collect()) }.boxed()
 }
 
 /// `host:port` of a URL, unless the host is an address already.
-fn name_in(url: &str) -> Option<&str> {
-    let (_, place) = url.split_once("://")?;
-    let (host, _) = place.rsplit_once(':')?;
+fn authority_to_resolve(url: &str) -> Option<&str> {
+    let (_, authority) = url.split_once("://")?;
+    let (host, _) = authority.rsplit_once(':')?;
     let literal = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().is_ok();
-    (!literal).then_some(place)
+    (!literal).then_some(authority)
 }
 
 impl DnsCache {
     pub fn new() -> Self {
-        Self::by(ask_system)
+        Self::with_lookup(system_lookup)
     }
 
-    pub fn by(lookup: fn(String) -> BoxFuture<'static, ResolvedAddresses>) -> Self {
-        Self { known: Mutex::default(), lookup }
+    pub fn with_lookup(lookup: fn(String) -> BoxFuture<'static, ResolvedAddresses>) -> Self {
+        Self { entries: Mutex::default(), lookup }
     }
 
-    fn known(&self) -> MutexGuard<'_, HashMap<String, CachedName>> {
-        self.known.lock()
+    fn entries(&self) -> MutexGuard<'_, HashMap<String, CachedName>> {
+        self.entries.lock()
     }
 
     /// Resolves a name and keeps its addresses. False if the name has none now.
-    async fn learn(&self, name: &str) -> bool {
-        match timeout(QUERY_LIMIT, (self.lookup)(name.to_owned())).await {
+    async fn resolve_and_cache(&self, name: &str) -> bool {
+        match timeout(QUERY_TIMEOUT, (self.lookup)(name.to_owned())).await {
             Ok(Ok(addresses)) if !addresses.is_empty() => {
-                self.known().entry(name.to_owned()).or_default().addresses = addresses;
+                self.entries().entry(name.to_owned()).or_default().addresses = addresses;
                 true
             }
             Ok(_) | Err(_) => false,
@@ -67,12 +67,12 @@ impl DnsCache {
 
     /// Returns the address to connect to instead of the name; `None` as long as names can be resolved.
     pub async fn cached_address(&self, url: &str) -> Option<SocketAddr> {
-        let name = name_in(url)?;
-        if self.learn(name).await {
+        let name = authority_to_resolve(url)?;
+        if self.resolve_and_cache(name).await {
             return None;
         }
-        let mut known = self.known();
-        let CachedName { addresses, uses } = known.get_mut(name)?;
+        let mut entries = self.entries();
+        let CachedName { addresses, uses } = entries.get_mut(name)?;
         let address = addresses.get(*uses % addresses.len().max(1)).copied()?;
         *uses += 1;
         tracing::warn!(
@@ -83,9 +83,9 @@ impl DnsCache {
 
     /// Resolves the names in these URLs again, and forgets all other names.
     pub async fn renew(&self, urls: &[String]) {
-        let names: Vec<&str> = urls.iter().filter_map(|url| name_in(url)).collect();
-        self.known().retain(|name, _| names.contains(&name.as_str()));
-        futures::future::join_all(names.iter().map(|name| self.learn(name))).await;
+        let names: Vec<&str> = urls.iter().filter_map(|url| authority_to_resolve(url)).collect();
+        self.entries().retain(|name, _| names.contains(&name.as_str()));
+        futures::future::join_all(names.iter().map(|name| self.resolve_and_cache(name))).await;
     }
 }
 
@@ -110,7 +110,7 @@ mod tests {
     /// turn.
     #[tokio::test]
     async fn a_name_is_remembered() {
-        let names = DnsCache::by(asked);
+        let names = DnsCache::with_lookup(asked);
         let url = "https://etcd.example:2379".to_owned();
         names.renew(&[url.clone(), "http://10.0.0.9:1".into(), "http://[::1]:2".into()]).await;
         assert_eq!(names.cached_address(&url).await, None, "the system resolves it");

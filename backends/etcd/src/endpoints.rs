@@ -10,7 +10,7 @@ mod discovery;
 
 use crate::EtcdConfig;
 use crate::dns_cache::DnsCache;
-use crate::error::{ErrorKind, classify, whole_text};
+use crate::error::{ErrorKind, classify, describe_error};
 use crate::tls;
 use etcd_client::{Client, ResponseHeader};
 use hathi_dcs::{Deadline, Millis, boottime};
@@ -23,16 +23,16 @@ use tokio::time::timeout;
 
 /// Time limit for a login. It may last longer than an attempt: etcd makes the check of a password expensive on
 /// purpose, and a busy server needs seconds for it.
-const LOGIN_LIMIT: Duration = Duration::from_secs(10);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct Endpoint {
     pub url: String,
     /// Locked while the client is created.
-    client: Arc<tokio::sync::Mutex<Option<HeldClient>>>,
+    client: Arc<tokio::sync::Mutex<Option<EndpointClient>>>,
 }
 
 #[derive(Clone)]
-pub(crate) struct HeldClient {
+pub(crate) struct EndpointClient {
     pub client: Client,
     pub logged_in: bool,
 }
@@ -57,20 +57,20 @@ impl Endpoint {
         self: &Arc<Self>,
         config: &EtcdConfig,
         names: &DnsCache,
-    ) -> Result<HeldClient, ConnectError> {
+    ) -> Result<EndpointClient, ConnectError> {
         let mut slot = self.client.clone().lock_owned().await;
-        if let Some(held) = &*slot {
-            return Ok(held.clone());
+        if let Some(connected) = &*slot {
+            return Ok(connected.clone());
         }
         let cached_address = names.cached_address(&self.url).await;
         let (endpoint, config) = (self.clone(), config.clone());
         let login = tokio::spawn(async move {
-            let made = timeout(LOGIN_LIMIT, endpoint.log_in(&config, cached_address)).await;
-            let made = made.unwrap_or_else(|late| Err(without_answer(late.into())));
-            *slot = made.as_ref().ok().cloned();
-            made
+            let connection = timeout(LOGIN_TIMEOUT, endpoint.log_in(&config, cached_address)).await;
+            let connection = connection.unwrap_or_else(|elapsed| Err(io_error(elapsed.into())));
+            *slot = connection.as_ref().ok().cloned();
+            connection
         });
-        login.await.unwrap_or_else(|why| Err(without_answer(why.into())))
+        login.await.unwrap_or_else(|why| Err(io_error(why.into())))
     }
 
     /// Creates a client, and logs in if a user is configured.
@@ -78,19 +78,19 @@ impl Endpoint {
         &self,
         config: &EtcdConfig,
         cached_address: Option<SocketAddr>,
-    ) -> Result<HeldClient, ConnectError> {
+    ) -> Result<EndpointClient, ConnectError> {
         let mut logged_in = config.user().is_some();
-        let mut made = self.connect(config, logged_in, cached_address).await;
-        if let Err(ConnectError::Etcd(error)) = &made
+        let mut connection = self.connect(config, logged_in, cached_address).await;
+        if let Err(ConnectError::Etcd(error)) = &connection
             && logged_in
             && classify(error) == ErrorKind::NoLogin
         {
             // Authentication is (still) off. Patroni connects without a login, too. Once authentication is
             // switched on, the first refused request leads back here.
             logged_in = false;
-            made = self.connect(config, false, cached_address).await;
+            connection = self.connect(config, false, cached_address).await;
         }
-        Ok(HeldClient { client: made?, logged_in })
+        Ok(EndpointClient { client: connection?, logged_in })
     }
 
     /// Connects to the addresses of the URL's name, or to `cached_address`. The certificate must match the name in
@@ -114,12 +114,12 @@ impl Endpoint {
 
     /// Makes the next call create a new connection. False if one is being created already: that call would wait for
     /// it.
-    pub fn forget(&self) -> bool {
+    pub fn drop_connection(&self) -> bool {
         self.client.try_lock().map(|mut slot| *slot = None).is_ok()
     }
 }
 
-fn without_answer(why: std::io::Error) -> ConnectError {
+fn io_error(why: std::io::Error) -> ConnectError {
     ConnectError::Etcd(etcd_client::Error::IoError(why))
 }
 
@@ -129,7 +129,7 @@ struct EndpointsState {
     /// The URLs with which the list began. They always stay in it.
     base: Vec<String>,
     /// Number of times that the current endpoint was given up since a server answered. (DCS-073)
-    given_up: usize,
+    failures_in_a_row: usize,
     /// The error of DNS, if it named no server when it was asked last.
     dns_error: Option<String>,
     /// The cluster's ID, and the highest term that was seen in it. (DCS-078)
@@ -144,21 +144,21 @@ pub(crate) struct Endpoints {
     names: DnsCache,
     spread: usize,
     /// Held by the one call that asks DNS for the servers. Other calls wait for it.
-    asking: tokio::sync::Mutex<()>,
+    dns_lock: tokio::sync::Mutex<()>,
     /// Shortest time between two reads of the list of members, milliseconds. (DCS-081)
     discover_every_ms: u64,
     state: Mutex<EndpointsState>,
     /// Counts the changes of the current endpoint, so that the watch can follow.
-    moved: watch::Sender<u64>,
+    server_switched: watch::Sender<u64>,
 }
 
 impl Endpoints {
     /// `spread` differs between members, so that they do not all begin with the same endpoint.
     pub fn new(config: EtcdConfig, spread: usize, discover_every_ms: u64) -> Arc<Self> {
-        Self::by_names(config, spread, discover_every_ms, DnsCache::new())
+        Self::with_dns_cache(config, spread, discover_every_ms, DnsCache::new())
     }
 
-    fn by_names(
+    fn with_dns_cache(
         config: EtcdConfig,
         spread: usize,
         discover_every_ms: u64,
@@ -172,19 +172,19 @@ impl Endpoints {
             config,
             names,
             spread,
-            asking: tokio::sync::Mutex::new(()),
+            dns_lock: tokio::sync::Mutex::new(()),
             discover_every_ms,
             state: Mutex::new(EndpointsState {
                 list,
                 current,
                 base,
-                given_up: 0,
+                failures_in_a_row: 0,
                 dns_error: None,
                 cluster: None,
                 discovered: None,
                 discovering: false,
             }),
-            moved: watch::Sender::new(0),
+            server_switched: watch::Sender::new(0),
         })
     }
 
@@ -193,12 +193,15 @@ impl Endpoints {
     }
 
     /// Receiver whose `changed()` returns when the current endpoint or its connection changes.
-    pub fn moves(&self) -> watch::Receiver<u64> {
-        self.moved.subscribe()
+    pub fn subscribe_to_switches(&self) -> watch::Receiver<u64> {
+        self.server_switched.subscribe()
     }
 
     /// Returns the connection to this server, creating it if there is none.
-    pub async fn client_of(&self, endpoint: &Arc<Endpoint>) -> Result<HeldClient, ConnectError> {
+    pub async fn client_of(
+        &self,
+        endpoint: &Arc<Endpoint>,
+    ) -> Result<EndpointClient, ConnectError> {
         endpoint.client(&self.config, &self.names).await
     }
 
@@ -216,28 +219,28 @@ impl Endpoints {
     /// Makes this endpoint the current one, because it answered when the current one may not have.
     pub fn prefer(&self, endpoint: &Arc<Endpoint>) {
         let mut state = self.state();
-        let place = state.list.iter().position(|one| Arc::ptr_eq(one, endpoint));
-        if let Some(place) = place
-            && place != state.current
+        let position = state.list.iter().position(|other| Arc::ptr_eq(other, endpoint));
+        if let Some(position) = position
+            && position != state.current
         {
-            state.current = place;
+            state.current = position;
             drop(state);
-            self.moved.send_modify(|count| *count += 1);
+            self.server_switched.send_modify(|count| *count += 1);
         }
     }
 
     /// Moves on to the next endpoint with a new connection (to the same endpoint if there is no other),
     /// unless another call has moved on already. The watch follows: its data must come over the connection
     /// that carries the renewals, or a frozen watch would confirm a lock that is gone.
-    pub fn give_up(&self, endpoint: &Arc<Endpoint>) {
-        endpoint.forget();
+    pub fn switch_from(&self, endpoint: &Arc<Endpoint>) {
+        endpoint.drop_connection();
         let mut state = self.state();
-        if state.list.get(state.current).is_some_and(|now| Arc::ptr_eq(now, endpoint)) {
+        if state.list.get(state.current).is_some_and(|current| Arc::ptr_eq(current, endpoint)) {
             state.current = (state.current + 1) % state.list.len();
-            state.given_up = state.given_up.saturating_add(1);
+            state.failures_in_a_row = state.failures_in_a_row.saturating_add(1);
             state.discovered = None;
             drop(state);
-            self.moved.send_modify(|count| *count += 1);
+            self.server_switched.send_modify(|count| *count += 1);
         }
     }
 
@@ -251,26 +254,26 @@ impl Endpoints {
             term < highest
         });
         if !stale {
-            state.given_up = 0;
+            state.failures_in_a_row = 0;
         }
         stale
     }
 
     /// A client of the current endpoint for a long-lived stream.
     pub async fn stream_client(&self, by: Deadline) -> Result<(Client, Arc<Endpoint>), String> {
-        let begun = self.begin(by).await;
+        let dns_result = self.resolve_servers_if_due(by).await;
         let Some((endpoint, _)) = self.current() else {
-            return Err(begun.err().unwrap_or_else(|| "no endpoints".into()));
+            return Err(dns_result.err().unwrap_or_else(|| "no endpoints".into()));
         };
         match timeout(by.left(), self.client_of(&endpoint)).await {
-            Ok(Ok(held)) => Ok((held.client, endpoint)),
+            Ok(Ok(connected)) => Ok((connected.client, endpoint)),
             Ok(Err(ConnectError::Config(why))) => Err(why),
             Ok(Err(ConnectError::Etcd(error))) => {
-                self.give_up(&endpoint);
-                Err(whole_text(&error))
+                self.switch_from(&endpoint);
+                Err(describe_error(&error))
             }
             Err(_elapsed) => {
-                self.give_up(&endpoint);
+                self.switch_from(&endpoint);
                 Err("no connection".to_owned())
             }
         }
@@ -291,13 +294,13 @@ impl Endpoints {
         let this = Arc::downgrade(self);
         tokio::spawn(async move {
             let Some(endpoints) = this.upgrade() else { return };
-            let asked = timeout(Duration::from_secs(5), async {
+            let pending = timeout(Duration::from_secs(5), async {
                 let (endpoint, _) = endpoints.current()?;
-                let held = endpoints.client_of(&endpoint).await.ok()?;
-                let mut client = held.client;
+                let connected = endpoints.client_of(&endpoint).await.ok()?;
+                let mut client = connected.client;
                 client.member_list().await.ok()
             });
-            let members = asked.await.ok().flatten();
+            let members = pending.await.ok().flatten();
             {
                 let mut state = endpoints.state();
                 state.discovering = false;
@@ -333,14 +336,15 @@ impl Endpoints {
     /// Replaces the list. Endpoints that stay keep their connections, and the current endpoint stays current.
     fn replace_list(&self, urls: Vec<String>) {
         let mut state = self.state();
-        let now = state.list.get(state.current).cloned();
-        let list = state.listed(urls);
-        let place = now.and_then(|now| list.iter().position(|one| Arc::ptr_eq(one, &now)));
-        state.current = place.unwrap_or(0);
+        let current = state.list.get(state.current).cloned();
+        let list = state.endpoints_for(urls);
+        let position =
+            current.and_then(|current| list.iter().position(|other| Arc::ptr_eq(other, &current)));
+        state.current = position.unwrap_or(0);
         state.list = list;
         drop(state);
-        if place.is_none() {
-            self.moved.send_modify(|count| *count += 1);
+        if position.is_none() {
+            self.server_switched.send_modify(|count| *count += 1);
         }
     }
 
@@ -367,7 +371,7 @@ mod tests {
         use hathi_test_support::{Etcd, EtcdVersion};
         let etcd = Etcd::start(EtcdVersion::V35, 1).await;
         let port = etcd.client_ports()[0];
-        let names = DnsCache::by(|_name| {
+        let names = DnsCache::with_lookup(|_name| {
             async {
                 match PORT.load(Ordering::SeqCst) {
                     0 => Err(std::io::Error::other("no name server answers")),
@@ -383,7 +387,7 @@ mod tests {
             use_proxies: true,
             ..EtcdConfig::default()
         };
-        let endpoints = Endpoints::by_names(config, 0, 60_000, names);
+        let endpoints = Endpoints::with_dns_cache(config, 0, 60_000, names);
         let read = |ms| {
             let by = Deadline::in_ms(ms);
             endpoints.call(by, |client| async move { client.kv_client().get("k", None).await })
@@ -407,11 +411,11 @@ mod tests {
         let (after, count) = endpoints.current().expect("two endpoints");
         assert!(Arc::ptr_eq(&before, &after));
         assert_eq!(count, 2);
-        endpoints.give_up(&after);
+        endpoints.switch_from(&after);
         assert_eq!(endpoints.current().expect("two").0.url, "http://c:1");
-        endpoints.give_up(&after);
+        endpoints.switch_from(&after);
         assert_eq!(endpoints.current().expect("two").0.url, "http://c:1", "moved on already");
-        endpoints.back_to_configured();
+        endpoints.reset_to_configured();
         assert_eq!(endpoints.urls(), ["http://a:1", "http://b:1"]);
     }
 }

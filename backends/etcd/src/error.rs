@@ -43,7 +43,7 @@ mod code {
 
 pub(crate) fn classify(error: &Error) -> ErrorKind {
     match error {
-        Error::GRpcStatus(status) => by_status(status.code().into(), status.message()),
+        Error::GRpcStatus(status) => classify_status(status.code().into(), status.message()),
         Error::LeaseKeepAliveError(_) => ErrorKind::LeaseGone,
         Error::IoError(_)
         | Error::TransportError(_)
@@ -61,7 +61,7 @@ pub(crate) fn classify(error: &Error) -> ErrorKind {
 
 /// Classifies a gRPC status. etcd uses one code for several errors, so this function, and only this one,
 /// reads their texts.
-pub(crate) fn by_status(status: i32, text: &str) -> ErrorKind {
+pub(crate) fn classify_status(status: i32, text: &str) -> ErrorKind {
     if text.contains("invalid auth token") {
         return ErrorKind::Login;
     }
@@ -90,7 +90,7 @@ pub(crate) fn by_status(status: i32, text: &str) -> ErrorKind {
 }
 
 /// The text of the error and of all its causes. The outermost text alone is often "service error".
-pub(crate) fn whole_text(error: &Error) -> String {
+pub(crate) fn describe_error(error: &Error) -> String {
     let mut text = match error {
         Error::GRpcStatus(status) => format!("{:?}: {}", status.code(), status.message()),
         other => other.to_string(),
@@ -147,7 +147,7 @@ mod tests {
             (8, "etcdserver: too many requests", ErrorKind::Later),
             (15, "etcdserver: corrupt cluster", ErrorKind::Permanent),
         ] {
-            assert_eq!(by_status(status, text), expected, "{status} {text}");
+            assert_eq!(classify_status(status, text), expected, "{status} {text}");
         }
     }
 }

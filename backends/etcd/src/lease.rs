@@ -1,25 +1,25 @@
 //! The single lease of this process. It carries the leader key and this member's record. (DCS-082)
 
 use crate::call::{CallError, KeepAliveResponse};
-use crate::store::Shared;
+use crate::store::EtcdStore;
 use hathi_dcs::{DcsError, Deadline, boottime};
 
-impl Shared {
+impl EtcdStore {
     /// Renews the lease by a request of this very call, or grants a new lease if the old one is gone. A
     /// caller that counts the ttl from before this call therefore never counts too long.
-    pub(crate) async fn prolong_lease(&self, by: Deadline) -> Result<i64, DcsError> {
-        if let Some(id) = self.lease.held() {
-            let sent = boottime();
-            let kept = self
+    pub(crate) async fn renew_or_grant_lease(&self, by: Deadline) -> Result<i64, DcsError> {
+        if let Some(id) = self.lease.current() {
+            let sent_at = boottime();
+            let renewal = self
                 .endpoints
                 .hedged(by, |client| async move {
                     // Opening the stream sends one keepalive and waits for its answer.
                     client.lease_client().keep_alive(id).await.map(|_stream| KeepAliveResponse)
                 })
                 .await;
-            match kept {
+            match renewal {
                 Ok(_) => {
-                    self.lease.renewed(&id, sent);
+                    self.lease.record_renewal(&id, sent_at);
                     return Ok(id);
                 }
                 Err(CallError::LeaseGone) => self.lease.forget(&id),
@@ -33,18 +33,18 @@ impl Shared {
     pub(crate) async fn lease_for_member(&self, by: Deadline) -> Result<i64, DcsError> {
         match self.lease.recently_renewed() {
             Some(id) => Ok(id),
-            None => self.prolong_lease(by).await,
+            None => self.renew_or_grant_lease(by).await,
         }
     }
 
     async fn grant_lease(&self, by: Deadline) -> Result<i64, DcsError> {
-        let _making = self.lease.make("etcd", by).await?;
+        let _creation_lock = self.lease.lock_for_creation("etcd", by).await?;
         loop {
-            if let Some(id) = self.lease.held() {
+            if let Some(id) = self.lease.current() {
                 return Ok(id);
             }
             let ttl = self.lease.timing().ttl;
-            let sent = boottime();
+            let sent_at = boottime();
             let granted = self
                 .endpoints
                 .call(by, |client| async move {
@@ -53,10 +53,10 @@ impl Shared {
                 .await;
             let granted = granted.map_err(CallError::into_error)?.value;
             let id = granted.id();
-            if let Some(warning) = outlives(ttl, granted.ttl()) {
+            if let Some(warning) = long_lease_warning(ttl, granted.ttl()) {
                 tracing::warn!("{warning}");
             }
-            if self.lease.begin(id, ttl, sent) {
+            if self.lease.adopt(id, ttl, sent_at) {
                 return Ok(id);
             }
         }
@@ -66,7 +66,7 @@ impl Shared {
 /// Returns a warning if leases are longer than requested. etcd has a minimum of one and a half election
 /// timeouts, which also applies to existing leases after a restart. It never grants a lease that is shorter
 /// than requested. (DCS-082)
-fn outlives(ttl: u32, granted: i64) -> Option<String> {
+fn long_lease_warning(ttl: u32, granted: i64) -> Option<String> {
     (granted > i64::from(ttl)).then(|| {
         format!(
             "etcd ends leases after {granted} s at the earliest (its --election-timeout): a dead leader's lock is \
@@ -82,8 +82,8 @@ mod tests {
     /// Proves DCS-082 (a longer lease is reported).
     #[test]
     fn a_longer_lease_is_reported() {
-        assert_eq!(outlives(20, 20), None);
-        let warning = outlives(20, 75).expect("longer than requested");
+        assert_eq!(long_lease_warning(20, 20), None);
+        let warning = long_lease_warning(20, 75).expect("longer than requested");
         assert!(warning.contains("after 75 s") && warning.contains("not after 20 s"), "{warning}");
     }
 }

@@ -3,7 +3,7 @@
 //! (DCS-025, DCS-085, DCS-086, DCS-087, DCS-305)
 
 use crate::call::{CallError, EtcdResponse};
-use crate::store::{Shared, text};
+use crate::store::{EtcdStore, text};
 use async_trait::async_trait;
 use etcd_client::{
     Compare, CompareOp, KeyValue, PutOptions, Txn, TxnOp, TxnOpResponse, TxnResponse,
@@ -20,30 +20,30 @@ fn with_lease(lease: i64) -> Option<PutOptions> {
 }
 
 /// Returns the key that a transaction read, also in nested transactions.
-pub(crate) fn read_in(answer: &TxnResponse) -> Option<KeyValue> {
-    answer.op_responses().into_iter().find_map(|response| match response {
+pub(crate) fn key_read_by(response: &TxnResponse) -> Option<KeyValue> {
+    response.op_responses().into_iter().find_map(|response| match response {
         TxnOpResponse::Get(get) => get.kvs().first().cloned(),
-        TxnOpResponse::Txn(inner) => read_in(&inner),
+        TxnOpResponse::Txn(inner) => key_read_by(&inner),
         TxnOpResponse::Put(_) | TxnOpResponse::Delete(_) => None,
     })
 }
 
 /// True if this transaction wrote or deleted a key.
-pub(crate) fn wrote(answer: &TxnResponse) -> bool {
-    answer.op_responses().into_iter().any(|response| match response {
+pub(crate) fn has_written(response: &TxnResponse) -> bool {
+    response.op_responses().into_iter().any(|response| match response {
         TxnOpResponse::Put(_) => true,
-        TxnOpResponse::Txn(inner) => wrote(&inner),
+        TxnOpResponse::Txn(inner) => has_written(&inner),
         TxnOpResponse::Delete(delete) => delete.deleted() > 0,
         TxnOpResponse::Get(_) => false,
     })
 }
 
-fn owned_by(found: Option<&KeyValue>) -> DcsError {
-    DcsError::NotOwner { holder: found.map(|kv| MemberName(text(kv.value()))) }
+fn not_owner_error(current: Option<&KeyValue>) -> DcsError {
+    DcsError::NotOwner { holder: current.map(|kv| MemberName(text(kv.value()))) }
 }
 
-impl Shared {
-    fn mine(&self) -> Compare {
+impl EtcdStore {
+    fn is_owner_condition(&self) -> Compare {
         Compare::value(self.key(LEADER_KEY), CompareOp::Equal, self.me.as_str())
     }
 
@@ -61,20 +61,22 @@ impl Shared {
     /// Checks that this member owns the key, on this lease. Writes nothing: this request is sent at every
     /// renewal, and may arrive late, after this member released the key or bound it to a later lease.
     /// (DCS-027, HA-326)
-    fn is_bound(&self, lease: i64) -> Txn {
+    fn check_binding_txn(&self, lease: i64) -> Txn {
         let bound = Compare::lease(self.key(LEADER_KEY), CompareOp::Equal, lease);
-        Txn::new().when([self.mine(), bound]).or_else([TxnOp::get(self.key(LEADER_KEY), None)])
+        Txn::new()
+            .when([self.is_owner_condition(), bound])
+            .or_else([TxnOp::get(self.key(LEADER_KEY), None)])
     }
 
-    /// Binds the key to this lease if its revision is still `seen`; 0: the key did not exist.
-    fn bind_as_seen(&self, seen: i64, lease: i64) -> Txn {
+    /// Binds the key to this lease if its revision is still `read_revision`; 0: the key did not exist.
+    fn bind_if_unchanged(&self, read_revision: i64, lease: i64) -> Txn {
         Txn::new()
-            .when([Compare::mod_revision(self.key(LEADER_KEY), CompareOp::Equal, seen)])
+            .when([Compare::mod_revision(self.key(LEADER_KEY), CompareOp::Equal, read_revision)])
             .and_then([self.put_leader(lease)])
             .or_else([TxnOp::get(self.key(LEADER_KEY), None)])
     }
 
-    fn holds(&self, kv: &KeyValue, lease: i64) -> bool {
+    fn is_own_binding(&self, kv: &KeyValue, lease: i64) -> bool {
         kv.lease() == lease && kv.value() == self.me.as_str().as_bytes()
     }
 
@@ -90,15 +92,15 @@ impl Shared {
         for last in [false, true] {
             // Each of these transactions, if sent twice, recognizes its own first success.
             match self.hedged_txn(by, txn(lease)).await {
-                Ok(answer) => {
-                    if wrote(&answer.value) {
-                        self.wrote(answer.value.header());
+                Ok(response) => {
+                    if has_written(&response.value) {
+                        self.record_write(response.value.header());
                     }
-                    return Ok((answer, lease));
+                    return Ok((response, lease));
                 }
                 Err(CallError::LeaseGone) if !last => {
                     self.lease.forget(&lease);
-                    lease = self.prolong_lease(by).await?;
+                    lease = self.renew_or_grant_lease(by).await?;
                 }
                 Err(failure) => return Err(failure.into_error()),
             }
@@ -108,34 +110,34 @@ impl Shared {
 }
 
 #[async_trait]
-impl LeaderKey for Shared {
+impl LeaderKey for EtcdStore {
     async fn acquire(&self, by: Deadline) -> Result<(), DcsError> {
-        let lease = self.prolong_lease(by).await?;
-        let (answer, lease) =
+        let lease = self.renew_or_grant_lease(by).await?;
+        let (response, lease) =
             self.bind_leader(by, lease, |lease| self.create_leader(lease)).await?;
-        if answer.value.succeeded() {
+        if response.value.succeeded() {
             return Ok(());
         }
-        match read_in(&answer.value) {
+        match key_read_by(&response.value) {
             // Only this process has this lease, so an earlier attempt has won the key: one of this call, or
             // of a call that was given up.
-            Some(kv) if self.holds(&kv, lease) => {
-                self.found_written(&kv);
+            Some(kv) if self.is_own_binding(&kv, lease) => {
+                self.record_unconfirmed_write(&kv);
                 Ok(())
             }
-            found => Err(owned_by(found.as_ref())),
+            current => Err(not_owner_error(current.as_ref())),
         }
     }
 
     async fn take(&self, by: Deadline) -> Result<(), DcsError> {
-        let lease = self.prolong_lease(by).await?;
+        let lease = self.renew_or_grant_lease(by).await?;
         self.bind_leader(by, lease, |lease| Txn::new().and_then([self.put_leader(lease)])).await?;
         Ok(())
     }
 
     /// Sends one keepalive. Writes nothing as long as the key is bound to this member's lease.
     async fn renew(&self, by: Deadline) -> Result<(), DcsError> {
-        let lease = self.prolong_lease(by).await?;
+        let lease = self.renew_or_grant_lease(by).await?;
         if let Some(Some(entry)) =
             self.own_writes.copy.entry(LEADER_KEY, self.own_writes.revision())
             && entry.lease == lease
@@ -143,26 +145,27 @@ impl LeaderKey for Shared {
         {
             return Ok(());
         }
-        let (answer, mut lease) = self.bind_leader(by, lease, |lease| self.is_bound(lease)).await?;
-        if answer.value.succeeded() {
+        let (response, mut lease) =
+            self.bind_leader(by, lease, |lease| self.check_binding_txn(lease)).await?;
+        if response.value.succeeded() {
             return Ok(());
         }
-        let mut found = read_in(&answer.value);
+        let mut current = key_read_by(&response.value);
         for _ in 0..MAX_ATTEMPTS {
-            let seen = found.as_ref().map_or(0, KeyValue::mod_revision);
-            if let Some(other) = found.filter(|kv| kv.value() != self.me.as_str().as_bytes()) {
-                return Err(owned_by(Some(&other)));
+            let read_revision = current.as_ref().map_or(0, KeyValue::mod_revision);
+            if let Some(other) = current.filter(|kv| kv.value() != self.me.as_str().as_bytes()) {
+                return Err(not_owner_error(Some(&other)));
             }
-            let bind = |lease: i64| self.bind_as_seen(seen, lease);
-            let (answer, bound) = self.bind_leader(by, lease, bind).await?;
-            if answer.value.succeeded() {
+            let bind = |lease: i64| self.bind_if_unchanged(read_revision, lease);
+            let (response, bound) = self.bind_leader(by, lease, bind).await?;
+            if response.value.succeeded() {
                 return Ok(());
             }
             lease = bound;
-            found = read_in(&answer.value);
+            current = key_read_by(&response.value);
             // An earlier attempt of this call has bound the key.
-            if let Some(kv) = found.as_ref().filter(|kv| self.holds(kv, lease)) {
-                self.found_written(kv);
+            if let Some(kv) = current.as_ref().filter(|kv| self.is_own_binding(kv, lease)) {
+                self.record_unconfirmed_write(kv);
                 return Ok(());
             }
         }
@@ -179,21 +182,21 @@ impl LeaderKey for Shared {
         }
         steps.push(TxnOp::delete(self.key(LEADER_KEY), None));
         let txn = Txn::new()
-            .when([self.mine()])
+            .when([self.is_owner_condition()])
             .and_then(steps)
             .or_else([TxnOp::get(self.key(LEADER_KEY), None)]);
-        let answer = self.txn(by, txn).await.map_err(CallError::into_error)?;
-        if answer.value.succeeded() {
-            self.wrote(answer.value.header());
+        let response = self.txn(by, txn).await.map_err(CallError::into_error)?;
+        if response.value.succeeded() {
+            self.record_write(response.value.header());
             return Ok(());
         }
-        match read_in(&answer.value) {
+        match key_read_by(&response.value) {
             // An earlier attempt of this call has deleted the key.
-            None if answer.repeated => {
-                self.found_deleted(answer.value.header());
+            None if response.repeated => {
+                self.record_unconfirmed_delete(response.value.header());
                 Ok(())
             }
-            found => Err(owned_by(found.as_ref())),
+            current => Err(not_owner_error(current.as_ref())),
         }
     }
 }
@@ -224,19 +227,19 @@ mod tests {
         let (handle, other) = (member(&etcd, "a"), member(&etcd, "b"));
         let a = handle.store();
         handle.acquire_leader(soon()).await.expect("a free lock");
-        let lease = a.prolong_lease(soon()).await.expect("a lease");
-        let late = a.is_bound(lease);
+        let lease = a.renew_or_grant_lease(soon()).await.expect("a lease");
+        let late = a.check_binding_txn(lease);
         handle.release_leader(None, soon()).await.expect("mine");
-        let answer = a.txn(soon(), late.clone()).await.map_err(CallError::into_error);
-        let answer = answer.expect("a healthy etcd").value;
-        assert!(!answer.succeeded() && read_in(&answer).is_none(), "{answer:?}");
+        let response = a.txn(soon(), late.clone()).await.map_err(CallError::into_error);
+        let response = response.expect("a healthy etcd").value;
+        assert!(!response.succeeded() && key_read_by(&response).is_none(), "{response:?}");
         let view = a.read(soon()).await.expect("a healthy etcd");
         assert_eq!(view.leader_name(), None);
 
         other.acquire_leader(soon()).await.expect("a free lock");
-        let answer = a.txn(soon(), late).await.map_err(CallError::into_error);
-        let answer = answer.expect("a healthy etcd").value;
-        assert!(!answer.succeeded() && read_in(&answer).is_some(), "{answer:?}");
+        let response = a.txn(soon(), late).await.map_err(CallError::into_error);
+        let response = response.expect("a healthy etcd").value;
+        assert!(!response.succeeded() && key_read_by(&response).is_some(), "{response:?}");
         other.release_leader(None, soon()).await.expect("mine");
 
         handle.renew_leader(soon()).await.expect("nobody took it");
@@ -244,13 +247,14 @@ mod tests {
         assert_eq!(view.leader_name(), Some(&MemberName::from("a")));
 
         // After an agent restart the key is on a new lease. The old request names the revision that it saw.
-        let seen = view.leader.map_or(0, |leader| i64::try_from(leader.version.0).unwrap_or(0));
-        let late = a.bind_as_seen(seen, lease);
+        let read_revision =
+            view.leader.map_or(0, |leader| i64::try_from(leader.version.0).unwrap_or(0));
+        let late = a.bind_if_unchanged(read_revision, lease);
         let later = member(&etcd, "a");
         later.renew_leader(soon()).await.expect("my name stands there");
-        let answer = a.txn(soon(), late).await.map_err(CallError::into_error);
-        let answer = answer.expect("a healthy etcd").value;
-        let found = read_in(&answer).expect("the key is there");
-        assert!(!answer.succeeded() && found.lease() != lease, "{answer:?}");
+        let response = a.txn(soon(), late).await.map_err(CallError::into_error);
+        let response = response.expect("a healthy etcd").value;
+        let current = key_read_by(&response).expect("the key is there");
+        assert!(!response.succeeded() && current.lease() != lease, "{response:?}");
     }
 }

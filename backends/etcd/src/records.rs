@@ -1,15 +1,15 @@
 //! All records except the leader key. A write is skipped if nothing changes, and conditional if requested.
 
 use crate::call::CallError;
-use crate::lock::{read_in, wrote};
-use crate::store::{Entry, Shared};
+use crate::lock::{has_written, key_read_by};
+use crate::store::{Entry, EtcdStore};
 use async_trait::async_trait;
 use etcd_client::{Compare, CompareOp, DeleteOptions, PutOptions, Txn, TxnOp};
 use hathi_dcs::kv::Records;
 use hathi_dcs::kv::watch_cache::version;
 use hathi_dcs::{DcsError, Deadline, Expect, Version};
 
-impl Shared {
+impl EtcdStore {
     /// Converts an expectation into conditions of a transaction. An absent key has modification revision 0,
     /// so a version is only compared on a key that exists. (DCS-088, INV-25)
     fn compare(&self, name: &str, expect: Expect) -> Result<Vec<Compare>, DcsError> {
@@ -17,11 +17,11 @@ impl Shared {
         Ok(match expect {
             Expect::Anything => Vec::new(),
             Expect::Absent => vec![Compare::create_revision(key, CompareOp::Equal, 0)],
-            Expect::Version(Version(wanted)) => {
-                let wanted = i64::try_from(wanted).map_err(|_| DcsError::conflict(name))?;
+            Expect::Version(Version(expected)) => {
+                let expected = i64::try_from(expected).map_err(|_| DcsError::conflict(name))?;
                 vec![
                     Compare::create_revision(key.clone(), CompareOp::Greater, 0),
-                    Compare::mod_revision(key, CompareOp::Equal, wanted),
+                    Compare::mod_revision(key, CompareOp::Equal, expected),
                 ]
             }
         })
@@ -29,7 +29,7 @@ impl Shared {
 }
 
 #[async_trait]
-impl Records for Shared {
+impl Records for EtcdStore {
     /// Writes the record if the expectation is met. The new version is the revision of the write. (DCS-088)
     async fn set(
         &self,
@@ -43,17 +43,17 @@ impl Records for Shared {
             .and_then([TxnOp::put(self.key(name), value.as_str(), None)])
             .or_else([TxnOp::get(self.key(name), None)]);
         self.own_writes.forget(name);
-        let answer = self.txn(by, txn).await.map_err(CallError::into_error)?;
-        if answer.value.succeeded() {
-            let revision = self.wrote(answer.value.header());
+        let response = self.txn(by, txn).await.map_err(CallError::into_error)?;
+        if response.value.succeeded() {
+            let revision = self.record_write(response.value.header());
             self.own_writes.remember(name, Entry { value, version: revision, lease: 0 });
             return Ok(version(revision));
         }
-        match read_in(&answer.value) {
+        match key_read_by(&response.value) {
             // The store has the wanted value, and an attempt of this call had no answer: that attempt wrote
             // it, or another client that wanted the same value. (DCS-025)
-            Some(kv) if answer.repeated && kv.value() == value.as_bytes() => {
-                self.found_written(&kv);
+            Some(kv) if response.repeated && kv.value() == value.as_bytes() => {
+                self.record_unconfirmed_write(&kv);
                 Ok(version(kv.mod_revision()))
             }
             _ => Err(DcsError::conflict(name)),
@@ -66,7 +66,7 @@ impl Records for Shared {
         let mut lease = self.lease_for_member(by).await?;
         if self
             .own_writes
-            .known(&name)
+            .cached_entry(&name)
             .is_some_and(|entry| entry.value == value && entry.lease == lease)
         {
             return Ok(());
@@ -83,14 +83,14 @@ impl Records for Shared {
                 })
                 .await;
             match put {
-                Ok(answer) => {
-                    let revision = self.wrote(answer.value.header());
+                Ok(response) => {
+                    let revision = self.record_write(response.value.header());
                     self.own_writes.remember(&name, Entry { value, version: revision, lease });
                     return Ok(());
                 }
                 Err(CallError::LeaseGone) if !last => {
                     self.lease.forget(&lease);
-                    lease = self.prolong_lease(by).await?;
+                    lease = self.renew_or_grant_lease(by).await?;
                 }
                 Err(failure) => return Err(failure.into_error()),
             }
@@ -104,30 +104,30 @@ impl Records for Shared {
     /// nothing behind. (DCS-006, DCS-025)
     async fn begin_bootstrap(&self, by: Deadline) -> Result<(), DcsError> {
         let name = "initialize";
-        let lease = self.prolong_lease(by).await?;
+        let lease = self.renew_or_grant_lease(by).await?;
         let on_my_lease = Some(PutOptions::new().with_lease(lease));
         let race = Txn::new()
             .when(self.compare(name, Expect::Absent)?)
             .and_then([TxnOp::put(self.key(name), "", on_my_lease)])
             .or_else([TxnOp::get(self.key(name), None)]);
-        let answer = self.txn(by, race).await.map_err(CallError::into_error)?;
-        let won = answer.value.succeeded()
-            || read_in(&answer.value).is_some_and(|kv| kv.lease() == lease);
+        let response = self.txn(by, race).await.map_err(CallError::into_error)?;
+        let won = response.value.succeeded()
+            || key_read_by(&response.value).is_some_and(|kv| kv.lease() == lease);
         if !won {
             return Err(DcsError::conflict(name));
         }
-        let settle = Txn::new()
+        let detach_lease = Txn::new()
             .when([Compare::lease(self.key(name), CompareOp::Equal, lease)])
             .and_then([TxnOp::put(self.key(name), "", None)])
             .or_else([TxnOp::get(self.key(name), None)]);
-        let answer = self.txn(by, settle).await.map_err(CallError::into_error)?;
-        if answer.value.succeeded() {
-            self.wrote(answer.value.header());
+        let response = self.txn(by, detach_lease).await.map_err(CallError::into_error)?;
+        if response.value.succeeded() {
+            self.record_write(response.value.header());
             return Ok(());
         }
-        match read_in(&answer.value) {
-            Some(kv) if answer.repeated && kv.lease() == 0 && kv.value().is_empty() => {
-                self.found_written(&kv);
+        match key_read_by(&response.value) {
+            Some(kv) if response.repeated && kv.lease() == 0 && kv.value().is_empty() => {
+                self.record_unconfirmed_write(&kv);
                 Ok(())
             }
             _ => Err(DcsError::conflict(name)),
@@ -142,24 +142,24 @@ impl Records for Shared {
             .and_then([TxnOp::delete(self.key(name), None)])
             .or_else([TxnOp::get(self.key(name), None)]);
         self.own_writes.forget(name);
-        let answer = self.txn(by, txn).await.map_err(CallError::into_error)?;
-        if wrote(&answer.value) {
-            self.wrote(answer.value.header());
+        let response = self.txn(by, txn).await.map_err(CallError::into_error)?;
+        if has_written(&response.value) {
+            self.record_write(response.value.header());
             return Ok(());
         }
-        if answer.repeated && read_in(&answer.value).is_none() {
-            self.found_deleted(answer.value.header());
+        if response.repeated && key_read_by(&response.value).is_none() {
+            self.record_unconfirmed_delete(response.value.header());
             return Ok(());
         }
         // The key was absent. No event will carry the revision of this answer, so the copy must not wait for it.
-        if answer.value.succeeded() { Ok(()) } else { Err(DcsError::conflict(name)) }
+        if response.value.succeeded() { Ok(()) } else { Err(DcsError::conflict(name)) }
     }
 
     /// Deletes all keys of the cluster. (DCS-017)
     async fn delete_all(&self, by: Deadline) -> Result<(), DcsError> {
         let prefix = self.key("");
         self.own_writes.forget_all();
-        let answer = self
+        let response = self
             .endpoints
             .call(by, |client| {
                 let prefix = prefix.clone();
@@ -168,8 +168,8 @@ impl Records for Shared {
             })
             .await
             .map_err(CallError::into_error)?;
-        if answer.value.deleted() > 0 {
-            self.wrote(answer.value.header());
+        if response.value.deleted() > 0 {
+            self.record_write(response.value.header());
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 pub(crate) type Entry = watch_cache::KeyValue<i64>;
 
 /// State that the calls and the watch share.
-pub struct Shared {
+pub struct EtcdStore {
     pub(crate) endpoints: Arc<Endpoints>,
     pub(crate) prefix: String,
     pub(crate) me: MemberName,
@@ -39,7 +39,7 @@ impl CallError {
     }
 }
 
-impl Shared {
+impl EtcdStore {
     /// The whole key of a record; `key("")` is the cluster's prefix.
     pub(crate) fn key(&self, name: &str) -> String {
         format!("{}{name}", self.prefix)
@@ -76,8 +76,8 @@ impl Shared {
     /// Reads every key of the cluster, as agreed by the majority. (DCS-001)
     async fn read_all(&self, by: Deadline) -> Result<ClusterView, DcsError> {
         let prefix = self.key("");
-        let before = self.own_writes.so_far();
-        let answer = self
+        let before = self.own_writes.write_mark();
+        let response = self
             .endpoints
             .call(by, |client| {
                 let prefix = prefix.clone();
@@ -86,14 +86,14 @@ impl Shared {
             })
             .await
             .map_err(CallError::into_error)?;
-        let keys = self.entries(&answer.value);
-        let revision = answer.value.header().map_or(0, ResponseHeader::revision);
-        self.own_writes.note_read(before, revision, &keys);
+        let keys = self.entries(&response.value);
+        let revision = response.value.header().map_or(0, ResponseHeader::revision);
+        self.own_writes.record_read(before, revision, &keys);
         Ok(view_of(&keys))
     }
 
-    pub(crate) fn entries(&self, answer: &GetResponse) -> BTreeMap<String, Entry> {
-        let entries = answer.kvs().iter().filter_map(|kv| {
+    pub(crate) fn entries(&self, response: &GetResponse) -> BTreeMap<String, Entry> {
+        let entries = response.kvs().iter().filter_map(|kv| {
             let key = text(kv.key());
             let name = key.strip_prefix(&self.prefix)?;
             let (version, lease) = (kv.mod_revision(), kv.lease());
@@ -103,33 +103,33 @@ impl Shared {
     }
 
     /// Notes the revision of a write of this member, and returns it.
-    pub(crate) fn wrote(&self, header: Option<&ResponseHeader>) -> i64 {
+    pub(crate) fn record_write(&self, header: Option<&ResponseHeader>) -> i64 {
         let revision = header.map_or(0, ResponseHeader::revision);
-        self.own_writes.wrote(revision);
+        self.own_writes.record_write(revision);
         revision
     }
 
     /// Notes a key that an attempt without an answer has written.
-    pub(crate) fn found_written(&self, kv: &KeyValue) {
-        self.own_writes.wrote(kv.mod_revision());
+    pub(crate) fn record_unconfirmed_write(&self, kv: &KeyValue) {
+        self.own_writes.record_write(kv.mod_revision());
     }
 
     /// Notes that an attempt without an answer has deleted a key, at the revision in `header` or before it.
     /// Another cluster may have caused that revision, so only a new watch is certain to reach it.
-    pub(crate) fn found_deleted(&self, header: Option<&ResponseHeader>) {
-        self.wrote(header);
+    pub(crate) fn record_unconfirmed_delete(&self, header: Option<&ResponseHeader>) {
+        self.record_write(header);
         self.own_writes.restart_watch();
     }
 }
 
 /// One cluster in etcd, as one member uses it.
-pub type Etcd = KvDcs<Shared>;
+pub type Etcd = KvDcs<EtcdStore>;
 
 /// Creates the backend. This uses neither the network nor a file; the first call does. Wrong credentials are
 /// then reported as `Refused`, an unreadable certificate as `NotRetriable`.
 pub fn open(config: EtcdConfig, scope: Scope, me: MemberName, timing: Timing) -> Arc<Etcd> {
     let spread = me.as_str().bytes().fold(0_usize, |sum, byte| sum + usize::from(byte));
-    KvDcs::new(Arc::new(Shared {
+    KvDcs::new(Arc::new(EtcdStore {
         endpoints: Endpoints::new(config, spread, 10 * timing.ttl_ms()),
         prefix: scope.prefix(),
         own_writes: OwnWrites::new(&me),
@@ -151,7 +151,7 @@ pub async fn named_by_dns(config: &EtcdConfig, by: Deadline) -> Result<Vec<Strin
 }
 
 #[async_trait]
-impl KvStore for Shared {
+impl KvStore for EtcdStore {
     type Lease = i64;
     const KIND: &'static str = "etcd3";
 
@@ -167,7 +167,7 @@ impl KvStore for Shared {
         self.read_all(by).await
     }
 
-    async fn watch_once(&self, wake: &WatchNotifier) -> WatchEnd {
-        self.follow(wake).await
+    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
+        self.run_watch(notifier).await
     }
 }

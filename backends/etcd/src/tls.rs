@@ -2,7 +2,7 @@
 //! module applies the same rules as all other connections of the agent. (CFG-307, REST-494)
 
 use crate::EtcdConfig;
-use crate::config::{CONNECT_LIMIT, PING_INTERVAL, PING_LIMIT};
+use crate::config::{CONNECT_TIMEOUT, PING_INTERVAL, PING_TIMEOUT};
 use etcd_client::Channel;
 use futures::future::BoxFuture;
 use hathi_keyfile::{ClientFile, Verify};
@@ -42,18 +42,18 @@ pub(crate) fn channel(
     })?;
     tls.alpn_protocols = vec![b"h2".to_vec()];
     let origin: Uri = url.parse().map_err(|why| format!("{url}: {why}"))?;
-    let place = origin.authority().ok_or_else(|| format!("{url} names no server"))?;
-    let host = place.host().trim_start_matches('[').trim_end_matches(']').to_owned();
+    let authority = origin.authority().ok_or_else(|| format!("{url} names no server"))?;
+    let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
     let name = ServerName::try_from(host).map_err(|why| format!("{url}: {why}"))?;
-    let to = cached_address.map_or_else(|| place.to_string(), |address| address.to_string());
+    let to = cached_address.map_or_else(|| authority.to_string(), |address| address.to_string());
     // The client library sees plain http, because this connector returns connections that are already
     // encrypted.
     let endpoint = Endpoint::from_shared(format!("http://{to}")).map_err(|why| why.to_string())?;
     let endpoint = endpoint
         .origin(origin)
-        .connect_timeout(CONNECT_LIMIT)
+        .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_LIMIT)
+        .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true);
     let mut tcp = HttpConnector::new();
     tcp.set_nodelay(true);

@@ -9,9 +9,9 @@
 //! compacted history or of a store that was restored.
 
 use crate::endpoints::Endpoint;
-use crate::error::{ErrorKind, by_status, classify, whole_text};
+use crate::error::{ErrorKind, classify, classify_status, describe_error};
 use crate::store::Entry;
-use crate::store::{Shared, text};
+use crate::store::{EtcdStore, text};
 use etcd_client::{
     Client, Error, Event, EventType, GetOptions, ResponseHeader, WatchOptions, WatchResponse,
 };
@@ -22,23 +22,28 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Time limit for the connection, and again for the read and the start of the watch, milliseconds.
-const SETUP_LIMIT_MS: u64 = 2_000;
+const SETUP_TIMEOUT_MS: u64 = 2_000;
 
-impl Shared {
-    pub(crate) async fn follow(&self, wake: &WatchNotifier) -> WatchEnd {
-        let mut served = false;
-        let why = follow(self, wake, &mut served).await;
-        WatchEnd { served, why }
+impl EtcdStore {
+    pub(crate) async fn run_watch(&self, notifier: &WatchNotifier) -> WatchEnd {
+        let mut was_established = false;
+        let why = run_watch(self, notifier, &mut was_established).await;
+        WatchEnd { was_established, why }
     }
 }
 
 /// Gives up the connection after a failed step of the watch, or only logs in again.
-async fn after(shared: &Shared, client: &Client, endpoint: &Arc<Endpoint>, kind: ErrorKind) {
+async fn recover_from_error(
+    store: &EtcdStore,
+    client: &Client,
+    endpoint: &Arc<Endpoint>,
+    kind: ErrorKind,
+) {
     match kind {
         ErrorKind::Login => {
-            let limit = Duration::from_millis(SETUP_LIMIT_MS);
+            let limit = Duration::from_millis(SETUP_TIMEOUT_MS);
             if !matches!(timeout(limit, client.refresh_token()).await, Ok(Ok(()))) {
-                shared.endpoints.give_up(endpoint);
+                store.endpoints.switch_from(endpoint);
             }
         }
         ErrorKind::OtherEndpoint
@@ -48,74 +53,78 @@ async fn after(shared: &Shared, client: &Client, endpoint: &Arc<Endpoint>, kind:
         | ErrorKind::Refused
         | ErrorKind::Permanent
         | ErrorKind::NoSpace
-        | ErrorKind::Wrong => shared.endpoints.give_up(endpoint),
+        | ErrorKind::Wrong => store.endpoints.switch_from(endpoint),
     }
 }
 
 /// Runs one watch, and returns the reason for its end.
-async fn follow(shared: &Shared, wake: &WatchNotifier, served: &mut bool) -> String {
-    let mut moves = shared.endpoints.moves();
-    let connected = shared.endpoints.stream_client(Deadline::in_ms(SETUP_LIMIT_MS)).await;
+async fn run_watch(
+    store: &EtcdStore,
+    notifier: &WatchNotifier,
+    was_established: &mut bool,
+) -> String {
+    let mut switches = store.endpoints.subscribe_to_switches();
+    let connected = store.endpoints.stream_client(Deadline::in_ms(SETUP_TIMEOUT_MS)).await;
     let (client, endpoint) = match connected {
         Ok(both) => both,
         Err(why) => return why,
     };
     // A slow login leaves the rest its full time, because a failure of the rest costs the connection.
-    let by = Deadline::in_ms(SETUP_LIMIT_MS);
-    let before = shared.own_writes.so_far();
+    let by = Deadline::in_ms(SETUP_TIMEOUT_MS);
+    let before = store.own_writes.write_mark();
     let setup = async {
         let everything = GetOptions::new().with_prefix();
-        let read = client.kv_client().get(shared.key(""), Some(everything)).await?;
+        let read = client.kv_client().get(store.key(""), Some(everything)).await?;
         let revision = read.header().map_or(0, ResponseHeader::revision);
         let options = WatchOptions::new().with_prefix().with_start_revision(revision + 1);
-        let stream = client.watch_client().watch(shared.key(""), Some(options)).await?;
+        let stream = client.watch_client().watch(store.key(""), Some(options)).await?;
         Ok::<_, Error>((read, revision, stream))
     };
     let (read, revision, mut stream) = match timeout(by.left(), setup).await {
         Ok(Ok(all)) => all,
         Ok(Err(error)) => {
-            after(shared, &client, &endpoint, classify(&error)).await;
-            return whole_text(&error);
+            recover_from_error(store, &client, &endpoint, classify(&error)).await;
+            return describe_error(&error);
         }
         Err(_elapsed) => {
-            shared.endpoints.give_up(&endpoint);
+            store.endpoints.switch_from(&endpoint);
             return format!("{} did not answer", endpoint.url);
         }
     };
-    if shared.endpoints.is_stale(read.header()) {
-        shared.endpoints.give_up(&endpoint);
+    if store.endpoints.is_stale(read.header()) {
+        store.endpoints.switch_from(&endpoint);
         return format!("{} missed an election", endpoint.url);
     }
     if before.are_missing_at(revision) {
-        shared.own_writes.wrote(UNKNOWN_REVISION);
+        store.own_writes.record_write(UNKNOWN_REVISION);
         return format!("{} lacks this member's last write", endpoint.url);
     }
-    shared.own_writes.settle_revision(before, revision);
-    shared.own_writes.copy.replace(revision, shared.entries(&read));
+    store.own_writes.resolve_unknown_revision(before, revision);
+    store.own_writes.copy.replace(revision, store.entries(&read));
     loop {
         let next = async {
-            match *served {
+            match *was_established {
                 true => Ok(stream.message().await),
                 false => timeout(by.left(), stream.message()).await,
             }
         };
         let message = tokio::select! {
             biased;
-            _ = moves.changed() => return "calls use another endpoint now".to_owned(),
+            _ = switches.changed() => return "calls use another endpoint now".to_owned(),
             message = next => message,
         };
         let message = match message {
             Ok(Ok(Some(message))) => message,
             Ok(Ok(None)) => {
-                shared.endpoints.give_up(&endpoint);
+                store.endpoints.switch_from(&endpoint);
                 return format!("{} closed the watch", endpoint.url);
             }
             Ok(Err(error)) => {
-                after(shared, &client, &endpoint, classify(&error)).await;
-                return whole_text(&error);
+                recover_from_error(store, &client, &endpoint, classify(&error)).await;
+                return describe_error(&error);
             }
             Err(_elapsed) => {
-                shared.endpoints.give_up(&endpoint);
+                store.endpoints.switch_from(&endpoint);
                 return format!("{} did not begin the watch", endpoint.url);
             }
         };
@@ -125,42 +134,43 @@ async fn follow(shared: &Shared, wake: &WatchNotifier, served: &mut bool) -> Str
             // is enough.
             if message.compact_revision() == 0 {
                 const UNAVAILABLE: i32 = 14;
-                after(shared, &client, &endpoint, by_status(UNAVAILABLE, &why)).await;
+                recover_from_error(store, &client, &endpoint, classify_status(UNAVAILABLE, &why))
+                    .await;
             }
             return format!("{} cancelled the watch: {why}", endpoint.url);
         }
-        if shared.endpoints.is_stale(message.header()) {
-            shared.endpoints.give_up(&endpoint);
+        if store.endpoints.is_stale(message.header()) {
+            store.endpoints.switch_from(&endpoint);
             return format!("{} missed an election", endpoint.url);
         }
-        if message.created() && !*served {
-            *served = true;
-            shared.own_writes.copy.mark_usable();
-            wake.send(Change::Everything);
+        if message.created() && !*was_established {
+            *was_established = true;
+            store.own_writes.copy.mark_usable();
+            notifier.send(Change::Everything);
         }
-        take_in(shared, wake, &message);
+        apply_events(store, notifier, &message);
     }
 }
 
 /// Applies all events of a message, then notes its revision, so that a reader that waits for it finds them
 /// all.
-fn take_in(shared: &Shared, wake: &WatchNotifier, message: &WatchResponse) {
-    let mut woken = Vec::with_capacity(message.events().len());
+fn apply_events(store: &EtcdStore, notifier: &WatchNotifier, message: &WatchResponse) {
+    let mut changes = Vec::with_capacity(message.events().len());
     for event in message.events() {
-        woken.extend(take_in_one(shared, event));
+        changes.extend(apply_event(store, event));
     }
     if let (Some(header), false) = (message.header(), message.events().is_empty()) {
-        shared.own_writes.copy.mark_applied(header.revision());
+        store.own_writes.copy.mark_applied(header.revision());
     }
-    for change in woken {
-        wake.send(change);
+    for change in changes {
+        notifier.send(change);
     }
 }
 
-fn take_in_one(shared: &Shared, event: &Event) -> Option<Change> {
+fn apply_event(store: &EtcdStore, event: &Event) -> Option<Change> {
     let kv = event.kv()?;
     let key = text(kv.key());
-    let name = key.strip_prefix(&shared.prefix)?;
+    let name = key.strip_prefix(&store.prefix)?;
     let entry = match event.event_type() {
         EventType::Put => {
             Some(Entry { value: text(kv.value()), version: kv.mod_revision(), lease: kv.lease() })
@@ -168,6 +178,6 @@ fn take_in_one(shared: &Shared, event: &Event) -> Option<Change> {
         EventType::Delete => None,
     };
     let value = entry.as_ref().map(|entry| entry.value.clone());
-    let before = shared.own_writes.copy.apply(name, entry).map(|entry| entry.value);
+    let before = store.own_writes.copy.apply(name, entry).map(|entry| entry.value);
     Change::of(name, before.as_deref(), value.as_deref())
 }

@@ -18,12 +18,14 @@ const DEFAULT_CONTEXT: &str = "kind-kind";
 /// # Errors One line: what is missing, and what to do.
 pub(crate) async fn resolve(access: &KubernetesAccess) -> Result<Config, String> {
     match access {
-        KubernetesAccess::Account { url, token_file, cacert } => account(url, token_file, cacert),
-        KubernetesAccess::Found { context, cacert } => match service() {
+        KubernetesAccess::Account { url, token_file, cacert } => {
+            account_config(url, token_file, cacert)
+        }
+        KubernetesAccess::Found { context, cacert } => match service_url() {
             Some(url) => {
                 let dir = Path::new(SERVICE_ACCOUNT_DIR);
                 let cacert = cacert.clone().unwrap_or_else(|| dir.join("ca.crt"));
-                account(&url, &dir.join("token"), &cacert)
+                account_config(&url, &dir.join("token"), &cacert)
             }
             None => kubeconfig(context.as_deref()).await,
         },
@@ -31,7 +33,7 @@ pub(crate) async fn resolve(access: &KubernetesAccess) -> Result<Config, String>
 }
 
 /// Returns the URL of the service in front of the API servers, if this is a Pod with a service account.
-fn service() -> Option<String> {
+fn service_url() -> Option<String> {
     let host = env::var("KUBERNETES_SERVICE_HOST").ok().filter(|host| !host.is_empty())?;
     let port = env::var("KUBERNETES_SERVICE_PORT_HTTPS")
         .or_else(|_| env::var("KUBERNETES_SERVICE_PORT"))
@@ -41,7 +43,7 @@ fn service() -> Option<String> {
     Path::new(SERVICE_ACCOUNT_DIR).join("token").exists().then(|| format!("https://{host}:{port}"))
 }
 
-fn account(url: &str, token: &Path, cacert: &Path) -> Result<Config, String> {
+fn account_config(url: &str, token: &Path, cacert: &Path) -> Result<Config, String> {
     let uri = url.parse().map_err(|why| format!("{url:?} is no URL: {why}"))?;
     let mut config = Config::new(uri);
     config.root_cert = Some(certificates(cacert)?);
@@ -55,35 +57,38 @@ fn account(url: &str, token: &Path, cacert: &Path) -> Result<Config, String> {
 }
 
 fn certificates(path: &Path) -> Result<Vec<Vec<u8>>, String> {
-    let named = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
-    let read = CertificateDer::pem_file_iter(path).map_err(|why| named(&why))?;
+    let with_path = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
+    let read = CertificateDer::pem_file_iter(path).map_err(|why| with_path(&why))?;
     let all: Result<Vec<_>, _> = read.map(|one| one.map(|der| der.to_vec())).collect();
-    let all = all.map_err(|why| named(&why))?;
-    if all.is_empty() { Err(named(&"holds no certificate")) } else { Ok(all) }
+    let all = all.map_err(|why| with_path(&why))?;
+    if all.is_empty() { Err(with_path(&"holds no certificate")) } else { Ok(all) }
 }
 
 async fn kubeconfig(context: Option<&str>) -> Result<Config, String> {
-    let place = env::var("KUBECONFIG").unwrap_or_else(|_| "~/.kube/config".to_owned());
+    let path = env::var("KUBECONFIG").unwrap_or_else(|_| "~/.kube/config".to_owned());
     let hint = "no Pod with a service account (KUBERNETES_SERVICE_HOST and its token), and";
     let read = match Kubeconfig::from_env() {
-        Ok(Some(found)) => Ok(found),
+        Ok(Some(file)) => Ok(file),
         Ok(None) => Kubeconfig::read(),
         Err(why) => Err(why),
     };
     let file = read.map_err(|why| {
-        format!("{hint} the kubeconfig {place} cannot be read: {}", crate::servers::whole(&why))
+        format!(
+            "{hint} the kubeconfig {path} cannot be read: {}",
+            crate::servers::describe_error(&why)
+        )
     })?;
-    let wanted = context.map(str::to_owned).or_else(|| {
-        let there = file.contexts.iter().any(|known| known.name == DEFAULT_CONTEXT);
-        (there || file.current_context.is_none()).then(|| DEFAULT_CONTEXT.to_owned())
+    let context_name = context.map(str::to_owned).or_else(|| {
+        let has_default = file.contexts.iter().any(|known| known.name == DEFAULT_CONTEXT);
+        (has_default || file.current_context.is_none()).then(|| DEFAULT_CONTEXT.to_owned())
     });
-    let options = KubeConfigOptions { context: wanted, ..KubeConfigOptions::default() };
+    let options = KubeConfigOptions { context: context_name, ..KubeConfigOptions::default() };
     let config = Config::from_custom_kubeconfig(file, &options).await;
     config.map_err(|why| {
-        let wanted = options.context.as_deref().unwrap_or("its current one");
+        let context_name = options.context.as_deref().unwrap_or("its current one");
         format!(
-            "{hint} the kubeconfig {place} cannot be used with context {wanted}: {}",
-            crate::servers::whole(&why)
+            "{hint} the kubeconfig {path} cannot be used with context {context_name}: {}",
+            crate::servers::describe_error(&why)
         )
     })
 }
@@ -92,8 +97,8 @@ async fn kubeconfig(context: Option<&str>) -> Result<Config, String> {
 /// is no usable access.
 pub async fn server_address(config: &KubernetesConfig) -> Option<(String, u16)> {
     let config = resolve(&config.access).await.ok().filter(|config| config.proxy_url.is_none())?;
-    let usual = if config.cluster_url.scheme_str() == Some("http") { 80 } else { 443 };
-    Some((server_name(&config)?, config.cluster_url.port_u16().unwrap_or(usual)))
+    let default_port = if config.cluster_url.scheme_str() == Some("http") { 80 } else { 443 };
+    Some((server_name(&config)?, config.cluster_url.port_u16().unwrap_or(default_port)))
 }
 
 /// The host that a server's certificate must name, also if the server is reached by another address.

@@ -34,7 +34,7 @@ struct CachedObjects {
     /// The newest version that was ever seen.
     newest: u64,
     /// Version of the last list. Objects that were not in it did not exist at that version.
-    listed: u64,
+    list_version: u64,
 }
 
 impl CachedObjects {
@@ -44,8 +44,8 @@ impl CachedObjects {
 
     fn put(&mut self, name: String, version: u64, object: Option<Object>) {
         self.newest = self.newest.max(version);
-        let known = self.slots.get(&name).map_or(self.listed, |slot| slot.version);
-        let newer = known < version;
+        let cached_version = self.slots.get(&name).map_or(self.list_version, |slot| slot.version);
+        let newer = cached_version < version;
         if newer {
             self.slots.insert(name, CachedObject { version, object });
         }
@@ -63,7 +63,7 @@ struct Inner {
 }
 
 impl Inner {
-    fn holder(&self, ttl: u32) -> Option<LockHolder> {
+    fn lock_holder(&self, ttl: u32) -> Option<LockHolder> {
         let (record, since) = self.observed.as_ref()?;
         let name = record.leader.clone()?;
         Some(LockHolder { name, expired: boottime().since(*since) > record.ttl_ms(ttl) })
@@ -86,7 +86,7 @@ pub(crate) struct LockHolder {
 
 impl ObjectCache {
     pub fn new(base: &str, endpoints: bool) -> Self {
-        let names = ClusterObject::ALL.map(|place| (place, place.object(base, endpoints)));
+        let names = ClusterObject::ALL.map(|target| (target, target.object(base, endpoints)));
         Self { inner: Mutex::default(), names }
     }
 
@@ -94,13 +94,13 @@ impl ObjectCache {
         self.inner.lock()
     }
 
-    pub fn name(&self, place: ClusterObject) -> &str {
-        let found = self.names.iter().find(|(known, _)| *known == place);
-        found.map_or("", |(_, name)| name)
+    pub fn name(&self, target: ClusterObject) -> &str {
+        let entry = self.names.iter().find(|(known, _)| *known == target);
+        entry.map_or("", |(_, name)| name)
     }
 
-    pub fn object(&self, place: ClusterObject) -> Option<Object> {
-        self.inner().objects.get(self.name(place)).cloned()
+    pub fn object(&self, target: ClusterObject) -> Option<Object> {
+        self.inner().objects.get(self.name(target)).cloned()
     }
 
     pub fn pod(&self, name: &str) -> Option<Object> {
@@ -110,10 +110,10 @@ impl ObjectCache {
     /// The Pods that have a member record.
     pub fn members(&self) -> Vec<String> {
         let inner = self.inner();
-        let said = inner.pods.slots.iter().filter(|(_, slot)| {
+        let with_record = inner.pods.slots.iter().filter(|(_, slot)| {
             slot.object.as_ref().is_some_and(|pod| pod.annotations.contains_key("status"))
         });
-        said.map(|(name, _)| name.clone()).collect()
+        with_record.map(|(name, _)| name.clone()).collect()
     }
 
     /// Forgets this Pod's record, because its current value is unknown. The next record is then always
@@ -130,72 +130,74 @@ impl ObjectCache {
 
     /// Returns the newest version that was seen. A read that begins now cannot be older, unless the store
     /// itself was restored to an older state.
-    pub fn newest(&self, side: WatchedKind) -> u64 {
+    pub fn newest(&self, watched: WatchedKind) -> u64 {
         let inner = self.inner();
-        match side {
+        match watched {
             WatchedKind::Objects => inner.objects.newest,
             WatchedKind::Pods => inner.pods.newest,
         }
     }
 
     /// Takes an object from an answer or a watch; `None` is a deletion.
-    pub fn put(&self, side: WatchedKind, name: String, version: u64, object: Option<Object>) {
+    pub fn put(&self, watched: WatchedKind, name: String, version: u64, object: Option<Object>) {
         let mut inner = self.inner();
-        match side {
+        match watched {
             WatchedKind::Objects => inner.objects.put(name, version, object),
             WatchedKind::Pods => inner.pods.put(name, version, object),
         }
         self.observe(&mut inner);
     }
 
-    /// Notes that an object does not exist. `began` is the newest version at the time of the request.
-    pub fn absent(&self, side: WatchedKind, name: &str, began: u64) {
+    /// Notes that an object does not exist. `newest_at_request` is the newest version at the time of the request.
+    pub fn record_absence(&self, watched: WatchedKind, name: &str, newest_at_request: u64) {
         let mut inner = self.inner();
-        let known = match side {
+        let known = match watched {
             WatchedKind::Objects => &mut inner.objects,
             WatchedKind::Pods => &mut inner.pods,
         };
-        if known.slots.get(name).is_none_or(|slot| slot.version <= began) {
-            known.slots.insert(name.to_owned(), CachedObject { version: began, object: None });
+        if known.slots.get(name).is_none_or(|slot| slot.version <= newest_at_request) {
+            known
+                .slots
+                .insert(name.to_owned(), CachedObject { version: newest_at_request, object: None });
         }
         self.observe(&mut inner);
     }
 
-    /// Takes a list of all objects as of `version`. Objects that are not in the list are gone. `began` is the
+    /// Takes a list of all objects as of `version`. Objects that are not in the list are gone. `newest_at_request` is the
     /// newest version at the time of the request.
     ///
     /// # Errors
     /// An object in the list has no version that can be compared.
     pub fn adopt_list(
         &self,
-        side: WatchedKind,
+        watched: WatchedKind,
         version: u64,
-        began: u64,
+        newest_at_request: u64,
         items: Vec<WireObject>,
     ) -> Result<(), String> {
         let items: Result<Vec<_>, _> = items.into_iter().map(Object::of).collect();
         let items = items?;
         let mut inner = self.inner();
-        let known = match side {
+        let cached = match watched {
             WatchedKind::Objects => &mut inner.objects,
             WatchedKind::Pods => &mut inner.pods,
         };
-        if version < began {
+        if version < newest_at_request {
             // The store was restored from a backup, or is another one: earlier versions say nothing about it.
-            *known = CachedObjects::default();
+            *cached = CachedObjects::default();
         }
-        let named = |name: &String| items.iter().any(|(there, _)| there == name);
-        known.slots.retain(|name, slot| slot.version > version || named(name));
+        let is_listed = |name: &String| items.iter().any(|(listed_name, _)| listed_name == name);
+        cached.slots.retain(|name, slot| slot.version > version || is_listed(name));
         for (name, object) in items {
-            let newer = known.slots.get(&name).is_none_or(|slot| slot.version < object.version);
+            let newer = cached.slots.get(&name).is_none_or(|slot| slot.version < object.version);
             if newer {
-                known
+                cached
                     .slots
                     .insert(name, CachedObject { version: object.version, object: Some(object) });
             }
         }
-        known.listed = known.listed.max(version);
-        known.newest = known.newest.max(version);
+        cached.list_version = cached.list_version.max(version);
+        cached.newest = cached.newest.max(version);
         self.observe(&mut inner);
         Ok(())
     }
@@ -212,12 +214,12 @@ impl ObjectCache {
 
     /// Returns the owner of the lock, by the clock of this machine. `ttl` (seconds) applies if the record has
     /// none.
-    pub fn holder(&self, ttl: u32) -> Option<LockHolder> {
-        self.inner().holder(ttl)
+    pub fn lock_holder(&self, ttl: u32) -> Option<LockHolder> {
+        self.inner().lock_holder(ttl)
     }
 
     /// Returns when the lock ends unless it is renewed; `None` if the lock is free.
-    pub fn ends(&self, ttl: u32) -> Option<Millis> {
+    pub fn lock_expires_at(&self, ttl: u32) -> Option<Millis> {
         let inner = self.inner();
         let (record, since) = inner.observed.as_ref()?;
         let ends = since.plus(record.ttl_ms(ttl) + 1);
@@ -230,20 +232,20 @@ impl ObjectCache {
     }
 
     fn keys_of(&self, inner: &Inner, ttl: u32) -> Keys {
-        let holder = inner.holder(ttl);
+        let holder = inner.lock_holder(ttl);
         let mut keys = Keys::new();
         let mut add = |name: String, value: String, version: u64| {
             let version = i64::try_from(version).unwrap_or(i64::MAX);
             keys.insert(name, KeyValue { value, version, lease: () });
         };
-        for (place, name) in &self.names {
+        for (target, name) in &self.names {
             let Some(object) = inner.objects.get(name) else { continue };
-            if let (ClusterObject::Leader, Some(holder)) = (place, &holder)
+            if let (ClusterObject::Leader, Some(holder)) = (target, &holder)
                 && !holder.expired
             {
                 add("leader".to_owned(), holder.name.clone(), object.version);
             }
-            for record in place.records() {
+            for record in target.records() {
                 if let Some(value) = read(record, &object.annotations) {
                     add((*record).to_owned(), value, object.version);
                 }
@@ -251,8 +253,8 @@ impl ObjectCache {
         }
         for (name, slot) in &inner.pods.slots {
             // A Pod without a record is no member yet.
-            let said = slot.object.as_ref().and_then(|pod| pod.annotations.get("status"));
-            if let Some(status) = said {
+            let record = slot.object.as_ref().and_then(|pod| pod.annotations.get("status"));
+            if let Some(status) = record {
                 add(format!("members/{name}"), status.clone(), slot.version);
             }
         }
@@ -288,48 +290,51 @@ mod tests {
         serde_json::from_value(object).expect("an object")
     }
 
-    fn put(seen: &ObjectCache, version: u64, annotations: &[(&str, &str)]) {
+    fn put(cache: &ObjectCache, version: u64, annotations: &[(&str, &str)]) {
         let (name, object) = Object::of(sent("golden", version, annotations)).expect("right");
-        seen.put(WatchedKind::Objects, name, version, Some(object));
+        cache.put(WatchedKind::Objects, name, version, Some(object));
     }
 
     /// Proves DCS-170: a renewal keeps the lock. Without one the lock ends a ttl after the last change that
     /// this member saw; a status that is written meanwhile is no renewal.
     #[tokio::test]
     async fn a_lock_ends_a_ttl_after_its_last_change() {
-        let seen = ObjectCache::new("golden", true);
-        assert_eq!((seen.holder(30), seen.ends(30)), (None, None));
+        let cache = ObjectCache::new("golden", true);
+        assert_eq!((cache.lock_holder(30), cache.lock_expires_at(30)), (None, None));
         let record = |renewed| [("leader", "a"), ("ttl", "5"), ("renewTime", renewed)];
-        put(&seen, 1, &record("1"));
+        put(&cache, 1, &record("1"));
         let held = |expired| Some(LockHolder { name: "a".into(), expired });
-        let first = seen.ends(30).expect("it ends");
-        assert_eq!(seen.holder(30), held(false));
+        let first = cache.lock_expires_at(30).expect("it ends");
+        assert_eq!(cache.lock_holder(30), held(false));
         tokio::time::sleep(std::time::Duration::from_millis(600)).await;
-        put(&seen, 2, &[record("1").as_slice(), &[("optime", "5")]].concat());
-        assert_eq!(seen.ends(30), Some(first), "the status is no renewal");
-        put(&seen, 3, &record("2"));
-        assert!(seen.ends(30).expect("it ends") >= first.plus(500), "renewed");
-        put(&seen, 2, &record("1"));
-        assert!(seen.ends(30).expect("it ends") >= first.plus(500), "an old event is dropped");
+        put(&cache, 2, &[record("1").as_slice(), &[("optime", "5")]].concat());
+        assert_eq!(cache.lock_expires_at(30), Some(first), "the status is no renewal");
+        put(&cache, 3, &record("2"));
+        assert!(cache.lock_expires_at(30).expect("it ends") >= first.plus(500), "renewed");
+        put(&cache, 2, &record("1"));
+        assert!(
+            cache.lock_expires_at(30).expect("it ends") >= first.plus(500),
+            "an old event is dropped"
+        );
         tokio::time::sleep(std::time::Duration::from_millis(5_100)).await;
-        assert_eq!((seen.holder(30), seen.ends(30)), (held(true), None));
-        assert!(!seen.keys(30).contains_key("leader"), "nobody holds it");
-        put(&seen, 4, &record("3"));
-        assert_eq!(seen.keys(30).get("leader").map(|e| e.value.as_str()), Some("a"));
-        put(&seen, 5, &[("optime", "5"), ("transitions", "0")]);
-        assert_eq!(seen.holder(30), None, "released");
+        assert_eq!((cache.lock_holder(30), cache.lock_expires_at(30)), (held(true), None));
+        assert!(!cache.keys(30).contains_key("leader"), "nobody holds it");
+        put(&cache, 4, &record("3"));
+        assert_eq!(cache.keys(30).get("leader").map(|e| e.value.as_str()), Some("a"));
+        put(&cache, 5, &[("optime", "5"), ("transitions", "0")]);
+        assert_eq!(cache.lock_holder(30), None, "released");
     }
 
     /// The patch was applied and its answer was lost; the repeated patch changes nothing.
     #[test]
     fn a_forgotten_record_returns_at_the_same_version() {
-        let seen = ObjectCache::new("golden", true);
+        let cache = ObjectCache::new("golden", true);
         for _ in 0..2 {
             let (name, pod) = Object::of(sent("alpha", 11, &[("status", "{}")])).expect("right");
-            seen.put(WatchedKind::Pods, name, 11, Some(pod));
-            assert_eq!(seen.members(), ["alpha"]);
-            seen.forget_pod("alpha");
-            assert!(seen.members().is_empty());
+            cache.put(WatchedKind::Pods, name, 11, Some(pod));
+            assert_eq!(cache.members(), ["alpha"]);
+            cache.forget_pod("alpha");
+            assert!(cache.members().is_empty());
         }
     }
 
@@ -337,29 +342,41 @@ mod tests {
     /// restored to an older state is accepted.
     #[test]
     fn versions_never_go_back_unless_the_store_did() {
-        let seen = ObjectCache::new("golden", true);
-        put(&seen, 5, &[("leader", "a")]);
-        let began = seen.newest(WatchedKind::Objects);
-        seen.adopt_list(WatchedKind::Objects, 9, began, vec![]).expect("a list");
-        assert_eq!(seen.object(ClusterObject::Leader), None, "the list does not have it");
-        put(&seen, 7, &[("leader", "a")]);
-        assert_eq!(seen.object(ClusterObject::Leader), None, "a late answer from before the list");
-        put(&seen, 12, &[("leader", "b")]);
-        seen.adopt_list(WatchedKind::Objects, 10, 9, vec![sent("golden", 8, &[])]).expect("a list");
-        let there = seen.object(ClusterObject::Leader).expect("there");
-        assert_eq!(there.annotations.get("leader").map(String::as_str), Some("b"), "mine is newer");
-        seen.adopt_list(WatchedKind::Objects, 3, 12, vec![sent("golden", 2, &[])]).expect("a list");
-        let there = seen.object(ClusterObject::Leader).expect("there");
-        assert_eq!((there.version, there.annotations), (2, Annotations::new()), "restored");
+        let cache = ObjectCache::new("golden", true);
+        put(&cache, 5, &[("leader", "a")]);
+        let newest_at_request = cache.newest(WatchedKind::Objects);
+        cache.adopt_list(WatchedKind::Objects, 9, newest_at_request, vec![]).expect("a list");
+        assert_eq!(cache.object(ClusterObject::Leader), None, "the list does not have it");
+        put(&cache, 7, &[("leader", "a")]);
+        assert_eq!(cache.object(ClusterObject::Leader), None, "a late answer from before the list");
+        put(&cache, 12, &[("leader", "b")]);
+        cache
+            .adopt_list(WatchedKind::Objects, 10, 9, vec![sent("golden", 8, &[])])
+            .expect("a list");
+        let listed_name = cache.object(ClusterObject::Leader).expect("there");
+        assert_eq!(
+            listed_name.annotations.get("leader").map(String::as_str),
+            Some("b"),
+            "mine is newer"
+        );
+        cache
+            .adopt_list(WatchedKind::Objects, 3, 12, vec![sent("golden", 2, &[])])
+            .expect("a list");
+        let listed_name = cache.object(ClusterObject::Leader).expect("there");
+        assert_eq!(
+            (listed_name.version, listed_name.annotations),
+            (2, Annotations::new()),
+            "restored"
+        );
         let bad = serde_json::json!({"metadata": {"name": "x", "resourceVersion": "abc"}});
         let bad = serde_json::from_value(bad).expect("an object");
-        assert!(seen.adopt_list(WatchedKind::Objects, 13, 3, vec![bad]).is_err());
-        put(&seen, 20, &[("leader", "c")]);
-        seen.absent(WatchedKind::Objects, "golden", 19);
-        assert!(seen.object(ClusterObject::Leader).is_some(), "seen after the question");
-        seen.absent(WatchedKind::Objects, "golden", 20);
-        assert_eq!(seen.object(ClusterObject::Leader), None);
-        put(&seen, 21, &[("leader", "c")]);
-        assert!(seen.object(ClusterObject::Leader).is_some(), "made again");
+        assert!(cache.adopt_list(WatchedKind::Objects, 13, 3, vec![bad]).is_err());
+        put(&cache, 20, &[("leader", "c")]);
+        cache.record_absence(WatchedKind::Objects, "golden", 19);
+        assert!(cache.object(ClusterObject::Leader).is_some(), "seen after the question");
+        cache.record_absence(WatchedKind::Objects, "golden", 20);
+        assert_eq!(cache.object(ClusterObject::Leader), None);
+        put(&cache, 21, &[("leader", "c")]);
+        assert!(cache.object(ClusterObject::Leader).is_some(), "made again");
     }
 }

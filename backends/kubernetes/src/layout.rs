@@ -69,12 +69,12 @@ fn text_of<T: ToString>(value: Option<T>) -> Option<String> {
 }
 
 /// Returns the annotations that hold a record's value.
-pub(crate) fn written(record: &str, value: &str) -> Changes {
+pub(crate) fn changes_to_write(record: &str, value: &str) -> Changes {
     match record {
         "status" => status(&Status::parse(value)),
         "sync" => {
             let Ok(Value::Object(map)) = serde_json::from_str::<Value>(value) else {
-                return nothing(record);
+                return changes_to_remove(record);
             };
             let field = |name: &str| map.get(name).and_then(Value::as_str).map(str::to_owned);
             let quorum = text_of(map.get("quorum").and_then(Value::as_u64));
@@ -102,7 +102,7 @@ pub(crate) fn written(record: &str, value: &str) -> Changes {
 }
 
 /// Returns the changes that remove all annotations of a record.
-pub(crate) fn nothing(record: &str) -> Changes {
+pub(crate) fn changes_to_remove(record: &str) -> Changes {
     let names: &[&'static str] = match record {
         "status" => &["optime", "slots", "retain_slots"],
         "sync" => &["leader", "quorum", "sync_standby"],
@@ -131,11 +131,11 @@ pub(crate) fn status(status: &Status) -> Changes {
 /// Reads a record's value from its object's annotations; `None` if there is no such record.
 pub(crate) fn read(record: &str, annotations: &Annotations) -> Option<String> {
     let pick = |names: &[&str]| {
-        let there = names.iter().filter_map(|name| {
+        let stored = names.iter().filter_map(|name| {
             let value = annotations.get(*name)?;
             Some(((*name).to_owned(), Value::from(value.clone())))
         });
-        there.collect::<Map<String, Value>>()
+        stored.collect::<Map<String, Value>>()
     };
     match record {
         "status" => {
@@ -184,16 +184,16 @@ impl LeaderRecord {
 
     /// Returns the changes with which `me` takes or keeps the lock. A new owner gets a new time of
     /// acquisition, and the change of the owner is counted; a renewal changes neither. (DCS-171, DCS-172)
-    pub fn claimed(&self, me: &str, ttl: u32, now: String) -> Changes {
-        let mine = self.leader.as_deref() == Some(me);
+    pub fn claim_changes(&self, me: &str, ttl: u32, now: String) -> Changes {
+        let is_mine = self.leader.as_deref() == Some(me);
         let before = self.transitions.as_deref().and_then(|text| text.parse::<u64>().ok());
         // The count continues from the recorded value, also after a release.
         let changes = match (before, &self.leader) {
             (None, _) => 0,
-            (Some(count), _) if mine => count,
+            (Some(count), _) if is_mine => count,
             (Some(count), _) => count.saturating_add(1),
         };
-        let acquired = self.acquired.clone().filter(|_| mine).unwrap_or_else(|| now.clone());
+        let acquired = self.acquired.clone().filter(|_| is_mine).unwrap_or_else(|| now.clone());
         vec![
             ("leader", Some(me.to_owned())),
             ("ttl", Some(ttl.to_string())),
@@ -215,15 +215,15 @@ mod tests {
     use hathi_dcs::Lsn;
 
     fn stored(changes: &Changes) -> Annotations {
-        let there = changes.iter().filter_map(|(name, value)| {
+        let stored = changes.iter().filter_map(|(name, value)| {
             value.as_ref().map(|value| ((*name).to_owned(), value.clone()))
         });
-        there.collect()
+        stored.collect()
     }
 
-    fn there(changes: &Changes) -> Vec<(&str, &str)> {
-        let there = changes.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?)));
-        there.collect()
+    fn present(changes: &Changes) -> Vec<(&str, &str)> {
+        let stored = changes.iter().filter_map(|(name, value)| Some((*name, value.as_deref()?)));
+        stored.collect()
     }
 
     /// Proves DCS-150: the annotations are those that Patroni 4.1.5 was recorded to write. [R]
@@ -267,10 +267,10 @@ mod tests {
             ("history", "[]", vec![("history", "[]")]),
             ("failsafe", r#"{"a":"b"}"#, vec![("failsafe", r#"{"a":"b"}"#)]),
         ] {
-            let changes = written(record, value);
-            assert_eq!(there(&changes), expected, "{record}");
+            let changes = changes_to_write(record, value);
+            assert_eq!(present(&changes), expected, "{record}");
             assert_eq!(read(record, &stored(&changes)).as_deref(), Some(value), "{record} read");
-            let removed = nothing(record);
+            let removed = changes_to_remove(record);
             for (name, _) in &expected {
                 assert!(removed.contains(&(*name, None)), "{record}: {name} is removed");
             }
@@ -299,9 +299,9 @@ mod tests {
     #[test]
     fn a_change_of_hands_is_counted_and_dated() {
         let now = || "2026-11-23T21:49:37.921083+00:00".to_owned();
-        let fresh = LeaderRecord::default().claimed("alpha", 20, now());
+        let fresh = LeaderRecord::default().claim_changes("alpha", 20, now());
         assert_eq!(
-            there(&fresh),
+            present(&fresh),
             [
                 ("leader", "alpha"),
                 ("ttl", "20"),
@@ -312,11 +312,11 @@ mod tests {
         );
         let first = LeaderRecord::read(&stored(&fresh));
         assert_eq!((first.ttl_ms(30), first.leader.as_deref()), (20_000, Some("alpha")));
-        let again = LeaderRecord::read(&stored(&first.claimed("alpha", 30, "later".into())));
+        let again = LeaderRecord::read(&stored(&first.claim_changes("alpha", 30, "later".into())));
         assert_eq!(again.acquired, first.acquired, "renewed, not acquired");
         assert_eq!(again.transitions.as_deref(), Some("0"));
         assert_ne!(again, first, "a renewal is another moment");
-        let other = LeaderRecord::read(&stored(&again.claimed("beta", 30, "then".into())));
+        let other = LeaderRecord::read(&stored(&again.claim_changes("beta", 30, "then".into())));
         assert_eq!(other.transitions.as_deref(), Some("1"));
         assert_eq!(other.acquired.as_deref(), Some("then"));
         let broken = LeaderRecord { ttl: Some("soon".into()), ..other };
@@ -329,11 +329,11 @@ mod tests {
         assert_eq!(ClusterObject::Leader.object(&base("a/b"), true), "a-b");
         assert_eq!(ClusterObject::Leader.object("golden", false), "golden-leader");
         assert_eq!(ClusterObject::of("members/x"), None);
-        for place in ClusterObject::ALL {
-            for record in place.records() {
-                assert_eq!(ClusterObject::of(record), Some(place));
+        for target in ClusterObject::ALL {
+            for record in target.records() {
+                assert_eq!(ClusterObject::of(record), Some(target));
             }
-            assert!(place == ClusterObject::Leader || place.object("g", true).starts_with("g-"));
+            assert!(target == ClusterObject::Leader || target.object("g", true).starts_with("g-"));
         }
     }
 }

@@ -6,7 +6,7 @@
 use crate::layout::{ClusterObject, LeaderRecord, now, status as status_changes};
 use crate::objects::Object;
 use crate::pod;
-use crate::store::{Precondition, Shared, WriteResult};
+use crate::store::{KubernetesStore, Precondition, WriteResult};
 use async_trait::async_trait;
 use hathi_dcs::kv::LeaderKey;
 use hathi_dcs::kv::watch_cache::KeyValue;
@@ -27,36 +27,36 @@ fn record(object: Option<&Object>) -> LeaderRecord {
     object.map(|object| LeaderRecord::read(&object.annotations)).unwrap_or_default()
 }
 
-impl Shared {
+impl KubernetesStore {
     fn too_many_conflicts(&self) -> DcsError {
         let why = "the leader's object changed at every try";
         DcsError::unreachable(self.servers.store(), 0, why)
     }
 
     /// Returns the address to write with the record, if the Endpoints do not have it yet. (DCS-153)
-    fn subsets(&self, there: Option<&Object>) -> Option<Value> {
+    fn subsets(&self, stored: Option<&Object>) -> Option<Value> {
         if !self.config.use_endpoints {
             return None;
         }
-        let pod = self.seen.pod(self.me.as_str());
-        let wanted = pod::subsets(&self.config, self.me.as_str(), pod.as_ref())?;
-        let right = there.is_some_and(|there| pod::points_at(&wanted, there));
-        (!right).then_some(wanted)
+        let pod = self.cache.pod(self.me.as_str());
+        let desired = pod::subsets(&self.config, self.me.as_str(), pod.as_ref())?;
+        let is_current = stored.is_some_and(|stored| pod::points_at(&desired, stored));
+        (!is_current).then_some(desired)
     }
 
     /// Writes this member's claim over the object that was read, or creates the object.
-    async fn claim(&self, over: Option<&Object>, by: Deadline) -> Result<WriteResult, DcsError> {
-        if self.config.use_endpoints && self.seen.pod(self.me.as_str()).is_none() {
+    async fn claim(&self, current: Option<&Object>, by: Deadline) -> Result<WriteResult, DcsError> {
+        if self.config.use_endpoints && self.cache.pod(self.me.as_str()).is_none() {
             // This member's address is in its Pod. Without the address the Endpoints would lead nowhere.
             self.list_all(by).await?;
         }
         let ttl = self.timing().ttl;
-        let changes = record(over).claimed(self.me.as_str(), ttl, now());
-        let subsets = self.subsets(over);
-        match over {
+        let changes = record(current).claim_changes(self.me.as_str(), ttl, now());
+        let subsets = self.subsets(current);
+        match current {
             Some(object) => {
-                let over = Precondition::Version(object.version);
-                self.patch(ClusterObject::Leader, &changes, subsets, over, true, by).await
+                let current = Precondition::Version(object.version);
+                self.patch(ClusterObject::Leader, &changes, subsets, current, true, by).await
             }
             None => self.create(ClusterObject::Leader, &changes, subsets, true, by).await,
         }
@@ -68,18 +68,18 @@ impl Shared {
 }
 
 #[async_trait]
-impl LeaderKey for Shared {
+impl LeaderKey for KubernetesStore {
     async fn acquire(&self, by: Deadline) -> Result<(), DcsError> {
         for _ in 0..MAX_ATTEMPTS {
-            let there = self.read_leader(by).await?;
+            let stored = self.read_leader(by).await?;
             // Based on the object just read, or on a newer one. The claim names the version that was read.
-            if let Some(holder) = self.seen.holder(self.timing().ttl)
+            if let Some(holder) = self.cache.lock_holder(self.timing().ttl)
                 && !holder.expired
                 && holder.name != self.me.as_str()
             {
                 return Err(not_owner(Some(holder.name)));
             }
-            match self.claim(there.as_ref(), by).await? {
+            match self.claim(stored.as_ref(), by).await? {
                 WriteResult::Written(_) => return Ok(()),
                 WriteResult::Conflict { .. } | WriteResult::Absent { .. } => {
                     tokio::time::sleep(RETRY_PAUSE).await
@@ -91,8 +91,8 @@ impl LeaderKey for Shared {
 
     async fn take(&self, by: Deadline) -> Result<(), DcsError> {
         for _ in 0..MAX_ATTEMPTS {
-            let there = self.read_leader(by).await?;
-            match self.claim(there.as_ref(), by).await? {
+            let stored = self.read_leader(by).await?;
+            match self.claim(stored.as_ref(), by).await? {
                 WriteResult::Written(_) => return Ok(()),
                 WriteResult::Conflict { .. } | WriteResult::Absent { .. } => {
                     tokio::time::sleep(RETRY_PAUSE).await
@@ -105,16 +105,16 @@ impl LeaderKey for Shared {
     /// Needs one write in the good case. The remembered object only decides whether that write is tried
     /// before a read. (DCS-172, DCS-173)
     async fn renew(&self, by: Deadline) -> Result<(), DcsError> {
-        let mine = |record: &LeaderRecord| record.leader.as_deref() == Some(self.me.as_str());
-        let remembered = self.seen.object(ClusterObject::Leader);
-        let mut there = remembered.filter(|object| mine(&record(Some(object))));
+        let is_mine = |record: &LeaderRecord| record.leader.as_deref() == Some(self.me.as_str());
+        let remembered = self.cache.object(ClusterObject::Leader);
+        let mut stored = remembered.filter(|object| is_mine(&record(Some(object))));
         for _ in 0..MAX_ATTEMPTS {
-            let object = match there.take() {
+            let object = match stored.take() {
                 Some(remembered) => Some(remembered),
                 None => self.read_leader(by).await?,
             };
             let record = record(object.as_ref());
-            if record.leader.is_some() && !mine(&record) {
+            if record.leader.is_some() && !is_mine(&record) {
                 return Err(not_owner(record.leader));
             }
             match self.claim(object.as_ref(), by).await? {
@@ -138,16 +138,16 @@ impl LeaderKey for Shared {
         let subsets = self.config.use_endpoints.then(|| json!([]));
         let mut sent_before = false;
         for _ in 0..MAX_ATTEMPTS {
-            let there = self.read_leader(by).await?;
-            let object = match (record(there.as_ref()).leader, there) {
+            let stored = self.read_leader(by).await?;
+            let object = match (record(stored.as_ref()).leader, stored) {
                 (Some(leader), Some(object)) if leader == self.me.as_str() => object,
                 // An earlier attempt of this call has released the lock.
                 (None, _) if sent_before => return Ok(()),
                 (leader, _) => return Err(not_owner(leader)),
             };
-            let over = Precondition::Version(object.version);
+            let precondition = Precondition::Version(object.version);
             match self
-                .patch(ClusterObject::Leader, &changes, subsets.clone(), over, true, by)
+                .patch(ClusterObject::Leader, &changes, subsets.clone(), precondition, true, by)
                 .await?
             {
                 WriteResult::Written(_) => {

@@ -90,8 +90,8 @@ impl Object {
     ///
     /// # Errors
     /// The object has no version that can be compared.
-    pub fn of(sent: WireObject) -> Result<(String, Self), String> {
-        let WireObject { metadata, subsets, spec, status } = sent;
+    pub fn of(received: WireObject) -> Result<(String, Self), String> {
+        let WireObject { metadata, subsets, spec, status } = received;
         let spec = spec.unwrap_or_default();
         let object = Self {
             version: version(metadata.resource_version.as_deref())?,

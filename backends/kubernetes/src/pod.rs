@@ -24,12 +24,12 @@ pub(crate) fn labels(config: &KubernetesConfig, data: &MemberData, leads: bool) 
             Some(other) => Some(other.as_str().to_owned()),
         }
     };
-    let mut wanted = Labels::new();
-    wanted.insert(config.roles.label.clone(), pick(&config.roles));
+    let mut desired = Labels::new();
+    desired.insert(config.roles.label.clone(), pick(&config.roles));
     if let Some(label) = &config.roles.tmp_label {
-        wanted.insert(label.clone(), pick(&standard));
+        desired.insert(label.clone(), pick(&standard));
     }
-    let making = matches!(
+    let is_creating = matches!(
         data.state,
         Some(
             State::Initdb
@@ -39,15 +39,15 @@ pub(crate) fn labels(config: &KubernetesConfig, data: &MemberData, leads: bool) 
         )
     );
     for (label, value) in &config.bootstrap_labels {
-        wanted.insert(label.clone(), making.then(|| value.clone()));
+        desired.insert(label.clone(), is_creating.then(|| value.clone()));
     }
-    wanted
+    desired
 }
 
 /// True if the Pod has these labels and this record already.
-pub(crate) fn says(pod: &Object, labels: &Labels, status: &str) -> bool {
+pub(crate) fn is_up_to_date(pod: &Object, labels: &Labels, status: &str) -> bool {
     let labelled = labels.iter().all(|(label, value)| pod.labels.get(label) == value.as_ref());
-    labelled && pod.annotations.get("status").is_some_and(|there| there == status)
+    labelled && pod.annotations.get("status").is_some_and(|stored| stored == status)
 }
 
 /// Returns the single address for the leader's Endpoints; `None` while it is unknown. (DCS-153)
@@ -75,11 +75,11 @@ pub(crate) fn subsets(config: &KubernetesConfig, me: &str, pod: Option<&Object>)
 }
 
 /// True if the Endpoints point at this member alone, at these ports. The Pod's version in them is ignored.
-pub(crate) fn points_at(wanted: &Value, there: &Object) -> bool {
+pub(crate) fn points_at(desired: &Value, stored: &Object) -> bool {
     let text = |value: &Value| value.as_str().map(str::to_owned);
-    let [subset] = there.subsets.as_slice() else { return false };
+    let [subset] = stored.subsets.as_slice() else { return false };
     let [address] = subset.addresses.as_deref().unwrap_or_default() else { return false };
-    let first = &wanted[0]["addresses"][0];
+    let first = &desired[0]["addresses"][0];
     let same_target = match &address.target_ref {
         Some(target) => {
             text(&first["targetRef"]["uid"]) == target.uid
@@ -88,13 +88,13 @@ pub(crate) fn points_at(wanted: &Value, there: &Object) -> bool {
         None => first["targetRef"].is_null(),
     };
     let ports = subset.ports.as_deref().unwrap_or_default();
-    let wanted_ports = wanted[0]["ports"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let same_ports = ports.len() == wanted_ports.len()
-        && ports.iter().zip(wanted_ports).all(|(there, wanted)| {
-            wanted["port"] == there.port
-                && text(&wanted["name"]) == there.name.clone().filter(|name| !name.is_empty())
-                && text(&wanted["protocol"]).unwrap_or("TCP".into())
-                    == there.protocol.clone().unwrap_or("TCP".into())
+    let desired_ports = desired[0]["ports"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let same_ports = ports.len() == desired_ports.len()
+        && ports.iter().zip(desired_ports).all(|(stored, desired)| {
+            desired["port"] == stored.port
+                && text(&desired["name"]) == stored.name.clone().filter(|name| !name.is_empty())
+                && text(&desired["protocol"]).unwrap_or("TCP".into())
+                    == stored.protocol.clone().unwrap_or("TCP".into())
         });
     text(&first["ip"]).as_deref() == Some(address.ip.as_str())
         && text(&first["hostname"]) == address.hostname
@@ -131,7 +131,7 @@ mod tests {
                         role: Some(*role),
                         ..MemberData::default()
                     };
-                    let wanted = labels(&config, &data, leads);
+                    let desired = labels(&config, &data, leads);
                     let (label, standard) = match (leads, *role, *state) {
                         (true, Role::StandbyLeader, _) => (Some("standby"), Some("primary")),
                         (true, _, _) => (Some("master"), Some("primary")),
@@ -143,17 +143,17 @@ mod tests {
                         (false, _, _) => (None, None),
                     };
                     let case = format!("{state} {role} leads: {leads}");
-                    assert_eq!(wanted["role"].as_deref(), label, "{case}");
-                    assert_eq!(wanted["tmp_role"].as_deref(), standard, "{case}");
-                    let making = matches!(
+                    assert_eq!(desired["role"].as_deref(), label, "{case}");
+                    assert_eq!(desired["tmp_role"].as_deref(), standard, "{case}");
+                    let is_creating = matches!(
                         state,
                         State::Initdb
                             | State::CustomBootstrap
                             | State::BootstrapStarting
                             | State::CreatingReplica
                     );
-                    let phase = making.then_some("bootstrapping");
-                    assert_eq!(wanted["phase"].as_deref(), phase, "{case}");
+                    let phase = is_creating.then_some("bootstrapping");
+                    assert_eq!(desired["phase"].as_deref(), phase, "{case}");
                 }
             }
         }
@@ -165,13 +165,13 @@ mod tests {
         let labels: Labels =
             [("role".to_owned(), Some("replica".to_owned())), ("phase".to_owned(), None)].into();
         let mut pod = Object::default();
-        assert!(!says(&pod, &labels, "{}"));
+        assert!(!is_up_to_date(&pod, &labels, "{}"));
         pod.labels.insert("role".into(), "replica".into());
         pod.annotations.insert("status".into(), "{}".into());
-        assert!(says(&pod, &labels, "{}"));
-        assert!(!says(&pod, &labels, r#"{"state":"running"}"#));
+        assert!(is_up_to_date(&pod, &labels, "{}"));
+        assert!(!is_up_to_date(&pod, &labels, r#"{"state":"running"}"#));
         pod.labels.insert("phase".into(), "bootstrapping".into());
-        assert!(!says(&pod, &labels, "{}"));
+        assert!(!is_up_to_date(&pod, &labels, "{}"));
     }
 
     /// Proves DCS-153: the recorded subset, and when it is written again.
@@ -183,10 +183,10 @@ mod tests {
             ..KubernetesConfig::default()
         };
         let pod = Object { uid: Some("u1".into()), version: 94, ..Object::default() };
-        let wanted = subsets(&config, "alpha", Some(&pod)).expect("an address");
+        let desired = subsets(&config, "alpha", Some(&pod)).expect("an address");
         let recorded = r#"[{"addresses": [{"ip": "10.0.0.11", "hostname": null, "nodeName": null, "targetRef": {"kind": "Pod", "uid": "u1", "namespace": "default", "name": "alpha", "resourceVersion": "94"}}], "ports": [{"port": 22432, "name": "postgresql"}]}]"#;
-        assert_eq!(wanted, serde_json::from_str::<Value>(recorded).expect("JSON"));
-        let answer = |ip: &str, version: &str| -> Object {
+        assert_eq!(desired, serde_json::from_str::<Value>(recorded).expect("JSON"));
+        let response = |ip: &str, version: &str| -> Object {
             let subsets = json!([{
                 "addresses": [{"ip": ip, "targetRef": {"kind": "Pod", "namespace": "default",
                     "name": "alpha", "uid": "u1", "resourceVersion": version}}],
@@ -197,17 +197,17 @@ mod tests {
                 ..Object::default()
             }
         };
-        assert!(points_at(&wanted, &answer("10.0.0.11", "94")));
-        assert!(points_at(&wanted, &answer("10.0.0.11", "99")), "my Pod was patched since");
-        assert!(!points_at(&wanted, &answer("10.0.0.12", "94")), "somebody else's");
-        let mut two = answer("10.0.0.11", "94");
+        assert!(points_at(&desired, &response("10.0.0.11", "94")));
+        assert!(points_at(&desired, &response("10.0.0.11", "99")), "my Pod was patched since");
+        assert!(!points_at(&desired, &response("10.0.0.12", "94")), "somebody else's");
+        let mut two = response("10.0.0.11", "94");
         two.subsets.extend(two.subsets.clone());
-        assert!(!points_at(&wanted, &two), "two of them");
-        assert!(!points_at(&wanted, &Object::default()), "none");
+        assert!(!points_at(&desired, &two), "two of them");
+        assert!(!points_at(&desired, &Object::default()), "none");
         let other = KubernetesConfig { pod_ip: None, ..config };
         assert_eq!(subsets(&other, "alpha", None), None, "no address is known");
         let named = Object { pod_ip: Some("10.0.0.7".into()), ..pod };
-        let wanted = subsets(&other, "alpha", Some(&named)).expect("the Pod's own");
-        assert_eq!(wanted[0]["addresses"][0]["ip"], "10.0.0.7");
+        let desired = subsets(&other, "alpha", Some(&named)).expect("the Pod's own");
+        assert_eq!(desired[0]["addresses"][0]["ip"], "10.0.0.7");
     }
 }

@@ -20,16 +20,16 @@ pub async fn missing_rights(
     config: KubernetesConfig,
     by: Deadline,
 ) -> Result<Vec<String>, DcsError> {
-    missing(&Servers::new(config.clone()), &config, by).await
+    find_missing_rights(&Servers::new(config.clone()), &config, by).await
 }
 
-pub(crate) async fn missing(
+pub(crate) async fn find_missing_rights(
     servers: &Servers,
     config: &KubernetesConfig,
     by: Deadline,
 ) -> Result<Vec<String>, DcsError> {
     let objects = if config.use_endpoints { "endpoints" } else { "configmaps" };
-    let mut lacking = Vec::new();
+    let mut missing_verbs = Vec::new();
     for (resource, verbs) in [(objects, OBJECT_VERBS), ("pods", POD_VERBS)] {
         for verb in verbs {
             let review = json!({
@@ -46,14 +46,14 @@ pub(crate) async fn missing(
                 why: why.to_string(),
             })?;
             let kind = "selfsubjectaccessreviews";
-            let call = ApiRequest { verb: "create", kind, request, patient: false };
-            let answer = servers.call(by, &call).await?;
-            let said = serde_json::from_slice::<Value>(&answer.body).unwrap_or_default();
+            let call = ApiRequest { verb: "create", kind, request, is_for_lock: false };
+            let response = servers.call(by, &call).await?;
+            let review_result = serde_json::from_slice::<Value>(&response.body).unwrap_or_default();
             // Without a clear "no" the right does not count as missing.
-            if said["status"]["allowed"].as_bool() == Some(false) {
-                lacking.push(format!("{verb} {resource}"));
+            if review_result["status"]["allowed"].as_bool() == Some(false) {
+                missing_verbs.push(format!("{verb} {resource}"));
             }
         }
     }
-    Ok(lacking)
+    Ok(missing_verbs)
 }

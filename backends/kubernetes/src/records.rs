@@ -1,10 +1,12 @@
 //! All records except the lock: annotations of an object, compared by that object's version. (DCS-150,
 //! DCS-151, DCS-180)
 
-use crate::layout::{BOOTSTRAP_ANNOTATION, ClusterObject, nothing, read, written};
+use crate::layout::{
+    BOOTSTRAP_ANNOTATION, ClusterObject, changes_to_remove, changes_to_write, read,
+};
 use crate::objects::Object;
-use crate::pod::{labels, says};
-use crate::store::{Precondition, Shared, WriteResult};
+use crate::pod::{is_up_to_date, labels};
+use crate::store::{KubernetesStore, Precondition, WriteResult};
 use async_trait::async_trait;
 use hathi_dcs::kv::Records;
 use hathi_dcs::kv::watch_cache::KeyValue;
@@ -21,35 +23,35 @@ fn too_many_conflicts(name: &str) -> DcsError {
     DcsError::unreachable("kubernetes", 0, format!("the object of {name} changed at every try"))
 }
 
-impl Shared {
-    fn place(&self, name: &str) -> Result<ClusterObject, DcsError> {
+impl KubernetesStore {
+    fn object_of(&self, name: &str) -> Result<ClusterObject, DcsError> {
         ClusterObject::of(name)
             .ok_or_else(|| self.not_retriable(format!("there is no record {name}")))
     }
 
-    async fn set_here(
+    async fn write_annotations(
         &self,
         name: &str,
         value: &str,
         expect: Expect,
         by: Deadline,
     ) -> Result<Object, DcsError> {
-        let place = self.place(name)?;
-        let changes = written(name, value);
+        let target = self.object_of(name)?;
+        let changes = changes_to_write(name, value);
         let same = |object: &Object| read(name, &object.annotations).as_deref() == Some(value);
-        let mut tried = false;
+        let mut may_be_written = false;
         for _ in 0..MAX_ATTEMPTS {
             match expect {
                 Expect::Anything => {
                     match self
-                        .patch(place, &changes, None, Precondition::Anything, false, by)
+                        .patch(target, &changes, None, Precondition::Anything, false, by)
                         .await?
                     {
                         WriteResult::Written(object) => return Ok(object),
                         WriteResult::Conflict { .. } => {}
                         WriteResult::Absent { .. } => {
                             if let WriteResult::Written(object) =
-                                self.create(place, &changes, None, false, by).await?
+                                self.create(target, &changes, None, false, by).await?
                             {
                                 return Ok(object);
                             }
@@ -59,15 +61,15 @@ impl Shared {
                 // To the API server, a version of 0 would mean no version at all. (INV-25)
                 Expect::Version(Version(0)) => return Err(DcsError::conflict(name)),
                 Expect::Version(Version(version)) => {
-                    let over = Precondition::Version(version);
-                    match self.patch(place, &changes, None, over, false, by).await? {
+                    let precondition = Precondition::Version(version);
+                    match self.patch(target, &changes, None, precondition, false, by).await? {
                         WriteResult::Written(object) => return Ok(object),
                         // The store has the wanted value, and an attempt of this call had no answer: that
                         // attempt wrote it, or another client that wanted the same value. (DCS-025)
                         WriteResult::Conflict { repeated: true } => {
-                            let there = self.get(place, false, by).await?;
-                            let mine = there.filter(same);
-                            return mine.ok_or_else(|| DcsError::conflict(name));
+                            let stored = self.get(target, false, by).await?;
+                            let is_mine = stored.filter(same);
+                            return is_mine.ok_or_else(|| DcsError::conflict(name));
                         }
                         WriteResult::Conflict { repeated: false } | WriteResult::Absent { .. } => {
                             return Err(DcsError::conflict(name));
@@ -75,22 +77,22 @@ impl Shared {
                     }
                 }
                 Expect::Absent => {
-                    let there = self.get(place, false, by).await?;
-                    let done = match there {
-                        None => self.create(place, &changes, None, false, by).await?,
-                        Some(object) if tried && same(&object) => return Ok(object),
+                    let stored = self.get(target, false, by).await?;
+                    let result = match stored {
+                        None => self.create(target, &changes, None, false, by).await?,
+                        Some(object) if may_be_written && same(&object) => return Ok(object),
                         Some(object) if read(name, &object.annotations).is_some() => {
                             return Err(DcsError::conflict(name));
                         }
                         Some(object) => {
-                            let over = Precondition::Version(object.version);
-                            self.patch(place, &changes, None, over, false, by).await?
+                            let precondition = Precondition::Version(object.version);
+                            self.patch(target, &changes, None, precondition, false, by).await?
                         }
                     };
-                    match done {
+                    match result {
                         WriteResult::Written(object) => return Ok(object),
                         WriteResult::Conflict { repeated } | WriteResult::Absent { repeated } => {
-                            tried |= repeated;
+                            may_be_written |= repeated;
                         }
                     }
                 }
@@ -100,13 +102,18 @@ impl Shared {
         Err(too_many_conflicts(name))
     }
 
-    async fn delete_here(&self, name: &str, expect: Expect, by: Deadline) -> Result<(), DcsError> {
-        let place = self.place(name)?;
-        let changes = nothing(name);
-        let there = |object: &Object| read(name, &object.annotations).is_some();
-        let over = match expect {
+    async fn remove_annotations(
+        &self,
+        name: &str,
+        expect: Expect,
+        by: Deadline,
+    ) -> Result<(), DcsError> {
+        let target = self.object_of(name)?;
+        let changes = changes_to_remove(name);
+        let has_record = |object: &Object| read(name, &object.annotations).is_some();
+        let precondition = match expect {
             Expect::Absent => {
-                return match self.get(place, false, by).await?.filter(there) {
+                return match self.get(target, false, by).await?.filter(has_record) {
                     Some(_) => Err(DcsError::conflict(name)),
                     None => Ok(()),
                 };
@@ -116,7 +123,7 @@ impl Shared {
             Expect::Anything => Precondition::Anything,
         };
         for _ in 0..MAX_ATTEMPTS {
-            match (self.patch(place, &changes, None, over, false, by).await?, expect) {
+            match (self.patch(target, &changes, None, precondition, false, by).await?, expect) {
                 (WriteResult::Written(_), _) | (WriteResult::Absent { .. }, Expect::Anything) => {
                     return Ok(());
                 }
@@ -128,7 +135,7 @@ impl Shared {
                     | WriteResult::Absent { repeated: true },
                     _,
                 ) => {
-                    let gone = self.get(place, false, by).await?.is_none_or(|o| !there(&o));
+                    let gone = self.get(target, false, by).await?.is_none_or(|o| !has_record(&o));
                     return if gone { Ok(()) } else { Err(DcsError::conflict(name)) };
                 }
                 (WriteResult::Conflict { .. } | WriteResult::Absent { .. }, _) => {
@@ -141,26 +148,29 @@ impl Shared {
 
     /// Writes the empty value that begins a bootstrap. All members write the same value, so this member adds
     /// a mark, which stays until the system identifier is written. (DCS-006, DCS-025)
-    async fn begin_here(&self, by: Deadline) -> Result<(), DcsError> {
+    async fn mark_bootstrap(&self, by: Deadline) -> Result<(), DcsError> {
         let name = "initialize";
-        let changes =
-            vec![(name, Some(String::new())), (BOOTSTRAP_ANNOTATION, Some(self.mark.clone()))];
+        let changes = vec![
+            (name, Some(String::new())),
+            (BOOTSTRAP_ANNOTATION, Some(self.bootstrap_mark.clone())),
+        ];
         for _ in 0..MAX_ATTEMPTS {
-            let done = match self.get(ClusterObject::Config, false, by).await? {
+            let result = match self.get(ClusterObject::Config, false, by).await? {
                 None => self.create(ClusterObject::Config, &changes, None, false, by).await?,
                 Some(object) => match object.annotations.get(name) {
                     Some(value) => {
                         let mark = object.annotations.get(BOOTSTRAP_ANNOTATION);
-                        let mine = value.is_empty() && mark == Some(&self.mark);
-                        return if mine { Ok(()) } else { Err(DcsError::conflict(name)) };
+                        let is_mine = value.is_empty() && mark == Some(&self.bootstrap_mark);
+                        return if is_mine { Ok(()) } else { Err(DcsError::conflict(name)) };
                     }
                     None => {
-                        let over = Precondition::Version(object.version);
-                        self.patch(ClusterObject::Config, &changes, None, over, false, by).await?
+                        let precondition = Precondition::Version(object.version);
+                        self.patch(ClusterObject::Config, &changes, None, precondition, false, by)
+                            .await?
                     }
                 },
             };
-            match done {
+            match result {
                 WriteResult::Written(_) => return Ok(()),
                 WriteResult::Conflict { .. } | WriteResult::Absent { .. } => {
                     tokio::time::sleep(RETRY_PAUSE).await
@@ -171,7 +181,7 @@ impl Shared {
     }
 
     async fn ensure_service(&self, by: Deadline) {
-        if self.service_done.load(Ordering::Relaxed) {
+        if self.is_service_ensured.load(Ordering::Relaxed) {
             return;
         }
         match self.create_service(by).await {
@@ -182,12 +192,12 @@ impl Shared {
             ),
             Err(_) => return,
         }
-        self.service_done.store(true, Ordering::Relaxed);
+        self.is_service_ensured.store(true, Ordering::Relaxed);
     }
 }
 
 #[async_trait]
-impl Records for Shared {
+impl Records for KubernetesStore {
     async fn set(
         &self,
         name: &str,
@@ -196,7 +206,7 @@ impl Records for Shared {
         by: Deadline,
     ) -> Result<Version, DcsError> {
         self.own_writes.forget(name);
-        match self.set_here(name, &value, expect, by).await {
+        match self.write_annotations(name, &value, expect, by).await {
             Ok(object) => {
                 let version = Version(object.version);
                 self.own_writes.remember(name, KeyValue { value, version: 0, lease: () });
@@ -204,7 +214,7 @@ impl Records for Shared {
             }
             Err(error) => {
                 if let DcsError::Unreachable { .. } = error {
-                    self.wrote_something();
+                    self.record_uncertain_write();
                 }
                 Err(error)
             }
@@ -215,11 +225,11 @@ impl Records for Shared {
     /// (DCS-155)
     async fn set_member(&self, value: String, by: Deadline) -> Result<(), DcsError> {
         let data = MemberData::parse(&value);
-        let holder = self.seen.holder(self.timing().ttl);
+        let holder = self.cache.lock_holder(self.timing().ttl);
         let leads = holder.is_some_and(|h| !h.expired && h.name == self.me.as_str());
         let labels = labels(&self.config, &data, leads);
-        let pod = self.seen.pod(self.me.as_str());
-        if !pod.is_some_and(|pod| says(&pod, &labels, &value)) {
+        let pod = self.cache.pod(self.me.as_str());
+        if !pod.is_some_and(|pod| is_up_to_date(&pod, &labels, &value)) {
             let me = self.me.as_str();
             match self.patch_pod(me, &labels, Some(&value), by).await {
                 Ok(WriteResult::Written(_)) => {}
@@ -232,7 +242,7 @@ impl Records for Shared {
                 }
                 Err(error) => {
                     if let DcsError::Unreachable { .. } = error {
-                        self.seen.forget_pod(me);
+                        self.cache.forget_pod(me);
                     }
                     return Err(error);
                 }
@@ -243,12 +253,12 @@ impl Records for Shared {
     }
 
     async fn begin_bootstrap(&self, by: Deadline) -> Result<(), DcsError> {
-        self.begin_here(by).await
+        self.mark_bootstrap(by).await
     }
 
     async fn delete(&self, name: &str, expect: Expect, by: Deadline) -> Result<(), DcsError> {
         self.own_writes.forget(name);
-        self.delete_here(name, expect, by).await
+        self.remove_annotations(name, expect, by).await
     }
 
     /// Deletes the objects. The Pods stay, but the member records in them are deleted. (DCS-017)
@@ -256,7 +266,7 @@ impl Records for Shared {
         self.own_writes.forget_all();
         self.delete_objects(by).await?;
         self.list_all(by).await?;
-        for name in self.seen.members() {
+        for name in self.cache.members() {
             self.patch_pod(&name, &Default::default(), None, by).await?;
         }
         Ok(())

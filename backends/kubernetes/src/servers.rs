@@ -24,15 +24,15 @@ use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
 
 /// Size limit of an answer, in bytes. A cluster with hundreds of members needs far less.
-const BODY_LIMIT: usize = 32 << 20;
+const MAX_BODY_BYTES: usize = 32 << 20;
 /// Shortest time limit of one attempt, unless the deadline is nearer. With much time left, the limit is a
 /// third of that time, or half of it if there is only one server.
-const MIN_ATTEMPT_LIMIT: Duration = Duration::from_millis(1_500);
+const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time limit for reading the servers' own addresses, which help but are not needed.
-const DISCOVERY_LIMIT: Duration = Duration::from_secs(1);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the text of an error with its causes.
-pub(crate) fn whole(error: &dyn Error) -> String {
+pub(crate) fn describe_error(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(next) = cause {
@@ -54,7 +54,7 @@ pub(crate) struct ApiRequest {
     pub request: Request<Vec<u8>>,
     /// True if the lock depends on this request. Withdrawn rights may come back, so the request is then
     /// repeated until the deadline (DCS-045). Besides, no single server may use up the time (DCS-302).
-    pub patient: bool,
+    pub is_for_lock: bool,
 }
 
 /// An answer that the caller handles: success, 404 or 409.
@@ -76,7 +76,7 @@ enum Attempt {
     /// The request was not carried out. The same server may do so in a moment, or another server.
     NotNow(String, Option<Duration>),
     /// The token was refused. Its file may contain a new one by now.
-    Unknown401(String),
+    Unauthorized(String),
     Forbidden(String),
 }
 
@@ -94,13 +94,13 @@ impl KubeApiServer {
     }
 
     fn client(&self) -> Result<Client, String> {
-        let mut kept = self.client.lock();
-        if let Some(client) = &*kept {
+        let mut cached = self.client.lock();
+        if let Some(client) = &*cached {
             return Ok(client.clone());
         }
-        let made = Client::try_from(self.config.clone()).map_err(|why| whole(&why))?;
-        *kept = Some(made.clone());
-        Ok(made)
+        let created = Client::try_from(self.config.clone()).map_err(|why| describe_error(&why))?;
+        *cached = Some(created.clone());
+        Ok(created)
     }
 
     /// Makes the next use read the token's file again.
@@ -123,9 +123,9 @@ pub(crate) struct Servers {
     first: OnceCell<Arc<KubeApiServer>>,
     list: Mutex<ServerList>,
     /// Changes when the calls leave a server, so that the watches leave it, too.
-    moved: watch::Sender<()>,
+    server_switched: watch::Sender<()>,
     /// True if this member has no right to read the servers' own addresses.
-    confined: AtomicBool,
+    is_discovery_forbidden: AtomicBool,
     /// Kinds that this member has no right to watch. Each was logged once.
     forbidden_watches: Mutex<Vec<ObjectKind>>,
     refresh_ms: AtomicU64,
@@ -137,8 +137,8 @@ impl Servers {
             config,
             first: OnceCell::new(),
             list: Mutex::new(ServerList { servers: Vec::new(), current: 0, refreshed: None }),
-            moved: watch::Sender::new(()),
-            confined: AtomicBool::new(false),
+            server_switched: watch::Sender::new(()),
+            is_discovery_forbidden: AtomicBool::new(false),
             forbidden_watches: Mutex::default(),
             refresh_ms: AtomicU64::new(0),
         }
@@ -148,8 +148,8 @@ impl Servers {
         self.list.lock()
     }
 
-    pub fn moved(&self) -> watch::Receiver<()> {
-        self.moved.subscribe()
+    pub fn server_switched(&self) -> watch::Receiver<()> {
+        self.server_switched.subscribe()
     }
 
     /// The name of the store in error messages.
@@ -186,14 +186,15 @@ impl Servers {
         (list.current, list.servers.len(), list.servers.get(list.current).cloned())
     }
 
-    fn switch_from(&self, which: usize, server: &Arc<KubeApiServer>) {
+    fn switch_from(&self, index: usize, server: &Arc<KubeApiServer>) {
         let mut list = self.list();
         // Another call may have moved on already, or the list may be a new one.
-        let still = list.servers.get(list.current).is_some_and(|now| Arc::ptr_eq(now, server));
-        if list.servers.len() > 1 && list.current == which && still {
-            list.current = (which + 1) % list.servers.len();
+        let is_still_current =
+            list.servers.get(list.current).is_some_and(|now| Arc::ptr_eq(now, server));
+        if list.servers.len() > 1 && list.current == index && is_still_current {
+            list.current = (index + 1) % list.servers.len();
             drop(list);
-            self.moved.send_modify(|()| {});
+            self.server_switched.send_modify(|()| {});
         }
     }
 
@@ -205,18 +206,18 @@ impl Servers {
     /// # Errors
     /// `Refused`: a right is missing, named in one line. `NotRetriable`: the request itself is wrong.
     pub async fn call(&self, by: Deadline, call: &ApiRequest) -> Result<ApiResponse, DcsError> {
-        let began = boottime();
+        let started_at = boottime();
         let first = timeout(by.left(), self.first()).await;
         let first = first
-            .map_err(|_| self.unreachable(began, "its credentials were not read in time"))??;
+            .map_err(|_| self.unreachable(started_at, "its credentials were not read in time"))??;
         self.refresh(&first, by).await;
-        if !call.patient {
-            return self.in_turn(by, call).await;
+        if !call.is_for_lock {
+            return self.call_in_turn(by, call).await;
         }
         let servers = self.in_order(MAX_ATTEMPTS);
-        let last = Mutex::new((false, "no answer".to_owned()));
-        let settled = hedged(by, |number| {
-            let (server, last) = (servers.get(number).cloned(), &last);
+        let last_error = Mutex::new((false, "no answer".to_owned()));
+        let outcome = hedged(by, |number| {
+            let (server, last_error) = (servers.get(number).cloned(), &last_error);
             let again = servers
                 .iter()
                 .take(number)
@@ -231,33 +232,33 @@ impl Servers {
                     Ok(client) => client,
                     Err(why) => return Some(Err(self.not_retriable(why))),
                 };
-                let said = match self.attempt(&client, by.left(), call).await {
+                let failure = match self.attempt(&client, by.left(), call).await {
                     Ok(Attempt::Answered { status, body }) => return Some(Ok((status, body))),
                     Err(error) => return Some(Err(error)),
-                    Ok(Attempt::Unknown401(why)) => {
+                    Ok(Attempt::Unauthorized(why)) => {
                         server.forget_client();
                         (true, why)
                     }
                     Ok(Attempt::Forbidden(why)) => (true, why),
                     Ok(Attempt::Unknown(why, _) | Attempt::NotNow(why, _)) => (false, why),
                 };
-                *last.lock() = said;
+                *last_error.lock() = failure;
                 None
             }
         });
-        match settled.await {
-            Some((number, settled)) => {
+        match outcome.await {
+            Some((number, outcome)) => {
                 if let Some(server) = servers.get(number) {
                     self.prefer(server);
                 }
-                let (status, body) = settled?;
+                let (status, body) = outcome?;
                 Ok(ApiResponse { status, body, repeated: number > 0 })
             }
-            None if by.left().is_zero() => Err(match last.into_inner() {
+            None if by.left().is_zero() => Err(match last_error.into_inner() {
                 (true, why) => DcsError::Refused { store: self.store(), why },
-                (false, why) => self.unreachable(began, why),
+                (false, why) => self.unreachable(started_at, why),
             }),
-            None => Ok(ApiResponse { repeated: true, ..self.in_turn(by, call).await? }),
+            None => Ok(ApiResponse { repeated: true, ..self.call_in_turn(by, call).await? }),
         }
     }
 
@@ -270,71 +271,73 @@ impl Servers {
     /// Makes this server the one in use, because it answered when another may not have.
     fn prefer(&self, server: &Arc<KubeApiServer>) {
         let mut list = self.list();
-        let place = list.servers.iter().position(|one| Arc::ptr_eq(one, server));
-        if let Some(place) = place
-            && place != list.current
+        let position = list.servers.iter().position(|one| Arc::ptr_eq(one, server));
+        if let Some(position) = position
+            && position != list.current
         {
-            list.current = place;
+            list.current = position;
             drop(list);
-            self.moved.send_modify(|()| {});
+            self.server_switched.send_modify(|()| {});
         }
     }
 
     /// Sends a request to one server after the other.
-    async fn in_turn(&self, by: Deadline, call: &ApiRequest) -> Result<ApiResponse, DcsError> {
-        let began = boottime();
-        let mut pauses = RetryBackoff::default();
+    async fn call_in_turn(&self, by: Deadline, call: &ApiRequest) -> Result<ApiResponse, DcsError> {
+        let started_at = boottime();
+        let mut backoff = RetryBackoff::default();
         let mut repeated = false;
-        let mut last = "no time to ask".to_owned();
-        let mut asked = 0_usize;
+        let mut last_error = "no time to ask".to_owned();
+        let mut attempts = 0_usize;
         let mut refused: Option<String> = None;
         loop {
             let left = by.left();
-            let (which, count, Some(server)) = self.current_server() else {
-                return Err(self.unreachable(began, "no API server is known"));
+            let (index, count, Some(server)) = self.current_server() else {
+                return Err(self.unreachable(started_at, "no API server is known"));
             };
             if left.is_zero() {
                 break;
             }
             let share = if count <= 1 { left / 2 } else { left / 3 };
-            let limit = left.min(share.max(MIN_ATTEMPT_LIMIT));
+            let limit = left.min(share.max(MIN_ATTEMPT_TIMEOUT));
             let client = server.client().map_err(|why| self.not_retriable(why))?;
             let mut pause = None;
             match self.attempt(&client, limit, call).await? {
                 Attempt::Answered { status, body } => {
                     return Ok(ApiResponse { status, body, repeated });
                 }
-                Attempt::Unknown(why, wanted) => {
-                    (repeated, refused, last, pause) = (true, None, why, wanted);
+                Attempt::Unknown(why, retry_after) => {
+                    (repeated, refused, last_error, pause) = (true, None, why, retry_after);
                 }
-                Attempt::NotNow(why, wanted) => (refused, last, pause) = (None, why, wanted),
-                Attempt::Unknown401(why) => {
+                Attempt::NotNow(why, retry_after) => {
+                    (refused, last_error, pause) = (None, why, retry_after)
+                }
+                Attempt::Unauthorized(why) => {
                     server.forget_client();
-                    (refused, last) = (Some(why.clone()), why);
+                    (refused, last_error) = (Some(why.clone()), why);
                 }
-                Attempt::Forbidden(why) if call.patient => {
-                    (refused, last) = (Some(why.clone()), why);
+                Attempt::Forbidden(why) if call.is_for_lock => {
+                    (refused, last_error) = (Some(why.clone()), why);
                 }
                 Attempt::Forbidden(why) => {
                     return Err(DcsError::Refused { store: self.store(), why });
                 }
             }
-            self.switch_from(which, &server);
-            asked += 1;
-            if pause.is_some() || asked.is_multiple_of(count.max(1)) {
+            self.switch_from(index, &server);
+            attempts += 1;
+            if pause.is_some() || attempts.is_multiple_of(count.max(1)) {
                 // Without time for another attempt, a missing right is still reported as such.
-                let Some(wait) = pauses.next(by, pause) else { break };
+                let Some(wait) = backoff.next(by, pause) else { break };
                 tokio::time::sleep(wait).await;
             }
         }
         Err(match refused {
             Some(why) => DcsError::Refused { store: self.store(), why },
-            None => self.unreachable(began, last),
+            None => self.unreachable(started_at, last_error),
         })
     }
 
-    fn unreachable(&self, began: Millis, why: impl ToString) -> DcsError {
-        DcsError::unreachable(self.store(), boottime().since(began), why)
+    fn unreachable(&self, started_at: Millis, why: impl ToString) -> DcsError {
+        DcsError::unreachable(self.store(), boottime().since(started_at), why)
     }
 
     async fn attempt(
@@ -345,9 +348,9 @@ impl Servers {
     ) -> Result<Attempt, DcsError> {
         let exchange = async {
             let request = call.request.clone().map(kube::client::Body::from);
-            let response = client.send(request).await.map_err(|why| whole(&why))?;
+            let response = client.send(request).await.map_err(|why| describe_error(&why))?;
             let (head, body) = response.into_parts();
-            let body = Limited::new(body, BODY_LIMIT).collect().await;
+            let body = Limited::new(body, MAX_BODY_BYTES).collect().await;
             let body = body.map_err(|why| why.to_string())?.to_bytes();
             Ok::<_, String>((head, body.to_vec()))
         };
@@ -359,10 +362,16 @@ impl Servers {
                 return Ok(Attempt::Unknown(why, None));
             }
         };
-        let after = head.headers.get(http::header::RETRY_AFTER);
-        let after = after.and_then(|value| value.to_str().ok()?.trim().parse().ok());
-        judge(&self.config, call, head.status, body, after.map(Duration::from_secs))
-            .map_err(|why| self.not_retriable(why))
+        let retry_after = head.headers.get(http::header::RETRY_AFTER);
+        let retry_after = retry_after.and_then(|value| value.to_str().ok()?.trim().parse().ok());
+        classify_response(
+            &self.config,
+            call,
+            head.status,
+            body,
+            retry_after.map(Duration::from_secs),
+        )
+        .map_err(|why| self.not_retriable(why))
     }
 
     /// Watches objects of one kind from a version on.
@@ -377,26 +386,26 @@ impl Servers {
     ) -> Result<impl Stream<Item = Result<WatchEvent<WireObject>, String>> + use<>, String> {
         let first = timeout(limit, self.first()).await.map_err(|_| "no answer in time")?;
         first.map_err(|error| error.to_string())?;
-        let (which, _, Some(server)) = self.current_server() else {
+        let (index, _, Some(server)) = self.current_server() else {
             return Err("no API server is known".into());
         };
         let client = server.client()?;
         match timeout(limit, client.request_events::<WireObject>(request)).await {
             Ok(Ok(stream)) => {
                 self.forbidden_watches().retain(|other| *other != kind);
-                Ok(stream.map(|next| next.map_err(|why| whole(&why))))
+                Ok(stream.map(|next| next.map_err(|why| describe_error(&why))))
             }
             Ok(Err(why)) => {
                 let code = if let kube::Error::Api(status) = &why { status.code } else { 0 };
                 match code {
                     401 => server.forget_client(),
                     403 => self.note_forbidden_watch(kind, &why),
-                    _ => self.switch_from(which, &server),
+                    _ => self.switch_from(index, &server),
                 }
-                Err(whole(&why))
+                Err(describe_error(&why))
             }
             Err(_elapsed) => {
-                self.switch_from(which, &server);
+                self.switch_from(index, &server);
                 Err("no answer in time".into())
             }
         }
@@ -432,7 +441,7 @@ impl Servers {
     /// Reads the API servers' own addresses from the Endpoints of the service in front of them, at most once
     /// per cycle of the HA loop. That service stays in the list as the last server. (DCS-178)
     async fn refresh(&self, first: &Arc<KubeApiServer>, by: Deadline) {
-        if !self.config.bypass_api_service || self.confined.load(Ordering::Relaxed) {
+        if !self.config.bypass_api_service || self.is_discovery_forbidden.load(Ordering::Relaxed) {
             return;
         }
         {
@@ -446,18 +455,18 @@ impl Servers {
         }
         let path = "/api/v1/namespaces/default/endpoints/kubernetes";
         let Ok(request) = Request::get(path).body(Vec::new()) else { return };
-        let call = ApiRequest { verb: "get", kind: "endpoints", request, patient: false };
+        let call = ApiRequest { verb: "get", kind: "endpoints", request, is_for_lock: false };
         // Ask the server in use; the first one may be the one that does not answer.
-        let (_, _, Some(asked)) = self.current_server() else { return };
-        let Ok(client) = asked.client() else { return };
-        let limit = DISCOVERY_LIMIT.min(by.left() / 4);
+        let (_, _, Some(server)) = self.current_server() else { return };
+        let Ok(client) = server.client() else { return };
+        let limit = DISCOVERY_TIMEOUT.min(by.left() / 4);
         match self.attempt(&client, limit, &call).await {
             Ok(Attempt::Answered { status: 200, body }) => {
-                let found = serde_json::from_slice::<Endpoints>(&body).ok();
-                self.adopt(first, found.as_ref().map(addresses).unwrap_or_default());
+                let endpoints = serde_json::from_slice::<Endpoints>(&body).ok();
+                self.replace_servers(first, endpoints.as_ref().map(addresses).unwrap_or_default());
             }
             Ok(Attempt::Forbidden(why)) => {
-                self.confined.store(true, Ordering::Relaxed);
+                self.is_discovery_forbidden.store(true, Ordering::Relaxed);
                 tracing::warn!(
                     "bypass_api_service is switched off: {why}; a ClusterRole must allow get on \
                      endpoints kubernetes in namespace default"
@@ -468,34 +477,35 @@ impl Servers {
     }
 
     /// Replaces the list by these servers, followed by `first`. The server in use stays in use.
-    fn adopt(&self, first: &Arc<KubeApiServer>, direct: Vec<String>) {
+    fn replace_servers(&self, first: &Arc<KubeApiServer>, direct: Vec<String>) {
         if direct.is_empty() {
             return;
         }
         let mut list = self.list();
-        let asked = list.servers.get(list.current).map(|server| server.url.clone());
+        let current_url = list.servers.get(list.current).map(|server| server.url.clone());
         let known = std::mem::take(&mut list.servers);
         for url in direct {
             let same = known.iter().find(|server| server.url == url && !Arc::ptr_eq(server, first));
-            let made = same.cloned().or_else(|| {
+            let entry = same.cloned().or_else(|| {
                 let mut config = first.config.clone();
                 config.tls_server_name = access::server_name(&first.config);
                 config.cluster_url = url.parse().ok()?;
                 Some(KubeApiServer::new(config))
             });
-            list.servers.extend(made);
+            list.servers.extend(entry);
         }
         list.servers.push(first.clone());
         // If the service was in use, begin with a server's own address.
-        let asked = asked.filter(|url| *url != first.url);
-        let found = list.servers.iter().position(|server| Some(&server.url) == asked.as_ref());
-        list.current = found.unwrap_or(0);
+        let current_url = current_url.filter(|url| *url != first.url);
+        let position =
+            list.servers.iter().position(|server| Some(&server.url) == current_url.as_ref());
+        list.current = position.unwrap_or(0);
     }
 }
 
 /// Returns `https://ip:port` of every ready address, with the port that is named https.
 fn addresses(endpoints: &Endpoints) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut urls = Vec::new();
     for subset in endpoints.subsets.iter().flatten() {
         let ports = subset.ports.iter().flatten();
         let port = ports.clone().find(|port| port.name.as_deref() == Some("https"));
@@ -505,34 +515,36 @@ fn addresses(endpoints: &Endpoints) -> Vec<String> {
                 true => format!("[{}]", address.ip),
                 false => address.ip.clone(),
             };
-            found.push(format!("https://{ip}:{}", port.port));
+            urls.push(format!("https://{ip}:{}", port.port));
         }
     }
-    found
+    urls
 }
 
 /// Returns the message in the server's `Status`.
 fn message(body: &[u8]) -> String {
     let status = serde_json::from_slice::<Value>(body).ok();
-    let said = status.as_ref().and_then(|status| status.get("message")).and_then(Value::as_str);
-    let text = said.map(str::to_owned);
+    let message = status.as_ref().and_then(|status| status.get("message")).and_then(Value::as_str);
+    let text = message.map(str::to_owned);
     let text = text.unwrap_or_else(|| String::from_utf8_lossy(body).trim().to_owned());
     text.lines().next().unwrap_or_default().chars().take(300).collect()
 }
 
 /// Classifies an answer by what the caller can do about it. (DCS-044 … DCS-046, DCS-179)
-fn judge(
+fn classify_response(
     config: &KubernetesConfig,
     call: &ApiRequest,
     status: StatusCode,
     body: Vec<u8>,
-    after: Option<Duration>,
+    retry_after: Option<Duration>,
 ) -> Result<Attempt, String> {
-    let said = || format!("{} {}", status.as_u16(), message(&body));
+    let status_text = || format!("{} {}", status.as_u16(), message(&body));
     Ok(match status.as_u16() {
         200..=299 | 404 | 409 => Attempt::Answered { status: status.as_u16(), body },
-        401 => Attempt::Unknown401(format!("{} (is the token still valid?)", said())),
-        code if config.retriable_codes.contains(&code) => Attempt::Unknown(said(), after),
+        401 => Attempt::Unauthorized(format!("{} (is the token still valid?)", status_text())),
+        code if config.retriable_codes.contains(&code) => {
+            Attempt::Unknown(status_text(), retry_after)
+        }
         403 => Attempt::Forbidden(format!(
             "{}; the verb {:?} on {:?} in namespace {:?} is missing in its Role",
             message(&body),
@@ -541,30 +553,36 @@ fn judge(
             config.namespace
         )),
         // The server did not even begin with the request.
-        429 => Attempt::NotNow(said(), after),
-        500..=599 => Attempt::Unknown(said(), after),
-        _ if after.is_some() => Attempt::Unknown(said(), after),
+        429 => Attempt::NotNow(status_text(), retry_after),
+        500..=599 => Attempt::Unknown(status_text(), retry_after),
+        _ if retry_after.is_some() => Attempt::Unknown(status_text(), retry_after),
         // A page or a version is gone: repeat the request from the beginning.
-        410 => Attempt::NotNow(said(), None),
-        _ => return Err(format!("{} {}: {}", call.verb, call.kind, said())),
+        410 => Attempt::NotNow(status_text(), None),
+        _ => return Err(format!("{} {}: {}", call.verb, call.kind, status_text())),
     })
 }
 
 /// Makes a request for one of the kinds that this crate uses.
 pub(crate) fn call(verb: &'static str, kind: ObjectKind, request: Request<Vec<u8>>) -> ApiRequest {
-    ApiRequest { verb, kind: kind.resource(), request, patient: false }
+    ApiRequest { verb, kind: kind.resource(), request, is_for_lock: false }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn ask(config: &KubernetesConfig, status: u16, text: &str, after: Option<u64>) -> Attempt {
+    fn ask(
+        config: &KubernetesConfig,
+        status: u16,
+        text: &str,
+        retry_after: Option<u64>,
+    ) -> Attempt {
         let request = Request::get("/").body(Vec::new()).expect("a request");
         let call = call("patch", ObjectKind::Endpoints, request);
         let status = StatusCode::from_u16(status).expect("a status");
-        let after = after.map(Duration::from_secs);
-        judge(config, &call, status, text.as_bytes().to_vec(), after).expect("retriable")
+        let retry_after = retry_after.map(Duration::from_secs);
+        classify_response(config, &call, status, text.as_bytes().to_vec(), retry_after)
+            .expect("retriable")
     }
 
     /// Proves DCS-044, DCS-045, DCS-046, DCS-179 and DCS-321 as far as an answer shows.
@@ -577,7 +595,7 @@ mod tests {
         for code in [500, 502, 503, 504] {
             assert!(matches!(ask(&plain, code, "", None), Attempt::Unknown(..)), "{code}");
         }
-        assert!(matches!(ask(&plain, 401, "", None), Attempt::Unknown401(_)));
+        assert!(matches!(ask(&plain, 401, "", None), Attempt::Unauthorized(_)));
         assert!(matches!(ask(&plain, 429, "", Some(1)), Attempt::NotNow(_, Some(_))));
         assert!(matches!(ask(&plain, 418, "", Some(1)), Attempt::Unknown(_, Some(_))));
         let more = KubernetesConfig { retriable_codes: vec![403, 418], ..plain.clone() };

@@ -20,28 +20,28 @@ use std::sync::atomic::AtomicBool;
 use tokio::sync::Notify;
 
 /// State that the calls and the watches share.
-pub struct Shared {
+pub struct KubernetesStore {
     pub(crate) config: KubernetesConfig,
     pub(crate) me: MemberName,
     pub(crate) servers: Servers,
-    pub(crate) seen: ObjectCache,
+    pub(crate) cache: ObjectCache,
     pub(crate) own_writes: OwnWrites<()>,
     timing: Mutex<Timing>,
     /// `k=v,k=v`, for lists and watches. (DCS-150)
     pub(crate) selector: String,
     scope: String,
     /// Marks the calls of this process that begin a bootstrap.
-    pub(crate) mark: String,
+    pub(crate) bootstrap_mark: String,
     /// Notified when something was seen, so that the watcher need not wait for its event.
     pub(crate) changed: Notify,
     /// True after the rights were checked.
-    pub(crate) rights_known: AtomicBool,
+    pub(crate) are_rights_checked: AtomicBool,
     /// True if the headless Service exists, or if this member cannot create it. (DCS-152)
-    pub(crate) service_done: AtomicBool,
+    pub(crate) is_service_ensured: AtomicBool,
 }
 
 /// One cluster's objects in Kubernetes, as one member uses them. The member's name is that of its Pod.
-pub type Kubernetes = KvDcs<Shared>;
+pub type Kubernetes = KvDcs<KubernetesStore>;
 
 /// Creates the backend. This uses neither the network nor a file; the first call does. A configuration that
 /// cannot work is then reported as `NotRetriable`, a missing right as `Refused`, each with one line that explains
@@ -58,18 +58,18 @@ pub fn open(
     labels.push(format!("{}={}", config.scope_label, scope.scope()));
     let servers = Servers::new(config.clone());
     servers.set_loop_wait(timing.loop_wait_ms());
-    KvDcs::new(Arc::new(Shared {
-        seen: ObjectCache::new(&base, config.use_endpoints),
+    KvDcs::new(Arc::new(KubernetesStore {
+        cache: ObjectCache::new(&base, config.use_endpoints),
         selector: labels.join(","),
         scope: scope.scope().to_owned(),
-        mark: format!("{me}.{}.{}", std::process::id(), boottime().0),
+        bootstrap_mark: format!("{me}.{}.{}", std::process::id(), boottime().0),
         own_writes: OwnWrites::new(&me),
         me,
         servers,
         timing: Mutex::new(timing),
         changed: Notify::new(),
-        rights_known: AtomicBool::new(false),
-        service_done: AtomicBool::new(!config.use_endpoints),
+        are_rights_checked: AtomicBool::new(false),
+        is_service_ensured: AtomicBool::new(!config.use_endpoints),
         config,
     }))
 }
@@ -93,7 +93,7 @@ pub(crate) enum Precondition {
     Version(u64),
 }
 
-impl Shared {
+impl KubernetesStore {
     pub(crate) fn timing(&self) -> Timing {
         *self.timing.lock()
     }
@@ -110,7 +110,7 @@ impl Shared {
         DcsError::NotRetriable { store: self.servers.store(), why: why.to_string() }
     }
 
-    pub(crate) fn made(
+    pub(crate) fn check_request(
         &self,
         request: Result<Request<Vec<u8>>, kube::core::request::Error>,
     ) -> Result<Request<Vec<u8>>, DcsError> {
@@ -126,7 +126,7 @@ impl Shared {
         labels
     }
 
-    fn side(kind: ObjectKind) -> WatchedKind {
+    fn watched_kind(kind: ObjectKind) -> WatchedKind {
         match kind {
             ObjectKind::Pods => WatchedKind::Pods,
             ObjectKind::Endpoints | ObjectKind::ConfigMaps => WatchedKind::Objects,
@@ -134,17 +134,17 @@ impl Shared {
     }
 
     /// Takes an object from an answer into the cache.
-    fn adopt(&self, kind: ObjectKind, body: &[u8]) -> Result<Object, DcsError> {
-        let sent = serde_json::from_slice::<WireObject>(body)
+    fn cache_object(&self, kind: ObjectKind, body: &[u8]) -> Result<Object, DcsError> {
+        let received = serde_json::from_slice::<WireObject>(body)
             .map_err(|why| self.unexpected_answer(why))?;
-        let (name, object) = Object::of(sent).map_err(|why| self.unexpected_answer(why))?;
-        self.seen.put(Self::side(kind), name, object.version, Some(object.clone()));
+        let (name, object) = Object::of(received).map_err(|why| self.unexpected_answer(why))?;
+        self.cache.put(Self::watched_kind(kind), name, object.version, Some(object.clone()));
         self.publish();
         Ok(object)
     }
 
     pub(crate) fn publish(&self) {
-        self.seen.publish(&self.own_writes, self.timing().ttl);
+        self.cache.publish(&self.own_writes, self.timing().ttl);
         self.changed.notify_one();
     }
 
@@ -153,34 +153,39 @@ impl Shared {
         DcsError::unreachable(self.servers.store(), 0, why)
     }
 
-    fn written(&self, kind: ObjectKind, answer: &ApiResponse) -> Result<WriteResult, DcsError> {
-        let repeated = answer.repeated;
-        match answer.status {
+    fn write_result(
+        &self,
+        kind: ObjectKind,
+        response: &ApiResponse,
+    ) -> Result<WriteResult, DcsError> {
+        let repeated = response.repeated;
+        match response.status {
             404 => Ok(WriteResult::Absent { repeated }),
             409 => Ok(WriteResult::Conflict { repeated }),
-            _ => Ok(WriteResult::Written(self.adopt(kind, &answer.body)?)),
+            _ => Ok(WriteResult::Written(self.cache_object(kind, &response.body)?)),
         }
     }
 
     /// Reads the current state of one object. (DCS-305)
     pub(crate) async fn get(
         &self,
-        place: ClusterObject,
-        patient: bool,
+        target: ClusterObject,
+        is_for_lock: bool,
         by: Deadline,
     ) -> Result<Option<Object>, DcsError> {
         let kind = self.objects();
-        let name = self.seen.name(place);
-        let request = self.made(self.requests(kind.resource()).get(name, &GetParams::default()))?;
-        let call = ApiRequest { patient, ..call("get", kind, request) };
-        let began = self.seen.newest(WatchedKind::Objects);
-        let answer = self.servers.call(by, &call).await?;
-        if answer.status == 404 {
-            self.seen.absent(WatchedKind::Objects, name, began);
+        let name = self.cache.name(target);
+        let request =
+            self.check_request(self.requests(kind.resource()).get(name, &GetParams::default()))?;
+        let call = ApiRequest { is_for_lock, ..call("get", kind, request) };
+        let newest_at_request = self.cache.newest(WatchedKind::Objects);
+        let response = self.servers.call(by, &call).await?;
+        if response.status == 404 {
+            self.cache.record_absence(WatchedKind::Objects, name, newest_at_request);
             self.publish();
             return Ok(None);
         }
-        self.adopt(kind, &answer.body).map(Some)
+        self.cache_object(kind, &response.body).map(Some)
     }
 
     fn metadata(&self, name: &str, changes: &Changes) -> Value {
@@ -200,17 +205,17 @@ impl Shared {
     /// removing an annotation if the object has no annotations at all (seen on 1.20).
     pub(crate) async fn patch(
         &self,
-        place: ClusterObject,
+        target: ClusterObject,
         changes: &Changes,
         subsets: Option<Value>,
-        over: Precondition,
-        patient: bool,
+        precondition: Precondition,
+        is_for_lock: bool,
         by: Deadline,
     ) -> Result<WriteResult, DcsError> {
         let kind = self.objects();
-        let name = self.seen.name(place);
+        let name = self.cache.name(target);
         let mut metadata = self.metadata(name, changes);
-        if let Precondition::Version(version) = over {
+        if let Precondition::Version(version) = precondition {
             metadata["resourceVersion"] = json!(version.to_string());
         }
         let mut body = json!({"metadata": metadata});
@@ -219,33 +224,33 @@ impl Shared {
         }
         let params = PatchParams::default();
         let requests = self.requests(kind.resource());
-        let request = self.made(requests.patch(name, &params, &Patch::Merge(body)))?;
-        let call = ApiRequest { patient, ..call("patch", kind, request) };
-        let answer = self.servers.call(by, &call).await?;
-        self.written(kind, &answer)
+        let request = self.check_request(requests.patch(name, &params, &Patch::Merge(body)))?;
+        let call = ApiRequest { is_for_lock, ..call("patch", kind, request) };
+        let response = self.servers.call(by, &call).await?;
+        self.write_result(kind, &response)
     }
 
     /// Creates an object that does not exist. (DCS-151)
     pub(crate) async fn create(
         &self,
-        place: ClusterObject,
+        target: ClusterObject,
         changes: &Changes,
         subsets: Option<Value>,
-        patient: bool,
+        is_for_lock: bool,
         by: Deadline,
     ) -> Result<WriteResult, DcsError> {
         let kind = self.objects();
-        let there = changes.iter().filter(|(_, value)| value.is_some()).cloned().collect();
-        let mut body = json!({"metadata": self.metadata(self.seen.name(place), &there)});
+        let present = changes.iter().filter(|(_, value)| value.is_some()).cloned().collect();
+        let mut body = json!({"metadata": self.metadata(self.cache.name(target), &present)});
         if let Some(subsets) = subsets {
             body["subsets"] = subsets;
         }
         let requests = self.requests(kind.resource());
         let body = body.to_string().into_bytes();
-        let request = self.made(requests.create(&PostParams::default(), body))?;
-        let call = ApiRequest { patient, ..call("create", kind, request) };
-        let answer = self.servers.call(by, &call).await?;
-        self.written(kind, &answer)
+        let request = self.check_request(requests.create(&PostParams::default(), body))?;
+        let call = ApiRequest { is_for_lock, ..call("create", kind, request) };
+        let response = self.servers.call(by, &call).await?;
+        self.write_result(kind, &response)
     }
 
     /// Writes labels and record of a Pod in one patch. (DCS-155)
@@ -264,9 +269,9 @@ impl Shared {
         }});
         let params = PatchParams::default();
         let requests = self.requests("pods");
-        let request = self.made(requests.patch(name, &params, &Patch::Merge(body)))?;
-        let answer = self.servers.call(by, &call("patch", ObjectKind::Pods, request)).await?;
-        self.written(ObjectKind::Pods, &answer)
+        let request = self.check_request(requests.patch(name, &params, &Patch::Merge(body)))?;
+        let response = self.servers.call(by, &call("patch", ObjectKind::Pods, request)).await?;
+        self.write_result(ObjectKind::Pods, &response)
     }
 
     /// Creates the headless Service that keeps the control plane from deleting the Endpoints. Optional: if
@@ -275,40 +280,42 @@ impl Shared {
         let body = json!({
             "metadata": {
                 "namespace": self.config.namespace,
-                "name": self.seen.name(ClusterObject::Config),
+                "name": self.cache.name(ClusterObject::Config),
                 "labels": self.labels(),
             },
             "spec": {"clusterIP": "None"},
         });
         let requests = self.requests("services");
         let body = body.to_string().into_bytes();
-        let request = self.made(requests.create(&PostParams::default(), body))?;
-        let call = ApiRequest { verb: "create", kind: "services", request, patient: false };
+        let request = self.check_request(requests.create(&PostParams::default(), body))?;
+        let call = ApiRequest { verb: "create", kind: "services", request, is_for_lock: false };
         self.servers.call(by, &call).await.map(drop)
     }
 
     /// Takes all objects of one kind into the cache, and returns the version of the list.
     pub(crate) async fn list(&self, kind: ObjectKind, by: Deadline) -> Result<u64, DcsError> {
-        let side = Self::side(kind);
-        let began = self.seen.newest(side);
+        let watched = Self::watched_kind(kind);
+        let newest_at_request = self.cache.newest(watched);
         // Without a version the list shows the current state, as agreed by the store's majority.
         let params = ListParams::default().labels(&self.selector);
-        let request = self.made(self.requests(kind.resource()).list(&params))?;
-        let answer = self.servers.call(by, &call("list", kind, request)).await?;
-        if answer.status != 200 {
+        let request = self.check_request(self.requests(kind.resource()).list(&params))?;
+        let response = self.servers.call(by, &call("list", kind, request)).await?;
+        if response.status != 200 {
             return Err(self.not_retriable(format!(
                 "namespace {:?} has no {}",
                 self.config.namespace,
                 kind.resource()
             )));
         }
-        let list = serde_json::from_slice::<WireList>(&answer.body);
+        let list = serde_json::from_slice::<WireList>(&response.body);
         let list = list.map_err(|why| self.unexpected_answer(why))?;
-        let of = version(list.metadata.resource_version.as_deref());
-        let of = of.map_err(|why| self.unexpected_answer(why))?;
+        let list_version = version(list.metadata.resource_version.as_deref());
+        let list_version = list_version.map_err(|why| self.unexpected_answer(why))?;
         let items = list.items.unwrap_or_default();
-        self.seen.adopt_list(side, of, began, items).map_err(|why| self.unexpected_answer(why))?;
-        Ok(of)
+        self.cache
+            .adopt_list(watched, list_version, newest_at_request, items)
+            .map_err(|why| self.unexpected_answer(why))?;
+        Ok(list_version)
     }
 
     /// Reads the lists of objects and of Pods at the same time, and returns their versions.
@@ -336,19 +343,20 @@ impl Shared {
         let kind = self.objects();
         let params = ListParams::default().labels(&self.selector);
         let requests = self.requests(kind.resource());
-        let request = self.made(requests.delete_collection(&DeleteParams::default(), &params))?;
+        let request =
+            self.check_request(requests.delete_collection(&DeleteParams::default(), &params))?;
         self.servers.call(by, &call("deletecollection", kind, request)).await.map(drop)
     }
 
     /// Notes that this member wrote, or may have written. Remembered records count again after the next read
     /// of all keys.
-    pub(crate) fn wrote_something(&self) {
-        self.own_writes.wrote(UNKNOWN_REVISION);
+    pub(crate) fn record_uncertain_write(&self) {
+        self.own_writes.record_write(UNKNOWN_REVISION);
     }
 }
 
 #[async_trait]
-impl KvStore for Shared {
+impl KvStore for KubernetesStore {
     type Lease = ();
     const KIND: &'static str = "kubernetes";
 
@@ -362,14 +370,14 @@ impl KvStore for Shared {
     }
 
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {
-        let before = self.own_writes.so_far();
+        let before = self.own_writes.write_mark();
         self.list_all(by).await?;
-        let keys = self.seen.keys(self.timing().ttl);
-        self.own_writes.note_read(before, 0, &keys);
+        let keys = self.cache.keys(self.timing().ttl);
+        self.own_writes.record_read(before, 0, &keys);
         Ok(view_of(&keys))
     }
 
-    async fn watch_once(&self, wake: &WatchNotifier) -> WatchEnd {
-        self.follow(wake).await
+    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
+        self.run_watch(notifier).await
     }
 }

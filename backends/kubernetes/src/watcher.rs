@@ -10,8 +10,8 @@
 
 use crate::cache::{Keys, WatchedKind};
 use crate::objects::{Object, ObjectKind, WireObject, version};
-use crate::rbac::missing;
-use crate::store::Shared;
+use crate::rbac::find_missing_rights;
+use crate::store::KubernetesStore;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use hathi_dcs::kv::{WatchEnd, WatchNotifier};
@@ -25,15 +25,15 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Time limit for the lists, and for the start of a watch, milliseconds.
-const SETUP_LIMIT_MS: u64 = 3_000;
+const SETUP_TIMEOUT_MS: u64 = 3_000;
 /// Longest time that the server keeps a watch open, seconds. A connection that broke unnoticed is detected a
 /// little later, and before the ttl is over. (DCS-074)
-const WATCH_LIMIT_S: u32 = 15;
+const MAX_WATCH_SECONDS: u32 = 15;
 
 /// Returns how long the server keeps a watch open with this ttl (both in seconds), and how late its end may
 /// come.
-fn hold(ttl: u32) -> (u32, Duration) {
-    ((ttl / 2).clamp(1, WATCH_LIMIT_S), Duration::from_secs(u64::from((ttl / 5).clamp(1, 3))))
+fn watch_timeouts(ttl: u32) -> (u32, Duration) {
+    ((ttl / 2).clamp(1, MAX_WATCH_SECONDS), Duration::from_secs(u64::from((ttl / 5).clamp(1, 3))))
 }
 /// Pause between two attempts while this member has no right to watch.
 const FORBIDDEN_WATCH_PAUSE: Duration = Duration::from_secs(10);
@@ -56,19 +56,19 @@ fn changes(old: &Keys, new: &Keys) -> Vec<Change> {
 }
 
 /// Makes the copy unusable when the watches end, however they end.
-struct WatchLiveness<'a>(&'a Shared);
+struct WatchLiveness<'a>(&'a KubernetesStore);
 
 impl Drop for WatchLiveness<'_> {
     fn drop(&mut self) {
-        self.0.seen.mark_usable(false);
+        self.0.cache.mark_usable(false);
         self.0.own_writes.copy.mark_unusable();
     }
 }
 
-impl Shared {
-    pub(crate) async fn follow(&self, wake: &WatchNotifier) -> WatchEnd {
-        let mut served = false;
-        let why = match self.follow_both(wake, &mut served).await {
+impl KubernetesStore {
+    pub(crate) async fn run_watch(&self, notifier: &WatchNotifier) -> WatchEnd {
+        let mut was_established = false;
+        let why = match self.follow_both(notifier, &mut was_established).await {
             Ok(()) => "the calls went to another API server".to_owned(),
             Err(why) => why,
         };
@@ -76,12 +76,16 @@ impl Shared {
             // More frequent attempts would only burden the API server.
             tokio::time::sleep(FORBIDDEN_WATCH_PAUSE).await;
         }
-        WatchEnd { served, why }
+        WatchEnd { was_established, why }
     }
 
-    async fn follow_both(&self, wake: &WatchNotifier, served: &mut bool) -> Result<(), String> {
-        let mut moved = self.servers.moved();
-        let lists = self.list_all(Deadline::in_ms(SETUP_LIMIT_MS)).await;
+    async fn follow_both(
+        &self,
+        notifier: &WatchNotifier,
+        was_established: &mut bool,
+    ) -> Result<(), String> {
+        let mut server_switched = self.servers.server_switched();
+        let lists = self.list_all(Deadline::in_ms(SETUP_TIMEOUT_MS)).await;
         let (at_object, at_pod) = lists.map_err(|error| error.to_string())?;
         self.check_rights().await;
         let (objects, pods) = tokio::try_join!(
@@ -89,17 +93,17 @@ impl Shared {
             self.watch_one(ObjectKind::Pods, at_pod)
         )?;
         let _alive = WatchLiveness(self);
-        self.seen.mark_usable(true);
+        self.cache.mark_usable(true);
         self.publish();
-        *served = true;
-        wake.send(Change::Everything);
+        *was_established = true;
+        notifier.send(Change::Everything);
         let ttl = || self.timing().ttl;
-        let mut said = self.seen.keys(ttl());
+        let mut reported = self.cache.keys(ttl());
         let mut objects =
             pin!(self.follow_one(self.objects(), WatchedKind::Objects, at_object, objects));
         let mut pods = pin!(self.follow_one(ObjectKind::Pods, WatchedKind::Pods, at_pod, pods));
         loop {
-            let left = self.seen.ends(ttl()).map(|ends| Deadline(ends).left());
+            let left = self.cache.lock_expires_at(ttl()).map(|ends| Deadline(ends).left());
             let end = async {
                 match left {
                     Some(left) => tokio::time::sleep(left + Duration::from_millis(1)).await,
@@ -109,31 +113,31 @@ impl Shared {
             tokio::select! {
                 why = &mut objects => return Err(why),
                 why = &mut pods => return Err(why),
-                _ = moved.changed() => return Ok(()),
+                _ = server_switched.changed() => return Ok(()),
                 () = self.changed.notified() => {}
                 // The lock is free now, without any write that would show it.
-                () = end => self.seen.publish(&self.own_writes, ttl()),
+                () = end => self.cache.publish(&self.own_writes, ttl()),
             }
-            let now = self.seen.keys(ttl());
-            changes(&said, &now).into_iter().for_each(|change| wake.send(change));
-            said = now;
+            let current = self.cache.keys(ttl());
+            changes(&reported, &current).into_iter().for_each(|change| notifier.send(change));
+            reported = current;
         }
     }
 
     /// Checks the rights once, and logs all missing ones in one line.
     async fn check_rights(&self) {
-        if self.rights_known.load(Ordering::Relaxed) {
+        if self.are_rights_checked.load(Ordering::Relaxed) {
             return;
         }
-        let by = Deadline::in_ms(SETUP_LIMIT_MS);
-        if let Ok(lacking) = missing(&self.servers, &self.config, by).await {
-            self.rights_known.store(true, Ordering::Relaxed);
-            if !lacking.is_empty() {
+        let by = Deadline::in_ms(SETUP_TIMEOUT_MS);
+        if let Ok(missing_verbs) = find_missing_rights(&self.servers, &self.config, by).await {
+            self.are_rights_checked.store(true, Ordering::Relaxed);
+            if !missing_verbs.is_empty() {
                 tracing::warn!(
                     "the Role of this node in namespace {:?} does not allow: {}; add it, or it will \
                      be missed when this node has to lead",
                     self.config.namespace,
-                    lacking.join(", ")
+                    missing_verbs.join(", ")
                 );
             }
         }
@@ -142,12 +146,13 @@ impl Shared {
     async fn watch_one(&self, kind: ObjectKind, from: u64) -> Result<WatchEvents, String> {
         let params = WatchParams {
             label_selector: Some(self.selector.clone()),
-            timeout: Some(hold(self.timing().ttl).0),
+            timeout: Some(watch_timeouts(self.timing().ttl).0),
             ..WatchParams::default()
         };
         let request = self.requests(kind.resource()).watch(&params, &from.to_string());
         let request = request.map_err(|why| why.to_string())?;
-        let events = self.servers.watch(kind, request, Duration::from_millis(SETUP_LIMIT_MS)).await;
+        let events =
+            self.servers.watch(kind, request, Duration::from_millis(SETUP_TIMEOUT_MS)).await;
         Ok(events.map_err(|why| format!("watch {}: {why}", kind.resource()))?.boxed())
     }
 
@@ -155,14 +160,14 @@ impl Shared {
     async fn follow_one(
         &self,
         kind: ObjectKind,
-        side: WatchedKind,
+        watched: WatchedKind,
         mut from: u64,
         mut events: WatchEvents,
     ) -> String {
         loop {
-            let (seconds, late) = hold(self.timing().ttl);
-            let limit = Duration::from_secs(u64::from(seconds)) + late;
-            let taken = match timeout(limit, events.next()).await {
+            let (seconds, grace) = watch_timeouts(self.timing().ttl);
+            let limit = Duration::from_secs(u64::from(seconds)) + grace;
+            let applied = match timeout(limit, events.next()).await {
                 Err(_elapsed) => Err("silence".to_owned()),
                 // The server ended the watch after its time limit: continue from the last version.
                 Ok(None) => match self.watch_one(kind, from).await {
@@ -172,9 +177,9 @@ impl Shared {
                     }
                     Err(why) => return why,
                 },
-                Ok(Some(event)) => event.and_then(|event| self.take_event(side, event)),
+                Ok(Some(event)) => event.and_then(|event| self.apply_event(watched, event)),
             };
-            match taken {
+            match applied {
                 Ok(version) => from = from.max(version),
                 Err(why) => return format!("watch {}: {why}", kind.resource()),
             }
@@ -182,19 +187,23 @@ impl Shared {
     }
 
     /// Takes an event into the cache, and returns its version.
-    fn take_event(&self, side: WatchedKind, event: WatchEvent<WireObject>) -> Result<u64, String> {
-        let (sent, gone) = match event {
-            WatchEvent::Added(sent) | WatchEvent::Modified(sent) => (sent, false),
-            WatchEvent::Deleted(sent) => (sent, true),
+    fn apply_event(
+        &self,
+        watched: WatchedKind,
+        event: WatchEvent<WireObject>,
+    ) -> Result<u64, String> {
+        let (received, is_deleted) = match event {
+            WatchEvent::Added(received) | WatchEvent::Modified(received) => (received, false),
+            WatchEvent::Deleted(received) => (received, true),
             WatchEvent::Bookmark(mark) => return version(Some(&mark.metadata.resource_version)),
             // 410: the version from which to continue is gone.
             WatchEvent::Error(status) => {
                 return Err(format!("{} {}", status.code, status.message));
             }
         };
-        let (name, object) = Object::of(sent)?;
+        let (name, object) = Object::of(received)?;
         let version = object.version;
-        self.seen.put(side, name, version, (!gone).then_some(object));
+        self.cache.put(watched, name, version, (!is_deleted).then_some(object));
         self.publish();
         Ok(version)
     }
@@ -208,9 +217,9 @@ mod tests {
     #[test]
     fn a_silent_watch_is_detected_within_the_ttl() {
         for ttl in 3..200 {
-            let (seconds, late) = hold(ttl);
-            assert!(u64::from(seconds) + late.as_secs() < u64::from(ttl), "{ttl}");
+            let (seconds, grace) = watch_timeouts(ttl);
+            assert!(u64::from(seconds) + grace.as_secs() < u64::from(ttl), "{ttl}");
         }
-        assert_eq!(hold(30), (15, Duration::from_secs(3)));
+        assert_eq!(watch_timeouts(30), (15, Duration::from_secs(3)));
     }
 }

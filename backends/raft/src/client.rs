@@ -11,7 +11,7 @@ use crate::client_requests::{self, CLIENT, ClientRequest, ClientResponse};
 use crate::config::StartError;
 use crate::rpc::Caller;
 use crate::state_machine::{Command, Reply, RequestId, StateOperation};
-use crate::store::cond;
+use crate::store::condition_of;
 use crate::wire::{self, WireError};
 use async_trait::async_trait;
 use futures::StreamExt;
@@ -30,17 +30,17 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// Time for which a member may be silent before the next one is asked beside it.
-const HEDGE: Duration = Duration::from_millis(200);
+const HEDGE_DELAY: Duration = Duration::from_millis(200);
 /// Pause before a member is asked again that could not answer.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Time limit for connecting to a member, and for its greeting, milliseconds.
-const CONNECT_MS: u64 = 1_500;
+const CONNECT_TIMEOUT_MS: u64 = 1_500;
 /// Time for which other members may still answer after one has refused this client, milliseconds.
 const GRACE_MS: u64 = 2_000;
 /// Interval between the reads of a watch.
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time limit for each read of a watch, milliseconds.
-const POLL_LIMIT_MS: u64 = 5_000;
+const POLL_TIMEOUT_MS: u64 = 5_000;
 
 /// Addresses and password of an embedded store.
 #[derive(Clone)]
@@ -69,10 +69,10 @@ pub fn connect(config: ClientConfig, scope: Scope) -> Result<Arc<dyn Dcs>, Start
             cluster: scope.prefix(),
             from: CLIENT.to_owned(),
             password: config.password.unwrap_or_default(),
-            timeout_ms: CONNECT_MS,
+            timeout_ms: CONNECT_TIMEOUT_MS,
         },
-        answered: AtomicUsize::new(0),
-        id: wire::unique().map_err(|error| StartError::Runtime(error.to_string()))?,
+        preferred_index: AtomicUsize::new(0),
+        id: wire::random_id().map_err(|error| StartError::Runtime(error.to_string()))?,
         commands: AtomicU64::new(0),
         own_writes: OwnWrites::new(&MemberName::from(CLIENT)),
     })))
@@ -82,7 +82,7 @@ struct RaftClient {
     addrs: Vec<String>,
     caller: Caller,
     /// Index of the address that answered last. It is asked first.
-    answered: AtomicUsize,
+    preferred_index: AtomicUsize,
     /// Random number that marks the commands of this client.
     id: u64,
     commands: AtomicU64,
@@ -128,19 +128,25 @@ impl RaftClient {
 
     /// Asks the members until one has answered. The first one is asked alone for a moment; then the others are
     /// asked beside it, one after the other. So a dead or frozen member costs little time.
-    async fn ask(&self, request: &ClientRequest, by: Deadline) -> Result<ClientResponse, DcsError> {
-        let began = boottime();
+    async fn request(
+        &self,
+        request: &ClientRequest,
+        by: Deadline,
+    ) -> Result<ClientResponse, DcsError> {
+        let started_at = boottime();
         let count = self.addrs.len();
         let failures = Mutex::new(vec![WireError::Timeout.to_string(); count]);
         let members = self.addrs.iter().enumerate().cycle();
-        let members = members.skip(self.answered.load(Ordering::Relaxed)).take(count);
-        let mut asking: FuturesUnordered<_> = (0_u32..)
+        let members = members.skip(self.preferred_index.load(Ordering::Relaxed)).take(count);
+        let mut attempts: FuturesUnordered<_> = (0_u32..)
             .zip(members)
-            .map(|(turn, member)| self.ask_member(member, turn * HEDGE, request, &failures))
+            .map(|(turn, member)| {
+                self.request_from_member(member, turn * HEDGE_DELAY, request, &failures)
+            })
             .collect();
         let (mut refused, mut end) = (None, by);
-        while let Ok(Some(answer)) = timeout(end.left(), asking.next()).await {
-            match answer {
+        while let Ok(Some(result)) = timeout(end.left(), attempts.next()).await {
+            match result {
                 Ok(response) => return Ok(response),
                 Err(error) => {
                     refused.get_or_insert(error);
@@ -152,36 +158,37 @@ impl RaftClient {
             let failures = failures.lock();
             let each = self.addrs.iter().zip(failures.iter());
             let each: Vec<_> = each.map(|(addr, why)| format!("{addr}: {why}")).collect();
-            DcsError::unreachable("raft", boottime().since(began), each.join("; "))
+            DcsError::unreachable("raft", boottime().since(started_at), each.join("; "))
         }))
     }
 
     /// Asks one member, after a delay, until it has answered or refused.
-    async fn ask_member(
+    async fn request_from_member(
         &self,
         (index, addr): (usize, &String),
         delay: Duration,
         request: &ClientRequest,
         failures: &Mutex<Vec<String>>,
     ) -> Result<ClientResponse, DcsError> {
-        let began = boottime();
+        let started_at = boottime();
         let store = || format!("raft {addr}");
         sleep(delay).await;
         loop {
-            let why = match client_requests::ask(addr, &self.caller, request).await {
+            let why = match client_requests::request(addr, &self.caller, request).await {
                 Ok(ClientResponse::No(why)) => why,
                 Ok(ClientResponse::Never(why)) => {
                     return Err(DcsError::NotRetriable { store: store(), why });
                 }
-                Ok(ClientResponse::OtherCluster(its)) => {
-                    let why = format!("it belongs to {its:?}, not to {:?}", self.caller.cluster);
+                Ok(ClientResponse::OtherCluster(cluster)) => {
+                    let why =
+                        format!("it belongs to {cluster:?}, not to {:?}", self.caller.cluster);
                     return Err(DcsError::Refused { store: store(), why });
                 }
                 Ok(response) => {
-                    self.answered.store(index, Ordering::Relaxed);
+                    self.preferred_index.store(index, Ordering::Relaxed);
                     return Ok(response);
                 }
-                Err(error) => match refusal(store(), boottime().since(began), &error) {
+                Err(error) => match refusal(store(), boottime().since(started_at), &error) {
                     Some(refusal) => return Err(refusal),
                     None => error.to_string(),
                 },
@@ -189,13 +196,13 @@ impl RaftClient {
             if let Some(last) = failures.lock().get_mut(index) {
                 *last = why;
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_PAUSE).await;
         }
     }
 
     /// Reads all keys of the cluster, as of this call.
     async fn keys(&self, by: Deadline) -> Result<BTreeMap<String, KeyValue<()>>, DcsError> {
-        let keys = match self.ask(&ClientRequest::Read, by).await? {
+        let keys = match self.request(&ClientRequest::Read, by).await? {
             ClientResponse::Keys { keys, more: _ } => keys,
             _ => return Err(unexpected()),
         };
@@ -210,7 +217,7 @@ impl RaftClient {
     async fn write(&self, op: StateOperation, by: Deadline) -> Result<Reply, DcsError> {
         let number = self.commands.fetch_add(1, Ordering::Relaxed);
         let command = Command { id: RequestId(self.id, number), op };
-        match self.ask(&ClientRequest::Write(command), by).await? {
+        match self.request(&ClientRequest::Write(command), by).await? {
             ClientResponse::Written(reply) => Ok(reply),
             _ => Err(unexpected()),
         }
@@ -248,8 +255,12 @@ impl Records for RaftClient {
         if matches!(name, "status" | "failsafe") {
             return Err(for_agents_only(name));
         }
-        let op =
-            StateOperation::Put { key: self.key(name), value, cond: cond(expect), lease: None };
+        let op = StateOperation::Put {
+            key: self.key(name),
+            value,
+            cond: condition_of(expect),
+            lease: None,
+        };
         match self.write(op, by).await? {
             Reply::Done(index) => Ok(Version(index)),
             Reply::Held(_) | Reply::Refused => Err(DcsError::conflict(name)),
@@ -265,7 +276,7 @@ impl Records for RaftClient {
     }
 
     async fn delete(&self, name: &str, expect: Expect, by: Deadline) -> Result<(), DcsError> {
-        let op = StateOperation::Delete { key: self.key(name), cond: cond(expect) };
+        let op = StateOperation::Delete { key: self.key(name), cond: condition_of(expect) };
         match self.write(op, by).await? {
             Reply::Done(_) => Ok(()),
             Reply::Held(_) | Reply::Refused => Err(DcsError::conflict(name)),
@@ -294,20 +305,25 @@ impl KvStore for RaftClient {
     }
 
     /// Reads all keys again and again, and reports what differs.
-    async fn watch_once(&self, wake: &WatchNotifier) -> WatchEnd {
-        let mut known = None;
+    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
+        let mut previous = None;
         loop {
-            let keys = match self.keys(Deadline::in_ms(POLL_LIMIT_MS)).await {
+            let keys = match self.keys(Deadline::in_ms(POLL_TIMEOUT_MS)).await {
                 Ok(keys) => keys,
-                Err(error) => return WatchEnd { served: known.is_some(), why: error.to_string() },
+                Err(error) => {
+                    return WatchEnd {
+                        was_established: previous.is_some(),
+                        why: error.to_string(),
+                    };
+                }
             };
-            let changes = match &known {
+            let changes = match &previous {
                 None => vec![Change::Everything],
-                Some(known) => differences(known, &keys),
+                Some(previous) => differences(previous, &keys),
             };
-            changes.into_iter().for_each(|change| wake.send(change));
-            known = Some(keys);
-            sleep(POLL).await;
+            changes.into_iter().for_each(|change| notifier.send(change));
+            previous = Some(keys);
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

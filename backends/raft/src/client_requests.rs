@@ -26,17 +26,17 @@ use tokio::sync::Semaphore;
 pub(crate) const CLIENT: &str = "client";
 /// Number of clients that a member answers at the same time. It refuses others, so that the members themselves
 /// always find a free connection.
-pub(crate) const CLIENTS: usize = 16;
+pub(crate) const MAX_CLIENTS: usize = 16;
 
 /// Time limit for one frame, and for the member's work before it.
-const FRAME: Duration = Duration::from_secs(5);
+const FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for a member to apply what the leader has applied.
-const BEHIND: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of bytes of keys and values after which a frame is full.
-const FULL: usize = 1 << 20;
+const FULL_FRAME_BYTES: usize = 1 << 20;
 /// Largest value that a client may write, in bytes. The log entry must fit into a frame between members,
 /// together with others.
-const LARGEST_VALUE: usize = 1 << 20;
+const MAX_VALUE_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ClientRequest {
@@ -70,21 +70,23 @@ pub(crate) struct StoredKey {
     pub(crate) mod_index: u64,
 }
 
-async fn in_time<T>(work: impl Future<Output = Result<T, WireError>>) -> Result<T, WireError> {
-    tokio::time::timeout(FRAME, work).await.map_err(|_| WireError::Timeout)?
+async fn with_frame_timeout<T>(
+    work: impl Future<Output = Result<T, WireError>>,
+) -> Result<T, WireError> {
+    tokio::time::timeout(FRAME_TIMEOUT, work).await.map_err(|_| WireError::Timeout)?
 }
 
 /// Sends a request to one member, and returns the whole answer.
-pub(crate) async fn ask(
+pub(crate) async fn request(
     addr: &str,
     caller: &Caller,
     request: &ClientRequest,
 ) -> Result<ClientResponse, WireError> {
     let mut conn = rpc::connect(addr, caller).await?;
-    in_time(conn.send(request)).await?;
+    with_frame_timeout(conn.send(request)).await?;
     let mut all = Vec::new();
     loop {
-        match in_time(conn.recv()).await? {
+        match with_frame_timeout(conn.recv()).await? {
             ClientResponse::Keys { mut keys, more } => {
                 all.append(&mut keys);
                 if !more {
@@ -96,17 +98,17 @@ pub(crate) async fn ask(
     }
 }
 
-/// Answers the request of a client that greeted for `cluster`. `places` are those of all clients.
-pub(crate) async fn answer(
+/// Answers the request of a client that greeted for `cluster`. `permits` are those of all clients.
+pub(crate) async fn serve_client(
     node: &RaftNode,
     cluster: &str,
     mut conn: Conn,
-    places: &Semaphore,
+    permits: &Semaphore,
 ) -> Result<(), WireError> {
     // First as plain JSON, so that an unknown request of a newer client is answered, too.
-    let request: serde_json::Value = in_time(conn.recv()).await?;
-    let place = places.try_acquire();
-    let response = if place.is_err() {
+    let request: serde_json::Value = with_frame_timeout(conn.recv()).await?;
+    let permit = permits.try_acquire();
+    let response = if permit.is_err() {
         ClientResponse::No("it answers too many other clients at the moment".to_owned())
     } else if cluster != node.cluster {
         ClientResponse::OtherCluster(node.cluster.clone())
@@ -123,11 +125,11 @@ pub(crate) async fn answer(
             let mut frames = frames(keys).into_iter().peekable();
             while let Some(keys) = frames.next() {
                 let more = frames.peek().is_some();
-                in_time(conn.send(&ClientResponse::Keys { keys, more })).await?;
+                with_frame_timeout(conn.send(&ClientResponse::Keys { keys, more })).await?;
             }
             Ok(())
         }
-        response => in_time(conn.send(&response)).await,
+        response => with_frame_timeout(conn.send(&response)).await,
     }
 }
 
@@ -136,7 +138,7 @@ fn frames(keys: Vec<StoredKey>) -> Vec<Vec<StoredKey>> {
     let (mut frames, mut frame, mut size) = (Vec::new(), Vec::new(), 0);
     for key in keys {
         let length = key.name.len() + key.value.len();
-        if size > 0 && size + length > FULL {
+        if size > 0 && size + length > FULL_FRAME_BYTES {
             frames.push(std::mem::take(&mut frame));
             size = 0;
         }
@@ -152,7 +154,7 @@ async fn respond(node: &RaftNode, request: ClientRequest) -> ClientResponse {
         ClientRequest::Read => {
             read(node).await.map(|keys| ClientResponse::Keys { keys, more: false })
         }
-        ClientRequest::Write(command) => match reason_against(&command.op, &node.cluster) {
+        ClientRequest::Write(command) => match refusal_reason(&command.op, &node.cluster) {
             Some(why) => return ClientResponse::Never(why),
             None => write(node, command).await.map(ClientResponse::Written),
         },
@@ -162,11 +164,12 @@ async fn respond(node: &RaftNode, request: ClientRequest) -> ClientResponse {
 
 /// Reads the keys from this member's state, once that state has everything that the leader had acknowledged.
 async fn read(node: &RaftNode) -> Result<Vec<StoredKey>, String> {
-    let PeerResponse::ReadIndex(index) = node.ask_leader(PeerRequest::ReadIndex).await? else {
+    let PeerResponse::ReadIndex(index) = node.send_to_leader(PeerRequest::ReadIndex).await? else {
         return Err("an unexpected answer of the leader".to_owned());
     };
-    let reaches = tokio::time::timeout(BEHIND, node.state.reaches(index)).await;
-    reaches.map_err(|_| "this member does not receive what the leader writes".to_owned())?;
+    let applied =
+        tokio::time::timeout(CATCH_UP_TIMEOUT, node.state.wait_until_applied(index)).await;
+    applied.map_err(|_| "this member does not receive what the leader writes".to_owned())?;
     let copy = node.state.copy();
     let from_prefix = copy.machine.keys.range(node.cluster.clone()..);
     let keys = from_prefix.map_while(|(key, entry)| {
@@ -177,14 +180,14 @@ async fn read(node: &RaftNode) -> Result<Vec<StoredKey>, String> {
 }
 
 async fn write(node: &RaftNode, command: Command) -> Result<Reply, String> {
-    match node.ask_leader(PeerRequest::Write(command)).await? {
+    match node.send_to_leader(PeerRequest::Write(command)).await? {
         PeerResponse::Written { index: _, reply } => Ok(reply),
         _ => Err("an unexpected answer of the leader".to_owned()),
     }
 }
 
 /// Returns why a client may not send this operation; `None` if it may.
-fn reason_against(op: &StateOperation, cluster: &str) -> Option<String> {
+fn refusal_reason(op: &StateOperation, cluster: &str) -> Option<String> {
     let (key, size) = match op {
         StateOperation::Put { key, value, cond: _, lease: None } => (key, value.len()),
         StateOperation::Delete { key, cond: _ } => (key, 0),
@@ -200,8 +203,8 @@ fn reason_against(op: &StateOperation, cluster: &str) -> Option<String> {
     if !key.starts_with(cluster) {
         return Some(format!("the key {key:?} is outside of {cluster:?}"));
     }
-    (size > LARGEST_VALUE).then(|| {
-        format!("the value of {key:?} has {size} bytes, and {LARGEST_VALUE} are permitted")
+    (size > MAX_VALUE_BYTES).then(|| {
+        format!("the value of {key:?} has {size} bytes, and {MAX_VALUE_BYTES} are permitted")
     })
 }
 
@@ -219,7 +222,15 @@ mod tests {
             value: "\"".repeat(size),
             mod_index: 1,
         };
-        let sizes = [10, FULL / 2, FULL / 2, FULL / 2, 2 * FULL, 10, 10];
+        let sizes = [
+            10,
+            FULL_FRAME_BYTES / 2,
+            FULL_FRAME_BYTES / 2,
+            FULL_FRAME_BYTES / 2,
+            2 * FULL_FRAME_BYTES,
+            10,
+            10,
+        ];
         let keys: Vec<_> = sizes.iter().enumerate().map(|(n, size)| key(n, *size)).collect();
         let parts = frames(keys.clone());
         let lengths: Vec<_> = parts.iter().map(Vec::len).collect();
@@ -249,17 +260,17 @@ mod tests {
             renewal: false,
         };
         for (op, wanted) in [
-            (put("/s/c/config", LARGEST_VALUE, None), None),
+            (put("/s/c/config", MAX_VALUE_BYTES, None), None),
             (StateOperation::Delete { key: "/s/c/sync".into(), cond: Condition::Any }, None),
             (StateOperation::DeletePrefix { prefix: "/s/c/".into() }, None),
-            (put("/s/c/config", LARGEST_VALUE + 1, None), Some("1048577 bytes")),
+            (put("/s/c/config", MAX_VALUE_BYTES + 1, None), Some("1048577 bytes")),
             (put("/s/d/config", 1, None), Some("outside of \"/s/c/\"")),
             (StateOperation::DeletePrefix { prefix: "/s/".into() }, Some("outside")),
             (put("/s/c/members/a", 1, Some(lease)), Some("leases")),
             (hold, Some("leases")),
             (StateOperation::Revoke { owner: "a".into() }, Some("leases")),
         ] {
-            let reason = reason_against(&op, "/s/c/");
+            let reason = refusal_reason(&op, "/s/c/");
             let as_wanted = match wanted {
                 None => reason.is_none(),
                 Some(part) => reason.as_ref().is_some_and(|reason| reason.contains(part)),

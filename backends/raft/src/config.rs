@@ -73,12 +73,12 @@ impl RaftConfig {
 
     /// Corrects timing values that cannot work, and checks the addresses.
     pub(crate) fn checked(mut self) -> Result<Self, StartError> {
-        split_addr("self_addr", &self.self_addr)?;
+        check_address("self_addr", &self.self_addr)?;
         for partner in &self.partner_addrs {
-            split_addr("partner_addrs", partner)?;
+            check_address("partner_addrs", partner)?;
         }
         if let Some(bind) = &self.bind_addr {
-            split_addr("bind_addr", bind)?;
+            check_address("bind_addr", bind)?;
         }
         let own = self.self_addr.clone();
         self.partner_addrs.retain(|partner| *partner != own);
@@ -111,11 +111,11 @@ impl RaftConfig {
     }
 }
 
-fn split_addr(key: &'static str, text: &str) -> Result<(), StartError> {
-    let good = text.rsplit_once(':').is_some_and(|(host, port)| {
+fn check_address(key: &'static str, text: &str) -> Result<(), StartError> {
+    let is_valid = text.rsplit_once(':').is_some_and(|(host, port)| {
         !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0)
     });
-    good.then_some(()).ok_or_else(|| StartError::Address {
+    is_valid.then_some(()).ok_or_else(|| StartError::Address {
         key,
         text: text.to_owned(),
         why: "it must be host:port".to_owned(),
@@ -144,10 +144,10 @@ pub enum StartError {
     #[error("raft.data_dir {dir} is in use by another process")]
     InUse { dir: String },
     #[error(
-        "raft.data_dir {dir} belongs to {found}, not to {wanted}; configure another directory, or \
+        "raft.data_dir {dir} belongs to {actual}, not to {expected}; configure another directory, or \
          empty this one if what is in it is not wanted any more"
     )]
-    OtherOwner { dir: String, found: String, wanted: String },
+    OtherOwner { dir: String, actual: String, expected: String },
     #[error(
         "{file} is damaged at byte {at}: {why}; this member does not vote with a damaged log: if \
          a majority of the others is healthy, empty {dir} and start it again"

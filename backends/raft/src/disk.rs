@@ -39,7 +39,7 @@ pub(crate) enum DiskRecord<'a> {
     End,
 }
 
-pub(crate) fn find(bytes: &[u8]) -> DiskRecord<'_> {
+pub(crate) fn parse_record(bytes: &[u8]) -> DiskRecord<'_> {
     if bytes.is_empty() {
         return DiskRecord::End;
     }
@@ -86,7 +86,7 @@ pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
 }
 
 /// Reads the payload of a file that consists of one record; `None` if there is no such file.
-pub(crate) fn read_whole(path: &Path) -> Result<Option<Vec<u8>>, StartError> {
+pub(crate) fn read_single_record(path: &Path) -> Result<Option<Vec<u8>>, StartError> {
     let dir = || path.parent().map(|dir| dir.display().to_string()).unwrap_or_default();
     let mut bytes = Vec::new();
     match File::open(path) {
@@ -96,7 +96,7 @@ pub(crate) fn read_whole(path: &Path) -> Result<Option<Vec<u8>>, StartError> {
             .read_to_end(&mut bytes)
             .map_err(|error| StartError::DataDir { dir: dir(), why: error.to_string() })?,
     };
-    match find(&bytes) {
+    match parse_record(&bytes) {
         DiskRecord::Record { payload, length } if length == bytes.len() => {
             Ok(Some(payload.to_vec()))
         }
@@ -123,34 +123,34 @@ impl DataDir {
     /// Creates the directory if it is missing, locks it, and checks that it belongs to this member.
     pub(crate) fn open(path: &Path, cluster: &str, member: &str) -> Result<Self, StartError> {
         let dir = path.display().to_string();
-        let cannot =
+        let data_dir_error =
             |error: io::Error| StartError::DataDir { dir: dir.clone(), why: error.to_string() };
-        std::fs::create_dir_all(path).map_err(cannot)?;
+        std::fs::create_dir_all(path).map_err(data_dir_error)?;
         let lock = OpenOptions::new()
             .write(true)
             .create(true)
             .truncate(false)
             .open(path.join("lock"))
-            .map_err(cannot)?;
+            .map_err(data_dir_error)?;
         rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive)
             .map_err(|_| StartError::InUse { dir: dir.clone() })?;
         let owner = path.join("owner");
-        let wanted = format!("cluster {cluster} member {member}");
-        match read_whole(&owner)? {
-            Some(found) if found == wanted.as_bytes() => {}
-            Some(found) => {
-                let found = String::from_utf8_lossy(&found).into_owned();
-                return Err(StartError::OtherOwner { dir, found, wanted });
+        let expected = format!("cluster {cluster} member {member}");
+        match read_single_record(&owner)? {
+            Some(actual) if actual == expected.as_bytes() => {}
+            Some(actual) => {
+                let actual = String::from_utf8_lossy(&actual).into_owned();
+                return Err(StartError::OtherOwner { dir, actual, expected });
             }
             None => {
                 let stray = path.join("log").exists() || path.join("vote").exists();
                 if stray {
-                    let found = "an unknown owner".to_owned();
-                    return Err(StartError::OtherOwner { dir, found, wanted });
+                    let actual = "an unknown owner".to_owned();
+                    return Err(StartError::OtherOwner { dir, actual, expected });
                 }
-                record(wanted.as_bytes())
+                record(expected.as_bytes())
                     .and_then(|bytes| replace(&owner, &bytes))
-                    .map_err(cannot)?;
+                    .map_err(data_dir_error)?;
             }
         }
         Ok(Self { path: path.to_owned(), _lock: lock })

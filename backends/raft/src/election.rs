@@ -22,49 +22,54 @@ use std::time::Duration;
 const HANDOVER_DELAY_MS: u64 = 5_000;
 
 /// Returns a random number from `least` to below `most`.
-fn between(least: u64, most: u64) -> u64 {
+fn random_between(least: u64, most: u64) -> u64 {
     let random = RandomState::new().build_hasher().finish();
     least + random % most.saturating_sub(least).max(1)
 }
 
 /// Notes that this member accepted a message from the leader.
-pub(crate) fn note_leader_message(node: &RaftNode, leader: u64) {
+pub(crate) fn record_leader_message(node: &RaftNode, leader: u64) {
     let now = boottime();
     *node.heartbeat.lock() = LeaderHeartbeat { at: now, leader: Some(leader), broken: false };
     // Moves the timer of `watch_leader` to the first moment at which the leader may count as silent. If this
     // fails, that task only wakes up too early.
-    let _ = node.patience.set(now.plus(node.config.min_timeout_ms));
+    let _ = node.election_timer.set(now.plus(node.config.min_timeout_ms));
 }
 
 /// Answers a heartbeat: whether this member follows that leader, and whether it has applied as much.
-pub(crate) fn hears_leader(node: &RaftNode, from: u64, vote: &Vote, applied: u64) -> PeerResponse {
+pub(crate) fn handle_heartbeat(
+    node: &RaftNode,
+    from: u64,
+    vote: &Vote,
+    applied: u64,
+) -> PeerResponse {
     let follows = vote.committed
         && vote.leader_id.voted_for() == Some(from)
         && node.log.vote().as_ref() == Some(vote);
-    let mine = node.state.copy().applied.map_or(0, |id| id.index);
-    let complete = mine >= applied && *node.phase.lock() == VotingPhase::Member;
+    let own_applied = node.state.copy().applied.map_or(0, |id| id.index);
+    let complete = own_applied >= applied && *node.phase.lock() == VotingPhase::Member;
     if follows && complete {
-        note_leader_message(node, from);
+        record_leader_message(node, from);
     }
     PeerResponse::Alive { follows, complete }
 }
 
 /// Notes a renewal that the leader sent to this member.
-pub(crate) fn note_renewal(
+pub(crate) fn handle_renewal(
     node: &RaftNode,
     from: u64,
     vote: &Vote,
     applied: u64,
     lease: u64,
 ) -> PeerResponse {
-    let answer = hears_leader(node, from, vote, applied);
-    if let PeerResponse::Alive { follows: true, complete: true } = answer
-        && !node.state.copy().keep(lease, boottime())
+    let response = handle_heartbeat(node, from, vote, applied);
+    if let PeerResponse::Alive { follows: true, complete: true } = response
+        && !node.state.copy().record_renewal(lease, boottime())
     {
         // Without such a lease, this member has applied more than the leader, which then leads no longer.
         return PeerResponse::Alive { follows: true, complete: false };
     }
-    answer
+    response
 }
 
 /// Sends a heartbeat to every member. If a member does not follow this leader or lacks entries, openraft's
@@ -73,16 +78,16 @@ async fn send_heartbeats(node: &Arc<RaftNode>) {
     let Some(vote) = node.log.vote() else { return };
     let applied = node.state.copy().applied.map_or(0, |id| id.index);
     let limit = Duration::from_millis(node.config.connection_timeout_ms);
-    let began = boottime();
-    let asks = node.network.peers.iter().map(|(id, peer)| async move {
-        let answer = peer.ask(PeerRequest::Alive { vote, applied }, limit).await;
-        if let Ok(PeerResponse::Alive { follows: true, .. }) = answer {
-            node.network.heard(*id, began);
+    let sent_at = boottime();
+    let requests = node.network.peers.iter().map(|(id, peer)| async move {
+        let response = peer.request(PeerRequest::Alive { vote, applied }, limit).await;
+        if let Ok(PeerResponse::Alive { follows: true, .. }) = response {
+            node.network.record_ack(*id, sent_at);
         }
-        matches!(answer, Ok(PeerResponse::Alive { follows: true, complete: true }))
+        matches!(response, Ok(PeerResponse::Alive { follows: true, complete: true }))
     });
-    let fine = futures::future::join_all(asks).await;
-    if fine.contains(&false) {
+    let in_sync = futures::future::join_all(requests).await;
+    if in_sync.contains(&false) {
         // Fails only if the engine has ended.
         let _ = node.engine.trigger().heartbeat().await;
     }
@@ -101,11 +106,11 @@ pub(crate) async fn hand_over(node: &Arc<RaftNode>) {
     let applied = node.state.copy().applied.map_or(0, |id| id.index);
     let limit = Duration::from_millis(300);
     for peer in node.network.peers.values() {
-        let alive = peer.ask(PeerRequest::Alive { vote, applied }, limit).await;
+        let alive = peer.request(PeerRequest::Alive { vote, applied }, limit).await;
         if !matches!(alive, Ok(PeerResponse::Alive { follows: true, complete: true })) {
             continue;
         }
-        if matches!(peer.ask(PeerRequest::TakeOver, limit).await, Ok(PeerResponse::TakeOver)) {
+        if matches!(peer.request(PeerRequest::TakeOver, limit).await, Ok(PeerResponse::TakeOver)) {
             let mut metrics = node.engine.server_metrics();
             let other = metrics.wait_for(|m| m.current_leader.is_some_and(|id| id != node.id));
             if tokio::time::timeout(limit, other).await.is_ok() {
@@ -126,11 +131,11 @@ pub(crate) async fn take_over(node: &RaftNode) -> Result<(), String> {
 }
 
 /// Notes that a connection from `peer` ended. If `peer` is the leader, its process has probably died.
-pub(crate) fn connection_broke(node: &RaftNode, peer: u64) {
+pub(crate) fn handle_lost_connection(node: &RaftNode, peer: u64) {
     let mut heartbeat = node.heartbeat.lock();
     if heartbeat.leader == Some(peer) {
         heartbeat.broken = true;
-        node.alarm.notify_one();
+        node.leader_lost.notify_one();
     }
 }
 
@@ -140,19 +145,21 @@ pub(crate) fn would_vote(node: &RaftNode, last: Option<LogId>, now: Millis) -> b
         return false;
     }
     if node.is_leader() {
-        return node.quorum_heard().is_none_or(|heard| now.since(heard) >= LEADER_LEASE_MS);
+        return node
+            .quorum_acked_at()
+            .is_none_or(|acked_at| now.since(acked_at) >= LEADER_LEASE_MS);
     }
     let heartbeat = *node.heartbeat.lock();
     heartbeat.leader.is_none() || now.since(heartbeat.at) > LEADER_LEASE_MS
 }
 
 /// Stands for election when the leader has been silent for too long.
-pub(crate) async fn watch_leader(node: Arc<RaftNode>, mut alarm: BoottimeTimer) {
+pub(crate) async fn watch_leader(node: Arc<RaftNode>, mut timer: BoottimeTimer) {
     let config = &node.config;
     let alone = config.partner_addrs.is_empty();
-    let patience = || between(config.min_timeout_ms, config.max_timeout_ms);
-    let born = boottime();
-    let (first, mut round) = (between(300, 1_200), (boottime(), patience()));
+    let election_timeout = || random_between(config.min_timeout_ms, config.max_timeout_ms);
+    let started_at = boottime();
+    let (first, mut round) = (random_between(300, 1_200), (boottime(), election_timeout()));
     loop {
         if node.is_leader() {
             let mut metrics = node.engine.server_metrics();
@@ -168,18 +175,18 @@ pub(crate) async fn watch_leader(node: Arc<RaftNode>, mut alarm: BoottimeTimer) 
         }
         let heartbeat = *node.heartbeat.lock();
         if round.0 != heartbeat.at {
-            round = (heartbeat.at, patience());
+            round = (heartbeat.at, election_timeout());
         }
         let due = match (heartbeat.leader, heartbeat.broken) {
-            (_, _) if alone => born,
-            (None, _) => born.plus(first),
+            (_, _) if alone => started_at,
+            (None, _) => started_at.plus(first),
             (Some(_), true) => heartbeat.at.plus(LEADER_LEASE_MS + 20 + round.1 % 300),
             (Some(_), false) => heartbeat.at.plus(round.1),
         };
         if boottime() < due {
             tokio::select! {
-                () = alarm.at(due) => {}
-                () = node.alarm.notified() => {}
+                () = timer.at(due) => {}
+                () = node.leader_lost.notified() => {}
             }
             continue;
         }
@@ -188,9 +195,9 @@ pub(crate) async fn watch_leader(node: Arc<RaftNode>, mut alarm: BoottimeTimer) 
             if node.engine.trigger().elect().await.is_err() {
                 return;
             }
-            tokio::time::sleep(Duration::from_millis(between(500, 1_500))).await;
+            tokio::time::sleep(Duration::from_millis(random_between(500, 1_500))).await;
         } else {
-            tokio::time::sleep(Duration::from_millis(between(150, 500))).await;
+            tokio::time::sleep(Duration::from_millis(random_between(150, 500))).await;
         }
     }
 }
@@ -205,16 +212,16 @@ fn may_stand(node: &RaftNode) -> bool {
 async fn majority_would_vote(node: &Arc<RaftNode>) -> bool {
     let last = node.log.last_log_id();
     let limit = Duration::from_millis(node.config.connection_timeout_ms.min(1_000));
-    let others = node.others();
+    let others = node.other_voters();
     let needed = others.len().div_ceil(2);
     let peers = others.iter().filter_map(|id| node.network.peers.get(id));
-    let asks = peers.map(|peer| peer.ask(PeerRequest::WouldVote(last), limit));
-    let mut asks: futures::stream::FuturesUnordered<_> = asks.collect();
-    let mut willing = 0;
-    while willing < needed {
-        match futures::StreamExt::next(&mut asks).await {
+    let requests = peers.map(|peer| peer.request(PeerRequest::WouldVote(last), limit));
+    let mut requests: futures::stream::FuturesUnordered<_> = requests.collect();
+    let mut granted = 0;
+    while granted < needed {
+        match futures::StreamExt::next(&mut requests).await {
             None => return false,
-            Some(Ok(PeerResponse::WouldVote(true))) => willing += 1,
+            Some(Ok(PeerResponse::WouldVote(true))) => granted += 1,
             Some(_) => {}
         }
     }
@@ -222,7 +229,7 @@ async fn majority_would_vote(node: &Arc<RaftNode>) -> bool {
 }
 
 /// Sends heartbeats and ends expired leases while this member leads. (DCS-193)
-pub(crate) async fn lead(node: Arc<RaftNode>, mut alarm: BoottimeTimer) {
+pub(crate) async fn lead(node: Arc<RaftNode>, mut timer: BoottimeTimer) {
     let mut metrics = node.engine.server_metrics();
     loop {
         let leads = |m: &openraft::metrics::RaftServerMetrics<u64, openraft::BasicNode>| {
@@ -235,37 +242,37 @@ pub(crate) async fn lead(node: Arc<RaftNode>, mut alarm: BoottimeTimer) {
         let since = boottime();
         let mut heartbeat = since;
         let alone = node.network.peers.is_empty();
-        let (mut sending, mut tried, mut left_out) = (None, boottime(), false);
+        let (mut sending, mut last_handover_at, mut was_skipped) = (None, boottime(), false);
         while node.is_leader() {
-            let next = next_end(&node, since);
+            let next = next_expiry(&node, since);
             tokio::select! {
-                () = sent(&mut sending) => {
+                () = finish_sending(&mut sending) => {
                     sending = None;
-                    if let Err(why) = formation::admit(&node).await {
+                    if let Err(why) = formation::admit_next_member(&node).await {
                         tracing::debug!("raft: admitting a member: {why}");
                     }
-                    let long = boottime().since(tried) > HANDOVER_DELAY_MS;
-                    if long && node.hosts_primary() {
-                        tried = boottime();
+                    let is_handover_due = boottime().since(last_handover_at) > HANDOVER_DELAY_MS;
+                    if is_handover_due && node.hosts_primary() {
+                        last_handover_at = boottime();
                         hand_over(&node).await;
                     }
                 }
-                () = alarm.at(heartbeat), if !alone && sending.is_none() => {
+                () = timer.at(heartbeat), if !alone && sending.is_none() => {
                     let period = node.config.append_entries_period_ms;
-                    let heard = node.network.all_heard().filter(|_| !left_out);
-                    let next = next_if_skipped(heard, boottime(), period);
-                    left_out = next.is_some();
+                    let acked_at = node.network.all_acked_at().filter(|_| !was_skipped);
+                    let next = next_if_skipped(acked_at, boottime(), period);
+                    was_skipped = next.is_some();
                     heartbeat = next.unwrap_or_else(|| boottime().plus(period));
                     if next.is_none() {
                         sending = Some(Box::pin(send_heartbeats(&node)));
                     }
                 }
-                () = ends(next.map(|(at, _, _)| at)) => {
+                () = sleep_until(next.map(|(at, _, _)| at)) => {
                     // The lease may have been renewed since `next` was computed.
-                    if let Some((_, lease, seen)) = next_end(&node, since).filter(|end| end.0 <= boottime()) {
-                        node.state.copy().note_proposed_end(lease, seen);
+                    if let Some((_, lease, seen)) = next_expiry(&node, since).filter(|end| end.0 <= boottime()) {
+                        node.state.copy().record_proposed_expiry(lease, seen);
                         let command = node.command(StateOperation::Expire { lease, seen });
-                        if let Err(why) = node.write_here(command).await {
+                        if let Err(why) = node.write_as_leader(command).await {
                             tracing::debug!("raft: ending a lease: {why}");
                             tokio::time::sleep(Duration::from_millis(100)).await;
                         }
@@ -280,11 +287,11 @@ pub(crate) async fn lead(node: Arc<RaftNode>, mut alarm: BoottimeTimer) {
 }
 
 /// Returns when the next heartbeat is due if this one can be skipped: every member accepted a message from
-/// this leader at `heard` or later, so the next heartbeat is due one period after that. `None`: send the
-/// heartbeat now. No two heartbeats in a row are skipped (the caller then passes no `heard`), because other
+/// this leader at `acked_at` or later, so the next heartbeat is due one period after that. `None`: send the
+/// heartbeat now. No two heartbeats in a row are skipped (the caller then passes no `acked_at`), because other
 /// work waits for the heartbeat, too.
-fn next_if_skipped(heard: Option<Millis>, now: Millis, period_ms: u64) -> Option<Millis> {
-    heard.map(|heard| heard.plus(period_ms)).filter(|due| *due > now)
+fn next_if_skipped(acked_at: Option<Millis>, now: Millis, period_ms: u64) -> Option<Millis> {
+    acked_at.map(|acked_at| acked_at.plus(period_ms)).filter(|due| *due > now)
 }
 
 /// Finds the lease that ends first: when, its ID, and the index at which this member last saw it renewed.
@@ -293,24 +300,24 @@ fn next_if_skipped(heard: Option<Millis>, now: Millis, period_ms: u64) -> Option
 /// owner counts, whichever member led then, so a change of the leader never shortens a lease. Besides, no
 /// lease ends before this member has led for half a ttl, so that an owner that could not renew without a
 /// leader still can.
-fn next_end(node: &RaftNode, since: Millis) -> Option<(Millis, u64, u64)> {
+fn next_expiry(node: &RaftNode, since: Millis) -> Option<(Millis, u64, u64)> {
     let copy = node.state.copy();
     let leases = copy.machine.leases.iter().map(|(id, lease)| {
-        let kept = copy.kept.get(id).map_or(since, |kept| kept.at);
-        let end = kept.plus(lease.ttl_ms).max(since.plus(lease.ttl_ms / 2));
+        let renewal = copy.renewals.get(id).map_or(since, |renewal| renewal.at);
+        let end = renewal.plus(lease.ttl_ms).max(since.plus(lease.ttl_ms / 2));
         (end, *id, lease.kept_at)
     });
     leases.min()
 }
 
-async fn sent<F: Future<Output = ()>>(sending: &mut Option<Pin<Box<F>>>) {
+async fn finish_sending<F: Future<Output = ()>>(sending: &mut Option<Pin<Box<F>>>) {
     match sending {
         None => std::future::pending().await,
         Some(sending) => sending.await,
     }
 }
 
-async fn ends(at: Option<Millis>) {
+async fn sleep_until(at: Option<Millis>) {
     match at {
         None => std::future::pending().await,
         Some(at) => tokio::time::sleep(Deadline(at).left()).await,
@@ -324,7 +331,7 @@ mod tests {
     #[test]
     fn an_entry_replaces_a_heartbeat() {
         let next_if_skipped =
-            |heard: Option<u64>| next_if_skipped(heard.map(Millis), Millis(10_000), 1_500);
+            |acked_at: Option<u64>| next_if_skipped(acked_at.map(Millis), Millis(10_000), 1_500);
         assert_eq!(next_if_skipped(None), None, "a member has never accepted a message");
         assert_eq!(next_if_skipped(Some(8_500)), None, "exactly one period ago");
         assert_eq!(

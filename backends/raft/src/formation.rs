@@ -34,12 +34,12 @@ use std::time::Duration;
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which the other members wait for the first one to begin the cluster, milliseconds.
-const BEGIN_LIMIT_MS: u64 = 2_000;
+const BEGIN_TIMEOUT_MS: u64 = 2_000;
 
 const REJOINING_FILE: &str = "rejoining";
 
 /// Checks that the snapshot contains every entry that was purged from the log.
-pub(crate) fn check_whole(
+pub(crate) fn check_snapshot_covers_log(
     dir: &Path,
     log: &LogStore,
     state: &StateStorage,
@@ -52,7 +52,7 @@ pub(crate) fn check_whole(
     Ok(())
 }
 
-pub(crate) fn first_phase(dir: &Path, log: &LogStore) -> VotingPhase {
+pub(crate) fn initial_phase(dir: &Path, log: &LogStore) -> VotingPhase {
     if dir.join(REJOINING_FILE).exists() {
         VotingPhase::Rejoining
     } else if log.vote().is_none() && log.last_log_id().is_none() {
@@ -63,26 +63,26 @@ pub(crate) fn first_phase(dir: &Path, log: &LogStore) -> VotingPhase {
 }
 
 /// Tells a member without data what this member knows about the cluster. No other member asks this.
-pub(crate) fn describe_cluster(node: &RaftNode, asker: u64) -> PeerResponse {
+pub(crate) fn describe_cluster(node: &RaftNode, sender: u64) -> PeerResponse {
     let phase = *node.phase.lock();
     if phase == VotingPhase::Unknown {
-        node.without_data.lock().insert(asker);
+        node.without_data.lock().insert(sender);
     }
     PeerResponse::Who {
         history: log_has_history(&node.log) || phase == VotingPhase::Rejoining,
         settled: phase == VotingPhase::Member,
         term: node.log.vote().map_or(0, |vote| vote.leader_id.term),
-        voter: node.others().contains(&asker),
+        voter: node.other_voters().contains(&sender),
     }
 }
 
 /// Checks whether this member may accept what a leader wrote, while it does not know what it forgot.
 pub(crate) fn may_follow(node: &RaftNode, leader: &Vote) -> Result<(), String> {
     let phase = *node.phase.lock();
-    let floor = *node.floor.lock();
-    match (phase, floor) {
+    let min_term = *node.min_leader_term.lock();
+    match (phase, min_term) {
         (VotingPhase::Member, Some(_) | None) => Ok(()),
-        (VotingPhase::Rejoining, Some(floor)) if leader.leader_id.term >= floor => Ok(()),
+        (VotingPhase::Rejoining, Some(min_term)) if leader.leader_id.term >= min_term => Ok(()),
         (VotingPhase::Rejoining, Some(_)) => Err("a leader of an older term".to_owned()),
         (VotingPhase::Unknown | VotingPhase::Rejoining, Some(_) | None) => {
             Err("this member lost its data and does not know yet which leader to follow".to_owned())
@@ -96,10 +96,11 @@ fn log_has_history(log: &LogStore) -> bool {
 }
 
 /// Notes that a leader writes to this member, so a cluster exists.
-pub(crate) fn hears_of_a_leader(node: &RaftNode) {
+pub(crate) fn handle_existing_cluster(node: &RaftNode) {
     let mut phase = node.phase.lock();
     if *phase == VotingPhase::Unknown {
-        *phase = if has_forgotten_nothing(node) { VotingPhase::Member } else { rejoining(node) };
+        *phase =
+            if has_forgotten_nothing(node) { VotingPhase::Member } else { mark_rejoining(node) };
     }
 }
 
@@ -110,7 +111,7 @@ pub(crate) fn has_forgotten_nothing(node: &RaftNode) -> bool {
     node.network.peers.keys().all(|peer| without_data.contains(peer))
 }
 
-fn rejoining(node: &RaftNode) -> VotingPhase {
+fn mark_rejoining(node: &RaftNode) -> VotingPhase {
     let marked = std::fs::write(node.data.path.join(REJOINING_FILE), b"")
         .and_then(|()| disk::sync_dir(&node.data.path));
     match marked {
@@ -124,7 +125,7 @@ fn rejoining(node: &RaftNode) -> VotingPhase {
 
 /// Ends the rejoining once this member's log agrees with the leader's, at least up to the last entry that the
 /// leader knows to be committed in its own term.
-pub(crate) fn has_caught_up(node: &RaftNode, leader: &Vote, commit: Option<LogId>) {
+pub(crate) fn finish_rejoin_if_caught_up(node: &RaftNode, leader: &Vote, commit: Option<LogId>) {
     let mut phase = node.phase.lock();
     if *phase != VotingPhase::Rejoining {
         return;
@@ -150,31 +151,35 @@ pub(crate) async fn form_or_wait(node: Arc<RaftNode>) {
         let phase = *node.phase.lock();
         match phase {
             VotingPhase::Member => return,
-            VotingPhase::Rejoining if node.floor.lock().is_some() => return,
+            VotingPhase::Rejoining if node.min_leader_term.lock().is_some() => return,
             VotingPhase::Unknown | VotingPhase::Rejoining => {}
         }
         let (mut silent, mut unsettled) = (Vec::new(), Vec::new());
         let (mut history, mut voter) = (false, false);
         let (mut settled, mut term) = (0, 0);
         let limit = Duration::from_millis(node.config.connection_timeout_ms);
-        let asks = node.network.peers.values().map(|peer| async move {
-            (peer.addr.clone(), peer.ask(PeerRequest::Who, limit).await)
+        let requests = node.network.peers.values().map(|peer| async move {
+            (peer.addr.clone(), peer.request(PeerRequest::Who, limit).await)
         });
-        for (addr, answer) in futures::future::join_all(asks).await {
-            let Ok(PeerResponse::Who { history: theirs, settled: whole, term: at, voter: mine }) =
-                answer
+        for (addr, response) in futures::future::join_all(requests).await {
+            let Ok(PeerResponse::Who {
+                history: has_history,
+                settled: is_settled,
+                term: peer_term,
+                voter: is_voter,
+            }) = response
             else {
                 silent.push(addr);
                 continue;
             };
-            history |= theirs;
-            if !theirs {
+            history |= has_history;
+            if !has_history {
                 node.without_data.lock().insert(crate::config::node_id(&addr));
             }
-            if whole {
+            if is_settled {
                 settled += 1;
-                term = term.max(at);
-                voter |= mine;
+                term = term.max(peer_term);
+                voter |= is_voter;
             } else {
                 unsettled.push(addr);
             }
@@ -187,7 +192,7 @@ pub(crate) async fn form_or_wait(node: Arc<RaftNode>) {
                 let enough = members.div_ceil(2);
                 // A member that was never a voter has forgotten no vote.
                 if settled >= enough || (settled > 0 && !voter) {
-                    *node.floor.lock() = Some(term);
+                    *node.min_leader_term.lock() = Some(term);
                     return;
                 }
                 silent.append(&mut unsettled);
@@ -202,11 +207,11 @@ pub(crate) async fn form_or_wait(node: Arc<RaftNode>) {
             }
             VotingPhase::Unknown if history => {
                 tracing::info!("raft: the partners have a cluster already");
-                hears_of_a_leader(&node);
+                handle_existing_cluster(&node);
                 continue;
             }
             VotingPhase::Unknown if silent.is_empty() => {
-                if begin(&node).await {
+                if begin_cluster(&node).await {
                     return;
                 }
                 // A leader wrote to this member meanwhile, so the others have begun without it. The next
@@ -230,7 +235,7 @@ pub(crate) async fn form_or_wait(node: Arc<RaftNode>) {
 /// Begins a new cluster, because every member is new. The member with the lowest ID begins. If it does not,
 /// any other member does the same with the same list of members, which is harmless. Returns `false` if this
 /// member has learned meanwhile that a cluster exists.
-pub(crate) async fn begin(node: &Arc<RaftNode>) -> bool {
+pub(crate) async fn begin_cluster(node: &Arc<RaftNode>) -> bool {
     {
         let mut phase = node.phase.lock();
         if *phase != VotingPhase::Unknown {
@@ -239,8 +244,8 @@ pub(crate) async fn begin(node: &Arc<RaftNode>) -> bool {
         *phase = VotingPhase::Member;
     }
     let first = node.network.peers.keys().all(|peer| node.id < *peer);
-    let began = boottime();
-    while !first && boottime().since(began) < BEGIN_LIMIT_MS {
+    let started_at = boottime();
+    while !first && boottime().since(started_at) < BEGIN_TIMEOUT_MS {
         if node.log.last_log_id().is_some() {
             return true;
         }
@@ -261,8 +266,8 @@ pub(crate) async fn begin(node: &Arc<RaftNode>) -> bool {
 
 /// Takes the next step towards the membership that the configuration names, one member at a time. Only the
 /// leader calls this.
-pub(crate) async fn admit(node: &RaftNode) -> Result<(), String> {
-    let voters = node.others();
+pub(crate) async fn admit_next_member(node: &RaftNode) -> Result<(), String> {
+    let voters = node.other_voters();
     let new = node.network.peers.iter().find(|(id, _)| !voters.contains(id));
     let Some((id, addr)) = new.map(|(id, peer)| (*id, &peer.addr)) else {
         return Ok(());
@@ -270,12 +275,12 @@ pub(crate) async fn admit(node: &RaftNode) -> Result<(), String> {
     let metrics = node.engine.metrics().borrow().clone();
     let members = metrics.membership_config.membership();
     let limit = Duration::from_millis(500);
-    let late = |_| "not within half a second".to_owned();
+    let timed_out = |_| "not within half a second".to_owned();
     if members.get_node(&id).is_none() {
         tracing::info!("raft: {addr} joins, it learns first");
-        let learns = node.engine.add_learner(id, BasicNode::new(addr), false);
-        let answer = tokio::time::timeout(limit, learns).await.map_err(late)?;
-        return answer.map(drop).map_err(|error| error.to_string());
+        let add_learner = node.engine.add_learner(id, BasicNode::new(addr), false);
+        let response = tokio::time::timeout(limit, add_learner).await.map_err(timed_out)?;
+        return response.map(drop).map_err(|error| error.to_string());
     }
     let matched = metrics.replication.and_then(|all| all.get(&id).copied().flatten());
     let has_all = matched.map(|id| id.index) >= metrics.last_log_index.map(|last| last.max(1) - 1);
@@ -284,7 +289,7 @@ pub(crate) async fn admit(node: &RaftNode) -> Result<(), String> {
     }
     tracing::info!("raft: {addr} has everything, it votes from now on");
     let voters = openraft::ChangeMembers::AddVoterIds([id].into());
-    let votes = node.engine.change_membership(voters, true);
-    let answer = tokio::time::timeout(2 * limit, votes).await.map_err(late)?;
-    answer.map(drop).map_err(|error| error.to_string())
+    let add_voter = node.engine.change_membership(voters, true);
+    let response = tokio::time::timeout(2 * limit, add_voter).await.map_err(timed_out)?;
+    response.map(drop).map_err(|error| error.to_string())
 }

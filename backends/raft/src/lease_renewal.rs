@@ -22,11 +22,14 @@ use hathi_dcs::boottime;
 use std::time::Duration;
 
 /// Time limit for the members' answers. After it the renewal becomes a log entry.
-const ANSWER_LIMIT: Duration = Duration::from_millis(250);
+const RENEWAL_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Renews a lease without a log entry, if every member notes the renewal. Only the leader calls this. `None`:
 /// the command must become a log entry.
-pub(crate) async fn without_an_entry(node: &RaftNode, op: &StateOperation) -> Option<(u64, Reply)> {
+pub(crate) async fn renew_without_log_entry(
+    node: &RaftNode,
+    op: &StateOperation,
+) -> Option<(u64, Reply)> {
     let (StateOperation::KeepAlive { lease: request }
     | StateOperation::Hold { lease: request, .. }) = op
     else {
@@ -34,28 +37,30 @@ pub(crate) async fn without_an_entry(node: &RaftNode, op: &StateOperation) -> Op
     };
     let vote = node.log.vote().filter(|vote| leads(node, vote))?;
     let now = boottime();
-    let silent = |heard| now.since(heard) >= node.in_touch_ms();
-    if !node.network.peers.is_empty() && node.network.all_heard().is_none_or(silent) {
+    let silent = |acked_at| now.since(acked_at) >= node.max_silence_ms();
+    if !node.network.peers.is_empty() && node.network.all_acked_at().is_none_or(silent) {
         return None;
     }
     let (applied, reply) = {
         let mut copy = node.state.copy();
-        let done = unchanged(&copy, node.log.last_log_id(), op)?;
-        copy.keep(request.id, now);
-        done
+        let outcome = reply_if_only_renewal(&copy, node.log.last_log_id(), op)?;
+        copy.record_renewal(request.id, now);
+        outcome
     };
-    let asks = node.network.peers.iter().map(|(id, peer)| async move {
-        let answer =
-            peer.ask(PeerRequest::Keep { vote, applied, lease: request.id }, ANSWER_LIMIT).await;
-        let kept = matches!(answer, Ok(PeerResponse::Alive { follows: true, complete: true }));
-        if kept {
-            node.network.heard(*id, now);
+    let requests = node.network.peers.iter().map(|(id, peer)| async move {
+        let response = peer
+            .request(PeerRequest::Keep { vote, applied, lease: request.id }, RENEWAL_TIMEOUT)
+            .await;
+        let is_acked =
+            matches!(response, Ok(PeerResponse::Alive { follows: true, complete: true }));
+        if is_acked {
+            node.network.record_ack(*id, now);
         }
-        kept
+        is_acked
     });
-    let kept = futures::future::join_all(asks).await;
+    let acks = futures::future::join_all(requests).await;
     let is_peer = |id: &u64| node.network.peers.contains_key(id);
-    (!kept.contains(&false) && node.others().iter().all(is_peer)).then_some((applied, reply))
+    (!acks.contains(&false) && node.other_voters().iter().all(is_peer)).then_some((applied, reply))
 }
 
 fn leads(node: &RaftNode, vote: &Vote) -> bool {
@@ -64,7 +69,11 @@ fn leads(node: &RaftNode, vote: &Vote) -> bool {
 
 /// Returns the applied index and the command's reply, if the command changes nothing but the end of the
 /// lease: exactly this lease exists, it holds that key, and nothing on its way could end it.
-fn unchanged(copy: &StateCopy, last: Option<LogId>, op: &StateOperation) -> Option<(u64, Reply)> {
+fn reply_if_only_renewal(
+    copy: &StateCopy,
+    last: Option<LogId>,
+    op: &StateOperation,
+) -> Option<(u64, Reply)> {
     let applied = copy.applied.filter(|_| copy.applied == last)?.index;
     let (request, version) = match op {
         StateOperation::KeepAlive { lease } => (lease, applied),
@@ -77,7 +86,7 @@ fn unchanged(copy: &StateCopy, last: Option<LogId>, op: &StateOperation) -> Opti
     };
     let LeaseRequest { id, ttl_ms, owner } = request;
     let lease = copy.machine.leases.get(id)?;
-    let same = lease.ttl_ms == *ttl_ms && lease.owner == *owner && copy.may_keep(*id);
+    let same = lease.ttl_ms == *ttl_ms && lease.owner == *owner && copy.may_renew_in_memory(*id);
     same.then_some((applied, Reply::Done(version)))
 }
 
@@ -118,15 +127,19 @@ mod tests {
     /// something on its way could end the lease.
     #[test]
     fn only_a_pure_renewal_needs_no_entry() {
-        let now = |op: &StateOperation| unchanged(&held(), Some(id(3)), op);
-        let keep = |lease| StateOperation::KeepAlive { lease };
+        let now = |op: &StateOperation| reply_if_only_renewal(&held(), Some(id(3)), op);
+        let keep_alive = |lease| StateOperation::KeepAlive { lease };
         assert_eq!(now(&hold(request(7))), Some((3, Reply::Done(3))));
-        assert_eq!(now(&keep(request(7))), Some((3, Reply::Done(3))));
-        assert_eq!(now(&keep(request(8))), None, "no such lease");
+        assert_eq!(now(&keep_alive(request(7))), Some((3, Reply::Done(3))));
+        assert_eq!(now(&keep_alive(request(8))), None, "no such lease");
         assert_eq!(now(&hold(request(8))), None, "held by another lease");
-        assert_eq!(now(&keep(LeaseRequest { ttl_ms: 2_000, ..request(7) })), None, "another ttl");
         assert_eq!(
-            now(&keep(LeaseRequest { owner: "b".into(), ..request(7) })),
+            now(&keep_alive(LeaseRequest { ttl_ms: 2_000, ..request(7) })),
+            None,
+            "another ttl"
+        );
+        assert_eq!(
+            now(&keep_alive(LeaseRequest { owner: "b".into(), ..request(7) })),
             None,
             "another owner"
         );
@@ -138,7 +151,7 @@ mod tests {
         };
         assert_eq!(now(&other), None, "nobody holds that key");
         assert_eq!(now(&StateOperation::Nothing), None);
-        let open = unchanged(&held(), Some(id(4)), &hold(request(7)));
+        let open = reply_if_only_renewal(&held(), Some(id(4)), &hold(request(7)));
         assert_eq!(open, None, "entry 4 may be the end of the lease");
     }
 
@@ -146,14 +159,14 @@ mod tests {
     #[test]
     fn a_proposed_end_asks_for_an_entry() {
         let mut copy = held();
-        copy.note_proposed_end(7, 3);
-        assert_eq!(unchanged(&copy, Some(id(3)), &hold(request(7))), None);
+        copy.record_proposed_expiry(7, 3);
+        assert_eq!(reply_if_only_renewal(&copy, Some(id(3)), &hold(request(7))), None);
         let command = Command { id: RequestId(1, 2), op: hold(request(7)) };
         copy.machine.apply(4, &command, &mut Effects::default());
         copy.applied = Some(id(4));
-        assert!(unchanged(&copy, Some(id(4)), &hold(request(7))).is_some());
-        copy.note_proposed_end(8, 1);
-        copy.note_proposed_end(7, 4);
+        assert!(reply_if_only_renewal(&copy, Some(id(4)), &hold(request(7))).is_some());
+        copy.record_proposed_expiry(8, 1);
+        copy.record_proposed_expiry(7, 4);
         assert_eq!(copy.proposed_ends(), 1, "what is settled is forgotten");
     }
 }

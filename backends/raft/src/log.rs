@@ -19,7 +19,7 @@ use std::ops::RangeBounds;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-type Failed = StorageError<u64>;
+type Failure = StorageError<u64>;
 
 /// One record of the log file.
 #[derive(Serialize, Deserialize)]
@@ -49,31 +49,35 @@ pub(crate) struct LogStore(Arc<Mutex<Inner>>);
 impl LogStore {
     /// Reads the log. Cuts off a record that a crash tore, and refuses a damaged log.
     pub(crate) fn open(dir: &Path) -> Result<Self, StartError> {
-        let cannot = |error: io::Error| StartError::DataDir {
+        let data_dir_error = |error: io::Error| StartError::DataDir {
             dir: dir.display().to_string(),
             why: error.to_string(),
         };
         let vote_path = dir.join("vote");
-        let vote = match disk::read_whole(&vote_path)? {
+        let vote = match disk::read_single_record(&vote_path)? {
             None => None,
             Some(bytes) => {
                 Some(serde_json::from_slice(&bytes).map_err(|e| disk::damaged(&vote_path, 0, e))?)
             }
         };
         let path = dir.join("log");
-        let mut file =
-            OpenOptions::new().read(true).append(true).create(true).open(&path).map_err(cannot)?;
+        let mut file = OpenOptions::new()
+            .read(true)
+            .append(true)
+            .create(true)
+            .open(&path)
+            .map_err(data_dir_error)?;
         let mut bytes = Vec::new();
-        io::Read::read_to_end(&mut file, &mut bytes).map_err(cannot)?;
+        io::Read::read_to_end(&mut file, &mut bytes).map_err(data_dir_error)?;
         let (mut entries, mut purged, mut at) = (BTreeMap::new(), None, 0);
         loop {
-            match disk::find(&bytes[at..]) {
+            match disk::parse_record(&bytes[at..]) {
                 DiskRecord::End => break,
                 DiskRecord::Torn => {
                     let lost = bytes.len() - at;
                     tracing::warn!("{}: cutting {lost} bytes torn by a crash", path.display());
-                    file.set_len(at as u64).map_err(cannot)?;
-                    file.sync_all().map_err(cannot)?;
+                    file.set_len(at as u64).map_err(data_dir_error)?;
+                    file.sync_all().map_err(data_dir_error)?;
                     break;
                 }
                 DiskRecord::Bad(why) => return Err(disk::damaged(&path, at, why)),
@@ -93,7 +97,7 @@ impl LogStore {
                 }
             }
         }
-        disk::sync_dir(dir).map_err(cannot)?;
+        disk::sync_dir(dir).map_err(data_dir_error)?;
         reserve::refill(dir);
         let inner =
             Inner { dir: dir.to_owned(), file, length: at, live: at, entries, purged, vote };
@@ -118,8 +122,8 @@ impl LogStore {
 }
 
 impl Inner {
-    fn write(&mut self, written: &LogRecord) -> io::Result<()> {
-        let bytes = disk::record(&serde_json::to_vec(written)?)?;
+    fn write(&mut self, record: &LogRecord) -> io::Result<()> {
+        let bytes = disk::record(&serde_json::to_vec(record)?)?;
         reserve::append(&self.dir, &self.file, &bytes)?;
         // A failed sync is never repeated: the kernel may have dropped the data.
         self.file.sync_data()?;
@@ -152,7 +156,7 @@ impl Inner {
     }
 }
 
-fn writing(error: io::Error) -> Failed {
+fn write_error(error: io::Error) -> Failure {
     StorageIOError::write_logs(AnyError::new(&error)).into()
 }
 
@@ -160,7 +164,7 @@ impl RaftLogReader<Raft> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<LogEntry>, Failed> {
+    ) -> Result<Vec<LogEntry>, Failure> {
         Ok(self.inner().entries.range(range).map(|(_, entry)| entry.clone()).collect())
     }
 
@@ -169,7 +173,7 @@ impl RaftLogReader<Raft> for LogStore {
         &mut self,
         start: u64,
         end: u64,
-    ) -> Result<Vec<LogEntry>, Failed> {
+    ) -> Result<Vec<LogEntry>, Failure> {
         let end = end.min(start.saturating_add(64));
         Ok(self.inner().entries.range(start..end).map(|(_, entry)| entry.clone()).collect())
     }
@@ -178,7 +182,7 @@ impl RaftLogReader<Raft> for LogStore {
 impl RaftLogStorage<Raft> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Raft>, Failed> {
+    async fn get_log_state(&mut self) -> Result<LogState<Raft>, Failure> {
         let inner = self.inner();
         Ok(LogState { last_purged_log_id: inner.purged, last_log_id: inner.last() })
     }
@@ -187,7 +191,7 @@ impl RaftLogStorage<Raft> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), Failed> {
+    async fn save_vote(&mut self, vote: &Vote) -> Result<(), Failure> {
         let mut inner = self.inner();
         let failed = |error: io::Error| StorageIOError::write_vote(AnyError::new(&error));
         let bytes = serde_json::to_vec(vote)
@@ -199,21 +203,21 @@ impl RaftLogStorage<Raft> for LogStore {
         Ok(())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, Failed> {
+    async fn read_vote(&mut self) -> Result<Option<Vote>, Failure> {
         Ok(self.inner().vote)
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<Raft>) -> Result<(), Failed>
+    async fn append<I>(&mut self, entries: I, callback: LogFlushed<Raft>) -> Result<(), Failure>
     where
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let written = LogRecord::Entries(entries.into_iter().collect());
+        let record = LogRecord::Entries(entries.into_iter().collect());
         let result = {
             let mut inner = self.inner();
             let before = inner.length;
-            let result = inner.write(&written);
-            if let LogRecord::Entries(entries) = written
+            let result = inner.write(&record);
+            if let LogRecord::Entries(entries) = record
                 && result.is_ok()
             {
                 inner.live += inner.length - before;
@@ -226,24 +230,24 @@ impl RaftLogStorage<Raft> for LogStore {
                 callback.log_io_completed(Ok(()));
                 Ok(())
             }
-            Err(error) => Err(writing(error)),
+            Err(error) => Err(write_error(error)),
         }
     }
 
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), Failed> {
+    async fn truncate(&mut self, log_id: LogId) -> Result<(), Failure> {
         let mut inner = self.inner();
-        inner.write(&LogRecord::Truncated(log_id.index)).map_err(writing)?;
+        inner.write(&LogRecord::Truncated(log_id.index)).map_err(write_error)?;
         drop(inner.entries.split_off(&log_id.index));
         Ok(())
     }
 
-    async fn purge(&mut self, log_id: LogId) -> Result<(), Failed> {
+    async fn purge(&mut self, log_id: LogId) -> Result<(), Failure> {
         let mut inner = self.inner();
-        inner.write(&LogRecord::Purged(log_id)).map_err(writing)?;
+        inner.write(&LogRecord::Purged(log_id)).map_err(write_error)?;
         let before = inner.entries.len().max(1);
         inner.entries = inner.entries.split_off(&(log_id.index + 1));
         inner.purged = Some(log_id);
         inner.live = inner.live * inner.entries.len() / before;
-        inner.compact().map_err(writing)
+        inner.compact().map_err(write_error)
     }
 }

@@ -1,7 +1,7 @@
 //! openraft's network traits, implemented over this crate's connections.
 
 use crate::rpc::{Peer, PeerRequest, PeerResponse};
-use crate::types::{Append, AppendReply, Chunk, ChunkReply, Raft, VoteAsk, VoteReply};
+use crate::types::{Append, AppendReply, Chunk, ChunkReply, Raft, VoteReply, VoteRequest};
 use crate::wire::WireError;
 use hathi_dcs::{Millis, boottime};
 use openraft::BasicNode;
@@ -30,7 +30,7 @@ impl Network {
 
     pub(crate) fn late_from(&self, addr: &str, ms: u32) {
         for peer in self.peers.values().filter(|peer| peer.addr == addr) {
-            peer.late(ms);
+            peer.delay(ms);
         }
     }
 
@@ -47,28 +47,28 @@ impl Network {
     }
 
     /// Notes that member `from` accepted a message that was sent at `at`.
-    pub(crate) fn heard(&self, from: u64, at: Millis) {
+    pub(crate) fn record_ack(&self, from: u64, at: Millis) {
         self.acks.lock().insert(from, at);
     }
 
     /// Returns the latest moment since which every partner is known to have accepted a message from this
     /// member; `None` if one partner never did.
-    pub(crate) fn all_heard(&self) -> Option<Millis> {
+    pub(crate) fn all_acked_at(&self) -> Option<Millis> {
         let acks = self.acks.lock();
         self.peers.keys().map(|id| acks.get(id).copied()).min().flatten()
     }
 
     /// Returns when a majority of this member and `others` was last known to follow this member; `None`:
     /// never.
-    pub(crate) fn quorum_heard(&self, others: &[u64]) -> Option<Millis> {
+    pub(crate) fn quorum_acked_at(&self, others: &[u64]) -> Option<Millis> {
         let needed = others.len().div_ceil(2);
         if needed == 0 {
             return Some(boottime());
         }
         let acks = self.acks.lock();
-        let mut heard: Vec<_> = others.iter().filter_map(|id| acks.get(id).copied()).collect();
-        heard.sort_unstable();
-        heard.iter().rev().nth(needed - 1).copied()
+        let mut acked_at: Vec<_> = others.iter().filter_map(|id| acks.get(id).copied()).collect();
+        acked_at.sort_unstable();
+        acked_at.iter().rev().nth(needed - 1).copied()
     }
 }
 
@@ -87,29 +87,29 @@ pub(crate) struct PeerConnection {
     network: Network,
 }
 
-type Failed<E> = RPCError<u64, BasicNode, E>;
+type Failure<E> = RPCError<u64, BasicNode, E>;
 
 impl PeerConnection {
-    async fn ask<E: std::error::Error>(
+    async fn request<E: std::error::Error>(
         &self,
-        ask: PeerRequest,
+        request: PeerRequest,
         option: &RPCOption,
-    ) -> Result<PeerResponse, Failed<E>> {
+    ) -> Result<PeerResponse, Failure<E>> {
         let Some(peer) = &self.peer else {
             let error = WireError::Refused("the configuration does not name it".to_owned());
             return Err(RPCError::Unreachable(Unreachable::new(&error)));
         };
-        match peer.ask(ask, option.hard_ttl()).await {
+        match peer.request(request, option.hard_ttl()).await {
             Ok(PeerResponse::No(why)) => {
                 Err(RPCError::Unreachable(Unreachable::new(&WireError::Refused(why))))
             }
-            Ok(answer) => Ok(answer),
+            Ok(response) => Ok(response),
             Err(error) => Err(RPCError::Unreachable(Unreachable::new(&error))),
         }
     }
 }
 
-fn forged<E: std::error::Error>() -> Failed<E> {
+fn forged<E: std::error::Error>() -> Failure<E> {
     RPCError::Unreachable(Unreachable::new(&WireError::Forged))
 }
 
@@ -118,12 +118,12 @@ impl RaftNetwork<Raft> for PeerConnection {
         &mut self,
         rpc: Append,
         option: RPCOption,
-    ) -> Result<AppendReply, Failed<RaftError<u64>>> {
-        let began = boottime();
-        match self.ask(PeerRequest::Append(rpc), &option).await? {
+    ) -> Result<AppendReply, Failure<RaftError<u64>>> {
+        let sent_at = boottime();
+        match self.request(PeerRequest::Append(rpc), &option).await? {
             PeerResponse::Append(reply) => {
                 if !matches!(reply, AppendReply::HigherVote(_)) {
-                    self.network.heard(self.target, began);
+                    self.network.record_ack(self.target, sent_at);
                 }
                 Ok(reply)
             }
@@ -135,8 +135,8 @@ impl RaftNetwork<Raft> for PeerConnection {
         &mut self,
         rpc: Chunk,
         option: RPCOption,
-    ) -> Result<ChunkReply, Failed<RaftError<u64, InstallSnapshotError>>> {
-        match self.ask(PeerRequest::Chunk(rpc), &option).await? {
+    ) -> Result<ChunkReply, Failure<RaftError<u64, InstallSnapshotError>>> {
+        match self.request(PeerRequest::Chunk(rpc), &option).await? {
             PeerResponse::Chunk(reply) => Ok(reply),
             _ => Err(forged()),
         }
@@ -144,10 +144,10 @@ impl RaftNetwork<Raft> for PeerConnection {
 
     async fn vote(
         &mut self,
-        rpc: VoteAsk,
+        rpc: VoteRequest,
         option: RPCOption,
-    ) -> Result<VoteReply, Failed<RaftError<u64>>> {
-        match self.ask(PeerRequest::Vote(rpc), &option).await? {
+    ) -> Result<VoteReply, Failure<RaftError<u64>>> {
+        match self.request(PeerRequest::Vote(rpc), &option).await? {
             PeerResponse::Vote(reply) => Ok(reply),
             _ => Err(forged()),
         }

@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Time limit for one request to the leader, before the request is sent again.
-const ATTEMPT_LIMIT: Duration = Duration::from_millis(1_000);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Phase of this member, which determines whether it may vote. (DCS-199)
@@ -44,7 +44,7 @@ pub(crate) struct LeaderHeartbeat {
 }
 
 /// A key, and the value that shows that the agent beside this member owns it.
-pub(crate) type Own = Arc<Mutex<Option<(String, String)>>>;
+pub(crate) type OwnLeaderKey = Arc<Mutex<Option<(String, String)>>>;
 
 pub(crate) struct RaftNode {
     pub(crate) config: RaftConfig,
@@ -57,19 +57,19 @@ pub(crate) struct RaftNode {
     pub(crate) runtime: tokio::runtime::Handle,
     pub(crate) phase: Mutex<VotingPhase>,
     /// Lowest term of a leader that this member may follow while it is rejoining; `None`: not known yet.
-    pub(crate) floor: Mutex<Option<u64>>,
+    pub(crate) min_leader_term: Mutex<Option<u64>>,
     /// The members that had no data at some moment since this member started without any. (DCS-199)
     pub(crate) without_data: Mutex<BTreeSet<u64>>,
     pub(crate) heartbeat: Mutex<LeaderHeartbeat>,
     /// Wakes `election::watch_leader` at once, because the leader's connection broke.
-    pub(crate) alarm: Notify,
+    pub(crate) leader_lost: Notify,
     /// Sets the timer of `election::watch_leader`: when the leader may count as silent.
-    pub(crate) patience: TimerHandle,
+    pub(crate) election_timer: TimerHandle,
     /// The leader key, and the name of the agent beside this member as its value.
-    pub(crate) own: Own,
+    pub(crate) own_leader_key: OwnLeaderKey,
     /// Random number that marks the commands of this process.
-    pub(crate) client: u64,
-    pub(crate) asked: AtomicU64,
+    pub(crate) client_id: u64,
+    pub(crate) command_count: AtomicU64,
     pub(crate) data: DataDir,
     #[cfg(test)]
     pub(crate) faults: Arc<crate::tests::Faults>,
@@ -78,8 +78,8 @@ pub(crate) struct RaftNode {
 impl RaftNode {
     /// Gives a command a new identity. Repeats of the command keep it.
     pub(crate) fn command(&self, op: StateOperation) -> Command {
-        let number = self.asked.fetch_add(1, Ordering::Relaxed);
-        Command { id: RequestId(self.client, number), op }
+        let number = self.command_count.fetch_add(1, Ordering::Relaxed);
+        Command { id: RequestId(self.client_id, number), op }
     }
 
     pub(crate) fn is_leader(&self) -> bool {
@@ -88,8 +88,8 @@ impl RaftNode {
 
     /// True if the agent beside this member holds the cluster's leader lock.
     pub(crate) fn hosts_primary(&self) -> bool {
-        let own = self.own.lock().clone();
-        own.is_some_and(|(key, me)| {
+        let own_leader_key = self.own_leader_key.lock().clone();
+        own_leader_key.is_some_and(|(key, me)| {
             self.state.copy().machine.keys.get(&key).is_some_and(|entry| entry.value == me)
         })
     }
@@ -99,28 +99,28 @@ impl RaftNode {
     }
 
     /// The other voters, as this member knows the membership.
-    pub(crate) fn others(&self) -> Vec<u64> {
+    pub(crate) fn other_voters(&self) -> Vec<u64> {
         let metrics = self.engine.server_metrics();
         let metrics = metrics.borrow();
         let voters = metrics.membership_config.membership().voter_ids();
         voters.filter(|id| *id != self.id).collect()
     }
 
-    pub(crate) fn quorum_heard(&self) -> Option<Millis> {
-        self.network.quorum_heard(&self.others())
+    pub(crate) fn quorum_acked_at(&self) -> Option<Millis> {
+        self.network.quorum_acked_at(&self.other_voters())
     }
 
     /// Time without an answer after which a member may be gone, milliseconds.
-    pub(crate) fn in_touch_ms(&self) -> u64 {
+    pub(crate) fn max_silence_ms(&self) -> u64 {
         self.config.append_entries_period_ms + 2_000
     }
 
     /// True if this member's state comes from a leader that a majority followed just now.
-    pub(crate) fn in_touch(&self) -> bool {
-        let bound = self.in_touch_ms();
+    pub(crate) fn has_recent_quorum(&self) -> bool {
+        let bound = self.max_silence_ms();
         let now = boottime();
         if self.is_leader() {
-            self.quorum_heard().is_some_and(|heard| now.since(heard) < bound)
+            self.quorum_acked_at().is_some_and(|acked_at| now.since(acked_at) < bound)
         } else {
             let heartbeat = *self.heartbeat.lock();
             heartbeat.leader.is_some() && !heartbeat.broken && now.since(heartbeat.at) < bound
@@ -129,15 +129,15 @@ impl RaftNode {
 
     /// Writes a command as the leader, and returns its log index and reply. `Err`: not done, or the outcome
     /// is unknown.
-    pub(crate) async fn write_here(&self, command: Command) -> Result<(u64, Reply), String> {
-        if let Some(kept) = lease_renewal::without_an_entry(self, &command.op).await {
-            return Ok(kept);
+    pub(crate) async fn write_as_leader(&self, command: Command) -> Result<(u64, Reply), String> {
+        if let Some(renewed) = lease_renewal::renew_without_log_entry(self, &command.op).await {
+            return Ok(renewed);
         }
-        match tokio::time::timeout(ATTEMPT_LIMIT, self.engine.client_write(command)).await {
+        match tokio::time::timeout(ATTEMPT_TIMEOUT, self.engine.client_write(command)).await {
             Err(_) => Err("no majority of the members answers".to_owned()),
             Ok(Err(error)) => Err(error.to_string()),
-            Ok(Ok(done)) => match done.data {
-                Some(reply) => Ok((done.log_id.index, reply)),
+            Ok(Ok(written)) => match written.data {
+                Some(reply) => Ok((written.log_id.index, reply)),
                 None => Err("an entry that is no command".to_owned()),
             },
         }
@@ -145,8 +145,8 @@ impl RaftNode {
 
     /// Returns the index up to which a reader must have applied the log, to see everything that was
     /// acknowledged before this call.
-    pub(crate) async fn read_index_here(&self) -> Result<u64, String> {
-        match tokio::time::timeout(ATTEMPT_LIMIT, self.engine.ensure_linearizable()).await {
+    pub(crate) async fn read_index_as_leader(&self) -> Result<u64, String> {
+        match tokio::time::timeout(ATTEMPT_TIMEOUT, self.engine.ensure_linearizable()).await {
             Err(_) => Err("no majority of the members answers".to_owned()),
             Ok(Err(error)) => Err(error.to_string()),
             Ok(Ok(at)) => Ok(at.map_or(0, |id: LogId| id.index)),
@@ -154,26 +154,29 @@ impl RaftNode {
     }
 
     /// Sends a `Write` or a `ReadIndex` to the leader, once.
-    pub(crate) async fn ask_leader(&self, ask: PeerRequest) -> Result<PeerResponse, String> {
+    pub(crate) async fn send_to_leader(
+        &self,
+        request: PeerRequest,
+    ) -> Result<PeerResponse, String> {
         let Some(leader) = self.leader() else {
             return Err("the members have no leader at the moment".to_owned());
         };
         if leader == self.id {
-            return match ask {
+            return match request {
                 PeerRequest::Write(command) => {
-                    let (index, reply) = self.write_here(command).await?;
+                    let (index, reply) = self.write_as_leader(command).await?;
                     Ok(PeerResponse::Written { index, reply })
                 }
-                _ => self.read_index_here().await.map(PeerResponse::ReadIndex),
+                _ => self.read_index_as_leader().await.map(PeerResponse::ReadIndex),
             };
         }
         let Some(peer) = self.network.peers.get(&leader) else {
             return Err("the leader is a member the configuration does not name".to_owned());
         };
-        let limit = ATTEMPT_LIMIT + Duration::from_millis(300);
-        match peer.ask(ask, limit).await {
+        let limit = ATTEMPT_TIMEOUT + Duration::from_millis(300);
+        match peer.request(request, limit).await {
             Ok(PeerResponse::No(why)) => Err(why),
-            Ok(answer) => Ok(answer),
+            Ok(response) => Ok(response),
             Err(error) => Err(format!("the leader {}: {error}", peer.addr)),
         }
     }
@@ -191,12 +194,12 @@ impl RaftNode {
         loop {
             #[cfg(test)]
             self.faults.request().await;
-            let answer = self.ask_leader(PeerRequest::Write(command.clone())).await;
+            let response = self.send_to_leader(PeerRequest::Write(command.clone())).await;
             #[cfg(test)]
-            let answer = self.faults.answer(answer).await;
-            match answer {
+            let response = self.faults.answer(response).await;
+            match response {
                 Ok(PeerResponse::Written { index, reply }) => {
-                    self.state.reaches(index).await;
+                    self.state.wait_until_applied(index).await;
                     return (index, reply);
                 }
                 Ok(_) => "an unexpected answer".clone_into(&mut why.lock()),
@@ -211,11 +214,13 @@ impl RaftNode {
         loop {
             #[cfg(test)]
             self.faults.request().await;
-            let answer = self.ask_leader(PeerRequest::ReadIndex).await;
+            let response = self.send_to_leader(PeerRequest::ReadIndex).await;
             #[cfg(test)]
-            let answer = self.faults.answer(answer).await;
-            match answer {
-                Ok(PeerResponse::ReadIndex(index)) => return self.state.reaches(index).await,
+            let response = self.faults.answer(response).await;
+            match response {
+                Ok(PeerResponse::ReadIndex(index)) => {
+                    return self.state.wait_until_applied(index).await;
+                }
                 Ok(_) => "an unexpected answer".clone_into(&mut why.lock()),
                 Err(error) => *why.lock() = error,
             }

@@ -1,7 +1,7 @@
 //! The thread on which a member runs, and calls to it from the agent's own runtime. (DCS-197)
 
 use crate::config::{RaftConfig, StartError};
-use crate::node::{Own, RaftNode};
+use crate::node::{OwnLeaderKey, RaftNode};
 use crate::state_storage::{StateCopy, StateEvent};
 use hathi_dcs::{DcsError, Deadline, boottime};
 use parking_lot::RwLockReadGuard;
@@ -28,7 +28,7 @@ pub(crate) struct RaftThread {
     cluster: String,
     slot: Arc<RwLock<ThreadState>>,
     pub(crate) events: broadcast::Sender<StateEvent>,
-    pub(crate) own: Own,
+    pub(crate) own_leader_key: OwnLeaderKey,
     stop: Arc<(AtomicBool, Notify)>,
     thread: Mutex<Option<JoinHandle<()>>>,
     #[cfg(test)]
@@ -56,7 +56,7 @@ impl RaftThread {
             cluster,
             slot: Arc::new(RwLock::new(ThreadState::Down("it is starting".to_owned()))),
             events,
-            own: Own::default(),
+            own_leader_key: OwnLeaderKey::default(),
             stop: Arc::default(),
             thread: Mutex::new(None),
             #[cfg(test)]
@@ -69,33 +69,34 @@ impl RaftThread {
     /// Starts the thread. Tests call this again after they stopped the member.
     pub(crate) fn run(&self) -> Result<(), StartError> {
         self.stop.0.store(false, Ordering::SeqCst);
-        let (say, started) = std::sync::mpsc::channel();
+        let (start_result, started) = std::sync::mpsc::channel();
         let (config, cluster, events) =
             (self.config.clone(), self.cluster.clone(), self.events.clone());
-        let (slot, stop, own) = (self.slot.clone(), self.stop.clone(), self.own.clone());
+        let (slot, stop, own_leader_key) =
+            (self.slot.clone(), self.stop.clone(), self.own_leader_key.clone());
         #[cfg(test)]
         let faults = self.faults.clone();
         let thread = std::thread::Builder::new().name("hathi-raft".to_owned()).spawn(move || {
-            let mut say = Some(say);
+            let mut start_result = Some(start_result);
             while !stop.0.load(Ordering::SeqCst) {
-                let outcome = live(
+                let outcome = run_member(
                     &config,
                     &cluster,
                     &events,
-                    &own,
+                    &own_leader_key,
                     &slot,
                     &stop,
-                    &mut say,
+                    &mut start_result,
                     #[cfg(test)]
                     &faults,
                 );
                 let why = match outcome {
                     Ok(why) => why,
-                    Err(error) => match say.take() {
+                    Err(error) => match start_result.take() {
                         // This was the first start: its caller gets the error, and there is nothing to keep
                         // alive.
-                        Some(say) => {
-                            let _ = say.send(Err(error));
+                        Some(start_result) => {
+                            let _ = start_result.send(Err(error));
                             return;
                         }
                         None => error.to_string(),
@@ -150,9 +151,9 @@ impl RaftThread {
         let runtime = node.runtime.clone();
         let work = work(node, why.clone());
         let mut task = runtime.spawn(tokio::time::timeout(by.left(), work));
-        let answer = tokio::time::timeout(by.left(), &mut task).await;
-        match answer {
-            Ok(Ok(Ok(answer))) => Ok(answer),
+        let response = tokio::time::timeout(by.left(), &mut task).await;
+        match response {
+            Ok(Ok(Ok(response))) => Ok(response),
             Ok(Ok(Err(_)) | Err(_)) | Err(_) => {
                 task.abort();
                 let why = why.lock().clone();
@@ -164,7 +165,7 @@ impl RaftThread {
     /// Reads this member's own copy of the state. `None` if the copy may be older than a living leader's.
     pub(crate) fn peek<T>(&self, read: impl FnOnce(&StateCopy) -> T) -> Option<T> {
         let node = self.node().ok()?;
-        node.in_touch().then(|| read(&node.state.copy()))
+        node.has_recent_quorum().then(|| read(&node.state.copy()))
     }
 
     /// Stops the member and waits until its port and its directory are free.
@@ -186,14 +187,14 @@ impl Drop for RaftThread {
 
 /// Runs the member until it is stopped or its engine fails, and returns the reason.
 #[allow(clippy::too_many_arguments)]
-fn live(
+fn run_member(
     config: &RaftConfig,
     cluster: &str,
     events: &broadcast::Sender<StateEvent>,
-    own: &Own,
+    own_leader_key: &OwnLeaderKey,
     slot: &RwLock<ThreadState>,
     stop: &(AtomicBool, Notify),
-    say: &mut Option<std::sync::mpsc::Sender<Result<(), StartError>>>,
+    start_result: &mut Option<std::sync::mpsc::Sender<Result<(), StartError>>>,
     #[cfg(test)] faults: &Arc<crate::tests::Faults>,
 ) -> Result<String, StartError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -211,14 +212,14 @@ fn live(
             config.clone(),
             cluster.to_owned(),
             events.clone(),
-            own.clone(),
+            own_leader_key.clone(),
             #[cfg(test)]
             faults.clone(),
         )
         .await?;
         set(ThreadState::Up(node.clone()));
-        if let Some(say) = say.take() {
-            let _ = say.send(Ok(()));
+        if let Some(start_result) = start_result.take() {
+            let _ = start_result.send(Ok(()));
         }
         let mut metrics = node.engine.metrics();
         let mut failed = std::pin::pin!(metrics.wait_for(|metrics| metrics.running_state.is_err()));

@@ -1,7 +1,7 @@
 //! Requests to the other members: one connection to each, with many requests on it at once.
 
 use crate::state_machine::{Command, Reply};
-use crate::types::{Append, AppendReply, Chunk, ChunkReply, LogId, Vote, VoteAsk, VoteReply};
+use crate::types::{Append, AppendReply, Chunk, ChunkReply, LogId, Vote, VoteReply, VoteRequest};
 use crate::wire::{self, Conn, WireError};
 use hathi_dcs::{Deadline, boottime};
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ const RECONNECT_PAUSE_MS: u64 = 100;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum PeerRequest {
     Append(Append),
-    Vote(VoteAsk),
+    Vote(VoteRequest),
     Chunk(Chunk),
     /// Heartbeat: the sender leads by this vote and has applied entries up to `applied`. Cheaper than
     /// openraft's own heartbeat.
@@ -100,7 +100,7 @@ struct Pending {
 #[derive(Clone, Debug)]
 pub(crate) struct Peer {
     pub(crate) addr: String,
-    questions: mpsc::Sender<Pending>,
+    requests: mpsc::Sender<Pending>,
     #[cfg(test)]
     is_cut: std::sync::Arc<std::sync::atomic::AtomicBool>,
     #[cfg(test)]
@@ -125,11 +125,11 @@ impl std::fmt::Debug for Pending {
 impl Peer {
     /// Starts the task that connects to a member. Must be called on the raft runtime.
     pub(crate) fn start(addr: String, caller: Caller) -> Self {
-        let (questions, asked) = mpsc::channel(MAX_WAITING_REQUESTS);
-        tokio::spawn(run(addr.clone(), caller, asked));
+        let (requests, queue) = mpsc::channel(MAX_WAITING_REQUESTS);
+        tokio::spawn(run(addr.clone(), caller, queue));
         Self {
             addr,
-            questions,
+            requests,
             #[cfg(test)]
             is_cut: Default::default(),
             #[cfg(test)]
@@ -145,11 +145,11 @@ impl Peer {
 
     /// Delays all further answers by so many milliseconds.
     #[cfg(test)]
-    pub(crate) fn late(&self, ms: u32) {
+    pub(crate) fn delay(&self, ms: u32) {
         self.late_ms.store(ms, std::sync::atomic::Ordering::SeqCst);
     }
 
-    pub(crate) async fn ask(
+    pub(crate) async fn request(
         &self,
         ask: PeerRequest,
         limit: Duration,
@@ -169,7 +169,7 @@ impl Peer {
                 answer
             }
         };
-        self.questions
+        self.requests
             .try_send(Pending { ask, waiter })
             .map_err(|_| WireError::Io("too many questions are waiting".to_owned()))?;
         match tokio::time::timeout(limit, answer).await {
@@ -189,14 +189,14 @@ pub(crate) async fn connect(addr: &str, caller: &Caller) -> Result<Conn, WireErr
     stream.set_nodelay(true)?;
     let greeting =
         wire::client_handshake(stream, &caller.cluster, &caller.from, addr, &caller.password);
-    tokio::time::timeout(limit.min(wire::HANDSHAKE_LIMIT), greeting)
+    tokio::time::timeout(limit.min(wire::HANDSHAKE_TIMEOUT), greeting)
         .await
         .map_err(|_| WireError::Timeout)?
 }
 
-async fn run(addr: String, caller: Caller, mut asked: mpsc::Receiver<Pending>) {
+async fn run(addr: String, caller: Caller, mut queue: mpsc::Receiver<Pending>) {
     let mut last_error = None;
-    while let Some(first) = asked.recv().await {
+    while let Some(first) = queue.recv().await {
         let conn = match connect(&addr, &caller).await {
             Ok(conn) => conn,
             Err(error) => {
@@ -207,8 +207,9 @@ async fn run(addr: String, caller: Caller, mut asked: mpsc::Receiver<Pending>) {
                     last_error = Some(text);
                 }
                 let _ = first.waiter.send(Err(error.clone()));
-                let again = Deadline::in_ms(RECONNECT_PAUSE_MS);
-                while let Ok(Some(next)) = tokio::time::timeout(again.left(), asked.recv()).await {
+                let retry_at = Deadline::in_ms(RECONNECT_PAUSE_MS);
+                while let Ok(Some(next)) = tokio::time::timeout(retry_at.left(), queue.recv()).await
+                {
                     let _ = next.waiter.send(Err(error.clone()));
                 }
                 continue;
@@ -217,7 +218,7 @@ async fn run(addr: String, caller: Caller, mut asked: mpsc::Receiver<Pending>) {
         if last_error.take().is_some() {
             tracing::info!("raft: member {addr} is reachable again");
         }
-        let why = serve(conn, first, &mut asked, &caller).await;
+        let why = serve(conn, first, &mut queue, &caller).await;
         tracing::debug!("raft: the connection to member {addr} ended: {why}");
     }
 }
@@ -226,23 +227,23 @@ async fn run(addr: String, caller: Caller, mut asked: mpsc::Receiver<Pending>) {
 async fn serve(
     mut conn: Conn,
     first: Pending,
-    asked: &mut mpsc::Receiver<Pending>,
+    queue: &mut mpsc::Receiver<Pending>,
     caller: &Caller,
 ) -> WireError {
     let mut waiting: HashMap<u64, (Waiter, Deadline)> = HashMap::new();
     let mut count = 0_u64;
     let mut next = Some(first);
     // After this time without an answer the connection is dead, even if TCP reported no error.
-    let late_ms = 2 * caller.timeout_ms + 1_000;
+    let dead_after_ms = 2 * caller.timeout_ms + 1_000;
     loop {
         if let Some(Pending { ask, waiter }) = next.take() {
             waiting.retain(|_, (waiter, by)| !waiter.is_closed() || boottime() < by.0);
             count += 1;
-            waiting.insert(count, (waiter, Deadline::in_ms(late_ms)));
+            waiting.insert(count, (waiter, Deadline::in_ms(dead_after_ms)));
             if waiting.len() > 4 * MAX_WAITING_REQUESTS {
                 return WireError::Timeout;
             }
-            let limit = Duration::from_millis(late_ms);
+            let limit = Duration::from_millis(dead_after_ms);
             let sent =
                 tokio::time::timeout(limit, conn.send(&RequestFrame { id: count, ask })).await;
             match sent {
@@ -261,16 +262,16 @@ async fn serve(
                     }
                 }
             },
-            question = asked.recv() => match question {
+            pending = queue.recv() => match pending {
                 None => return WireError::Io("this member stops".to_owned()),
-                Some(question) => next = Some(question),
+                Some(pending) => next = Some(pending),
             },
-            () = late(oldest) => return WireError::Timeout,
+            () = sleep_until(oldest) => return WireError::Timeout,
         }
     }
 }
 
-async fn late(oldest: Option<Deadline>) {
+async fn sleep_until(oldest: Option<Deadline>) {
     match oldest {
         None => std::future::pending().await,
         Some(by) => tokio::time::sleep(by.left()).await,

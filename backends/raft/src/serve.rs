@@ -19,7 +19,7 @@ use tokio::sync::{Semaphore, mpsc};
 const MAX_CONNECTIONS: usize = 64;
 /// Number of requests of one connection that are answered at the same time. The next one stays unread.
 const MAX_REQUESTS: usize = 64;
-const IDLE_LIMIT: Duration = Duration::from_secs(120);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn listen(addr: SocketAddr) -> Result<TcpListener, StartError> {
     let open = || {
@@ -32,11 +32,11 @@ pub(crate) fn listen(addr: SocketAddr) -> Result<TcpListener, StartError> {
 }
 
 pub(crate) async fn accept(node: Arc<RaftNode>, listener: TcpListener) {
-    let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    let clients = Arc::new(Semaphore::new(client_requests::CLIENTS));
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let clients = Arc::new(Semaphore::new(client_requests::MAX_CLIENTS));
     let mut accepted_count = 0;
     loop {
-        let Ok(place) = places.clone().acquire_owned().await else {
+        let Ok(permit) = permits.clone().acquire_owned().await else {
             return;
         };
         let (stream, from) = match listener.accept().await {
@@ -51,16 +51,17 @@ pub(crate) async fn accept(node: Arc<RaftNode>, listener: TcpListener) {
         accepted_count += 1;
         let number: u64 = accepted_count;
         tokio::spawn(async move {
-            let _place = place;
+            let _permit = permit;
             match handshake(&node, stream).await {
                 Ok((hello, conn)) if hello.from == client_requests::CLIENT => {
-                    let done = client_requests::answer(&node, &hello.cluster, conn, &clients).await;
+                    let done =
+                        client_requests::serve_client(&node, &hello.cluster, conn, &clients).await;
                     if let Err(why) = done {
                         tracing::debug!("raft: client {from} has no answer: {why}");
                     }
                 }
                 Ok((hello, conn)) => {
-                    let why = answer_all(node, node_id(&hello.from), conn).await;
+                    let why = serve_peer(node, node_id(&hello.from), conn).await;
                     tracing::debug!("raft: connection {number} from {from} ended: {why}");
                 }
                 // Port scans and health checks end here, too.
@@ -98,30 +99,30 @@ async fn handshake(node: &RaftNode, stream: TcpStream) -> Result<(Hello, Conn), 
         }
         Ok(())
     });
-    tokio::time::timeout(wire::HANDSHAKE_LIMIT, greeting).await.map_err(|_| WireError::Timeout)?
+    tokio::time::timeout(wire::HANDSHAKE_TIMEOUT, greeting).await.map_err(|_| WireError::Timeout)?
 }
 
-async fn answer_all(node: Arc<RaftNode>, peer: u64, mut conn: Conn) -> WireError {
-    let (done, mut answers) = mpsc::channel::<ResponseFrame>(MAX_REQUESTS);
-    let places = Arc::new(Semaphore::new(MAX_REQUESTS));
+async fn serve_peer(node: Arc<RaftNode>, peer: u64, mut conn: Conn) -> WireError {
+    let (done, mut responses) = mpsc::channel::<ResponseFrame>(MAX_REQUESTS);
+    let permits = Arc::new(Semaphore::new(MAX_REQUESTS));
     let why = loop {
         tokio::select! {
-            question = conn.recv::<RequestFrame>(), if places.available_permits() > 0 => {
-                let RequestFrame { id, ask } = match question {
-                    Ok(question) => question,
+            frame = conn.recv::<RequestFrame>(), if permits.available_permits() > 0 => {
+                let RequestFrame { id, ask } = match frame {
+                    Ok(frame) => frame,
                     Err(error) => break error,
                 };
                 // An idle cluster sends only these two, so they are answered at once, without a task.
-                let quick = match &ask {
+                let inline_response = match &ask {
                     PeerRequest::Alive { vote, applied } => {
-                        Some(election::hears_leader(&node, peer, vote, *applied))
+                        Some(election::handle_heartbeat(&node, peer, vote, *applied))
                     }
                     PeerRequest::Keep { vote, applied, lease } => {
-                        Some(election::note_renewal(&node, peer, vote, *applied, *lease))
+                        Some(election::handle_renewal(&node, peer, vote, *applied, *lease))
                     }
                     _ => None,
                 };
-                if let Some(answer) = quick {
+                if let Some(answer) = inline_response {
                     let limit = Duration::from_secs(5);
                     match tokio::time::timeout(limit, conn.send(&ResponseFrame { id, answer })).await {
                         Ok(Ok(())) => continue,
@@ -129,33 +130,33 @@ async fn answer_all(node: Arc<RaftNode>, peer: u64, mut conn: Conn) -> WireError
                         Err(_) => break WireError::Timeout,
                     }
                 }
-                let Ok(place) = places.clone().try_acquire_owned() else { continue };
+                let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
                 let (node, done) = (node.clone(), done.clone());
                 tokio::spawn(async move {
-                    let _place = place;
-                    let answer = answer(&node, peer, ask).await;
+                    let _permit = permit;
+                    let answer = handle_request(&node, peer, ask).await;
                     // Fails if the connection is gone. Then nothing waits for the answer.
                     let _ = done.send(ResponseFrame { id, answer }).await;
                 });
             }
-            Some(response) = answers.recv() => {
+            Some(response) = responses.recv() => {
                 match tokio::time::timeout(Duration::from_secs(5), conn.send(&response)).await {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => break error,
                     Err(_) => break WireError::Timeout,
                 }
             }
-            () = tokio::time::sleep(IDLE_LIMIT) => break WireError::Timeout,
+            () = tokio::time::sleep(IDLE_TIMEOUT) => break WireError::Timeout,
         }
     };
-    election::connection_broke(&node, peer);
+    election::handle_lost_connection(&node, peer);
     why
 }
 
-async fn answer(node: &Arc<RaftNode>, from: u64, ask: PeerRequest) -> PeerResponse {
+async fn handle_request(node: &Arc<RaftNode>, from: u64, ask: PeerRequest) -> PeerResponse {
     match ask {
         PeerRequest::Append(append) => {
-            formation::hears_of_a_leader(node);
+            formation::handle_existing_cluster(node);
             if let Err(why) = formation::may_follow(node, &append.vote) {
                 return PeerResponse::No(why);
             }
@@ -164,24 +165,24 @@ async fn answer(node: &Arc<RaftNode>, from: u64, ask: PeerRequest) -> PeerRespon
                 Err(error) => PeerResponse::No(error.to_string()),
                 Ok(reply) => {
                     if !matches!(reply, AppendReply::HigherVote(_)) {
-                        election::note_leader_message(node, from);
+                        election::record_leader_message(node, from);
                     }
                     if matches!(reply, AppendReply::Success | AppendReply::PartialSuccess(_)) {
-                        formation::has_caught_up(node, &vote, commit);
+                        formation::finish_rejoin_if_caught_up(node, &vote, commit);
                     }
                     PeerResponse::Append(reply)
                 }
             }
         }
         PeerRequest::Chunk(chunk) => {
-            formation::hears_of_a_leader(node);
+            formation::handle_existing_cluster(node);
             if let Err(why) = formation::may_follow(node, &chunk.vote) {
                 return PeerResponse::No(why);
             }
             match node.engine.install_snapshot(chunk).await {
                 Err(error) => PeerResponse::No(error.to_string()),
                 Ok(reply) => {
-                    election::note_leader_message(node, from);
+                    election::record_leader_message(node, from);
                     PeerResponse::Chunk(reply)
                 }
             }
@@ -190,9 +191,9 @@ async fn answer(node: &Arc<RaftNode>, from: u64, ask: PeerRequest) -> PeerRespon
             let phase = *node.phase.lock();
             match phase {
                 VotingPhase::Unknown | VotingPhase::Rejoining => {
-                    let mine = node.log.vote().unwrap_or_default();
+                    let own_vote = node.log.vote().unwrap_or_default();
                     let last: Option<LogId<u64>> = node.log.last_log_id();
-                    PeerResponse::Vote(VoteReply::new(mine, last, false))
+                    PeerResponse::Vote(VoteReply::new(own_vote, last, false))
                 }
                 VotingPhase::Member => match node.engine.vote(vote).await {
                     Err(error) => PeerResponse::No(error.to_string()),
@@ -200,9 +201,11 @@ async fn answer(node: &Arc<RaftNode>, from: u64, ask: PeerRequest) -> PeerRespon
                 },
             }
         }
-        PeerRequest::Alive { vote, applied } => election::hears_leader(node, from, &vote, applied),
+        PeerRequest::Alive { vote, applied } => {
+            election::handle_heartbeat(node, from, &vote, applied)
+        }
         PeerRequest::Keep { vote, applied, lease } => {
-            election::note_renewal(node, from, &vote, applied, lease)
+            election::handle_renewal(node, from, &vote, applied, lease)
         }
         PeerRequest::TakeOver => match election::take_over(node).await {
             Ok(()) => PeerResponse::TakeOver,
@@ -212,11 +215,11 @@ async fn answer(node: &Arc<RaftNode>, from: u64, ask: PeerRequest) -> PeerRespon
             PeerResponse::WouldVote(election::would_vote(node, last, boottime()))
         }
         PeerRequest::Who => formation::describe_cluster(node, from),
-        PeerRequest::Write(command) => match node.write_here(command).await {
+        PeerRequest::Write(command) => match node.write_as_leader(command).await {
             Ok((index, reply)) => PeerResponse::Written { index, reply },
             Err(why) => PeerResponse::No(why),
         },
-        PeerRequest::ReadIndex => match node.read_index_here().await {
+        PeerRequest::ReadIndex => match node.read_index_as_leader().await {
             Ok(index) => PeerResponse::ReadIndex(index),
             Err(why) => PeerResponse::No(why),
         },

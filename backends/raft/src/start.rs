@@ -4,7 +4,7 @@ use crate::config::{LEADER_LEASE_MS, RaftConfig, StartError, node_id};
 use crate::disk::DataDir;
 use crate::log::LogStore;
 use crate::network::Network;
-use crate::node::{LeaderHeartbeat, Own, RaftNode};
+use crate::node::{LeaderHeartbeat, OwnLeaderKey, RaftNode};
 use crate::rpc::{Caller, Peer};
 use crate::state_storage::{StateEvent, StateStorage};
 use crate::types::Engine;
@@ -21,13 +21,13 @@ impl RaftNode {
         config: RaftConfig,
         cluster: String,
         events: broadcast::Sender<StateEvent>,
-        own: Own,
+        own_leader_key: OwnLeaderKey,
         #[cfg(test)] faults: Arc<crate::tests::Faults>,
     ) -> Result<Arc<Self>, StartError> {
         let data = DataDir::open(&config.data_dir, &cluster, &config.self_addr)?;
         let log = LogStore::open(&data.path)?;
         let state = StateStorage::open(&data.path, events)?;
-        formation::check_whole(&data.path, &log, &state)?;
+        formation::check_snapshot_covers_log(&data.path, &log, &state)?;
         let bind = config.bind()?;
         let listener = serve::listen(bind)?;
         let caller = Caller {
@@ -64,24 +64,24 @@ impl RaftNode {
             ..openraft::Config::default()
         };
         let engine_config = engine_config.validate().map_err(|error| failed(&error))?;
-        let phase = formation::first_phase(&data.path, &log);
+        let phase = formation::initial_phase(&data.path, &log);
         let engine =
             Engine::new(id, Arc::new(engine_config), network.clone(), log.clone(), state.clone())
                 .await
                 .map_err(|error| failed(&error))?;
-        let alarm = || BoottimeTimer::new().map_err(|error| failed(&error));
-        let (standing, leading) = (alarm()?, alarm()?);
+        let new_timer = || BoottimeTimer::new().map_err(|error| failed(&error));
+        let (election_timer, heartbeat_timer) = (new_timer()?, new_timer()?);
         let node = Arc::new(Self {
-            patience: standing.handle(),
-            client: wire::unique().map_err(|error| failed(&error))?,
-            asked: AtomicU64::new(0),
+            election_timer: election_timer.handle(),
+            client_id: wire::random_id().map_err(|error| failed(&error))?,
+            command_count: AtomicU64::new(0),
             runtime: tokio::runtime::Handle::current(),
             phase: Mutex::new(phase),
-            floor: Mutex::new(None),
+            min_leader_term: Mutex::new(None),
             without_data: Mutex::default(),
             heartbeat: Mutex::new(LeaderHeartbeat { at: boottime(), leader: None, broken: false }),
-            alarm: Notify::new(),
-            own,
+            leader_lost: Notify::new(),
+            own_leader_key,
             config,
             cluster,
             id,
@@ -95,8 +95,8 @@ impl RaftNode {
         });
         tokio::spawn(serve::accept(node.clone(), listener));
         tokio::spawn(formation::form_or_wait(node.clone()));
-        tokio::spawn(election::watch_leader(node.clone(), standing));
-        tokio::spawn(election::lead(node.clone(), leading));
+        tokio::spawn(election::watch_leader(node.clone(), election_timer));
+        tokio::spawn(election::lead(node.clone(), heartbeat_timer));
         Ok(node)
     }
 }

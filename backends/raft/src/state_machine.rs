@@ -151,17 +151,17 @@ impl StateMachine {
     fn run(&mut self, index: u64, op: &StateOperation, effects: &mut Effects) -> Reply {
         match op {
             StateOperation::Hold { key, lease, force, renewal } => {
-                let held = self.keys.get(key);
-                let its =
+                let current = self.keys.get(key);
+                let is_own_binding =
                     |entry: &Entry| entry.value == lease.owner && entry.lease == Some(lease.id);
-                match held {
-                    held if *renewal && !held.is_some_and(its) => {
-                        Reply::Held(held.map(|entry| entry.value.clone()))
+                match current {
+                    current if *renewal && !current.is_some_and(is_own_binding) => {
+                        Reply::Held(current.map(|entry| entry.value.clone()))
                     }
                     Some(entry) if entry.value == lease.owner => {
                         let bound = entry.lease == Some(lease.id);
                         let mod_index = entry.mod_index;
-                        self.keep(index, lease, effects);
+                        self.renew_lease(index, lease, effects);
                         if !bound && let Some(entry) = self.keys.get_mut(key) {
                             entry.lease = Some(lease.id);
                         }
@@ -169,7 +169,7 @@ impl StateMachine {
                     }
                     Some(entry) if !force => Reply::Held(Some(entry.value.clone())),
                     Some(_) | None => {
-                        self.keep(index, lease, effects);
+                        self.renew_lease(index, lease, effects);
                         self.set(index, key, &lease.owner, Some(lease.id), effects);
                         Reply::Done(index)
                     }
@@ -191,7 +191,7 @@ impl StateMachine {
                     return Reply::Refused;
                 }
                 if let Some(lease) = lease {
-                    self.keep(index, lease, effects);
+                    self.renew_lease(index, lease, effects);
                 }
                 self.set(index, key, value, lease.as_ref().map(|lease| lease.id), effects);
                 Reply::Done(index)
@@ -211,20 +211,20 @@ impl StateMachine {
                 Reply::Done(index)
             }
             StateOperation::KeepAlive { lease } => {
-                self.keep(index, lease, effects);
+                self.renew_lease(index, lease, effects);
                 Reply::Done(index)
             }
             StateOperation::Revoke { owner } => {
-                let theirs = self.leases.iter().filter(|(_, lease)| lease.owner == *owner);
-                for id in theirs.map(|(id, _)| *id).collect::<Vec<_>>() {
-                    self.end(id, effects);
+                let owned = self.leases.iter().filter(|(_, lease)| lease.owner == *owner);
+                for id in owned.map(|(id, _)| *id).collect::<Vec<_>>() {
+                    self.end_lease(id, effects);
                 }
                 Reply::Done(index)
             }
             StateOperation::Expire { lease, seen } => {
                 let due = self.leases.get(lease).is_some_and(|lease| lease.kept_at == *seen);
                 if due {
-                    self.end(*lease, effects);
+                    self.end_lease(*lease, effects);
                 }
                 Reply::Done(index)
             }
@@ -240,14 +240,14 @@ impl StateMachine {
         }
     }
 
-    fn keep(&mut self, index: u64, request: &LeaseRequest, effects: &mut Effects) {
+    fn renew_lease(&mut self, index: u64, request: &LeaseRequest, effects: &mut Effects) {
         let lease =
             Lease { ttl_ms: request.ttl_ms.max(1), owner: request.owner.clone(), kept_at: index };
         self.leases.insert(request.id, lease);
         effects.leases.push(request.id);
     }
 
-    fn end(&mut self, id: u64, effects: &mut Effects) {
+    fn end_lease(&mut self, id: u64, effects: &mut Effects) {
         self.leases.remove(&id);
         let bound = self.keys.iter().filter(|(_, entry)| entry.lease == Some(id));
         for key in bound.map(|(key, _)| key.clone()).collect::<Vec<_>>() {

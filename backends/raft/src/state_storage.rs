@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::{Notify, broadcast, watch};
 
-type Failed = StorageError<u64>;
+type Failure = StorageError<u64>;
 type Meta = SnapshotMeta<u64, BasicNode>;
 
 /// Event: one key changed, or any key may have changed. A receiver that lagged must assume the latter.
@@ -42,14 +42,14 @@ pub(crate) struct StateCopy {
     snapshot: Option<Meta>,
     /// Time at which this member saw each lease renewed, by its own clock. That is later than the moment from
     /// which the owner counts, whichever member leads. So any leader may end the lease one ttl after it.
-    pub(crate) kept: HashMap<u64, StoredSnapshot>,
+    pub(crate) renewals: HashMap<u64, LastRenewal>,
     /// Leases that this member has proposed to end, with the index of the entry that last renewed them.
     proposed_ends: HashSet<(u64, u64)>,
 }
 /// Time at which this member last saw a lease renewed, and the ttl that the lease had then.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct StoredSnapshot {
+pub(crate) struct LastRenewal {
     pub(crate) at: Millis,
     pub(crate) ttl_ms: u64,
 }
@@ -73,7 +73,7 @@ impl StateStorage {
     ) -> Result<Self, StartError> {
         let path = dir.join("snapshot");
         let mut copy = StateCopy::default();
-        if let Some(bytes) = disk::read_whole(&path)? {
+        if let Some(bytes) = disk::read_single_record(&path)? {
             let saved: SavedState =
                 serde_json::from_slice(&bytes).map_err(|e| disk::damaged(&path, 0, e))?;
             copy.install(saved);
@@ -88,7 +88,7 @@ impl StateStorage {
     }
 
     /// Waits until this member has applied `index`. The caller limits the time.
-    pub(crate) async fn reaches(&self, index: u64) {
+    pub(crate) async fn wait_until_applied(&self, index: u64) {
         let mut applied = self.applied.subscribe();
         // Cannot fail, because `self` holds the sender.
         let _ = applied.wait_for(|applied| *applied >= index).await;
@@ -108,18 +108,18 @@ impl StateStorage {
 
 impl StateCopy {
     /// Notes that the lease was renewed at that moment; `false` if there is no such lease.
-    pub(crate) fn keep(&mut self, lease: u64, at: Millis) -> bool {
+    pub(crate) fn record_renewal(&mut self, lease: u64, at: Millis) -> bool {
         let Some(ttl_ms) = self.machine.leases.get(&lease).map(|lease| lease.ttl_ms) else {
             return false;
         };
-        let kept = self.kept.entry(lease).or_insert(StoredSnapshot { at, ttl_ms });
-        kept.at = kept.at.max(at);
+        let renewal = self.renewals.entry(lease).or_insert(LastRenewal { at, ttl_ms });
+        renewal.at = renewal.at.max(at);
         true
     }
 
     /// Notes that this member is about to propose the end of a lease that was last renewed by the entry
     /// `seen`.
-    pub(crate) fn note_proposed_end(&mut self, lease: u64, seen: u64) {
+    pub(crate) fn record_proposed_expiry(&mut self, lease: u64, seen: u64) {
         let leases = &self.machine.leases;
         self.proposed_ends.retain(|(id, seen)| leases.get(id).is_some_and(|l| l.kept_at == *seen));
         self.proposed_ends.insert((lease, seen));
@@ -132,7 +132,7 @@ impl StateCopy {
 
     /// True if this lease may be renewed without a log entry. Not after its end was proposed: only a later
     /// entry is known to win against the proposal.
-    pub(crate) fn may_keep(&self, lease: u64) -> bool {
+    pub(crate) fn may_renew_in_memory(&self, lease: u64) -> bool {
         let seen = self.machine.leases.get(&lease).map(|lease| lease.kept_at);
         seen.is_some_and(|seen| !self.proposed_ends.contains(&(lease, seen)))
     }
@@ -140,8 +140,8 @@ impl StateCopy {
     fn install(&mut self, saved: SavedState) {
         let now = boottime();
         let leases = saved.machine.leases.iter();
-        self.kept = leases
-            .map(|(id, lease)| (*id, StoredSnapshot { at: now, ttl_ms: lease.ttl_ms }))
+        self.renewals = leases
+            .map(|(id, lease)| (*id, LastRenewal { at: now, ttl_ms: lease.ttl_ms }))
             .collect();
         self.machine = saved.machine;
         self.applied = saved.meta.last_log_id;
@@ -155,23 +155,23 @@ impl RaftStateMachine<Raft> for StateStorage {
 
     async fn applied_state(
         &mut self,
-    ) -> Result<(Option<LogId>, StoredMembership<u64, BasicNode>), Failed> {
+    ) -> Result<(Option<LogId>, StoredMembership<u64, BasicNode>), Failure> {
         let copy = self.copy();
         Ok((copy.applied, copy.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Applied>, Failed>
+    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Applied>, Failure>
     where
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         let mut effects = Effects::default();
         let (last, sooner) = {
             let mut copy = self.copy();
             for entry in entries {
                 copy.applied = Some(entry.log_id);
-                answers.push(match entry.payload {
+                replies.push(match entry.payload {
                     EntryPayload::Blank => None,
                     EntryPayload::Membership(membership) => {
                         copy.membership = StoredMembership::new(Some(entry.log_id), membership);
@@ -186,11 +186,11 @@ impl RaftStateMachine<Raft> for StateStorage {
             let mut sooner = false;
             for id in &effects.leases {
                 if let Some(lease) = copy.machine.leases.get(id) {
-                    let kept = StoredSnapshot { at: now, ttl_ms: lease.ttl_ms };
-                    let before = copy.kept.insert(*id, kept);
-                    sooner |= before.is_none_or(|before| before.ttl_ms != kept.ttl_ms);
+                    let renewal = LastRenewal { at: now, ttl_ms: lease.ttl_ms };
+                    let before = copy.renewals.insert(*id, renewal);
+                    sooner |= before.is_none_or(|before| before.ttl_ms != renewal.ttl_ms);
                 } else {
-                    copy.kept.remove(id);
+                    copy.renewals.remove(id);
                 }
             }
             (copy.applied.map_or(0, |id| id.index), sooner)
@@ -200,14 +200,14 @@ impl RaftStateMachine<Raft> for StateStorage {
             self.leases.notify_one();
         }
         self.publish(&effects);
-        Ok(answers)
+        Ok(replies)
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, Failed> {
+    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, Failure> {
         Ok(Box::default())
     }
 
@@ -215,7 +215,7 @@ impl RaftStateMachine<Raft> for StateStorage {
         &mut self,
         meta: &Meta,
         snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), Failure> {
         let failed = |error: io::Error| {
             StorageIOError::write_snapshot(Some(meta.signature()), AnyError::new(&error))
         };
@@ -230,8 +230,8 @@ impl RaftStateMachine<Raft> for StateStorage {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Raft>>, Failed> {
-        let Some(bytes) = disk::read_whole(&self.path)
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Raft>>, Failure> {
+        let Some(bytes) = disk::read_single_record(&self.path)
             .map_err(|error| StorageIOError::read_snapshot(None, AnyError::new(&error)))?
         else {
             return Ok(None);
@@ -245,7 +245,7 @@ impl RaftStateMachine<Raft> for StateStorage {
 }
 
 impl RaftSnapshotBuilder<Raft> for StateStorage {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Raft>, Failed> {
+    async fn build_snapshot(&mut self) -> Result<Snapshot<Raft>, Failure> {
         let failed = |error: io::Error| StorageIOError::write_snapshot(None, AnyError::new(&error));
         let saved = {
             let copy = self.copy();

@@ -24,7 +24,7 @@ pub struct RaftStore {
     me: MemberName,
     lease: u64,
     timing: Mutex<Timing>,
-    mine: Mutex<OwnWrites>,
+    own_writes: Mutex<OwnWrites>,
 }
 
 /// State of this client's own writes.
@@ -33,7 +33,7 @@ struct OwnWrites {
     /// The highest log index in an answer. A view that is read as `Watched` is never older.
     index: u64,
     /// Time at which the last successful renewal of the lease was sent, and its ttl in milliseconds.
-    kept: Option<(Millis, u64)>,
+    last_renewal: Option<(Millis, u64)>,
 }
 
 impl RaftStore {
@@ -50,20 +50,20 @@ impl RaftStore {
         let thread = tokio::task::spawn_blocking(move || RaftThread::start(config, cluster))
             .await
             .map_err(|error| StartError::Runtime(error.to_string()))??;
-        *thread.own.lock() = Some((format!("{prefix}leader"), me.0.clone()));
-        Self::on(Arc::new(thread), prefix, me, timing)
+        *thread.own_leader_key.lock() = Some((format!("{prefix}leader"), me.0.clone()));
+        Self::for_thread(Arc::new(thread), prefix, me, timing)
     }
 
     /// Creates another client on the same member.
-    pub(crate) fn on(
+    pub(crate) fn for_thread(
         thread: Arc<RaftThread>,
         prefix: String,
         me: MemberName,
         timing: Timing,
     ) -> Result<Arc<Self>, StartError> {
-        let lease = wire::unique().map_err(|error| StartError::Runtime(error.to_string()))?;
-        let (timing, mine) = (Mutex::new(timing), Mutex::default());
-        Ok(Arc::new(Self { thread, prefix, me, lease, timing, mine }))
+        let lease = wire::random_id().map_err(|error| StartError::Runtime(error.to_string()))?;
+        let (timing, own_writes) = (Mutex::new(timing), Mutex::default());
+        Ok(Arc::new(Self { thread, prefix, me, lease, timing, own_writes }))
     }
 
     /// Stops the member, and waits until its port and directory are free. Dropping the client stops the
@@ -84,7 +84,7 @@ impl RaftStore {
     }
 
     async fn run(&self, op: StateOperation, by: Deadline) -> Result<Reply, DcsError> {
-        let kept = match &op {
+        let last_renewal = match &op {
             StateOperation::Hold { lease, .. }
             | StateOperation::KeepAlive { lease }
             | StateOperation::Put { lease: Some(lease), .. } => Some((boottime(), lease.ttl_ms)),
@@ -92,12 +92,12 @@ impl RaftStore {
         };
         let work = self.thread.call(by, |node, why| async move { node.write(op, by, &why).await });
         let (index, reply) = work.await?;
-        let mut mine = self.mine.lock();
-        mine.index = mine.index.max(index);
+        let mut own_writes = self.own_writes.lock();
+        own_writes.index = own_writes.index.max(index);
         if let Reply::Done(_) = reply
-            && kept.is_some()
+            && last_renewal.is_some()
         {
-            mine.kept = kept;
+            own_writes.last_renewal = last_renewal;
         }
         Ok(reply)
     }
@@ -109,7 +109,12 @@ impl RaftStore {
         expect: Expect,
         by: Deadline,
     ) -> Result<Version, DcsError> {
-        let op = StateOperation::Put { key: self.key(key), value, cond: cond(expect), lease: None };
+        let op = StateOperation::Put {
+            key: self.key(key),
+            value,
+            cond: condition_of(expect),
+            lease: None,
+        };
         match self.run(op, by).await? {
             Reply::Done(index) => Ok(Version(index)),
             Reply::Held(_) | Reply::Refused => Err(DcsError::conflict(key)),
@@ -117,14 +122,19 @@ impl RaftStore {
     }
 
     async fn delete(&self, key: &str, expect: Expect, by: Deadline) -> Result<(), DcsError> {
-        let op = StateOperation::Delete { key: self.key(key), cond: cond(expect) };
+        let op = StateOperation::Delete { key: self.key(key), cond: condition_of(expect) };
         match self.run(op, by).await? {
             Reply::Done(_) => Ok(()),
             Reply::Held(_) | Reply::Refused => Err(DcsError::conflict(key)),
         }
     }
 
-    async fn hold(&self, force: bool, renewal: bool, by: Deadline) -> Result<Reply, DcsError> {
+    async fn claim_leader(
+        &self,
+        force: bool,
+        renewal: bool,
+        by: Deadline,
+    ) -> Result<Reply, DcsError> {
         let op = StateOperation::Hold {
             key: self.key("leader"),
             lease: self.lease_request(),
@@ -137,7 +147,7 @@ impl RaftStore {
     /// Reads this member's copy of the state. `None` if the member is not in touch with the leader, or if the
     /// copy is older than this client's own writes.
     fn peek<T>(&self, read: impl FnOnce(&StateCopy) -> T) -> Option<T> {
-        let written = self.mine.lock().index;
+        let written = self.own_writes.lock().index;
         let new_enough = |copy: &StateCopy| copy.applied.map_or(0, |id| id.index) >= written;
         self.thread.peek(|copy| new_enough(copy).then(|| read(copy))).flatten()
     }
@@ -149,7 +159,7 @@ impl RaftStore {
     }
 }
 
-pub(crate) fn cond(expect: Expect) -> Condition {
+pub(crate) fn condition_of(expect: Expect) -> Condition {
     match expect {
         Expect::Anything => Condition::Any,
         Expect::Absent => Condition::Absent,
@@ -157,7 +167,7 @@ pub(crate) fn cond(expect: Expect) -> Condition {
     }
 }
 
-fn owned(reply: Reply) -> Result<(), DcsError> {
+fn to_lock_result(reply: Reply) -> Result<(), DcsError> {
     match reply {
         Reply::Done(_) => Ok(()),
         Reply::Held(holder) => Err(DcsError::NotOwner { holder: holder.map(MemberName) }),
@@ -199,28 +209,28 @@ impl Dcs for RaftStore {
     }
 
     async fn acquire_leader(&self, by: Deadline) -> Result<(), DcsError> {
-        owned(self.hold(false, false, by).await?)
+        to_lock_result(self.claim_leader(false, false, by).await?)
     }
 
     async fn take_leader(&self, by: Deadline) -> Result<(), DcsError> {
-        owned(self.hold(true, false, by).await?)
+        to_lock_result(self.claim_leader(true, false, by).await?)
     }
 
     async fn renew_leader(&self, by: Deadline) -> Result<(), DcsError> {
-        match self.hold(false, true, by).await? {
+        match self.claim_leader(false, true, by).await? {
             // The key is gone, or on the lease from before an agent restart: acquired in a step of its own.
             // (DCS-027)
             Reply::Held(holder) if holder.as_ref().is_none_or(|holder| *holder == self.me.0) => {
-                owned(self.hold(false, false, by).await?)
+                to_lock_result(self.claim_leader(false, false, by).await?)
             }
-            reply => owned(reply),
+            reply => to_lock_result(reply),
         }
     }
 
     async fn release_leader(&self, status: Option<&Status>, by: Deadline) -> Result<(), DcsError> {
         let first = status.map(|status| (self.key("status"), status.to_wire()));
         let op = StateOperation::Release { key: self.key("leader"), me: self.me.0.clone(), first };
-        owned(self.run(op, by).await?)
+        to_lock_result(self.run(op, by).await?)
     }
 
     async fn write_member(&self, data: &MemberData, by: Deadline) -> Result<(), DcsError> {
@@ -235,10 +245,10 @@ impl Dcs for RaftStore {
             let lease_request = self.lease_request();
             let timing = *self.timing.lock();
             // Every write is a sync on every member's disk. Half a ttl leaves time for retries.
-            let often = (timing.ttl_ms() / 2).min(2 * timing.loop_wait_ms()) * 9 / 10;
-            let kept = self.mine.lock().kept;
-            if kept.is_some_and(|(at, ttl)| {
-                ttl == lease_request.ttl_ms && boottime().since(at) < often
+            let renewal_interval_ms = (timing.ttl_ms() / 2).min(2 * timing.loop_wait_ms()) * 9 / 10;
+            let last_renewal = self.own_writes.lock().last_renewal;
+            if last_renewal.is_some_and(|(at, ttl)| {
+                ttl == lease_request.ttl_ms && boottime().since(at) < renewal_interval_ms
             }) {
                 return Ok(());
             }
@@ -327,7 +337,7 @@ impl Dcs for RaftStore {
         let state = (self.thread.events.subscribe(), self.thread.clone(), self.prefix.clone());
         stream::unfold(state, |(mut events, thread, prefix)| async move {
             loop {
-                let found = match events.recv().await {
+                let change = match events.recv().await {
                     // A renewal sends no event, so each event of the leader key is a change.
                     Ok(StateEvent::Key(key)) => {
                         key.strip_prefix(&prefix).and_then(|key| Change::of(key, None, Some("")))
@@ -338,8 +348,8 @@ impl Dcs for RaftStore {
                     // Cannot happen, because `thread` holds the sender. Waiting is never wrong.
                     Err(RecvError::Closed) => std::future::pending().await,
                 };
-                if let Some(found) = found {
-                    return Some((found, (events, thread, prefix)));
+                if let Some(change) = change {
+                    return Some((change, (events, thread, prefix)));
                 }
             }
         })

@@ -27,7 +27,7 @@ const TAG_BYTES: usize = 16;
 const MAX_HELLO_BYTES: usize = 4 << 10;
 /// Largest frame in bytes. A larger one ends the connection.
 pub(crate) const MAX_FRAME_BYTES: usize = 16 << 20;
-pub(crate) const HANDSHAKE_LIMIT: Duration = Duration::from_secs(3);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum WireError {
@@ -80,7 +80,7 @@ fn random() -> io::Result<[u8; 16]> {
 }
 
 /// Returns a random number that no other process has.
-pub(crate) fn unique() -> io::Result<u64> {
+pub(crate) fn random_id() -> io::Result<u64> {
     let bytes = random()?;
     let mut half = [0; 8];
     half.copy_from_slice(&bytes[..8]);
@@ -121,13 +121,13 @@ async fn recv_plain<T: for<'a> Deserialize<'a>>(
     magic: bool,
 ) -> Result<T, WireError> {
     if magic {
-        let mut found = [0; 8];
-        stream.read_exact(&mut found).await?;
-        if found[..7] != MAGIC[..7] {
+        let mut received_magic = [0; 8];
+        stream.read_exact(&mut received_magic).await?;
+        if received_magic[..7] != MAGIC[..7] {
             return Err(WireError::Foreign);
         }
-        if found[7] != MAGIC[7] {
-            return Err(WireError::Version(found[7]));
+        if received_magic[7] != MAGIC[7] {
+            return Err(WireError::Version(received_magic[7]));
         }
     }
     let length = stream.read_u32().await? as usize;
@@ -165,7 +165,7 @@ impl Keys {
     }
 }
 
-/// Performs the handshake as the client. The caller limits the time to [`HANDSHAKE_LIMIT`].
+/// Performs the handshake as the client. The caller limits the time to [`HANDSHAKE_TIMEOUT`].
 pub(crate) async fn client_handshake(
     mut stream: TcpStream,
     cluster: &str,

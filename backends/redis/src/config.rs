@@ -61,22 +61,26 @@ impl RedisConfig {
     ///
     /// # Errors
     /// One line that names the fault.
-    pub(crate) fn link(&self, host: &str, port: u16) -> Result<RedisTransport, String> {
+    pub(crate) fn transport(&self, host: &str, port: u16) -> Result<RedisTransport, String> {
         let login = login(self.username.as_deref(), self.password.as_deref());
-        self.link_as(host, port, login.set_db(i64::from(self.db)))
+        self.transport_with_login(host, port, login.set_db(i64::from(self.db)))
     }
 
-    /// Like `link`, for a Sentinel, which has users of its own and no numbered databases.
+    /// Like `transport`, for a Sentinel, which has users of its own and no numbered databases.
     ///
     /// # Errors
     /// One line that names the fault.
-    pub(crate) fn sentinel_link(&self, host: &str, port: u16) -> Result<RedisTransport, String> {
+    pub(crate) fn sentinel_transport(
+        &self,
+        host: &str,
+        port: u16,
+    ) -> Result<RedisTransport, String> {
         let sentinels = &self.sentinels;
         let login = login(sentinels.username.as_deref(), sentinels.password.as_deref());
-        self.link_as(host, port, login)
+        self.transport_with_login(host, port, login)
     }
 
-    fn link_as(
+    fn transport_with_login(
         &self,
         host: &str,
         port: u16,

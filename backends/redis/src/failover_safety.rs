@@ -64,7 +64,7 @@ impl FailoverSafety {
     }
 
     /// Notes that a connection to this server begins.
-    pub fn met(&self, server: &ServerInfo) {
+    pub fn record_connection(&self, server: &ServerInfo) {
         let mut state = self.state();
         if state.identity != server.identity {
             state.identity.clone_from(&server.identity);
@@ -73,13 +73,13 @@ impl FailoverSafety {
     }
 
     /// True if it is known since when this server is the writable one.
-    pub fn began(&self, identity: &str) -> bool {
+    pub fn knows_primary_since(&self, identity: &str) -> bool {
         let state = self.state();
         state.identity == identity && state.since.is_some()
     }
 
     /// Notes that this server accepted a write, and that enough replicas have it.
-    pub fn acknowledged(&self, identity: &str) {
+    pub fn record_replicated_write(&self, identity: &str) {
         let mut state = self.state();
         if state.identity == identity {
             state.since.get_or_insert_with(boottime);
@@ -87,7 +87,7 @@ impl FailoverSafety {
     }
 
     /// Returns how long this server must still be waited for, in milliseconds; 0: its answers can be trusted.
-    pub fn missing_ms(&self, identity: &str, ttl_ms: u64) -> u64 {
+    pub fn untrusted_for_ms(&self, identity: &str, ttl_ms: u64) -> u64 {
         let state = self.state();
         let since = state.since.filter(|_| state.identity == identity);
         match since {
@@ -112,20 +112,20 @@ mod tests {
     /// lost.
     #[test]
     fn a_server_is_trusted_after_a_ttl() {
-        let trust = FailoverSafety::default();
-        assert_eq!(trust.missing_ms("a/h", 20_000), 21_000, "none was met");
-        trust.met(&server("a", 100, "000"));
-        assert_eq!(trust.missing_ms("a/h", 20_000), 0, "it has been there all the time");
-        trust.met(&server("b", 3, "000"));
-        let left = trust.missing_ms("b/h", 20_000);
+        let safety = FailoverSafety::default();
+        assert_eq!(safety.untrusted_for_ms("a/h", 20_000), 21_000, "none was met");
+        safety.record_connection(&server("a", 100, "000"));
+        assert_eq!(safety.untrusted_for_ms("a/h", 20_000), 0, "it has been there all the time");
+        safety.record_connection(&server("b", 3, "000"));
+        let left = safety.untrusted_for_ms("b/h", 20_000);
         assert!((8_000..=18_000).contains(&left), "started again: {left}");
-        assert_eq!(trust.missing_ms("a/h", 20_000), 21_000, "it is not the one any more");
-        trust.met(&server("c", 100, "5f2"));
-        assert_eq!(trust.missing_ms("c/h", 20_000), 21_000, "promoted, nobody knows when");
-        trust.acknowledged("b/h");
-        assert_eq!(trust.missing_ms("c/h", 20_000), 21_000, "another's word");
-        trust.acknowledged("c/h");
-        let left = trust.missing_ms("c/h", 20_000);
+        assert_eq!(safety.untrusted_for_ms("a/h", 20_000), 21_000, "it is not the one any more");
+        safety.record_connection(&server("c", 100, "5f2"));
+        assert_eq!(safety.untrusted_for_ms("c/h", 20_000), 21_000, "promoted, nobody knows when");
+        safety.record_replicated_write("b/h");
+        assert_eq!(safety.untrusted_for_ms("c/h", 20_000), 21_000, "another's word");
+        safety.record_replicated_write("c/h");
+        let left = safety.untrusted_for_ms("c/h", 20_000);
         assert!((8_000..=21_000).contains(&left), "counted from its first word: {left}");
     }
 

@@ -1,7 +1,7 @@
 //! The leader key. One script compares name and lease before it writes. (DCS-201, DCS-202, DCS-205)
 
 use crate::server::ScriptReply;
-use crate::store::Shared;
+use crate::store::RedisStore;
 use async_trait::async_trait;
 use hathi_dcs::kv::watch_cache::KeyValue;
 use hathi_dcs::kv::{LeaderKey, UNKNOWN_REVISION};
@@ -18,11 +18,11 @@ struct ClaimRights {
     force: bool,
 }
 
-impl Shared {
-    pub(crate) fn not_trusted_yet(&self, missing_ms: u64) -> DcsError {
+impl RedisStore {
+    pub(crate) fn untrusted_server_error(&self, untrusted_for_ms: u64) -> DcsError {
         let why = format!(
             "this server was started or promoted lately and may have lost the lock: it is given away \
-             in {missing_ms} ms at the latest"
+             in {untrusted_for_ms} ms at the latest"
         );
         self.servers.unreachable(0, why)
     }
@@ -30,14 +30,14 @@ impl Shared {
     /// Returns false if there is no lock and none was created.
     async fn claim(&self, claim: ClaimRights, by: Deadline) -> Result<bool, DcsError> {
         let ttl = self.timing().ttl_ms();
-        let sent = boottime();
+        let sent_at = boottime();
         let flag = |yes: bool| if yes { "1".to_owned() } else { "0".to_owned() };
-        let arguments = |missing: &dyn Fn(u64) -> u64| {
-            let missing = missing(ttl);
-            let trusted = missing == 0;
+        let arguments = |untrusted_ms: &dyn Fn(u64) -> u64| {
+            let untrusted_ms = untrusted_ms(ttl);
+            let trusted = untrusted_ms == 0;
             // A lock that is back after its release also looks like this member's own.
             if !trusted && boottime().0 >= self.held_until.load(Ordering::Acquire) {
-                return Err(self.not_trusted_yet(missing));
+                return Err(self.untrusted_server_error(untrusted_ms));
             }
             Ok(vec![
                 "lock".to_owned(),
@@ -51,40 +51,40 @@ impl Shared {
         };
         match self.servers.call_on(by, arguments).await?.reply {
             ScriptReply::Done(revision) => {
-                self.held_until.store(sent.plus(ttl).0, Ordering::Release);
-                self.own_writes.wrote(revision);
-                if self.bound.swap(revision, Ordering::AcqRel) != revision {
+                self.held_until.store(sent_at.plus(ttl).0, Ordering::Release);
+                self.own_writes.record_write(revision);
+                if self.leader_revision.swap(revision, Ordering::AcqRel) != revision {
                     // The key was created again, so the member record may be gone, too.
-                    self.doubt_member();
+                    self.forget_member_renewal();
                 }
                 Ok(true)
             }
-            ScriptReply::Found(holder, _) => {
+            ScriptReply::Mismatch(holder, _) => {
                 self.held_until.store(0, Ordering::Release);
                 Err(DcsError::NotOwner { holder: Some(MemberName(holder)) })
             }
             ScriptReply::Nothing => Ok(false),
-            ScriptReply::All(_) => Err(self.not_trusted_yet(ttl)),
+            ScriptReply::All(_) => Err(self.untrusted_server_error(ttl)),
         }
     }
 
     /// Like `claim`, for calls after which the lock must exist. If it does not, this server creates none yet.
-    async fn have(&self, claim: ClaimRights, by: Deadline) -> Result<(), DcsError> {
+    async fn claim_or_fail(&self, claim: ClaimRights, by: Deadline) -> Result<(), DcsError> {
         match self.claim(claim, by).await? {
             true => Ok(()),
-            false => Err(self.not_trusted_yet(self.timing().ttl_ms())),
+            false => Err(self.untrusted_server_error(self.timing().ttl_ms())),
         }
     }
 }
 
 #[async_trait]
-impl LeaderKey for Shared {
+impl LeaderKey for RedisStore {
     async fn acquire(&self, by: Deadline) -> Result<(), DcsError> {
-        self.have(ClaimRights { create: true, renew: false, force: false }, by).await
+        self.claim_or_fail(ClaimRights { create: true, renew: false, force: false }, by).await
     }
 
     async fn take(&self, by: Deadline) -> Result<(), DcsError> {
-        self.have(ClaimRights { create: true, renew: true, force: true }, by).await
+        self.claim_or_fail(ClaimRights { create: true, renew: true, force: true }, by).await
     }
 
     /// The first request of a renewal creates nothing, because a delayed copy of it may arrive after this
@@ -94,7 +94,7 @@ impl LeaderKey for Shared {
         if self.claim(ClaimRights { create: false, renew: true, force: false }, by).await? {
             return Ok(());
         }
-        self.have(ClaimRights { create: true, renew: true, force: false }, by).await
+        self.claim_or_fail(ClaimRights { create: true, renew: true, force: false }, by).await
     }
 
     /// Writes the status and deletes the key in one step, so that the lock is never free without the status.
@@ -103,13 +103,14 @@ impl LeaderKey for Shared {
         if wire.is_some() {
             self.own_writes.forget("status");
         }
-        let has = if wire.is_some() { "1" } else { "0" };
+        let has_status = if wire.is_some() { "1" } else { "0" };
         let value = wire.clone().unwrap_or_default();
-        let answer = self.servers.call(by, &["release", self.me.as_str(), has, &value]).await?;
+        let response =
+            self.servers.call(by, &["release", self.me.as_str(), has_status, &value]).await?;
         self.held_until.store(0, Ordering::Release);
-        match answer.reply {
+        match response.reply {
             ScriptReply::Done(revision) => {
-                self.own_writes.wrote(revision);
+                self.own_writes.record_write(revision);
                 if let Some(value) = wire {
                     let entry = KeyValue { value, version: revision, lease: String::new() };
                     self.own_writes.remember("status", entry);
@@ -117,11 +118,11 @@ impl LeaderKey for Shared {
                 Ok(())
             }
             // An earlier attempt of this call has deleted the key.
-            ScriptReply::Nothing if answer.repeated => {
-                self.own_writes.wrote(UNKNOWN_REVISION);
+            ScriptReply::Nothing if response.repeated => {
+                self.own_writes.record_write(UNKNOWN_REVISION);
                 Ok(())
             }
-            ScriptReply::Found(holder, _) => {
+            ScriptReply::Mismatch(holder, _) => {
                 Err(DcsError::NotOwner { holder: Some(MemberName(holder)) })
             }
             ScriptReply::Nothing | ScriptReply::All(_) => Err(DcsError::NotOwner { holder: None }),

@@ -11,11 +11,11 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 /// Answer of one Sentinel.
-pub(crate) struct NamedMaster {
+pub(crate) struct SentinelReply {
     pub server: (String, u16),
     /// Half of the servers that Sentinel knows, rounded down. Together with the writable server they are a
     /// majority.
-    pub least: u32,
+    pub min_replicas: u32,
 }
 
 pub(crate) enum SentinelError {
@@ -27,38 +27,39 @@ pub(crate) enum SentinelError {
 }
 
 /// Asks one Sentinel. `limit` applies to the connection and to each answer; the caller limits the whole call.
-pub(crate) async fn ask(
+pub(crate) async fn query_master(
     config: &RedisConfig,
-    which: usize,
+    index: usize,
     limit: Duration,
-) -> Result<NamedMaster, SentinelError> {
+) -> Result<SentinelReply, SentinelError> {
     let sentinels = &config.sentinels;
-    let Some((host, port)) = sentinels.hosts.get(which % sentinels.hosts.len().max(1)) else {
+    let Some((host, port)) = sentinels.hosts.get(index % sentinels.hosts.len().max(1)) else {
         return Err(SentinelError::NotNow("no Sentinel is configured".to_owned()));
     };
-    let link = config.sentinel_link(host, *port).map_err(SentinelError::Broken)?;
-    let mut connection = link.connect(limit, Some(limit)).await.map_err(SentinelError::Failed)?;
+    let transport = config.sentinel_transport(host, *port).map_err(SentinelError::Broken)?;
+    let mut connection =
+        transport.connect(limit, Some(limit)).await.map_err(SentinelError::Failed)?;
     let name = &sentinels.master;
     let unknown = || {
         SentinelError::NotNow(format!(
             "Sentinel {host}:{port} knows no server by the name {name:?}"
         ))
     };
-    let address = ask_about(&mut connection, "GET-MASTER-ADDR-BY-NAME", name).await?;
+    let address = sentinel_command(&mut connection, "GET-MASTER-ADDR-BY-NAME", name).await?;
     let address: Option<(String, u16)> = from_redis_value(address).ok();
     let server = address.ok_or_else(unknown)?;
-    let about = ask_about(&mut connection, "MASTER", name).await?;
-    let about: HashMap<String, String> = from_redis_value(about).unwrap_or_default();
-    let replicas = about.get("num-slaves").and_then(|text| text.parse::<u32>().ok());
-    let least = replicas.unwrap_or(0).saturating_add(1) / 2;
-    Ok(NamedMaster { server, least })
+    let master_info = sentinel_command(&mut connection, "MASTER", name).await?;
+    let master_info: HashMap<String, String> = from_redis_value(master_info).unwrap_or_default();
+    let replicas = master_info.get("num-slaves").and_then(|text| text.parse::<u32>().ok());
+    let min_replicas = replicas.unwrap_or(0).saturating_add(1) / 2;
+    Ok(SentinelReply { server, min_replicas })
 }
 
-async fn ask_about(
+async fn sentinel_command(
     connection: &mut MultiplexedConnection,
     subcommand: &str,
     name: &str,
 ) -> Result<Value, SentinelError> {
-    let asked = redis::cmd("SENTINEL").arg(subcommand).arg(name).to_owned();
-    asked.query_async(connection).await.map_err(SentinelError::Failed)
+    let command = redis::cmd("SENTINEL").arg(subcommand).arg(name).to_owned();
+    command.query_async(connection).await.map_err(SentinelError::Failed)
 }

@@ -17,9 +17,9 @@ use tokio::time::timeout;
 const STORE_SCRIPT: &str = include_str!("store.lua");
 /// Shortest time limit of one attempt, unless the deadline is nearer. With much time left, the limit is half
 /// of that time.
-const MIN_ATTEMPT_LIMIT: Duration = Duration::from_millis(1_500);
+const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time limit for the replicas, before the write is tried again.
-const REPLICA_LIMIT: Duration = Duration::from_millis(1_000);
+const REPLICA_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Time for which the key of a probe exists, seconds.
 const PROBE_S: u64 = 60;
 
@@ -29,7 +29,7 @@ pub(crate) enum ScriptReply {
     /// Done. Holds the revision.
     Done(i64),
     /// The condition was not met. Holds the record's value and revision.
-    Found(String, i64),
+    Mismatch(String, i64),
     Nothing,
     /// Answer to a read of all keys.
     All(Vec<Value>),
@@ -54,10 +54,10 @@ pub(crate) struct Servers {
     config: RedisConfig,
     prefix: String,
     script: Script,
-    pub trust: FailoverSafety,
+    pub safety: FailoverSafety,
     current: AtomicUsize,
     /// The server that Sentinel named last.
-    named: StdMutex<Option<(String, u16)>>,
+    sentinel_master: StdMutex<Option<(String, u16)>>,
     /// Number of replicas that must have a write.
     replicas: AtomicU32,
     connection: Mutex<Option<Connection>>,
@@ -86,14 +86,16 @@ pub(crate) fn number(value: &Value) -> i64 {
     }
 }
 
-fn read(value: Value, load: bool) -> Option<ScriptReply> {
+fn parse_reply(value: Value, load: bool) -> Option<ScriptReply> {
     let Value::Array(parts) = value else { return None };
     if load {
         return Some(ScriptReply::All(parts));
     }
     match (parts.first().map(number)?, parts.get(1), parts.get(2)) {
         (1, Some(revision), _) => Some(ScriptReply::Done(number(revision))),
-        (0, Some(value), Some(revision)) => Some(ScriptReply::Found(text(value), number(revision))),
+        (0, Some(value), Some(revision)) => {
+            Some(ScriptReply::Mismatch(text(value), number(revision)))
+        }
         (2, ..) => Some(ScriptReply::Nothing),
         _ => None,
     }
@@ -107,9 +109,9 @@ impl Servers {
             config,
             prefix,
             script: Script::new(STORE_SCRIPT),
-            trust: FailoverSafety::default(),
+            safety: FailoverSafety::default(),
             current: AtomicUsize::new(0),
-            named: StdMutex::new(None),
+            sentinel_master: StdMutex::new(None),
             connection: Mutex::new(None),
         }
     }
@@ -118,21 +120,21 @@ impl Servers {
         format!("{}:changed", self.prefix)
     }
 
-    fn asks_sentinel(&self) -> bool {
+    fn uses_sentinel(&self) -> bool {
         !self.config.sentinels.hosts.is_empty()
     }
 
     fn host(&self) -> (String, u16) {
-        let which = self.current.load(Ordering::Relaxed);
-        let hosts = match self.asks_sentinel() {
+        let index = self.current.load(Ordering::Relaxed);
+        let hosts = match self.uses_sentinel() {
             true => &self.config.sentinels.hosts,
             false => &self.config.hosts,
         };
-        let named = self.named.lock().clone();
-        if let Some(named) = named {
-            return named;
+        let sentinel_master = self.sentinel_master.lock().clone();
+        if let Some(sentinel_master) = sentinel_master {
+            return sentinel_master;
         }
-        let host = hosts.get(which % hosts.len().max(1)).cloned();
+        let host = hosts.get(index % hosts.len().max(1)).cloned();
         host.unwrap_or_else(|| ("127.0.0.1".to_owned(), 6379))
     }
 
@@ -145,19 +147,19 @@ impl Servers {
         DcsError::unreachable(self.store(), tried_ms, why)
     }
 
-    pub fn link(&self) -> Result<RedisTransport, DcsError> {
+    pub fn transport(&self) -> Result<RedisTransport, DcsError> {
         let (host, port) = self.host();
-        let made = self.config.link(&host, port);
-        made.map_err(|why| DcsError::NotRetriable { store: self.store(), why })
+        let transport = self.config.transport(&host, port);
+        transport.map_err(|why| DcsError::NotRetriable { store: self.store(), why })
     }
 
     /// Asks Sentinel for the writable server.
-    async fn ask_sentinel(&self) -> Result<(), RequestError> {
-        let which = self.current.load(Ordering::Relaxed);
-        let named = match sentinel::ask(&self.config, which, MIN_ATTEMPT_LIMIT).await {
-            Ok(named) => named,
+    async fn locate_master(&self) -> Result<(), RequestError> {
+        let index = self.current.load(Ordering::Relaxed);
+        let reply = match sentinel::query_master(&self.config, index, MIN_ATTEMPT_TIMEOUT).await {
+            Ok(reply) => reply,
             Err(SentinelError::NotNow(why)) => return Err(RequestError::NotNow(why)),
-            Err(SentinelError::Failed(error)) => return Err(self.judge(&error, false)),
+            Err(SentinelError::Failed(error)) => return Err(self.classify_error(&error, false)),
             Err(SentinelError::Broken(why)) => {
                 return Err(RequestError::Final(DcsError::NotRetriable {
                     store: self.store(),
@@ -166,19 +168,20 @@ impl Servers {
             }
         };
         // Sentinel may know fewer servers than there are, but never more. So the number never decreases.
-        self.replicas.fetch_max(named.least, Ordering::Relaxed);
-        *self.named.lock() = Some(named.server);
+        self.replicas.fetch_max(reply.min_replicas, Ordering::Relaxed);
+        *self.sentinel_master.lock() = Some(reply.server);
         Ok(())
     }
 
     async fn connect(&self) -> Result<Connection, RequestError> {
-        if self.asks_sentinel() {
-            self.ask_sentinel().await?;
+        if self.uses_sentinel() {
+            self.locate_master().await?;
         }
-        let made = self.link().map_err(RequestError::Final)?.connect(MIN_ATTEMPT_LIMIT, None).await;
-        let mut connection = made.map_err(|error| self.judge(&error, false))?;
+        let transport =
+            self.transport().map_err(RequestError::Final)?.connect(MIN_ATTEMPT_TIMEOUT, None).await;
+        let mut connection = transport.map_err(|error| self.classify_error(&error, false))?;
         let info = redis::cmd("INFO").query_async::<String>(&mut connection).await;
-        let server = ServerInfo::parse(&info.map_err(|error| self.judge(&error, false))?);
+        let server = ServerInfo::parse(&info.map_err(|error| self.classify_error(&error, false))?);
         if !server.writable {
             return Err(RequestError::NotNow("it is a replica, or still loading".to_owned()));
         }
@@ -189,15 +192,15 @@ impl Servers {
             );
             return Err(RequestError::Final(DcsError::NotRetriable { store: self.store(), why }));
         }
-        self.trust.met(&server);
+        self.safety.record_connection(&server);
         let mut connection = Connection { redis: connection, identity: server.identity };
-        if !self.trust.began(&connection.identity) {
+        if !self.safety.knows_primary_since(&connection.identity) {
             self.probe(&mut connection).await?;
         }
         Ok(connection)
     }
 
-    fn judge(&self, error: &RedisError, sent: bool) -> RequestError {
+    fn classify_error(&self, error: &RedisError, sent: bool) -> RequestError {
         let why = error.to_string();
         let refused = matches!(error.kind(), ErrorKind::AuthenticationFailed)
             || error.code().is_some_and(|code| ["NOAUTH", "WRONGPASS", "NOPERM"].contains(&code));
@@ -216,20 +219,22 @@ impl Servers {
     }
 
     /// Waits until enough replicas have what this connection wrote before.
-    async fn replicated(&self, connection: &mut Connection) -> Result<(), RequestError> {
-        let wanted = i64::from(self.replicas.load(Ordering::Relaxed));
-        if wanted > 0 {
+    async fn wait_for_replicas(&self, connection: &mut Connection) -> Result<(), RequestError> {
+        let required = i64::from(self.replicas.load(Ordering::Relaxed));
+        if required > 0 {
             let wait =
-                redis::cmd("WAIT").arg(wanted).arg(REPLICA_LIMIT.as_millis() as u64).to_owned();
-            let have: i64 = wait
+                redis::cmd("WAIT").arg(required).arg(REPLICA_TIMEOUT.as_millis() as u64).to_owned();
+            let confirmed: i64 = wait
                 .query_async(&mut connection.redis)
                 .await
-                .map_err(|error| self.judge(&error, true))?;
-            if have < wanted {
-                return Err(RequestError::Unknown(format!("{have} of {wanted} replicas have it")));
+                .map_err(|error| self.classify_error(&error, true))?;
+            if confirmed < required {
+                return Err(RequestError::Unknown(format!(
+                    "{confirmed} of {required} replicas have it"
+                )));
             }
         }
-        self.trust.acknowledged(&connection.identity);
+        self.safety.record_replicated_write(&connection.identity);
         Ok(())
     }
 
@@ -238,9 +243,9 @@ impl Servers {
     async fn probe(&self, connection: &mut Connection) -> Result<(), RequestError> {
         let key = format!("{}:probe", self.prefix);
         let set = redis::cmd("SET").arg(key).arg("").arg("EX").arg(PROBE_S).to_owned();
-        let done = set.query_async::<()>(&mut connection.redis).await;
-        done.map_err(|error| self.judge(&error, true))?;
-        self.replicated(connection).await
+        let result = set.query_async::<()>(&mut connection.redis).await;
+        result.map_err(|error| self.classify_error(&error, true))?;
+        self.wait_for_replicas(connection).await
     }
 
     async fn attempt(
@@ -257,14 +262,14 @@ impl Servers {
         for arg in args {
             call.arg(arg.as_str());
         }
-        let said = call.invoke_async::<Value>(&mut connection.redis).await;
-        let said = said.map_err(|error| self.judge(&error, true))?;
-        let shown = format!("{said:?}");
-        let reply = read(said, load);
-        let reply =
-            reply.ok_or_else(|| RequestError::Unknown(format!("an unexpected answer: {shown}")))?;
+        let value = call.invoke_async::<Value>(&mut connection.redis).await;
+        let value = value.map_err(|error| self.classify_error(&error, true))?;
+        let value_text = format!("{value:?}");
+        let reply = parse_reply(value, load);
+        let reply = reply
+            .ok_or_else(|| RequestError::Unknown(format!("an unexpected answer: {value_text}")))?;
         if !load {
-            self.replicated(&mut connection).await?;
+            self.wait_for_replicas(&mut connection).await?;
         }
         Ok(reply)
     }
@@ -275,15 +280,17 @@ impl Servers {
         self.call_on(by, |_| Ok(args.clone())).await
     }
 
-    /// Like `call`, with arguments that depend on the server of each attempt. `words` gets a function that
+    /// Like `call`, with arguments that depend on the server of each attempt. `arguments` gets a function that
     /// returns, for a ttl, how long that server must still be waited for, both in milliseconds.
     pub async fn call_on(
         &self,
         by: Deadline,
-        words: impl Fn(&dyn Fn(u64) -> u64) -> Result<Vec<String>, DcsError> + Send + std::marker::Sync,
+        arguments: impl Fn(&dyn Fn(u64) -> u64) -> Result<Vec<String>, DcsError>
+        + Send
+        + std::marker::Sync,
     ) -> Result<RedisResponse, DcsError> {
-        let began = boottime();
-        let mut pauses = RetryBackoff::default();
+        let started_at = boottime();
+        let mut backoff = RetryBackoff::default();
         let (mut first, mut last) = (String::new(), "no time to ask".to_owned());
         let mut repeated = false;
         loop {
@@ -291,16 +298,17 @@ impl Servers {
             if left.is_zero() {
                 break;
             }
-            let limit = left.min((left / 2).max(MIN_ATTEMPT_LIMIT));
+            let limit = left.min((left / 2).max(MIN_ATTEMPT_TIMEOUT));
             let attempt = async {
-                let mut held = self.connection.lock().await;
-                let connection = match &*held {
+                let mut slot = self.connection.lock().await;
+                let connection = match &*slot {
                     Some(connection) => connection.clone(),
-                    None => held.insert(self.connect().await?).clone(),
+                    None => slot.insert(self.connect().await?).clone(),
                 };
-                drop(held);
-                let missing = |ttl_ms| self.trust.missing_ms(&connection.identity, ttl_ms);
-                let args = words(&missing).map_err(RequestError::Final)?;
+                drop(slot);
+                let untrusted_ms =
+                    |ttl_ms| self.safety.untrusted_for_ms(&connection.identity, ttl_ms);
+                let args = arguments(&untrusted_ms).map_err(RequestError::Final)?;
                 self.attempt(connection, &args).await
             };
             let error = match timeout(limit, attempt).await {
@@ -323,19 +331,19 @@ impl Servers {
                 }
             };
             last = why;
-            self.leave_server(by).await;
-            let Some(wait) = pauses.next(by, None) else { break };
+            self.switch_server(by).await;
+            let Some(wait) = backoff.next(by, None) else { break };
             tokio::time::sleep(wait).await;
         }
         let why = if first.is_empty() { last } else { format!("{first}; then {last}") };
-        Err(self.unreachable(boottime().since(began), why))
+        Err(self.unreachable(boottime().since(started_at), why))
     }
 
     /// Makes the next call search for the writable server again, beginning with the next one.
-    async fn leave_server(&self, by: Deadline) {
-        if let Ok(mut held) = timeout(by.left(), self.connection.lock()).await {
-            *held = None;
-            *self.named.lock() = None;
+    async fn switch_server(&self, by: Deadline) {
+        if let Ok(mut slot) = timeout(by.left(), self.connection.lock()).await {
+            *slot = None;
+            *self.sentinel_master.lock() = None;
             self.current.fetch_add(1, Ordering::Relaxed);
         }
     }

@@ -17,7 +17,7 @@ pub(crate) type Entry = watch_cache::KeyValue<String>;
 pub(crate) type Keys = BTreeMap<String, Entry>;
 
 /// State that the calls and the watch share.
-pub struct Shared {
+pub struct RedisStore {
     pub(crate) servers: Servers,
     pub(crate) me: MemberName,
     /// Names this process, not only this member, as the owner of the leader key and of the member record.
@@ -26,7 +26,7 @@ pub struct Shared {
     /// lock.
     pub(crate) held_until: AtomicU64,
     /// The revision of the leader key when this member last bound it.
-    pub(crate) bound: AtomicI64,
+    pub(crate) leader_revision: AtomicI64,
     pub(crate) own_writes: OwnWrites<String>,
     timing: Mutex<Timing>,
     /// Time of the member record's last renewal, and its ttl in seconds.
@@ -42,27 +42,27 @@ pub(crate) struct StoreSnapshot {
     pub next_end_ms: Option<u64>,
 }
 
-impl Shared {
+impl RedisStore {
     pub(crate) fn timing(&self) -> Timing {
         *self.timing.lock()
     }
 
     /// Returns a name that no other call of any member has.
-    pub(crate) fn call_name(&self) -> String {
+    pub(crate) fn unique_call_id(&self) -> String {
         format!("{}-{}", self.lease, self.calls.fetch_add(1, Ordering::Relaxed))
     }
 
-    pub(crate) fn member_kept(&self) -> Option<(Millis, u32)> {
+    pub(crate) fn last_member_renewal(&self) -> Option<(Millis, u32)> {
         *self.member.lock()
     }
 
     /// Makes the next call write the member record again, whatever is known about it.
-    pub(crate) fn doubt_member(&self) {
+    pub(crate) fn forget_member_renewal(&self) {
         *self.member.lock() = None;
     }
 
-    pub(crate) fn keep_member(&self, sent: Millis, ttl: u32) {
-        *self.member.lock() = Some((sent, ttl));
+    pub(crate) fn record_member_renewal(&self, sent_at: Millis, ttl: u32) {
+        *self.member.lock() = Some((sent_at, ttl));
     }
 
     /// Reads all keys with one script. (DCS-203)
@@ -71,22 +71,22 @@ impl Shared {
             return Err(self.servers.unreachable(0, "an invalid answer to a read"));
         };
         let revision = parts.first().map_or(0, number);
-        let mut reading = StoreSnapshot { revision, keys: Keys::new(), next_end_ms: None };
+        let mut snapshot = StoreSnapshot { revision, keys: Keys::new(), next_end_ms: None };
         for part in parts.get(1..).unwrap_or_default().chunks_exact(5) {
             let [name, value, version, lease, left] = part else { continue };
             if let Ok(left) = u64::try_from(number(left)) {
-                reading.next_end_ms =
-                    Some(reading.next_end_ms.map_or(left, |least| least.min(left)));
+                snapshot.next_end_ms =
+                    Some(snapshot.next_end_ms.map_or(left, |least| least.min(left)));
             }
             let entry = Entry { value: text(value), version: number(version), lease: text(lease) };
-            reading.keys.insert(text(name), entry);
+            snapshot.keys.insert(text(name), entry);
         }
-        Ok(reading)
+        Ok(snapshot)
     }
 }
 
 /// One cluster in Redis, as one member uses it.
-pub type Redis = KvDcs<Shared>;
+pub type Redis = KvDcs<RedisStore>;
 
 /// Creates the backend. This uses neither the network nor a file; the first call does. A wrong password is
 /// then reported as `Refused`, an unreadable certificate as `NotRetriable`.
@@ -97,13 +97,13 @@ pub fn open(config: RedisConfig, scope: Scope, me: MemberName, timing: Timing) -
     static HANDLES: AtomicU64 = AtomicU64::new(0);
     let handle = HANDLES.fetch_add(1, Ordering::Relaxed);
     let lease = format!("{me}-{:x}-{:x}-{nanos:x}-{handle:x}", std::process::id(), boottime().0);
-    KvDcs::new(Arc::new(Shared {
+    KvDcs::new(Arc::new(RedisStore {
         servers: Servers::new(config, prefix),
         own_writes: OwnWrites::new(&me),
         me,
         lease,
         held_until: AtomicU64::new(0),
-        bound: AtomicI64::new(0),
+        leader_revision: AtomicI64::new(0),
         timing: Mutex::new(timing),
         member: Mutex::new(None),
         calls: AtomicU64::new(0),
@@ -111,7 +111,7 @@ pub fn open(config: RedisConfig, scope: Scope, me: MemberName, timing: Timing) -
 }
 
 #[async_trait]
-impl KvStore for Shared {
+impl KvStore for RedisStore {
     type Lease = String;
     const KIND: &'static str = "redis";
 
@@ -124,13 +124,13 @@ impl KvStore for Shared {
     }
 
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {
-        let before = self.own_writes.so_far();
-        let reading = self.read_all(by).await?;
-        self.own_writes.note_read(before, reading.revision, &reading.keys);
-        Ok(view_of(&reading.keys))
+        let before = self.own_writes.write_mark();
+        let snapshot = self.read_all(by).await?;
+        self.own_writes.record_read(before, snapshot.revision, &snapshot.keys);
+        Ok(view_of(&snapshot.keys))
     }
 
-    async fn watch_once(&self, wake: &WatchNotifier) -> WatchEnd {
-        self.follow(wake).await
+    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
+        self.run_watch(notifier).await
     }
 }

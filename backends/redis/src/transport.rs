@@ -24,19 +24,20 @@ pub(crate) struct RedisTransport {
 }
 
 impl RedisTransport {
-    /// Connects and logs in. `limit` applies until the server has accepted the login, `answers` to each
+    /// Connects and logs in. `limit` applies until the server has accepted the login, `response_timeout` to each
     /// answer afterwards.
     pub async fn connect(
         &self,
         limit: Duration,
-        answers: Option<Duration>,
+        response_timeout: Option<Duration>,
     ) -> RedisResult<MultiplexedConnection> {
-        let options = AsyncConnectionConfig::new().set_response_timeout(answers);
+        let options = AsyncConnectionConfig::new().set_response_timeout(response_timeout);
         let connecting = async {
-            let wire = self.wire().await?;
-            MultiplexedConnection::new_with_config(&self.login, wire, options).await
+            let open_stream = self.open_stream().await?;
+            MultiplexedConnection::new_with_config(&self.login, open_stream, options).await
         };
-        let (connection, driver) = timeout(limit, connecting).await.map_err(|_| late())??;
+        let (connection, driver) =
+            timeout(limit, connecting).await.map_err(|_| connect_timed_out())??;
         // The task ends with the last clone of the connection.
         tokio::spawn(driver);
         Ok(connection)
@@ -44,10 +45,10 @@ impl RedisTransport {
 
     /// Opens a connection that receives messages. The caller limits the time.
     pub async fn listen(&self) -> RedisResult<PubSub> {
-        PubSub::new(&self.login, self.wire().await?).await
+        PubSub::new(&self.login, self.open_stream().await?).await
     }
 
-    async fn wire(&self) -> std::io::Result<Box<dyn RedisStream>> {
+    async fn open_stream(&self) -> std::io::Result<Box<dyn RedisStream>> {
         let tcp = TcpStream::connect((self.host.as_str(), self.port)).await?;
         tcp.set_nodelay(true)?;
         let Some(tls) = &self.tls else { return Ok(Box::new(tcp)) };
@@ -56,6 +57,6 @@ impl RedisTransport {
     }
 }
 
-fn late() -> Error {
+fn connect_timed_out() -> Error {
     Error::new(ErrorKind::TimedOut, "no connection in time")
 }

@@ -3,7 +3,7 @@
 //! A subscription may lose messages without notice. So all keys are read again at least every ten seconds,
 //! and often enough to detect a silent server within the ttl. (DCS-074, DCS-204)
 
-use crate::store::{Keys, Shared};
+use crate::store::{Keys, RedisStore};
 use futures::{FutureExt, StreamExt};
 use hathi_dcs::kv::watch_cache::differences;
 use hathi_dcs::kv::{UNKNOWN_REVISION, WatchEnd, WatchNotifier};
@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Time limit for the start of the watch, milliseconds.
-const SETUP_LIMIT_MS: u64 = 2_000;
+const SETUP_TIMEOUT_MS: u64 = 2_000;
 
 /// Returns the longest time between two reads with this ttl, and the time limit of one read, all in
 /// milliseconds.
@@ -20,51 +20,55 @@ fn read_intervals(ttl_ms: u64) -> (u64, u64) {
     ((ttl_ms / 2).clamp(500, 10_000), (ttl_ms / 4).clamp(500, 2_000))
 }
 
-impl Shared {
-    pub(crate) async fn follow(&self, wake: &WatchNotifier) -> WatchEnd {
-        let mut served = false;
-        let why = match self.follow_keys(wake, &mut served).await {
+impl RedisStore {
+    pub(crate) async fn run_watch(&self, notifier: &WatchNotifier) -> WatchEnd {
+        let mut was_established = false;
+        let why = match self.follow_keys(notifier, &mut was_established).await {
             Ok(()) => "the subscription ended".to_owned(),
             Err(why) => why,
         };
-        WatchEnd { served, why }
+        WatchEnd { was_established, why }
     }
 
     /// Reads all keys into the copy. Also returns when to read again, in milliseconds.
-    async fn take_in(&self) -> Result<(Keys, u64), String> {
-        let before = self.own_writes.so_far();
+    async fn refresh_cache(&self) -> Result<(Keys, u64), String> {
+        let before = self.own_writes.write_mark();
         let (longest, step) = read_intervals(self.timing().ttl_ms());
-        let reading = self.read_all(Deadline::in_ms(step)).await;
-        let reading = reading.map_err(|error| error.to_string())?;
-        self.own_writes.settle_revision(before, reading.revision);
-        if before.are_missing_at(reading.revision) {
+        let snapshot = self.read_all(Deadline::in_ms(step)).await;
+        let snapshot = snapshot.map_err(|error| error.to_string())?;
+        self.own_writes.resolve_unknown_revision(before, snapshot.revision);
+        if before.are_missing_at(snapshot.revision) {
             // The store was emptied or restored. The next read gives the revision.
-            self.own_writes.wrote(UNKNOWN_REVISION);
+            self.own_writes.record_write(UNKNOWN_REVISION);
         }
-        self.own_writes.copy.replace(reading.revision, reading.keys.clone());
+        self.own_writes.copy.replace(snapshot.revision, snapshot.keys.clone());
         self.own_writes.copy.mark_usable();
-        let end = reading.next_end_ms.map_or(longest, |end| end + 5);
-        Ok((reading.keys, end.clamp(20, longest)))
+        let end = snapshot.next_end_ms.map_or(longest, |end| end + 5);
+        Ok((snapshot.keys, end.clamp(20, longest)))
     }
 
-    async fn follow_keys(&self, wake: &WatchNotifier, served: &mut bool) -> Result<(), String> {
+    async fn follow_keys(
+        &self,
+        notifier: &WatchNotifier,
+        was_established: &mut bool,
+    ) -> Result<(), String> {
         // This read finds the writable server.
-        let found = self.read_all(Deadline::in_ms(SETUP_LIMIT_MS)).await;
-        found.map_err(|error| error.to_string())?;
-        let link = self.servers.link().map_err(|error| error.to_string())?;
+        let probe = self.read_all(Deadline::in_ms(SETUP_TIMEOUT_MS)).await;
+        probe.map_err(|error| error.to_string())?;
+        let transport = self.servers.transport().map_err(|error| error.to_string())?;
         let channel = self.servers.channel();
         let subscribing = async {
-            let mut subscription = link.listen().await?;
+            let mut subscription = transport.listen().await?;
             subscription.subscribe(channel).await?;
             Ok::<_, redis::RedisError>(subscription)
         };
-        let limit = Duration::from_millis(SETUP_LIMIT_MS);
+        let limit = Duration::from_millis(SETUP_TIMEOUT_MS);
         let subscription = timeout(limit, subscribing).await.map_err(|why| why.to_string())?;
         let subscription = subscription.map_err(|error| error.to_string())?;
         let mut messages = subscription.into_on_message();
-        let (mut keys, mut next) = self.take_in().await?;
-        *served = true;
-        wake.send(Change::Everything);
+        let (mut keys, mut next) = self.refresh_cache().await?;
+        *was_established = true;
+        notifier.send(Change::Everything);
         loop {
             let message = timeout(Duration::from_millis(next), messages.next()).await;
             if let Ok(None) = message {
@@ -76,9 +80,9 @@ impl Shared {
                     return Ok(());
                 }
             }
-            let (read, then) = self.take_in().await?;
-            differences(&keys, &read).into_iter().for_each(|change| wake.send(change));
-            (keys, next) = (read, then);
+            let (read, next_read_ms) = self.refresh_cache().await?;
+            differences(&keys, &read).into_iter().for_each(|change| notifier.send(change));
+            (keys, next) = (read, next_read_ms);
         }
     }
 }

@@ -2,7 +2,7 @@
 //! decision. (DCS-042, DCS-043, DCS-301, DCS-305)
 
 use crate::session::Session;
-use crate::store::{Shared, text};
+use crate::store::{ZooKeeperStore, text};
 use hathi_dcs::{DcsError, Deadline, boottime};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,18 +15,20 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Kind of an error, by what the call does about it.
 enum ErrorKind {
     /// The store answered: the node does not meet the request's condition.
-    Said,
+    ConditionFailed,
     /// It is unknown whether the request was carried out. The next connection may tell.
-    Again,
+    Retry,
     /// The rights or the credentials are not sufficient.
     Refused,
     /// The request itself is wrong, or the server is too old.
     Permanent,
 }
 
-fn meaning(error: &Error) -> ErrorKind {
+fn classify(error: &Error) -> ErrorKind {
     match error {
-        Error::NoNode | Error::NodeExists | Error::BadVersion | Error::NotEmpty => ErrorKind::Said,
+        Error::NoNode | Error::NodeExists | Error::BadVersion | Error::NotEmpty => {
+            ErrorKind::ConditionFailed
+        }
         Error::NoAuth | Error::AuthFailed => ErrorKind::Refused,
         Error::InvalidAcl
         | Error::BadArguments(_)
@@ -34,11 +36,11 @@ fn meaning(error: &Error) -> ErrorKind {
         | Error::NoChildrenForEphemerals
         | Error::Unimplemented
         | Error::QuotaExceeded => ErrorKind::Permanent,
-        _ => ErrorKind::Again,
+        _ => ErrorKind::Retry,
     }
 }
 
-impl Shared {
+impl ZooKeeperStore {
     /// Runs the steps on a session until the store has answered them or `by` has passed. The steps begin
     /// again if the connection or the session was lost meanwhile. The outer error proves nothing about the
     /// keys, the inner one is the store's answer.
@@ -50,11 +52,11 @@ impl Shared {
     where
         F: Future<Output = Result<T, Error>> + Send,
     {
-        let began = boottime();
+        let started_at = boottime();
         let mut last = "no time to ask".to_owned();
         loop {
             let unreachable = |why: &str| {
-                DcsError::unreachable(self.sessions.store(), boottime().since(began), why)
+                DcsError::unreachable(self.sessions.store(), boottime().since(started_at), why)
             };
             if by.left().is_zero() {
                 return Err(unreachable(&last));
@@ -64,14 +66,14 @@ impl Shared {
                 tokio::select! {
                     biased;
                     answer = steps(session.clone()) => answer,
-                    () = session.lost() => Err(Error::ConnectionLoss),
+                    () = session.wait_until_disconnected() => Err(Error::ConnectionLoss),
                 }
             };
             match timeout(by.left(), answer).await {
                 Err(_elapsed) => return Err(unreachable("no answer in time")),
                 Ok(Ok(value)) => return Ok(Ok(value)),
-                Ok(Err(error)) => match meaning(&error) {
-                    ErrorKind::Said => return Ok(Err(error)),
+                Ok(Err(error)) => match classify(&error) {
+                    ErrorKind::ConditionFailed => return Ok(Err(error)),
                     ErrorKind::Refused if matches!(error, Error::AuthFailed) => {
                         return Err(self.sessions.refused());
                     }
@@ -83,7 +85,7 @@ impl Shared {
                         let why = error.to_string();
                         return Err(DcsError::NotRetriable { store: self.sessions.store(), why });
                     }
-                    ErrorKind::Again => last = error.to_string(),
+                    ErrorKind::Retry => last = error.to_string(),
                 },
             }
             tokio::time::sleep(RETRY_PAUSE.min(by.left())).await;

@@ -59,7 +59,7 @@ impl ZooKeeperConfig {
     }
 
     /// Returns the access list for the nodes that this backend creates.
-    pub(crate) fn access(&self) -> Vec<Acl> {
+    pub(crate) fn acl_list(&self) -> Vec<Acl> {
         let each = self.acls.iter().map(|(principal, rights)| {
             let (scheme, id) = match principal.split_once(':') {
                 Some((scheme, id)) if KNOWN_SCHEMES.contains(&scheme) => (scheme, id),
@@ -74,7 +74,7 @@ impl ZooKeeperConfig {
 }
 
 /// Returns the list of servers in the client's format. A short list is repeated.
-pub(crate) fn listed(hosts: &[String]) -> String {
+pub(crate) fn connect_string(hosts: &[String]) -> String {
     let times = if hosts.len() < 3 { MIN_HOST_ENTRIES / hosts.len().max(1) } else { 1 };
     vec![hosts.join(","); times].join(",")
 }
@@ -123,7 +123,7 @@ mod tests {
             ("CN=a,O=b:c".to_owned(), vec![AccessRight::All]),
             ("digest:u:h".to_owned(), vec![AccessRight::Read, AccessRight::Create]),
         ];
-        let access = ZooKeeperConfig { acls, ..ZooKeeperConfig::default() }.access();
+        let access = ZooKeeperConfig { acls, ..ZooKeeperConfig::default() }.acl_list();
         let shown: Vec<_> = access.iter().map(|acl| (acl.scheme(), acl.id())).collect();
         assert_eq!(shown, [("x509", "CN=a,O=b:c"), ("digest", "u:h")]);
         assert_eq!(access[1].permission(), Permission::READ | Permission::CREATE);
@@ -133,7 +133,7 @@ mod tests {
     fn few_servers_are_listed_several_times() {
         let servers = |hosts: &[&str]| {
             let hosts: Vec<_> = hosts.iter().map(|host| (*host).to_owned()).collect();
-            listed(&hosts)
+            connect_string(&hosts)
         };
         assert_eq!(servers(&["a:1"]).split(',').count(), 12);
         assert_eq!(servers(&["a:1", "b:2", "c:3"]), "a:1,b:2,c:3");

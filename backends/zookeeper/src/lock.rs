@@ -8,7 +8,7 @@
 //! its own node, else at random.
 
 use crate::session::Session;
-use crate::store::Shared;
+use crate::store::ZooKeeperStore;
 use async_trait::async_trait;
 use hathi_dcs::kv::LeaderKey;
 use hathi_dcs::kv::watch_cache::KeyValue;
@@ -24,14 +24,14 @@ const MAX_ATTEMPTS: u32 = 4;
 enum LockOwner {
     Mine,
     Theirs(Option<String>),
-    Restless,
+    Contended,
     /// The session may end before the agent's lease does. With the reason.
     TooShort(String),
 }
 
 /// Number of writes, 1 to 16, after which the version of a new node differs from that of the node that it
 /// replaces.
-fn writes(replaced: Option<i32>) -> u64 {
+fn version_bumps(replaced: Option<i32>) -> u64 {
     match replaced.and_then(|version| u64::try_from(version).ok()) {
         Some(version) => version % 16 + 1,
         None => boottime().0 % 16 + 1,
@@ -47,7 +47,7 @@ pub(crate) async fn commit(mut writer: MultiWriter<'_>) -> Result<(), Error> {
     }
 }
 
-impl Shared {
+impl ZooKeeperStore {
     /// Creates the node on this member's session, after deleting the node with the version `replaced` if
     /// there is one.
     async fn bind(&self, session: &Session, replaced: Option<i32>) -> Result<(), Error> {
@@ -57,14 +57,14 @@ impl Shared {
         if replaced.is_some() {
             writer.add_delete(&path, replaced)?;
         }
-        let access = self.access();
+        let access = self.acl_list();
         writer.add_create(&path, me, &CreateMode::Ephemeral.with_acls(access))?;
-        for _ in 0..writes(replaced) {
+        for _ in 0..version_bumps(replaced) {
             writer.add_set_data(&path, me, None)?;
         }
-        let bound = commit(writer).await;
-        self.wrote();
-        bound
+        let result = commit(writer).await;
+        self.record_write();
+        result
     }
 
     /// Like `bind`; false if the node was not as expected. The caller then reads it again.
@@ -72,7 +72,7 @@ impl Shared {
         match self.bind(session, replaced).await {
             Ok(()) => Ok(true),
             Err(Error::NoNode) if replaced.is_none() => {
-                self.make_parents(session, LEADER_KEY).await?;
+                self.create_parents(session, LEADER_KEY).await?;
                 Ok(false)
             }
             Err(Error::NoNode | Error::NodeExists | Error::BadVersion) => Ok(false),
@@ -103,13 +103,13 @@ impl Shared {
                 None => {}
             }
         }
-        Ok(LockOwner::Restless)
+        Ok(LockOwner::Contended)
     }
 
     async fn take_on(&self, session: &Session) -> Result<LockOwner, Error> {
         for _ in 0..MAX_ATTEMPTS {
-            let found = self.read_node(session, LEADER_KEY).await?;
-            let version = match found {
+            let node = self.read_node(session, LEADER_KEY).await?;
+            let version = match node {
                 Some((_, stat)) if stat.ephemeral_owner == session.id => {
                     return Ok(LockOwner::Mine);
                 }
@@ -120,7 +120,7 @@ impl Shared {
                 return Ok(LockOwner::Mine);
             }
         }
-        Ok(LockOwner::Restless)
+        Ok(LockOwner::Contended)
     }
 
     async fn renew_on(&self, session: &Session) -> Result<LockOwner, Error> {
@@ -137,58 +137,58 @@ impl Shared {
                 return Ok(LockOwner::Mine);
             }
         }
-        Ok(LockOwner::Restless)
+        Ok(LockOwner::Contended)
     }
 
-    /// `sent`: an earlier attempt of this call may have deleted the node.
+    /// `may_be_deleted`: an earlier attempt of this call may have deleted the node.
     async fn release_on(
         &self,
         session: &Session,
         status: Option<&str>,
-        sent: &AtomicBool,
+        may_be_deleted: &AtomicBool,
     ) -> Result<LockOwner, Error> {
         let (leader, record) = (self.path(LEADER_KEY), self.path("status"));
-        let mut there = true;
+        let mut status_exists = true;
         for _ in 0..MAX_ATTEMPTS {
             let version = match self.read_node(session, LEADER_KEY).await? {
                 Some((holder, stat)) if holder == self.me.as_str() => stat.version,
-                None if sent.load(Ordering::Relaxed) => return Ok(LockOwner::Mine),
-                found => return Ok(LockOwner::Theirs(found.map(|(holder, _)| holder))),
+                None if may_be_deleted.load(Ordering::Relaxed) => return Ok(LockOwner::Mine),
+                node => return Ok(LockOwner::Theirs(node.map(|(holder, _)| holder))),
             };
             let mut writer = session.client.new_multi_writer();
             if let Some(status) = status {
                 let status = status.as_bytes();
-                match there {
+                match status_exists {
                     true => writer.add_set_data(&record, status, None)?,
                     false => {
-                        let persistent = CreateMode::Persistent.with_acls(self.access());
+                        let persistent = CreateMode::Persistent.with_acls(self.acl_list());
                         writer.add_create(&record, status, &persistent)?;
                     }
                 }
             }
             writer.add_delete(&leader, Some(version))?;
-            sent.store(true, Ordering::Relaxed);
-            let done = commit(writer).await;
-            self.wrote();
-            match done {
+            may_be_deleted.store(true, Ordering::Relaxed);
+            let result = commit(writer).await;
+            self.record_write();
+            match result {
                 Ok(()) => return Ok(LockOwner::Mine),
                 Err(Error::NoNode | Error::NodeExists | Error::BadVersion) => {
-                    sent.store(false, Ordering::Relaxed);
-                    there = !there;
+                    may_be_deleted.store(false, Ordering::Relaxed);
+                    status_exists = !status_exists;
                 }
                 Err(error) => return Err(error),
             }
         }
-        Ok(LockOwner::Restless)
+        Ok(LockOwner::Contended)
     }
 
-    fn verdict(&self, said: Result<LockOwner, Error>) -> Result<(), DcsError> {
-        match said {
+    fn to_lock_result(&self, result: Result<LockOwner, Error>) -> Result<(), DcsError> {
+        match result {
             Ok(LockOwner::Mine) => Ok(()),
             Ok(LockOwner::Theirs(holder)) => {
                 Err(DcsError::NotOwner { holder: holder.map(MemberName) })
             }
-            Ok(LockOwner::Restless) => {
+            Ok(LockOwner::Contended) => {
                 let why = "the leader key changed at every try";
                 Err(DcsError::unreachable(self.sessions.store(), 0, why))
             }
@@ -206,7 +206,7 @@ impl Shared {
 
     /// Runs the steps that take or confirm the lock, but only on a session that outlives the lease. Each
     /// attempt may have another session.
-    async fn hold<'a, F>(
+    async fn run_lock_steps<'a, F>(
         &'a self,
         by: Deadline,
         steps: impl Fn(Arc<Session>) -> F + Send,
@@ -224,56 +224,57 @@ impl Shared {
                 }
             }
         };
-        let said = self.call(by, on_a_long_session).await?;
-        self.verdict(said)
+        let result = self.call(by, on_a_long_session).await?;
+        self.to_lock_result(result)
     }
 
-    fn confirmed(&self, session: &Session, verdict: LockOwner) -> LockOwner {
-        if let LockOwner::Mine = verdict {
-            self.sessions.prolonged(session);
+    fn renew_if_owner(&self, session: &Session, owner: LockOwner) -> LockOwner {
+        if let LockOwner::Mine = owner {
+            self.sessions.record_renewal(session);
         }
-        verdict
+        owner
     }
 }
 
 #[async_trait]
-impl LeaderKey for Shared {
+impl LeaderKey for ZooKeeperStore {
     async fn acquire(&self, by: Deadline) -> Result<(), DcsError> {
         let steps = |session: Arc<Session>| async move {
-            let verdict = self.acquire_on(&session).await?;
-            Ok(self.confirmed(&session, verdict))
+            let owner = self.acquire_on(&session).await?;
+            Ok(self.renew_if_owner(&session, owner))
         };
-        self.hold(by, steps).await
+        self.run_lock_steps(by, steps).await
     }
 
     async fn take(&self, by: Deadline) -> Result<(), DcsError> {
         let steps = |session: Arc<Session>| async move {
-            let verdict = self.take_on(&session).await?;
-            Ok(self.confirmed(&session, verdict))
+            let owner = self.take_on(&session).await?;
+            Ok(self.renew_if_owner(&session, owner))
         };
-        self.hold(by, steps).await
+        self.run_lock_steps(by, steps).await
     }
 
     async fn renew(&self, by: Deadline) -> Result<(), DcsError> {
         let steps = |session: Arc<Session>| async move {
-            let verdict = self.renew_on(&session).await?;
-            Ok(self.confirmed(&session, verdict))
+            let owner = self.renew_on(&session).await?;
+            Ok(self.renew_if_owner(&session, owner))
         };
-        self.hold(by, steps).await
+        self.run_lock_steps(by, steps).await
     }
 
     /// Writes the status and deletes the node in one step, so that the lock is never free without the status.
     /// The session stays, and with it this member's record. (Patroni closes the session.)
     async fn release(&self, status: Option<&Status>, by: Deadline) -> Result<(), DcsError> {
         let status = status.map(Status::to_wire);
-        let (wire, sent) = (status.as_deref(), &AtomicBool::new(false));
+        let (wire, may_be_deleted) = (status.as_deref(), &AtomicBool::new(false));
         if status.is_some() {
             self.own_writes.forget("status");
         }
-        let steps =
-            |session: Arc<Session>| async move { self.release_on(&session, wire, sent).await };
-        let said = self.call(by, steps).await?;
-        self.verdict(said)?;
+        let steps = |session: Arc<Session>| async move {
+            self.release_on(&session, wire, may_be_deleted).await
+        };
+        let result = self.call(by, steps).await?;
+        self.to_lock_result(result)?;
         if let Some(value) = status {
             self.own_writes.remember("status", KeyValue { value, version: 0, lease: 0 });
         }
@@ -291,10 +292,10 @@ mod tests {
     fn a_new_node_has_another_version() {
         let mut version = 0;
         for _ in 0..40 {
-            let next = i32::try_from(writes(Some(version))).expect("16 at most");
+            let next = i32::try_from(version_bumps(Some(version))).expect("16 at most");
             assert!(next != version && (1..=16).contains(&next), "{version}, {next}");
             version = next;
         }
-        assert!((1..=16).contains(&writes(None)));
+        assert!((1..=16).contains(&version_bumps(None)));
     }
 }

@@ -5,7 +5,7 @@
 
 use crate::lock::commit;
 use crate::session::Session;
-use crate::store::{DELETED_VALUE, Shared, is_deleted};
+use crate::store::{DELETED_VALUE, ZooKeeperStore, is_deleted};
 use async_trait::async_trait;
 use hathi_dcs::kv::Records;
 use hathi_dcs::kv::watch_cache::{KeyValue, version};
@@ -22,9 +22,9 @@ fn too_many_conflicts<T>() -> Result<T, Error> {
     Err(Error::ConnectionLoss)
 }
 
-impl Shared {
+impl ZooKeeperStore {
     /// Creates the node; `None` if it exists already.
-    async fn make(
+    async fn create_node(
         &self,
         session: &Session,
         name: &str,
@@ -32,11 +32,11 @@ impl Shared {
         mode: CreateMode,
     ) -> Result<Option<i32>, Error> {
         for _ in 0..MAX_ATTEMPTS {
-            let options = mode.with_acls(self.access());
+            let options = mode.with_acls(self.acl_list());
             match session.client.create(&self.path(name), value.as_bytes(), &options).await {
                 Ok(_) => return Ok(Some(0)),
                 Err(Error::NodeExists) => return Ok(None),
-                Err(Error::NoNode) => self.make_parents(session, name).await?,
+                Err(Error::NoNode) => self.create_parents(session, name).await?,
                 Err(error) => return Err(error),
             }
         }
@@ -44,14 +44,14 @@ impl Shared {
     }
 
     /// Writes the record if the expectation is met, and returns the new version; `None` if it was not met.
-    /// `tried`: an earlier attempt of this call may have written.
+    /// `is_retry`: an earlier attempt of this call may have written.
     async fn set_on(
         &self,
         session: &Session,
         name: &str,
         value: &str,
         expect: Expect,
-        tried: bool,
+        is_retry: bool,
     ) -> Result<Option<i32>, Error> {
         let path = self.path(name);
         for _ in 0..MAX_ATTEMPTS {
@@ -62,20 +62,26 @@ impl Shared {
                         Err(Error::NoNode) => {}
                         Err(error) => return Err(error),
                     }
-                    let made = self.make(session, name, value, CreateMode::Persistent).await?;
-                    if made.is_some() {
-                        return Ok(made);
+                    let created =
+                        self.create_node(session, name, value, CreateMode::Persistent).await?;
+                    if created.is_some() {
+                        return Ok(created);
                     }
                 }
                 Expect::Absent => {
-                    let made = self.make(session, name, value, CreateMode::Persistent).await?;
-                    if made.is_some() {
-                        return Ok(made);
+                    let created =
+                        self.create_node(session, name, value, CreateMode::Persistent).await?;
+                    if created.is_some() {
+                        return Ok(created);
                     }
                     match self.read_node(session, name).await? {
-                        Some((found, stat)) if is_deleted(name, &found) => {
-                            let over = Some(stat.version);
-                            match session.client.set_data(&path, value.as_bytes(), over).await {
+                        Some((stored, stat)) if is_deleted(name, &stored) => {
+                            let version_to_replace = Some(stat.version);
+                            match session
+                                .client
+                                .set_data(&path, value.as_bytes(), version_to_replace)
+                                .await
+                            {
                                 Ok(stat) => return Ok(Some(stat.version)),
                                 Err(Error::BadVersion | Error::NoNode) => {}
                                 Err(error) => return Err(error),
@@ -83,26 +89,33 @@ impl Shared {
                         }
                         // An earlier attempt of this call wrote the value, or another client that wanted the
                         // same one. (DCS-025)
-                        Some((found, stat)) if tried && found == value => {
+                        Some((stored, stat)) if is_retry && stored == value => {
                             return Ok(Some(stat.version));
                         }
                         Some(_) => return Ok(None),
                         None => {}
                     }
                 }
-                Expect::Version(Version(wanted)) => {
-                    let Ok(wanted) = i32::try_from(wanted) else { return Ok(None) };
-                    match session.client.set_data(&path, value.as_bytes(), Some(wanted)).await {
+                Expect::Version(Version(expected_version)) => {
+                    let Ok(expected_version) = i32::try_from(expected_version) else {
+                        return Ok(None);
+                    };
+                    match session
+                        .client
+                        .set_data(&path, value.as_bytes(), Some(expected_version))
+                        .await
+                    {
                         Ok(stat) => return Ok(Some(stat.version)),
                         Err(Error::NoNode) => return Ok(None),
-                        Err(Error::BadVersion) if tried => {}
+                        Err(Error::BadVersion) if is_retry => {}
                         Err(Error::BadVersion) => return Ok(None),
                         Err(error) => return Err(error),
                     }
-                    let mine = self.read_node(session, name).await?.filter(|(found, stat)| {
-                        found == value && Some(stat.version) == wanted.checked_add(1)
-                    });
-                    return Ok(mine.map(|(_, stat)| stat.version));
+                    let own_write =
+                        self.read_node(session, name).await?.filter(|(stored, stat)| {
+                            stored == value && Some(stat.version) == expected_version.checked_add(1)
+                        });
+                    return Ok(own_write.map(|(_, stat)| stat.version));
                 }
             }
         }
@@ -118,7 +131,7 @@ impl Shared {
                 Ok(stat) => {
                     let mut writer = session.client.new_multi_writer();
                     writer.add_delete(&path, Some(stat.version))?;
-                    let ephemeral = CreateMode::Ephemeral.with_acls(self.access());
+                    let ephemeral = CreateMode::Ephemeral.with_acls(self.acl_list());
                     writer.add_create(&path, value.as_bytes(), &ephemeral)?;
                     match commit(writer).await {
                         Ok(()) => return Ok(()),
@@ -129,7 +142,7 @@ impl Shared {
                 Err(Error::NoNode) => {}
                 Err(error) => return Err(error),
             }
-            if self.make(session, name, value, CreateMode::Ephemeral).await?.is_some() {
+            if self.create_node(session, name, value, CreateMode::Ephemeral).await?.is_some() {
                 return Ok(());
             }
         }
@@ -141,14 +154,14 @@ impl Shared {
     /// came that far.
     async fn begin_on(&self, session: &Session, won: &AtomicBool) -> Result<bool, Error> {
         let name = "initialize";
-        let made = self.make(session, name, "", CreateMode::Ephemeral).await?;
-        let version = match made {
+        let created = self.create_node(session, name, "", CreateMode::Ephemeral).await?;
+        let version = match created {
             Some(version) => version,
             None => match self.read_node(session, name).await? {
                 Some((_, stat)) if self.sessions.is_own(stat.ephemeral_owner) => stat.version,
                 Some((value, stat)) => {
-                    let settled = stat.ephemeral_owner == 0 && value.is_empty();
-                    return Ok(settled && won.load(Ordering::Relaxed));
+                    let is_persistent = stat.ephemeral_owner == 0 && value.is_empty();
+                    return Ok(is_persistent && won.load(Ordering::Relaxed));
                 }
                 None => return too_many_conflicts(),
             },
@@ -157,7 +170,7 @@ impl Shared {
         let path = self.path(name);
         let mut writer = session.client.new_multi_writer();
         writer.add_delete(&path, Some(version))?;
-        writer.add_create(&path, b"", &CreateMode::Persistent.with_acls(self.access()))?;
+        writer.add_create(&path, b"", &CreateMode::Persistent.with_acls(self.acl_list()))?;
         match commit(writer).await {
             Ok(()) => Ok(true),
             Err(Error::NoNode | Error::BadVersion | Error::NodeExists) => Ok(false),
@@ -171,35 +184,39 @@ impl Shared {
         session: &Session,
         name: &str,
         expect: Expect,
-        tried: bool,
+        is_retry: bool,
     ) -> Result<bool, Error> {
-        let kept = name == "sync";
-        let there = |found: &Option<(String, zookeeper_client::Stat)>| {
-            found.as_ref().is_some_and(|(value, _)| !is_deleted(name, value))
+        let is_never_deleted = name == "sync";
+        let exists = |stored: &Option<(String, zookeeper_client::Stat)>| {
+            stored.as_ref().is_some_and(|(value, _)| !is_deleted(name, value))
         };
-        let wanted = match expect {
-            Expect::Absent => return Ok(!there(&self.read_node(session, name).await?)),
-            Expect::Anything if kept && !there(&self.read_node(session, name).await?) => {
+        let expected_version = match expect {
+            Expect::Absent => return Ok(!exists(&self.read_node(session, name).await?)),
+            Expect::Anything
+                if is_never_deleted && !exists(&self.read_node(session, name).await?) =>
+            {
                 return Ok(true);
             }
             Expect::Anything => None,
-            Expect::Version(Version(wanted)) => match i32::try_from(wanted) {
-                Ok(wanted) => Some(wanted),
+            Expect::Version(Version(expected_version)) => match i32::try_from(expected_version) {
+                Ok(expected_version) => Some(expected_version),
                 Err(_) => return Ok(false),
             },
         };
         let path = self.path(name);
-        let done = match kept {
-            true => {
-                session.client.set_data(&path, DELETED_VALUE.as_bytes(), wanted).await.map(drop)
-            }
-            false => session.client.delete(&path, wanted).await,
+        let result = match is_never_deleted {
+            true => session
+                .client
+                .set_data(&path, DELETED_VALUE.as_bytes(), expected_version)
+                .await
+                .map(drop),
+            false => session.client.delete(&path, expected_version).await,
         };
-        match done {
+        match result {
             Ok(()) => Ok(true),
-            Err(Error::NoNode) if wanted.is_none() => Ok(true),
-            Err(Error::NoNode | Error::BadVersion) if tried => {
-                Ok(!there(&self.read_node(session, name).await?))
+            Err(Error::NoNode) if expected_version.is_none() => Ok(true),
+            Err(Error::NoNode | Error::BadVersion) if is_retry => {
+                Ok(!exists(&self.read_node(session, name).await?))
             }
             Err(Error::NoNode | Error::BadVersion) => Ok(false),
             Err(error) => Err(error),
@@ -208,19 +225,19 @@ impl Shared {
 
     /// Deletes the cluster's node and everything below it.
     async fn delete_all_on(&self, session: &Session) -> Result<(), Error> {
-        let mut found = vec![self.root.clone()];
-        let mut at = 0;
-        while let Some(path) = found.get(at).cloned() {
+        let mut paths = vec![self.root.clone()];
+        let mut index = 0;
+        while let Some(path) = paths.get(index).cloned() {
             match session.client.list_children(&path).await {
                 Ok(children) => {
-                    found.extend(children.iter().map(|child| format!("{path}/{child}")));
+                    paths.extend(children.iter().map(|child| format!("{path}/{child}")));
                 }
                 Err(Error::NoNode) => {}
                 Err(error) => return Err(error),
             }
-            at += 1;
+            index += 1;
         }
-        for path in found.iter().rev() {
+        for path in paths.iter().rev() {
             match session.client.delete(path, None).await {
                 Ok(()) | Err(Error::NoNode) => {}
                 // Another client created a node meanwhile.
@@ -232,10 +249,10 @@ impl Shared {
     }
 
     /// Creates the missing parents of a node.
-    pub(crate) async fn make_parents(&self, session: &Session, name: &str) -> Result<(), Error> {
+    pub(crate) async fn create_parents(&self, session: &Session, name: &str) -> Result<(), Error> {
         let path = self.path(name);
         let parent = path.rsplit_once('/').map_or("/", |(parent, _)| parent);
-        let options = CreateMode::Persistent.with_acls(self.access());
+        let options = CreateMode::Persistent.with_acls(self.acl_list());
         session.client.mkdir(parent, &options).await
     }
 
@@ -245,7 +262,7 @@ impl Shared {
 }
 
 #[async_trait]
-impl Records for Shared {
+impl Records for ZooKeeperStore {
     async fn set(
         &self,
         name: &str,
@@ -254,14 +271,14 @@ impl Records for Shared {
         by: Deadline,
     ) -> Result<Version, DcsError> {
         self.own_writes.forget(name);
-        let (tried, wanted) = (&AtomicBool::new(false), value.as_str());
+        let (is_retry, new_value) = (&AtomicBool::new(false), value.as_str());
         let steps = |session: Arc<Session>| async move {
-            let again = tried.swap(true, Ordering::Relaxed);
-            self.set_on(&session, name, wanted, expect, again).await
+            let is_repeated = is_retry.swap(true, Ordering::Relaxed);
+            self.set_on(&session, name, new_value, expect, is_repeated).await
         };
-        let said = self.call(by, steps).await;
-        self.wrote();
-        match said? {
+        let result = self.call(by, steps).await;
+        self.record_write();
+        match result? {
             Ok(Some(number)) => {
                 let number = i64::from(number);
                 self.own_writes.remember(name, KeyValue { value, version: number, lease: 0 });
@@ -276,21 +293,21 @@ impl Records for Shared {
         let name = format!("members/{}", self.me);
         let session = self.sessions.get(by).await?;
         let same = |entry: KeyValue<i64>| entry.value == value && entry.lease == session.id;
-        if self.own_writes.known(&name).is_some_and(same) {
-            self.sessions.prolonged(&session);
+        if self.own_writes.cached_entry(&name).is_some_and(same) {
+            self.sessions.record_renewal(&session);
             return Ok(());
         }
         drop(session);
         self.own_writes.forget(&name);
-        let (path, wanted) = (name.as_str(), value.as_str());
+        let (path, new_value) = (name.as_str(), value.as_str());
         let steps = |session: Arc<Session>| async move {
-            self.set_member_on(&session, path, wanted).await?;
-            self.sessions.prolonged(&session);
+            self.set_member_on(&session, path, new_value).await?;
+            self.sessions.record_renewal(&session);
             Ok(session.id)
         };
-        let said = self.call(by, steps).await;
-        self.wrote();
-        let lease = said?.map_err(|error| self.unexpected_error(error))?;
+        let result = self.call(by, steps).await;
+        self.record_write();
+        let lease = result?.map_err(|error| self.unexpected_error(error))?;
         self.own_writes.remember(&name, KeyValue { value, version: 0, lease });
         Ok(())
     }
@@ -298,9 +315,9 @@ impl Records for Shared {
     async fn begin_bootstrap(&self, by: Deadline) -> Result<(), DcsError> {
         let won = &AtomicBool::new(false);
         let steps = |session: Arc<Session>| async move { self.begin_on(&session, won).await };
-        let said = self.call(by, steps).await;
-        self.wrote();
-        match said? {
+        let result = self.call(by, steps).await;
+        self.record_write();
+        match result? {
             Ok(true) => Ok(()),
             Ok(false) => Err(DcsError::conflict("initialize")),
             Err(error) => Err(self.unexpected_error(error)),
@@ -309,14 +326,14 @@ impl Records for Shared {
 
     async fn delete(&self, name: &str, expect: Expect, by: Deadline) -> Result<(), DcsError> {
         self.own_writes.forget(name);
-        let tried = &AtomicBool::new(false);
+        let is_retry = &AtomicBool::new(false);
         let steps = |session: Arc<Session>| async move {
-            let again = tried.swap(true, Ordering::Relaxed);
-            self.delete_on(&session, name, expect, again).await
+            let is_repeated = is_retry.swap(true, Ordering::Relaxed);
+            self.delete_on(&session, name, expect, is_repeated).await
         };
-        let said = self.call(by, steps).await;
-        self.wrote();
-        match said? {
+        let result = self.call(by, steps).await;
+        self.record_write();
+        match result? {
             Ok(true) => Ok(()),
             Ok(false) => Err(DcsError::conflict(name)),
             Err(error) => Err(self.unexpected_error(error)),
@@ -326,8 +343,8 @@ impl Records for Shared {
     async fn delete_all(&self, by: Deadline) -> Result<(), DcsError> {
         self.own_writes.forget_all();
         let steps = |session: Arc<Session>| async move { self.delete_all_on(&session).await };
-        let said = self.call(by, steps).await;
-        self.wrote();
-        said?.map_err(|error| self.unexpected_error(error))
+        let result = self.call(by, steps).await;
+        self.record_write();
+        result?.map_err(|error| self.unexpected_error(error))
     }
 }

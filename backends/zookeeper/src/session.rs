@@ -18,7 +18,7 @@
 //! that session if the timeout is long enough. (DCS-308, DCS-313)
 
 use crate::ZooKeeperConfig;
-use crate::config::listed;
+use crate::config::connect_string;
 use crate::tls_relay::TlsRelays;
 use hathi_dcs::{DcsError, Deadline, Millis, Timing, boottime};
 use parking_lot::Mutex;
@@ -45,12 +45,12 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    fn ended(&self) -> bool {
+    fn is_closed(&self) -> bool {
         self.client.state() != SessionState::SyncConnected || self.connection.has_changed().is_err()
     }
 
     /// Waits until the connection is lost.
-    pub async fn lost(&self) {
+    pub async fn wait_until_disconnected(&self) {
         // Nothing is ever sent.
         let _ = self.connection().changed().await;
     }
@@ -103,22 +103,22 @@ struct SessionsState {
     former: Vec<(Arc<Session>, Millis)>,
     /// When the keys of this member may vanish: a ttl after the last renewal, by the ttl of that time.
     /// `None`: there are no keys.
-    kept_until: Option<Millis>,
+    keys_expire_at: Option<Millis>,
     /// The numbers of the last sessions of this process, the newest last.
-    own: VecDeque<i64>,
+    own_ids: VecDeque<i64>,
 }
 
 impl SessionsState {
     fn new(timing: Timing) -> Self {
-        let (former, own) = Default::default();
-        Self { timing, longest: None, current: None, former, kept_until: None, own }
+        let (former, own_ids) = Default::default();
+        Self { timing, longest: None, current: None, former, keys_expire_at: None, own_ids }
     }
 
     /// Changes the timing. See [`Sessions::set_timing`].
     fn apply_timing(&mut self, timing: Timing) {
         if self.timing.ttl != timing.ttl
             && let Some(old) = self.current.take()
-            && let Some(until) = self.kept_until
+            && let Some(until) = self.keys_expire_at
         {
             self.former.push((old, until));
         }
@@ -128,21 +128,21 @@ impl SessionsState {
     }
 
     /// Notes that a key was written or confirmed at `now`.
-    fn keep(&mut self, now: Millis) {
-        self.kept_until = Some(now.plus(self.timing.ttl_ms()));
+    fn extend_expiry(&mut self, now: Millis) {
+        self.keys_expire_at = Some(now.plus(self.timing.ttl_ms()));
     }
 
     /// Closes sessions that were not renewed. Returns the time until the next check, in milliseconds.
     fn reap(&mut self, now: Millis) -> Option<u64> {
         let mut next = None;
-        if let Some(until) = self.kept_until {
+        if let Some(until) = self.keys_expire_at {
             if until <= now {
                 tracing::info!(
                     "the session on ZooKeeper was not prolonged for a whole ttl: closed"
                 );
                 self.current = None;
                 self.former.clear();
-                self.kept_until = None;
+                self.keys_expire_at = None;
             } else {
                 next = Some(until);
             }
@@ -200,10 +200,10 @@ impl Sessions {
     }
 
     /// Notes that a call wrote or confirmed a key of this member.
-    pub fn prolonged(&self, session: &Session) {
+    pub fn record_renewal(&self, session: &Session) {
         let mut state = self.state.lock();
         if state.current.as_ref().is_some_and(|current| current.id == session.id) {
-            state.keep(boottime());
+            state.extend_expiry(boottime());
         }
         drop(state);
         self.changed.notify_one();
@@ -212,11 +212,11 @@ impl Sessions {
     /// True for a session of this process. A key on an earlier one was created by a call whose answer was
     /// lost with the connection. (DCS-025)
     pub fn is_own(&self, id: i64) -> bool {
-        self.state.lock().own.contains(&id)
+        self.state.lock().own_ids.contains(&id)
     }
 
     fn current(&self) -> Option<Arc<Session>> {
-        self.state.lock().current.clone().filter(|session| !session.ended())
+        self.state.lock().current.clone().filter(|session| !session.is_closed())
     }
 
     /// Returns the session. Creates one if there is none, or if the connection is lost.
@@ -243,21 +243,21 @@ impl Sessions {
     }
 
     async fn open(&self, by: Deadline) -> Result<Arc<Session>, DcsError> {
-        let waited = |what: &str| DcsError::unreachable(self.store(), 0, what);
+        let unreachable = |what: &str| DcsError::unreachable(self.store(), 0, what);
         let opening = timeout(by.left(), self.opening.lock()).await;
-        let _opening = opening.map_err(|_| waited("waited for another call's session"))?;
+        let _opening = opening.map_err(|_| unreachable("waited for another call's session"))?;
         loop {
             if let Some(session) = self.current() {
                 return Ok(session);
             }
             let timing = self.state.lock().timing;
-            let asked_ms = timing.ttl_ms() + SESSION_MARGIN_MS;
-            let connecting = self.connect(timing, asked_ms);
+            let requested_ms = timing.ttl_ms() + SESSION_MARGIN_MS;
+            let connecting = self.connect(timing, requested_ms);
             let (client, connection) = match timeout(by.left(), connecting).await {
                 Err(_elapsed) => {
                     let last_error = self.relays.get().and_then(TlsRelays::last_error);
                     let last_error = last_error.map(|why| format!(" ({why})")).unwrap_or_default();
-                    return Err(waited(&format!("no server answers{last_error}")));
+                    return Err(unreachable(&format!("no server answers{last_error}")));
                 }
                 Ok(Ok(connected)) => connected,
                 Ok(Err(SessionEnd::Error(Error::AuthFailed))) => return Err(self.refused()),
@@ -266,25 +266,25 @@ impl Sessions {
                 ))) => {
                     continue;
                 }
-                Ok(Err(SessionEnd::Error(error))) => return Err(waited(&error.to_string())),
+                Ok(Err(SessionEnd::Error(error))) => return Err(unreachable(&error.to_string())),
                 Ok(Err(SessionEnd::Config(why))) => {
                     return Err(DcsError::NotRetriable { store: self.store(), why });
                 }
             };
             let granted = u64::try_from(client.session_timeout().as_millis()).unwrap_or(u64::MAX);
             let id = client.session_id().0;
-            let too_short = too_short(asked_ms, granted);
+            let too_short = too_short(requested_ms, granted);
             let session = Arc::new(Session { client, id, too_short, connection });
-            if granted > asked_ms + SESSION_MARGIN_MS {
+            if granted > requested_ms + SESSION_MARGIN_MS {
                 tracing::warn!(
                     "ZooKeeper ends sessions after {granted} ms at the earliest \
                      (minSessionTimeout): a dead leader's lock is free after that, not after ttl"
                 );
             }
             let mut state = self.state.lock();
-            state.own.push_back(id);
-            if state.own.len() > OWN_SESSIONS {
-                state.own.pop_front();
+            state.own_ids.push_back(id);
+            if state.own_ids.len() > OWN_SESSIONS {
+                state.own_ids.pop_front();
             }
             if session.too_short.is_some() {
                 state.longest = Some(longest_ttl(granted));
@@ -293,7 +293,7 @@ impl Sessions {
             if state.timing.ttl == timing.ttl {
                 state.current = Some(session.clone());
                 drop(state);
-                self.watch_over();
+                self.start_reaper();
                 return Ok(session);
             }
         }
@@ -301,7 +301,7 @@ impl Sessions {
 
     /// Returns the addresses to which the client connects: the servers, or the TLS relays in front of them.
     /// The files are read again for each session.
-    async fn places(&self) -> Result<Vec<String>, String> {
+    async fn connect_addresses(&self) -> Result<Vec<String>, String> {
         let Some(tls) = &self.config.tls else { return Ok(self.config.hosts.clone()) };
         let tls = tls.client()?;
         if let Some(relays) = self.relays.get() {
@@ -318,15 +318,15 @@ impl Sessions {
     async fn connect(
         &self,
         timing: Timing,
-        asked_ms: u64,
+        requested_ms: u64,
     ) -> Result<(Client, watch::Receiver<()>), SessionEnd> {
         // The client leaves a server that is silent for so long. (DCS-140)
         let silence = Duration::from_millis((timing.ttl_ms() / 10).clamp(1_000, 2_000));
         let connector = Client::connector()
-            .with_session_timeout(Duration::from_millis(asked_ms))
+            .with_session_timeout(Duration::from_millis(requested_ms))
             .with_connection_timeout(silence);
         let connector = self.config.with_credentials(connector);
-        let servers = listed(&self.places().await.map_err(SessionEnd::Config)?);
+        let servers = connect_string(&self.connect_addresses().await.map_err(SessionEnd::Config)?);
         let (connected, connection) = watch::channel(());
         let (watched, states) = oneshot::channel();
         let spawner = FirstConnection { parts: Mutex::new(Some((connected, states))) };
@@ -341,7 +341,7 @@ impl Sessions {
         Ok((client, connection))
     }
 
-    fn watch_over(&self) {
+    fn start_reaper(&self) {
         let mut reaper = self.reaper.lock();
         if reaper.is_none() {
             let (state, changed) = (self.state.clone(), self.changed.clone());
@@ -374,12 +374,12 @@ fn longest_ttl(granted_ms: u64) -> u32 {
 
 /// Returns a reason if the session may end before the agent's lease. Such a session must not carry the lock.
 /// (DCS-130)
-fn too_short(asked_ms: u64, granted_ms: u64) -> Option<String> {
-    (granted_ms < asked_ms).then(|| {
+fn too_short(requested_ms: u64, granted_ms: u64) -> Option<String> {
+    (granted_ms < requested_ms).then(|| {
         format!(
             "it ends sessions after {granted_ms} ms (maxSessionTimeout), and a ttl of {} s needs \
-             {asked_ms}: ttl can be {} at most",
-            (asked_ms - SESSION_MARGIN_MS) / 1000,
+             {requested_ms}: ttl can be {} at most",
+            (requested_ms - SESSION_MARGIN_MS) / 1000,
             longest_ttl(granted_ms),
         )
     })
@@ -401,11 +401,11 @@ mod tests {
     fn the_reaper_waits_for_the_ttl_and_no_longer() {
         let mut state = SessionsState::new(Timing { ttl: 20, loop_wait: 1, retry_timeout: 3 });
         assert_eq!(state.reap(Millis(5)), None, "a session without keys may stay");
-        state.keep(Millis(1_000));
+        state.extend_expiry(Millis(1_000));
         assert_eq!(state.reap(Millis(1_500)), Some(19_500));
         assert_eq!(state.reap(Millis(20_999)), Some(1));
         assert_eq!(state.reap(Millis(21_000)), None);
-        assert_eq!(state.kept_until, None);
+        assert_eq!(state.keys_expire_at, None);
     }
 
     /// Proves DCS-140 (the old session stays until its lock's promise ends): the owner of the lock may rely
@@ -414,10 +414,10 @@ mod tests {
     fn a_shorter_ttl_does_not_shorten_a_promise() {
         let timing = Timing { ttl: 30, loop_wait: 10, retry_timeout: 10 };
         let mut state = SessionsState::new(timing);
-        state.keep(Millis(1_000));
+        state.extend_expiry(Millis(1_000));
         state.apply_timing(Timing { ttl: 5, loop_wait: 1, retry_timeout: 2 });
         assert_eq!(state.reap(Millis(10_000)), Some(21_000));
-        state.keep(Millis(10_000));
+        state.extend_expiry(Millis(10_000));
         assert_eq!(state.reap(Millis(10_000)), Some(5_000), "renewed with the new ttl");
     }
 }

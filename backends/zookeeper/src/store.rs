@@ -46,7 +46,7 @@ pub(crate) fn is_deleted(name: &str, value: &str) -> bool {
 }
 
 /// State that the calls and the watch share.
-pub struct Shared {
+pub struct ZooKeeperStore {
     /// `/service/batman`, without a slash at the end.
     pub(crate) root: String,
     pub(crate) me: MemberName,
@@ -59,26 +59,30 @@ pub struct Shared {
     acls: Vec<Acl>,
 }
 
-impl Shared {
+impl ZooKeeperStore {
     pub(crate) fn path(&self, name: &str) -> String {
         format!("{}/{name}", self.root)
     }
 
-    pub(crate) fn access(&self) -> Acls<'_> {
+    pub(crate) fn acl_list(&self) -> Acls<'_> {
         if self.acls.is_empty() { Acls::anyone_all() } else { Acls::new(&self.acls) }
     }
 
     /// Notes that this member wrote something, or may have written.
-    pub(crate) fn wrote(&self) {
-        self.own_writes.wrote(self.writes.fetch_add(1, Ordering::AcqRel) + 1);
+    pub(crate) fn record_write(&self) {
+        self.own_writes.record_write(self.writes.fetch_add(1, Ordering::AcqRel) + 1);
         self.changed.notify_one();
     }
 
     /// Reads every record, node after node, in two rounds. The result is not the state of one moment.
     /// (DCS-137)
-    pub(crate) async fn read_on(&self, session: &Session, agreed: bool) -> Result<Keys, Error> {
+    pub(crate) async fn read_on(
+        &self,
+        session: &Session,
+        linearizable: bool,
+    ) -> Result<Keys, Error> {
         let client = &session.client;
-        let barrier = if agreed { Some(self.barrier(session)?) } else { None };
+        let barrier = if linearizable { Some(self.barrier(session)?) } else { None };
         let fixed: Vec<_> =
             RECORD_NAMES.iter().map(|name| (*name, client.get_data(&self.path(name)))).collect();
         let members = self.path("members");
@@ -121,7 +125,7 @@ impl Shared {
 }
 
 /// One cluster in ZooKeeper, as one member uses it.
-pub type ZooKeeper = KvDcs<Shared>;
+pub type ZooKeeper = KvDcs<ZooKeeperStore>;
 
 /// Creates the backend. This uses neither the network nor a file; the first call does. Refused credentials
 /// are then reported as `Refused`, an unreadable certificate as `NotRetriable`.
@@ -131,11 +135,11 @@ pub fn open(
     me: MemberName,
     timing: Timing,
 ) -> Arc<ZooKeeper> {
-    KvDcs::new(Arc::new(Shared {
+    KvDcs::new(Arc::new(ZooKeeperStore {
         root: scope.prefix().trim_end_matches('/').to_owned(),
         own_writes: OwnWrites::new(&me),
         me,
-        acls: config.access(),
+        acls: config.acl_list(),
         sessions: Sessions::new(config, timing),
         writes: AtomicI64::new(0),
         changed: Notify::new(),
@@ -143,7 +147,7 @@ pub fn open(
 }
 
 #[async_trait]
-impl KvStore for Shared {
+impl KvStore for ZooKeeperStore {
     type Lease = i64;
     const KIND: &'static str = "zookeeper";
 
@@ -160,16 +164,16 @@ impl KvStore for Shared {
     }
 
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {
-        let (before, revision) = (self.own_writes.so_far(), self.own_writes.revision());
+        let (before, revision) = (self.own_writes.write_mark(), self.own_writes.revision());
         let steps = |session: Arc<Session>| async move { self.read_on(&session, true).await };
         let keys = self.call(by, steps).await?;
         let keys = keys.map_err(|error| DcsError::unreachable(self.sessions.store(), 0, error))?;
         // The revisions here count this member's writes, so a read has all that were counted before it.
-        self.own_writes.note_read(before, revision, &keys);
+        self.own_writes.record_read(before, revision, &keys);
         Ok(view_of(&keys))
     }
 
-    async fn watch_once(&self, wake: &WatchNotifier) -> WatchEnd {
-        self.follow(wake).await
+    async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
+        self.run_watch(notifier).await
     }
 }

@@ -20,9 +20,9 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 /// Time limit for connecting to a server. Longer than the client waits.
-const CONNECT_LIMIT: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for closing the connection to a server.
-const CLOSE_LIMIT: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 struct RelayPort {
@@ -74,14 +74,14 @@ impl TlsRelays {
 }
 
 async fn accept(listener: TcpListener, target: RelayPort) {
-    let Ok(SocketAddr::V4(here)) = listener.local_addr() else { return };
+    let Ok(SocketAddr::V4(local_address)) = listener.local_addr() else { return };
     loop {
         match listener.accept().await {
-            Ok((client, SocketAddr::V4(there))) if is_ours(there, here) => {
+            Ok((client, SocketAddr::V4(peer))) if is_ours(peer, local_address) => {
                 tokio::spawn(relay(client, target.clone()));
             }
-            Ok((_, stranger)) => tracing::warn!(
-                "refused a connection of another user, {stranger}, to ZooKeeper {}",
+            Ok((_, other_peer)) => tracing::warn!(
+                "refused a connection of another user, {other_peer}, to ZooKeeper {}",
                 target.server
             ),
             Err(why) => {
@@ -93,7 +93,7 @@ async fn accept(listener: TcpListener, target: RelayPort) {
 }
 
 async fn relay(client: TcpStream, target: RelayPort) {
-    let connecting = timeout(CONNECT_LIMIT, target.connect()).await;
+    let connecting = timeout(CONNECT_TIMEOUT, target.connect()).await;
     let server = match connecting.unwrap_or_else(|_| Err(io::Error::other("no answer"))) {
         Ok(server) => server,
         Err(why) => {
@@ -103,15 +103,15 @@ async fn relay(client: TcpStream, target: RelayPort) {
     };
     let (mut from_us, mut to_us) = client.into_split();
     let (mut from_server, mut to_server) = tokio::io::split(server);
-    let ended = tokio::select! {
-        ended = tokio::io::copy(&mut from_us, &mut to_server) => ended,
-        ended = tokio::io::copy(&mut from_server, &mut to_us) => ended,
+    let result = tokio::select! {
+        result = tokio::io::copy(&mut from_us, &mut to_server) => result,
+        result = tokio::io::copy(&mut from_server, &mut to_us) => result,
     };
-    if let Err(why) = ended {
+    if let Err(why) = result {
         let why = hathi_keyfile::alert(&why).unwrap_or_else(|| why.to_string());
         *target.last_error.lock() = Some(format!("{}: {why}", target.server));
     }
-    let _ = timeout(CLOSE_LIMIT, to_server.shutdown()).await;
+    let _ = timeout(CLOSE_TIMEOUT, to_server.shutdown()).await;
 }
 
 impl RelayPort {
@@ -127,17 +127,17 @@ impl RelayPort {
 }
 
 /// True if this end of a connection on the loopback interface belongs to the user of this process.
-fn is_ours(there: SocketAddrV4, here: SocketAddrV4) -> bool {
+fn is_ours(peer: SocketAddrV4, local_address: SocketAddrV4) -> bool {
     let Ok(table) = std::fs::read_to_string("/proc/thread-self/net/tcp") else { return false };
-    owner(&table, there, here) == Some(rustix::process::geteuid().as_raw())
+    owner(&table, peer, local_address) == Some(rustix::process::geteuid().as_raw())
 }
 
 /// Returns the ID of the user who owns the connection from `local` to `remote`, from the kernel's table.
 fn owner(table: &str, local: SocketAddrV4, remote: SocketAddrV4) -> Option<u32> {
-    let shown = |address: SocketAddrV4| {
+    let to_hex = |address: SocketAddrV4| {
         format!("{:08X}:{:04X}", u32::from_ne_bytes(address.ip().octets()), address.port())
     };
-    let (local, remote) = (shown(local), shown(remote));
+    let (local, remote) = (to_hex(local), to_hex(remote));
     table.lines().find_map(|line| {
         let mut words = line.split_ascii_whitespace().skip(1);
         let is_it = words.next() == Some(&local) && words.next() == Some(&remote);
@@ -152,12 +152,14 @@ mod tests {
     #[tokio::test]
     async fn the_owner_of_a_connection_is_known() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a free port");
-        let SocketAddr::V4(here) = listener.local_addr().expect("bound") else { panic!("IPv4") };
-        let _near = TcpStream::connect(here).await.expect("it listens");
-        let (_far, there) = listener.accept().await.expect("connected");
-        let SocketAddr::V4(there) = there else { panic!("IPv4") };
-        assert!(is_ours(there, here));
-        assert!(!is_ours(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1), here), "nobody's");
+        let SocketAddr::V4(local_address) = listener.local_addr().expect("bound") else {
+            panic!("IPv4")
+        };
+        let _near = TcpStream::connect(local_address).await.expect("it listens");
+        let (_far, peer) = listener.accept().await.expect("connected");
+        let SocketAddr::V4(peer) = peer else { panic!("IPv4") };
+        assert!(is_ours(peer, local_address));
+        assert!(!is_ours(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1), local_address), "nobody's");
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid\n\
             3: 0100007F:1F90 0100007F:0050 01 00000000:00000000 00:00000000 00000000  1234        0 5 1";
         let at = |port| SocketAddrV4::new(Ipv4Addr::LOCALHOST, port);

@@ -9,7 +9,7 @@
 //! in between. So a new watch begins with a read.
 
 use crate::session::Session;
-use crate::store::{Keys, Shared};
+use crate::store::{Keys, ZooKeeperStore};
 use futures::FutureExt;
 use hathi_dcs::kv::watch_cache::differences;
 use hathi_dcs::kv::{WatchEnd, WatchNotifier};
@@ -21,42 +21,46 @@ use tokio::time::timeout;
 use zookeeper_client::{AddWatchMode, EventType, PersistentWatcher};
 
 /// Time limit for one read, or for the start of the watch, milliseconds.
-const STEP_LIMIT_MS: u64 = 3_000;
+const STEP_TIMEOUT_MS: u64 = 3_000;
 
-fn late<E>(_: E) -> String {
+fn timed_out<E>(_: E) -> String {
     "no answer in time".to_owned()
 }
 
-impl Shared {
-    pub(crate) async fn follow(&self, wake: &WatchNotifier) -> WatchEnd {
-        let mut served = false;
-        let why = match self.follow_nodes(wake, &mut served).await {
+impl ZooKeeperStore {
+    pub(crate) async fn run_watch(&self, notifier: &WatchNotifier) -> WatchEnd {
+        let mut was_established = false;
+        let why = match self.follow_nodes(notifier, &mut was_established).await {
             Ok(()) => "the connection is lost".to_owned(),
             Err(why) => why,
         };
-        WatchEnd { served, why }
+        WatchEnd { was_established, why }
     }
 
-    async fn take_in(&self, session: &Session, agreed: bool) -> Result<Keys, String> {
-        let began = self.own_writes.revision();
-        let step = Duration::from_millis(STEP_LIMIT_MS);
-        let read = timeout(step, self.read_on(session, agreed)).await.map_err(late)?;
+    async fn refresh_cache(&self, session: &Session, linearizable: bool) -> Result<Keys, String> {
+        let revision = self.own_writes.revision();
+        let step = Duration::from_millis(STEP_TIMEOUT_MS);
+        let read = timeout(step, self.read_on(session, linearizable)).await.map_err(timed_out)?;
         let keys = read.map_err(|error| error.to_string())?;
-        self.own_writes.copy.replace(began, keys.clone());
+        self.own_writes.copy.replace(revision, keys.clone());
         self.own_writes.copy.mark_usable();
         Ok(keys)
     }
 
     /// Runs the watch until the connection ends.
-    async fn follow_nodes(&self, wake: &WatchNotifier, served: &mut bool) -> Result<(), String> {
-        let by = Deadline::in_ms(STEP_LIMIT_MS);
+    async fn follow_nodes(
+        &self,
+        notifier: &WatchNotifier,
+        was_established: &mut bool,
+    ) -> Result<(), String> {
+        let by = Deadline::in_ms(STEP_TIMEOUT_MS);
         let session = self.sessions.get(by).await.map_err(|error| error.to_string())?;
         let watching = session.client.watch(&self.root, AddWatchMode::PersistentRecursive);
-        let events = timeout(by.left(), watching).await.map_err(late)?;
+        let events = timeout(by.left(), watching).await.map_err(timed_out)?;
         let mut events = events.map_err(|error| error.to_string())?;
-        let mut keys = self.take_in(&session, true).await?;
-        *served = true;
-        wake.send(Change::Everything);
+        let mut keys = self.refresh_cache(&session, true).await?;
+        *was_established = true;
+        notifier.send(Change::Everything);
         // The session is closed if no call renews it. The watch must not keep it open.
         let weak = Arc::downgrade(&session);
         let mut connection = session.connection();
@@ -73,12 +77,12 @@ impl Shared {
                 }
                 () = self.changed.notified() => {}
             }
-            if !drained(&mut events, &connection) {
+            if !drain_events(&mut events, &connection) {
                 return Ok(());
             }
             let Some(session) = weak.upgrade() else { return Ok(()) };
-            let read = self.take_in(&session, false).await?;
-            differences(&keys, &read).into_iter().for_each(|change| wake.send(change));
+            let read = self.refresh_cache(&session, false).await?;
+            differences(&keys, &read).into_iter().for_each(|change| notifier.send(change));
             keys = read;
         }
     }
@@ -86,7 +90,7 @@ impl Shared {
 
 /// Takes the events that have arrived already, because one read covers them all. False: the connection is
 /// lost.
-fn drained(events: &mut PersistentWatcher, connection: &watch::Receiver<()>) -> bool {
+fn drain_events(events: &mut PersistentWatcher, connection: &watch::Receiver<()>) -> bool {
     while connection.has_changed().is_ok()
         && let Some(event) = events.changed().now_or_never()
     {

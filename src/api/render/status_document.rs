@@ -44,7 +44,7 @@ impl PostgresStatus {
     pub fn of(snapshot: &Snapshot, now: Millis) -> Self {
         let observation = &snapshot.postgres;
         let is_stale = is_stale_primary(snapshot, now);
-        let answers = observation.state.answers() && !is_stale;
+        let answers = observation.state.can_report_lsn() && !is_stale;
         let mut pg_status = Self {
             state: Some(observation.state),
             role: if is_stale { Role::Demoted } else { observation.role },
@@ -154,7 +154,7 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
             location: None,
             received_location: Some(received.0),
             replayed_location: Some(replayed.0),
-            replayed_timestamp: Some(replayed_at.map(timestamp::shown)),
+            replayed_timestamp: Some(replayed_at.map(timestamp::format_for_status)),
             paused: Some(paused),
         }),
     };
@@ -166,7 +166,9 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
     });
     StatusDocument {
         state: pg_status.state_text().to_owned(),
-        postmaster_start_time: start_time.filter(|time| !time.is_empty()).map(timestamp::shown),
+        postmaster_start_time: start_time
+            .filter(|time| !time.is_empty())
+            .map(timestamp::format_for_status),
         role: pg_status.role.as_str().to_owned(),
         server_version: details.map(|details| details.server_version),
         xlog,

@@ -76,7 +76,7 @@ struct Notes {
 }
 
 impl Takeover {
-    /// Returns the file, with notes at its beginning. `given` is merged over it. `is_private`: only the user who may know
+    /// Returns the file, with notes at its beginning. `from_environment` is merged over it. `is_private`: only the user who may know
     /// the secrets will read it.
     pub fn text(&self, from_environment: Map<String, Value>, is_private: bool) -> String {
         let mut notes = Notes::default();
@@ -218,7 +218,7 @@ impl Takeover {
         managed.map(|(key, _, rules)| (key, rules)).collect()
     }
 
-    /// Returns the parameters that are set and for which `wanted` is true, as YAML would write them.
+    /// Returns the parameters that are set and for which `is_included` is true, as YAML would write them.
     fn parameters(&self, is_included: fn(&str, &str) -> bool) -> Map<String, Value> {
         let set = self.server.parameters.iter().filter(|(name, value)| {
             let recovery = RECOVERY_PARAMETERS.contains(&name.as_str());

@@ -147,7 +147,7 @@ async fn confirm_restart(
         false => format!(
             "Are you sure you want to schedule restart of members {} at {}?",
             selection::names(members),
-            timestamp::shown(&timestamp::iso(at))
+            timestamp::format_for_status(&timestamp::iso(at))
         ),
     };
     if arguments.force || console.confirm(&question).await? {

@@ -178,7 +178,7 @@ async fn foreign_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
 /// Leaves a stopped PostgreSQL alone, because the operator who stopped it will start it. One
 /// exception: a server that a requested failover stopped is started as a standby. (HA-040)
 async fn not_running(cycle: &mut Cycle<'_>) -> Decision {
-    if cycle.pg.state.went_by_itself() {
+    if cycle.pg.state.implies_crash() {
         cycle.ports.postgres.set_state(State::Stopped);
         cycle.pg.state = State::Stopped;
     }

@@ -69,7 +69,7 @@ pub async fn not_running(cycle: &mut Cycle<'_>) -> Decision {
 }
 
 async fn without_server(cycle: &mut Cycle<'_>) -> Decision {
-    let crashed = cycle.pg.state.went_by_itself();
+    let crashed = cycle.pg.state.implies_crash();
     if crashed && cycle.pg.state != State::Crashed {
         cycle.add_reason("HA-041", "the postmaster is gone");
         cycle.ports.postgres.set_state(State::Crashed);

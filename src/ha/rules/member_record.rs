@@ -36,7 +36,7 @@ pub fn record(
         copy_progress: pg.copy_progress,
         ..MemberData::default()
     };
-    if !(with_positions && pg.state.answers()) {
+    if !(with_positions && pg.state.can_report_lsn()) {
         return data;
     }
     match &pg.server {

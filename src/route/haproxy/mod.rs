@@ -37,7 +37,7 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// The router stood still if it wakes up so much too late, in milliseconds. Then it does not know the cluster.
 const STANDSTILL_MS: u64 = 1_000;
 
-/// Drives all sockets of the settings until `end` becomes true. Nothing has to be undone then, nor after a kill: the
+/// Drives all sockets of the settings until `shutdown` becomes true. Nothing has to be undone then, nor after a kill: the
 /// next health checks correct whatever the router said. (CTL-526)
 pub async fn drive(
     settings: HaproxySettings,

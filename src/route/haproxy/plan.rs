@@ -106,7 +106,7 @@ impl fmt::Display for Command {
     }
 }
 
-/// Returns the commands that bring HAProxy to `now`. `before`: the last status that this process of HAProxy was told.
+/// Returns the commands that bring HAProxy to `cluster`. `before`: the last status that this process of HAProxy was told.
 pub fn commands(
     view: &HaproxyView,
     backends: Backends<'_>,

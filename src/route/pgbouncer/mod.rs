@@ -44,7 +44,7 @@ const QUICK_LOGINS_MS: u64 = 2_000;
 /// all databases.
 const MAX_NAME_BYTES: usize = 61;
 
-/// Drives PgBouncer until `end` becomes true, or the router ends. No client is paused then.
+/// Drives PgBouncer until `shutdown` becomes true, or the router ends. No client is paused then.
 pub async fn drive(
     settings: PgbouncerSettings,
     status: watch::Receiver<Arc<ClusterStatus>>,

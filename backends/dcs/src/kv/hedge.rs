@@ -33,8 +33,8 @@ where
     loop {
         tokio::select! {
             biased;
-            ended = running.next() => match ended {
-                Some((number, Some(settled))) => return Some((number, settled)),
+            finished = running.next() => match finished {
+                Some((number, Some(result))) => return Some((number, result)),
                 Some((_, None)) if !running.is_empty() => continue,
                 Some((_, None)) | None if started == MAX_ATTEMPTS => return None,
                 Some((_, None)) | None => {}

@@ -14,13 +14,13 @@ use std::sync::{Arc, OnceLock};
 /// One cluster in a flat store, as seen by one member.
 pub struct KvDcs<S: KvStore> {
     store: Arc<S>,
-    wakes: OnceLock<Arc<WatchTask>>,
+    watch_task: OnceLock<Arc<WatchTask>>,
 }
 
 impl<S: KvStore> KvDcs<S> {
     /// Makes a [`Dcs`] of this store. The watch begins when it is first needed.
     pub fn new(store: Arc<S>) -> Arc<Self> {
-        Arc::new(Self { store, wakes: OnceLock::new() })
+        Arc::new(Self { store, watch_task: OnceLock::new() })
     }
 
     /// The store behind this handle.
@@ -29,28 +29,28 @@ impl<S: KvStore> KvDcs<S> {
     }
 
     /// The watch, started at the first use. It ends with this handle and its streams.
-    fn wakes(&self) -> Arc<WatchTask> {
-        self.wakes.get_or_init(|| WatchTask::start(self.store.clone())).clone()
+    fn watch_task(&self) -> Arc<WatchTask> {
+        self.watch_task.get_or_init(|| WatchTask::start(self.store.clone())).clone()
     }
 
     /// Notes a refusal: the copy may be outdated. (DCS-091)
-    fn note_refusal<T>(&self, answer: Result<T, DcsError>) -> Result<T, DcsError> {
-        if let Err(DcsError::Conflict { .. } | DcsError::NotOwner { .. }) = &answer {
+    fn record_refusal<T>(&self, result: Result<T, DcsError>) -> Result<T, DcsError> {
+        if let Err(DcsError::Conflict { .. } | DcsError::NotOwner { .. }) = &result {
             self.store.own_writes().require_fresh_read();
         }
-        answer
+        result
     }
 
     /// Reads the DCS after it refused something. If the watch shows something else and receives
     /// nothing more, the watch is started again.
-    async fn read_in_doubt(&self, by: Deadline) -> Result<ClusterView, DcsError> {
+    async fn read_after_refusal(&self, by: Deadline) -> Result<ClusterView, DcsError> {
         // Before the read: a refusal that arrives meanwhile is a new doubt.
         self.store.own_writes().begin_fresh_read();
         let read = self.store.read(by).await;
         let view = read.inspect_err(|_| self.store.own_writes().require_fresh_read())?;
-        let (store, wanted) = (self.store.clone(), view.clone());
+        let (store, expected) = (self.store.clone(), view.clone());
         tokio::spawn(async move {
-            if !store.own_writes().copy.shows_or_moves(&wanted).await {
+            if !store.own_writes().copy.matches_or_changes(&expected).await {
                 store.own_writes().restart_watch();
             }
         });
@@ -60,7 +60,7 @@ impl<S: KvStore> KvDcs<S> {
     /// Writes the value without a condition, or not at all if the key already has it. (DCS-010,
     /// DCS-011)
     async fn set_if_new(&self, name: &str, value: String, by: Deadline) -> Result<(), DcsError> {
-        if self.store.own_writes().known(name).is_some_and(|entry| entry.value == value) {
+        if self.store.own_writes().cached_entry(name).is_some_and(|entry| entry.value == value) {
             return Ok(());
         }
         self.store.set(name, value, Expect::Anything, by).await.map(drop)
@@ -89,14 +89,14 @@ impl<S: KvStore> Dcs for KvDcs<S> {
         match freshness {
             Freshness::Latest => {}
             Freshness::Watched => {
-                self.wakes();
+                self.watch_task();
                 let own_writes = self.store.own_writes();
                 if own_writes.needs_fresh_read() {
-                    return self.read_in_doubt(by).await;
+                    return self.read_after_refusal(by).await;
                 }
-                let own = own_writes.revision();
-                if own != UNKNOWN_REVISION
-                    && let Some(view) = own_writes.copy.view(own, by).await
+                let own_revision = own_writes.revision();
+                if own_revision != UNKNOWN_REVISION
+                    && let Some(view) = own_writes.copy.view(own_revision, by).await
                 {
                     return Ok(view);
                 }
@@ -106,7 +106,7 @@ impl<S: KvStore> Dcs for KvDcs<S> {
     }
 
     async fn acquire_leader(&self, by: Deadline) -> Result<(), DcsError> {
-        self.note_refusal(self.store.acquire(by).await)
+        self.record_refusal(self.store.acquire(by).await)
     }
 
     async fn take_leader(&self, by: Deadline) -> Result<(), DcsError> {
@@ -118,7 +118,7 @@ impl<S: KvStore> Dcs for KvDcs<S> {
     }
 
     async fn release_leader(&self, status: Option<&Status>, by: Deadline) -> Result<(), DcsError> {
-        self.note_refusal(self.store.release(status, by).await)
+        self.record_refusal(self.store.release(status, by).await)
     }
 
     async fn write_member(&self, data: &MemberData, by: Deadline) -> Result<(), DcsError> {
@@ -140,9 +140,9 @@ impl<S: KvStore> Dcs for KvDcs<S> {
         by: Deadline,
     ) -> Result<(), DcsError> {
         if value.is_empty() && expect == Expect::Absent {
-            return self.note_refusal(self.store.begin_bootstrap(by).await);
+            return self.record_refusal(self.store.begin_bootstrap(by).await);
         }
-        self.note_refusal(self.store.set("initialize", value.to_owned(), expect, by).await)
+        self.record_refusal(self.store.set("initialize", value.to_owned(), expect, by).await)
             .map(drop)
     }
 
@@ -156,7 +156,7 @@ impl<S: KvStore> Dcs for KvDcs<S> {
         expect: Expect,
         by: Deadline,
     ) -> Result<Version, DcsError> {
-        self.note_refusal(self.store.set("config", json::compact(config), expect, by).await)
+        self.record_refusal(self.store.set("config", json::compact(config), expect, by).await)
     }
 
     async fn write_failover(
@@ -165,7 +165,7 @@ impl<S: KvStore> Dcs for KvDcs<S> {
         expect: Expect,
         by: Deadline,
     ) -> Result<Version, DcsError> {
-        self.note_refusal(self.store.set("failover", failover.to_wire(), expect, by).await)
+        self.record_refusal(self.store.set("failover", failover.to_wire(), expect, by).await)
     }
 
     async fn write_sync(
@@ -174,11 +174,11 @@ impl<S: KvStore> Dcs for KvDcs<S> {
         expect: Expect,
         by: Deadline,
     ) -> Result<Version, DcsError> {
-        self.note_refusal(self.store.set("sync", sync.to_wire(), expect, by).await)
+        self.record_refusal(self.store.set("sync", sync.to_wire(), expect, by).await)
     }
 
     async fn delete_sync(&self, expect: Expect, by: Deadline) -> Result<(), DcsError> {
-        self.note_refusal(self.store.delete("sync", expect, by).await)
+        self.record_refusal(self.store.delete("sync", expect, by).await)
     }
 
     async fn write_history(&self, history: &History, by: Deadline) -> Result<(), DcsError> {
@@ -190,6 +190,6 @@ impl<S: KvStore> Dcs for KvDcs<S> {
     }
 
     fn watch(&self) -> BoxStream<'static, Change> {
-        WatchTask::stream(self.wakes())
+        WatchTask::stream(self.watch_task())
     }
 }

@@ -8,20 +8,20 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
 
-/// For [`OwnWrites::wrote`]: a write of this member that has no revision. The remembered state does not count
+/// For [`OwnWrites::record_write`]: a write of this member that has no revision. The remembered state does not count
 /// until the DCS was read again.
 pub const UNKNOWN_REVISION: i64 = i64::MAX;
 
 /// This member's writes up to one moment. A reader takes it before its read, because a write that is
 /// acknowledged while the read is under way need not be in the read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct WritesSoFar {
+pub struct WriteMark {
     /// The highest revision of these writes, or [`UNKNOWN_REVISION`].
     revision: i64,
     count: u64,
 }
 
-impl WritesSoFar {
+impl WriteMark {
     /// True if a later read at `revision` lacks one of these writes. The DCS was then restored to an
     /// older state, or the server lags; a watch then notes an [`UNKNOWN_REVISION`].
     pub fn are_missing_at(self, revision: i64) -> bool {
@@ -34,10 +34,10 @@ pub struct OwnWrites<L> {
     /// The cluster as the watch shows it.
     pub copy: WatchCache<L>,
     /// This member's writes. A copy without the last one is too old.
-    writes: Mutex<WritesSoFar>,
+    writes: Mutex<WriteMark>,
     /// This member's records as last written or read, for the time without a living copy.
-    written: Mutex<HashMap<String, KeyValue<L>>>,
-    mine: [String; 3],
+    own_records: Mutex<HashMap<String, KeyValue<L>>>,
+    own_keys: [String; 3],
     /// The DCS refused a request, so the copy may be outdated. (DCS-091)
     needs_fresh_read: AtomicBool,
     /// Tells the watch to start again.
@@ -47,12 +47,12 @@ pub struct OwnWrites<L> {
 impl<L: Clone> OwnWrites<L> {
     /// Remembers nothing yet.
     pub fn new(me: &MemberName) -> Self {
-        let mine = ["status".to_owned(), "failsafe".to_owned(), format!("members/{me}")];
+        let own_keys = ["status".to_owned(), "failsafe".to_owned(), format!("members/{me}")];
         Self {
             copy: WatchCache::default(),
             writes: Mutex::default(),
-            written: Mutex::new(HashMap::new()),
-            mine,
+            own_records: Mutex::new(HashMap::new()),
+            own_keys,
             needs_fresh_read: AtomicBool::new(false),
             watch_restart: Notify::new(),
         }
@@ -82,7 +82,7 @@ impl<L: Clone> OwnWrites<L> {
         self.watch_restart.notified().await;
     }
 
-    fn writes(&self) -> MutexGuard<'_, WritesSoFar> {
+    fn writes(&self) -> MutexGuard<'_, WriteMark> {
         self.writes.lock()
     }
 
@@ -92,12 +92,12 @@ impl<L: Clone> OwnWrites<L> {
     }
 
     /// The writes that a read has to contain if it begins now.
-    pub fn so_far(&self) -> WritesSoFar {
+    pub fn write_mark(&self) -> WriteMark {
         *self.writes()
     }
 
     /// Notes the revision of a write of this member, or [`UNKNOWN_REVISION`].
-    pub fn wrote(&self, revision: i64) {
+    pub fn record_write(&self, revision: i64) {
         let mut writes = self.writes();
         writes.revision = writes.revision.max(revision);
         writes.count = writes.count.wrapping_add(1);
@@ -105,7 +105,7 @@ impl<L: Clone> OwnWrites<L> {
 
     /// Replaces an [`UNKNOWN_REVISION`] by that of a read that began after the writes `before`, unless
     /// this member wrote meanwhile.
-    pub fn settle_revision(&self, before: WritesSoFar, revision: i64) {
+    pub fn resolve_unknown_revision(&self, before: WriteMark, revision: i64) {
         let mut writes = self.writes();
         if *writes == before && before.revision == UNKNOWN_REVISION {
             writes.revision = revision;
@@ -114,58 +114,58 @@ impl<L: Clone> OwnWrites<L> {
 
     /// Notes a read of all keys at `revision` that began after the writes `before`. Only a read that
     /// contains every write of this member replaces the remembered records.
-    pub fn note_read(
+    pub fn record_read(
         &self,
-        before: WritesSoFar,
+        before: WriteMark,
         revision: i64,
         keys: &BTreeMap<String, KeyValue<L>>,
     ) {
-        self.settle_revision(before, revision);
+        self.resolve_unknown_revision(before, revision);
         // Holds the mutex, so that no write is noted between the comparison and the replacement.
         let writes = self.writes();
         if before.are_missing_at(revision) {
             self.forget_all();
         } else if writes.count == before.count {
-            self.adopt(keys);
+            self.replace_own_records(keys);
         }
     }
 
-    fn written(&self) -> MutexGuard<'_, HashMap<String, KeyValue<L>>> {
-        self.written.lock()
+    fn own_records(&self) -> MutexGuard<'_, HashMap<String, KeyValue<L>>> {
+        self.own_records.lock()
     }
 
     /// Takes this member's records from a read of all keys.
-    fn adopt(&self, keys: &BTreeMap<String, KeyValue<L>>) {
-        let mut written = self.written();
-        for name in &self.mine {
+    fn replace_own_records(&self, keys: &BTreeMap<String, KeyValue<L>>) {
+        let mut own_records = self.own_records();
+        for name in &self.own_keys {
             match keys.get(name) {
-                Some(entry) => written.insert(name.clone(), entry.clone()),
-                None => written.remove(name),
+                Some(entry) => own_records.insert(name.clone(), entry.clone()),
+                None => own_records.remove(name),
             };
         }
     }
 
     /// Notes the record that was written under this key.
     pub fn remember(&self, name: &str, entry: KeyValue<L>) {
-        self.written().insert(name.to_owned(), entry);
+        self.own_records().insert(name.to_owned(), entry);
     }
 
     /// Forgets the record under this key. To be called before a write: until the answer arrives,
     /// the value in the DCS is unknown.
     pub fn forget(&self, name: &str) {
-        self.written().remove(name);
+        self.own_records().remove(name);
     }
 
     /// Forgets all records of this member.
     pub fn forget_all(&self) {
-        self.written().clear();
+        self.own_records().clear();
     }
 
     /// The value of a key as far as it is known without a request.
-    pub fn known(&self, name: &str) -> Option<KeyValue<L>> {
+    pub fn cached_entry(&self, name: &str) -> Option<KeyValue<L>> {
         match self.copy.entry(name, self.revision()) {
             Some(entry) => entry,
-            None => self.written().get(name).cloned(),
+            None => self.own_records().get(name).cloned(),
         }
     }
 }
@@ -181,13 +181,13 @@ mod tests {
     #[test]
     fn a_write_without_revision_is_read_again_once() {
         let own_writes = OwnWrites::<i64>::new(&"a".into());
-        own_writes.wrote(5);
-        own_writes.wrote(UNKNOWN_REVISION);
-        own_writes.wrote(7);
+        own_writes.record_write(5);
+        own_writes.record_write(UNKNOWN_REVISION);
+        own_writes.record_write(7);
         assert_eq!(own_writes.revision(), UNKNOWN_REVISION);
-        own_writes.note_read(own_writes.so_far(), 9, &status("read"));
+        own_writes.record_read(own_writes.write_mark(), 9, &status("read"));
         assert_eq!(own_writes.revision(), 9);
-        assert_eq!(own_writes.known("status"), status("read").remove("status"));
+        assert_eq!(own_writes.cached_entry("status"), status("read").remove("status"));
     }
 
     #[test]
@@ -199,25 +199,25 @@ mod tests {
             (UNKNOWN_REVISION, UNKNOWN_REVISION),
         ] {
             let own_writes = OwnWrites::<i64>::new(&"a".into());
-            own_writes.wrote(first);
-            let before = own_writes.so_far();
-            own_writes.wrote(second);
+            own_writes.record_write(first);
+            let before = own_writes.write_mark();
+            own_writes.record_write(second);
             assert!(!before.are_missing_at(8), "{first}, {second}: no restore");
-            own_writes.note_read(before, 8, &status("old"));
+            own_writes.record_read(before, 8, &status("old"));
             assert_eq!(own_writes.revision(), first.max(second));
-            assert_eq!(own_writes.known("status"), None, "{first}, {second}");
+            assert_eq!(own_writes.cached_entry("status"), None, "{first}, {second}");
         }
     }
 
     #[test]
     fn a_restored_dcs_leaves_no_remembered_record() {
         let own_writes = OwnWrites::<i64>::new(&"a".into());
-        own_writes.note_read(own_writes.so_far(), 50, &status("lost"));
-        own_writes.wrote(50);
-        let before = own_writes.so_far();
+        own_writes.record_read(own_writes.write_mark(), 50, &status("lost"));
+        own_writes.record_write(50);
+        let before = own_writes.write_mark();
         assert!(before.are_missing_at(8));
-        own_writes.note_read(before, 8, &status("restored"));
-        assert_eq!(own_writes.known("status"), None);
+        own_writes.record_read(before, 8, &status("restored"));
+        assert_eq!(own_writes.cached_entry("status"), None);
     }
 
     #[test]
@@ -226,11 +226,15 @@ mod tests {
         let entry = |value: &str| KeyValue { value: value.into(), version: 1, lease: 0 };
         own_writes.remember("status", entry("old"));
         own_writes.remember("members/a", entry("gone"));
-        own_writes
-            .adopt(&[("status".to_owned(), entry("new")), ("sync".to_owned(), entry("x"))].into());
-        assert_eq!(own_writes.known("status"), Some(entry("new")));
-        assert_eq!((own_writes.known("members/a"), own_writes.known("sync")), (None, None));
+        own_writes.replace_own_records(
+            &[("status".to_owned(), entry("new")), ("sync".to_owned(), entry("x"))].into(),
+        );
+        assert_eq!(own_writes.cached_entry("status"), Some(entry("new")));
+        assert_eq!(
+            (own_writes.cached_entry("members/a"), own_writes.cached_entry("sync")),
+            (None, None)
+        );
         own_writes.forget("status");
-        assert_eq!(own_writes.known("status"), None);
+        assert_eq!(own_writes.cached_entry("status"), None);
     }
 }

@@ -19,11 +19,11 @@ impl Default for RetryBackoff {
 
 impl RetryBackoff {
     /// The next delay. `None` if it would end after the deadline, so that the caller can fail at
-    /// once. `asked_for` is the delay that the server itself asked for; it replaces this one.
-    pub fn next(&mut self, by: Deadline, asked_for: Option<Duration>) -> Option<Duration> {
+    /// once. `retry_after` is the delay that the server itself asked for; it replaces this one.
+    pub fn next(&mut self, by: Deadline, retry_after: Option<Duration>) -> Option<Duration> {
         let pause = self.0;
         self.0 = (pause * 2).min(LONGEST_PAUSE);
-        let wait = asked_for.unwrap_or_else(|| pause + jitter(pause));
+        let wait = retry_after.unwrap_or_else(|| pause + jitter(pause));
         (wait < by.left()).then_some(wait)
     }
 }
@@ -42,15 +42,15 @@ mod tests {
     /// Proves DCS-070.
     #[test]
     fn pauses_double_and_end_before_the_deadline() {
-        let mut pauses = RetryBackoff::default();
+        let mut backoff = RetryBackoff::default();
         let by = Deadline::in_ms(60_000);
         for base in [100, 200, 400, 800, 1_000, 1_000] {
-            let wait = pauses.next(by, None).expect("far from the deadline").as_millis();
+            let wait = backoff.next(by, None).expect("far from the deadline").as_millis();
             assert!((base..base * 9 / 5).contains(&wait), "{wait} ms, not {base} and its jitter");
         }
         let wanted = Some(Duration::from_secs(7));
-        assert_eq!(pauses.next(by, wanted), wanted, "the server's own wish");
-        assert_eq!(pauses.next(Deadline::in_ms(900), None), None, "a second is too long");
-        assert_eq!(pauses.next(Deadline::in_ms(6_000), wanted), None);
+        assert_eq!(backoff.next(by, wanted), wanted, "the server's own wish");
+        assert_eq!(backoff.next(Deadline::in_ms(900), None), None, "a second is too long");
+        assert_eq!(backoff.next(Deadline::in_ms(6_000), wanted), None);
     }
 }

@@ -41,8 +41,8 @@ const OWN_WRITE_LIMIT: Duration = Duration::from_millis(300);
 
 impl<L> Default for WatchCache<L> {
     fn default() -> Self {
-        let nothing = Inner { alive: false, revision: 0, keys: BTreeMap::new() };
-        Self { inner: Mutex::new(nothing), changes: watch::Sender::new(()) }
+        let empty = Inner { alive: false, revision: 0, keys: BTreeMap::new() };
+        Self { inner: Mutex::new(empty), changes: watch::Sender::new(()) }
     }
 }
 
@@ -85,15 +85,15 @@ impl<L: Clone> WatchCache<L> {
         self.changes.send_modify(|()| {});
     }
 
-    /// The entry of a key, if the copy is usable and has revision `own`. The inner `None` is an
+    /// The entry of a key, if the copy is usable and has revision `own_revision`. The inner `None` is an
     /// absent key.
-    pub fn entry(&self, key: &str, own: i64) -> Option<Option<KeyValue<L>>> {
+    pub fn entry(&self, key: &str, own_revision: i64) -> Option<Option<KeyValue<L>>> {
         let inner = self.inner();
-        (inner.alive && inner.revision >= own).then(|| inner.keys.get(key).cloned())
+        (inner.alive && inner.revision >= own_revision).then(|| inner.keys.get(key).cloned())
     }
 
-    /// The view, if the copy is usable and has revision `own`, or receives it within 300 ms.
-    pub async fn view(&self, own: i64, by: Deadline) -> Option<ClusterView> {
+    /// The view, if the copy is usable and has revision `own_revision`, or receives it within 300 ms.
+    pub async fn view(&self, own_revision: i64, by: Deadline) -> Option<ClusterView> {
         let mut changes = self.changes.subscribe();
         let wait = async {
             loop {
@@ -102,7 +102,7 @@ impl<L: Clone> WatchCache<L> {
                     if !inner.alive {
                         return None;
                     }
-                    if inner.revision >= own {
+                    if inner.revision >= own_revision {
                         return Some(view_of(&inner.keys));
                     }
                 }
@@ -114,11 +114,11 @@ impl<L: Clone> WatchCache<L> {
 
     /// True if the copy equals this view, or changes within 300 ms. If it does neither, its watch
     /// does not deliver any more. An unusable copy shows nothing, so it counts as true.
-    pub(in crate::kv) async fn shows_or_moves(&self, wanted: &ClusterView) -> bool {
+    pub(in crate::kv) async fn matches_or_changes(&self, expected: &ClusterView) -> bool {
         let mut changes = self.changes.subscribe();
         {
             let inner = self.inner();
-            if !inner.alive || view_of(&inner.keys) == *wanted {
+            if !inner.alive || view_of(&inner.keys) == *expected {
                 return true;
             }
         }
@@ -192,16 +192,16 @@ mod tests {
         let view = |entry| view_of(&[("leader".to_owned(), entry)].into());
         let (old, new) = (view(entry("a", 5)), view(entry("b", 6)));
         copy.replace(5, [("leader".to_owned(), entry("a", 5))].into());
-        assert!(copy.shows_or_moves(&new).await, "not alive: it is not believed anyway");
+        assert!(copy.matches_or_changes(&new).await, "not alive: it is not believed anyway");
         copy.mark_usable();
-        assert!(copy.shows_or_moves(&old).await);
-        assert!(!copy.shows_or_moves(&new).await, "it stands still");
+        assert!(copy.matches_or_changes(&old).await);
+        assert!(!copy.matches_or_changes(&new).await, "it stands still");
         let late = async {
             copy.apply("leader", Some(entry("b", 6)));
             copy.mark_applied(6);
         };
-        let (moves, ()) = tokio::join!(copy.shows_or_moves(&new), late);
-        assert!(moves && copy.shows_or_moves(&new).await);
+        let (moves, ()) = tokio::join!(copy.matches_or_changes(&new), late);
+        assert!(moves && copy.matches_or_changes(&new).await);
     }
 
     #[test]

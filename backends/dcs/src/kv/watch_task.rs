@@ -29,7 +29,7 @@ impl WatchNotifier {
 /// The end of a watch.
 pub struct WatchEnd {
     /// True if the watch had been established and the copy was usable.
-    pub served: bool,
+    pub was_established: bool,
     /// The reason, for the log.
     pub why: String,
 }
@@ -67,17 +67,17 @@ impl WatchTask {
     }
 }
 
-async fn run<S: KvStore>(store: Arc<S>, wake: WatchNotifier) {
+async fn run<S: KvStore>(store: Arc<S>, notifier: WatchNotifier) {
     let mut pause = SHORTEST_PAUSE;
     loop {
-        let WatchEnd { served, why } = tokio::select! {
-            ended = store.watch_once(&wake) => ended,
+        let WatchEnd { was_established, why } = tokio::select! {
+            finished = store.watch_once(&notifier) => finished,
             () = store.own_writes().watch_restart_requested() => {
-                WatchEnd { served: true, why: "it may have missed a change".to_owned() }
+                WatchEnd { was_established: true, why: "it may have missed a change".to_owned() }
             }
         };
         store.own_writes().copy.mark_unusable();
-        if served {
+        if was_established {
             pause = SHORTEST_PAUSE;
             tracing::info!(%why, "the watch on {} ended", S::KIND);
         } else {

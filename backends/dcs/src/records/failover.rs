@@ -30,7 +30,7 @@ impl Failover {
                 Self {
                     leader: field("leader").and_then(name_of),
                     candidate: field("member").or(field("candidate")).and_then(name_of),
-                    scheduled_at: map.get("scheduled_at").and_then(schedule),
+                    scheduled_at: map.get("scheduled_at").and_then(parse_scheduled_at),
                 }
             }
             Ok(_) => Self::default(),
@@ -68,7 +68,7 @@ impl Failover {
 
 /// Reads an unreadable time as one long past, which is removed as stale: it must not mean "now".
 /// (HA-070, HA-074)
-fn schedule(value: &Value) -> Option<DateTime<FixedOffset>> {
+fn parse_scheduled_at(value: &Value) -> Option<DateTime<FixedOffset>> {
     match value {
         Value::Null => None,
         Value::String(text) if text.is_empty() => None,

@@ -33,8 +33,8 @@ macro_rules! wire_names {
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
                 let text = String::deserialize(deserializer)?;
-                let known = Self::ALL.iter().copied().find(|known| known.as_str() == text);
-                known.ok_or_else(|| {
+                let value = Self::ALL.iter().copied().find(|value| value.as_str() == text);
+                value.ok_or_else(|| {
                     serde::de::Error::custom(format!("no {} {text:?}", stringify!($name)))
                 })
             }
@@ -103,7 +103,7 @@ impl State {
     }
 
     /// True if a server in this state can report its WAL position.
-    pub fn answers(self) -> bool {
+    pub fn can_report_lsn(self) -> bool {
         match self {
             Self::Running | Self::Restarting | Self::Starting => true,
             Self::Initdb
@@ -123,7 +123,7 @@ impl State {
 
     /// True if a server that was last seen in this state, and does not run any more, was not
     /// stopped by an operator or by the agent.
-    pub fn went_by_itself(self) -> bool {
+    pub fn implies_crash(self) -> bool {
         match self {
             Self::Running | Self::Starting | Self::Crashed => true,
             Self::Initdb

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Time limit for DNS, after which a call uses the servers that are known already.
-const DNS_LIMIT: Duration = Duration::from_secs(2);
+const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Least time for asking DNS. With less time left, DNS is not asked.
 const MIN_DNS_TIME: Duration = Duration::from_millis(50);
 
@@ -21,12 +21,12 @@ impl Endpoints {
     ///
     /// # Errors
     /// One line with the reason why DNS named no server. Servers that were known before stay known.
-    pub async fn begin(&self, by: Deadline) -> Result<(), String> {
+    pub async fn resolve_servers_if_due(&self, by: Deadline) -> Result<(), String> {
         let Some(domain) = self.config.srv.as_deref() else { return Ok(()) };
-        let Some(known) = self.in_doubt() else { return Ok(()) };
+        let Some(known) = self.server_count_if_dns_is_due() else { return Ok(()) };
         let left = by.left();
         let share = match (known, self.config.endpoints.is_empty()) {
-            (1.., _) => (left / 3).min(DNS_LIMIT),
+            (1.., _) => (left / 3).min(DNS_TIMEOUT),
             (0, false) => left / 2,
             (0, true) => left,
         };
@@ -34,28 +34,28 @@ impl Endpoints {
             return if known == 0 { Err(self.last_dns_error("no time to ask")) } else { Ok(()) };
         }
         let share = Deadline::in_ms(u64::try_from(share.as_millis()).unwrap_or(u64::MAX));
-        let Ok(_alone) = timeout(share.left(), self.asking.lock()).await else {
+        let Ok(_dns_lock) = timeout(share.left(), self.dns_lock.lock()).await else {
             return Err(self.last_dns_error("no answer yet"));
         };
-        if self.in_doubt().is_none() {
+        if self.server_count_if_dns_is_due().is_none() {
             // Another call has found the servers meanwhile.
             return Ok(());
         }
-        let found = srv::find(&self.config, domain, share).await;
+        let resolved = srv::find(&self.config, domain, share).await;
         // Whatever the result: DNS is asked again only after as many servers were given up again.
         {
             let mut state = self.state();
-            state.given_up = 0;
-            state.dns_error = found.as_ref().err().cloned();
+            state.failures_in_a_row = 0;
+            state.dns_error = resolved.as_ref().err().cloned();
         }
-        match found {
+        match resolved {
             Ok(urls) => {
-                self.adopt(urls);
+                self.adopt_dns_servers(urls);
                 Ok(())
             }
             Err(why) if known == 0 && !self.config.endpoints.is_empty() => {
                 tracing::warn!("{why}; the configured hosts are asked");
-                self.begin_with(self.config.urls(), self.spread);
+                self.reset_list(self.config.urls(), self.spread);
                 Ok(())
             }
             Err(why) => {
@@ -72,7 +72,7 @@ impl Endpoints {
     }
 
     /// Returns to the configured list after no server answered. With `srv`, DNS replaces this.
-    pub fn back_to_configured(&self) {
+    pub fn reset_to_configured(&self) {
         if self.config.srv.is_none() {
             self.replace_list(self.config.urls());
         }
@@ -81,42 +81,43 @@ impl Endpoints {
     /// Returns the number of known servers if DNS must be asked: as many servers were given up without an
     /// answer as the list began with. The other URLs in the list are mostly the same servers under their own
     /// names.
-    fn in_doubt(&self) -> Option<usize> {
+    fn server_count_if_dns_is_due(&self) -> Option<usize> {
         let state = self.state();
-        (state.given_up >= state.base.len()).then_some(state.list.len())
+        (state.failures_in_a_row >= state.base.len()).then_some(state.list.len())
     }
 
     /// Begins with the servers that DNS named, in the order of DNS. If DNS names the same servers as before,
     /// the current list stays, and the next endpoints in it are tried.
-    fn adopt(&self, urls: Vec<String>) {
+    fn adopt_dns_servers(&self, urls: Vec<String>) {
         let (before, after) = (self.state().base.clone(), &urls);
         let same = before.len() == after.len() && after.iter().all(|url| before.contains(url));
         if !same {
             tracing::info!("etcd's servers, as DNS names them: {}", urls.join(", "));
-            self.begin_with(urls, 0);
+            self.reset_list(urls, 0);
         }
     }
 
-    fn begin_with(&self, urls: Vec<String>, first: usize) {
+    fn reset_list(&self, urls: Vec<String>, first: usize) {
         let mut state = self.state();
-        let list = state.listed(urls.clone());
+        let list = state.endpoints_for(urls.clone());
         let first = first.checked_rem(list.len()).unwrap_or(0);
-        let now = state.list.get(state.current);
-        let moves = !matches!((now, list.get(first)), (Some(a), Some(b)) if Arc::ptr_eq(a, b));
+        let current = state.list.get(state.current);
+        let is_switch =
+            !matches!((current, list.get(first)), (Some(a), Some(b)) if Arc::ptr_eq(a, b));
         state.base = urls;
         state.list = list;
         state.current = first;
         state.discovered = None;
         drop(state);
-        if moves {
-            self.moved.send_modify(|count| *count += 1);
+        if is_switch {
+            self.server_switched.send_modify(|count| *count += 1);
         }
     }
 }
 
 impl crate::endpoints::EndpointsState {
     /// The endpoints of these URLs. Known endpoints keep their connections.
-    pub(super) fn listed(&self, urls: Vec<String>) -> Vec<Arc<Endpoint>> {
+    pub(super) fn endpoints_for(&self, urls: Vec<String>) -> Vec<Arc<Endpoint>> {
         let each = urls.into_iter().map(|url| {
             let known = self.list.iter().find(|endpoint| endpoint.url == url).cloned();
             known.unwrap_or_else(|| Endpoint::new(url))

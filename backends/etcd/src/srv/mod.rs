@@ -31,53 +31,53 @@ pub(crate) async fn find(
     by: Deadline,
 ) -> Result<Vec<String>, String> {
     let suffix = config.srv_suffix.as_deref().filter(|suffix| !suffix.is_empty());
-    let nothing = |why: String| format!("DNS names no etcd below {domain}: {why}");
+    let no_servers = |why: String| format!("DNS names no etcd below {domain}: {why}");
     // The rest of the time is for the members' own ports.
-    let servers = NameServers::new(&config.name_servers, by.left() * 2 / 3).map_err(nothing)?;
+    let servers = NameServers::new(&config.name_servers, by.left() * 2 / 3).map_err(no_servers)?;
     let mut answers: FuturesOrdered<_> = SERVICES
         .iter()
         .map(|service| {
             let label = service.labelled(suffix);
-            let asked = servers.ask(format!("{label}._tcp.{domain}"));
-            async move { (service, label, asked.await) }
+            let query = servers.query(format!("{label}._tcp.{domain}"));
+            async move { (service, label, query.await) }
         })
         .collect();
-    let mut tried = DnsAttempts::default();
+    let mut attempts = DnsAttempts::default();
     while let Some((service, label, answer)) = answers.next().await {
         let records = match answer {
             Ok(records) => records,
             Err(refusals) => {
-                tried.refused(&label, refusals);
+                attempts.refused(&label, refusals);
                 continue;
             }
         };
         let mut records = names::in_order(records, names::random);
         records.truncate(MAX_SERVERS);
-        let places =
-            records.iter().map(|record| format!("{}://{}", service.scheme(), record.place()));
-        let places: Vec<String> = places.collect();
-        if places.is_empty() {
-            tried.others.push(format!("{label} names no host"));
+        let base_urls =
+            records.iter().map(|record| format!("{}://{}", service.scheme(), record.authority()));
+        let base_urls: Vec<String> = base_urls.collect();
+        if base_urls.is_empty() {
+            attempts.others.push(format!("{label} names no host"));
         } else if !service.peers {
-            return Ok(once_each(places));
+            return Ok(deduplicate(base_urls));
         } else {
-            match peers::client_urls(config, &places, by).await {
-                Ok(urls) => return Ok(once_each(urls)),
-                Err(why) => tried.others.push(format!("{label} leads to {why}")),
+            match peers::client_urls(config, &base_urls, by).await {
+                Ok(urls) => return Ok(deduplicate(urls)),
+                Err(why) => attempts.others.push(format!("{label} leads to {why}")),
             }
         }
     }
-    Err(nothing(tried.line()))
+    Err(no_servers(attempts.line()))
 }
 
-fn once_each(urls: Vec<String>) -> Vec<String> {
-    let mut each: Vec<String> = Vec::with_capacity(urls.len());
+fn deduplicate(urls: Vec<String>) -> Vec<String> {
+    let mut unique: Vec<String> = Vec::with_capacity(urls.len());
     for url in urls {
-        if !each.contains(&url) && each.len() < MAX_SERVERS {
-            each.push(url);
+        if !unique.contains(&url) && unique.len() < MAX_SERVERS {
+            unique.push(url);
         }
     }
-    each
+    unique
 }
 
 /// The errors so far, with the names they apply to. Mostly all six names get the same error.
@@ -111,24 +111,25 @@ mod tests {
 
     #[test]
     fn failed_lookups_are_one_line() {
-        let mut tried = DnsAttempts::default();
+        let mut attempts = DnsAttempts::default();
         let refusal = |server: &str, answer: &str| DnsRefusal {
             server: server.into(),
             answer: answer.into(),
         };
-        tried.refused("_etcd-client", vec![refusal("10.0.0.1", "NXDOMAIN")]);
-        tried.refused("_etcd", vec![refusal("10.0.0.1", "no answer"), refusal("::1", "REFUSED")]);
-        tried.refused("_etcd-ssl", vec![refusal("10.0.0.1", "NXDOMAIN")]);
-        tried.others.push("_etcd-server names no host".into());
+        attempts.refused("_etcd-client", vec![refusal("10.0.0.1", "NXDOMAIN")]);
+        attempts
+            .refused("_etcd", vec![refusal("10.0.0.1", "no answer"), refusal("::1", "REFUSED")]);
+        attempts.refused("_etcd-ssl", vec![refusal("10.0.0.1", "NXDOMAIN")]);
+        attempts.others.push("_etcd-server names no host".into());
         let expected = "10.0.0.1 says NXDOMAIN to _etcd-client, _etcd-ssl; 10.0.0.1 says no answer to \
                         _etcd; ::1 says REFUSED to _etcd; _etcd-server names no host";
-        assert_eq!(tried.line(), expected);
+        assert_eq!(attempts.line(), expected);
     }
 
     #[test]
     fn servers_are_unique_and_limited() {
         let urls = ["http://a:1", "http://b:1", "http://a:1"].map(str::to_owned).to_vec();
-        assert_eq!(once_each(urls), ["http://a:1", "http://b:1"]);
-        assert_eq!(once_each((0..1_000).map(|n| n.to_string()).collect()).len(), MAX_SERVERS);
+        assert_eq!(deduplicate(urls), ["http://a:1", "http://b:1"]);
+        assert_eq!(deduplicate((0..1_000).map(|n| n.to_string()).collect()).len(), MAX_SERVERS);
     }
 }

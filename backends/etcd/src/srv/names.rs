@@ -51,7 +51,7 @@ impl Record {
         named.then(|| Self { priority, weight, host: host.to_owned(), port })
     }
 
-    pub fn place(&self) -> String {
+    pub fn authority(&self) -> String {
         format!("{}:{}", self.host, self.port)
     }
 }
@@ -117,11 +117,12 @@ mod tests {
     /// DNS ends a name with a dot; URLs and certificates do not.
     #[test]
     fn a_target_is_a_host() {
-        let place = |target: &str| Record::new(0, 0, target, 2379).map(|record| record.place());
-        assert_eq!(place("a.example.org.").as_deref(), Some("a.example.org:2379"));
-        assert_eq!(place("a").as_deref(), Some("a:2379"));
+        let authority =
+            |target: &str| Record::new(0, 0, target, 2379).map(|record| record.authority());
+        assert_eq!(authority("a.example.org.").as_deref(), Some("a.example.org:2379"));
+        assert_eq!(authority("a").as_deref(), Some("a:2379"));
         for nowhere in [".", "", "a b.", "a\\032b.", "user@h.", "h/x."] {
-            assert_eq!(place(nowhere), None, "{nowhere:?}");
+            assert_eq!(authority(nowhere), None, "{nowhere:?}");
         }
         assert_eq!(Record::new(0, 0, "a.", 0), None, "no port");
     }
@@ -140,12 +141,12 @@ mod tests {
         assert_eq!(hosts(&in_order(records(), |_| 0)), "none light heavy late");
         assert_eq!(hosts(&in_order(records(), |most| most)), "heavy light none late");
         assert_eq!(hosts(&in_order(records(), |most| most.min(40))), "light heavy none late");
-        let mut asked = Vec::new();
+        let mut limits = Vec::new();
         in_order(records(), |most| {
-            asked.push(most);
+            limits.push(most);
             most
         });
-        assert_eq!(asked, [100, 40, 0, 0], "what is left of the weights");
+        assert_eq!(limits, [100, 40, 0, 0], "what is left of the weights");
         assert!(in_order(Vec::new(), |_| 0).is_empty());
     }
 

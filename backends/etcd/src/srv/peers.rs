@@ -20,9 +20,9 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Limit for an answer in bytes. One member needs some hundred.
-const BODY_LIMIT: usize = 1 << 20;
+const MAX_BODY_BYTES: usize = 1 << 20;
 /// Longest time to wait for one member while there are others.
-const MEMBER_LIMIT: Duration = Duration::from_secs(3);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -43,15 +43,15 @@ type HyperClient = Client<HttpsConnector<HttpConnector>, Empty<&'static [u8]>>;
 /// The error of each member.
 pub(super) async fn client_urls(
     config: &EtcdConfig,
-    places: &[String],
+    base_urls: &[String],
     by: Deadline,
 ) -> Result<Vec<String>, String> {
     let client = client(config)?;
-    let mut whys = Vec::new();
-    for (place, others) in places.iter().zip((0..places.len()).rev()) {
+    let mut errors = Vec::new();
+    for (base_url, others) in base_urls.iter().zip((0..base_urls.len()).rev()) {
         let share = by.left() / u32::try_from(others + 1).unwrap_or(u32::MAX);
-        let patience = if others == 0 { share } else { share.min(MEMBER_LIMIT) };
-        let why = match timeout(patience, ask(&client, place)).await {
+        let member_timeout = if others == 0 { share } else { share.min(MEMBER_TIMEOUT) };
+        let why = match timeout(member_timeout, query(&client, base_url)).await {
             Ok(Ok(body)) => match read(&body) {
                 Ok(mut urls) => {
                     let last = u64::try_from(urls.len()).unwrap_or(1) - 1;
@@ -63,9 +63,9 @@ pub(super) async fn client_urls(
             Ok(Err(why)) => why,
             Err(_elapsed) => "no answer".to_owned(),
         };
-        whys.push(format!("{place}/members: {why}"));
+        errors.push(format!("{base_url}/members: {why}"));
     }
-    Err(whys.join(", "))
+    Err(errors.join(", "))
 }
 
 /// Reads the client URLs from an answer; at least one.
@@ -82,20 +82,21 @@ fn read(body: &[u8]) -> Result<Vec<String>, String> {
 fn usable(url: String) -> Option<String> {
     let parsed: Uri = url.trim_end_matches('/').parse().ok()?;
     let over_http = matches!(parsed.scheme_str(), Some("http" | "https"));
-    let place = parsed.authority()?;
-    let host = place.host();
-    let somewhere = over_http && !host.is_empty() && place.port_u16().is_some_and(|port| port != 0);
-    somewhere.then(|| format!("{}://{place}", parsed.scheme_str().unwrap_or("http")))
+    let authority = parsed.authority()?;
+    let host = authority.host();
+    let is_usable =
+        over_http && !host.is_empty() && authority.port_u16().is_some_and(|port| port != 0);
+    is_usable.then(|| format!("{}://{authority}", parsed.scheme_str().unwrap_or("http")))
 }
 
-async fn ask(client: &HyperClient, place: &str) -> Result<Vec<u8>, String> {
-    let url: Uri = format!("{place}/members").parse().map_err(|_| "no URL".to_owned())?;
+async fn query(client: &HyperClient, base_url: &str) -> Result<Vec<u8>, String> {
+    let url: Uri = format!("{base_url}/members").parse().map_err(|_| "no URL".to_owned())?;
     let answer = client.get(url).await.map_err(|why| with_causes(&why))?;
     let status = answer.status();
     if !status.is_success() {
         return Err(status.to_string());
     }
-    let body = Limited::new(answer.into_body(), BODY_LIMIT).collect().await;
+    let body = Limited::new(answer.into_body(), MAX_BODY_BYTES).collect().await;
     Ok(body.map_err(|why| why.to_string())?.to_bytes().to_vec())
 }
 
@@ -112,10 +113,10 @@ fn client(config: &EtcdConfig) -> Result<HyperClient, String> {
 }
 
 fn tls(config: &EtcdConfig) -> Result<ClientConfig, String> {
-    let shown = config.files(Verify::Nothing).config();
+    let configured = config.files(Verify::Nothing).config();
     // An unreadable file is reported by the connections that need it.
-    let nothing = ClientFiles { verify: Verify::Nothing, ..ClientFiles::default() };
-    shown.or_else(|_| nothing.config()).map_err(|error| error.to_string())
+    let no_servers = ClientFiles { verify: Verify::Nothing, ..ClientFiles::default() };
+    configured.or_else(|_| no_servers.config()).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

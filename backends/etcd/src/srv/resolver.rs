@@ -14,12 +14,12 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Longest time to wait for one name server in one attempt.
-const ATTEMPT_LIMIT: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of attempts before a name server counts as silent, because datagrams get lost.
 const MAX_ATTEMPTS: u32 = 2;
 
 pub(super) struct NameServers {
-    each: Vec<(String, TokioResolver)>,
+    resolvers: Vec<(String, TokioResolver)>,
     share: Duration,
 }
 
@@ -33,29 +33,33 @@ pub(super) struct DnsRefusal {
 impl NameServers {
     /// Uses the given name servers, or those of /etc/resolv.conf as it is now if none are given. All attempts
     /// together take less than `within`.
-    pub fn new(given: &[SocketAddr], within: Duration) -> Result<Self, String> {
-        let (config, mut options) = if given.is_empty() {
+    pub fn new(configured: &[SocketAddr], within: Duration) -> Result<Self, String> {
+        let (config, mut options) = if configured.is_empty() {
             system_conf::read_system_conf().map_err(|why| format!("/etc/resolv.conf: {why}"))?
         } else {
-            let all = given.iter().map(|server| {
+            let all = configured.iter().map(|server| {
                 let mut config = NameServerConfig::udp_and_tcp(server.ip());
-                config.connections.iter_mut().for_each(|way| way.port = server.port());
+                config
+                    .connections
+                    .iter_mut()
+                    .for_each(|connection| connection.port = server.port());
                 config
             });
             (ResolverConfig::from_name_servers(all.collect()), ResolverOpts::default())
         };
         let (domain, search, servers) = config.into_parts();
         let tries = MAX_ATTEMPTS.saturating_mul(u32::try_from(servers.len()).unwrap_or(u32::MAX));
-        let share = (within / tries.max(1)).min(ATTEMPT_LIMIT);
+        let share = (within / tries.max(1)).min(ATTEMPT_TIMEOUT);
         options.timeout = share;
-        // `ask` repeats the query, so that another server can be asked in between.
+        // `query` repeats the query, so that another server can be asked in between.
         options.attempts = 0;
         // DNS is only asked when earlier answers are useless.
         options.cache_size = 0;
         options.use_hosts_file = ResolveHosts::Never;
         options.server_ordering_strategy = ServerOrderingStrategy::UserProvidedOrder;
-        let each = servers.into_iter().map(|server| {
-            let place = match server.connections.first().map_or(53, |way| way.port) {
+        let resolvers = servers.into_iter().map(|server| {
+            let address = match server.connections.first().map_or(53, |connection| connection.port)
+            {
                 53 => server.ip.to_string(),
                 port => SocketAddr::new(server.ip, port).to_string(),
             };
@@ -64,17 +68,17 @@ impl NameServers {
             let resolver = TokioResolver::builder_with_config(config, provider)
                 .with_options(options.clone())
                 .build();
-            resolver.map(|resolver| (place, resolver)).map_err(|why| why.to_string())
+            resolver.map(|resolver| (address, resolver)).map_err(|why| why.to_string())
         });
-        Ok(Self { each: each.collect::<Result<_, _>>()?, share })
+        Ok(Self { resolvers: resolvers.collect::<Result<_, _>>()?, share })
     }
 
     /// Returns the records of this name. `Err`: the answer of the server that knows that there are none, or
     /// the errors of all servers.
-    pub async fn ask(&self, name: String) -> Result<Vec<Record>, Vec<DnsRefusal>> {
+    pub async fn query(&self, name: String) -> Result<Vec<Record>, Vec<DnsRefusal>> {
         let mut refusals: Vec<DnsRefusal> = Vec::new();
         for _ in 0..MAX_ATTEMPTS {
-            for (server, resolver) in &self.each {
+            for (server, resolver) in &self.resolvers {
                 let answer = match timeout(self.share, resolver.srv_lookup(name.as_str())).await {
                     Ok(Ok(answer)) => {
                         let records = answer.answers().iter();
@@ -83,12 +87,12 @@ impl NameServers {
                     Ok(Err(error)) => answer_of(&error),
                     Err(_elapsed) => NameServerAnswer::Nothing("no answer".to_owned()),
                 };
-                let (settled, answer) = match answer {
+                let (is_final, answer) = match answer {
                     NameServerAnswer::NoSuch(text) => (true, text),
                     NameServerAnswer::Nothing(text) => (false, text),
                 };
                 let refusal = DnsRefusal { server: server.clone(), answer };
-                if settled {
+                if is_final {
                     return Err(vec![refusal]);
                 }
                 refusals.retain(|earlier| earlier.server != refusal.server);

@@ -65,7 +65,7 @@ async fn one_follower_is_enough() {
 async fn one_follower_suffices() -> bool {
     let group = Group::start(3).await;
     let (leader, follower) = (group.leader().await, group.follower().await);
-    let (term, voters) = (group.term(leader), group.node(leader).others());
+    let (term, voters) = (group.term(leader), group.node(leader).other_voters());
     let a = group.store(leader, "a", TIMING);
     a.acquire_leader(soon()).await.expect("a free lock");
     a.write_member(&MemberData::default(), soon()).await.expect("up");
@@ -89,7 +89,7 @@ async fn one_follower_suffices() -> bool {
     let copy = || group.node(leader).state.copy().machine.clone();
     assert!(copy().keys.is_empty(), "{:?}", copy().keys);
     assert_eq!(copy().leases.len(), 1, "only that of the member a");
-    assert_eq!(group.node(leader).others(), voters);
+    assert_eq!(group.node(leader).other_voters(), voters);
     (group.leader_now(), group.term(leader)) == (Some(leader), term)
 }
 
@@ -153,7 +153,7 @@ async fn a_repeated_write_is_one_write() {
         async move {
             let by = soon();
             loop {
-                match client_requests::ask(&addr, &caller(), &request).await {
+                match client_requests::request(&addr, &caller(), &request).await {
                     Ok(ClientResponse::Written(reply)) => break reply,
                     // A member that has not reached the new leader yet. The client repeats the command, too.
                     Ok(ClientResponse::No(_)) if !by.left().is_zero() => {

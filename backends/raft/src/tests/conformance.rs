@@ -57,7 +57,7 @@ impl Running {
     async fn start(members: usize, with_tool: bool) -> Self {
         let group = Group::start(members).await;
         let home = group.follower().await;
-        until("the home is in touch", || group.node(home).in_touch().then_some(())).await;
+        until("the home is in touch", || group.node(home).has_recent_quorum().then_some(())).await;
         Self { group, home, with_tool, struck: AtomicUsize::new(usize::MAX) }
     }
 

@@ -71,7 +71,7 @@ async fn an_idle_cluster_writes_nothing() {
                         let node = group.node(n);
                         let copy = node.state.copy();
                         let lease = copy.machine.keys["/c/leader"].lease.expect("leased");
-                        if copy.kept[&lease].at < asked {
+                        if copy.renewals[&lease].at < asked {
                             unaware.push(n);
                         }
                     }
@@ -125,7 +125,7 @@ async fn a_missing_member_makes_it_an_entry() {
     node.network.cut_to(&group.addrs[away], false);
     settled(&group).await;
     let before = last(&group, leader);
-    until("no entry any more", || node.in_touch().then_some(())).await;
+    until("no entry any more", || node.has_recent_quorum().then_some(())).await;
     store.renew_leader(soon()).await.expect("three of three");
     assert!(last(&group, leader) <= before + 1);
     renews_without_an_entry(&group, leader, &*store).await;
@@ -141,7 +141,7 @@ async fn a_proposed_end_is_answered_by_an_entry() {
     store.acquire_leader(soon()).await.expect("a free lock");
     settled(&group).await;
     let (id, kept_at) = the_lease(&group, leader);
-    group.node(leader).state.copy().note_proposed_end(id, kept_at);
+    group.node(leader).state.copy().record_proposed_expiry(id, kept_at);
     store.renew_leader(soon()).await.expect("mine");
     assert_ne!(the_lease(&group, leader).1, kept_at, "the proposal would still end it");
     // One entry is enough.
@@ -174,7 +174,8 @@ async fn who_proposes_the_end_remembers_it() {
     settled(&group).await;
     let (id, _) = the_lease(&group, leader);
     let node = group.node(leader);
-    assert!(node.state.copy().may_keep(id));
+    assert!(node.state.copy().may_renew_in_memory(id));
     node.network.cut(true);
-    until("it has proposed it", || (!node.state.copy().may_keep(id)).then_some(())).await;
+    until("it has proposed it", || (!node.state.copy().may_renew_in_memory(id)).then_some(()))
+        .await;
 }

@@ -149,7 +149,8 @@ impl Group {
     pub(crate) fn leader_now(&self) -> Option<usize> {
         (0..self.threads.len()).find(|n| {
             let node = self.threads[*n].node();
-            !self.is_paused(*n) && node.is_ok_and(|node| node.is_leader() && node.in_touch())
+            !self.is_paused(*n)
+                && node.is_ok_and(|node| node.is_leader() && node.has_recent_quorum())
         })
     }
 
@@ -167,8 +168,13 @@ impl Group {
     }
 
     pub(crate) fn store(&self, n: usize, me: &str, timing: Timing) -> Arc<RaftStore> {
-        RaftStore::on(self.threads[n].clone(), scope().prefix(), MemberName::from(me), timing)
-            .expect("a handle")
+        RaftStore::for_thread(
+            self.threads[n].clone(),
+            scope().prefix(),
+            MemberName::from(me),
+            timing,
+        )
+        .expect("a handle")
     }
 
     /// Blocks the raft thread, as SIGSTOP would.

@@ -286,7 +286,11 @@ fn pending_operations(view: &ClusterView) -> Vec<String> {
     for member in &view.members {
         if let Some(restart) = &member.data.scheduled_restart {
             let at = restart.get("schedule").and_then(Value::as_str).unwrap_or("an unknown time");
-            pending.push(format!("{} restarts at {}", member.name, timestamp::shown(at)));
+            pending.push(format!(
+                "{} restarts at {}",
+                member.name,
+                timestamp::format_for_status(at)
+            ));
         }
     }
     if let Some(stored) = view.pending_failover() {
@@ -295,7 +299,9 @@ fn pending_operations(view: &ClusterView) -> Vec<String> {
         let from = failover.leader.as_ref().map(|name| format!(" from {name}")).unwrap_or_default();
         let to = failover.candidate.as_ref().map(|name| format!(" to {name}")).unwrap_or_default();
         let when = match &failover.scheduled_at {
-            Some(at) => format!("scheduled at {}", timestamp::shown(&timestamp::iso(at))),
+            Some(at) => {
+                format!("scheduled at {}", timestamp::format_for_status(&timestamp::iso(at)))
+            }
             None => "requested".to_owned(),
         };
         pending.push(format!("{action}{from}{to} is {when}"));
