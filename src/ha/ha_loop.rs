@@ -2,15 +2,15 @@
 //! asks for. (section 2 of docs/design.md, section 19 of docs/spec/ha-loop.md)
 
 use crate::commands::restart;
+use crate::cycle::state::leader::PromotionCheckpoint;
 use crate::events::Events;
 use crate::lease::Lease;
-use crate::loop_state::{LoopState, PromotionCheckpoint, RewindState, RunningTask};
+use crate::loop_state::LoopState;
 use crate::recording::decision_log::{CycleStart, WakeReasons, entry};
 use crate::recording::recorded_cycle;
 use crate::rules::fencing;
 use crate::rules::fencing::can_disarm_fence;
 use crate::rules::repeat_backoff::RepeatBackoff;
-use crate::rules::slots;
 use crate::rules::timeline_origin;
 use crate::shutdown;
 use crate::switchover::handover_progress::HandoverProgress;
@@ -25,12 +25,11 @@ use hathi_model::command::OperatorReply;
 use hathi_model::command::{CommandReply, PendingCommand};
 use hathi_model::decision::DecisionEntry;
 use hathi_model::decision::{CycleResult, Decision};
-use hathi_model::effects::StartMode;
 use hathi_model::event::{Event, LoopExit};
 use hathi_model::observation::Observation;
 use hathi_model::ports::Ports;
 use hathi_model::status::{LoopStatus, Reason};
-use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome, TaskReport};
+use hathi_model::task::{Task, TaskKind, TaskOutcome, TaskReport};
 
 use std::sync::Arc;
 
@@ -47,9 +46,6 @@ enum Urgency {
 const CHANGE_DELAY_MS: u64 = 100;
 /// Shortest time between two cycles that no event asked for.
 const MIN_CYCLE_INTERVAL_MS: u64 = 20;
-/// Attempts of pg_rewind before it counts as failed.
-const MAX_REWIND_ATTEMPTS: u32 = 3;
-
 /// A kind of task that failed.
 struct FailedTask {
     kind: TaskKind,
@@ -114,7 +110,7 @@ pub async fn run_loop(
         let command = beside.next_command(&sender, &loop_state);
         loop_state.command = command.as_ref().map(|command| command.command.clone());
         if let Some(part) = beside.handover.news() {
-            loop_state.handover = Some(part);
+            loop_state.switchover.handover = Some(part);
         }
         let urgent = std::mem::replace(&mut why.urgency, Urgency::None) == Urgency::Now;
         let urgent = urgent || command.is_some();
@@ -131,7 +127,7 @@ pub async fn run_loop(
         if let Some(task) = decision.start.take() {
             start(&ports, &lease, &mut loop_state, &mut beside, view.clone(), task, &mut decision);
         }
-        if loop_state.after_promotion == PromotionCheckpoint::CheckpointRuns
+        if loop_state.leader.checkpoint == PromotionCheckpoint::Running
             && beside.checkpoint.is_none()
         {
             beside.checkpoint = Some(checkpoint(&ports));
@@ -323,99 +319,38 @@ async fn on_background_end(
 ) -> Option<LoopExit> {
     let report = match ended {
         BackgroundResult::Checkpoint(true) => {
-            loop_state.after_promotion = PromotionCheckpoint::Nothing;
+            loop_state.leader.checkpoint = PromotionCheckpoint::Done;
             return None;
         }
         BackgroundResult::Checkpoint(false) => {
-            loop_state.after_promotion = PromotionCheckpoint::CheckpointDue;
+            loop_state.leader.checkpoint = PromotionCheckpoint::Due;
             return None;
         }
         BackgroundResult::Task(report) => report,
     };
-    loop_state.task = None;
-    loop_state.task_cancelled = false;
-    let gave_up = std::mem::take(&mut loop_state.giving_up);
+    loop_state.on_task_ended(&report, ports.clock.now());
     if let Some(asker) = beside.waiting_client.take() {
         let _ = asker.send(restart::answer(&report.outcome));
     }
-    loop_state.withdrawn_from_sync = false;
-    loop_state.want_latest = true;
     ports.postgres.clear_cancel();
-    let why = match &report.outcome {
-        TaskOutcome::Done | TaskOutcome::StillStarting => None,
-        TaskOutcome::Failed(why)
-        | TaskOutcome::DataKept(why)
-        | TaskOutcome::PromotionRefused(why)
-        | TaskOutcome::Fatal(why) => Some(why),
-    };
-    let failed = why.is_some();
-    if let Some(why) = why {
-        loop_state.progress.note_failed_task(why);
-    } else if matches!(report.kind, TaskKind::Clone | TaskKind::Rewind) {
-        loop_state.progress.note_new_data();
-        loop_state.rewind_rounds = RepeatBackoff::default();
-        loop_state.gate.diverged = None;
-    }
+    let why = report.outcome.failure();
     beside.failed = why.map(|why| {
         let times = match &beside.failed {
             Some(before) if before.kind == report.kind => before.times.saturating_add(1),
             Some(_) | None => 0,
         };
         let until = ports.clock.now().plus((500_u64 << times.min(5)).min(10_000));
-        FailedTask { kind: report.kind, times, until, why: why.clone() }
+        FailedTask { kind: report.kind, times, until, why: why.to_owned() }
     });
-    match report.kind {
-        TaskKind::Bootstrap => {
-            loop_state.bootstrapping = false;
-            loop_state.joined = !failed;
-            loop_state.gate.is_admitted = !failed;
-        }
-        TaskKind::Clone if matches!(report.outcome, TaskOutcome::DataKept(_)) => {}
-        TaskKind::Clone => {
-            loop_state.wal_is_gone = false;
-            loop_state.gate.diverged = None;
-            timeline_origin::forget(loop_state);
-            loop_state.slots_copied.clear();
-            loop_state.rewind = RewindState::NotAsked;
-        }
-        TaskKind::Rewind => {
-            timeline_origin::forget(loop_state);
-            // It removes every slot.
-            loop_state.slots_copied.clear();
-            loop_state.recovering = !failed;
-            loop_state.rewinds_failed =
-                if failed { loop_state.rewinds_failed.saturating_add(1) } else { 0 };
-            // A rewind that failed because of the leader or the network may work the next time.
-            // (HA-315)
-            loop_state.rewind = match (failed, loop_state.rewinds_failed < MAX_REWIND_ATTEMPTS) {
-                (false, _) => RewindState::Succeeded,
-                (true, true) => RewindState::Needed,
-                (true, false) => {
-                    loop_state.rewinds_failed = 0;
-                    loop_state.rewind_rounds.note(ports.clock.now());
-                    RewindState::Failed
-                }
-            };
-        }
-        TaskKind::Demote => {
-            loop_state.rewind.ask();
-            // Keeps PostgreSQL down for a moment, so that another member is elected. (HA-026)
-            loop_state.left_to_others_at = (gave_up && !failed).then(|| ports.clock.now());
-        }
-        TaskKind::Promote => {
-            loop_state.promoted = !failed;
-            if !failed {
-                takeover::show_new_primary(ports, loop_state).await;
-            }
-        }
-        TaskKind::CopySlots => slots::note_copy(loop_state, !failed, ports.clock.now()),
-        TaskKind::StartAsPrimary | TaskKind::Restart { primary: true } if !failed => {
+    if why.is_none() {
+        if report.kind == TaskKind::Promote {
+            takeover::show_new_primary(ports, &mut loop_state.switchover).await;
+        } else if matches!(
+            report.kind,
+            TaskKind::StartAsPrimary | TaskKind::Restart { primary: true }
+        ) {
             ports.routers.show_server().await;
         }
-        TaskKind::StartAsPrimary
-        | TaskKind::Follow
-        | TaskKind::SingleUser
-        | TaskKind::Restart { .. } => {}
     }
     match report.outcome {
         TaskOutcome::Done
@@ -424,7 +359,7 @@ async fn on_background_end(
         | TaskOutcome::DataKept(_) => None,
         TaskOutcome::PromotionRefused(_) => {
             // HA-100, step 2.
-            loop_state.released_at = Some(ports.clock.now());
+            loop_state.election.abstain_from(ports.clock.now());
             let timing = ports.configuration.settings().timing;
             let by = Deadline(ports.clock.now().plus(timing.retry_timeout_ms()));
             let _ = lease.release(ports, None, by).await;
@@ -454,7 +389,7 @@ pub(super) fn start(
     {
         decision.line.push_str(&format!(" (waiting after a failure: {})", failed.why));
         decision.again_at = Some(failed.until);
-        loop_state.recovering = false;
+        loop_state.recovery.is_start_pending = false;
         return;
     }
     let repeated = match &task {
@@ -473,31 +408,7 @@ pub(super) fn start(
         }
         repeated.note(now);
     }
-    loop_state.task = Some(RunningTask { name: task.name(), kind, since: now });
-    loop_state.withdrawn_from_sync = matches!(
-        task,
-        Task::Follow { restart: true, .. }
-            | Task::Restart { how: StartMode::AsStandby(_), .. }
-            | Task::CopySlots { .. }
-    );
-    loop_state.giving_up = match &task {
-        // A demotion to a standby cluster releases the lock or keeps it.
-        Task::Demote(Demotion::Graceful | Demotion::Immediate | Demotion::Cluster) => true,
-        Task::Demote(Demotion::LostLock | Demotion::Offline { .. })
-        | Task::Bootstrap
-        | Task::BootstrapStandbyLeader { .. }
-        | Task::Clone { .. }
-        | Task::CloneWithoutLeader
-        | Task::Reinitialize { .. }
-        | Task::DeltaCopy { .. }
-        | Task::StartAsPrimary { .. }
-        | Task::Follow { .. }
-        | Task::Promote
-        | Task::Rewind { .. }
-        | Task::SingleUser
-        | Task::CopySlots { .. }
-        | Task::Restart { .. } => false,
-    };
+    loop_state.on_task_started(&task, now);
     let (done, report) = oneshot::channel();
     let context = TaskContext {
         ports: ports.clone(),
@@ -568,8 +479,8 @@ fn publish(
             && !(serves && task.name == hathi_model::task::PLANNED_DEMOTION)
     });
     let view = loop_state.view.as_ref().map(|(view, _)| view);
-    let abandoned_timeline =
-        view.and_then(|view| timeline_origin::abandoned_timeline(loop_state, view, &postgres));
+    let abandoned_timeline = view
+        .and_then(|view| timeline_origin::abandoned_timeline(&loop_state.origin, view, &postgres));
     ports.publish.publish(LoopStatus {
         view: loop_state.view.clone(),
         postgres,
@@ -580,7 +491,7 @@ fn publish(
         reasons,
         demoting,
         next_cycle,
-        checkpoint_pending: loop_state.after_promotion != PromotionCheckpoint::Nothing,
+        checkpoint_pending: loop_state.leader.checkpoint != PromotionCheckpoint::Done,
         failsafe_until: lease.failsafe_until(ports.clock.now()),
         decision: entry,
         watchdog_failed: ports.watchdog.unhealthy().is_some(),
@@ -588,10 +499,10 @@ fn publish(
             .scheduled_restart
             .as_ref()
             .map(hathi_model::command::ScheduledRestart::to_wire),
-        unknown_slots: loop_state.slots_unknown.keys().cloned().collect(),
+        unknown_slots: loop_state.slots.unknown_names(),
         abandoned_timeline,
         ineligible: loop_state.gate.ineligible.clone(),
-        is_diverged: loop_state.gate.diverged.is_some(),
+        is_diverged: loop_state.gate.is_diverged(),
         overdue: loop_state.progress.problem(),
     });
 }
@@ -599,6 +510,7 @@ fn publish(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cycle::state::rewind::RewindState;
     use crate::events::MAX_WAITING_COMMANDS;
     use hathi_model::command::MemberCommand;
     use hathi_model::observation::ServerStatus;

@@ -92,7 +92,8 @@ async fn stop_postgres(
         let context = TaskContext { ports: ports.clone(), lease: lease.clone(), view, handover };
         let announced = planned && pg.is_primary;
         let handed_over = with_progress(ports, lease, hand_over(&context, announced)).await;
-        loop_state.handover = context.handover.news().or(loop_state.handover.take());
+        loop_state.switchover.handover =
+            context.handover.news().or(loop_state.switchover.handover.take());
         if let Err(why) = handed_over {
             // If PostgreSQL is down and only the release failed, the end is orderly: the lock
             // expires.
@@ -102,7 +103,7 @@ async fn stop_postgres(
             }
         }
     } else if pg.alive {
-        loop_state.withdrawn_from_sync = true;
+        loop_state.is_withdrawn_from_sync = true;
         member_record::withdraw_from_sync(ports).await; // HA-197
         let how = without_successors();
         let mut steps = ports.postgres.stop(how);
@@ -123,7 +124,7 @@ async fn stop_postgres(
     let now = ports.clock.now();
     let pg = ports.postgres.observe(Deadline(now.plus(1_000))).await;
     let settings = ports.configuration.settings();
-    loop_state.published = None;
+    loop_state.published_record = None;
     let by = Deadline(now.plus(settings.timing.retry_timeout_ms()));
     member_record::publish(ports, loop_state, &settings, &pg, false, by).await;
     Ok(())

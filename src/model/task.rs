@@ -216,3 +216,16 @@ pub enum TaskOutcome {
     /// The agent cannot go on. (HA-032)
     Fatal(String),
 }
+
+impl TaskOutcome {
+    /// The reason why the task did not reach its aim, if it did not.
+    pub fn failure(&self) -> Option<&str> {
+        match self {
+            Self::Done | Self::StillStarting => None,
+            Self::Failed(why)
+            | Self::DataKept(why)
+            | Self::PromotionRefused(why)
+            | Self::Fatal(why) => Some(why),
+        }
+    }
+}

@@ -5,7 +5,6 @@ use crate::cycle::context::Cycle;
 use crate::cycle::follower;
 use crate::cycle::freshness;
 use crate::cycle::standby_cluster;
-use crate::loop_state::RewindState;
 use crate::rules::schedule;
 use crate::rules::schedule::ScheduleState;
 use crate::task::context::TaskContext;
@@ -146,8 +145,8 @@ async fn begin(cycle: &mut Cycle<'_>, conditions: &RestartConditions) -> Result<
     }
     let timeout = conditions.timeout.unwrap_or(cycle.settings.primary_start_timeout);
     let timeout_ms = u64::from(timeout) * 1000;
-    cycle.loop_state.recovering = true;
-    cycle.loop_state.start_timeout = Some(timeout_ms);
+    cycle.loop_state.recovery.is_start_pending = true;
+    cycle.loop_state.recovery.start_timeout_ms = Some(timeout_ms);
     Ok(Task::Restart { how, timeout_ms })
 }
 
@@ -176,13 +175,7 @@ async fn start_as(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
         }
         (Lock::Other { holder }, false) => {
             // Before it streams again, it must be certain that it can follow that leader. (PG-147)
-            let follows = match cycle.loop_state.rewind {
-                RewindState::NotAsked | RewindState::NotNeeded | RewindState::Succeeded => true,
-                RewindState::Check
-                | RewindState::Needed
-                | RewindState::OtherHistory
-                | RewindState::Failed => false,
-            };
+            let follows = cycle.loop_state.rewind.may_follow();
             let upstream = follower::upstream(cycle, &holder).filter(|_| follows);
             Ok(StartMode::AsStandby(upstream))
         }

@@ -4,6 +4,7 @@
 
 use crate::failsafe::promise;
 use crate::rules::fencing;
+use hathi_dcs::Lsn;
 
 use crate::lease::{DemotionMargins, Lease, LockStatus, least_ms};
 use crate::loop_state::LoopState;
@@ -96,7 +97,7 @@ impl Cycle<'_> {
         {
             return self.release_stale_key().await;
         }
-        if self.loop_state.giving_up {
+        if self.loop_state.task.is_some_and(|task| task.releases_lock) {
             return holder.filter(|_| !mine).map_or(Lock::Free, |holder| Lock::Other { holder });
         }
         match (mine, believed) {
@@ -142,7 +143,7 @@ impl Cycle<'_> {
     /// keep the other members from leading until it expires. (HA-326)
     async fn release_stale_key(&mut self) -> Lock {
         self.add_reason("HA-326", "releasing a leader lock in my name that I gave up before");
-        self.loop_state.want_latest = true;
+        self.loop_state.needs_latest_view = true;
         let by = self.dcs_deadline();
         // If the DCS does not receive this, the next cycle asks again, and the lock expires.
         let released = self.lease.release(self.ports, None, by).await;
@@ -179,7 +180,7 @@ impl Cycle<'_> {
         }
         let known = self.view.clone();
         let asked = self.lease.renew(self.ports, self.dcs_deadline()).await;
-        self.loop_state.want_latest = true;
+        self.loop_state.needs_latest_view = true;
         match asked {
             Ok(()) => {
                 self.add_reason("HA-305", "my lease differed from the DCS, which confirms my lock");
@@ -255,7 +256,7 @@ impl Cycle<'_> {
             // election. The next cycle reads who owns it. (HA-305, INV-17)
             self.add_reason("HA-305", "the lease ran out before the lock could be confirmed");
             self.lock = Lock::Unseen { until: None };
-            self.loop_state.want_latest = true;
+            self.loop_state.needs_latest_view = true;
             return false;
         }
         match self.lease.renew(self.ports, self.dcs_deadline()).await {
@@ -276,14 +277,18 @@ impl Cycle<'_> {
         }
     }
 
+    /// Releases the leader lock. If the DCS does not receive the release, the lock expires: the lease is given up
+    /// already.
+    pub async fn release_lock(&mut self) {
+        let _ = self.lease.release(self.ports, None, self.dcs_deadline()).await;
+        self.loop_state.needs_latest_view = true;
+    }
+
     /// Releases the leader lock because another member should have it. This member stays out of
-    /// elections for a ttl. If the DCS does not receive the release, the lock expires: the lease is
-    /// given up already. (HA-083)
+    /// elections for a ttl. (HA-083)
     pub async fn give_up_lock(&mut self) {
-        let by = self.dcs_deadline();
-        let _ = self.lease.release(self.ports, None, by).await;
-        self.loop_state.released_at = Some(self.now());
-        self.loop_state.want_latest = true;
+        self.release_lock().await;
+        self.loop_state.election.abstain_from(self.now());
     }
 
     /// Repeats the observation of PostgreSQL.
@@ -301,12 +306,12 @@ impl Cycle<'_> {
             Ok(view) => {
                 self.observed_at = ObservedAt { asked, answered: self.now(), ..self.observed_at };
                 let view = Arc::new(view);
-                remember(self.ports, self.loop_state, &view);
+                self.loop_state.on_view(&view, self.now());
                 self.view = apply_failsafe_promise(self.ports, view, &self.settings.me);
                 true
             }
             Err(_) => {
-                self.loop_state.want_latest = true;
+                self.loop_state.needs_latest_view = true;
                 false
             }
         }
@@ -343,7 +348,19 @@ impl Cycle<'_> {
         view.sync = written.map(|(value, version)| hathi_dcs::Stored { value, version });
         self.view = Arc::new(view);
         // The copy that the watch keeps may be older.
-        self.loop_state.want_latest = true;
+        self.loop_state.needs_latest_view = true;
+    }
+
+    /// The WAL position of this server that a successor is compared with.
+    pub fn my_lsn(&self) -> Lsn {
+        match &self.pg.server {
+            ServerStatus::Primary { lsn, .. } => *lsn,
+            ServerStatus::Standby(standby) => standby.lsn(),
+            // A dead primary uses the position that it published last. (HA-076)
+            ServerStatus::Down | ServerStatus::Starting | ServerStatus::Unresponsive(_) => {
+                self.view.status.optime
+            }
+        }
     }
 
     /// The address of a member's PostgreSQL; `None` if its record has none.
@@ -381,18 +398,4 @@ pub fn apply_failsafe_promise(
     let now = ports.clock.now();
     let promise = if view.leader.is_none() { ports.promises.promised(now) } else { None };
     promise::with_promised_leader(view, promise, me)
-}
-
-/// Remembers the view for this election and the next. (HA-001, HA-318)
-pub fn remember(ports: &Ports, loop_state: &mut LoopState, view: &Arc<ClusterView>) {
-    if view.leader.is_some() || loop_state.old_view.is_none() {
-        loop_state.old_view = Some(view.clone());
-    }
-    if view.leader.is_some() {
-        loop_state.leaderless = None;
-    }
-    if view.leader.is_some() || !view.is_bootstrapping() {
-        loop_state.abandoned = None;
-    }
-    loop_state.view = Some((view.clone(), ports.clock.now()));
 }

@@ -15,7 +15,8 @@ const FAILSAFE_RETRY_MS: u64 = 1_000;
 /// Asks the members to let a restarting primary continue, as for a running one. Otherwise its
 /// restart would be cancelled at the end of the lease. (HA-154, HA-163; the simulator, seed 4144)
 pub async fn during_a_task(cycle: &mut Cycle<'_>) {
-    let primary = cycle.loop_state.task.is_some_and(|task| match task.kind {
+    let Some(task) = cycle.loop_state.task else { return };
+    let primary = match task.kind {
         TaskKind::StartAsPrimary | TaskKind::Restart { primary: true } => true,
         TaskKind::Bootstrap
         | TaskKind::Clone
@@ -26,11 +27,11 @@ pub async fn during_a_task(cycle: &mut Cycle<'_>) {
         | TaskKind::SingleUser
         | TaskKind::CopySlots
         | TaskKind::Restart { primary: false } => false,
-    });
+    };
     let Lock::Unseen { until: Some(until) } = cycle.lock else { return };
     let asks = primary
         && cycle.settings.failsafe_mode
-        && !cycle.loop_state.task_cancelled
+        && !task.is_cancelled
         && !cycle.demotion_is_due(until);
     if !asks {
         return;

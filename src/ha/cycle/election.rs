@@ -62,12 +62,12 @@ pub async fn take_key(cycle: &mut Cycle<'_>) -> Decision {
         return Decision::line("not racing: another member goes on as the leader").again_at(at);
     }
     let by = cycle.dcs_deadline();
-    cycle.loop_state.raced = Some(cycle.view.clone());
+    cycle.loop_state.election.race_view = Some(cycle.view.clone());
     let found_free = (cycle.view.status.optime, cycle.observed_at.asked);
     match cycle.lease.acquire(cycle.ports, by).await {
         Ok(()) => {
             let is_standby = standby_cluster::is_in_force(cycle);
-            cycle.loop_state.lock_taken = (!is_standby).then_some(found_free);
+            cycle.loop_state.switchover.on_lock_acquired((!is_standby).then_some(found_free));
             on_lock_acquired(cycle).await
         }
         Err(_) if is_mutated(Mutation::PromoteWithoutLock) => {
@@ -75,7 +75,7 @@ pub async fn take_key(cycle: &mut Cycle<'_>) -> Decision {
         }
         Err(DcsError::NotOwner { holder }) => {
             cycle.add_reason("HA-081", format!("{holder:?} was faster"));
-            cycle.loop_state.want_latest = true;
+            cycle.loop_state.needs_latest_view = true;
             let at = cycle.now();
             Decision::line("following new leader after trying and failing to obtain lock")
                 .again_at(at)
@@ -83,7 +83,7 @@ pub async fn take_key(cycle: &mut Cycle<'_>) -> Decision {
         Err(error) => {
             // This member may own the lock now: the next cycle asks. (DCS-025)
             cycle.add_reason("HA-080", format!("the race has no known outcome: {error}"));
-            cycle.loop_state.want_latest = true;
+            cycle.loop_state.needs_latest_view = true;
             cycle.lock = Lock::Unseen { until: None };
             let at = cycle.now().plus(200);
             Decision::line("the leader race has no known outcome").again_at(at)
@@ -115,7 +115,7 @@ async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
     cycle.add_reason("HA-080", "acquired the leader key");
     // In a standby cluster `/sync` bound no member; before a promotion it has to. (HA-099, HA-113)
     let bound = cycle.view.sync.as_ref().filter(|_| !standby_cluster::is_in_force(cycle));
-    cycle.loop_state.sync.raced = bound.map(|sync| sync.version);
+    cycle.loop_state.sync.on_lock_acquired(bound.map(|sync| sync.version));
     cycle.lock = cycle.confirmed();
     cycle.loop_state.gate.is_admitted = true;
     // The answers of the members may be old, if this process or the DCS stood still.
@@ -137,7 +137,7 @@ async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
     let went_on = |raced: &Arc<ClusterView>| raced.history != cycle.view.history;
     if cycle.pg.is_primary
         && !cycle.settings.pause
-        && cycle.loop_state.raced.as_ref().is_some_and(went_on)
+        && cycle.loop_state.election.race_view.as_ref().is_some_and(went_on)
     {
         cycle.add_reason("HA-325", "another member led while this primary waited for the lock");
         cycle.loop_state.rewind.ask();
@@ -147,7 +147,7 @@ async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
     if cycle.pg.is_primary {
         clear_request(cycle).await;
     }
-    cycle.loop_state.want_latest = true;
+    cycle.loop_state.needs_latest_view = true;
     if standby_cluster::is_in_force(cycle) {
         return standby_cluster::lead(cycle).await; // HA-112
     }
@@ -199,7 +199,7 @@ pub type RaceRefusal = (&'static str, String);
 async fn healthiest(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
     let now = cycle.now();
     let ttl = cycle.settings.timing.ttl_ms();
-    if cycle.loop_state.released_at.is_some_and(|at| now.since(at) < ttl) {
+    if cycle.loop_state.election.is_abstaining(now, ttl) {
         return Err(("HA-083", "I released the leader lock a moment ago".into()));
     }
     if let Some(why) = cycle.ports.fence.broken() {
@@ -304,7 +304,7 @@ pub async fn manual_race(cycle: &mut Cycle<'_>, request: &Failover) -> Result<()
         }
     }
     // A promotion from an old timeline creates a second timeline with the same number. (INV-17)
-    let timeline = standby_cluster::demanded_timeline(&cycle.settings, &cycle.view);
+    let timeline = eligibility::demanded_timeline(&cycle.settings, &cycle.view);
     if let Some(candidate) = &request.candidate {
         if candidate == cycle.my_name() {
             let standby = match &cycle.pg.server {
@@ -377,7 +377,8 @@ pub async fn manual_race(cycle: &mut Cycle<'_>, request: &Failover) -> Result<()
 /// without a leader. (HA-075)
 fn no_leader_for_ttl(cycle: &mut Cycle<'_>) -> bool {
     let ServerStatus::Standby(standby) = cycle.pg.server.clone() else { return false };
-    race_backoff::leaderless_ms(cycle, &standby) > cycle.settings.timing.ttl_ms()
+    let leaderless = cycle.loop_state.election.observe_leaderless(&standby, cycle.now());
+    leaderless.for_ms > cycle.settings.timing.ttl_ms()
 }
 
 /// Deletes a request that names this member, because a rule keeps it from leading that no waiting
@@ -397,14 +398,14 @@ async fn withdraw_candidacy(cycle: &mut Cycle<'_>) {
     if let Err(error) = request::clean(cycle.ports, &cycle.view, by).await {
         cycle.add_reason("HA-075", format!("/failover was not cleaned: {error}"));
     }
-    cycle.loop_state.want_latest = true;
+    cycle.loop_state.needs_latest_view = true;
 }
 
 /// Asks the last leader whether it still runs as a primary, because a DCS can take the lock from a
 /// living primary. A candidate that an operator chose asks as well. In a pause the operator is
 /// responsible. (HA-075, INV-2)
 async fn check_last_leader_demoted(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
-    let Some(view) = cycle.loop_state.old_view.clone() else { return Ok(()) };
+    let Some(view) = cycle.loop_state.last_leader_view.clone() else { return Ok(()) };
     let last = view.leader_name().filter(|name| *name != cycle.my_name());
     let url = last.and_then(|name| {
         let member = cycle.view.member(name).or_else(|| view.member(name));
@@ -478,17 +479,18 @@ async fn compare_with_peers(
     let ServerStatus::Standby(standby) = &cycle.pg.server else {
         return Err(("HA-085", "PostgreSQL does not answer here".into()));
     };
-    let abandoned = timeline_origin::abandoned_timeline(cycle.loop_state, &cycle.view, &cycle.pg);
+    let abandoned =
+        timeline_origin::abandoned_timeline(&cycle.loop_state.origin, &cycle.view, &cycle.pg);
     let me = LocalCandidate {
         lsn: standby.lsn(),
         timeline: timeline_origin::shared_timeline(standby.timeline, abandoned),
         failover_priority: cycle.settings.failover_priority,
     };
-    let old_view = cycle.loop_state.old_view.clone();
+    let old_view = cycle.loop_state.last_leader_view.clone();
     let lag = cycle.settings.maximum_lag_on_failover;
     let demands = RaceCriteria {
         leader_lsn_and_lag: request.is_none().then_some((cycle.view.status.optime, lag)),
-        cluster_timeline: standby_cluster::demanded_timeline(&cycle.settings, &cycle.view),
+        cluster_timeline: eligibility::demanded_timeline(&cycle.settings, &cycle.view),
         former_leader: match &bound {
             Some(bound) => bound.record.leader.clone(),
             None => old_view.as_ref().and_then(|view| view.leader_name().cloned()),

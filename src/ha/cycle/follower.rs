@@ -2,9 +2,11 @@
 
 use crate::cycle::context::Cycle;
 use crate::cycle::freshness;
-use crate::cycle::recovery::rewind_if_needed;
+use crate::cycle::rewind::rewind_if_needed;
 use crate::cycle::standby_cluster;
-use crate::loop_state::RewindState;
+use crate::cycle::state::follower::FOLLOW_CHECK_MS;
+use crate::cycle::state::rewind::RewindState;
+use crate::loop_state::LoopState;
 use crate::rules::{cascade, target_timeline};
 use hathi_dcs::{Deadline, MemberName, Role};
 use hathi_model::decision::Decision;
@@ -13,8 +15,6 @@ use hathi_model::task::{Demotion, ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::{FollowChange, Upstream};
 
-/// Interval at which a standby that still does not stream checks again whether it can follow.
-const FOLLOW_CHECK_MS: u64 = 5_000;
 /// Time until the next cycle while a standby does not stream yet.
 const STREAMING_POLL_MS: u64 = 500;
 /// The same for the remote primary of a standby cluster.
@@ -77,7 +77,10 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, place: FollowPlan) -> Deci
         cycle.pg.role = place.role;
     }
     if let Some(leader) = &place.leader {
-        request_divergence_check(cycle, leader);
+        let timeline = cycle.view.member(leader).and_then(|member| member.data.timeline);
+        let (now, LoopState { follower, rewind, has_joined, .. }) =
+            (cycle.now(), &mut *cycle.loop_state);
+        follower.request_divergence_check(rewind, &cycle.pg, timeline, *has_joined, now);
     }
     standby_cluster::request_rewind_after_remote_promotion(cycle).await;
     if let Some(decision) = rewind_if_needed(cycle, &place.sources, true).await {
@@ -180,12 +183,11 @@ fn until_it_streams(upstream: &Upstream) -> u64 {
 fn after_reload(cycle: &mut Cycle<'_>, line: Decision, upstream: Option<&Upstream>) -> Decision {
     let now = cycle.now();
     let loop_wait = cycle.settings.timing.loop_wait_ms();
-    let whom = upstream.map(|upstream| upstream.name.clone());
-    let before = cycle.loop_state.last_follow_reload.replace((whom.clone(), now));
-    match before {
-        Some((before, at)) if before == whom && now.since(at) < loop_wait => line,
-        _ => line.again_at(now.plus(upstream.map_or(STREAMING_POLL_MS, until_it_streams))),
+    let name = upstream.map(|upstream| &upstream.name);
+    if cycle.loop_state.follower.record_reload(name, now, loop_wait) {
+        return line;
     }
+    line.again_at(now.plus(upstream.map_or(STREAMING_POLL_MS, until_it_streams)))
 }
 
 /// Ends the stream and follows no upstream. Either `nostream` was set while this standby streamed,
@@ -234,7 +236,7 @@ async fn handle_missing_wal(
     if let Some(decision) = try_delta_copy(cycle, leader).await {
         return Some(decision);
     }
-    if !cycle.loop_state.wal_is_gone || cycle.loop_state.rewind != RewindState::NotNeeded {
+    if !cycle.loop_state.follower.wal_is_gone || cycle.loop_state.rewind != RewindState::NotNeeded {
         return None;
     }
     let name = upstream.name.clone();
@@ -249,7 +251,7 @@ async fn handle_missing_wal(
             if let Some(decision) = freshness::ensure_fresh(cycle).await {
                 return Some(decision);
             }
-            cycle.loop_state.wal_is_gone = false;
+            cycle.loop_state.follower.forget_missing_wal();
             let task =
                 Task::Reinitialize { follow: source.clone(), source, why: ReinitReason::WalIsGone };
             Some(Decision::task("reinitializing because the log I need is gone", task))
@@ -277,16 +279,15 @@ async fn try_delta_copy(cycle: &mut Cycle<'_>, leader: Option<&MemberName>) -> O
     if !cycle.pg.tries_delta_copy || cycle.settings.pause {
         return None;
     }
-    let (is_gone, now) = (cycle.loop_state.wal_is_gone, cycle.now());
+    let (is_gone, now) = (cycle.loop_state.follower.wal_is_gone, cycle.now());
     let mut may_copy_all = is_gone && cycle.settings.reinitialize_without_wal;
     let waits = match &cycle.pg.server {
         ServerStatus::Standby(standby) if standby.from_archive => {
             // The archive may only be out of reach. (CFG-493)
             may_copy_all = false;
-            let (replayed, restored_to) = (standby.replayed?, &mut cycle.loop_state.restored_to);
-            restored_to
-                .take_if(|(before, _)| *before != replayed || !is_gone || standby.replay_paused);
-            now.since(restored_to.get_or_insert((replayed, now)).1) >= ARCHIVE_PATIENCE_MS
+            let follower = &mut cycle.loop_state.follower;
+            follower.archive_stall_ms(standby.replayed?, standby.replay_paused, now)
+                >= ARCHIVE_PATIENCE_MS
         }
         // A standby asks for a stream only at the end of its own WAL.
         ServerStatus::Standby(standby) => {
@@ -321,62 +322,12 @@ async fn try_delta_copy(cycle: &mut Cycle<'_>, leader: Option<&MemberName>) -> O
 /// itself. (PG-143)
 fn recheck_stalled_streaming(cycle: &mut Cycle<'_>) {
     let now = cycle.now();
-    let since = *cycle.loop_state.not_streaming_since.get_or_insert(now);
-    if now.since(since) >= cycle.settings.timing.loop_wait_ms() {
+    if cycle.loop_state.follower.is_recheck_due(now, cycle.settings.timing.loop_wait_ms()) {
         cycle.add_reason(
             "PG-143",
             "still not streaming: can this data directory follow the leader?",
         );
         cycle.loop_state.rewind.doubt();
-        cycle.loop_state.not_streaming_since = Some(now);
-    }
-}
-
-/// Requests a divergence check when a running standby is observed for the first time, or the leader
-/// is on a higher timeline than the last one. A standby that already streams on that timeline needs
-/// none. A start that makes no progress is checked now and then. (PG-143, HA-351)
-fn request_divergence_check(cycle: &mut Cycle<'_>, leader: &MemberName) {
-    let leads_on = cycle.view.member(leader).and_then(|member| member.data.timeline);
-    let ServerStatus::Standby(standby) = &cycle.pg.server else {
-        if cycle.pg.is_start_stuck()
-            && cycle.now().since(cycle.loop_state.rewind_asked_at) >= FOLLOW_CHECK_MS
-        {
-            cycle.loop_state.rewind_asked_at = cycle.now();
-            if leads_on.is_some_and(|timeline| timeline > cycle.loop_state.leader_timeline) {
-                cycle.loop_state.rewind.ask();
-            } else {
-                cycle.loop_state.rewind.doubt();
-            }
-            cycle.loop_state.leader_timeline = leads_on.unwrap_or(cycle.loop_state.leader_timeline);
-        }
-        return;
-    };
-    // A stream begins at the start of a segment, so a standby that is ahead of its upstream may show as streaming. (HA-382)
-    let sent = cycle.pg.details.as_ref().and_then(|details| details.latest_end_lsn);
-    let replayed = std::mem::replace(&mut cycle.loop_state.last_replayed, standby.replayed);
-    let streams_there = standby.streaming
-        && leads_on.is_none_or(|timeline| timeline <= standby.timeline)
-        && (sent.is_none() || sent >= replayed);
-    if standby.streaming {
-        cycle.loop_state.not_streaming_since = None;
-        cycle.loop_state.wal_is_gone = false;
-    }
-    let moved_on = leads_on.is_some_and(|timeline| timeline > cycle.loop_state.leader_timeline);
-    if streams_there {
-        if cycle.loop_state.rewind == RewindState::Check {
-            cycle.loop_state.rewind = RewindState::NotNeeded;
-        }
-    } else if moved_on
-        || !cycle.loop_state.joined
-        || cycle.now().since(cycle.loop_state.rewind_asked_at) >= FOLLOW_CHECK_MS
-    {
-        // An earlier answer is checked again, too: before this standby followed this leader it may
-        // have received more WAL from another server, and then it would never stream.
-        cycle.loop_state.rewind_asked_at = cycle.now();
-        cycle.loop_state.rewind.ask();
-    }
-    if let Some(timeline) = leads_on {
-        cycle.loop_state.leader_timeline = timeline;
     }
 }
 

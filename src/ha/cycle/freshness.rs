@@ -24,7 +24,7 @@ pub async fn ensure_fresh(cycle: &mut Cycle<'_>) -> Option<Decision> {
         Ok(()) => None,
         Err(why) => {
             cycle.add_reason("HA-325", why);
-            cycle.loop_state.want_latest = true;
+            cycle.loop_state.needs_latest_view = true;
             let at = cycle.now();
             Some(Decision::line(format!("looking again: {why}")).again_at(at))
         }

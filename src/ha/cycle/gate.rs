@@ -142,7 +142,7 @@ struct Objections {
 /// Returns the REST addresses of all other members that this one knows of.
 pub fn known_members(cycle: &Cycle<'_>) -> BTreeMap<MemberName, String> {
     let mut members = failsafe::failsafe_members(cycle);
-    for view in cycle.loop_state.old_view.iter().chain([&cycle.view]) {
+    for view in cycle.loop_state.last_leader_view.iter().chain([&cycle.view]) {
         for member in view.members.iter().filter(|member| member.name != *cycle.my_name()) {
             members.extend(member.data.api_url.clone().map(|url| (member.name.clone(), url)));
         }
@@ -252,7 +252,7 @@ pub async fn before_start(
     }
     if cycle.pg.storage.is_unread {
         if cycle.holds_lock() && leader::is_promotion_overdue(cycle).await {
-            cycle.loop_state.released_at = Some(cycle.now());
+            cycle.loop_state.election.abstain_from(cycle.now());
             return Some(release_lock(cycle, "my disk does not answer").await);
         }
         let line =
@@ -268,7 +268,7 @@ pub async fn before_start(
     let mut lost = cycle.loop_state.gate.lost_wal.take().map(|(_, why)| why);
     lost = lost.or_else(|| loss_in_dcs(&cycle.view, cycle.my_name(), end));
     // After the crash recovery the members are asked again at the promotion.
-    if lost.is_none() && !is_led(cycle) && !cycle.loop_state.recovered_in_single_user_mode {
+    if lost.is_none() && !is_led(cycle) && !cycle.loop_state.recovery.ran_single_user {
         objections = ask_members(cycle).await;
         lost = objections.lost_wal;
     }
@@ -310,9 +310,6 @@ async fn release_lock(cycle: &mut Cycle<'_>, why: &str) -> Decision {
         cycle.ports.postgres.set_role(Role::Demoted);
         cycle.ports.postgres.report_demotion(); // PG-089
     }
-    let by = cycle.dcs_deadline();
-    // If this fails, the lock expires: the lease is given up already.
-    let _ = cycle.lease.release(cycle.ports, None, by).await;
-    cycle.loop_state.want_latest = true;
+    cycle.release_lock().await;
     Decision::line(format!("released leader key: {why}")).again_at(cycle.now())
 }

@@ -2,17 +2,17 @@
 //! docs/spec/ha-loop.md)
 
 use crate::cycle::context::Cycle;
+use crate::cycle::state::leader::PromotionCheckpoint;
 use crate::cycle::{config_source, freshness, gate, standby_cluster};
 use crate::failsafe;
 use crate::lease::DemotionMargins;
-use crate::loop_state::{PromotionCheckpoint, RunningTask};
+use crate::loop_state::RunningTask;
 use crate::rules::{retained_rows, slots, target_timeline, timeline_history, timeline_origin};
 use crate::switchover::on_leader;
-use crate::switchover::request;
 use crate::sync;
 use crate::sync::promotion::PromotionReadiness;
 use crate::task::stop::{immediate, within};
-use hathi_dcs::{Deadline, Lsn, MemberName, Role, Timeline};
+use hathi_dcs::{Deadline, MemberName, Role, Timeline};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::effects::StopRequest;
 use hathi_model::observation::ServerStatus;
@@ -72,7 +72,7 @@ async fn dead_disk(cycle: &mut Cycle<'_>) -> Option<Decision> {
     }
     let why = format!("a write to the data directory has not ended for {stalls_ms} ms");
     cycle.add_reason("HA-314", why);
-    if !someone_can_take_over(cycle).await {
+    if !on_leader::someone_can_take_over(cycle).await {
         return None;
     }
     cycle.lease.forget();
@@ -91,10 +91,10 @@ fn stop_reserve(cycle: &mut Cycle<'_>) {
     let Some(took) = cycle.pg.fast_stop_ms else { return };
     let reserve = DemotionMargins::of(cycle.settings.timing);
     let left = reserve.demote - reserve.immediate;
-    if took <= left || cycle.loop_state.slow_stop_said == Some(took) {
+    if took <= left || cycle.loop_state.last_seen.slow_stop_ms == Some(took) {
         return;
     }
-    cycle.loop_state.slow_stop_said = Some(took);
+    cycle.loop_state.last_seen.slow_stop_ms = Some(took);
     let enough = took.saturating_mul(12).div_ceil(1000);
     cycle.add_reason(
         "HA-321",
@@ -117,8 +117,13 @@ fn renewal_running_out(cycle: &mut Cycle<'_>) -> Decision {
 /// Writes `/status` after the renewal, if PostgreSQL reported a position. The DCS client skips an
 /// unchanged value. (HA-066)
 pub async fn write_status(cycle: &mut Cycle<'_>) {
-    let status =
-        slots::status(&cycle.settings, &cycle.view, &cycle.pg, cycle.loop_state, cycle.now());
+    let status = slots::status(
+        &cycle.settings,
+        &cycle.view,
+        &cycle.pg,
+        &cycle.loop_state.slots,
+        cycle.now(),
+    );
     if let Some(status) = status {
         let by = cycle.dcs_deadline();
         if let Err(error) = cycle.ports.dcs.write_status(&status, by).await {
@@ -211,7 +216,7 @@ async fn on_watchdog_failure(cycle: &mut Cycle<'_>, why: &str) -> Decision {
 /// lock writes `/status` and `/history`, so a difference dates from before this member owned the
 /// lock. (INV-8, INV-17)
 fn leader_changed_since_race(cycle: &Cycle<'_>) -> bool {
-    cycle.loop_state.raced.as_ref().is_some_and(|raced| {
+    cycle.loop_state.election.race_view.as_ref().is_some_and(|raced| {
         raced.status != cycle.view.status || raced.history != cycle.view.history
     })
 }
@@ -220,9 +225,7 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
     if !cycle.ports.promises.claim(cycle.now()) {
         // The lock may be the late result of an election from before the promise. (HA-103)
         cycle.add_reason("HA-103", "I promised a primary without the DCS not to lead");
-        let by = cycle.dcs_deadline();
-        let _ = cycle.lease.release(cycle.ports, None, by).await;
-        cycle.loop_state.want_latest = true;
+        cycle.release_lock().await;
         return Decision::line("released leader key: another member goes on as the leader");
     }
     if let Some(why) = cycle.ports.fence.broken() {
@@ -232,10 +235,8 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
     }
     if leader_changed_since_race(cycle) || failsafe::outside_the_map(cycle) {
         cycle.add_reason("HA-080", "another member led after I was found eligible");
-        cycle.loop_state.raced = None;
-        let by = cycle.dcs_deadline();
-        let _ = cycle.lease.release(cycle.ports, None, by).await;
-        cycle.loop_state.want_latest = true;
+        cycle.loop_state.election.race_view = None;
+        cycle.release_lock().await;
         return Decision::line("released leader key: the cluster went on without me")
             .again_at(cycle.now());
     }
@@ -252,9 +253,7 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
             return Decision::line(line).again_at(cycle.now().plus(500));
         }
         PromotionReadiness::RaceAgain => {
-            let by = cycle.dcs_deadline();
-            let _ = cycle.lease.release(cycle.ports, None, by).await;
-            cycle.loop_state.want_latest = true;
+            cycle.release_lock().await;
             return Decision::line("released leader key: the synchronous members changed");
         }
     }
@@ -266,7 +265,7 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
         return Decision::line("the lease ended before the promotion");
     }
     warn_of_unsafe_slots(cycle);
-    cycle.loop_state.after_promotion = PromotionCheckpoint::CheckpointDue;
+    cycle.loop_state.leader.checkpoint = PromotionCheckpoint::Due;
     let me = cycle.my_name().clone();
     let line = format!("promoted self to leader by acquiring session lock; I am ({me})");
     Decision::task(line, Task::Promote)
@@ -289,7 +288,7 @@ pub async fn is_promotion_overdue(cycle: &mut Cycle<'_>) -> bool {
         return false;
     }
     let may = !cycle.settings.pause && !cycle.loop_state.progress.has_given_way;
-    may && someone_can_take_over(cycle).await
+    may && on_leader::someone_can_take_over(cycle).await
 }
 
 /// Leaves the leader lock to another member, because this one does not become a primary. Only a stop takes the request for
@@ -302,7 +301,7 @@ async fn give_way(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return Some(decision);
     }
     cycle.add_reason("HA-387", "my promotion makes no progress, and another member can take over");
-    cycle.loop_state.released_at = Some(cycle.now());
+    cycle.loop_state.election.abstain_from(cycle.now());
     cycle.loop_state.progress.has_given_way = true;
     let line = "demoting self because the promotion takes too long";
     Some(Decision::task(line, Task::Demote(Demotion::Immediate)))
@@ -354,25 +353,25 @@ fn warn_of_unsafe_slots(cycle: &mut Cycle<'_>) {
 /// primary for one that has made its checkpoint. (PG-065, INV-30)
 pub async fn detect_missing_promotion_checkpoint(cycle: &mut Cycle<'_>) {
     let ServerStatus::Primary { timeline, .. } = cycle.pg.server else { return };
-    if cycle.loop_state.checkpoint_judged == timeline {
+    if cycle.loop_state.leader.checked_timeline == timeline {
         return;
     }
-    cycle.loop_state.checkpoint_judged = timeline;
+    cycle.loop_state.leader.checked_timeline = timeline;
     let by = cycle.deadline(1_000);
     let control = cycle.ports.postgres.control(by).await;
     if control.is_none_or(|control| control.checkpoint_timeline != timeline) {
-        cycle.loop_state.after_promotion = PromotionCheckpoint::CheckpointDue;
+        cycle.loop_state.leader.checkpoint = PromotionCheckpoint::Due;
     }
 }
 
 /// Requests the checkpoint after a promotion. It runs in the background, once. (PG-065)
 fn checkpoint_after_promotion(cycle: &mut Cycle<'_>) {
     let ServerStatus::Primary { .. } = cycle.pg.server else { return };
-    if cycle.loop_state.after_promotion != PromotionCheckpoint::CheckpointDue {
+    if cycle.loop_state.leader.checkpoint != PromotionCheckpoint::Due {
         return;
     }
     cycle.add_reason("PG-065", "checkpoint after promotion");
-    cycle.loop_state.after_promotion = PromotionCheckpoint::CheckpointRuns;
+    cycle.loop_state.leader.checkpoint = PromotionCheckpoint::Running;
 }
 
 /// Writes `/history` if it lacks the timeline of this primary. (HA-120)
@@ -401,29 +400,6 @@ async fn write_history(cycle: &mut Cycle<'_>, timeline: Timeline) {
     let by = cycle.dcs_deadline();
     // The next cycle repeats it.
     let _ = cycle.ports.dcs.write_history(&new, by).await;
-}
-
-/// The WAL position of this server that a successor is compared with.
-pub fn my_lsn(cycle: &Cycle<'_>) -> Lsn {
-    match &cycle.pg.server {
-        ServerStatus::Primary { lsn, .. } => *lsn,
-        ServerStatus::Standby(standby) => standby.lsn(),
-        // A dead primary uses the position that it published last. (HA-076)
-        ServerStatus::Down | ServerStatus::Starting | ServerStatus::Unresponsive(_) => {
-            cycle.view.status.optime
-        }
-    }
-}
-
-/// Asks the other members whether one of them could take over now. (HA-076)
-pub async fn someone_can_take_over(cycle: &mut Cycle<'_>) -> bool {
-    let me = cycle.my_name().clone();
-    let needs = request::needs(&cycle.settings, &cycle.view, None, my_lsn(cycle));
-    let search = request::search(cycle.ports, &cycle.view, Some(&me), needs).await;
-    if search.found.is_none() {
-        cycle.add_reason("HA-076", format!("no member can take over ({})", search.reasons()));
-    }
-    search.found.is_some()
 }
 
 /// Decides whether the running task goes on, and enforces the end of the lease while the task
@@ -491,15 +467,14 @@ fn cancel_task_on_lock_loss(
     ends: OnLockLoss,
     how: StopRequest,
 ) {
-    if cycle.loop_state.task_cancelled || is_mutated(Mutation::IgnoreLeaseDeadline) {
+    if task.is_cancelled || is_mutated(Mutation::IgnoreLeaseDeadline) {
         return;
     }
     let restart = matches!(task.kind, TaskKind::Restart { .. });
     if restart && is_mutated(Mutation::RestartIgnoresTheLoss) {
         return;
     }
-    cycle.loop_state.task_cancelled = true;
-    cycle.ports.postgres.cancel();
+    cancel_task(cycle, task);
     if ends == OnLockLoss::CancelAndStop {
         cycle
             .add_reason("HA-163", format!("the lock was lost during {}; it is stopped", task.name));
@@ -518,19 +493,23 @@ fn cancel_task_on_lock_loss(
 /// Ends a crash recovery that exceeds `primary_start_timeout`, if another member can take over.
 /// (HA-160)
 async fn crash_recovery(cycle: &mut Cycle<'_>, task: RunningTask, line: Decision) -> Decision {
-    if !cycle.holds_lock() || cycle.loop_state.task_cancelled {
+    if !cycle.holds_lock() || task.is_cancelled {
         return line;
     }
     let limit = task.since.plus(u64::from(cycle.settings.primary_start_timeout) * 1000);
     if cycle.now() < limit {
         return line.again_at(limit);
     }
-    if !someone_can_take_over(cycle).await {
+    if !on_leader::someone_can_take_over(cycle).await {
         return line;
     }
     cycle.add_reason("HA-160", "the crash recovery takes too long, and a member can take over");
-    cycle.loop_state.task_cancelled = true;
-    cycle.loop_state.release_after_task = true;
-    cycle.ports.postgres.cancel();
+    cycle.loop_state.recovery.must_release_lock = true;
+    cancel_task(cycle, task);
     Decision::line("terminated crash recovery because of startup timeout")
+}
+
+fn cancel_task(cycle: &mut Cycle<'_>, task: RunningTask) {
+    cycle.loop_state.task = Some(RunningTask { is_cancelled: true, ..task });
+    cycle.ports.postgres.cancel();
 }

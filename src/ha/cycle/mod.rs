@@ -15,18 +15,19 @@ pub mod leader;
 pub mod pause;
 pub mod recovery;
 pub mod replication_slots;
+pub mod rewind;
 pub mod standby_cluster;
 pub mod startup;
+pub(crate) mod state;
 pub mod unfinished_rewind;
 
 use crate::commands;
 use crate::cycle::context::{Cycle, bounded};
-use crate::cycle::context::{OBSERVATION_LIMIT_MS, apply_failsafe_promise, remember};
+use crate::cycle::context::{OBSERVATION_LIMIT_MS, apply_failsafe_promise};
 use crate::rules::fencing;
 use hathi_model::decision::{CycleResult, Decision, Lock};
 
 use crate::commands::restart;
-use crate::failsafe;
 use hathi_model::decision::ObservedAt;
 
 use crate::lease::Lease;
@@ -50,7 +51,7 @@ pub async fn run_cycle(
 ) -> CycleResult {
     let settings = ports.configuration.settings();
     let now = ports.clock.now();
-    loop_state.failsafe.began.get_or_insert(now);
+    loop_state.failsafe.on_cycle(now);
     let freshness = freshness(loop_state, urgent);
     // Both end before the lease requires an action, however slow the DCS and PostgreSQL are.
     let read_by = bounded(lease, &settings, now, settings.timing.retry_timeout_ms());
@@ -106,7 +107,11 @@ async fn observe_postgres(
 /// nothing happened.
 fn freshness(loop_state: &LoopState, urgent: bool) -> Freshness {
     let quiet = loop_state.view.as_ref().is_some_and(|(view, _)| !view.is_unlocked());
-    if quiet && !urgent && !loop_state.want_latest { Freshness::Watched } else { Freshness::Latest }
+    if quiet && !urgent && !loop_state.needs_latest_view {
+        Freshness::Watched
+    } else {
+        Freshness::Latest
+    }
 }
 
 async fn run_with_view(
@@ -117,17 +122,17 @@ async fn run_with_view(
     view: Arc<ClusterView>,
     observed_at: ObservedAt,
 ) -> CycleResult {
-    loop_state.want_latest = false;
-    remember(ports, loop_state, &view);
+    loop_state.needs_latest_view = false;
+    loop_state.on_view(&view, ports.clock.now());
     let mut reasons = Vec::new();
     apply_configuration(ports, loop_state, &view, &mut reasons).await;
     agree_on_ttl(ports, loop_state, &view, &mut reasons);
     lease.shorten(ports);
     let settings = ports.configuration.settings();
-    timeline_origin::record_origin(loop_state, &view, &pg, &settings.me);
+    timeline_origin::record_origin(&mut loop_state.origin, &view, &pg, &settings.me);
     let now = ports.clock.now();
-    failsafe::note_view(loop_state, &view, &settings, now);
-    slots::note(&settings, &view, &mut loop_state.slots_seen, now);
+    loop_state.failsafe.on_view(&view, settings.failsafe_mode, now);
+    slots::note(&settings, &view, &mut loop_state.slots, now);
     let view = apply_failsafe_promise(ports, view, &settings.me);
     let lock = Lock::Free;
     let wake = None;
@@ -162,7 +167,7 @@ async fn run_without_dcs(
 ) -> CycleResult {
     let view = loop_state.view.as_ref().map(|(view, _)| view.clone());
     let settings = ports.configuration.settings();
-    timeline_origin::record_own_timeline(loop_state, &pg, &settings.me);
+    timeline_origin::record_own_timeline(&mut loop_state.origin, &pg, &settings.me);
     let until = lease.until(ports.clock.now());
     let mut cycle = Cycle {
         ports,
@@ -190,7 +195,7 @@ async fn run_without_dcs(
         Some(at) => decision.again_at(at),
         None => decision,
     };
-    cycle.loop_state.want_latest = true;
+    cycle.loop_state.needs_latest_view = true;
     CycleResult {
         decision,
         lock: cycle.lock,
@@ -209,10 +214,10 @@ async fn apply_configuration(
     reasons: &mut Vec<Reason>,
 ) {
     let Some(config) = &view.config else { return };
-    if loop_state.config_seen == Some(config.version) || config.value.is_empty() {
+    if loop_state.last_seen.config_version == Some(config.version) || config.value.is_empty() {
         return;
     }
-    loop_state.config_seen = Some(config.version);
+    loop_state.last_seen.config_version = Some(config.version);
     let was_read = ports.configuration.settings().config_source == ConfigSource::Read;
     if was_read && config.value == ports.configuration.dynamic() {
         return;
@@ -236,10 +241,10 @@ fn agree_on_ttl(
     let others = view.members.iter().filter(|member| member.name != settings.me);
     let long = others.into_iter().find(|member| !member.data.short_ttl);
     let short = settings.short_ttl && long.is_none();
-    if short == loop_state.short_ttl {
+    if short == loop_state.last_seen.short_ttl {
         return;
     }
-    loop_state.short_ttl = short;
+    loop_state.last_seen.short_ttl = short;
     ports.configuration.allow_short_ttl(short);
     let why = match long {
         Some(member) if settings.short_ttl => {
@@ -259,7 +264,7 @@ impl Cycle<'_> {
         if self.settings.pause {
             return pause::paused(self).await;
         }
-        if self.loop_state.was_paused {
+        if self.loop_state.pause.was_paused {
             pause::resumed(self).await; // HA-005
         }
         if self.loop_state.task.is_some() {
@@ -277,9 +282,9 @@ impl Cycle<'_> {
                 return decision; // HA-010
             }
         } else {
-            self.loop_state.start_timeout = None; // HA-056
+            self.loop_state.recovery.start_timeout_ms = None; // HA-056
         }
-        if self.loop_state.recovering
+        if self.loop_state.recovery.is_start_pending
             && let Some(decision) = recovery::judge_start(self).await
         {
             return decision; // HA-012
@@ -306,7 +311,7 @@ impl Cycle<'_> {
             }
             Lock::Unseen { .. } => dcs_outage::on_dcs_unreachable(self).await,
         };
-        self.loop_state.joined = true;
+        self.loop_state.has_joined = true;
         decision
     }
 
@@ -319,12 +324,14 @@ impl Cycle<'_> {
         let at_work = running.into_iter().chain(begins).any(TaskKind::concerns_a_primary);
         match &self.lock {
             Lock::Mine { .. } if self.pg.is_primary => {
-                self.loop_state.raced = None;
+                self.loop_state.election.race_view = None;
                 self.ports.promises.forget_promise();
             }
             // The leader of a standby cluster updates `/status` itself, so a difference since the
             // election is its own doing. (HA-113; the simulator, seed 2587)
-            Lock::Mine { .. } if self.loop_state.standby_leader => self.loop_state.raced = None,
+            Lock::Mine { .. } if self.loop_state.leader.is_standby_leader => {
+                self.loop_state.election.race_view = None
+            }
             Lock::Mine { .. } | Lock::Unseen { .. } => {}
             Lock::Free | Lock::Other { .. } | Lock::Lost { .. } => {
                 if !at_work && !self.pg.is_primary {
@@ -366,14 +373,14 @@ impl Cycle<'_> {
             self.add_reason("HA-008", "/config is absent, empty, or cannot be read");
             let by = self.dcs_deadline();
             let _ = self.ports.dcs.write_config(&dynamic, hathi_dcs::Expect::Anything, by).await;
-            self.loop_state.want_latest = true;
+            self.loop_state.needs_latest_view = true;
         }
     }
 
     /// Ends the cycle: first the replication slots, then the member record. (HA-016, HA-018)
     async fn finish(&mut self, mut decision: Decision) -> Decision {
-        if self.loop_state.copy_choice != self.pg.copy_choice {
-            self.loop_state.copy_choice.clone_from(&self.pg.copy_choice);
+        if self.loop_state.last_seen.copy_choice != self.pg.copy_choice {
+            self.loop_state.last_seen.copy_choice.clone_from(&self.pg.copy_choice);
             if let Some(choice) = self.pg.copy_choice.clone() {
                 self.add_reason("PG-636", choice);
             }
@@ -387,7 +394,7 @@ impl Cycle<'_> {
         let idle =
             self.loop_state.task.is_none() && decision.start.is_none() && decision.exit.is_none();
         if !idle || !self.pg.alive {
-            self.loop_state.announces_copy = false;
+            self.loop_state.slot_maintenance.announces_copy = false;
         } else {
             decision.start = self.keep_slots().await;
             if let Some(at) = self.wake {
@@ -403,7 +410,7 @@ impl Cycle<'_> {
             return decision.again_at(self.now());
         }
         if self.view.member(self.my_name()).is_none() {
-            self.loop_state.published = None; // HA-006
+            self.loop_state.published_record = None; // HA-006
         }
         let with_positions = self
             .loop_state

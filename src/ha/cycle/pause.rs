@@ -6,9 +6,10 @@
 //! named. (INV-27)
 
 use crate::cycle::context::Cycle;
+use crate::cycle::state::PauseState;
+use crate::cycle::state::rewind::RewindState;
 use crate::cycle::{dcs_outage, election, follower, freshness, leader, recovery, standby_cluster};
 use crate::failsafe;
-use crate::loop_state::RewindState;
 use crate::switchover::request;
 use hathi_dcs::{Role, State, Timeline};
 use hathi_model::decision::{Decision, Lock};
@@ -18,7 +19,7 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Runs one cycle in a pause.
 pub async fn paused(cycle: &mut Cycle<'_>) -> Decision {
-    cycle.loop_state.was_paused = true;
+    cycle.loop_state.pause.was_paused = true;
     // HA-004, HA-130: the operator is responsible for PostgreSQL.
     cycle.ports.fence.disarm();
     cycle.ports.watchdog.disable();
@@ -33,14 +34,13 @@ pub async fn paused(cycle: &mut Cycle<'_>) -> Decision {
 /// earlier conclusions are checked again, and a renewal of the lease arms the guard. (HA-005,
 /// HA-138)
 pub async fn resumed(cycle: &mut Cycle<'_>) {
-    cycle.loop_state.was_paused = false;
-    cycle.loop_state.owes_restart = false;
+    cycle.loop_state.pause = PauseState::default();
     cycle.loop_state.rewind = RewindState::Check;
-    cycle.loop_state.slots_judged = None; // PG-267
-    cycle.loop_state.leader_timeline = Timeline(0);
-    cycle.loop_state.checkpoint_judged = Timeline(0);
-    cycle.loop_state.recovered_in_single_user_mode = false;
-    cycle.loop_state.want_latest = true;
+    cycle.loop_state.slot_maintenance.judged_postmaster = None; // PG-267
+    cycle.loop_state.follower.forget_leader_timeline();
+    cycle.loop_state.leader.checked_timeline = Timeline(0);
+    cycle.loop_state.recovery.ran_single_user = false;
+    cycle.loop_state.needs_latest_view = true;
     if cycle.holds_lock() {
         cycle.add_reason(
             "HA-138",
@@ -86,8 +86,8 @@ async fn decide(cycle: &mut Cycle<'_>) -> Decision {
     if !cycle.pg.alive {
         return not_running(cycle).await;
     }
-    cycle.loop_state.owes_restart = false;
-    cycle.loop_state.recovering = false;
+    cycle.loop_state.pause.owes_restart = false;
+    cycle.loop_state.recovery.is_start_pending = false;
     if let ServerStatus::Starting = cycle.pg.server {
         return Decision::line("PostgreSQL is starting"); // HA-056
     }
@@ -191,11 +191,12 @@ async fn not_running(cycle: &mut Cycle<'_>) -> Decision {
         Lock::Other { .. } => true,
         Lock::Free | Lock::Mine { .. } | Lock::Lost { .. } | Lock::Unseen { .. } => false,
     };
-    if led_by_another && (cycle.loop_state.owes_restart || is_mutated(Mutation::PauseStarts)) {
+    if led_by_another && (cycle.loop_state.pause.owes_restart || is_mutated(Mutation::PauseStarts))
+    {
         cycle.add_reason("HA-040", "a requested failover stopped it; it comes back as a replica");
         return recovery::start_as_standby(cycle).await;
     }
-    cycle.loop_state.recovering = false;
+    cycle.loop_state.recovery.is_start_pending = false;
     Decision::line("postgres is not running")
 }
 
@@ -205,7 +206,7 @@ async fn with_lock(cycle: &mut Cycle<'_>) -> Decision {
     let decision = leader::with_lock(cycle).await;
     match decision.start {
         Some(Task::Demote(Demotion::Graceful)) => {
-            cycle.loop_state.owes_restart = true;
+            cycle.loop_state.pause.owes_restart = true;
             decision
         }
         Some(_) | None => without_restart(cycle, decision),
@@ -269,7 +270,7 @@ async fn parallel_primary(cycle: &mut Cycle<'_>, holder: &hathi_dcs::MemberName)
 /// Checks whether this member may take the leader lock in a pause. (section 8.2; HA-083 … HA-088)
 async fn may_lead(cycle: &mut Cycle<'_>) -> Result<(), election::RaceRefusal> {
     let ttl = cycle.settings.timing.ttl_ms();
-    if cycle.loop_state.released_at.is_some_and(|at| cycle.now().since(at) < ttl) {
+    if cycle.loop_state.election.is_abstaining(cycle.now(), ttl) {
         return Err(("HA-083", "I released the leader lock a moment ago".into()));
     }
     let request = cycle.view.pending_failover().map(|stored| stored.value.clone());
@@ -315,9 +316,6 @@ async fn release(cycle: &mut Cycle<'_>, rule: &'static str, line: &str) -> Decis
         return decision;
     }
     cycle.add_reason(rule, line);
-    let by = cycle.dcs_deadline();
-    // If the DCS does not answer, the lock expires, because no renewal follows.
-    let _ = cycle.lease.release(cycle.ports, None, by).await;
-    cycle.loop_state.want_latest = true;
+    cycle.release_lock().await;
     Decision::line(line)
 }

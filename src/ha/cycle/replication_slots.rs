@@ -15,7 +15,7 @@ impl Cycle<'_> {
     /// Brings the replication slots of this server up to date. Copying logical slots that a standby
     /// lacks is a task, which is returned. (HA-016)
     pub async fn keep_slots(&mut self) -> Option<Task> {
-        let announced = std::mem::take(&mut self.loop_state.announces_copy);
+        let announced = std::mem::take(&mut self.loop_state.slot_maintenance.announces_copy);
         if self.pg.state != State::Running {
             return None;
         }
@@ -23,15 +23,16 @@ impl Cycle<'_> {
         // Unknown slots are judged only when it is known which members need slots: with a leader,
         // and after the first cycle. (PG-267)
         let judged = life.is_none()
-            || self.loop_state.slots_judged == life
+            || self.loop_state.slot_maintenance.judged_postmaster == life
             || self.view.leader.is_none()
-            || !self.loop_state.joined
+            || !self.loop_state.has_joined
             || self.settings.pause;
         let now = self.now();
-        let loop_state = &mut *self.loop_state;
-        let mut plan = slots::plan(&self.settings, &self.view, &self.pg, loop_state, judged, now);
+        let (has_joined, state) = (self.loop_state.has_joined, &mut self.loop_state.slots);
+        let mut plan =
+            slots::plan(&self.settings, &self.view, &self.pg, state, has_joined, judged, now);
         if !judged {
-            self.loop_state.slots_judged = life;
+            self.loop_state.slot_maintenance.judged_postmaster = life;
         }
         for (rule, why) in std::mem::take(&mut plan.remarks) {
             self.add_reason(rule, why);
@@ -73,7 +74,7 @@ impl Cycle<'_> {
             }
         }
         if plan.to_copy.is_empty() || self.settings.pause {
-            self.loop_state.copy_awaits = None;
+            self.loop_state.slot_maintenance.awaited_member = None;
             return None;
         }
         let source = self.upstream(self.view.leader_name()?)?;
@@ -81,7 +82,7 @@ impl Cycle<'_> {
             return None;
         }
         self.add_reason("PG-272", format!("logical slots are copied from {}", source.name));
-        self.loop_state.slots_to_copy.clone_from(&plan.to_copy);
+        self.loop_state.slots.on_copy_started(&plan.to_copy);
         Some(Task::CopySlots { source, names: plan.to_copy })
     }
 
@@ -89,8 +90,8 @@ impl Cycle<'_> {
     /// meant to publish that it is about to. (PG-458)
     fn may_copy_slots(&mut self, announced: bool) -> bool {
         let published =
-            self.loop_state.published.as_ref().is_some_and(|(data, _)| data.copies_slots);
-        let (now, awaited) = (self.now(), &mut self.loop_state.copy_awaits);
+            self.loop_state.published_record.as_ref().is_some_and(|(data, _)| data.copies_slots);
+        let (now, awaited) = (self.now(), &mut self.loop_state.slot_maintenance.awaited_member);
         let turn =
             slot_copies::turn(&self.settings, &self.view, announced && published, awaited, now);
         let (announces, first) = match turn {
@@ -99,9 +100,9 @@ impl Cycle<'_> {
             CopyTurn::KeepPlace(first) => (true, Some(first)),
             CopyTurn::Wait(first) => (false, Some(first)),
         };
-        self.loop_state.announces_copy = announces;
+        self.loop_state.slot_maintenance.announces_copy = announces;
         // The view of the next cycle has to be newer than the record that this one writes.
-        self.loop_state.want_latest = true;
+        self.loop_state.needs_latest_view = true;
         if let Some(first) = &first {
             let why = format!("the leader's logical slots are copied after {first} is ready");
             self.add_reason("PG-458", why);

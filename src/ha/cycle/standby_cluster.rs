@@ -5,7 +5,6 @@ use crate::cycle::context::Cycle;
 use crate::cycle::follower;
 use crate::cycle::follower::FollowPlan;
 use crate::cycle::freshness;
-use crate::loop_state::RewindState;
 use crate::rules::timeline_history;
 use crate::switchover::request;
 use crate::task::context::TaskContext;
@@ -13,24 +12,13 @@ use crate::task::stop::disarm_watchdog;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;
-use hathi_dcs::{ClusterView, Deadline, Expect, Lsn, MemberName, Role, Status, Timeline};
+use hathi_dcs::{Deadline, Expect, Lsn, MemberName, Role, Status, Timeline};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::effects::{StopMode, StopProgress, StopRequest, WalReceivers};
 use hathi_model::observation::ServerStatus;
-use hathi_model::settings::HaSettings;
 use hathi_model::task::{Demotion, Task, TaskOutcome};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::{FollowChange, Upstream};
-
-/// The timeline that a candidate must have reached; zero: any. In a standby cluster `/history`
-/// dates from its time as a primary cluster, and does not count. (HA-112, HA-117)
-pub fn demanded_timeline(settings: &HaSettings, view: &ClusterView) -> Timeline {
-    if settings.check_timeline && settings.standby_cluster.is_none() {
-        view.history.cluster_timeline()
-    } else {
-        Timeline(0)
-    }
-}
 
 /// True if this cluster follows another one.
 pub fn is_in_force(cycle: &Cycle<'_>) -> bool {
@@ -40,14 +28,14 @@ pub fn is_in_force(cycle: &Cycle<'_>) -> bool {
 /// Arms the fence again before a promotion or the start of a primary. The lease of a standby leader
 /// had nothing to fence. False: the leader lock could not be confirmed. (HA-113)
 pub async fn rearm_fence(cycle: &mut Cycle<'_>) -> bool {
-    if !std::mem::take(&mut cycle.loop_state.standby_leader) {
+    if !std::mem::take(&mut cycle.loop_state.leader.is_standby_leader) {
         return true;
     }
     cycle.add_reason("HA-113", "the cluster does not follow another one any more");
     cycle.lease.disable_fencing(cycle.ports, false);
     let confirmed = cycle.confirm_lock().await;
     // If it failed, the next cycle repeats it.
-    cycle.loop_state.standby_leader = !confirmed;
+    cycle.loop_state.leader.is_standby_leader = !confirmed;
     confirmed
 }
 
@@ -62,7 +50,7 @@ pub async fn lead(cycle: &mut Cycle<'_>) -> Decision {
             }
             cycle.add_reason("HA-116", "a primary in a standby cluster");
             cycle.lease.disable_fencing(cycle.ports, false);
-            cycle.loop_state.standby_leader = false;
+            cycle.loop_state.leader.is_standby_leader = false;
             cycle.loop_state.rewind.ask();
             let line = "cannot be a real primary in standby cluster";
             Decision::task(line, Task::Demote(Demotion::Cluster))
@@ -70,7 +58,7 @@ pub async fn lead(cycle: &mut Cycle<'_>) -> Decision {
         ServerStatus::Standby(_) => {
             cycle.lease.disable_fencing(cycle.ports, true);
             cycle.ports.watchdog.disable();
-            cycle.loop_state.standby_leader = true;
+            cycle.loop_state.leader.is_standby_leader = true;
             clear_primary_records(cycle).await;
             let line = if cycle.pg.role == Role::StandbyLeader {
                 format!("no action. I am ({me}), the standby leader with the lock")
@@ -140,13 +128,7 @@ async fn clear_primary_records(cycle: &mut Cycle<'_>) {
 /// True if this member streams from the remote primary, and not still from a member of its own
 /// cluster, as before it became the standby leader.
 async fn streams_from_the_remote(cycle: &mut Cycle<'_>) -> bool {
-    let known = match cycle.loop_state.rewind {
-        RewindState::NotAsked | RewindState::NotNeeded | RewindState::Succeeded => true,
-        RewindState::Check
-        | RewindState::Needed
-        | RewindState::OtherHistory
-        | RewindState::Failed => false,
-    };
+    let known = cycle.loop_state.rewind.may_follow();
     let Some(remote) = remote(cycle).filter(|_| known) else { return false };
     let by = cycle.deadline(1_000);
     cycle.ports.postgres.follow_change(Some(&remote), by).await == FollowChange::Nothing

@@ -2,7 +2,7 @@
 //! this cluster. (sections 4 and 6 of docs/spec/ha-loop.md)
 
 use crate::cycle::context::Cycle;
-use crate::cycle::{config_source, freshness, leader, standby_cluster};
+use crate::cycle::{config_source, freshness, standby_cluster};
 use crate::switchover::on_leader;
 use hathi_dcs::{DcsError, Expect, Millis, Role, State, Version};
 use hathi_model::decision::{Decision, Lock};
@@ -45,7 +45,7 @@ pub async fn starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
         }
     }
     let configured = u64::from(cycle.settings.primary_start_timeout) * 1000;
-    let timeout_ms = cycle.loop_state.start_timeout.unwrap_or(configured);
+    let timeout_ms = cycle.loop_state.recovery.start_timeout_ms.unwrap_or(configured);
     let waited = cycle.now().since(cycle.pg.state_since);
     if waited < timeout_ms {
         if let Some(decision) = on_leader::on_owner(cycle).await {
@@ -55,7 +55,7 @@ pub async fn starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
         let line = format!("PostgreSQL is still starting up, {left} seconds until timeout");
         return Some(Decision::line(line).again_at(cycle.pg.state_since.plus(timeout_ms)));
     }
-    if leader::someone_can_take_over(cycle).await {
+    if on_leader::someone_can_take_over(cycle).await {
         if let Some(decision) = freshness::ensure_fresh(cycle).await {
             return Some(decision);
         }
@@ -87,9 +87,7 @@ pub async fn empty_data_dir(cycle: &mut Cycle<'_>) -> Option<Decision> {
         }
         cycle.add_reason("HA-013", "I hold the lock and have no data directory");
         cycle.ports.postgres.report_demotion(); // PG-089
-        let by = cycle.dcs_deadline();
-        let _ = cycle.lease.release(cycle.ports, None, by).await;
-        cycle.loop_state.want_latest = true;
+        cycle.release_lock().await;
         return Some(Decision::line(
             "released leader key voluntarily as data dir empty or missing",
         ));
@@ -130,7 +128,7 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
     if cycle.pg.pending_step == Some(PendingStep::ApplyDelta) {
         // These may be the last data of the cluster.
         cycle.add_reason("PG-635", "a delta copy is half applied, and the rest needs no leader");
-        cycle.loop_state.joined = true;
+        cycle.loop_state.has_joined = true;
         return Decision::task("finishing a delta copy", Task::CloneWithoutLeader);
     }
     let waits = waiting(cycle);
@@ -159,7 +157,6 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
             if let Some(decision) = freshness::ensure_fresh(cycle).await {
                 return decision;
             }
-            cycle.loop_state.bootstrapping = true;
             if let Some(remote) = standby_cluster::remote(cycle) {
                 cycle.add_reason("HA-030", "the cluster begins as a copy of the remote member");
                 let line = "trying to bootstrap a new standby leader";
@@ -168,11 +165,11 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
             Decision::task("trying to bootstrap a new cluster", Task::Bootstrap)
         }
         Err(DcsError::Conflict { .. }) => {
-            cycle.loop_state.want_latest = true;
+            cycle.loop_state.needs_latest_view = true;
             Decision::line("failed to acquire initialize lock")
         }
         Err(error) => {
-            cycle.loop_state.want_latest = true;
+            cycle.loop_state.needs_latest_view = true;
             Decision::line(format!("the race for initialize has no known outcome: {error}"))
         }
     }
@@ -191,7 +188,7 @@ async fn copy_without_leader(cycle: &mut Cycle<'_>) -> Option<Decision> {
     cycle.add_reason("HA-030", "empty data directory, no leader, a replica method that needs none");
     // The restored data belongs to this cluster, even if the cluster has no identifier yet.
     // (HA-038)
-    cycle.loop_state.joined = true;
+    cycle.loop_state.has_joined = true;
     Some(Decision::task("trying to bootstrap without leader", Task::CloneWithoutLeader))
 }
 
@@ -217,16 +214,16 @@ fn abandoned(cycle: &mut Cycle<'_>) -> AbandonedBootstrap {
         return AbandonedBootstrap::Since(version);
     }
     if busy {
-        cycle.loop_state.abandoned = None;
+        cycle.loop_state.election.idle_initialize = None;
         return AbandonedBootstrap::No;
     }
     // Another version comes from another member that began to create the cluster: the time starts
     // again.
-    let since = match cycle.loop_state.abandoned {
+    let since = match cycle.loop_state.election.idle_initialize {
         Some((seen, since)) if seen == version => since,
         Some(_) | None => now,
     };
-    cycle.loop_state.abandoned = Some((version, since));
+    cycle.loop_state.election.idle_initialize = Some((version, since));
     let timing = cycle.settings.timing;
     let sure_at = since.plus(timing.ttl_ms() + 2 * timing.loop_wait_ms());
     if now < sure_at {
@@ -320,7 +317,7 @@ pub async fn identity(cycle: &mut Cycle<'_>) -> Option<Decision> {
                  the cluster's is {theirs}; check scope and data_dir"
             )))
         }
-        None if cycle.view.leader.is_some() || cycle.loop_state.joined => None,
+        None if cycle.view.leader.is_some() || cycle.loop_state.has_joined => None,
         None => claim_system_identifier(cycle, mine.as_str()).await,
     }
 }
@@ -351,7 +348,7 @@ async fn claim_system_identifier(cycle: &mut Cycle<'_>, mine: &str) -> Option<De
             None
         }
         Err(error) => {
-            cycle.loop_state.want_latest = true;
+            cycle.loop_state.needs_latest_view = true;
             Some(Decision::line(format!("initialize could not be written: {error}")))
         }
     }

@@ -4,8 +4,8 @@
 //! the options that protect diverged data are off: it does not hold the member's own data any more.
 
 use crate::cycle::context::Cycle;
-use crate::cycle::{freshness, recovery, standby_cluster, startup};
-use crate::loop_state::RewindState;
+use crate::cycle::state::rewind::RewindState;
+use crate::cycle::{freshness, rewind, standby_cluster, startup};
 use hathi_dcs::{Deadline, State};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::UnfinishedRewind;
@@ -70,7 +70,7 @@ pub async fn repair(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let why =
         format!("a rewind to {} did not finish: no server can use my data", unfinished.source);
     cycle.add_reason("HA-350", why);
-    cycle.loop_state.recovering = false;
+    cycle.loop_state.recovery.is_start_pending = false;
     cycle.ports.postgres.report_demotion(); // PG-089
     let leader = match cycle.lock.clone() {
         Lock::Mine { .. } => return Some(release_lock(cycle).await),
@@ -97,7 +97,7 @@ pub async fn repair(cycle: &mut Cycle<'_>) -> Option<Decision> {
         Repair::RewindAgain => {
             cycle.loop_state.rewind = RewindState::Needed;
             let running = cycle.pg.alive;
-            recovery::rewind_if_needed(cycle, &[source], running).await.unwrap_or(wait)
+            rewind::rewind_if_needed(cycle, &[source], running).await.unwrap_or(wait)
         }
         Repair::CopyAnew(why) => copy_anew(cycle, why).await,
     })

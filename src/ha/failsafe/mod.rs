@@ -12,11 +12,11 @@
 //! its promise. So no member does.
 
 pub mod promise;
+pub(crate) mod state;
 
 use crate::cycle::context::Cycle;
+use crate::failsafe::state::FailsafeState;
 use crate::lease::DemotionMargins;
-use crate::loop_state::FailsafeState;
-use crate::loop_state::LoopState;
 use crate::rules::fencing::asking_ms;
 use crate::rules::slots;
 use futures::stream::StreamExt;
@@ -29,20 +29,6 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-
-/// Notes the mode and the map of a new view.
-pub fn note_view(
-    loop_state: &mut LoopState,
-    view: &ClusterView,
-    settings: &HaSettings,
-    now: Millis,
-) {
-    let known = &mut loop_state.failsafe;
-    known.read.clone_from(&view.failsafe);
-    if settings.failsafe_mode {
-        known.on_at = Some(now);
-    }
-}
 
 /// The map of members that the leader writes to the DCS. (HA-103)
 fn wanted(settings: &HaSettings, view: &ClusterView) -> Failsafe {
@@ -62,12 +48,12 @@ pub async fn write_map(cycle: &mut Cycle<'_>) {
     }
     let wanted = wanted(&cycle.settings, &cycle.view);
     if cycle.view.failsafe.as_ref() == Some(&wanted) {
-        cycle.loop_state.failsafe.sent.clear();
+        cycle.loop_state.failsafe.unconfirmed.clear();
         return;
     }
     // If the answer is lost, either map may be in force: the members of both are asked until a view
     // shows which it is.
-    cycle.loop_state.failsafe.sent.extend(wanted.0.clone());
+    cycle.loop_state.failsafe.unconfirmed.extend(wanted.0.clone());
     let by = cycle.dcs_deadline();
     if let Err(error) = cycle.ports.dcs.write_failsafe(&wanted, by).await {
         cycle.add_reason("HA-066", format!("/failsafe was not written: {error}"));
@@ -79,13 +65,13 @@ pub async fn write_map(cycle: &mut Cycle<'_>) {
 /// # Errors
 /// Why the primary cannot ask, and so cannot go on.
 fn to_ask(known: &FailsafeState, me: &MemberName) -> Result<Vec<(MemberName, String)>, String> {
-    let Some(Failsafe(read)) = &known.read else {
+    let Some(Failsafe(read)) = &known.last_read else {
         return Err("/failsafe is not there, or cannot be read".into());
     };
     if !read.contains_key(me.as_str()) {
         return Err("I am not in /failsafe".into());
     }
-    let mut all = known.sent.clone();
+    let mut all = known.unconfirmed.clone();
     all.extend(read.clone());
     all.remove(me.as_str());
     Ok(all.into_iter().map(|(name, url)| (MemberName::from(name.as_str()), url)).collect())
@@ -108,9 +94,15 @@ pub async fn all_members_accept(cycle: &mut Cycle<'_>, until: Millis) -> bool {
         name: cycle.my_name().clone(),
         conn_url: cycle.settings.conn_url.clone(),
         api_url: cycle.settings.api_url.clone(),
-        slots: slots::status(&cycle.settings, &cycle.view, &cycle.pg, cycle.loop_state, sent)
-            .map(|status| status.slots)
-            .unwrap_or_default(),
+        slots: slots::status(
+            &cycle.settings,
+            &cycle.view,
+            &cycle.pg,
+            &cycle.loop_state.slots,
+            sent,
+        )
+        .map(|status| status.slots)
+        .unwrap_or_default(),
         ttl: Some(cycle.settings.timing.ttl),
     };
     let asked = members.len();
@@ -186,7 +178,7 @@ pub fn eligible_members(cycle: &Cycle<'_>) -> ClusterView {
 pub fn is_outside(cycle: &Cycle<'_>, who: &MemberName) -> bool {
     let now = cycle.now();
     let binds = promise::may_bind_ms(cycle.settings.timing);
-    let was_on = cycle.loop_state.failsafe.on_at.is_some_and(|at| now.since(at) <= binds);
+    let was_on = cycle.loop_state.failsafe.last_enabled_at.is_some_and(|at| now.since(at) <= binds);
     let map = cycle.view.failsafe.as_ref().map(|map| &map.0);
     (cycle.settings.failsafe_mode || was_on)
         && map.is_some_and(|map| !map.is_empty() && !map.contains_key(who.as_str()))
@@ -209,6 +201,7 @@ pub fn failsafe_members(cycle: &Cycle<'_>) -> BTreeMap<MemberName, String> {
 /// answer counts as a running primary. That is also true if the mode was switched off meanwhile,
 /// because the primary with the promise may not know that. (HA-323)
 pub fn may_have_promised(cycle: &Cycle<'_>) -> bool {
-    let since = cycle.loop_state.failsafe.began.map_or(0, |began| cycle.now().since(began));
+    let since =
+        cycle.loop_state.failsafe.agent_started_at.map_or(0, |began| cycle.now().since(began));
     since < promise::may_bind_ms(cycle.settings.timing)
 }

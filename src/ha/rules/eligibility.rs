@@ -2,8 +2,10 @@
 //! (section 8 of ha-loop.md)
 
 use crate::sync::election_votes::SyncConstraint;
+use hathi_dcs::ClusterView;
 use hathi_dcs::{Lsn, MemberName, Timeline};
 use hathi_model::peers::{PeerStatus, Probe};
+use hathi_model::settings::HaSettings;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// This member in an election.
@@ -212,6 +214,16 @@ pub fn can_take_over(
             Err(format!("timeline {} is behind {cluster_timeline}", answer.timeline))
         }
         Probe::Answered(_) => Ok(()),
+    }
+}
+
+/// The timeline that a candidate must have reached; zero: any. In a standby cluster `/history`
+/// dates from its time as a primary cluster, and does not count. (HA-112, HA-117)
+pub fn demanded_timeline(settings: &HaSettings, view: &ClusterView) -> Timeline {
+    if settings.check_timeline && settings.standby_cluster.is_none() {
+        view.history.cluster_timeline()
+    } else {
+        Timeline(0)
     }
 }
 

@@ -1,6 +1,7 @@
 //! The member record: what this member publishes about itself in the DCS. (HA-121)
 
-use crate::loop_state::{LoopState, PromotionCheckpoint};
+use crate::cycle::state::leader::PromotionCheckpoint;
+use crate::loop_state::LoopState;
 use crate::sync::withdraw;
 use hathi_dcs::{Deadline, MemberData, Millis, Role};
 use hathi_model::command::ScheduledRestart;
@@ -68,7 +69,7 @@ fn waits_for(pg: &Observation, loop_state: &LoopState) -> Option<&'static str> {
         Some("a rewind or a new copy: pg_rewind did not finish here")
     } else if pg.is_start_stuck() {
         Some("the start of PostgreSQL, which makes no progress")
-    } else if loop_state.progress.lacks_wal() || loop_state.gate.diverged.is_some() {
+    } else if loop_state.progress.lacks_wal() || loop_state.gate.is_diverged() {
         Some("WAL, which does not arrive")
     } else {
         None
@@ -105,7 +106,7 @@ pub async fn publish(
 ) {
     let now = ports.clock.now();
     let pending = match pg.role {
-        Role::Primary => loop_state.after_promotion != PromotionCheckpoint::Nothing,
+        Role::Primary => loop_state.leader.checkpoint != PromotionCheckpoint::Done,
         // As Patroni has it: a standby leader never made that checkpoint. (HA-117)
         Role::StandbyLeader => true,
         Role::Promoted | Role::Replica | Role::Demoted | Role::Uninitialized => false,
@@ -119,17 +120,22 @@ pub async fn publish(
         Some(_) => ports.postgres.stop_blocked_by(),
         None => waits_for(pg, loop_state).map(str::to_owned),
     };
-    data.copies_slots = loop_state.announces_copy
+    data.copies_slots = loop_state.slot_maintenance.announces_copy
         || loop_state.task.is_some_and(|task| task.kind == TaskKind::CopySlots);
-    data.handover.clone_from(&loop_state.handover);
-    if loop_state.withdrawn_from_sync && crate::sync::is_requested(settings) {
+    data.handover.clone_from(&loop_state.switchover.handover);
+    if loop_state.is_withdrawn_from_sync && crate::sync::is_requested(settings) {
         data = withdraw::exclude_from_sync(data);
     }
-    if !worth_writing(loop_state.published.as_ref(), &data, now, settings.timing.loop_wait_ms()) {
+    if !worth_writing(
+        loop_state.published_record.as_ref(),
+        &data,
+        now,
+        settings.timing.loop_wait_ms(),
+    ) {
         return;
     }
     let by = by.earlier(Deadline(now.plus(settings.timing.retry_timeout_ms() / 2)));
-    loop_state.published = match ports.dcs.write_member(&data, by).await {
+    loop_state.published_record = match ports.dcs.write_member(&data, by).await {
         Ok(()) => Some((data, now)),
         Err(_) => None,
     };

@@ -2,20 +2,11 @@
 //! (CFG-420)
 
 use crate::cycle::context::Cycle;
-use crate::loop_state::LeaderlessSince;
+use crate::cycle::state::election::{LeaderlessStatus, POSITION_INTERVAL_MS};
 use crate::rules::schedule;
 use crate::rules::schedule::ScheduleState;
-use hathi_dcs::Millis;
 use hathi_model::decision::Decision;
-use hathi_model::observation::{ServerStatus, StandbyStatus};
-
-/// A cluster without a leader, as a standby observes it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaderlessStatus {
-    /// Time without a leader, in milliseconds.
-    pub for_ms: u64,
-    pub wal_arrives: bool,
-}
+use hathi_model::observation::ServerStatus;
 
 /// Returns the remaining time that the election waits, in milliseconds; `None`: it does not wait.
 /// It waits for the first `loop_wait` in any case, then as long as WAL arrives, but never longer
@@ -29,9 +20,6 @@ pub fn waits(seen: LeaderlessStatus, backoff_ms: u64, loop_wait_ms: u64) -> Opti
         (left, first, _) => Some(left.min(first)),
     }
 }
-
-/// Time between two comparisons of the position that show whether WAL arrives.
-const POSITION_INTERVAL_MS: u64 = 1_000;
 
 /// Postpones the election on a standby. An operator's request is not postponed, with or without a
 /// candidate, because the former leader was asked to stop. A primary does not wait either.
@@ -50,34 +38,11 @@ pub fn postpone(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     }
     let now = cycle.now();
-    let seen = observe_leaderless(cycle, &standby, now);
+    let seen = cycle.loop_state.election.observe_leaderless(&standby, now);
     let wait_ms = waits(seen, backoff_ms, cycle.settings.timing.loop_wait_ms())?;
     cycle.add_reason("CFG-420", format!("the race waits for {wait_ms} ms"));
     let line = "postponing the leader race: primary_race_backoff";
     Some(Decision::line(line).again_at(now.plus(wait_ms)))
-}
-
-/// Returns the time for which this standby has seen no leader, in milliseconds.
-pub fn leaderless_ms(cycle: &mut Cycle<'_>, standby: &StandbyStatus) -> u64 {
-    let now = cycle.now();
-    observe_leaderless(cycle, standby, now).for_ms
-}
-
-fn observe_leaderless(
-    cycle: &mut Cycle<'_>,
-    standby: &StandbyStatus,
-    now: Millis,
-) -> LeaderlessStatus {
-    let lsn = standby.lsn();
-    let begins =
-        LeaderlessSince { since: now, looked_at: now, lsn, wal_arrives: standby.streaming };
-    let loop_state = cycle.loop_state.leaderless.get_or_insert(begins);
-    if now.since(loop_state.looked_at) >= POSITION_INTERVAL_MS {
-        loop_state.wal_arrives = standby.streaming && lsn > loop_state.lsn;
-        loop_state.looked_at = now;
-        loop_state.lsn = lsn;
-    }
-    LeaderlessStatus { for_ms: now.since(loop_state.since), wal_arrives: loop_state.wal_arrives }
 }
 
 #[cfg(test)]

@@ -4,15 +4,57 @@
 //! [`note`] records which members slots are kept for, [`plan`] returns what this server needs for
 //! that, and [`status`] what the leader publishes about it.
 
-use crate::loop_state::LoopState;
 use crate::rules::cascade;
+use crate::rules::repeat_backoff::RepeatBackoff;
 use crate::rules::{failover_slots, retained_rows, unknown_slots};
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Millis, Status};
 use hathi_model::observation::{Observation, ServerStatus, StandbyStatus};
 use hathi_model::settings::{ClusterType, HaSettings, PermanentSlot, PermanentSlotKind};
 use hathi_model::slots::{Slot, SlotPlan, WantedLogicalSlot};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// What this member remembers of its replication slots.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct SlotState {
+    last_wanted: SlotLastWanted,
+    /// Position of each slot when this member first observed it as the leader. (PG-276)
+    inherited: BTreeMap<String, Lsn>,
+    /// The slots that this agent keeps here because a member needed them or an operator declared them. (PG-267)
+    managed: BTreeSet<String>,
+    /// For each slot that the agent does not know, since when it has had no reader. (PG-456)
+    unknown: unknown_slots::IdleSince,
+    /// The logical slots that the running task copies.
+    being_copied: Vec<String>,
+    /// Restarts of the server to copy each logical slot. (PG-273)
+    copies: BTreeMap<String, RepeatBackoff>,
+}
+
+impl SlotState {
+    /// Notes the logical slots that the next task copies.
+    pub fn on_copy_started(&mut self, names: &[String]) {
+        self.being_copied = names.to_vec();
+    }
+
+    /// Notes the end of a copy of logical slots. `restarted`: the server was restarted for them, whether or not they
+    /// are usable now. (PG-273)
+    pub fn on_copy_ended(&mut self, restarted: bool, now: Millis) {
+        for name in self.being_copied.drain(..).filter(|_| restarted) {
+            self.copies.entry(name).or_default().note(now);
+        }
+    }
+
+    /// Forgets the earlier copies, because a rewind or a new copy of the data has removed every slot.
+    pub fn forget_copies(&mut self) {
+        self.copies.clear();
+    }
+
+    /// The names of the slots that this agent does not know. (PG-456)
+    pub fn unknown_names(&self) -> Vec<String> {
+        self.unknown.keys().cloned().collect()
+    }
+}
 
 /// The result of [`plan`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -69,7 +111,8 @@ pub type SlotLastWanted = BTreeMap<String, Millis>;
 
 /// Notes which members' slots are kept. The leader keeps the slot of a missing member for
 /// `member_slots_ttl`, the other members as long as the leader lists it. (PG-261, PG-263)
-pub fn note(settings: &HaSettings, view: &ClusterView, seen: &mut SlotLastWanted, now: Millis) {
+pub fn note(settings: &HaSettings, view: &ClusterView, state: &mut SlotState, now: Millis) {
+    let seen = &mut state.last_wanted;
     let i_lead = view.leader_name() == Some(&settings.me);
     let mut unread = BTreeSet::from([settings.me.slot_name()]);
     let mut read = BTreeSet::new();
@@ -130,33 +173,34 @@ pub fn plan(
     settings: &HaSettings,
     view: &ClusterView,
     pg: &Observation,
-    loop_state: &mut LoopState,
+    state: &mut SlotState,
+    has_joined: bool,
     judged: bool,
     now: Millis,
 ) -> SlotPlanner {
     let mut plan = SlotPlanner::default();
     let mut declared = BTreeSet::new();
     if settings.use_slots {
-        note(settings, view, &mut loop_state.slots_seen, now);
-        note_inherited(settings, view, pg, &mut loop_state.slots_inherited);
-        for_members(settings, view, &loop_state.slots_seen, now, &mut plan);
+        note(settings, view, state, now);
+        note_inherited(settings, view, pg, &mut state.inherited);
+        for_members(settings, view, &state.last_wanted, now, &mut plan);
         declared = permanent(settings, view, pg, &mut plan);
-        wait_before_copies(loop_state, now, &mut plan);
+        wait_before_copies(state, now, &mut plan);
     }
     leave_alone(settings, pg, &mut plan);
     plan.slots.releases =
-        retained_rows::releases(settings, pg, &loop_state.slots_seen, now, &plan.slots);
+        retained_rows::releases(settings, pg, &state.last_wanted, now, &plan.slots);
     let wanted = |name: &String| plan.slots.physical.contains_key(name) || declared.contains(name);
     let is_unwanted =
         |slot: &&Slot| !slot.unsynced && !wanted(&slot.name) && !is_ignored(settings, slot);
     let unwanted = pg.slots.iter().filter(is_unwanted);
     // A slot that this agent kept and that is not wanted any more is dropped at once. (PG-267)
     let (known, unknown): (Vec<&Slot>, Vec<&Slot>) =
-        unwanted.partition(|slot| loop_state.slots_kept.contains(&slot.name));
+        unwanted.partition(|slot| state.managed.contains(&slot.name));
     let mut unwanted: Vec<String> = known.iter().map(|slot| slot.name.clone()).collect();
     // Only with a leader, and after the first cycle, it is known which members need slots.
-    if view.leader.is_some() && loop_state.joined && !settings.pause {
-        let since = &mut loop_state.slots_unknown;
+    if view.leader.is_some() && has_joined && !settings.pause {
+        let since = &mut state.unknown;
         for slot in unknown_slots::note(unknown, since, now) {
             if unknown_slots::is_due(settings, slot, since, judged, now) {
                 unwanted.push(slot.name.clone());
@@ -166,9 +210,9 @@ pub fn plan(
         }
     } else if settings.pause {
         // An operator may drop or declare a slot meanwhile; the status document must not go on naming it.
-        loop_state.slots_unknown.retain(|name, _| unknown.iter().any(|slot| slot.name == *name));
+        state.unknown.retain(|name, _| unknown.iter().any(|slot| slot.name == *name));
     }
-    let kept = &mut loop_state.slots_kept;
+    let kept = &mut state.managed;
     let failover = &pg.replication.failover.ready;
     if let ServerStatus::Primary { .. } = &pg.server {
         let goes = |name: &&String| kept.contains(*name) && !wanted(name);
@@ -375,10 +419,10 @@ fn shared_wal_end(view: &ClusterView, i_lead: bool, standby: &StandbyStatus) -> 
 
 /// Delays repeated copies of a logical slot. Each copy is a restart, and a slot that became
 /// unusable again waits longer each time, whatever the reason. (PG-273)
-fn wait_before_copies(loop_state: &LoopState, now: Millis, plan: &mut SlotPlanner) {
+fn wait_before_copies(state: &SlotState, now: Millis, plan: &mut SlotPlanner) {
     let remarks = &mut plan.remarks;
     plan.to_copy.retain(|name| {
-        let copied = loop_state.slots_copied.get(name).copied().unwrap_or_default();
+        let copied = state.copies.get(name).copied().unwrap_or_default();
         let left = copied.due(0).since(now);
         if left > 0 {
             let (times, seconds) = (copied.times(), left.div_ceil(1000));
@@ -390,15 +434,6 @@ fn wait_before_copies(loop_state: &LoopState, now: Millis, plan: &mut SlotPlanne
         }
         left == 0
     });
-}
-
-/// Notes the end of a copy of logical slots. `restarted`: the server was restarted for them,
-/// whether or not they are usable now. (PG-273)
-pub fn note_copy(loop_state: &mut LoopState, restarted: bool, now: Millis) {
-    let names = std::mem::take(&mut loop_state.slots_to_copy);
-    for name in names.into_iter().filter(|_| restarted) {
-        loop_state.slots_copied.entry(name).or_default().note(now);
-    }
 }
 
 /// Removes slots from the plan that must be left alone. A slot that `ignore_slots` names is neither
@@ -474,10 +509,10 @@ pub fn status(
     settings: &HaSettings,
     view: &ClusterView,
     pg: &Observation,
-    loop_state: &LoopState,
+    state: &SlotState,
     now: Millis,
 ) -> Option<Status> {
-    let seen = &loop_state.slots_seen;
+    let seen = &state.last_wanted;
     let lsn = match &pg.server {
         ServerStatus::Primary { lsn, .. } => *lsn,
         ServerStatus::Standby(standby) if settings.standby_cluster.is_some() => standby.lsn(),
@@ -500,7 +535,7 @@ pub fn status(
     // still have that WAL, so the published position stays until the slot is read or moves.
     let position = |slot: &Slot| {
         let here = slot.position()?;
-        let has_moved = loop_state.slots_inherited.get(&slot.name).is_some_and(|at| *at != here);
+        let has_moved = state.inherited.get(&slot.name).is_some_and(|at| *at != here);
         let is_unconfirmed = is_member(&slot.name) && !slot.active && !has_moved;
         let published = view.status.slots.get(&slot.name).filter(|_| is_unconfirmed);
         Some(published.map_or(here, |lsn| here.min(*lsn)))

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 pub struct TargetTimeline {
     /// The target of the next start; `None`: `latest`.
-    pub wanted: Option<Timeline>,
+    wanted: Option<Timeline>,
     /// The highest timeline that was seen here. A rewind removes its history file, and the archive brings it back.
     highest: Timeline,
 }

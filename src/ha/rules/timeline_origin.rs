@@ -9,25 +9,52 @@
 //! that with the next leader.
 
 use crate::cycle::context::Cycle;
-use crate::loop_state::LoopState;
 use crate::rules::timeline_history;
 use hathi_dcs::{ClusterView, Deadline, History, Member, MemberName, Role, Timeline};
 use hathi_model::observation::{ControlData, ControlState, Observation, ServerStatus};
 use hathi_model::upstream::{LocalEnd, SourceHistory, Upstream};
+use serde::{Deserialize, Serialize};
+
+/// What this member knows of who began its timeline.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct OriginState {
+    /// The timeline of this server, and the primary that began it, as first observed.
+    current: Option<(Timeline, MemberName)>,
+    /// The timeline of the primary that this server was last found able to follow, if it is later than this server's.
+    expected: Option<(Timeline, MemberName)>,
+    /// The primary that began the timeline which this agent found at its start has been looked up.
+    is_looked_up: bool,
+    /// A promotion by this agent succeeded; the next observation of the primary shows its timeline.
+    is_just_promoted: bool,
+    /// The timeline of the last promotion by this agent.
+    promoted_to: Option<Timeline>,
+}
+
+impl OriginState {
+    /// Notes the end of a promotion by this agent.
+    pub fn on_promotion_ended(&mut self, has_succeeded: bool) {
+        self.is_just_promoted = has_succeeded;
+    }
+
+    /// Forgets the origin after the data directory was copied or rewound. The next observation determines it again.
+    pub fn forget(&mut self) {
+        (self.current, self.expected, self.is_looked_up) = (None, None, true);
+    }
+}
 
 /// Notes which member began the timeline of this server, when the timeline is first observed: this
 /// member, or the only primary there is. While a member owns the leader lock, only that member can
 /// be it.
 pub fn record_origin(
-    loop_state: &mut LoopState,
+    origin: &mut OriginState,
     view: &ClusterView,
     pg: &Observation,
     me: &MemberName,
 ) {
-    record_own_timeline(loop_state, pg, me);
+    record_own_timeline(origin, pg, me);
     let ServerStatus::Standby(standby) = &pg.server else { return };
     if !standby.streaming {
-        return record_origin_from_history(loop_state, view, standby.timeline);
+        return record_origin_from_history(origin, view, standby.timeline);
     }
     let leads = |member: &&Member| {
         member.data.role == Some(Role::Primary)
@@ -37,24 +64,24 @@ pub fn record_origin(
     let mut primaries = view.members.iter().filter(leads);
     let whose = match (primaries.next(), primaries.next()) {
         (Some(only), None) => Some(only.name.clone()),
-        (_, _) => expected_origin(loop_state, standby.timeline),
+        (_, _) => expected_origin(origin, standby.timeline),
     };
     let Some(whose) = whose.filter(|_| standby.timeline.0 > 1) else { return };
-    loop_state.origin_checked = true;
-    if loop_state.timeline_origin.as_ref().is_none_or(|(known, _)| *known != standby.timeline) {
-        loop_state.timeline_origin = Some((standby.timeline, whose));
+    origin.is_looked_up = true;
+    if origin.current.as_ref().is_none_or(|(known, _)| *known != standby.timeline) {
+        origin.current = Some((standby.timeline, whose));
     }
 }
 
 /// Notes that a primary began its own timeline. That needs no DCS.
-pub fn record_own_timeline(loop_state: &mut LoopState, pg: &Observation, me: &MemberName) {
+pub fn record_own_timeline(origin: &mut OriginState, pg: &Observation, me: &MemberName) {
     let ServerStatus::Primary { timeline, .. } = &pg.server else { return };
-    if std::mem::take(&mut loop_state.promoted) {
-        loop_state.promoted_to = Some(*timeline);
+    if std::mem::take(&mut origin.is_just_promoted) {
+        origin.promoted_to = Some(*timeline);
     }
     if timeline.0 > 1 {
-        loop_state.origin_checked = true;
-        loop_state.timeline_origin = Some((*timeline, me.clone()));
+        origin.is_looked_up = true;
+        origin.current = Some((*timeline, me.clone()));
     }
 }
 
@@ -63,7 +90,7 @@ pub async fn record_origin_when_stopped(cycle: &mut Cycle<'_>, control: &Control
     let timeline = control.checkpoint_timeline.max(control.min_recovery_timeline);
     match control.state {
         ControlState::ShutDownInRecovery | ControlState::InArchiveRecovery => {
-            record_origin_from_history(cycle.loop_state, &cycle.view, timeline);
+            record_origin_from_history(&mut cycle.loop_state.origin, &cycle.view, timeline);
         }
         ControlState::ShutDown
         | ControlState::ShuttingDown
@@ -79,39 +106,42 @@ pub async fn record_origin_when_stopped(cycle: &mut Cycle<'_>, control: &Control
 async fn record_crashed_primary(cycle: &mut Cycle<'_>, control: &ControlData) {
     let timeline = control.checkpoint_timeline;
     let copied = control.has_standby_signal || control.has_backup_label;
-    if copied || timeline.0 <= 1 || std::mem::replace(&mut cycle.loop_state.origin_checked, true) {
+    if copied
+        || timeline.0 <= 1
+        || std::mem::replace(&mut cycle.loop_state.origin.is_looked_up, true)
+    {
         return;
     }
     let by = Deadline(cycle.now().plus(1_000));
     let next = Timeline(timeline.0 + 1);
     if cycle.ports.postgres.local_history(next, by).await.is_none() {
-        cycle.loop_state.timeline_origin = Some((timeline, cycle.my_name().clone()));
+        cycle.loop_state.origin.current = Some((timeline, cycle.my_name().clone()));
     }
 }
 
 /// Notes which primary began the timeline that this server will be on: it can follow this primary,
 /// which is on a later timeline.
 pub fn expect_timeline(
-    loop_state: &mut LoopState,
+    origin: &mut OriginState,
     local: &LocalEnd,
     source: &Upstream,
     there: &SourceHistory,
 ) {
     if !source.remote && !there.in_recovery && local.timeline < there.timeline {
-        loop_state.expected_timeline_origin = Some((there.timeline, source.name.clone()));
+        origin.expected = Some((there.timeline, source.name.clone()));
     }
 }
 
-fn expected_origin(loop_state: &LoopState, timeline: Timeline) -> Option<MemberName> {
-    let next = loop_state.expected_timeline_origin.as_ref().filter(|(of, _)| *of == timeline);
+fn expected_origin(origin: &OriginState, timeline: Timeline) -> Option<MemberName> {
+    let next = origin.expected.as_ref().filter(|(of, _)| *of == timeline);
     next.map(|(_, whose)| whose.clone())
 }
 
 /// Takes the origin of the timeline that this agent found at its start from `/history`. It does not
 /// if there is a leader on that same timeline: then the leader may have begun it, and the row of
 /// another member may not have been corrected yet.
-fn record_origin_from_history(loop_state: &mut LoopState, view: &ClusterView, timeline: Timeline) {
-    if timeline.0 <= 1 || std::mem::replace(&mut loop_state.origin_checked, true) {
+fn record_origin_from_history(origin: &mut OriginState, view: &ClusterView, timeline: Timeline) {
+    if timeline.0 <= 1 || std::mem::replace(&mut origin.is_looked_up, true) {
         return;
     }
     let led_there = view.leader_name().is_some_and(|leader| {
@@ -119,16 +149,8 @@ fn record_origin_from_history(loop_state: &mut LoopState, view: &ClusterView, ti
         leads_on.is_none_or(|leads_on| leads_on >= timeline)
     });
     if !led_there && let Some(whose) = origin_in_history(&view.history, timeline) {
-        loop_state.timeline_origin = Some((timeline, whose));
+        origin.current = Some((timeline, whose));
     }
-}
-
-/// Forgets the origin after the data directory was copied or rewound. The next observation
-/// determines it anew.
-pub fn forget(loop_state: &mut LoopState) {
-    loop_state.timeline_origin = None;
-    loop_state.expected_timeline_origin = None;
-    loop_state.origin_checked = true;
 }
 
 /// The member that began this timeline, according to `/history`.
@@ -141,12 +163,12 @@ fn origin_in_history(history: &History, timeline: Timeline) -> Option<MemberName
 /// continued on that. It happens while there is no leader yet to copy the data from. (PG-147; the
 /// simulator, seed 9602)
 pub fn abandoned_timeline(
-    loop_state: &LoopState,
+    origin: &OriginState,
     view: &ClusterView,
     pg: &Observation,
 ) -> Option<Timeline> {
     let ServerStatus::Standby(standby) = &pg.server else { return None };
-    let (timeline, whose) = loop_state.timeline_origin.as_ref()?;
+    let (timeline, whose) = origin.current.as_ref()?;
     let began =
         origin_in_history(&view.history, *timeline).filter(|began| view.member(began).is_some())?;
     (*timeline == standby.timeline && *whose != began).then_some(*timeline)
@@ -168,11 +190,11 @@ pub fn has_foreign_origin(
     source: &Upstream,
     there: &SourceHistory,
 ) -> bool {
-    let noted = cycle.loop_state.timeline_origin.as_ref().filter(|(of, _)| *of == local.timeline);
+    let noted = cycle.loop_state.origin.current.as_ref().filter(|(of, _)| *of == local.timeline);
     let whose = match noted {
         _ if local.was_primary => Some(cycle.my_name().clone()),
         Some((_, whose)) => Some(whose.clone()),
-        None => expected_origin(cycle.loop_state, local.timeline),
+        None => expected_origin(&cycle.loop_state.origin, local.timeline),
     };
     // A promotion skips the numbers that the archive has, and the rows of `/history` do not show that.
     let has_number = there.timeline <= local.timeline
@@ -197,10 +219,10 @@ pub fn has_foreign_origin(
 pub fn corrected_history(cycle: &Cycle<'_>, timeline: Timeline) -> Option<History> {
     let named =
         origin_in_history(&cycle.view.history, timeline).filter(|name| name != cycle.my_name())?;
-    let noted = cycle.loop_state.timeline_origin.as_ref();
+    let noted = cycle.loop_state.origin.current.as_ref();
     let is_mine = noted.is_some_and(|(of, whose)| *of == timeline && whose == cycle.my_name());
     // A name that no member has is an earlier name of this member.
-    let promoted = cycle.loop_state.promoted_to == Some(timeline)
+    let promoted = cycle.loop_state.origin.promoted_to == Some(timeline)
         || is_mine && cycle.view.member(&named).is_some();
     promoted.then(|| timeline_history::without_row(&cycle.view.history, timeline))
 }

@@ -6,7 +6,6 @@
 //! leading meanwhile, and the standbys copy the slots at once.
 
 use crate::cycle::context::Cycle;
-use crate::cycle::leader::my_lsn;
 use crate::rules::failover_slots::{lacks_slots_of_leader, with_consumers};
 use crate::rules::schedule::{self, ScheduleState};
 use crate::switchover::request;
@@ -50,9 +49,9 @@ pub async fn are_settled(
     let fewest = |one: &&Successor| one.lacks.len();
     let Some(best) = successors.iter().min_by_key(fewest) else { return true };
     let now = cycle.now();
-    let known = cycle.loop_state.failover_slots_awaited;
+    let known = cycle.loop_state.switchover.slot_wait;
     let since = known.filter(|(version, _)| *version == asked.version).map_or(now, |(_, at)| at);
-    cycle.loop_state.failover_slots_awaited = Some((asked.version, since));
+    cycle.loop_state.switchover.slot_wait = Some((asked.version, since));
     let lost = with_consumers(&cycle.pg, &best.lacks);
     let limit = wait_limit_ms(&asked.value, cycle.settings.timing.loop_wait_ms());
     if !best.lacks.is_empty() && now.since(since) < limit {
@@ -120,7 +119,7 @@ async fn candidates(cycle: &Cycle<'_>, request: &Failover, found: &MemberName) -
         if name == me || name == found || member.data.state != Some(State::Running) {
             continue;
         }
-        let needs = request::needs(&cycle.settings, &cycle.view, Some(name), my_lsn(cycle));
+        let needs = request::needs(&cycle.settings, &cycle.view, Some(name), cycle.my_lsn());
         let search = request::search(cycle.ports, &cycle.view, Some(me), needs).await;
         able.extend(search.found);
     }
@@ -158,8 +157,8 @@ async fn name_candidate(
     let by = cycle.dcs_deadline();
     match cycle.ports.dcs.write_failover(&request, Expect::Version(asked.version), by).await {
         Ok(version) => {
-            cycle.loop_state.failover_slots_awaited = Some((version, since));
-            cycle.loop_state.want_latest = true;
+            cycle.loop_state.switchover.slot_wait = Some((version, since));
+            cycle.loop_state.needs_latest_view = true;
             tell(cycle, format!("{best} takes over: it has the most failover slots"));
             let at = cycle.now();
             cycle.wake_at(at);

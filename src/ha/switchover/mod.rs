@@ -6,4 +6,5 @@ pub mod failover_slots;
 pub mod handover_progress;
 pub mod on_leader;
 pub mod request;
+pub(crate) mod state;
 pub mod takeover;

@@ -3,7 +3,6 @@
 
 use crate::cycle::context::Cycle;
 use crate::cycle::freshness;
-use crate::cycle::leader::my_lsn;
 use crate::rules::schedule;
 use crate::rules::schedule::ScheduleState;
 use crate::switchover::{failover_slots, request};
@@ -36,14 +35,14 @@ pub async fn on_owner(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if request.candidate.as_ref() == Some(cycle.my_name()) {
         return clean(cycle, "HA-070", "I am the leader already").await;
     }
-    if cycle.loop_state.demoted_for == Some(version) {
+    if cycle.loop_state.switchover.demoted_for == Some(version) {
         return clean(cycle, "HA-070", "I was demoted for it, and no member took over").await;
     }
     if cycle.settings.pause && request.candidate.is_none() {
         return clean(cycle, "HA-070", "in pause only to a named candidate").await;
     }
     let needs =
-        request::needs(&cycle.settings, &cycle.view, request.candidate.as_ref(), my_lsn(cycle));
+        request::needs(&cycle.settings, &cycle.view, request.candidate.as_ref(), cycle.my_lsn());
     let needs = if request::is_manual_failover(&request) { needs.overruling() } else { needs };
     let me = cycle.my_name().clone();
     let search = request::search(cycle.ports, &cycle.view, Some(&me), needs).await;
@@ -56,7 +55,7 @@ pub async fn on_owner(cycle: &mut Cycle<'_>) -> Option<Decision> {
         }
         cycle.add_reason("HA-070", format!("{target} can take over"));
         cycle.loop_state.rewind.ask();
-        cycle.loop_state.demoted_for = Some(version);
+        cycle.loop_state.switchover.demoted_for = Some(version);
         let line = match request.leader {
             Some(_) => "switchover: demoting myself",
             None => "manual failover: demoting myself",
@@ -74,6 +73,17 @@ async fn clean(cycle: &mut Cycle<'_>, rule: &'static str, why: &str) -> Option<D
     if let Err(error) = request::clean(cycle.ports, &cycle.view, by).await {
         cycle.add_reason(rule, format!("/failover was not emptied: {error}"));
     }
-    cycle.loop_state.want_latest = true;
+    cycle.loop_state.needs_latest_view = true;
     None
+}
+
+/// Asks the other members whether one of them could take over now. (HA-076)
+pub async fn someone_can_take_over(cycle: &mut Cycle<'_>) -> bool {
+    let me = cycle.my_name().clone();
+    let needs = request::needs(&cycle.settings, &cycle.view, None, cycle.my_lsn());
+    let search = request::search(cycle.ports, &cycle.view, Some(&me), needs).await;
+    if search.found.is_none() {
+        cycle.add_reason("HA-076", format!("no member can take over ({})", search.reasons()));
+    }
+    search.found.is_some()
 }

@@ -1,7 +1,6 @@
 //! The operator's request for another leader: the checks before it is written, the choice of a
 //! candidate, and the reply. (REST-190, HA-070, HA-076)
 
-use crate::cycle::standby_cluster;
 use crate::rules::eligibility;
 use crate::switchover::{completed, failover_slots};
 use crate::{peers, sync};
@@ -179,7 +178,7 @@ pub fn needs<'a>(
     candidate: Option<&'a MemberName>,
     lsn: Lsn,
 ) -> CandidateCriteria<'a> {
-    let timeline = standby_cluster::demanded_timeline(settings, view);
+    let timeline = eligibility::demanded_timeline(settings, view);
     let record = sync::active(settings, view).map(|sync| &sync.value);
     let votes = record.filter(|record| candidate.is_none() && sync::needs_votes(settings, record));
     CandidateCriteria {

@@ -1,21 +1,21 @@
 //! The next leader's part of a handover: shows clients that this member accepts writes, and measures it. (REST-504,
 //! REST-508)
 
-use crate::loop_state::LoopState;
+use crate::switchover::state::SwitchoverState;
 use hathi_dcs::HandoverPart;
 use hathi_model::handover::HandoverStep;
 use hathi_model::ports::Ports;
 
 /// Shows that this server is a primary, before the next cycle writes anything to the DCS.
-pub async fn show_new_primary(ports: &Ports, loop_state: &mut LoopState) {
+pub async fn show_new_primary(ports: &Ports, state: &mut SwitchoverState) {
     let promoted = ports.clock.now();
     ports.routers.show_server().await;
     let accepted = ports.clock.now();
-    let Some((optime, since)) = loop_state.lock_taken.take() else { return };
+    let Some((optime, since)) = state.takeover_start.take() else { return };
     let steps = [
         (HandoverStep::Promoted, promoted.since(since)),
         (HandoverStep::WritesAccepted, accepted.since(promoted)),
     ];
     let steps_ms = steps.map(|(step, ms)| (step.as_str().to_owned(), ms)).into();
-    loop_state.handover = Some(HandoverPart { announced: None, optime: Some(optime), steps_ms });
+    state.handover = Some(HandoverPart { announced: None, optime: Some(optime), steps_ms });
 }

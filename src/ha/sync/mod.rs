@@ -27,6 +27,7 @@ mod quorum;
 pub mod reconcile;
 mod snapshot;
 pub mod standby_names;
+pub(crate) mod state;
 pub mod unknown_standbys;
 pub mod withdraw;
 

@@ -35,7 +35,7 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> PromotionReadiness {
     let record = active(&cycle.settings, &cycle.view).cloned();
     if let Some(record) = &record
         && !record.value.leader.as_ref().is_some_and(|leader| same(leader, &me))
-        && cycle.loop_state.sync.raced != Some(record.version)
+        && cycle.loop_state.sync.race_version != Some(record.version)
     {
         cycle.add_reason("HA-099", "/sync changed since I was found eligible");
         return PromotionReadiness::RaceAgain;
@@ -61,7 +61,7 @@ async fn start_alone(cycle: &mut Cycle<'_>) -> bool {
     let written = cycle.view.sync.as_ref().is_some_and(|read| read.value == mine);
     if !written && let Err(error) = write(cycle, &mine).await {
         cycle.add_reason("HA-099", format!("/sync was not written: {error}"));
-        cycle.loop_state.want_latest = true;
+        cycle.loop_state.needs_latest_view = true;
         return false;
     }
     let first = first_names(&cycle.settings).unwrap_or_default();
@@ -92,7 +92,7 @@ async fn take_quorum_over(cycle: &mut Cycle<'_>) -> bool {
     };
     if let Err(error) = write(cycle, &record).await {
         cycle.add_reason("HA-099", format!("/sync was not written: {error}"));
-        cycle.loop_state.want_latest = true;
+        cycle.loop_state.needs_latest_view = true;
         return false;
     }
     true

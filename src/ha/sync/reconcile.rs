@@ -3,11 +3,11 @@
 //! HA-201 … HA-214)
 
 use crate::cycle::context::Cycle;
-use crate::loop_state::SyncMemory;
 use crate::sync::quorum::QuorumState;
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::standby_names::PLACEHOLDER;
 use crate::sync::standby_names::StandbyNames;
+use crate::sync::state::SyncMemory;
 use crate::sync::{is_configured, is_requested, unknown_standbys};
 use hathi_dcs::{DcsError, Expect, Lsn, Millis, SyncState};
 use hathi_model::observation::ServerStatus;
@@ -24,12 +24,12 @@ pub async fn keep(cycle: &mut Cycle<'_>) -> Option<Millis> {
     if !is_requested(&cycle.settings) {
         return disable_synchronous_mode(cycle).await;
     }
-    cycle.loop_state.sync.handed_back = false;
+    cycle.loop_state.sync.is_user_value_restored = false;
     unknown_standbys::tell(cycle);
     let began = cycle.now();
     let timing = cycle.settings.timing;
     let end = began.plus(timing.loop_wait_ms().min(timing.ttl_ms() / 4));
-    if cycle.loop_state.sync.unsettled {
+    if cycle.loop_state.sync.is_change_pending {
         let again = cycle.pg.replication.names.clone();
         if !put_in_force(cycle, &again).await {
             return Some(cycle.now().plus(500));
@@ -61,13 +61,13 @@ pub async fn keep(cycle: &mut Cycle<'_>) -> Option<Millis> {
                     if !cycle.read_again().await
                         || cycle.view.leader_name() != Some(cycle.my_name())
                     {
-                        cycle.loop_state.want_latest = true;
+                        cycle.loop_state.needs_latest_view = true;
                         return Some(cycle.now().plus(500));
                     }
                 }
                 Err(error) => {
                     cycle.add_reason("HA-213", format!("/sync was not written: {error}"));
-                    cycle.loop_state.want_latest = true;
+                    cycle.loop_state.needs_latest_view = true;
                     return Some(cycle.now().plus(500));
                 }
             },
@@ -157,7 +157,7 @@ async fn change_names(cycle: &mut Cycle<'_>, names: &StandbyNames) -> bool {
 /// Applies `synchronous_standby_names`, and observes PostgreSQL afterwards. Only after this do
 /// commits wait for these names, and only for these.
 pub(super) async fn put_in_force(cycle: &mut Cycle<'_>, text: &str) -> bool {
-    cycle.loop_state.sync.unsettled = true;
+    cycle.loop_state.sync.is_change_pending = true;
     let by = cycle.deadline(NAMES_LIMIT_MS);
     if let Err(error) = cycle.ports.postgres.set_sync_names(Some(text), by).await {
         cycle.add_reason("PG-282", format!("synchronous_standby_names '{text}': {error}"));
@@ -170,7 +170,7 @@ pub(super) async fn put_in_force(cycle: &mut Cycle<'_>, text: &str) -> bool {
         ServerStatus::Down | ServerStatus::Starting | ServerStatus::Unresponsive(_) => false,
     };
     if in_force {
-        cycle.loop_state.sync.unsettled = false;
+        cycle.loop_state.sync.is_change_pending = false;
         // Also if the text is the same: the commits confirmed before end here.
         cycle.loop_state.sync.names = None;
     }
@@ -190,20 +190,21 @@ pub(super) async fn disable_synchronous_mode(cycle: &mut Cycle<'_>) -> Option<Mi
         let by = cycle.dcs_deadline();
         if let Err(error) = cycle.ports.dcs.delete_sync(Expect::Version(read.version), by).await {
             cycle.add_reason("HA-196", format!("/sync was not deleted: {error}"));
-            cycle.loop_state.want_latest = true;
+            cycle.loop_state.needs_latest_view = true;
             return again;
         }
         cycle.add_reason("HA-196", "synchronous mode is off: /sync is deleted");
         cycle.remember_sync(None);
-        cycle.loop_state.sync.handed_back = false;
+        cycle.loop_state.sync.is_user_value_restored = false;
     }
-    if cycle.loop_state.sync.handed_back {
+    if cycle.loop_state.sync.is_user_value_restored {
         return None;
     }
     let by = cycle.deadline(NAMES_LIMIT_MS);
     match cycle.ports.postgres.set_sync_names(None, by).await {
         Ok(()) => {
-            cycle.loop_state.sync = SyncMemory { handed_back: true, ..SyncMemory::default() };
+            cycle.loop_state.sync =
+                SyncMemory { is_user_value_restored: true, ..SyncMemory::default() };
             None
         }
         Err(error) => {

@@ -198,14 +198,9 @@ pub async fn stop_and_release(
 
 async fn give_up(context: &TaskContext, optime: Option<Lsn>) -> Result<(), String> {
     let status = optime.map(|optime| Status { optime, ..context.view.status.clone() });
-    match released(context, status.as_ref()).await {
-        TaskOutcome::Done | TaskOutcome::StillStarting => {
-            context.handover.released(optime, context.ports.clock.now());
-            Ok(())
-        }
-        TaskOutcome::Failed(why)
-        | TaskOutcome::DataKept(why)
-        | TaskOutcome::Fatal(why)
-        | TaskOutcome::PromotionRefused(why) => Err(why),
+    if let Some(why) = released(context, status.as_ref()).await.failure() {
+        return Err(why.to_owned());
     }
+    context.handover.released(optime, context.ports.clock.now());
+    Ok(())
 }

@@ -1,6 +1,7 @@
 //! Commands of an operator to one member, immediate and scheduled.
 
-use crate::loop_state::{RewindState, RunningTask};
+use crate::cycle::state::rewind::RewindState;
+use crate::tests::harness::running_task;
 use crate::tests::harness::{CycleOutcome, ME, Scenario, WALL, control, down, replica_at};
 use chrono::{DateTime, FixedOffset};
 use hathi_dcs::{
@@ -39,7 +40,7 @@ fn reinitialize(force: bool, from_leader: bool) -> MemberCommand {
 
 fn busy(scene: Scenario, name: &'static str, kind: TaskKind) -> Scenario {
     scene.remember(|loop_state| {
-        loop_state.task = Some(RunningTask { name, kind, since: Millis(900_000) });
+        loop_state.task = Some(running_task(name, kind, Millis(900_000)));
     })
 }
 
@@ -64,7 +65,10 @@ fn a_restart_at_once() {
     let (came, _) = scene.asked(Some(&restart()));
     let Some(StartMode::AsStandby(Some(upstream))) = restarts_as(&came) else { panic!("{came:?}") };
     assert_eq!(upstream.name.as_str(), "b");
-    assert!(scene.loop_state.recovering && scene.loop_state.start_timeout == Some(300_000));
+    assert!(
+        scene.loop_state.recovery.is_start_pending
+            && scene.loop_state.recovery.start_timeout_ms == Some(300_000)
+    );
 
     // The member's WAL may not be a part of the leader's. The leader is asked first. (PG-147)
     let unsure = Scenario::replica()
@@ -373,7 +377,7 @@ fn a_start_has_the_limit_of_its_restart() {
                 script.pg.state = hathi_dcs::State::Starting;
                 script.pg.state_since = Millis(990_000);
             })
-            .remember(move |loop_state| loop_state.start_timeout = own)
+            .remember(move |loop_state| loop_state.recovery.start_timeout_ms = own)
     };
     for (own, demotes) in [(None, false), (Some(5_000), true), (Some(20_000), false)] {
         let came = starting(Scenario::leader(), own).cycle();
@@ -384,10 +388,10 @@ fn a_start_has_the_limit_of_its_restart() {
     let alone =
         starting(Scenario::leader(), Some(5_000)).set(|script| script.probes.clear()).cycle();
     assert!(alone.task.is_none(), "nobody to fail over to: {alone:?}");
-    let mut ready =
-        Scenario::leader().remember(|loop_state| loop_state.start_timeout = Some(5_000));
+    let mut ready = Scenario::leader()
+        .remember(|loop_state| loop_state.recovery.start_timeout_ms = Some(5_000));
     ready.cycle();
-    assert_eq!(ready.loop_state.start_timeout, None, "HA-056");
+    assert_eq!(ready.loop_state.recovery.start_timeout_ms, None, "HA-056");
 
     let lost = starting(Scenario::leader(), None).set(|script| {
         script.view.leader = Some(hathi_dcs::Leader { name: "b".into(), version: Version(2) });

@@ -1,6 +1,7 @@
 //! Decisions of one cycle, in the order of the sections of docs/spec/ha-loop.md.
 
-use crate::loop_state::{RewindState, RunningTask};
+use crate::cycle::state::rewind::RewindState;
+use crate::tests::harness::running_task;
 use crate::tests::harness::{
     CycleOutcome, Scenario, TestWorld, control, down, member, replica_at, standby, unreachable,
 };
@@ -137,7 +138,7 @@ fn a_cluster_without_identifier() {
                 script.view.initialize = None;
                 script.view.leader = None;
             })
-            .remember(|loop_state| loop_state.joined = false)
+            .remember(|loop_state| loop_state.has_joined = false)
     };
     let came = unknown(Scenario::replica()).cycle();
     assert!(came.exit && !came.did("initialize"), "a standby refuses: {came:?}");
@@ -353,12 +354,13 @@ fn a_diverged_data_directory_is_rewound_before_it_starts() {
 /// leader lock is gone already.
 #[test]
 fn a_failed_start_is_judged() {
-    let owner =
-        Scenario::crashed_leader().remember(|loop_state| loop_state.recovering = true).cycle();
+    let owner = Scenario::crashed_leader()
+        .remember(|loop_state| loop_state.recovery.is_start_pending = true)
+        .cycle();
     assert!(told_first(&owner.done) && owner.did("role demoted"), "{owner:?}");
     let other = Scenario::replica()
         .set(|script| down(&mut script.pg))
-        .remember(|loop_state| loop_state.recovering = true)
+        .remember(|loop_state| loop_state.recovery.is_start_pending = true)
         .cycle();
     assert!(!other.did("release") && other.task.is_none(), "{other:?}");
     assert!(other.did("told that it leads no more"), "{other:?}");
@@ -581,8 +583,9 @@ fn a_less_healthy_member_leaves_the_lock() {
         (
             "released a moment ago",
             "HA-083",
-            Scenario::leaderless()
-                .remember(|loop_state| loop_state.released_at = Some(Millis(999_999))),
+            Scenario::leaderless().remember(|loop_state| {
+                loop_state.set("election/released_at", Some(Millis(999_999)))
+            }),
         ),
         (
             "does not answer",
@@ -911,7 +914,7 @@ fn a_winner_by_old_answers_releases_the_lock() {
         });
         let mut view = scene.view();
         raced(&mut view);
-        scene = scene.remember(|loop_state| loop_state.raced = Some(std::sync::Arc::new(view)));
+        scene = scene.remember(|loop_state| loop_state.set("election/race_view", view));
         scene.cycle()
     };
     let same = with_key(|_| {});
@@ -968,7 +971,7 @@ fn a_request_demotes_once() {
 fn while_a_task_runs() {
     let with = |scene: Scenario, kind| {
         scene.remember(|loop_state| {
-            loop_state.task = Some(RunningTask { name: "promote", kind, since: Millis(0) });
+            loop_state.task = Some(running_task("promote", kind, Millis(0)));
         })
     };
     let kept = with(Scenario::leader(), TaskKind::Promote).cycle();
@@ -1021,22 +1024,22 @@ fn in_pause_nothing_is_started_stopped_or_promoted() {
 #[test]
 fn after_a_pause_the_rewind_check_begins_anew() {
     let mut scene = Scenario::replica().remember(|loop_state| {
-        loop_state.was_paused = true;
+        loop_state.set("pause/was_paused", true);
         loop_state.rewind = RewindState::Failed;
     });
     scene.cycle();
     assert_ne!(scene.loop_state.rewind, RewindState::Failed);
-    assert!(!scene.loop_state.was_paused);
+    assert!(!scene.loop_state.get::<bool>("pause/was_paused"));
 }
 
 /// Proves HA-318.
 #[test]
 fn the_members_of_the_last_leader_are_remembered() {
     let mut scene = Scenario::leaderless();
-    let before = scene.loop_state.old_view.clone();
+    let before = scene.loop_state.last_leader_view.clone();
     scene.cycle();
-    assert_eq!(scene.loop_state.old_view, before, "a view without leader replaces nothing");
+    assert_eq!(scene.loop_state.last_leader_view, before, "a view without leader replaces nothing");
     let mut led = Scenario::replica();
     led.cycle();
-    assert!(led.loop_state.old_view.as_ref().is_some_and(|view| view.leader.is_some()));
+    assert!(led.loop_state.last_leader_view.as_ref().is_some_and(|view| view.leader.is_some()));
 }

@@ -1,6 +1,6 @@
 //! When a delta copy is tried, and what follows a refusal.
 
-use crate::loop_state::RewindState;
+use crate::cycle::state::rewind::RewindState;
 use crate::tests::harness::Scenario;
 use crate::tests::rules::at;
 use hathi_dcs::{Lsn, Millis};
@@ -111,8 +111,8 @@ fn an_archive_gets_a_minute() {
             script.source.as_mut().unwrap().oldest = Some(Lsn(2_000));
         });
         let mut scene = scene.remember(|loop_state| {
-            (loop_state.rewind, loop_state.restored_to) =
-                (RewindState::Check, Some((Lsn(long_ago), Millis(0))));
+            loop_state.rewind = RewindState::Check;
+            loop_state.set("follower/restored_to", (Lsn(long_ago), Millis(0)));
         });
         let came = scene.cycle();
         assert_eq!(

@@ -2,7 +2,7 @@
 
 use crate::failsafe::promise::PromiseGuard;
 use crate::lease::worth_ms;
-use crate::loop_state::RunningTask;
+use crate::tests::harness::running_task;
 use crate::tests::harness::{CycleOutcome, Scenario, replica_at, running, unreachable};
 use hathi_dcs::{
     DcsError, Failover, Failsafe, Leader, Lsn, MemberName, Millis, Stored, Timeline, Timing,
@@ -125,7 +125,7 @@ fn the_members_of_the_map_are_asked() {
             .set(|script| script.view.failsafe = Failsafe::parse(map));
         scene.cycle();
         // A map that was written without being read back counts too, so it is cleared here.
-        scene.loop_state.failsafe.sent.clear();
+        scene.loop_state.set("failsafe/unconfirmed", serde_json::json!({}));
         scene.later(20_000).set(|script| script.load = Err(unreachable()))
     };
     assert!(goes_on(&with_map(r#"{"a":"http://a:8008/patroni"}"#).cycle()), "alone");
@@ -285,7 +285,9 @@ fn the_caller_is_followed_by_the_address_in_its_call() {
             script.view.members.retain(|member| member.name.as_str() != "b");
             script.follow = hathi_model::upstream::FollowChange::Reload;
         })
-        .remember(|loop_state| loop_state.rewind = crate::loop_state::RewindState::NotNeeded);
+        .remember(|loop_state| {
+            loop_state.rewind = crate::cycle::state::rewind::RewindState::NotNeeded
+        });
     let came = scene.cycle();
     assert!(came.did("follow b"), "{came:?}");
 }
@@ -408,7 +410,7 @@ fn a_former_leader_promises_as_soon_as_it_cannot_write() {
         [(TaskKind::Follow, true), (TaskKind::Rewind, true), (TaskKind::Demote, false)]
     {
         let mut scene = in_failsafe_mode(Scenario::replica()).remember(|loop_state| {
-            loop_state.task = Some(RunningTask { name: "task", kind, since: Millis(0) });
+            loop_state.task = Some(running_task("task", kind, Millis(0)));
         });
         assert!(scene.promise_guard().claim(Millis(0)));
         scene.cycle();
@@ -498,11 +500,8 @@ fn a_short_outage_costs_nothing_within_the_lease() {
 fn a_restart_continues_by_the_members_promises() {
     let restarting = |ms: u64, primary: bool| {
         let mut scene = cut_off(ms).set(|script| crate::tests::harness::down(&mut script.pg));
-        scene.loop_state.task = Some(RunningTask {
-            name: "restart",
-            kind: TaskKind::Restart { primary },
-            since: Millis(1_000_000),
-        });
+        scene.loop_state.task =
+            Some(running_task("restart", TaskKind::Restart { primary }, Millis(1_000_000)));
         scene
     };
     let mut scene = restarting(20_000, true);

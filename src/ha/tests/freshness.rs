@@ -1,7 +1,7 @@
 //! The world may change while a cycle waits for an answer, so no irreversible step is taken on an old
 //! observation. (HA-325) A leader lock that is not wanted any more is released. (HA-326)
 
-use crate::loop_state::RewindState;
+use crate::cycle::state::rewind::RewindState;
 use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, control, down, standby};
 use hathi_dcs::{DcsError, Failover, Leader, Lsn, MemberName, Role, Stored, Timeline, Version};
 use hathi_model::command::MemberCommand;
@@ -276,7 +276,9 @@ fn a_lock_that_comes_back_late_is_released() {
     assert!(came.fired("HA-326") && came.task.is_none(), "the store did not hear of it: {came:?}");
 
     let mut scene = given_up();
-    scene.loop_state.giving_up = true;
+    scene
+        .loop_state
+        .on_task_started(&Task::Demote(hathi_model::task::Demotion::Graceful), scene.now());
     assert!(scene.cycle().fired("HA-326"), "also while the demotion runs");
 
     let mut scene = given_up().set(|script| script.settings.pause = true);

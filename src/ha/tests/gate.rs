@@ -63,7 +63,7 @@ fn a_primary_that_lost_wal_stays_down_until_it_is_named() {
 fn a_lock_that_was_found_needs_the_word_of_the_members() {
     let found = |status| {
         Scenario::leader()
-            .remember(|state| state.gate.is_admitted = false)
+            .remember(|state| state.set("gate/is_admitted", false))
             .set(answers(status))
             .cycle()
     };

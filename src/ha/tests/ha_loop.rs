@@ -2,6 +2,7 @@
 
 use crate::events::Events;
 use crate::ha_loop;
+use crate::tests::harness::running_task;
 use crate::tests::harness::{Scenario, TestWorld, replica_at, running, standby, unreachable};
 use futures::FutureExt;
 use hathi_dcs::{Lsn, Millis, Role, SystemId, Timeline};
@@ -112,12 +113,9 @@ fn the_record_of_a_promotion() {
             script.pg.server = server;
             script.pg.is_primary = role == Role::Primary;
         });
-        scene.loop_state.after_promotion = crate::loop_state::PromotionCheckpoint::CheckpointDue;
-        scene.loop_state.task = Some(crate::loop_state::RunningTask {
-            name: "promote",
-            kind: hathi_model::task::TaskKind::Promote,
-            since: Millis(999_000),
-        });
+        scene.loop_state.leader.checkpoint = crate::cycle::state::leader::PromotionCheckpoint::Due;
+        scene.loop_state.task =
+            Some(running_task("promote", hathi_model::task::TaskKind::Promote, Millis(999_000)));
         let came = scene.cycle();
         let record = came.done.into_iter().find(|done| done.starts_with("member"));
         record.unwrap_or_default()

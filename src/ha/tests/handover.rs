@@ -224,7 +224,8 @@ fn the_old_leader_measures_its_part() {
         .map(|step| part.steps_ms.get(step.as_str()).copied())
         .collect();
     assert_eq!(steps, [Some(300), Some(0), Some(0), Some(5)], "without the checkpoint");
-    let scene = Scenario::leader().remember(|loop_state| loop_state.handover = Some(part));
+    let scene =
+        Scenario::leader().remember(|loop_state| loop_state.switchover.handover = Some(part));
     let record = { scene }.cycle().done.into_iter().find(|done| done.starts_with("member"));
     assert!(record.is_some_and(|record| record.contains(r#""lock_released":5"#)));
 }
@@ -244,15 +245,21 @@ fn the_next_leader_measures_its_part() {
         script.done.clear();
     });
     let ports = scene.ports();
-    futures::executor::block_on(takeover::show_new_primary(&ports, &mut scene.loop_state));
+    futures::executor::block_on(takeover::show_new_primary(
+        &ports,
+        &mut scene.loop_state.switchover,
+    ));
     assert_eq!(scene.done(), ["show server"]);
-    let part = scene.loop_state.handover.clone().expect("a part");
+    let part = scene.loop_state.switchover.handover.clone().expect("a part");
     assert_eq!((part.announced, part.optime), (None, Some(Lsn(1000))));
     assert_eq!(
         part.steps_ms,
         [("promoted".to_owned(), 90), ("writes_accepted".to_owned(), 3)].into()
     );
-    assert_eq!(scene.loop_state.lock_taken, None);
+    assert_eq!(
+        scene.loop_state.get::<Option<serde_json::Value>>("switchover/takeover_start"),
+        None
+    );
 }
 
 /// Proves REST-505: the answer to the operator comes when the next leader accepts writes, with the times. It does not

@@ -1,8 +1,9 @@
 //! Ports that answer what a test defines, and record the calls.
 
+use crate::cycle::state::rewind::RewindState;
 use crate::failsafe::promise::PromiseGuard;
 use crate::lease::Lease;
-use crate::loop_state::LoopState;
+use crate::loop_state::{LoopState, RunningTask};
 use crate::recording::{recorded_cycle, replay};
 use crate::switchover::handover_progress::HandoverProgress;
 use crate::task;
@@ -369,21 +370,22 @@ impl Scenario {
             sleeps: None,
             done: Vec::new(),
         };
-        let loop_state = LoopState { joined: true, ..LoopState::default() };
+        let loop_state = LoopState { has_joined: true, ..LoopState::default() };
         let ports = TestPorts(Arc::new(Mutex::new(script)));
         Self { test_ports: ports, lease: Arc::default(), loop_state, recording: None }
     }
 
     /// The same cluster led by a, which holds the lease.
     pub fn leader() -> Self {
-        let scene = Self::replica().remember(|state| state.gate.is_admitted = true).set(|script| {
-            script.view.leader = Some(Leader { name: ME.into(), version: Version(1) });
-            script.view.members =
-                vec![running("a", "primary"), running("b", "replica"), running("c", "replica")];
-            script.pg.server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(1000) };
-            script.pg.role = Role::Primary;
-            script.pg.is_primary = true;
-        });
+        let scene =
+            Self::replica().remember(|state| state.set("gate/is_admitted", true)).set(|script| {
+                script.view.leader = Some(Leader { name: ME.into(), version: Version(1) });
+                script.view.members =
+                    vec![running("a", "primary"), running("b", "replica"), running("c", "replica")];
+                script.pg.server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(1000) };
+                script.pg.role = Role::Primary;
+                script.pg.is_primary = true;
+            });
         scene.hold_lease();
         scene
     }
@@ -391,7 +393,7 @@ impl Scenario {
     /// There is no leader. a is a replica that followed b.
     pub fn leaderless() -> Self {
         let mut scene = Self::replica();
-        scene.loop_state.old_view =
+        scene.loop_state.last_leader_view =
             Some(Arc::new(scene.test_ports.with(|script| script.view.clone())));
         scene.set(|script| script.view.leader = None)
     }
@@ -1226,4 +1228,34 @@ impl Postgres for TestPorts {
         self.note("remove");
         Ok(())
     }
+}
+
+impl LoopState {
+    /// Reads a private field by its path in a recording, for example `pause/was_paused`.
+    pub fn get<T: serde::de::DeserializeOwned>(&self, path: &str) -> T {
+        let document = serde_json::to_value(self).unwrap();
+        serde_json::from_value(document.pointer(&format!("/{path}")).expect(path).clone()).unwrap()
+    }
+
+    /// Sets such a field.
+    pub fn set(&mut self, path: &str, value: impl serde::Serialize) {
+        let mut document = serde_json::to_value(&*self).unwrap();
+        *document.pointer_mut(&format!("/{path}")).expect(path) =
+            serde_json::to_value(value).unwrap();
+        *self = serde_json::from_value(document).unwrap();
+    }
+}
+
+/// A task that runs, is not cancelled, and does not release the leader lock.
+pub fn running_task(
+    name: &'static str,
+    kind: hathi_model::task::TaskKind,
+    since: Millis,
+) -> RunningTask {
+    RunningTask { name, kind, since, releases_lock: false, is_cancelled: false }
+}
+
+/// Lets pg_rewind fail until one round of attempts is given up.
+pub fn fail_rewind_round(loop_state: &mut LoopState, at: Millis) {
+    while loop_state.rewind_attempts.count_run(true, at) != RewindState::Failed {}
 }

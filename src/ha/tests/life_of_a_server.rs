@@ -1,8 +1,11 @@
 //! What the HA loop asks of one PostgreSQL server: start, stop, promotion, bootstrap and rewind, as
 //! docs/spec/postgres.md has it.
 
-use crate::loop_state::{LoopState, RewindState, RunningTask};
+use crate::cycle::state::rewind::RewindState;
+use crate::loop_state::LoopState;
 use crate::shutdown;
+use crate::tests::harness::fail_rewind_round;
+use crate::tests::harness::running_task;
 use crate::tests::harness::{CycleOutcome, Scenario, control, down};
 use futures::channel::oneshot;
 use hathi_dcs::{Lsn, Millis, State, Timeline, Version};
@@ -233,7 +236,7 @@ fn after_a_failed_rewind() {
         let failed_at = scene.now().minus(ago_ms);
         let failed = |loop_state: &mut crate::loop_state::LoopState| {
             loop_state.rewind = RewindState::Failed;
-            (0..rounds).for_each(|_| loop_state.rewind_rounds.note(failed_at));
+            (0..rounds).for_each(|_| fail_rewind_round(loop_state, failed_at));
         };
         scene.remember(failed).cycle()
     };
@@ -255,7 +258,7 @@ fn slots_wait_for_other_work() {
     let leader = || Scenario::leader().set(|script| script.settings.use_slots = true);
     assert!(leader().cycle().did("slots"));
     let (name, kind) = ("restart", TaskKind::Restart { primary: true });
-    let task = RunningTask { name, kind, since: Millis(900_000) };
+    let task = running_task(name, kind, Millis(900_000));
     let mut busy = leader().remember(|loop_state| loop_state.task = Some(task));
     assert!(!busy.cycle().did("slots"));
     let mut starting = leader().set(|script| {

@@ -1,6 +1,7 @@
 //! A paused cluster, decision by decision. (section 14 of docs/spec/ha-loop.md)
 
-use crate::loop_state::{RewindState, RunningTask};
+use crate::cycle::state::rewind::RewindState;
+use crate::tests::harness::running_task;
 use crate::tests::harness::{CycleOutcome, Scenario, control, down, unreachable};
 use hathi_dcs::{
     DcsError, Failover, Leader, Lsn, MemberName, Millis, Role, State, Stored, SystemId, Timeline,
@@ -183,10 +184,10 @@ fn a_stopped_server_stays_stopped() {
         })
     };
     assert!(left_alone(&stopped().cycle()));
-    let came = stopped().remember(|loop_state| loop_state.owes_restart = true).cycle();
+    let came = stopped().remember(|loop_state| loop_state.set("pause/owes_restart", true)).cycle();
     assert!(matches!(came.task, Some(Task::Follow { .. })), "{came:?}");
     let leaderless = stopped()
-        .remember(|loop_state| loop_state.owes_restart = true)
+        .remember(|loop_state| loop_state.set("pause/owes_restart", true))
         .set(|script| script.view.leader = None)
         .cycle();
     assert!(leaderless.task.is_none(), "not before there is a leader: {leaderless:?}");
@@ -238,7 +239,7 @@ fn a_failover_in_pause_needs_a_name() {
     let mut scene = with(asks(Some("a"), Some("b")));
     let came = scene.cycle();
     assert!(matches!(came.task, Some(Task::Demote(Demotion::Graceful))), "{came:?}");
-    assert!(scene.loop_state.owes_restart, "it comes back as a replica");
+    assert!(scene.loop_state.get::<bool>("pause/owes_restart"), "it comes back as a replica");
     let came = with(asks(Some("a"), None)).cycle();
     assert!(left_alone(&came) && came.did("failover {}"), "{came:?}");
     let mut later = asks(Some("a"), Some("b"));
@@ -322,8 +323,9 @@ fn slots_in_pause() {
                 }];
             })
             .remember(|loop_state| {
-                loop_state.slots_seen.insert("gone".into(), Millis(1_000_000));
-                loop_state.slots_kept.insert("gone".into());
+                loop_state
+                    .set("slots/last_wanted", serde_json::json!({ "gone": Millis(1_000_000) }));
+                loop_state.set("slots/managed", ["gone"]);
             })
             .later(0)
     };
@@ -341,8 +343,7 @@ fn slots_in_pause() {
 fn tasks_go_on_in_pause() {
     let came = lost(paused(Scenario::leader()))
         .remember(|loop_state| {
-            loop_state.task =
-                Some(RunningTask { name: "promote", kind: TaskKind::Promote, since: Millis(0) });
+            loop_state.task = Some(running_task("promote", TaskKind::Promote, Millis(0)));
         })
         .cycle();
     assert!(!came.did("cancel") && came.line == "PAUSE: promote in progress", "{came:?}");
@@ -359,7 +360,7 @@ fn the_first_cycle_after_a_pause() {
         .remember(|loop_state| loop_state.rewind = RewindState::NotNeeded);
     let came = scene.cycle();
     assert!(came.fired("HA-138") && came.did("renew") && came.did("fence"), "{came:?}");
-    assert!(came.task.is_none() && !scene.loop_state.was_paused, "{came:?}");
+    assert!(came.task.is_none() && !scene.loop_state.get::<bool>("pause/was_paused"), "{came:?}");
     let mut replica =
         paused(Scenario::replica()).set(|script| script.follow = FollowChange::Reload);
     replica.cycle();

@@ -42,12 +42,7 @@ fn another_answer_is_another_decision() {
     assert_ne!(changed, recorded);
     assert!(matches!(replay(changed.as_bytes()), Err(ReplayError::Diverged(_))));
     // The loop state after the cycle is compared too.
-    let changed = recorded.replacen(
-        r#""loop_state":{"#,
-        r#""loop_state":{"recovered_in_single_user_mode":true,"#,
-        1,
-    );
-    let changed = changed.replacen(r#","recovered_in_single_user_mode":false"#, "", 1);
+    let changed = recorded.replacen(r#""ran_single_user":false"#, r#""ran_single_user":true"#, 1);
     let other = replay(changed.as_bytes()).unwrap();
     assert_eq!(other.replayed.line, came.line);
     assert!(!other.is_identical());

@@ -1,6 +1,7 @@
 //! Rules of the HA loop about the order of steps, about time, and about what is given up.
 
-use crate::loop_state::{RewindState, RunningTask};
+use crate::cycle::state::rewind::RewindState;
+use crate::tests::harness::running_task;
 use crate::tests::harness::{Scenario, control, down, member, standby, unreachable};
 use hathi_dcs::{DcsError, Expect, Failover, Lsn, Millis, Role, State, Stored, Timeline, Version};
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus, StandbyStatus};
@@ -11,7 +12,7 @@ use hathi_model::upstream::FollowChange;
 fn busy(scene: Scenario) -> Scenario {
     scene.remember(|loop_state| {
         let (name, kind) = ("bootstrap from leader", TaskKind::Clone);
-        loop_state.task = Some(RunningTask { name, kind, since: Millis(900_000) });
+        loop_state.task = Some(running_task(name, kind, Millis(900_000)));
     })
 }
 
@@ -36,7 +37,8 @@ fn the_steps_come_in_their_order() {
                 script.pg.system_id = None;
             }
         });
-        let scene = scene.remember(move |loop_state| loop_state.recovering = mended < 3);
+        let scene =
+            scene.remember(move |loop_state| loop_state.recovery.is_start_pending = mended < 3);
         if mended < 1 { busy(scene) } else { scene }
     };
     for (mended, line) in [
@@ -59,14 +61,14 @@ fn the_steps_come_in_their_order() {
 fn the_view_of_the_race_is_the_last_one_with_a_leader() {
     let mut scene = Scenario::replica();
     scene.cycle();
-    let scene_members = scene.loop_state.old_view.clone().expect("a view").members.len();
+    let scene_members = scene.loop_state.last_leader_view.clone().expect("a view").members.len();
     assert_eq!(scene_members, 3);
     let mut scene = scene.set(|script| {
         script.view.leader = None;
         script.view.members.truncate(1);
     });
     scene.cycle();
-    let kept = scene.loop_state.old_view.clone().expect("a view");
+    let kept = scene.loop_state.last_leader_view.clone().expect("a view");
     assert_eq!((kept.leader_name().map(|name| name.as_str()), kept.members.len()), (Some("b"), 3));
 }
 
@@ -124,12 +126,7 @@ fn nothing_beside_a_bootstrap() {
         script.pg.is_primary = true;
     });
     let mut scene = scene.remember(|loop_state| {
-        loop_state.bootstrapping = true;
-        loop_state.task = Some(RunningTask {
-            name: "bootstrap",
-            kind: TaskKind::Bootstrap,
-            since: Millis(900_000),
-        });
+        loop_state.task = Some(running_task("bootstrap", TaskKind::Bootstrap, Millis(900_000)));
     });
     let came = scene.cycle();
     assert_eq!(came.line, "bootstrap in progress");
@@ -184,7 +181,11 @@ fn the_race_can_be_configured_to_wait() {
         script.view.leader = Some(hathi_dcs::Leader { name: "b".into(), version: Version(3) });
     });
     scene.cycle();
-    assert_eq!(scene.loop_state.leaderless, None, "the next time counts anew");
+    assert_eq!(
+        scene.loop_state.get::<Option<serde_json::Value>>("election/leaderless"),
+        None,
+        "the next time counts anew"
+    );
     let value = Failover { candidate: Some("a".into()), ..Failover::default() };
     let asked = patient(Scenario::leaderless())
         .set(|script| script.view.failover = Some(Stored { value, version: Version(1) }));
@@ -215,7 +216,7 @@ fn a_primary_that_crashes_again_and_again() {
         Scenario::crashed_leader()
             .set(move |script| script.settings.primary_restart_limit = limit)
             .remember(move |loop_state| {
-                loop_state.crashes = (0..times).map(|n| Millis(900_000 + n)).collect();
+                (0..times).for_each(|n| loop_state.recovery.record_crash(Millis(900_000 + n)));
             })
     };
     for (limit, times, released) in [(0, 50, false), (2, 1, false), (2, 2, true), (2, 3, true)] {
@@ -226,9 +227,10 @@ fn a_primary_that_crashes_again_and_again() {
     }
     let mut once = crash(2, 0);
     once.cycle();
-    assert_eq!(once.loop_state.crashes, [Millis(1_000_000)]);
-    let long_ago =
-        crash(2, 0).remember(|loop_state| loop_state.crashes = vec![Millis(1); 5]).cycle();
+    assert_eq!(once.loop_state.get::<Vec<Millis>>("recovery/crashes"), [Millis(1_000_000)]);
+    let long_ago = crash(2, 0)
+        .remember(|loop_state| loop_state.set("recovery/crashes", [Millis(1); 5]))
+        .cycle();
     assert!(!long_ago.did("release"), "{long_ago:?}");
     let alone = crash(2, 2).set(|script| script.probes.clear()).cycle();
     assert!(!alone.did("release"), "nobody can take over: {alone:?}");
@@ -269,8 +271,8 @@ fn a_standby_that_does_not_stream_checks_again() {
         })
         .remember(|loop_state| {
             loop_state.rewind = RewindState::NotNeeded;
-            loop_state.leader_timeline = Timeline(1);
-            loop_state.rewind_asked_at = Millis(999_000);
+            loop_state.set("follower/leader_timeline", Timeline(1));
+            loop_state.set("follower/checked_at", Millis(999_000));
         });
     assert!(!scene.cycle().fired("PG-147"), "asked a moment ago");
     let mut scene = scene.later(5_000);
@@ -310,7 +312,10 @@ fn an_abandoned_initialize_is_taken_over() {
         scene.cycle();
         let mut scene = scene.later(100_000);
         assert!(scene.cycle().task.is_none(), "{state}: somebody is at it, or has data");
-        assert_eq!(scene.loop_state.abandoned, None);
+        assert_eq!(
+            scene.loop_state.get::<Option<serde_json::Value>>("election/idle_initialize"),
+            None
+        );
     }
     for forbid in [
         |script: &mut crate::tests::harness::TestWorld| script.settings.nofailover = true,
@@ -464,13 +469,17 @@ pub(super) fn at(lsn: u64) -> StandbyStatus {
 #[test]
 fn a_stream_of_another_history_ends() {
     let mut scene = Scenario::replica()
-        .remember(|loop_state| loop_state.rewind = crate::loop_state::RewindState::OtherHistory)
+        .remember(|loop_state| {
+            loop_state.rewind = crate::cycle::state::rewind::RewindState::OtherHistory
+        })
         .set(|script| script.follow = FollowChange::Reload);
     let came = scene.cycle();
     assert!(came.fired("PG-147") && came.did("follow nobody"), "{came:?}");
     assert!(came.line.contains("reinitialize me") && came.task.is_none(), "{came:?}");
     let mut scene = scene
-        .remember(|loop_state| loop_state.rewind = crate::loop_state::RewindState::OtherHistory)
+        .remember(|loop_state| {
+            loop_state.rewind = crate::cycle::state::rewind::RewindState::OtherHistory
+        })
         .set(|script| script.follow = FollowChange::Nothing);
     assert!(!scene.cycle().did("follow nobody"), "it is left alone once it follows nobody");
 }

@@ -35,7 +35,7 @@ fn logical(name: &str, confirmed: u64) -> Slot {
 /// Runs a cycle, and the next one if the first only announced a copy of slots. (PG-458)
 fn turn(scene: &mut Scenario) -> CycleOutcome {
     let came = scene.cycle();
-    if scene.loop_state.announces_copy { scene.cycle() } else { came }
+    if scene.loop_state.slot_maintenance.announces_copy { scene.cycle() } else { came }
 }
 
 fn with_slots(scene: Scenario, entries: serde_json::Value) -> Scenario {
@@ -102,7 +102,7 @@ fn a_leader_creates_and_publishes() {
     let (mut settings, pg) = scene.facts();
     settings.member_slots_ttl = 0;
     let view = hathi_dcs::ClusterView::default();
-    let only = slots::status(&settings, &view, &pg, &scene.loop_state, scene.now()).unwrap();
+    let only = slots::status(&settings, &view, &pg, &scene.loop_state.slots, scene.now()).unwrap();
     assert_eq!(only.slots.keys().collect::<Vec<_>>(), ["cdc", "keep"], "PG-276");
     assert!(only.retain_slots.is_empty());
 }
@@ -234,7 +234,7 @@ fn unknown_slots_have_a_grace_period() {
     let mut scene = scene(600);
     let came = scene.cycle();
     assert!(came.fired("PG-456") && !came.did("drop"), "{came:?}");
-    assert_eq!(scene.loop_state.slots_unknown.len(), 1);
+    assert_eq!(scene.loop_state.slots.unknown_names().len(), 1);
     let read = |scene: Scenario, active: bool| {
         scene.set(|script| script.pg.slots.iter_mut().for_each(|slot| slot.active = active))
     };
@@ -248,7 +248,7 @@ fn unknown_slots_have_a_grace_period() {
         script.pg.slots.retain(|slot| slot.name != "old");
     });
     assert!(!scene.cycle().fired("PG-456"));
-    assert!(scene.loop_state.slots_unknown.is_empty());
+    assert!(scene.loop_state.slots.unknown_names().is_empty());
 }
 
 /// Proves PG-456 (as long as it exists): a slot that an operator drops in a pause is not reported any more.
@@ -261,10 +261,10 @@ fn an_unknown_slot_is_forgotten_in_a_pause() {
     scene.cycle();
     let mut scene = scene.set(|script| script.settings.pause = true);
     scene.cycle();
-    assert_eq!(scene.loop_state.slots_unknown.len(), 1);
+    assert_eq!(scene.loop_state.slots.unknown_names().len(), 1);
     let mut scene = scene.set(|script| script.pg.slots.retain(|slot| slot.name != "old"));
     scene.cycle();
-    assert!(scene.loop_state.slots_unknown.is_empty());
+    assert!(scene.loop_state.slots.unknown_names().is_empty());
 }
 
 /// Proves PG-262 and PG-264: a member that streams from another standby does not read its slot here, so the
@@ -281,7 +281,7 @@ fn slots_of_cascading_members_move_with_them() {
         view.members.push(crate::tests::harness::member("c", behind_b));
         view.status.slots = leader_says.map(|lsn| ("c".to_owned(), Lsn(lsn))).into_iter().collect();
         let now = hathi_dcs::Millis(1_000_000);
-        let plan = slots::plan(&settings, &view, &pg, &mut Default::default(), true, now);
+        let plan = slots::plan(&settings, &view, &pg, &mut Default::default(), false, true, now);
         plan.slots.physical["c"]
     };
     assert_eq!(plan(Scenario::leader(), "a", Some(900)), Some(Lsn(1500)), "the leader");
@@ -378,7 +378,7 @@ fn useless_copies_become_rare() {
             Some(Task::CopySlots { .. }) => {
                 restarts.push(second);
                 let now = scene.now();
-                slots::note_copy(&mut scene.loop_state, true, now);
+                scene.loop_state.slots.on_copy_ended(true, now);
             }
             Some(_) => panic!("{came:?}"),
             None => {
@@ -394,7 +394,7 @@ fn useless_copies_become_rare() {
     for _ in 0..3 {
         assert!(turn(&mut scene).task.is_some());
         let now = scene.now();
-        slots::note_copy(&mut scene.loop_state, false, now);
+        scene.loop_state.slots.on_copy_ended(false, now);
     }
     let mut scene = scene.set(|script| {
         let why = "cdc is lost there".to_owned();
@@ -509,7 +509,7 @@ fn how_long_the_slot_of_an_absent_member_stays() {
         scene.cycle();
         let (settings, pg) = scene.facts();
         let (view, now) = (scene.view(), scene.now());
-        let plan = slots::plan(&settings, &view, &pg, &mut scene.loop_state, true, now);
+        let plan = slots::plan(&settings, &view, &pg, &mut scene.loop_state.slots, true, true, now);
         plan.slots.physical.contains_key("gone")
     };
     let mut replica = listed(with_slots(Scenario::replica(), json!({})), &["a", "b", "c", "gone"]);

@@ -148,7 +148,7 @@ fn a_standby_announces_that_it_copies_slots() {
     let mut scene = scene.set(|script| script.view.members[2].data.copies_slots = true);
     let came = scene.cycle();
     assert!(came.task.is_none() && came.fired("PG-458"), "{came:?}");
-    assert!(scene.loop_state.announces_copy);
+    assert!(scene.loop_state.slot_maintenance.announces_copy);
     let mut scene = scene.set(|script| script.view.members[2].data.copies_slots = false);
     assert!(copies(&scene.cycle()));
 
@@ -180,7 +180,7 @@ fn postgresql_synchronizes_a_declared_slot() {
     };
     let mut scene = synchronized(Vec::new());
     let came = scene.cycle();
-    assert!(came.task.is_none() && !scene.loop_state.announces_copy, "{came:?}");
+    assert!(came.task.is_none() && !scene.loop_state.slot_maintenance.announces_copy, "{came:?}");
     let came = synchronized(vec![copied_from(Some("b"))]).cycle();
     assert!(came.did("drop cdc") && came.task.is_none(), "{came:?}");
     let mut alone = synchronized(vec![copied_from(Some("b"))])

@@ -1,6 +1,6 @@
 //! A cluster that follows another one. (section 15 of docs/spec/ha-loop.md)
 
-use crate::loop_state::RewindState;
+use crate::cycle::state::rewind::RewindState;
 use crate::rules::slots;
 use crate::tests::harness::{Scenario, control, down, replica_at, running, standby, unreachable};
 use hathi_dcs::{
@@ -179,7 +179,9 @@ fn without_the_section_it_is_promoted() {
 
     // A `/status` that it wrote itself as the standby leader does not indicate another leader. (the
     // simulator, seed 2587)
-    let mut scene = leader().remember(|loop_state| loop_state.raced = Some(Default::default()));
+    let mut scene = leader().remember(|loop_state| {
+        loop_state.set("election/race_view", hathi_dcs::ClusterView::default())
+    });
     scene.cycle();
     let mut scene = scene.set(|script| script.settings.standby_cluster = None);
     let came = scene.cycle();
@@ -466,7 +468,7 @@ fn the_first_node() {
 fn a_wiped_dcs_gets_the_identifier_of_a_standby() {
     let mut scene = leaderless()
         .set(|script| script.view.initialize = None)
-        .remember(|loop_state| loop_state.joined = false);
+        .remember(|loop_state| loop_state.has_joined = false);
     let came = scene.cycle();
     assert!(!came.exit && came.did("initialize"), "{came:?}");
 }
@@ -478,12 +480,15 @@ fn the_status_of_a_standby_leader() {
     let (mut settings, pg): (HaSettings, Observation) = scene.facts();
     settings.use_slots = true;
     let view = hathi_dcs::ClusterView::default();
-    let status =
-        slots::status(&settings, &view, &pg, &scene.loop_state, scene.now()).expect("a status");
+    let status = slots::status(&settings, &view, &pg, &scene.loop_state.slots, scene.now())
+        .expect("a status");
     assert_eq!(status.optime, Lsn(1000));
     assert_eq!(status.slots, BTreeMap::from([("a".to_owned(), Lsn(1000))]));
     let primary_cluster = HaSettings { standby_cluster: None, ..settings };
-    assert_eq!(slots::status(&primary_cluster, &view, &pg, &scene.loop_state, scene.now()), None);
+    assert_eq!(
+        slots::status(&primary_cluster, &view, &pg, &scene.loop_state.slots, scene.now()),
+        None
+    );
 }
 
 /// Proves HA-117 (the member record): the same as Patroni's.
@@ -563,7 +568,8 @@ fn a_leader_that_cannot_follow_gives_way() {
     let parted = || leader().remember(|loop_state| loop_state.rewind = RewindState::OtherHistory);
     let came = parted().cycle();
     assert!(came.fired("PG-147") && came.did("release"), "{came:?}");
-    let mut again = parted().remember(|loop_state| loop_state.gave_way = true);
+    let mut again =
+        parted().remember(|loop_state| loop_state.set("leader/has_handed_over_lock", true));
     assert!(!again.cycle().did("release"), "nobody was better");
     let came = parted().set(|script| script.probes.clear()).cycle();
     assert!(!came.did("release") && came.line.contains("reinitialize me"), "nobody else: {came:?}");

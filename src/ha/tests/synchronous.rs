@@ -66,7 +66,7 @@ fn the_passes_go_on_after_a_promotion() {
             script.view.sync = Some(recorded("a", &["b", "c"], 1, 7));
             script.pg.replication.names = "ANY 1 (b,c)".into();
         })
-        .remember(|loop_state| loop_state.sync.promoted_at = Some(now));
+        .remember(|loop_state| loop_state.set("sync/promoted_at", now));
     let came = scene.cycle();
     assert!(written(&came).is_empty() && came.fired("HA-200"), "nobody is there yet: {came:?}");
     let again = came.again_at.expect("it looks again").since(now);

@@ -1,6 +1,6 @@
 //! Cycles while a task runs, and the steps of each task. (sections 9, 10 and 16 of docs/spec/ha-loop.md)
 
-use crate::loop_state::RunningTask;
+use crate::tests::harness::running_task;
 use crate::tests::harness::{Scenario, control, down, replica_at};
 use hathi_dcs::{DcsError, Leader, Lsn, Millis, Version};
 use hathi_model::effects::{PgError, StartMode, StartOutcome, StopProgress};
@@ -10,7 +10,7 @@ use hathi_model::upstream::Upstream;
 
 fn during(scene: Scenario, kind: TaskKind, name: &'static str) -> Scenario {
     scene.remember(|loop_state| {
-        loop_state.task = Some(RunningTask { name, kind, since: Millis(900_000) });
+        loop_state.task = Some(running_task(name, kind, Millis(900_000)));
     })
 }
 
@@ -56,7 +56,7 @@ fn a_crash_recovery_that_takes_too_long() {
     let scene = |since: u64| {
         Scenario::crashed_leader().remember(move |loop_state| {
             let (name, kind) = ("doing crash recovery in a single user mode", TaskKind::SingleUser);
-            loop_state.task = Some(RunningTask { name, kind, since: Millis(since) });
+            loop_state.task = Some(running_task(name, kind, Millis(since)));
         })
     };
     let came = scene(900_000).cycle();
@@ -69,7 +69,6 @@ fn a_crash_recovery_that_takes_too_long() {
     assert!(came.did("cancel") && came.fired("HA-160") && !came.did("release"), "{came:?}");
     // The leader lock is released when the child process is gone, not before. (INV-23)
     late.loop_state.task = None;
-    late.loop_state.task_cancelled = false;
     let came = late.cycle();
     assert!(came.did("release") && came.task.is_none(), "{came:?}");
 }

@@ -1,12 +1,16 @@
 //! The origin of a server's timeline, if two members began timelines of the same number. (PG-147)
 
-use crate::loop_state::{LoopState, RewindState};
+use crate::cycle::state::rewind::RewindState;
+use crate::loop_state::LoopState;
 use crate::rules::timeline_origin;
 use crate::tests::harness::{CycleOutcome, Scenario, control, down, standby};
 use hathi_dcs::{ClusterView, History, Lsn, MemberName, Role, Timeline};
 use hathi_model::observation::{ControlState, Observation, ServerStatus, StandbyStatus};
 use hathi_model::task::Task;
 use hathi_model::upstream::{LocalEnd, SourceHistory, TimelineEnd};
+
+/// A timeline, and the member that began it.
+type Origin = Option<(Timeline, hathi_dcs::MemberName)>;
 
 const ROW_2: &str = r#"[1,100,"no recovery target specified","t","WHO"]"#;
 const ROW_3: &str = r#"[2,800,"no recovery target specified","t","b"]"#;
@@ -38,8 +42,8 @@ fn back(was_primary: bool, from: Option<&str>, there: u32, began: &str) -> Cycle
     let from = from.and_then(|name| of(2, name));
     Scenario::replica()
         .remember(|loop_state| {
-            loop_state.timeline_origin = from;
-            loop_state.origin_checked = true;
+            loop_state.set("origin/current", from);
+            loop_state.set("origin/is_looked_up", true);
         })
         .set(move |script| {
             down(&mut script.pg);
@@ -117,27 +121,37 @@ fn streaming(b: (Role, u32), c: (Role, u32)) -> Scenario {
 #[test]
 fn whose_timeline_a_standby_streams() {
     let (primary, replica) = (Role::Primary, Role::Replica);
-    assert_eq!(noted(streaming((primary, 2), (replica, 1))).timeline_origin, of(2, "b"));
-    assert_eq!(noted(streaming((primary, 1), (replica, 2))).timeline_origin, None, "not there yet");
+    assert_eq!(
+        noted(streaming((primary, 2), (replica, 1))).get::<Origin>("origin/current"),
+        of(2, "b")
+    );
+    assert_eq!(
+        noted(streaming((primary, 1), (replica, 2))).get::<Origin>("origin/current"),
+        None,
+        "not there yet"
+    );
     // b leads, and its member record is from before its promotion. c's record is that of a primary that is
     // gone.
-    assert_eq!(noted(streaming((replica, 1), (primary, 2))).timeline_origin, None);
+    assert_eq!(noted(streaming((replica, 1), (primary, 2))).get::<Origin>("origin/current"), None);
     let nobody = streaming((replica, 1), (primary, 2)).set(|script| script.view.leader = None);
-    assert_eq!(noted(nobody).timeline_origin, of(2, "c"));
+    assert_eq!(noted(nobody).get::<Origin>("origin/current"), of(2, "c"));
     let mut scene = streaming((primary, 2), (replica, 2));
-    scene.loop_state.timeline_origin = of(2, "c");
-    assert_eq!(noted(scene).timeline_origin, of(2, "c"), "who was seen first");
+    scene.loop_state.set("origin/current", of(2, "c"));
+    assert_eq!(noted(scene).get::<Origin>("origin/current"), of(2, "c"), "who was seen first");
     // The upstream was found fit to follow before the standby was on its timeline.
     let mut scene = streaming((replica, 1), (replica, 1));
-    scene.loop_state.expected_timeline_origin = of(2, "b");
-    assert_eq!(noted(scene).timeline_origin, of(2, "b"));
+    scene.loop_state.set("origin/expected", of(2, "b"));
+    assert_eq!(noted(scene).get::<Origin>("origin/current"), of(2, "b"));
     let mut scene = Scenario::leader().set(|script| {
         script.pg.server = ServerStatus::Primary { timeline: Timeline(2), lsn: Lsn(1000) };
     });
-    scene.loop_state.promoted = true;
+    scene.loop_state.set("origin/is_just_promoted", true);
     let loop_state = noted(scene);
     assert_eq!(
-        (loop_state.timeline_origin, loop_state.promoted_to),
+        (
+            loop_state.get::<Origin>("origin/current"),
+            loop_state.get::<Option<Timeline>>("origin/promoted_to")
+        ),
         (of(2, "a"), Some(Timeline(2)))
     );
     // The same during a DCS outage: the leader's row may never arrive in `/history`.
@@ -145,7 +159,7 @@ fn whose_timeline_a_standby_streams() {
         script.pg.server = ServerStatus::Primary { timeline: Timeline(2), lsn: Lsn(1000) };
         script.load = Err(crate::tests::harness::unreachable());
     });
-    assert_eq!(noted(silent).timeline_origin, of(2, "a"));
+    assert_eq!(noted(silent).get::<Origin>("origin/current"), of(2, "a"));
 }
 
 /// Proves PG-147 (the next timeline): if a server on a later timeline can be followed, that timeline will
@@ -161,7 +175,7 @@ fn whose_timeline_comes_next() {
             (source.timeline, source.ends) = (Timeline(2), ends(2));
         });
     scene.cycle();
-    assert_eq!(scene.loop_state.expected_timeline_origin, of(2, "b"));
+    assert_eq!(scene.loop_state.get::<Origin>("origin/expected"), of(2, "b"));
 }
 
 /// Proves PG-147 (the origin at an agent's start): a standby has its timeline from the member that `/history`
@@ -201,7 +215,7 @@ fn whose_timeline_an_agent_finds() {
         ("b leads on a later one", first(Some(3)), None),
         (
             "not the first look",
-            first(None).remember(|loop_state| loop_state.origin_checked = true),
+            first(None).remember(|loop_state| loop_state.set("origin/is_looked_up", true)),
             None,
         ),
         ("a standby, down", stopped(ControlState::ShutDownInRecovery), of(2, "c")),
@@ -211,7 +225,7 @@ fn whose_timeline_an_agent_finds() {
         ("killed after a promotion", went_on(stopped(ControlState::InProduction)), None),
         ("a copy of a primary", copied(stopped(ControlState::InProduction)), None),
     ] {
-        assert_eq!(noted(scene).timeline_origin, whose, "{what}");
+        assert_eq!(noted(scene).get::<Origin>("origin/current"), whose, "{what}");
     }
 }
 
@@ -226,7 +240,7 @@ fn a_row_with_another_members_name_is_corrected() {
             script.pg.server = ServerStatus::Primary { timeline: Timeline(2), lsn: Lsn(1000) };
             script.view.history = history;
         });
-        scene.loop_state.promoted_to = began.map(Timeline);
+        scene.loop_state.set("origin/promoted_to", began.map(Timeline));
         let done = scene.cycle().done;
         done.into_iter().find(|done| done.starts_with("history"))
     };
@@ -259,9 +273,10 @@ fn a_standby_knows_that_the_cluster_went_on_without_it() {
         ("known of an older one", of(2, "me"), 3, "b", 3),
         ("of a member that is gone", of(2, "me"), 2, "gone", 2),
     ] {
-        let loop_state = LoopState { timeline_origin: from, ..LoopState::default() };
+        let mut loop_state = LoopState::default();
+        loop_state.set("origin/current", from);
         let abandoned =
-            timeline_origin::abandoned_timeline(&loop_state, &view(began), &on(timeline));
+            timeline_origin::abandoned_timeline(&loop_state.origin, &view(began), &on(timeline));
         assert_eq!(
             timeline_origin::shared_timeline(Timeline(timeline), abandoned),
             Timeline(shared),

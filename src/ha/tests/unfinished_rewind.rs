@@ -1,6 +1,7 @@
 //! A data directory that pg_rewind left half written, and a start that makes no progress.
 
-use crate::loop_state::RewindState;
+use crate::cycle::state::rewind::RewindState;
+use crate::tests::harness::fail_rewind_round;
 use crate::tests::harness::{CycleOutcome, Scenario, control, down, unreachable};
 use hathi_dcs::{Leader, Lsn, Millis, State, Timeline, Version};
 use hathi_model::effects::PgError;
@@ -166,8 +167,8 @@ fn a_start_without_progress_leads_to_a_decision() {
     let hopeless = on_timeline_2(starting(60_000))
         .remember(|loop_state| {
             loop_state.rewind = RewindState::Failed;
-            loop_state.rewind_rounds.note(hathi_dcs::Millis(999_000));
-            loop_state.leader_timeline = Timeline(2);
+            fail_rewind_round(loop_state, hathi_dcs::Millis(999_000));
+            loop_state.set("follower/leader_timeline", Timeline(2));
         })
         .cycle();
     assert!(hopeless.task.is_none() && hopeless.line.contains("without progress"), "{hopeless:?}");

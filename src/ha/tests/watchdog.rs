@@ -24,7 +24,7 @@ fn armed_before_a_promotion_or_no_promotion() {
     let came = scene.cycle();
     assert!(came.fired("HA-100") && came.did("release") && came.task.is_none(), "{came:?}");
     assert_eq!(came.line, "Not promoting self because watchdog could not be activated");
-    assert!(scene.loop_state.released_at.is_some());
+    assert!(scene.loop_state.get::<Option<serde_json::Value>>("election/released_at").is_some());
 }
 
 /// Proves HA-100 step 1 for a primary, and INV-26: the watchdog is armed in every cycle of a leader.
@@ -80,7 +80,7 @@ fn disabled_when_nothing_can_be_written() {
     assert!(came.did("watchdog off"), "{:?}", came.done);
     let came = Scenario::leader()
         .set(|script| down(&mut script.pg))
-        .remember(|loop_state| loop_state.recovering = true)
+        .remember(|loop_state| loop_state.recovery.is_start_pending = true)
         .cycle();
     assert!(came.fired("HA-054") && came.did("watchdog off"), "{came:?}");
 }

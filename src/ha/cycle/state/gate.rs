@@ -1,0 +1,76 @@
+//! The evidence for and against this member's own data.
+
+use crate::rules::divergence::Divergence;
+use hathi_dcs::Timeline;
+use hathi_model::observation::{DivergedData, WalEnd};
+use hathi_model::upstream::{LocalEnd, SourceHistory, Upstream};
+use serde::{Deserialize, Serialize};
+
+/// What a member remembers of its own right to lead. (HA-371 … HA-373)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GateMemory {
+    /// This member has passed the gate since its lease began, so no other member can have led meanwhile.
+    pub(in crate::cycle) is_admitted: bool,
+    /// Why the data here keep this member from leading, as of the last cycle.
+    pub ineligible: Option<String>,
+    /// The stopped primary whose WAL has this end has lost WAL, and the evidence. The witness may go away.
+    pub(in crate::cycle) lost_wal: Option<(WalEnd, String)>,
+    pub(in crate::cycle) diverged: Option<DivergedData>,
+    /// The note of an earlier agent process about kept data has been read.
+    pub(in crate::cycle) has_read_note: bool,
+    /// The newest timeline that this agent has known to have a leader.
+    pub(in crate::cycle) cluster_timeline: Timeline,
+}
+
+impl GateMemory {
+    /// Remembers data with WAL that the leader lacks although no later timeline has replaced it. Either the leader has gone
+    /// back in time, or this server was promoted without the leader lock. (HA-382)
+    pub fn record_divergence(
+        &mut self,
+        answer: Divergence,
+        local: &LocalEnd,
+        source: &Upstream,
+        history: &SourceHistory,
+    ) {
+        let (name, mine, theirs) = (&source.name, local.timeline, history.timeline);
+        let has_successor =
+            |data: &DivergedData| answer == Divergence::None && data.leader != *name;
+        if self.diverged.as_ref().is_some_and(|data| data.is_kept && !has_successor(data)) {
+            return;
+        }
+        let leader = name.clone();
+        self.diverged = if answer == Divergence::Ahead {
+            let position = history.position.unwrap_or_default();
+            let why = format!(
+                "I have timeline {mine} up to {}, and the leader {name} had it only up to {position}",
+                local.lsn
+            );
+            Some(DivergedData { leader, why, is_kept: true })
+        } else {
+            let why = format!("I am on timeline {mine}, and the leader {name} was on {theirs}");
+            (mine > theirs).then_some(DivergedData {
+                leader,
+                why,
+                is_kept: mine <= self.cluster_timeline,
+            })
+        };
+        if let Some(data) = &self.diverged {
+            self.ineligible = Some(data.why.clone());
+        }
+    }
+
+    /// True if the data here have WAL that the leader lacks.
+    pub fn is_diverged(&self) -> bool {
+        self.diverged.is_some()
+    }
+
+    /// Forgets the divergence, because the data were rewound or replaced.
+    pub fn forget_divergence(&mut self) {
+        self.diverged = None;
+    }
+
+    /// Admits the member that has created the cluster.
+    pub fn on_bootstrap_ended(&mut self, has_succeeded: bool) {
+        self.is_admitted = has_succeeded;
+    }
+}

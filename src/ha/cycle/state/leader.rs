@@ -1,0 +1,26 @@
+//! What the owner of the leader lock remembers.
+
+use hathi_dcs::Timeline;
+use serde::{Deserialize, Serialize};
+
+/// The state of the checkpoint after a promotion. Until it is done, no member may rewind to this one. (PG-065)
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PromotionCheckpoint {
+    #[default]
+    Done,
+    Due,
+    Running,
+}
+
+/// The state of the leader, or of the leader of a standby cluster.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct LeaderState {
+    /// A cycle requests the checkpoint, and the HA loop runs it.
+    pub checkpoint: PromotionCheckpoint,
+    /// The timeline for which it was checked whether this primary has made that checkpoint.
+    pub(in crate::cycle) checked_timeline: Timeline,
+    /// This member owned the lock as a standby leader, and no guard is armed for it. (HA-110)
+    pub(in crate::cycle) is_standby_leader: bool,
+    /// This member released the leader lock because it cannot follow the remote primary. (PG-147)
+    pub(in crate::cycle) has_handed_over_lock: bool,
+}

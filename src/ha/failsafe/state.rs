@@ -1,0 +1,33 @@
+//! The part of the loop state that belongs to failsafe mode.
+
+use hathi_dcs::{ClusterView, Failsafe, Millis};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The state of `/failsafe` that a member remembers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailsafeState {
+    /// The value in the last view; kept when later reads fail.
+    pub(super) last_read: Option<Failsafe>,
+    /// Entries that were written since, but not yet seen in a view: they may be in force.
+    pub(super) unconfirmed: BTreeMap<String, String>,
+    /// Last time at which the mode was on.
+    pub(super) last_enabled_at: Option<Millis>,
+    /// Start of this agent's first cycle.
+    pub(super) agent_started_at: Option<Millis>,
+}
+
+impl FailsafeState {
+    /// Notes the start of the first cycle.
+    pub fn on_cycle(&mut self, now: Millis) {
+        self.agent_started_at.get_or_insert(now);
+    }
+
+    /// Notes the map of a new view, and whether the mode is on.
+    pub fn on_view(&mut self, view: &ClusterView, is_enabled: bool, now: Millis) {
+        self.last_read.clone_from(&view.failsafe);
+        if is_enabled {
+            self.last_enabled_at = Some(now);
+        }
+    }
+}

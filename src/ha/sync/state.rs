@@ -1,0 +1,35 @@
+//! The part of the loop state that belongs to synchronous replication.
+
+use hathi_dcs::{Lsn, MemberName, Millis, Version};
+use serde::{Deserialize, Serialize};
+
+/// The part of the loop state about synchronous standbys, on a primary.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct SyncMemory {
+    /// The value of `synchronous_standby_names` that `mark` belongs to.
+    pub(super) names: Option<String>,
+    /// The end of the WAL when that value was first seen in force. A standby that has this much has
+    /// every commit that was confirmed under an earlier value. (HA-097)
+    pub(super) mark: Lsn,
+    /// A change was requested, and has not been seen in force yet.
+    pub(super) is_change_pending: bool,
+    /// Time at which this primary began to wait for a standby to catch up.
+    pub(super) waiting_since: Option<Millis>,
+    /// The version of `/sync` by which this member was found eligible.
+    pub(super) race_version: Option<Version>,
+    /// Time of this member's promotion; in quorum mode the standbys then need time to connect.
+    /// (HA-200)
+    pub(super) promoted_at: Option<Millis>,
+    /// The user's own `synchronous_standby_names` is in force again. (HA-196)
+    pub(super) is_user_value_restored: bool,
+    /// Members with whose name another standby connected. They keep their alias as long as this
+    /// server is the primary, because a change costs a connection. (HA-341)
+    pub namesakes: Vec<MemberName>,
+}
+
+impl SyncMemory {
+    /// Notes the version of `/sync` by which this member won the election, if one bound it. (HA-099)
+    pub fn on_lock_acquired(&mut self, version: Option<Version>) {
+        self.race_version = version;
+    }
+}
