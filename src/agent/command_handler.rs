@@ -258,14 +258,14 @@ impl CommandHandler {
         &self,
         request: &hathi_model::command::SwitchoverRequest,
     ) -> OperatorReply {
-        match request::request(&self.ports, request, self.deadline()).await {
+        match request::submit(&self.ports, request, self.deadline()).await {
             Err(answer) => answer,
             Ok(old_leader) => {
                 self.events.post(Event::Poke("switchover or failover"));
                 let loop_wait = u64::from(self.configuration.settings().timing.loop_wait);
                 let wait_ms = 2 * loop_wait.max(10) * 1000;
                 let by = Deadline(boottime().plus(wait_ms));
-                request::outcome(&self.ports, request, old_leader, by).await
+                request::await_outcome(&self.ports, request, old_leader, by).await
             }
         }
     }

@@ -109,7 +109,7 @@ impl Replacement {
     /// Waits until the keeper's last renewal is recent. A renewal from here could follow a release, and bring the lock back.
     async fn await_renewal(&self) -> Result<(), String> {
         let timing = self.ports.configuration.settings().timing;
-        let fresh_ms = hathi_ha::lease::worth_ms(timing) * 4 / 5;
+        let fresh_ms = hathi_ha::lease::lease_duration_ms(timing) * 4 / 5;
         loop {
             let now = boottime();
             let until = self.lease.confirmed_until(now).ok_or("the lease is not renewed")?;

@@ -223,7 +223,7 @@ pub async fn run(
     let replacement_task = tokio::spawn(replacement.serve(replace_requests));
     let trim_task = tokio::spawn(async {
         tokio::time::sleep(MEMORY_TRIM_DELAY).await;
-        let bytes = memory_trim::give_back_program_text();
+        let bytes = memory_trim::release_program_text();
         tracing::debug!("{bytes} bytes of program text are only read again when they are needed");
     });
     notify(&[sd_notify::NotifyState::Ready]);
@@ -304,7 +304,7 @@ fn create_watchdog(local: &Local, timing: Timing) -> Arc<KernelWatchdog> {
     use hathi_model::ports::Watchdog as _;
     let settings = active_config::watchdog_settings(local, timing);
     let watchdog = KernelWatchdog::new(settings, Arc::new(LinuxDriver), hathi_dcs::boottime);
-    if let Some(why) = watchdog.unhealthy() {
+    if let Some(why) = watchdog.failure_reason() {
         tracing::error!("the watchdog is required, and this node will not lead: {why}");
     }
     Arc::new(watchdog)
@@ -347,7 +347,7 @@ fn start_lease_keeper(
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
     std::thread::Builder::new()
         .name("hathi-lease".into())
-        .spawn(move || runtime.block_on(lease::keep(ports, lease, events)))
+        .spawn(move || runtime.block_on(lease::run_keeper(ports, lease, events)))
         .map_err(system)
 }
 

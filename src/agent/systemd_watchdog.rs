@@ -63,8 +63,8 @@ impl Fence for SystemdFence {
         self.restore_unit_timeout();
     }
 
-    fn broken(&self) -> Option<String> {
-        self.fence.broken()
+    fn failure_reason(&self) -> Option<String> {
+        self.fence.failure_reason()
     }
 }
 

@@ -12,7 +12,7 @@ use hathi_dcs::{
 };
 use hathi_ha::failsafe::promise::PromiseGuard;
 use hathi_ha::recording::decision_log::DecisionLog;
-use hathi_ha::switchover::completed::{CompletedHandover, completed};
+use hathi_ha::switchover::completed::{CompletedHandover, find_completed};
 use hathi_model::handover::AnnouncedHandover;
 use hathi_model::observation::Observation;
 use hathi_model::problem::Problem;
@@ -243,11 +243,12 @@ impl Snapshot {
         }
         // What the first view shows ended before this agent ran.
         let Some(before) = &self.last_view else { return };
-        let known_ids = completed(before).into_iter().map(|handover| handover.id);
+        let known_ids = find_completed(before).into_iter().map(|handover| handover.id);
         let known_ids: Vec<_> = known_ids
             .chain(self.completed_handover.iter().map(|handover| handover.id.clone()))
             .collect();
-        if let Some(handover) = completed(view).filter(|handover| !known_ids.contains(&handover.id))
+        if let Some(handover) =
+            find_completed(view).filter(|handover| !known_ids.contains(&handover.id))
         {
             self.completed_handover = Some(Arc::new(handover));
         }

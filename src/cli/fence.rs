@@ -19,7 +19,7 @@ pub struct FenceArgs {
 pub fn run(args: &FenceArgs) -> anyhow::Result<()> {
     let (local, _) =
         config::load(args.config.as_deref(), &environment(), hathi_stores::COMPILED_STORES)?;
-    match guard::after_agent(&local.postgresql.data_dir)? {
+    match guard::fence_after_agent(&local.postgresql.data_dir)? {
         FenceOutcome::Nothing | FenceOutcome::Agent | FenceOutcome::Guarded => {}
         FenceOutcome::Stopped(pid) => println!(
             "hathi: agent and guard are gone or stand still; PostgreSQL (pid {pid}) was stopped, because \

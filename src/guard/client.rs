@@ -43,7 +43,7 @@ impl Fence for NoGuard {
 
     fn disarm(&self) {}
 
-    fn broken(&self) -> Option<String> {
+    fn failure_reason(&self) -> Option<String> {
         None
     }
 }
@@ -124,7 +124,7 @@ impl GuardClient {
     /// Signals the guard processes, because they read the shared state only when they wake up.
     fn wake_guards(&self) {
         let watching = self.watching.lock();
-        let parent = self.state.parent().and_then(Postmaster::hold);
+        let parent = self.state.parent().and_then(Postmaster::open);
         for guard in watching.iter().chain(&parent) {
             wakeup::wake(guard);
         }
@@ -138,7 +138,7 @@ impl GuardClient {
     }
 
     fn attach_or_spawn(&self) -> Result<Postmaster, String> {
-        let found = self.state.guard().and_then(Postmaster::hold);
+        let found = self.state.guard().and_then(Postmaster::open);
         if let Some(frozen) = found.as_ref().filter(|guard| guard.is_frozen()) {
             tracing::error!("the guard (pid {}) is frozen; starting another one", frozen.id.pid);
             let _ = frozen.signal(Signal::KILL);
@@ -178,7 +178,7 @@ impl GuardClient {
                 if !matches!(self.state.lock_guard(), Ok(None)) {
                     return Err("it ended at once".to_owned());
                 }
-                if let Some(other) = self.state.guard().and_then(Postmaster::hold) {
+                if let Some(other) = self.state.guard().and_then(Postmaster::open) {
                     return Ok(other);
                 }
             }
@@ -188,7 +188,7 @@ impl GuardClient {
             }
             std::thread::sleep(Duration::from_millis(2));
         }
-        Postmaster::hold(id).ok_or_else(|| "it ended at once".to_owned())
+        Postmaster::open(id).ok_or_else(|| "it ended at once".to_owned())
     }
 }
 
@@ -238,7 +238,7 @@ impl Fence for GuardClient {
         }
     }
 
-    fn broken(&self) -> Option<String> {
+    fn failure_reason(&self) -> Option<String> {
         self.missing
             .load(Ordering::SeqCst)
             .then(|| "no guard process watches PostgreSQL".to_owned())

@@ -24,7 +24,7 @@ pub enum FenceOutcome {
 ///
 /// # Errors
 /// The memory that agent and guard share cannot be read.
-pub fn after_agent(data_dir: &Path) -> Result<FenceOutcome, SharedStateError> {
+pub fn fence_after_agent(data_dir: &Path) -> Result<FenceOutcome, SharedStateError> {
     let path = path_for(data_dir);
     if !path.exists() {
         return Ok(FenceOutcome::Nothing);
@@ -33,7 +33,7 @@ pub fn after_agent(data_dir: &Path) -> Result<FenceOutcome, SharedStateError> {
     if is_working(state.agent()) {
         return Ok(FenceOutcome::Agent);
     }
-    let postmaster = state.postmaster().and_then(Postmaster::hold);
+    let postmaster = state.postmaster().and_then(Postmaster::open);
     let (Some(deadline), Some(postmaster)) = (state.deadline(), postmaster) else {
         return Ok(FenceOutcome::Nothing);
     };

@@ -73,7 +73,7 @@ fn guard(path: PathBuf) -> Result<(), String> {
 fn preload(me: ProcessId, logs: bool) -> Wakeup {
     let (mut wakeup, limits) = Wakeup::new();
     let _ = children_of(me);
-    if let Some(me) = Postmaster::hold(me) {
+    if let Some(me) = Postmaster::open(me) {
         wait_briefly(1, &me);
     }
     wakeup.sleep(boottime().plus(1), &[]);
@@ -139,7 +139,7 @@ fn answer(text: &str) {
 
 /// True if this process is alive and not stopped by a signal.
 pub(super) fn is_working(guard: Option<ProcessId>) -> bool {
-    guard.and_then(Postmaster::hold).is_some_and(|guard| !guard.is_frozen())
+    guard.and_then(Postmaster::open).is_some_and(|guard| !guard.is_frozen())
 }
 
 /// Waits for the end of the lease and stops PostgreSQL. Returns when nothing is left to guard: for the
@@ -213,7 +213,7 @@ fn detach() {
 fn hold(held: &mut Option<Postmaster>, named: Option<ProcessId>) {
     match named {
         Some(id) if held.as_ref().is_none_or(|known| known.id != id) => {
-            if let Some(new) = Postmaster::hold(id) {
+            if let Some(new) = Postmaster::open(id) {
                 *held = Some(new);
             }
         }
@@ -252,7 +252,7 @@ pub(super) fn fence(postmaster: &Postmaster, logs: bool) {
         tree.extend(children_of(postmaster.id));
         let _ = postmaster.signal(Signal::KILL);
     }
-    for child in tree.iter().filter_map(|id| Postmaster::hold(*id)) {
+    for child in tree.iter().filter_map(|id| Postmaster::open(*id)) {
         let _ = child.signal(Signal::KILL);
     }
     while postmaster.is_alive() && boottime().since(began) < 10 * SIGKILL_DELAY_MS {

@@ -11,7 +11,7 @@
 //! leadership.
 //!
 //! A second guard process is the parent of each postmaster that the agent starts. If all of them are
-//! killed during a lease, the kernel stops PostgreSQL. [`after_agent`] is for a service manager, in case
+//! killed during a lease, the kernel stops PostgreSQL. [`fence_after_agent`] is for a service manager, in case
 //! all of them are frozen.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
@@ -25,7 +25,7 @@ mod process_title;
 mod shared_state;
 mod wakeup;
 
-pub use crate::fence::{FenceOutcome, after_agent};
+pub use crate::fence::{FenceOutcome, fence_after_agent};
 pub use crate::guard_process::main;
 pub use crate::shared_state::SharedStateError;
 pub use client::{GuardClient, GuardError, NoGuard};

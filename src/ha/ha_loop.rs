@@ -384,7 +384,7 @@ pub(super) fn start(
     if let Some(failed) = &beside.failed
         && failed.kind == kind
         && kind != TaskKind::Demote
-        && !task.is_ordered()
+        && !task.is_operator_request()
         && now < failed.until
     {
         decision.line.push_str(&format!(" (waiting after a failure: {})", failed.why));
@@ -394,7 +394,7 @@ pub(super) fn start(
     }
     let repeated = match &task {
         Task::Follow { restart: true, .. } => Some(&mut beside.restarts),
-        Task::Reinitialize { .. } | Task::DeltaCopy { .. } if !task.is_ordered() => {
+        Task::Reinitialize { .. } | Task::DeltaCopy { .. } if !task.is_operator_request() => {
             Some(&mut beside.renewals)
         }
         _ => None,
@@ -494,7 +494,7 @@ fn publish(
         checkpoint_pending: loop_state.leader.checkpoint != PromotionCheckpoint::Done,
         failsafe_until: lease.failsafe_until(ports.clock.now()),
         decision: entry,
-        watchdog_failed: ports.watchdog.unhealthy().is_some(),
+        watchdog_failed: ports.watchdog.failure_reason().is_some(),
         scheduled_restart: loop_state
             .scheduled_restart
             .as_ref()

@@ -42,13 +42,13 @@ impl DemotionMargins {
 }
 
 /// The least time for a step that a cycle waits for, in milliseconds, however late it is.
-pub fn least_ms(timing: Timing) -> u64 {
+pub fn min_step_ms(timing: Timing) -> u64 {
     (timing.ttl_ms() / 20).min(500)
 }
 
 /// The length of the lease that a confirmed renewal gives, in milliseconds from before it was sent.
 /// (INV-28)
-pub fn worth_ms(timing: Timing) -> u64 {
+pub fn lease_duration_ms(timing: Timing) -> u64 {
     timing.ttl_ms() - timing.ttl_ms() / 20
 }
 
@@ -60,7 +60,7 @@ fn lease_end(ports: &Ports, sent: Millis, timing: Timing) -> Millis {
     if is_mutated(Mutation::LeaseTooLong) {
         return ports.clock.now().plus(timing.ttl_ms() + timing.ttl_ms() / 4);
     }
-    sent.plus(worth_ms(timing))
+    sent.plus(lease_duration_ms(timing))
 }
 
 /// The last answer of the DCS about the leader lock, or that there was none.
@@ -223,7 +223,7 @@ impl Lease {
         if state.end().is_none_or(|until| until <= now) {
             return false;
         }
-        let mut until = sent.plus(worth_ms(settings.timing));
+        let mut until = sent.plus(lease_duration_ms(settings.timing));
         if is_mutated(Mutation::FailsafeLeaseTooLong) {
             until = now.plus(settings.timing.ttl_ms() * 3 / 2);
         }
@@ -347,7 +347,7 @@ impl Lease {
             return front.shorten();
         }
         let SentRequest { at, timing } = SentRequest::now(ports);
-        let limit = at.plus(worth_ms(timing));
+        let limit = at.plus(lease_duration_ms(timing));
         let mut state = self.state.lock();
         if state.end().is_some_and(|until| until > limit) {
             state.until = state.until.map(|until| until.min(limit));
@@ -453,7 +453,7 @@ impl Lease {
                 state.renew_at = ports.clock.now().plus((timing.ttl_ms() / 10).min(1_000));
                 drop(state); // No port is called under a lock.
                 if is_mutated(Mutation::KeepAliveWithoutLock) {
-                    ports.watchdog.keep_alive(ports.clock.now().plus(worth_ms(timing)));
+                    ports.watchdog.keep_alive(ports.clock.now().plus(lease_duration_ms(timing)));
                 }
             }
         }
@@ -494,7 +494,7 @@ enum KeeperStep {
 /// The keeper: renews the lease as long as this member owns the lock and the HA loop makes
 /// progress. Runs beside the HA loop, on a thread that nothing else can delay; ends with
 /// [`Lease::close`].
-pub async fn keep(ports: Ports, lease: std::sync::Arc<Lease>, events: Events) {
+pub async fn run_keeper(ports: Ports, lease: std::sync::Arc<Lease>, events: Events) {
     let Some(mut woken) = lease.woken.lock().take() else { return };
     loop {
         let now = ports.clock.now();

@@ -44,7 +44,7 @@ impl Decision {
     /// Nothing but a status line.
     #[cfg_attr(feature = "mutations", track_caller)]
     pub fn line(line: impl Into<String>) -> Self {
-        branch_coverage::here();
+        branch_coverage::mark_reached();
         Self { line: line.into(), start: None, exit: None, again_at: None }
     }
 
@@ -146,7 +146,7 @@ pub struct DecisionEntry {
 }
 
 impl DecisionEntry {
-    pub fn comes_to_the_same(&self, other: &Self) -> bool {
+    pub fn has_same_outcome(&self, other: &Self) -> bool {
         let rules = |decision: &Self| -> Vec<&'static str> {
             decision.reasons.iter().map(|reason| reason.rule).collect()
         };

@@ -105,7 +105,7 @@ pub trait Fence: Send + Sync {
 
     /// The reason why the guard could not stop PostgreSQL in time now, if there is one. A member
     /// whose guard does not work does not become the leader.
-    fn broken(&self) -> Option<String>;
+    fn failure_reason(&self) -> Option<String>;
 }
 
 /// The hardware watchdog: resets this machine unless it is kept alive. (section 17 of ha-loop.md)
@@ -131,7 +131,7 @@ pub trait Watchdog: Send + Sync {
 
     /// The reason why a required watchdog does not work, if it does not: this member takes part in
     /// no election. (HA-091)
-    fn unhealthy(&self) -> Option<String>;
+    fn failure_reason(&self) -> Option<String>;
 }
 
 /// The routers: programs beside balancers and poolers that follow this member's events. (REST-500 … REST-503)
@@ -178,7 +178,7 @@ pub trait Peers: Send + Sync {
 /// (HA-103)
 pub trait Promises: Send + Sync {
     /// The promise that binds at `now`.
-    fn promised(&self, now: Millis) -> Option<Promise>;
+    fn current_promise(&self, now: Millis) -> Option<Promise>;
 
     /// Gives no more promises, because this member asks for the leader lock. False: a promise
     /// binds, and this member must not ask.

@@ -145,7 +145,7 @@ impl Task {
 
     /// True if an operator waits for it. Then an earlier failure of the same kind does not delay
     /// it.
-    pub fn is_ordered(&self) -> bool {
+    pub fn is_operator_request(&self) -> bool {
         match self {
             Self::DeltaCopy { why, .. } => matches!(why, ReinitReason::Asked { .. }),
             Self::Restart { .. } | Self::Reinitialize { why: ReinitReason::Asked { .. }, .. } => {

@@ -88,7 +88,7 @@ pub struct Postmaster {
 
 impl Postmaster {
     /// Opens a pidfd of this process; `None` if the process has ended.
-    pub fn hold(id: ProcessId) -> Option<Self> {
+    pub fn open(id: ProcessId) -> Option<Self> {
         let pidfd = match pidfd_open(Pid::from_raw(id.pid)?, PidfdFlags::NONBLOCK) {
             Ok(pidfd) => Some(Arc::new(pidfd)),
             Err(Errno::SRCH) => return None,
@@ -302,7 +302,7 @@ pub fn title(pid: i32) -> String {
 }
 
 /// Other processes whose command line contains all of these words.
-pub fn with_words(words: &[&OsStr]) -> Vec<ProcessId> {
+pub fn find_by_arguments(words: &[&OsStr]) -> Vec<ProcessId> {
     let own = std::process::id().cast_signed();
     // The same path in a container is another directory.
     let namespace = |pid: i32| std::fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
@@ -450,7 +450,7 @@ mod tests {
         let mut child = Command::new("sleep").arg("600").spawn().unwrap();
         let pid = child.id().cast_signed();
         let id = ProcessId::of(pid).unwrap();
-        let held = Postmaster::hold(id).unwrap();
+        let held = Postmaster::open(id).unwrap();
         assert!(held.is_alive());
         child.kill().unwrap();
         let by = hathi_dcs::Deadline::in_ms(60_000);
@@ -459,7 +459,7 @@ mod tests {
             std::thread::sleep(std::time::Duration::from_millis(1));
         }
         assert!(stat(pid).is_some(), "it was not waited for");
-        assert!(!held.is_alive() && ProcessId::of(pid).is_none() && Postmaster::hold(id).is_none());
+        assert!(!held.is_alive() && ProcessId::of(pid).is_none() && Postmaster::open(id).is_none());
         child.wait().unwrap();
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 /// counts them as this process's own. Pages that are used again come back from the page cache.
 ///
 /// Returns how many bytes were released at most, for the log.
-pub fn give_back_program_text() -> usize {
+pub fn release_program_text() -> usize {
     let Ok(maps) = std::fs::read_to_string("/proc/self/maps") else { return 0 };
     let mut given = 0;
     for (from, to) in unwritten_mappings(&maps) {
@@ -23,7 +23,7 @@ pub fn give_back_program_text() -> usize {
 
 /// Returns freed memory to the kernel. The allocator keeps what the start needed, for the command line above all, because
 /// something behind it is still in use.
-pub fn give_back_heap() {
+pub fn trim_heap() {
     #[cfg(target_env = "gnu")]
     // SAFETY: the allocator locks itself, and touches only memory that is free.
     unsafe {
@@ -65,6 +65,6 @@ mod tests {
             09-0a r-xp 00000000 00:00 0    [vdso]
             nonsense";
         assert_eq!(unwritten_mappings(maps), [(1, 2), (2, 3), (5, 6)]);
-        assert!(give_back_program_text() > 0, "and this program goes on");
+        assert!(release_program_text() > 0, "and this program goes on");
     }
 }

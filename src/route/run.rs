@@ -120,8 +120,8 @@ pub async fn run(
                 is_ready = true;
             }
             () = &mut trim, if !is_trimmed => {
-                memory_trim::give_back_heap();
-                memory_trim::give_back_program_text();
+                memory_trim::trim_heap();
+                memory_trim::release_program_text();
                 is_trimmed = true;
             }
             what = drivers.wait_for_exit() => break Err(unexpected_exit(what)),

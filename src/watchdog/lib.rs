@@ -109,11 +109,11 @@ pub trait Driver: Send + Sync {
     fn open(&self, settings: &WatchdogSettings) -> Result<Box<dyn Device>, String>;
 
     /// Reason why opening would fail, found without opening.
-    fn unusable(&self, settings: &WatchdogSettings) -> Option<String>;
+    fn access_error(&self, settings: &WatchdogSettings) -> Option<String>;
 
     /// True if the countdown runs although this agent did not open the device, because a killed agent left
     /// it armed. `false` if that is unknown. (HA-179)
-    fn counts_on(&self, settings: &WatchdogSettings) -> bool;
+    fn is_counting_down(&self, settings: &WatchdogSettings) -> bool;
 }
 
 struct ArmedDevice {
@@ -247,7 +247,7 @@ impl WatchdogState {
         {
             return;
         }
-        if !driver.counts_on(&self.settings) || is_mutated(Mutation::WatchdogIsLeft) {
+        if !driver.is_counting_down(&self.settings) || is_mutated(Mutation::WatchdogIsLeft) {
             return;
         }
         match driver.open(&self.settings) {
@@ -355,11 +355,11 @@ impl ports::Watchdog for KernelWatchdog {
         state.disarm();
     }
 
-    fn unhealthy(&self) -> Option<String> {
+    fn failure_reason(&self) -> Option<String> {
         let state = self.state();
         if state.settings.mode != WatchdogMode::Required {
             return None;
         }
-        state.settings.unfit().or_else(|| self.driver.unusable(&state.settings))
+        state.settings.unfit().or_else(|| self.driver.access_error(&state.settings))
     }
 }

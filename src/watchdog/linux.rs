@@ -49,13 +49,13 @@ impl Driver for LinuxDriver {
         }
     }
 
-    fn unusable(&self, settings: &WatchdogSettings) -> Option<String> {
+    fn access_error(&self, settings: &WatchdogSettings) -> Option<String> {
         let path = &settings.device;
         access(path, Access::WRITE_OK).err().map(|why| format!("{}: {why}", path.display()))
     }
 
     /// Reads the state from `/sys`, if the kernel was built to provide it.
-    fn counts_on(&self, settings: &WatchdogSettings) -> bool {
+    fn is_counting_down(&self, settings: &WatchdogSettings) -> bool {
         match settings.driver {
             WatchdogDriver::Testing => false,
             WatchdogDriver::Linux => {

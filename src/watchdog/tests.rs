@@ -44,11 +44,11 @@ impl Driver for ModelDriver {
         Ok(Box::new(self.clone()))
     }
 
-    fn unusable(&self, _: &WatchdogSettings) -> Option<String> {
+    fn access_error(&self, _: &WatchdogSettings) -> Option<String> {
         self.with(|model| model.missing.then(|| "no such file".to_owned()))
     }
 
-    fn counts_on(&self, _: &WatchdogSettings) -> bool {
+    fn is_counting_down(&self, _: &WatchdogSettings) -> bool {
         self.with(|model| model.counts)
     }
 }
@@ -139,7 +139,7 @@ fn the_timeout_ends_before_the_lock() {
             fits,
             "{ttl} {loop_wait} {safety_margin}"
         );
-        assert_eq!(watchdog.unhealthy().is_none(), fits);
+        assert_eq!(watchdog.failure_reason().is_none(), fits);
         assert_eq!(watchdog.is_running(), fits);
         assert_eq!(driver.took().is_empty(), !fits, "an unfit one is not even opened");
     }
@@ -202,7 +202,7 @@ fn what_each_mode_demands() {
         assert_eq!(activated.is_ok(), allowed, "{mode:?} {:?}: {activated:?}", model.fixed);
         assert_eq!(watchdog.is_running(), runs, "{mode:?} {:?}", model.fixed);
         let unhealthy = mode == WatchdogMode::Required && model.missing;
-        assert_eq!(watchdog.unhealthy().is_some(), unhealthy, "{mode:?}");
+        assert_eq!(watchdog.failure_reason().is_some(), unhealthy, "{mode:?}");
         let done = driver.took();
         let left_running = done.iter().any(|what| what.starts_with("open"))
             && !done.iter().any(|what| what == "off");
@@ -267,7 +267,7 @@ fn the_testing_driver_writes_what_a_reader_expects() {
     std::fs::write(&path, "").unwrap();
     let settings = driver_at(&path, WatchdogDriver::Testing);
     let watchdog = KernelWatchdog::new(settings, Arc::new(LinuxDriver), || second(1_000));
-    assert_eq!(watchdog.unhealthy(), None);
+    assert_eq!(watchdog.failure_reason(), None);
     watchdog.activate(second(1_028)).unwrap();
     watchdog.keep_alive(second(1_028));
     watchdog.keep_alive(second(1_020));
@@ -301,7 +301,7 @@ fn what_is_no_watchdog() {
     }
     let settings = driver_at(&nothing, WatchdogDriver::Linux);
     let watchdog = KernelWatchdog::new(settings, Arc::new(LinuxDriver), || second(1_000));
-    assert!(watchdog.unhealthy().is_some());
+    assert!(watchdog.failure_reason().is_some());
 }
 
 /// Proves HA-178: if a device could not be used, a leader tries it again in each cycle, until it works.

@@ -220,7 +220,7 @@ impl World {
             return self.spawned.push((process, loops.boxed()));
         }
         let ports = agent_ports.ports_with(watchdog);
-        let keeper = lease::keep(ports.clone(), lease.clone(), events.clone());
+        let keeper = lease::run_keeper(ports.clone(), lease.clone(), events.clone());
         let (world, part) = (self.shared(), Part::Keeper);
         let keeper = StalledPart { world, process, part, work: keeper.boxed() };
         self.spawned.push((process, keeper.boxed()));
@@ -555,14 +555,14 @@ impl Fence for AgentPorts {
         self.world().nodes[self.process.node].fence = None;
     }
 
-    fn broken(&self) -> Option<String> {
+    fn failure_reason(&self) -> Option<String> {
         None
     }
 }
 
 impl Promises for AgentPorts {
-    fn promised(&self, now: Millis) -> Option<Promise> {
-        self.promise_guard().promised(now)
+    fn current_promise(&self, now: Millis) -> Option<Promise> {
+        self.promise_guard().current_promise(now)
     }
 
     fn claim(&self, now: Millis) -> bool {

@@ -57,7 +57,7 @@ fn is_branch(line: &str) -> bool {
         "Decision::line(",
         "Decision::task(",
         "Decision::exit(",
-        "branch_coverage::here()",
+        "branch_coverage::mark_reached()",
     ];
     let code = line.split("//").next().unwrap_or_default();
     BRANCH_MARKS.iter().any(|mark| code.contains(mark))
@@ -65,7 +65,7 @@ fn is_branch(line: &str) -> bool {
 
 /// True for the files and lines that define the marks. They are no branches.
 fn is_the_marker(file: &str, line: &str) -> bool {
-    file == "context.rs" && line.contains("branch_coverage::here()")
+    file == "context.rs" && line.contains("branch_coverage::mark_reached()")
 }
 
 fn share() -> (usize, usize, Vec<String>) {

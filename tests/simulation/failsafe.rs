@@ -8,7 +8,7 @@ use futures::StreamExt;
 use futures::channel::mpsc;
 use futures::stream::BoxStream;
 use hathi_dcs::{Deadline, Expect, Lsn, MemberName, Millis};
-use hathi_ha::lease::worth_ms;
+use hathi_ha::lease::lease_duration_ms;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -230,7 +230,7 @@ impl World {
     pub fn check_promises(&mut self, node: usize, until: Millis) {
         self.watched.promises.licences += 1;
         let Some(agent) = &self.nodes[node].agent else { return };
-        let sent = until.minus(worth_ms(agent.settings.timing));
+        let sent = until.minus(lease_duration_ms(agent.settings.timing));
         let sent_us = self.true_at(node, sent);
         let map = self.store.failsafe.clone().unwrap_or_default();
         for other in 0..self.members() {
@@ -249,7 +249,7 @@ impl World {
             }
         }
         let now = self.local(node);
-        if until > now.plus(worth_ms(agent.settings.timing)) {
+        if until > now.plus(lease_duration_ms(agent.settings.timing)) {
             let what = format!("{} counts on more than a ttl", self.nodes[node].name);
             self.violation("INV-16", what);
         }

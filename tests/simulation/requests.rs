@@ -96,8 +96,8 @@ impl World {
         let work = async move {
             let ports = agent_ports.ports();
             let by = patience(agent_ports.local_now());
-            let answer = match request::request(&ports, &request, by).await {
-                Ok(old_leader) => request::outcome(&ports, &request, old_leader, by).await,
+            let answer = match request::submit(&ports, &request, by).await {
+                Ok(old_leader) => request::await_outcome(&ports, &request, old_leader, by).await,
                 Err(refused) => refused,
             };
             agent_ports.world().say(process.node, 60, |_| {

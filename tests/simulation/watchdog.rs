@@ -248,13 +248,13 @@ impl Driver for Machine {
         Ok(Box::new(Opened { world: self.world.clone(), node: self.node }))
     }
 
-    fn unusable(&self, _: &WatchdogSettings) -> Option<String> {
+    fn access_error(&self, _: &WatchdogSettings) -> Option<String> {
         let world = self.world.upgrade()?;
         let world = world.lock().unwrap();
         world.watchdogs.devices[self.node].missing.then(|| "/dev/watchdog: no such file".into())
     }
 
-    fn counts_on(&self, _: &WatchdogSettings) -> bool {
+    fn is_counting_down(&self, _: &WatchdogSettings) -> bool {
         let Some(world) = self.world.upgrade() else { return false };
         let mut world = world.lock().unwrap();
         let counts = world.watchdogs.devices[self.node].resets_at.is_some();

@@ -14,7 +14,7 @@ use futures::future::{join, join_all};
 use hathi_config::size_text;
 use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName, Role, State, Timeline};
 use hathi_ha::rules::eligibility;
-use hathi_ha::switchover::request::overruled;
+use hathi_ha::switchover::request::overrule_gate;
 use hathi_model::command::SwitchoverRequest;
 use hathi_model::peers::{PeerStatus, Probe};
 use hathi_rest::client::HttpAnswer;
@@ -414,7 +414,7 @@ fn candidates(
             Some("not a synchronous standby".to_owned())
         } else {
             let probe =
-                if is_forced { &overruled(report.probe.clone(), view) } else { &report.probe };
+                if is_forced { &overrule_gate(report.probe.clone(), view) } else { &report.probe };
             eligibility::can_take_over(probe, head, maximum_lag, timeline).err()
         };
         let lag = lsn_of(report).map(|Lsn(lsn)| head.0.saturating_sub(lsn));

@@ -6,7 +6,7 @@ use crate::failsafe::promise;
 use crate::rules::fencing;
 use hathi_dcs::Lsn;
 
-use crate::lease::{DemotionMargins, Lease, LockStatus, least_ms};
+use crate::lease::{DemotionMargins, Lease, LockStatus, min_step_ms};
 use crate::loop_state::LoopState;
 use crate::sync::same;
 use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, MemberName, Millis};
@@ -41,7 +41,7 @@ impl Cycle<'_> {
     /// Records a rule that contributed to the decision.
     #[cfg_attr(feature = "mutations", track_caller)]
     pub fn add_reason(&mut self, rule: &'static str, why: impl Into<String>) {
-        branch_coverage::here();
+        branch_coverage::mark_reached();
         self.reasons.push(Reason { rule, why: why.into() });
     }
 
@@ -379,7 +379,7 @@ pub fn bounded(lease: &Lease, settings: &HaSettings, now: Millis, most_ms: u64) 
     match lease.until(now) {
         Some(until) => {
             let at = fencing::act_at(settings, until);
-            by.earlier(Deadline(at.max(now.plus(least_ms(settings.timing)))))
+            by.earlier(Deadline(at.max(now.plus(min_step_ms(settings.timing)))))
         }
         None => by,
     }
@@ -396,6 +396,6 @@ pub fn apply_failsafe_promise(
     me: &MemberName,
 ) -> Arc<ClusterView> {
     let now = ports.clock.now();
-    let promise = if view.leader.is_none() { ports.promises.promised(now) } else { None };
+    let promise = if view.leader.is_none() { ports.promises.current_promise(now) } else { None };
     promise::with_promised_leader(view, promise, me)
 }

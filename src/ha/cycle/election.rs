@@ -202,11 +202,11 @@ async fn healthiest(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
     if cycle.loop_state.election.is_abstaining(now, ttl) {
         return Err(("HA-083", "I released the leader lock a moment ago".into()));
     }
-    if let Some(why) = cycle.ports.fence.broken() {
+    if let Some(why) = cycle.ports.fence.failure_reason() {
         withdraw_candidacy(cycle).await;
         return Err(("HA-091", format!("PostgreSQL could not be fenced here: {why}")));
     }
-    if let Some(why) = cycle.ports.watchdog.unhealthy()
+    if let Some(why) = cycle.ports.watchdog.failure_reason()
         && !is_mutated(Mutation::UnwatchedRaces)
     {
         withdraw_candidacy(cycle).await;

@@ -228,7 +228,7 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
         cycle.release_lock().await;
         return Decision::line("released leader key: another member goes on as the leader");
     }
-    if let Some(why) = cycle.ports.fence.broken() {
+    if let Some(why) = cycle.ports.fence.failure_reason() {
         cycle.add_reason("HA-091", format!("the guard does not work: {why}"));
         cycle.give_up_lock().await;
         return Decision::line("released leader key: PostgreSQL could not be fenced here");

@@ -149,7 +149,7 @@ fn with_positions(cycle: &mut Cycle<'_>, accepted: &BTreeMap<MemberName, Option<
 /// Advances the slots of a standby during a DCS outage to the positions of the primary that has its
 /// promise. (HA-152)
 pub async fn keep_slots_of_promise(cycle: &mut Cycle<'_>) {
-    let promised = cycle.ports.promises.promised(cycle.now());
+    let promised = cycle.ports.promises.current_promise(cycle.now());
     if let (Some(promise), ServerStatus::Standby(_)) = (promised, &cycle.pg.server) {
         let mut view = (*cycle.view).clone();
         view.status.slots.extend(promise.call.slots);

@@ -77,7 +77,7 @@ impl PromiseGuard {
 }
 
 impl Promises for PromiseGuard {
-    fn promised(&self, now: Millis) -> Option<Promise> {
+    fn current_promise(&self, now: Millis) -> Option<Promise> {
         self.lock().promise.clone().filter(|promise| now < promise.until)
     }
 
@@ -158,9 +158,10 @@ mod tests {
         promise_guard.disclaim();
         assert_eq!(promise_guard.accept(call("a"), 30_000, Millis(1_000)), Ok(()));
         assert!(!promise_guard.claim(Millis(31_000)), "a ttl, and a twentieth for the clocks");
-        assert!(promise_guard.promised(Millis(32_499)).is_some());
+        assert!(promise_guard.current_promise(Millis(32_499)).is_some());
         assert!(
-            promise_guard.promised(Millis(32_500)).is_none() && promise_guard.claim(Millis(32_500))
+            promise_guard.current_promise(Millis(32_500)).is_none()
+                && promise_guard.claim(Millis(32_500))
         );
     }
 
@@ -172,7 +173,7 @@ mod tests {
         let long = FailsafeRequest { ttl: Some(60), ..call("a") };
         assert_eq!(promise_guard.accept(long, 20_000, Millis(0)), Ok(()));
         assert_eq!(promise_guard.accept(call("a"), 20_000, Millis(1_000)), Ok(()));
-        assert!(promise_guard.promised(Millis(62_999)).is_some());
+        assert!(promise_guard.current_promise(Millis(62_999)).is_some());
         assert!(
             promise_guard.is_active(Millis(20_999), 20_000)
                 && !promise_guard.is_active(Millis(21_000), 20_000)
@@ -186,15 +187,15 @@ mod tests {
         let promise_guard = PromiseGuard::default();
         assert_eq!(promise_guard.accept(call("a"), 3_000, Millis(0)), Ok(()));
         assert!(
-            promise_guard.promised(Millis(20_999)).is_some()
-                && promise_guard.promised(Millis(21_000)).is_none()
+            promise_guard.current_promise(Millis(20_999)).is_some()
+                && promise_guard.current_promise(Millis(21_000)).is_none()
         );
         let ours = FailsafeRequest { ttl: Some(3), ..call("a") };
         let promise_guard = PromiseGuard::default();
         assert_eq!(promise_guard.accept(ours, 3_000, Millis(0)), Ok(()));
         assert!(
-            promise_guard.promised(Millis(3_149)).is_some()
-                && promise_guard.promised(Millis(3_150)).is_none()
+            promise_guard.current_promise(Millis(3_149)).is_some()
+                && promise_guard.current_promise(Millis(3_150)).is_none()
         );
         let short = Timing { ttl: 3, loop_wait: 1, retry_timeout: 1 };
         assert_eq!((may_bind_ms(short), may_bind_ms(Timing::default())), (21_000, 31_500));

@@ -143,7 +143,7 @@ impl DecisionLog {
     pub fn add(&self, mut decision: DecisionEntry) {
         let mut kept = self.kept.lock();
         if let Some(last) = kept.back()
-            && last.comes_to_the_same(&decision)
+            && last.has_same_outcome(&decision)
         {
             decision.times = last.times.saturating_add(1);
             decision.since = last.since;

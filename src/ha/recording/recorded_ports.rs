@@ -144,7 +144,7 @@ impl Publish for RecordedPorts {
 recorded_port! {
     Fence as fence,
     ask {
-        broken() -> Option<String>;
+        failure_reason() -> Option<String>;
     }
     done {
         protect_until(until: Millis);
@@ -155,7 +155,7 @@ recorded_port! {
 recorded_port! {
     Watchdog as watchdog,
     ask {
-        unhealthy() -> Option<String>;
+        failure_reason() -> Option<String>;
     }
     done {
         keep_alive(until: Millis);
@@ -235,7 +235,7 @@ impl Peers for RecordedPorts {
 recorded_port! {
     Promises as promises,
     ask {
-        promised(now: Millis) -> Option<Promise>;
+        current_promise(now: Millis) -> Option<Promise>;
         claim(now: Millis) -> bool;
     }
     done {

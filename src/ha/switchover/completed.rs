@@ -33,7 +33,7 @@ impl HandoverMember {
 /// Returns the handover by which the present leader got the lock, once both members have published their parts.
 ///
 /// Each part is measured by one clock. The time in which the DCS tells the next leader of the free lock is in none.
-pub fn completed(view: &ClusterView) -> Option<CompletedHandover> {
+pub fn find_completed(view: &ClusterView) -> Option<CompletedHandover> {
     let to = view.leader_member()?;
     let second = to.data.handover.as_ref().filter(|part| part.announced.is_none())?;
     let parts = view.members.iter().filter_map(|member| Some((member, announced_part(member)?)));
@@ -62,7 +62,7 @@ fn announced_part(member: &Member) -> Option<&HandoverPart> {
 
 /// Returns for how long an answer to the operator may wait for the end of this handover, in milliseconds from the
 /// moment at which the next leader was seen to have the lock. (REST-505)
-pub fn patience_ms(view: &ClusterView, old_leader: &MemberName) -> u64 {
+pub fn reply_wait_limit_ms(view: &ClusterView, old_leader: &MemberName) -> u64 {
     if view.member(old_leader).and_then(announced_part).is_none() {
         return 0;
     }

@@ -85,7 +85,7 @@ pub async fn search(
     let mut answers = peers::ask(ports, view, asked, by);
     let mut fit = 0_u64;
     while let Some((name, probe)) = answers.next().await {
-        let probe = if needs.overrules_gate { overruled(probe, view) } else { probe };
+        let probe = if needs.overrules_gate { overrule_gate(probe, view) } else { probe };
         match eligibility::can_take_over(&probe, needs.lsn, needs.maximum_lag, needs.timeline) {
             Ok(()) => {
                 fit += 1;
@@ -102,7 +102,7 @@ pub async fn search(
 
 /// Returns the answer of a member as if its gate were open. A member that the gate keeps down starts for the request, but
 /// no leader is stopped for such a member.
-pub fn overruled(probe: Probe, view: &ClusterView) -> Probe {
+pub fn overrule_gate(probe: Probe, view: &ClusterView) -> Probe {
     match probe {
         Probe::Stopped(status) if status.ineligible.is_none() || view.leader.is_some() => {
             Probe::Stopped(status)
@@ -234,11 +234,11 @@ fn synchronous_refusal(
 }
 
 /// Checks the request and writes `/failover`: reads the DCS, then asks the candidates. Returns the
-/// leader at the time of the request, for [`outcome`]. (REST-190, checks 10 … 20)
+/// leader at the time of the request, for [`await_outcome`]. (REST-190, checks 10 … 20)
 ///
 /// # Errors
 /// The reply for the operator: a refusal, or "it is scheduled".
-pub async fn request(
+pub async fn submit(
     ports: &Ports,
     request: &SwitchoverRequest,
     by: Deadline,
@@ -327,7 +327,7 @@ pub async fn request(
 
 /// Waits for the outcome of the request. Changes in the DCS wake it, so it does not poll.
 /// (REST-192, REST-464)
-pub async fn outcome(
+pub async fn await_outcome(
     ports: &Ports,
     request: &SwitchoverRequest,
     old_leader: Option<MemberName>,
@@ -403,8 +403,8 @@ fn end_of_handover(
     old_leader: Option<&MemberName>,
     waited_ms: u64,
 ) -> HandoverEnd {
-    let done = completed::completed(view).filter(|done| Some(&done.from.name) == old_leader);
-    let patience_ms = old_leader.map_or(0, |old| completed::patience_ms(view, old));
+    let done = completed::find_completed(view).filter(|done| Some(&done.from.name) == old_leader);
+    let patience_ms = old_leader.map_or(0, |old| completed::reply_wait_limit_ms(view, old));
     match done {
         Some(done) => HandoverEnd::Known(Some(done.times)),
         None if waited_ms < patience_ms => HandoverEnd::Awaited,

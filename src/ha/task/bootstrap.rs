@@ -1,6 +1,6 @@
 //! Creates the cluster, or the first member of a standby cluster. (HA-030 … HA-032)
 
-use crate::lease::worth_ms;
+use crate::lease::lease_duration_ms;
 use crate::rules::member_record;
 use crate::sync;
 use crate::task::context::{TaskContext, dcs_deadline, start_deadline};
@@ -29,11 +29,11 @@ pub async fn bootstrap(context: &TaskContext) -> TaskOutcome {
             return cancel_bootstrap(context, &error.to_string(), None).await;
         }
     }
-    if let Some(why) = ports.fence.broken() {
+    if let Some(why) = ports.fence.failure_reason() {
         return cancel_bootstrap(context, &format!("the guard does not work: {why}"), None).await;
     }
     // This member takes the leader lock in a moment, and no other can before. (PG-112)
-    let until = ports.clock.now().plus(worth_ms(ports.configuration.settings().timing));
+    let until = ports.clock.now().plus(lease_duration_ms(ports.configuration.settings().timing));
     if let Err(why) = ports.watchdog.activate(until) {
         return cancel_bootstrap(context, &format!("the watchdog does not work: {why}"), None)
             .await;

@@ -1,7 +1,7 @@
 //! Failover slots, which PostgreSQL itself copies to the standbys. (PG-570 … PG-574)
 
 use crate::rules::failover_slots::list_to_set;
-use crate::switchover::request::outcome;
+use crate::switchover::request::await_outcome;
 use crate::tests::harness::{Scenario, TestWorld, WALL};
 use hathi_dcs::{Deadline, Failover, Leader, Lsn, MemberName, Stored, SyncState, Version};
 use hathi_model::observation::WalSender;
@@ -226,7 +226,7 @@ fn the_operator_learns_which_slots_are_lost() {
     };
     let by = Deadline(scene.now().plus(10_000));
     let ports = scene.ports();
-    let answer = outcome(&ports, &request, Some("b".into()), by);
+    let answer = await_outcome(&ports, &request, Some("b".into()), by);
     let answer = futures::executor::block_on(answer);
     let lost = "c lacks the failover slots cdc: their consumers lost their place";
     assert_eq!((answer.status, answer.reasons), (200, strings(&[lost])));

@@ -1,7 +1,7 @@
 //! Failsafe mode, decision by decision. (section 13 of docs/spec/ha-loop.md)
 
 use crate::failsafe::promise::PromiseGuard;
-use crate::lease::worth_ms;
+use crate::lease::lease_duration_ms;
 use crate::tests::harness::running_task;
 use crate::tests::harness::{CycleOutcome, Scenario, replica_at, running, unreachable};
 use hathi_dcs::{
@@ -179,7 +179,7 @@ fn the_extension_counts_from_the_request() {
     let mut scene = cut_off(12_000).set(|script| script.failsafe_replies_take = 4_000);
     assert!(goes_on(&scene.cycle()));
     let asked = 1_000_000 + 12_000;
-    let until = Millis(asked + worth_ms(Timing::default()));
+    let until = Millis(asked + lease_duration_ms(Timing::default()));
     assert_eq!(scene.lease().until(Millis(asked + 4_000)), Some(until));
     let mut scene = scene.later(10_000).set(|script| script.failsafe_replies_take = 0);
     assert!(goes_on(&scene.cycle()));
@@ -327,10 +327,10 @@ fn a_race_refuses_requests() {
 fn a_confirmed_leader_forgets_the_promise() {
     let mut leader = promised(in_failsafe_mode(Scenario::leader()));
     leader.cycle();
-    assert_eq!(leader.promise_guard().promised(Millis(1_000_001)), None);
+    assert_eq!(leader.promise_guard().current_promise(Millis(1_000_001)), None);
     let mut replica = promised(in_failsafe_mode(Scenario::replica()));
     replica.cycle();
-    assert!(replica.promise_guard().promised(Millis(1_000_001)).is_some());
+    assert!(replica.promise_guard().current_promise(Millis(1_000_001)).is_some());
 }
 
 /// Proves HA-092, INV-13.

@@ -3,8 +3,8 @@
 
 use crate::loop_state::LoopState;
 use crate::shutdown;
-use crate::switchover::completed::completed;
-use crate::switchover::request::outcome;
+use crate::switchover::completed::find_completed;
+use crate::switchover::request::await_outcome;
 use crate::switchover::takeover;
 use crate::tests::harness::{Scenario, TestWorld, member, running};
 use hathi_dcs::{
@@ -196,7 +196,7 @@ fn the_parts_of_a_handover_belong_together() {
     let of = |first: Option<HandoverPart>, second: Option<HandoverPart>| {
         let mut view = ClusterView::default();
         handed_over(&mut view, first, second);
-        completed(&view)
+        find_completed(&view)
     };
     let done = of(Some(first_part()), Some(second_part(7))).expect("it is complete");
     assert_eq!((done.from.name.as_str(), done.to.name.as_str()), ("a", "b"));
@@ -274,7 +274,7 @@ fn the_answer_comes_when_writes_are_accepted() {
     let answer = |change: fn(&mut TestWorld)| {
         let scene = Scenario::leader().set(change);
         let ports = scene.ports();
-        let reply = futures::executor::block_on(outcome(&ports, &asks, Some("a".into()), by));
+        let reply = futures::executor::block_on(await_outcome(&ports, &asks, Some("a".into()), by));
         let text = "Successfully switched over to \"b\"";
         assert_eq!((reply.status, reply.text.as_str()), (200, text));
         let OperatorReply { times, .. } = reply;

@@ -691,7 +691,7 @@ impl Fence for TestPorts {
         self.note("disarm");
     }
 
-    fn broken(&self) -> Option<String> {
+    fn failure_reason(&self) -> Option<String> {
         self.with(|script| script.broken_fence.clone())
     }
 }
@@ -710,7 +710,7 @@ impl Watchdog for TestPorts {
         self.note("watchdog off");
     }
 
-    fn unhealthy(&self) -> Option<String> {
+    fn failure_reason(&self) -> Option<String> {
         self.with(|script| script.bad_watchdog.clone())
     }
 }
@@ -784,8 +784,8 @@ impl Peers for TestPorts {
 }
 
 impl Promises for TestPorts {
-    fn promised(&self, now: Millis) -> Option<Promise> {
-        self.with(|script| script.promise_guard.clone()).promised(now)
+    fn current_promise(&self, now: Millis) -> Option<Promise> {
+        self.with(|script| script.promise_guard.clone()).current_promise(now)
     }
 
     fn claim(&self, now: Millis) -> bool {

@@ -1,7 +1,7 @@
 //! Switchover and failover as an operator requests them: the checks before the request is written, and the
 //! answers. (REST-190 … REST-192, REST-462 … REST-464)
 
-use crate::switchover::request::{outcome, request};
+use crate::switchover::request::{await_outcome, submit};
 use crate::tests::harness::{Scenario, TestWorld, WALL, replica_at, running, unreachable};
 use chrono::DateTime;
 use hathi_dcs::{Deadline, Failover, Leader, MemberName, Millis, Stored, Version};
@@ -29,7 +29,7 @@ fn answered(
     scene: &Scenario,
     asks: &SwitchoverRequest,
 ) -> Result<Option<MemberName>, (u16, String)> {
-    let said = futures::executor::block_on(request(&scene.ports(), asks, BY));
+    let said = futures::executor::block_on(submit(&scene.ports(), asks, BY));
     said.map_err(|OperatorReply { status, text, .. }| (status, text))
 }
 
@@ -95,7 +95,7 @@ fn what_is_checked_before_a_request_is_written() {
     assert_eq!(silent.0, 503, "{}", silent.1);
     let scene = Scenario::replica().set(|script| script.probes.clear());
     let asks = asked(false, None, Some("c"), false);
-    let refusal = futures::executor::block_on(request(&scene.ports(), &asks, BY));
+    let refusal = futures::executor::block_on(submit(&scene.ports(), &asks, BY));
     assert_eq!(refusal.expect_err("refused").reasons, ["c: not reachable: down"]);
 }
 
@@ -128,7 +128,7 @@ fn the_outcome_is_reported() {
         });
         let asks = asked(switchover, None, candidate, false);
         let ports = scene.ports();
-        let came = outcome(&ports, &asks, Some("b".into()), BY);
+        let came = await_outcome(&ports, &asks, Some("b".into()), BY);
         assert_eq!(futures::executor::block_on(came), OperatorReply::new(status, text));
     }
     // The leader reports what its stop waits for, and the answer repeats it. (PG-520)
@@ -143,7 +143,7 @@ fn the_outcome_is_reported() {
     });
     let asks = asked(true, Some("b"), None, false);
     let ports = scene.ports();
-    let late = futures::executor::block_on(outcome(&ports, &asks, Some("b".into()), BY));
+    let late = futures::executor::block_on(await_outcome(&ports, &asks, Some("b".into()), BY));
     assert_eq!((late.status, late.text.as_str()), (503, "Switchover status unknown"));
     let why = "b cannot stop yet: it waits for the archiver: archiving 07 (pid 9)";
     assert_eq!(late.reasons.first().map(String::as_str), Some(why));

@@ -6,7 +6,7 @@
 pub type BranchLocation = (&'static str, u32);
 
 #[cfg(feature = "mutations")]
-mod notes {
+mod recorder {
     use super::BranchLocation;
     use std::cell::RefCell;
     use std::collections::HashSet;
@@ -18,9 +18,9 @@ mod notes {
 
     /// Records that the caller's branch was taken on this thread.
     #[track_caller]
-    pub fn here() {
-        let place = Location::caller();
-        REACHED.with(|reached| reached.borrow_mut().insert((place.file(), place.line())));
+    pub fn mark_reached() {
+        let location = Location::caller();
+        REACHED.with(|reached| reached.borrow_mut().insert((location.file(), location.line())));
     }
 
     /// Returns the branches that this thread reached since the last call.
@@ -30,9 +30,9 @@ mod notes {
 }
 
 #[cfg(feature = "mutations")]
-pub use notes::{here, take};
+pub use recorder::{mark_reached, take};
 
 /// Does nothing in a normal build.
 #[cfg(not(feature = "mutations"))]
 #[inline]
-pub const fn here() {}
+pub const fn mark_reached() {}

@@ -375,7 +375,7 @@ pub(crate) fn resume_below(limits: &[(&'static str, i64)]) -> String {
 
 /// Stops a server that an agent left behind during a bootstrap. The bootstrap continues without it.
 pub(crate) fn stop_abandoned_server(server: hathi_process::ProcessId) {
-    if let Some(server) = Postmaster::hold(server)
+    if let Some(server) = Postmaster::open(server)
         && let Err(why) = server.signal(Signal::INT)
     {
         tracing::warn!(target: "hathi::postgres", "a server that was left behind: {why}");

@@ -18,7 +18,7 @@ pub async fn end(tool: &str, words: Vec<OsString>) -> Result<(), String> {
     loop {
         let words = words.clone();
         let running = run_blocking(move || {
-            let processes = hathi_process::with_words(
+            let processes = hathi_process::find_by_arguments(
                 &words.iter().map(OsString::as_os_str).collect::<Vec<_>>(),
             );
             processes.iter().for_each(|left| hathi_process::kill(*left, Signal::KILL));

@@ -108,7 +108,7 @@ impl Supervisor {
             {
                 return Some(known.clone());
             }
-            let postmaster = Postmaster::hold(id)?;
+            let postmaster = Postmaster::open(id)?;
             *tracked = Some(postmaster.clone());
             *self.no_orphans_at.lock() = None;
             postmaster
