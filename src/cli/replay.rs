@@ -45,8 +45,8 @@ fn read(args: &ReplayArgs) -> std::io::Result<Vec<u8>> {
 
 fn print_replay(replayed: &ReplayedCycle, calls: bool) -> ExitCode {
     if calls {
-        for RecordedCall { name, asked, answer } in &replayed.calls {
-            println!("{name} {asked} -> {answer}");
+        for RecordedCall { name, arguments, answer } in &replayed.calls {
+            println!("{name} {arguments} -> {answer}");
         }
     }
     print_result(&replayed.recorded);

@@ -55,11 +55,11 @@ pub struct GuardClient {
     /// Command lines that run the guard program. The first one that worked comes first.
     programs: Mutex<Vec<Vec<OsString>>>,
     /// The lock of the only agent of this data directory, held as long as the agent lives.
-    _only: File,
+    _agent_lock: File,
     /// The guard died and no new one watches yet.
-    missing: AtomicBool,
+    is_missing: AtomicBool,
     /// The guard process that is signalled after a write.
-    watching: Mutex<Option<Postmaster>>,
+    active_guard: Mutex<Option<Postmaster>>,
 }
 
 impl GuardClient {
@@ -72,9 +72,11 @@ impl GuardClient {
         // `/proc/PID/exe` is this program, even after its file was replaced. `/proc/self/exe` would be the
         // loader, if the loader runs the program. The kernel denies the loader the first path if this
         // program has capabilities of its own. Then the program is started without the loader.
-        let by_number = format!("/proc/{}/exe", std::process::id());
-        let programs =
-            vec![process_title::words(Path::new(&by_number)), vec!["/proc/self/exe".into()]];
+        let path_by_pid = format!("/proc/{}/exe", std::process::id());
+        let programs = vec![
+            process_title::command_prefix(Path::new(&path_by_pid)),
+            vec!["/proc/self/exe".into()],
+        ];
         Self::start_any(programs, data_dir)
     }
 
@@ -83,18 +85,21 @@ impl GuardClient {
     /// # Errors
     /// The same as for [`Self::start`].
     pub fn start_program(program: &Path, data_dir: &Path) -> Result<Arc<Self>, GuardError> {
-        Self::start_any(vec![process_title::words(program), vec![program.into()]], data_dir)
+        Self::start_any(
+            vec![process_title::command_prefix(program), vec![program.into()]],
+            data_dir,
+        )
     }
 
     fn start_any(programs: Vec<Vec<OsString>>, data_dir: &Path) -> Result<Arc<Self>, GuardError> {
-        let (state, only) = SharedState::open_as_agent(data_dir)?;
+        let (state, agent_lock) = SharedState::open_as_agent(data_dir)?;
         state.set_agent(ProcessId::of(std::process::id().cast_signed()));
         let client = Arc::new(Self {
             state,
             programs: Mutex::new(programs),
-            _only: only,
-            missing: AtomicBool::new(true),
-            watching: Mutex::new(None),
+            _agent_lock: agent_lock,
+            is_missing: AtomicBool::new(true),
+            active_guard: Mutex::new(None),
         });
         let first = client.attach_or_spawn().map_err(GuardError::Start)?;
         let weak = Arc::downgrade(&client);
@@ -123,27 +128,27 @@ impl GuardClient {
 
     /// Signals the guard processes, because they read the shared state only when they wake up.
     fn wake_guards(&self) {
-        let watching = self.watching.lock();
+        let active_guard = self.active_guard.lock();
         let parent = self.state.parent().and_then(Postmaster::open);
-        for guard in watching.iter().chain(&parent) {
+        for guard in active_guard.iter().chain(&parent) {
             wakeup::wake(guard);
         }
     }
 
     /// Signals this guard process from now on, and once immediately because of earlier writes.
     fn attach(&self, guard: Option<Postmaster>) {
-        *self.watching.lock() = guard;
-        self.missing.store(false, Ordering::SeqCst);
+        *self.active_guard.lock() = guard;
+        self.is_missing.store(false, Ordering::SeqCst);
         self.wake_guards();
     }
 
     fn attach_or_spawn(&self) -> Result<Postmaster, String> {
-        let found = self.state.guard().and_then(Postmaster::open);
-        if let Some(frozen) = found.as_ref().filter(|guard| guard.is_frozen()) {
+        let existing = self.state.guard().and_then(Postmaster::open);
+        if let Some(frozen) = existing.as_ref().filter(|guard| guard.is_frozen()) {
             tracing::error!("the guard (pid {}) is frozen; starting another one", frozen.id.pid);
             let _ = frozen.signal(Signal::KILL);
             wait_for_end(frozen);
-        } else if let Some(guard) = found {
+        } else if let Some(guard) = existing {
             self.attach(Some(guard.clone()));
             return Ok(guard);
         }
@@ -166,12 +171,12 @@ impl GuardClient {
     /// Starts a guard process that is no child of the agent, so that it survives when the agent is killed
     /// together with its children.
     fn spawn(&self, program: &[OsString]) -> Result<Postmaster, String> {
-        let (program, words) = program.split_first().ok_or("no program")?;
+        let (program, arguments) = program.split_first().ok_or("no program")?;
         let mut command = Command::new(program);
-        command.args(words).arg("guard").arg(self.state.path());
+        command.args(arguments).arg("guard").arg(self.state.path());
         command.stdin(Stdio::null()).stdout(Stdio::null());
         let id = spawn::detached(command).map_err(|why| why.to_string())?;
-        let asked = boottime();
+        let spawned_at = boottime();
         while self.state.guard() != Some(id) {
             if id.alive().is_none() {
                 // An agent that was killed a moment ago may have started a guard, which holds the lock and is not ready yet.
@@ -182,7 +187,7 @@ impl GuardClient {
                     return Ok(other);
                 }
             }
-            if boottime().since(asked) > READY_LIMIT_MS {
+            if boottime().since(spawned_at) > READY_LIMIT_MS {
                 hathi_process::kill(id, Signal::KILL);
                 return Err(format!("it did not answer within {READY_LIMIT_MS} ms"));
             }
@@ -197,7 +202,7 @@ fn keep_alive(client: &Weak<GuardClient>, mut watched: Postmaster) {
     loop {
         wait_for_end(&watched);
         let Some(client) = client.upgrade() else { return };
-        client.missing.store(true, Ordering::SeqCst);
+        client.is_missing.store(true, Ordering::SeqCst);
         tracing::error!("the guard has ended; starting another one");
         watched = loop {
             match client.attach_or_spawn() {
@@ -239,7 +244,7 @@ impl Fence for GuardClient {
     }
 
     fn failure_reason(&self) -> Option<String> {
-        self.missing
+        self.is_missing
             .load(Ordering::SeqCst)
             .then(|| "no guard process watches PostgreSQL".to_owned())
     }

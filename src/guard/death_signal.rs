@@ -37,9 +37,9 @@ impl DeathSignal {
         move || {
             // SAFETY: getpid is async-signal-safe and has no arguments.
             let own = unsafe { libc::getpid() };
-            control(reading, libc::F_SETOWN, own)?;
-            control(reading, F_SETSIG, libc::SIGQUIT)?;
-            control(reading, libc::F_SETFL, libc::O_ASYNC)?;
+            fcntl(reading, libc::F_SETOWN, own)?;
+            fcntl(reading, F_SETSIG, libc::SIGQUIT)?;
+            fcntl(reading, libc::F_SETFL, libc::O_ASYNC)?;
             // exec leaves the reading end open.
             control(reading, libc::F_SETFD, 0)
         }
@@ -49,11 +49,11 @@ impl DeathSignal {
     pub fn arm(&self, yes: bool) {
         let flags = if yes { libc::O_ASYNC } else { 0 };
         // It fails only for a closed descriptor.
-        let _ = control(self.reading.as_raw_fd(), libc::F_SETFL, flags);
+        let _ = fcntl(self.reading.as_raw_fd(), libc::F_SETFL, flags);
     }
 }
 
-fn control(descriptor: RawFd, command: libc::c_int, value: libc::c_int) -> io::Result<()> {
+fn fcntl(descriptor: RawFd, command: libc::c_int, value: libc::c_int) -> io::Result<()> {
     // SAFETY: fcntl is async-signal-safe, and these commands take a number.
     match unsafe { libc::fcntl(descriptor, command, value) } {
         -1 => Err(io::Error::last_os_error()),

@@ -38,8 +38,8 @@ pub fn main(mut args: impl Iterator<Item = OsString>) -> ExitCode {
     };
     let server: Vec<OsString> = args.collect();
     let ended = match server.split_first() {
-        None => guard(path),
-        Some((program, arguments)) => parent(path, program, arguments),
+        None => run_guard(path),
+        Some((program, arguments)) => run_parent(path, program, arguments),
     };
     match ended {
         Ok(()) => ExitCode::SUCCESS,
@@ -51,11 +51,11 @@ pub fn main(mut args: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 /// Runs the guard process of a data directory, as long as there is an agent or a lease.
-fn guard(path: PathBuf) -> Result<(), String> {
-    process_title::assume(GuardRole::Guard);
+fn run_guard(path: PathBuf) -> Result<(), String> {
+    process_title::set_title(GuardRole::Guard);
     detach();
     let state = SharedState::at(path).map_err(|error| error.to_string())?;
-    let Some(_only) = state.lock_guard().map_err(|error| error.to_string())? else {
+    let Some(_guard_lock) = state.lock_guard().map_err(|error| error.to_string())? else {
         return Ok(());
     };
     let me = ProcessId::of(std::process::id().cast_signed()).ok_or("no /proc")?;
@@ -71,14 +71,16 @@ fn guard(path: PathBuf) -> Result<(), String> {
 
 /// Uses everything once that must not wait for a disk later, and locks it in memory.
 fn preload(me: ProcessId, logs: bool) -> Wakeup {
-    let (mut wakeup, limits) = Wakeup::new();
+    let (mut wakeup, wakeup_result) = Wakeup::new();
     let _ = children_of(me);
     if let Some(me) = Postmaster::open(me) {
         wait_briefly(1, &me);
     }
     wakeup.sleep(boottime().plus(1), &[]);
     // The same limits apply to every guard process, so only one of them reports them.
-    for why in [limits, mlock::stay()].into_iter().filter_map(Result::err).filter(|_| logs) {
+    for why in
+        [wakeup_result, mlock::lock_memory()].into_iter().filter_map(Result::err).filter(|_| logs)
+    {
         eprintln!("hathi guard: {why}");
     }
     wakeup
@@ -94,30 +96,30 @@ struct GuardedServer {
 /// Runs the second guard process, which is the postmaster's parent. If it is killed during a lease, the
 /// kernel stops PostgreSQL. Even the death of the agent and all guard processes therefore leaves no primary
 /// that writes. (PG-495)
-fn parent(path: PathBuf, program: &OsString, arguments: &[OsString]) -> Result<(), String> {
-    process_title::assume(GuardRole::Parent);
+fn run_parent(path: PathBuf, program: &OsString, arguments: &[OsString]) -> Result<(), String> {
+    process_title::set_title(GuardRole::Parent);
     let state = SharedState::at(path).map_err(|error| error.to_string())?;
     let me = ProcessId::of(std::process::id().cast_signed()).ok_or("no /proc")?;
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null());
     spawn::scrub_environment(&mut command);
     let death = DeathSignal::new().map_err(|why| why.to_string())?;
-    let follow = death.in_child();
+    let setup_death_signal = death.in_child();
     let step = move || {
         rustix::process::setsid()?;
-        follow()
+        setup_death_signal()
     };
     // SAFETY: `step` makes only system calls and does not allocate.
     unsafe { command.pre_exec(step) };
     let process = match command.spawn() {
         Ok(process) => process,
         Err(why) => {
-            answer(&why.to_string());
+            reply_to_agent(&why.to_string());
             return Ok(());
         }
     };
     let id = ProcessId::of(process.id().cast_signed());
-    answer(&process.id().to_string());
+    reply_to_agent(&process.id().to_string());
     // From here on this process must end only after the postmaster has ended.
     detach();
     let wakeup = preload(me, false);
@@ -133,7 +135,7 @@ fn parent(path: PathBuf, program: &OsString, arguments: &[OsString]) -> Result<(
 }
 
 /// Answers the agent, which reads the other end of this process's standard input once.
-fn answer(text: &str) {
+fn reply_to_agent(text: &str) {
     let _ = rustix::io::write(std::io::stdin(), text.as_bytes());
 }
 
@@ -150,7 +152,7 @@ fn watch(state: &SharedState, mut wakeup: Wakeup, mut server: Option<GuardedServ
     let mut agent: Option<Postmaster> = None;
     let mut postmaster: Option<Postmaster> = None;
     loop {
-        hold(&mut agent, state.agent());
+        track_process(&mut agent, state.agent());
         let deadline = state.deadline();
         if let Some(server) = &mut server {
             if !matches!(server.process.try_wait(), Ok(None)) {
@@ -158,9 +160,9 @@ fn watch(state: &SharedState, mut wakeup: Wakeup, mut server: Option<GuardedServ
             }
             // A standby, and any server in a pause, may outlive this process.
             server.death.arm(deadline.is_some());
-            hold(&mut postmaster, server.id);
+            track_process(&mut postmaster, server.id);
         } else {
-            hold(&mut postmaster, state.postmaster());
+            track_process(&mut postmaster, state.postmaster());
         }
         let now = boottime();
         if let (Some(deadline), Some(postmaster)) = (deadline, &postmaster)
@@ -210,11 +212,11 @@ fn detach() {
 }
 
 /// Holds the process that the shared state names. While it names none, the last one stays held.
-fn hold(held: &mut Option<Postmaster>, named: Option<ProcessId>) {
-    match named {
-        Some(id) if held.as_ref().is_none_or(|known| known.id != id) => {
+fn track_process(tracked: &mut Option<Postmaster>, named_id: Option<ProcessId>) {
+    match named_id {
+        Some(id) if tracked.as_ref().is_none_or(|known| known.id != id) => {
             if let Some(new) = Postmaster::open(id) {
-                *held = Some(new);
+                *tracked = Some(new);
             }
         }
         Some(_) | None => {}
@@ -270,8 +272,9 @@ fn children_of(parent: ProcessId) -> Vec<ProcessId> {
         .flatten()
         .filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok())
         .filter_map(|pid| {
-            let seen = stat(pid).filter(|seen| seen.parent == parent.pid && !seen.is_dead())?;
-            Some(ProcessId { pid, start_time: seen.start_time })
+            let process =
+                stat(pid).filter(|process| process.parent == parent.pid && !process.is_dead())?;
+            Some(ProcessId { pid, start_time: process.start_time })
         })
         .collect()
 }

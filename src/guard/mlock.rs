@@ -14,9 +14,9 @@ const PAGE_PRESENT: u64 = 1 << 63;
 /// # Errors
 /// A part is not locked; one line for the operator. The guard works all the same as long as the machine
 /// does not swap.
-pub fn stay() -> Result<(), String> {
-    let later = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
-    if mlockall(later).is_ok() {
+pub fn lock_memory() -> Result<(), String> {
+    let flags = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
+    if mlockall(flags).is_ok() {
         return Ok(());
     }
     // Without that right, RLIMIT_MEMLOCK counts every mapping in full. So lock only the pages in use.
@@ -24,21 +24,21 @@ pub fn stay() -> Result<(), String> {
     let maps = std::fs::read_to_string("/proc/self/maps").map_err(failed)?;
     let pagemap = File::open("/proc/self/pagemap").map_err(failed)?;
     let page = rustix::param::page_size();
-    let (mut locked, mut wanted, mut refused) = (0, 0, None);
+    let (mut locked, mut wanted, mut last_error) = (0, 0, None);
     // Writable pages first: they exist in no file, so the kernel swaps them out first.
-    let (own, of_files): (Vec<&str>, Vec<&str>) = maps.lines().partition(|line| is_written(line));
+    let (own, of_files): (Vec<&str>, Vec<&str>) = maps.lines().partition(|line| is_writable(line));
     for (from, to) in own.into_iter().chain(of_files).filter_map(range) {
-        for (start, pages) in present(&pagemap, from / page, to / page) {
+        for (start, pages) in resident_runs(&pagemap, from / page, to / page) {
             wanted += pages;
             // SAFETY: locking pages that are mapped changes nothing that any code could see; if they
             // are not mapped any more it fails.
             match unsafe { mlock((start * page) as *mut _, pages * page) } {
                 Ok(()) => locked += pages,
-                Err(why) => refused = Some(why),
+                Err(why) => last_error = Some(why),
             }
         }
     }
-    refused.map_or(Ok(()), |why| {
+    last_error.map_or(Ok(()), |why| {
         let kb = |pages: usize| pages * page / 1024;
         Err(format!(
             "{} of {} kB of its memory are locked ({why}); on a machine that swaps raise \
@@ -50,7 +50,7 @@ pub fn stay() -> Result<(), String> {
 }
 
 /// Parses `from-to rwxp …`; `None` for mappings that belong to the kernel.
-fn range(line: &str) -> Option<(usize, usize)> {
+fn parse_range(line: &str) -> Option<(usize, usize)> {
     let (range, rest) = line.split_once(' ')?;
     if rest.starts_with("---") || rest.ends_with("[vvar]") || rest.ends_with("[vsyscall]") {
         return None;
@@ -59,12 +59,12 @@ fn range(line: &str) -> Option<(usize, usize)> {
     Some((usize::from_str_radix(from, 16).ok()?, usize::from_str_radix(to, 16).ok()?))
 }
 
-fn is_written(line: &str) -> bool {
+fn is_writable(line: &str) -> bool {
     line.split(' ').nth(1).is_some_and(|rights| rights.contains('w'))
 }
 
 /// Returns the runs of pages of a mapping that are in memory: the first page, and how many.
-fn present(pagemap: &File, from: usize, to: usize) -> Vec<(usize, usize)> {
+fn resident_runs(pagemap: &File, from: usize, to: usize) -> Vec<(usize, usize)> {
     let mut runs: Vec<(usize, usize)> = Vec::new();
     let mut bytes = [0_u8; 8];
     for number in from..to {

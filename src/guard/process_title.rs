@@ -38,7 +38,7 @@ impl GuardRole {
 
 /// Returns the beginning of a command line that runs `program`: through the loader, if there is an
 /// executable one.
-pub fn words(program: &Path) -> Vec<OsString> {
+pub fn command_prefix(program: &Path) -> Vec<OsString> {
     let loader = loader().map(PathBuf::into_os_string);
     loader.into_iter().chain([program.as_os_str().to_owned()]).collect()
 }
@@ -56,23 +56,23 @@ fn loader() -> Option<PathBuf> {
 }
 
 /// Sets the name and the title of this process. The arguments must have been read before.
-pub fn assume(kind: GuardRole) {
+pub fn set_title(kind: GuardRole) {
     let _ = rustix::thread::set_name(kind.name());
-    let Some((from, size)) = arguments() else { return };
+    let Some((from, size)) = argument_area() else { return };
     let title = kind.title().as_bytes();
     let length = title.len().min(size.saturating_sub(1));
-    let place = std::ptr::with_exposed_provenance_mut::<u8>(from);
+    let address = std::ptr::with_exposed_provenance_mut::<u8>(from);
     // SAFETY: the kernel reports that the arguments of this process are at this address: writable memory of
     // its own that stays mapped for its whole life. No other thread runs, and only the kernel reads the
     // arguments again, for the process list. The last byte stays zero.
     unsafe {
-        std::ptr::write_bytes(place, 0, size);
-        std::ptr::copy_nonoverlapping(title.as_ptr(), place, length);
+        std::ptr::write_bytes(address, 0, size);
+        std::ptr::copy_nonoverlapping(title.as_ptr(), address, length);
     }
 }
 
 /// Returns the address and the size in bytes of the arguments: fields 48 and 49 of `/proc/self/stat`.
-fn arguments() -> Option<(usize, usize)> {
+fn argument_area() -> Option<(usize, usize)> {
     let text = std::fs::read_to_string("/proc/self/stat").ok()?;
     let mut fields = text.get(text.rfind(')')? + 1..)?.split_ascii_whitespace().skip(45);
     let from: usize = fields.next()?.parse().ok()?;
@@ -86,11 +86,11 @@ mod tests {
 
     #[test]
     fn the_loader_runs_a_program() {
-        let words = words(Path::new("/bin/echo"));
+        let words = command_prefix(Path::new("/bin/echo"));
         assert_eq!(words.len(), 2, "{words:?}");
         let output = std::process::Command::new(&words[0]).arg(&words[1]).arg("yes").output();
         assert_eq!(output.unwrap().stdout, b"yes\n");
-        let (from, size) = arguments().unwrap();
+        let (from, size) = argument_area().unwrap();
         assert!(from > 0 && size > 0);
     }
 }

@@ -72,7 +72,7 @@ pub fn path_for(data_dir: &Path) -> PathBuf {
     let shm = Path::new("/dev/shm");
     let directory = if shm.is_dir() { shm.to_path_buf() } else { std::env::temp_dir() };
     let uid = rustix::process::geteuid().as_raw();
-    let name = resolved(data_dir);
+    let name = resolve_links(data_dir);
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325; // FNV-1a: the same in every build
     for byte in name.as_os_str().as_encoded_bytes() {
         hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
@@ -81,7 +81,7 @@ pub fn path_for(data_dir: &Path) -> PathBuf {
 }
 
 /// Resolves links in the part of the path that exists. The data directory may not exist yet.
-fn resolved(path: &Path) -> PathBuf {
+fn resolve_links(path: &Path) -> PathBuf {
     let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
     for ancestor in absolute.ancestors() {
         if let (Ok(real), Ok(rest)) = (ancestor.canonicalize(), absolute.strip_prefix(ancestor)) {
@@ -100,7 +100,7 @@ impl SharedState {
     /// Opens or creates the shared state at `path`.
     pub fn at(path: PathBuf) -> Result<Self, SharedStateError> {
         let failed = |why| SharedStateError::File { path: path.clone(), why };
-        let file = private(&path).map_err(failed)?;
+        let file = open_private(&path).map_err(failed)?;
         file.set_len(PAGE_BYTES as u64).map_err(failed)?;
         // SAFETY: a fresh shared mapping of a file of at least this size; all access is atomic.
         let page = unsafe {
@@ -152,36 +152,36 @@ impl SharedState {
     }
 
     pub fn postmaster(&self) -> Option<ProcessId> {
-        read(&self.fields().postmaster_pid, &self.fields().postmaster_start)
+        read_process(&self.fields().postmaster_pid, &self.fields().postmaster_start)
     }
 
     pub fn set_postmaster(&self, process: Option<ProcessId>) {
-        write(&self.fields().postmaster_pid, &self.fields().postmaster_start, process);
+        write_process(&self.fields().postmaster_pid, &self.fields().postmaster_start, process);
     }
 
     pub fn agent(&self) -> Option<ProcessId> {
-        read(&self.fields().agent_pid, &self.fields().agent_start)
+        read_process(&self.fields().agent_pid, &self.fields().agent_start)
     }
 
     pub fn set_agent(&self, process: Option<ProcessId>) {
-        write(&self.fields().agent_pid, &self.fields().agent_start, process);
+        write_process(&self.fields().agent_pid, &self.fields().agent_start, process);
     }
 
     pub fn guard(&self) -> Option<ProcessId> {
-        read(&self.fields().guard_pid, &self.fields().guard_start)
+        read_process(&self.fields().guard_pid, &self.fields().guard_start)
     }
 
     pub fn set_guard(&self, process: Option<ProcessId>) {
-        write(&self.fields().guard_pid, &self.fields().guard_start, process);
+        write_process(&self.fields().guard_pid, &self.fields().guard_start, process);
     }
 
     /// The postmaster's parent process, if it is a guard process.
     pub fn parent(&self) -> Option<ProcessId> {
-        read(&self.fields().parent_pid, &self.fields().parent_start)
+        read_process(&self.fields().parent_pid, &self.fields().parent_start)
     }
 
     pub fn set_parent(&self, process: Option<ProcessId>) {
-        write(&self.fields().parent_pid, &self.fields().parent_start, process);
+        write_process(&self.fields().parent_pid, &self.fields().parent_start, process);
     }
 
     /// Opens the shared state of a data directory and takes the agent's lock, because a data directory has
@@ -195,7 +195,7 @@ impl SharedState {
         loop {
             let state = Self::open(data_dir)?;
             match state.lock(AGENT_SUFFIX)? {
-                Some(only) if state.is_current() => return Ok((state, only)),
+                Some(agent_lock) if state.is_current() => return Ok((state, agent_lock)),
                 Some(_) | None if tries > 0 => {
                     tries -= 1;
                     std::thread::sleep(Duration::from_millis(20));
@@ -209,7 +209,7 @@ impl SharedState {
 
     /// True if the path still leads to this page. Otherwise other processes do not find it.
     fn is_current(&self) -> bool {
-        std::fs::metadata(&self.path).is_ok_and(|found| found.ino() == self.inode)
+        std::fs::metadata(&self.path).is_ok_and(|metadata| metadata.ino() == self.inode)
     }
 
     /// Removes the files when a guard process ends and no agent runs.
@@ -226,7 +226,7 @@ impl SharedState {
             lock = self.lock(AGENT_SUFFIX);
         }
         // Held until the files are gone, so that no agent starts in between.
-        let Ok(Some(_nobody)) = lock else { return };
+        let Ok(Some(_agent_lock)) = lock else { return };
         for name in [self.path.clone(), self.lock_path(AGENT_SUFFIX), self.lock_path(GUARD_SUFFIX)]
         {
             let _ = std::fs::remove_file(name);
@@ -239,17 +239,17 @@ impl SharedState {
         self.lock(GUARD_SUFFIX)
     }
 
-    fn lock_path(&self, whose: &str) -> PathBuf {
+    fn lock_path(&self, owner: &str) -> PathBuf {
         let mut path = self.path.clone().into_os_string();
-        path.push(format!(".{whose}"));
+        path.push(format!(".{owner}"));
         PathBuf::from(path)
     }
 
-    fn lock(&self, whose: &str) -> Result<Option<File>, SharedStateError> {
-        let path = self.lock_path(whose);
+    fn lock(&self, owner: &str) -> Result<Option<File>, SharedStateError> {
+        let path = self.lock_path(owner);
         let failed = |why| SharedStateError::File { path: path.clone(), why };
         loop {
-            let file = private(&path).map_err(failed)?;
+            let file = open_private(&path).map_err(failed)?;
             match flock(&file, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => {}
                 Err(rustix::io::Errno::WOULDBLOCK) => return Ok(None),
@@ -258,14 +258,14 @@ impl SharedState {
             // The file may have been removed before it was locked. Then no other process would find this
             // lock.
             let own = file.metadata().map_err(failed)?.ino();
-            if std::fs::metadata(&path).is_ok_and(|found| found.ino() == own) {
+            if std::fs::metadata(&path).is_ok_and(|metadata| metadata.ino() == own) {
                 return Ok(Some(file));
             }
         }
     }
 }
 
-fn private(path: &Path) -> io::Result<File> {
+fn open_private(path: &Path) -> io::Result<File> {
     std::fs::OpenOptions::new()
         .read(true)
         .write(true)
@@ -275,7 +275,7 @@ fn private(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-fn read(pid: &AtomicU64, start: &AtomicU64) -> Option<ProcessId> {
+fn read_process(pid: &AtomicU64, start: &AtomicU64) -> Option<ProcessId> {
     loop {
         let first = pid.load(Ordering::SeqCst);
         let start_time = start.load(Ordering::SeqCst);
@@ -286,7 +286,7 @@ fn read(pid: &AtomicU64, start: &AtomicU64) -> Option<ProcessId> {
     }
 }
 
-fn write(pid: &AtomicU64, start: &AtomicU64, process: Option<ProcessId>) {
+fn write_process(pid: &AtomicU64, start: &AtomicU64, process: Option<ProcessId>) {
     pid.store(0, Ordering::SeqCst);
     if let Some(process) = process {
         start.store(process.start_time, Ordering::SeqCst);

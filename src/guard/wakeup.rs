@@ -61,7 +61,7 @@ impl Wakeup {
     /// Sleeps until that moment, a signal, or the end of one of these processes.
     pub fn sleep(&mut self, until: Millis, watched: &[Option<&Postmaster>]) {
         let pidfds: Vec<_> = watched.iter().flatten().filter_map(|one| one.pidfd()).collect();
-        let armed = self.timer.as_ref().is_some_and(|timer| set(timer, until));
+        let armed = self.timer.as_ref().is_some_and(|timer| set_timer(timer, until));
         let mut polled: Vec<PollFd<'_>> =
             pidfds.iter().map(|fd| PollFd::new(fd.as_ref(), PollFlags::IN)).collect();
         polled.extend(self.signals.iter().map(|fd| PollFd::new(fd, PollFlags::IN)));
@@ -83,7 +83,7 @@ impl Wakeup {
 }
 
 /// Sets the timer, which also clears an earlier expiry.
-fn set(timer: &OwnedFd, until: Millis) -> bool {
+fn set_timer(timer: &OwnedFd, until: Millis) -> bool {
     let value = Timespec {
         tv_sec: i64::try_from(until.0 / 1_000).unwrap_or(i64::MAX),
         tv_nsec: i64::try_from(until.0 % 1_000).unwrap_or(0) * 1_000_000,

@@ -6,7 +6,7 @@ use crate::cycle::state::leader::PromotionCheckpoint;
 use crate::events::Events;
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
-use crate::recording::decision_log::{CycleStart, WakeReasons, entry};
+use crate::recording::decision_log::{CycleStart, WakeReasons, build_entry};
 use crate::recording::recorded_cycle;
 use crate::rules::fencing;
 use crate::rules::fencing::can_disarm_fence;
@@ -65,7 +65,7 @@ pub(super) struct BackgroundWork {
     /// Restarts of a standby for settings that a reload does not apply (HA-125), and copies that no
     /// operator asked for (HA-316). Either may turn out to be useless, so repetitions are delayed.
     restarts: RepeatBackoff,
-    renewals: RepeatBackoff,
+    copies: RepeatBackoff,
     /// The client that waits for the result of the running task.
     waiting_client: Option<oneshot::Sender<OperatorReply>>,
     /// A command that is repeated when the running task has ended.
@@ -83,54 +83,63 @@ pub async fn run_loop(
     mut events: mpsc::Receiver<Event>,
 ) -> LoopExit {
     let mut loop_state = LoopState::default();
-    let mut beside = BackgroundWork::default();
+    let mut background = BackgroundWork::default();
     let mut next = ports.clock.now();
-    let mut why = PendingWake { urgency: Urgency::Now, calls: WakeReasons::default() };
+    let mut why = PendingWake { urgency: Urgency::Now, wake_reasons: WakeReasons::default() };
     let mut number = 0;
     loop {
-        let ended = wait(&ports, &mut events, &mut beside, next, &mut why).await;
+        let ended = wait_for_next_cycle(&ports, &mut events, &mut background, next, &mut why).await;
         if let Some(ended) = ended {
             why.urgency = Urgency::Now;
             if let BackgroundResult::Task(report) = &ended {
-                why.calls.task_ended(report);
+                why.wake_reasons.task_ended(report);
             }
             if let Some(exit) =
-                on_background_end(&ports, &lease, &mut loop_state, &mut beside, ended).await
+                on_background_end(&ports, &lease, &mut loop_state, &mut background, ended).await
             {
-                return shutdown::after_fatal(&ports, &lease, &mut loop_state, exit).await;
+                return shutdown::stop_after_fatal_error(&ports, &lease, &mut loop_state, exit)
+                    .await;
             }
         }
         if sender.is_shutdown() {
-            let task = beside.task.take();
+            let task = background.task.take();
             return shutdown::stop(&ports, &lease, &mut loop_state, task).await;
         }
         let started = ports.clock.now();
         number += 1;
         let began = CycleStart { number, at: started, wall: ports.clock.wall() };
-        let command = beside.next_command(&sender, &loop_state);
+        let command = background.next_command(&sender, &loop_state);
         loop_state.command = command.as_ref().map(|command| command.command.clone());
-        if let Some(part) = beside.handover.news() {
+        if let Some(part) = background.handover.take_update() {
             loop_state.switchover.handover = Some(part);
         }
         let urgent = std::mem::replace(&mut why.urgency, Urgency::None) == Urgency::Now;
         let urgent = urgent || command.is_some();
         let (result, recording) = recorded_cycle(&ports, &lease, &mut loop_state, urgent).await;
-        let calls = std::mem::take(&mut why.calls);
+        let wake_reasons = std::mem::take(&mut why.wake_reasons);
         let entry = ports
             .publish
             .keeps_decisions()
-            .then(|| entry(began, ports.clock.now(), &calls, &result, recording));
-        let CycleResult { mut decision, pg, view, reasons, command_reply: said, lock: _ } = result;
-        if let (Some(command), Some(said)) = (command, said) {
-            beside.reply(command, said);
+            .then(|| build_entry(began, ports.clock.now(), &wake_reasons, &result, recording));
+        let CycleResult { mut decision, pg, view, reasons, command_reply: reply, lock: _ } = result;
+        if let (Some(command), Some(reply)) = (command, reply) {
+            background.reply(command, reply);
         }
         if let Some(task) = decision.start.take() {
-            start(&ports, &lease, &mut loop_state, &mut beside, view.clone(), task, &mut decision);
+            start_task(
+                &ports,
+                &lease,
+                &mut loop_state,
+                &mut background,
+                view.clone(),
+                task,
+                &mut decision,
+            );
         }
         if loop_state.leader.checkpoint == PromotionCheckpoint::Running
-            && beside.checkpoint.is_none()
+            && background.checkpoint.is_none()
         {
-            beside.checkpoint = Some(checkpoint(&ports));
+            background.checkpoint = Some(spawn_checkpoint(&ports));
         }
         let now = ports.clock.now();
         lease.cycle_done(now);
@@ -139,15 +148,15 @@ pub async fn run_loop(
             ports.fence.disarm();
             ports.watchdog.disable();
         }
-        next = next_cycle(&ports, &lease, &decision, started);
+        next = next_cycle_at(&ports, &lease, &decision, started);
         // A command that waits for the end of a task is woken by that end.
-        if beside.postponed.is_none() && sender.has_commands() {
+        if background.postponed.is_none() && sender.has_commands() {
             why.urgency = Urgency::Now;
         }
         let times = (started, next);
-        publish(&ports, &lease, &loop_state, &decision, (pg, reasons, entry), times);
+        publish_status(&ports, &lease, &loop_state, &decision, (pg, reasons, entry), times);
         if let Some(exit) = decision.exit {
-            return shutdown::after_fatal(&ports, &lease, &mut loop_state, exit).await;
+            return shutdown::stop_after_fatal_error(&ports, &lease, &mut loop_state, exit).await;
         }
     }
 }
@@ -155,14 +164,14 @@ pub async fn run_loop(
 /// The events since the last cycle.
 struct PendingWake {
     urgency: Urgency,
-    calls: WakeReasons,
+    wake_reasons: WakeReasons,
 }
 
 impl PendingWake {
     fn add_event(&mut self, event: Event, me: &MemberName) {
         let urgency = urgency_of(&event, me);
         if urgency > Urgency::None {
-            self.calls.heard(event);
+            self.wake_reasons.add_event(event);
         }
         self.urgency = self.urgency.max(urgency);
     }
@@ -175,10 +184,10 @@ enum BackgroundResult {
 }
 
 /// Waits until the next cycle is due, an event asks for one, or background work ends.
-async fn wait(
+async fn wait_for_next_cycle(
     ports: &Ports,
     events: &mut mpsc::Receiver<Event>,
-    beside: &mut BackgroundWork,
+    background: &mut BackgroundWork,
     mut next: Millis,
     why: &mut PendingWake,
 ) -> Option<BackgroundResult> {
@@ -193,17 +202,18 @@ async fn wait(
             Urgency::Soon => next = next.min(now.plus(CHANGE_DELAY_MS)),
             Urgency::None => {}
         }
-        if let Some(ended) = beside.poll_ended() {
+        if let Some(ended) = background.poll_ended() {
             return Some(ended);
         }
         if next <= now {
             return None;
         }
-        let woken = {
+        let source = {
             let mut time = ports.clock.sleep_until(next).fuse();
-            let BackgroundWork { task, checkpoint, .. } = beside;
-            let mut task_ended = std::pin::pin!(or_never(task.as_mut()).fuse());
-            let mut checkpoint_ended = std::pin::pin!(or_never(checkpoint.as_mut()).fuse());
+            let BackgroundWork { task, checkpoint, .. } = background;
+            let mut task_ended = std::pin::pin!(receive_or_pending(task.as_mut()).fuse());
+            let mut checkpoint_ended =
+                std::pin::pin!(receive_or_pending(checkpoint.as_mut()).fuse());
             let mut event = std::pin::pin!(next_or_pending(events).fuse());
             futures::select_biased! {
                 event = event => WakeSource::Event(event),
@@ -212,17 +222,17 @@ async fn wait(
                 () = time => WakeSource::Time,
             }
         };
-        match woken {
+        match source {
             WakeSource::Time => {}
             WakeSource::Event(event) => why.add_event(event, &me),
             WakeSource::Task(report) => {
-                beside.task = None;
+                background.task = None;
                 let lost = TaskOutcome::Failed("the task was dropped".to_owned());
                 let lost = TaskReport { kind: TaskKind::Follow, outcome: lost };
                 return Some(BackgroundResult::Task(report.unwrap_or(lost)));
             }
             WakeSource::Checkpoint(done) => {
-                beside.checkpoint = None;
+                background.checkpoint = None;
                 return Some(BackgroundResult::Checkpoint(done.unwrap_or(false)));
             }
         }
@@ -247,7 +257,7 @@ async fn next_or_pending(events: &mut mpsc::Receiver<Event>) -> Event {
     }
 }
 
-async fn or_never<T>(receiver: Option<&mut oneshot::Receiver<T>>) -> Option<T> {
+async fn receive_or_pending<T>(receiver: Option<&mut oneshot::Receiver<T>>) -> Option<T> {
     match receiver {
         Some(receiver) => receiver.await.ok(),
         None => futures::future::pending().await,
@@ -269,8 +279,8 @@ impl BackgroundWork {
     }
 
     /// Answers or postpones a command. A client that is gone needs no answer.
-    fn reply(&mut self, command: PendingCommand, said: CommandReply) {
-        match said {
+    fn reply(&mut self, command: PendingCommand, reply: CommandReply) {
+        match reply {
             CommandReply::Now(answer) => {
                 let _ = command.reply.send(answer);
             }
@@ -314,7 +324,7 @@ async fn on_background_end(
     ports: &Ports,
     lease: &Arc<Lease>,
     loop_state: &mut LoopState,
-    beside: &mut BackgroundWork,
+    background: &mut BackgroundWork,
     ended: BackgroundResult,
 ) -> Option<LoopExit> {
     let report = match ended {
@@ -329,13 +339,13 @@ async fn on_background_end(
         BackgroundResult::Task(report) => report,
     };
     loop_state.on_task_ended(&report, ports.clock.now());
-    if let Some(asker) = beside.waiting_client.take() {
-        let _ = asker.send(restart::answer(&report.outcome));
+    if let Some(client) = background.waiting_client.take() {
+        let _ = client.send(restart::reply_for(&report.outcome));
     }
     ports.postgres.clear_cancel();
     let why = report.outcome.failure();
-    beside.failed = why.map(|why| {
-        let times = match &beside.failed {
+    background.failed = why.map(|why| {
+        let times = match &background.failed {
             Some(before) if before.kind == report.kind => before.times.saturating_add(1),
             Some(_) | None => 0,
         };
@@ -344,7 +354,7 @@ async fn on_background_end(
     });
     if why.is_none() {
         if report.kind == TaskKind::Promote {
-            takeover::show_new_primary(ports, &mut loop_state.switchover).await;
+            takeover::publish_new_primary(ports, &mut loop_state.switchover).await;
         } else if matches!(
             report.kind,
             TaskKind::StartAsPrimary | TaskKind::Restart { primary: true }
@@ -370,18 +380,18 @@ async fn on_background_end(
 }
 
 /// Starts a task, unless one of the same kind failed a moment ago. A demotion is never delayed.
-pub(super) fn start(
+pub(super) fn start_task(
     ports: &Ports,
     lease: &Arc<Lease>,
     loop_state: &mut LoopState,
-    beside: &mut BackgroundWork,
+    background: &mut BackgroundWork,
     view: Option<Arc<hathi_dcs::ClusterView>>,
     task: Task,
     decision: &mut Decision,
 ) {
     let now = ports.clock.now();
     let kind = task.kind();
-    if let Some(failed) = &beside.failed
+    if let Some(failed) = &background.failed
         && failed.kind == kind
         && kind != TaskKind::Demote
         && !task.is_operator_request()
@@ -392,21 +402,21 @@ pub(super) fn start(
         loop_state.recovery.is_start_pending = false;
         return;
     }
-    let repeated = match &task {
-        Task::Follow { restart: true, .. } => Some(&mut beside.restarts),
+    let backoff = match &task {
+        Task::Follow { restart: true, .. } => Some(&mut background.restarts),
         Task::Reinitialize { .. } | Task::DeltaCopy { .. } if !task.is_operator_request() => {
-            Some(&mut beside.renewals)
+            Some(&mut background.copies)
         }
         _ => None,
     };
-    if let Some(repeated) = repeated {
-        let due = repeated.due(1);
+    if let Some(backoff) = backoff {
+        let due = backoff.next_allowed_at(1);
         if now < due {
             decision.line.push_str(" (waiting: it was done a moment ago, and did not help)");
             decision.again_at = Some(decision.again_at.map_or(due, |at| at.min(due)));
             return;
         }
-        repeated.note(now);
+        backoff.record_attempt(now);
     }
     loop_state.on_task_started(&task, now);
     let (done, report) = oneshot::channel();
@@ -414,7 +424,7 @@ pub(super) fn start(
         ports: ports.clone(),
         lease: lease.clone(),
         view: view.unwrap_or_default(),
-        handover: beside.handover.clone(),
+        handover: background.handover.clone(),
     };
     ports.spawn.spawn(
         task.name(),
@@ -423,12 +433,12 @@ pub(super) fn start(
         }
         .boxed(),
     );
-    beside.task = Some(report);
+    background.task = Some(report);
 }
 
 /// Starts the checkpoint after a promotion. It runs beside the HA loop, because only the rewinds of
 /// other members wait for it. (PG-065)
-fn checkpoint(ports: &Ports) -> oneshot::Receiver<bool> {
+fn spawn_checkpoint(ports: &Ports) -> oneshot::Receiver<bool> {
     let (done, ended) = oneshot::channel();
     let ports = ports.clone();
     let spawn = ports.spawn.clone();
@@ -445,7 +455,7 @@ fn checkpoint(ports: &Ports) -> oneshot::Receiver<bool> {
 
 /// Returns the start of the next cycle: `loop_wait` after the last one began, or earlier if that
 /// cycle or the lease needs it.
-pub(super) fn next_cycle(
+pub(super) fn next_cycle_at(
     ports: &Ports,
     lease: &Lease,
     decision: &Decision,
@@ -458,14 +468,14 @@ pub(super) fn next_cycle(
         next = next.min(again);
     }
     if let Some(until) = lease.until(now) {
-        let act_at = fencing::next_act(&settings, until, now);
+        let act_at = fencing::next_action_at(&settings, until, now);
         // A cycle that was delayed past that moment must be followed by another one soon. (HA-304)
         next = next.min(act_at.max(now.plus(5 * MIN_CYCLE_INTERVAL_MS)));
     }
     next.max(now.plus(MIN_CYCLE_INTERVAL_MS))
 }
 
-fn publish(
+fn publish_status(
     ports: &Ports,
     lease: &Lease,
     loop_state: &LoopState,
@@ -473,10 +483,10 @@ fn publish(
     (postgres, reasons, entry): (Observation, Vec<Reason>, Option<DecisionEntry>),
     (observed_at, next_cycle): (Millis, Millis),
 ) {
-    let serves = postgres.state == State::Running;
+    let is_serving = postgres.state == State::Running;
     let demoting = loop_state.task.is_some_and(|task| {
         task.kind == TaskKind::Demote
-            && !(serves && task.name == hathi_model::task::PLANNED_DEMOTION)
+            && !(is_serving && task.name == hathi_model::task::PLANNED_DEMOTION)
     });
     let view = loop_state.view.as_ref().map(|(view, _)| view);
     let abandoned_timeline = view
@@ -573,10 +583,10 @@ mod tests {
     fn the_result_of_a_rewind() {
         let scene = crate::tests::harness::Scenario::replica();
         let (ports, lease) = (scene.ports(), scene.shared_lease());
-        let (mut loop_state, mut beside) = (LoopState::default(), BackgroundWork::default());
+        let (mut loop_state, mut background) = (LoopState::default(), BackgroundWork::default());
         let mut after = |outcome: TaskOutcome| {
             let ended = BackgroundResult::Task(TaskReport { kind: TaskKind::Rewind, outcome });
-            let end = on_background_end(&ports, &lease, &mut loop_state, &mut beside, ended);
+            let end = on_background_end(&ports, &lease, &mut loop_state, &mut background, ended);
             assert!(futures::executor::block_on(end).is_none(), "the agent goes on");
             loop_state.rewind
         };

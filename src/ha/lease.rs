@@ -94,7 +94,7 @@ struct LeaseState {
     read_only: bool,
     /// This member released or lost the lock, and has not asked for it since. If the DCS shows its
     /// name now, a delayed request wrote it. (HA-326)
-    disowned: bool,
+    is_released: bool,
 }
 
 impl LeaseState {
@@ -103,7 +103,7 @@ impl LeaseState {
         self.until.max(self.promised_until)
     }
 
-    fn lose(&mut self) {
+    fn clear(&mut self) {
         self.until = None;
         self.promised_until = None;
     }
@@ -137,16 +137,16 @@ pub trait LeaseAnswers: std::fmt::Debug + Send + Sync {
 pub struct Lease {
     state: Mutex<LeaseState>,
     /// Allows one operation on the leader lock at a time.
-    one_at_a_time: futures::lock::Mutex<()>,
+    operation_lock: futures::lock::Mutex<()>,
     wakeup: Mutex<mpsc::Sender<()>>,
-    woken: Mutex<Option<mpsc::Receiver<()>>>,
+    wakeup_receiver: Mutex<Option<mpsc::Receiver<()>>>,
     /// Answers instead, while a cycle is recorded or replayed. (HA-320)
-    front: Option<Box<dyn LeaseAnswers>>,
+    recorder: Option<Box<dyn LeaseAnswers>>,
 }
 
 impl Default for Lease {
     fn default() -> Self {
-        let (wakeup, woken) = mpsc::channel(1);
+        let (wakeup, wakeup_receiver) = mpsc::channel(1);
         Self {
             state: Mutex::new(LeaseState {
                 until: None,
@@ -156,12 +156,12 @@ impl Default for Lease {
                 last_cycle: Millis(0),
                 closed: false,
                 read_only: false,
-                disowned: false,
+                is_released: false,
             }),
-            one_at_a_time: futures::lock::Mutex::new(()),
+            operation_lock: futures::lock::Mutex::new(()),
             wakeup: Mutex::new(wakeup),
-            woken: Mutex::new(Some(woken)),
-            front: None,
+            wakeup_receiver: Mutex::new(Some(wakeup_receiver)),
+            recorder: None,
         }
     }
 }
@@ -182,15 +182,15 @@ impl SentRequest {
 
 impl Lease {
     /// Creates a lease whose answers all come from `front`.
-    pub fn replayed_from(front: Box<dyn LeaseAnswers>) -> Self {
-        Self { front: Some(front), ..Self::default() }
+    pub fn replayed_from(recorder: Box<dyn LeaseAnswers>) -> Self {
+        Self { recorder: Some(recorder), ..Self::default() }
     }
 
     /// Returns the time until which this member may act as the leader; `None` if it is not the leader, or the
     /// lease has ended.
     pub fn until(&self, now: Millis) -> Option<Millis> {
-        if let Some(front) = &self.front {
-            return front.until(now);
+        if let Some(recorder) = &self.recorder {
+            return recorder.until(now);
         }
         self.state.lock().end().filter(|until| now < *until)
     }
@@ -198,8 +198,8 @@ impl Lease {
     /// The end of the members' failsafe promises, if this primary goes on by them during a DCS
     /// outage. (REST-093)
     pub fn failsafe_until(&self, now: Millis) -> Option<Millis> {
-        if let Some(front) = &self.front {
-            return front.failsafe_until(now);
+        if let Some(recorder) = &self.recorder {
+            return recorder.failsafe_until(now);
         }
         self.state.lock().promised_until.filter(|until| now < *until)
     }
@@ -214,8 +214,8 @@ impl Lease {
     /// as long as after a renewal sent then. False: the lease has ended, or the DCS answered
     /// meanwhile that another member owns the lock. (HA-154)
     pub fn extend_by_failsafe(&self, ports: &Ports, sent: Millis) -> bool {
-        if let Some(front) = &self.front {
-            return front.extend_by_failsafe(sent);
+        if let Some(recorder) = &self.recorder {
+            return recorder.extend_by_failsafe(sent);
         }
         let settings = ports.configuration.settings();
         let now = ports.clock.now();
@@ -240,8 +240,8 @@ impl Lease {
 
     /// The last answer of the DCS about the leader lock.
     pub fn verdict(&self) -> LockStatus {
-        if let Some(front) = &self.front {
-            return front.verdict();
+        if let Some(recorder) = &self.recorder {
+            return recorder.verdict();
         }
         self.state.lock().verdict.clone()
     }
@@ -249,17 +249,17 @@ impl Lease {
     /// True if this member gave up the lock: one in its name would be the result of a delayed
     /// request. (HA-326)
     pub fn is_released(&self) -> bool {
-        if let Some(front) = &self.front {
-            return front.is_released();
+        if let Some(recorder) = &self.recorder {
+            return recorder.is_released();
         }
-        self.state.lock().disowned
+        self.state.lock().is_released
     }
 
     /// Notes that the HA loop finished a cycle, which lets the keeper renew the lease. (design
     /// section 2)
     pub fn cycle_done(&self, now: Millis) {
-        if let Some(front) = &self.front {
-            return front.cycle_done(now);
+        if let Some(recorder) = &self.recorder {
+            return recorder.cycle_done(now);
         }
         let before = std::mem::replace(&mut self.state.lock().last_cycle, now);
         // The keeper may have seen an HA loop without progress, as before the end of the first
@@ -277,8 +277,8 @@ impl Lease {
 
     /// Ends the keeper. The lease is not released; it expires.
     pub fn close(&self) {
-        if let Some(front) = &self.front {
-            return front.close();
+        if let Some(recorder) = &self.recorder {
+            return recorder.close();
         }
         self.state.lock().closed = true;
         self.wake_keeper();
@@ -286,35 +286,35 @@ impl Lease {
 
     /// Acquires the leader lock if no member owns it. (HA-080)
     pub async fn acquire(&self, ports: &Ports, by: Deadline) -> Result<(), DcsError> {
-        if let Some(front) = &self.front {
-            return front.acquire(by).await;
+        if let Some(recorder) = &self.recorder {
+            return recorder.acquire(by).await;
         }
-        let _one = self.exclusive(ports, by).await?;
+        let _operation = self.lock_operations(ports, by).await?;
         let sent = SentRequest::now(ports);
         // Whatever the answer is, this request may make this member the owner.
-        self.state.lock().disowned = false;
+        self.state.lock().is_released = false;
         let outcome = ports.dcs.acquire_leader(by).await;
         self.record_result(ports, sent, outcome)
     }
 
     /// Takes the leader lock after a bootstrap. (HA-031)
     pub async fn take(&self, ports: &Ports, by: Deadline) -> Result<(), DcsError> {
-        if let Some(front) = &self.front {
-            return front.take(by).await;
+        if let Some(recorder) = &self.recorder {
+            return recorder.take(by).await;
         }
-        let _one = self.exclusive(ports, by).await?;
+        let _operation = self.lock_operations(ports, by).await?;
         let sent = SentRequest::now(ports);
-        self.state.lock().disowned = false;
+        self.state.lock().is_released = false;
         let outcome = ports.dcs.take_leader(by).await;
         self.record_result(ports, sent, outcome)
     }
 
     /// Renews the leader lock now, and so asks the DCS whether this member still owns it. (DCS-003)
     pub async fn renew(&self, ports: &Ports, by: Deadline) -> Result<(), DcsError> {
-        if let Some(front) = &self.front {
-            return front.renew(by).await;
+        if let Some(recorder) = &self.recorder {
+            return recorder.renew(by).await;
         }
-        let _one = self.exclusive(ports, by).await?;
+        let _operation = self.lock_operations(ports, by).await?;
         let sent = SentRequest::now(ports);
         let outcome = ports.dcs.renew_leader(by).await;
         self.record_result(ports, sent, outcome)
@@ -328,23 +328,23 @@ impl Lease {
         status: Option<&Status>,
         by: Deadline,
     ) -> Result<(), DcsError> {
-        if let Some(front) = &self.front {
-            return front.release(status, by).await;
+        if let Some(recorder) = &self.recorder {
+            return recorder.release(status, by).await;
         }
         self.forget();
-        self.state.lock().disowned = true;
-        let _one = self.exclusive(ports, by).await?;
+        self.state.lock().is_released = true;
+        let _operation = self.lock_operations(ports, by).await?;
         // A renewal that was under way may have been confirmed in between.
         self.forget();
-        self.state.lock().disowned = true;
+        self.state.lock().is_released = true;
         ports.dcs.release_leader(status, by).await
     }
 
     /// Shortens the lease to a ttl that was just reduced. The next request makes the lock in the
     /// DCS this short, even if its answer is lost. (INV-28)
     pub fn shorten(&self, ports: &Ports) {
-        if let Some(front) = &self.front {
-            return front.shorten();
+        if let Some(recorder) = &self.recorder {
+            return recorder.shorten();
         }
         let SentRequest { at, timing } = SentRequest::now(ports);
         let limit = at.plus(lease_duration_ms(timing));
@@ -368,8 +368,8 @@ impl Lease {
     /// primary to fence, and a DCS outage must not stop its PostgreSQL. After `false` the next
     /// renewal arms the guard again, before anything is promoted. (HA-110, HA-113)
     pub fn disable_fencing(&self, ports: &Ports, yes: bool) {
-        if let Some(front) = &self.front {
-            return front.disable_fencing(yes);
+        if let Some(recorder) = &self.recorder {
+            return recorder.disable_fencing(yes);
         }
         self.state.lock().read_only = yes;
         if yes {
@@ -380,26 +380,26 @@ impl Lease {
     /// Ends the lease here, because another member or none owns the lock. Writes nothing to the
     /// DCS.
     pub fn forget(&self) {
-        if let Some(front) = &self.front {
-            return front.forget();
+        if let Some(recorder) = &self.recorder {
+            return recorder.forget();
         }
         let mut state = self.state.lock();
-        state.lose();
+        state.clear();
         state.verdict = LockStatus::None;
     }
 
     /// Waits until no other operation on the lock is under way, but not longer than `by`.
-    async fn exclusive(
+    async fn lock_operations(
         &self,
         ports: &Ports,
         by: Deadline,
     ) -> Result<futures::lock::MutexGuard<'_, ()>, DcsError> {
-        let asked = ports.clock.now();
+        let started_at = ports.clock.now();
         futures::select_biased! {
-            one = self.one_at_a_time.lock().fuse() => Ok(one),
+            guard = self.operation_lock.lock().fuse() => Ok(guard),
             () = ports.clock.sleep_until(by.0).fuse() => Err(DcsError::unreachable(
                 ports.dcs.kind(),
-                ports.clock.now().since(asked),
+                ports.clock.now().since(started_at),
                 "another operation on the leader key has had no answer yet",
             )),
         }
@@ -423,7 +423,7 @@ impl Lease {
                 state.until = Some(until);
                 state.promised_until = None;
                 state.verdict = LockStatus::Mine;
-                state.disowned = false;
+                state.is_released = false;
                 state.renew_at = sent.plus(timing.loop_wait_ms().min(timing.ttl_ms() / 3));
                 let read_only = state.read_only;
                 drop(state);
@@ -435,10 +435,10 @@ impl Lease {
                 self.wake_keeper();
             }
             Err(DcsError::NotOwner { holder }) => {
-                state.lose();
+                state.clear();
                 state.verdict = LockStatus::NotOwner { holder: holder.clone() };
                 // A DCS may know this member's name, but not the lease of this agent process.
-                state.disowned = holder.as_ref() != Some(&settings.me);
+                state.is_released = holder.as_ref() != Some(&settings.me);
             }
             Err(
                 DcsError::Conflict { .. }
@@ -466,7 +466,7 @@ impl Lease {
     }
 
     /// The next step of the keeper.
-    fn plan(&self, now: Millis, timing: Timing) -> KeeperStep {
+    fn next_keeper_step(&self, now: Millis, timing: Timing) -> KeeperStep {
         let state = self.state.lock();
         if state.closed {
             return KeeperStep::End;
@@ -495,22 +495,22 @@ enum KeeperStep {
 /// progress. Runs beside the HA loop, on a thread that nothing else can delay; ends with
 /// [`Lease::close`].
 pub async fn run_keeper(ports: Ports, lease: std::sync::Arc<Lease>, events: Events) {
-    let Some(mut woken) = lease.woken.lock().take() else { return };
+    let Some(mut wakeup_receiver) = lease.wakeup_receiver.lock().take() else { return };
     loop {
         let now = ports.clock.now();
         let timing = ports.configuration.settings().timing;
-        match lease.plan(now, timing) {
+        match lease.next_keeper_step(now, timing) {
             KeeperStep::End => return,
             KeeperStep::Wait | KeeperStep::LoopIsStuck => {
                 let later = ports.clock.sleep_until(now.plus(timing.ttl_ms()));
                 futures::select_biased! {
-                    _ = woken.next() => {}
+                    _ = wakeup_receiver.next() => {}
                     () = later.fuse() => {}
                 }
             }
             KeeperStep::SleepUntil(at) => {
                 futures::select_biased! {
-                    _ = woken.next() => {}
+                    _ = wakeup_receiver.next() => {}
                     () = ports.clock.sleep_until(at).fuse() => {}
                 }
             }

@@ -5,18 +5,18 @@
 
 use crate::cycle::state::election::ElectionState;
 use crate::cycle::state::follower::FollowerState;
-use crate::cycle::state::gate::GateMemory;
+use crate::cycle::state::gate::GateState;
 use crate::cycle::state::leader::LeaderState;
 use crate::cycle::state::recovery::RecoveryState;
 use crate::cycle::state::rewind::{RewindAttempts, RewindState};
 use crate::cycle::state::{LastSeen, PauseState, SlotMaintenance};
 use crate::failsafe::state::FailsafeState;
-use crate::rules::progress::ProgressWatch;
+use crate::rules::progress::ProgressMonitor;
 use crate::rules::slots::SlotState;
 use crate::rules::target_timeline::TargetTimeline;
 use crate::rules::timeline_origin::OriginState;
 use crate::switchover::state::SwitchoverState;
-use crate::sync::state::SyncMemory;
+use crate::sync::state::SyncTracking;
 use hathi_dcs::{ClusterView, MemberData, Millis};
 use hathi_model::command::{MemberCommand, ScheduledRestart};
 use hathi_model::effects::StartMode;
@@ -69,16 +69,16 @@ pub struct LoopState {
     pub rewind_attempts: RewindAttempts,
     pub follower: FollowerState,
     pub election: ElectionState,
-    pub gate: GateMemory,
+    pub gate: GateState,
     pub leader: LeaderState,
     pub switchover: SwitchoverState,
     pub failsafe: FailsafeState,
-    pub sync: SyncMemory,
+    pub sync: SyncTracking,
     pub slots: SlotState,
     pub slot_maintenance: SlotMaintenance,
     pub origin: OriginState,
     pub target_timeline: TargetTimeline,
-    pub progress: ProgressWatch,
+    pub progress: ProgressMonitor,
 }
 
 impl LoopState {
@@ -130,9 +130,9 @@ impl LoopState {
         let failure = report.outcome.failure();
         let has_succeeded = failure.is_none();
         if let Some(why) = failure {
-            self.progress.note_failed_task(why);
+            self.progress.record_failed_task(why);
         } else if matches!(report.kind, TaskKind::Clone | TaskKind::Rewind) {
-            self.progress.note_new_data();
+            self.progress.forget_positions();
             self.rewind_attempts.reset_backoff();
             self.gate.forget_divergence();
         }
@@ -147,7 +147,7 @@ impl LoopState {
                 self.gate.forget_divergence();
                 self.origin.forget();
                 self.slots.forget_copies();
-                self.rewind = RewindState::NotAsked;
+                self.rewind = RewindState::Unchecked;
             }
             TaskKind::Rewind => {
                 self.origin.forget();
@@ -156,7 +156,7 @@ impl LoopState {
                 self.rewind = self.rewind_attempts.count_run(!has_succeeded, now);
             }
             TaskKind::Demote => {
-                self.rewind.ask();
+                self.rewind.request_check();
                 self.recovery.on_demotion_ended(releases_lock && has_succeeded, now);
             }
             TaskKind::Promote => self.origin.on_promotion_ended(has_succeeded),

@@ -11,24 +11,24 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Asks these members, each at its REST address, as [`Peers::probe`](hathi_model::ports::Peers::probe) does. The answer of
 /// a stranger counts as none.
-pub fn ask(
+pub fn probe_members(
     ports: &Ports,
     view: &ClusterView,
     members: impl IntoIterator<Item = (MemberName, String)>,
     by: Deadline,
 ) -> BoxStream<'static, (MemberName, Probe)> {
     let (settings, system_id) = (ports.configuration.settings(), view.system_id());
-    let outlived = view.status.optime.0.saturating_sub(settings.maximum_lag_on_failover);
+    let min_lsn = view.status.optime.0.saturating_sub(settings.maximum_lag_on_failover);
     let check = move |(name, mut probe): (MemberName, Probe)| {
         // A member that the leader has left far behind may not know that it has diverged, or may not say so. (HA-374)
         if let Probe::Answered(status) | Probe::Stopped(status) = &mut probe {
-            status.is_diverged |= status.lsn.0 < outlived;
+            status.is_diverged |= status.lsn.0 < min_lsn;
         }
         let system_id = system_id.as_ref().map(|id| id.as_str());
-        let stranger = probe
-            .status()
-            .and_then(|status| difference(&status.identity, &settings.scope, &name, system_id));
-        match stranger.filter(|_| !is_mutated(Mutation::StrangerCounts)) {
+        let mismatch = probe.status().and_then(|status| {
+            identity_mismatch(&status.identity, &settings.scope, &name, system_id)
+        });
+        match mismatch.filter(|_| !is_mutated(Mutation::StrangerCounts)) {
             Some(why) => (name, Probe::Unreachable(why)),
             None => (name, probe),
         }
@@ -37,22 +37,23 @@ pub fn ask(
 }
 
 /// Returns what shows that another server has answered than this member of this cluster.
-fn difference(
-    said: &PeerIdentity,
+fn identity_mismatch(
+    reported: &PeerIdentity,
     scope: &str,
     name: &MemberName,
     system_id: Option<&str>,
 ) -> Option<String> {
     [
-        ("scope", &said.scope, Some(scope)),
-        ("name", &said.name, Some(name.as_str())),
-        ("system identifier", &said.system_id, system_id),
+        ("scope", &reported.scope, Some(scope)),
+        ("name", &reported.name, Some(name.as_str())),
+        ("system identifier", &reported.system_id, system_id),
     ]
     .into_iter()
-    .find_map(|(what, said, expected)| {
-        let (said, expected) = (said.as_deref()?, expected?);
-        (said != expected)
-            .then(|| format!("the server at its address has the {what} {said:.64}, not {expected}"))
+    .find_map(|(what, reported, expected)| {
+        let (reported, expected) = (reported.as_deref()?, expected?);
+        (reported != expected).then(|| {
+            format!("the server at its address has the {what} {reported:.64}, not {expected}")
+        })
     })
 }
 
@@ -65,7 +66,12 @@ mod tests {
     fn each_part_of_the_identity_is_compared_if_it_is_there() {
         let judge = |parts: [Option<&str>; 3], system_id| {
             let [scope, name, said] = parts.map(|part| part.map(str::to_owned));
-            difference(&PeerIdentity { scope, name, system_id: said }, "s", &"b".into(), system_id)
+            identity_mismatch(
+                &PeerIdentity { scope, name, system_id: said },
+                "s",
+                &"b".into(),
+                system_id,
+            )
         };
         assert_eq!(judge([Some("s"), Some("b"), Some("7")], Some("7")), None);
         assert_eq!(judge([None, None, None], Some("7")), None);

@@ -11,7 +11,7 @@ use crate::switchover::announcement::HandoverReason;
 use crate::switchover::handover_progress::HandoverProgress;
 use crate::task::context::TaskContext;
 use crate::task::demotion::stop_and_release;
-use crate::task::stop::{disarm_watchdog, stop_limit, without_successors};
+use crate::task::stop::{disarm_watchdog, fast_stop_without_successor, stop_limit};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::stream::StreamExt;
@@ -35,7 +35,7 @@ pub async fn stop(
     if let Some(task) = task {
         ports.postgres.cancel();
         let at = ports.clock.now().plus(CANCEL_LIMIT_MS);
-        with_progress(ports, lease, async {
+        run_reporting_progress(ports, lease, async {
             let mut late = ports.clock.sleep_until(at).fuse();
             let mut task = task.fuse();
             futures::select_biased! { _ = task => {}, () = late => {} }
@@ -59,7 +59,7 @@ pub async fn stop(
 }
 
 /// The end after an error that an operator must resolve.
-pub async fn after_fatal(
+pub async fn stop_after_fatal_error(
     ports: &Ports,
     lease: &Arc<Lease>,
     loop_state: &mut LoopState,
@@ -91,9 +91,10 @@ async fn stop_postgres(
         let handover = HandoverProgress::default();
         let context = TaskContext { ports: ports.clone(), lease: lease.clone(), view, handover };
         let announced = planned && pg.is_primary;
-        let handed_over = with_progress(ports, lease, hand_over(&context, announced)).await;
+        let handed_over =
+            run_reporting_progress(ports, lease, hand_over(&context, announced)).await;
         loop_state.switchover.handover =
-            context.handover.news().or(loop_state.switchover.handover.take());
+            context.handover.take_update().or(loop_state.switchover.handover.take());
         if let Err(why) = handed_over {
             // If PostgreSQL is down and only the release failed, the end is orderly: the lock
             // expires.
@@ -105,7 +106,7 @@ async fn stop_postgres(
     } else if pg.alive {
         loop_state.is_withdrawn_from_sync = true;
         member_record::withdraw_from_sync(ports).await; // HA-197
-        let how = without_successors();
+        let how = fast_stop_without_successor();
         let mut steps = ports.postgres.stop(how);
         while let Some(step) = steps.next().await {
             disarm_watchdog(ports, &step);
@@ -145,7 +146,7 @@ async fn hand_over(context: &TaskContext, announced: bool) -> Result<(), String>
 
 /// Runs `work`, and reports progress to the keeper, which renews the lease only while there is
 /// some.
-async fn with_progress<T>(
+async fn run_reporting_progress<T>(
     ports: &Ports,
     lease: &Lease,
     work: impl std::future::Future<Output = T>,

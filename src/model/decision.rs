@@ -84,9 +84,9 @@ pub struct CycleResult {
 #[derive(Clone, Copy, Debug)]
 pub struct ObservedAt {
     /// Time at which the request to the DCS was sent.
-    pub asked: Millis,
+    pub dcs_requested: Millis,
     /// Time at which the answer of the DCS arrived.
-    pub answered: Millis,
+    pub dcs_answered: Millis,
     /// Time at which the observation of PostgreSQL was complete.
     pub postgres: Millis,
 }

@@ -49,10 +49,10 @@ impl ProcessStat {
 pub fn stat(pid: i32) -> Option<ProcessStat> {
     // This runs several times in each cycle. So the buffer is large enough for one read; reading a file of
     // unknown size to its end takes seven.
-    let mut place = [0; 1024];
+    let mut buffer = [0; 1024];
     let mut file = std::fs::File::open(format!("/proc/{pid}/stat")).ok()?;
-    let length = file.read(&mut place).ok()?;
-    parse_stat(&String::from_utf8_lossy(place.get(..length)?))
+    let length = file.read(&mut buffer).ok()?;
+    parse_stat(&String::from_utf8_lossy(buffer.get(..length)?))
 }
 
 fn parse_stat(text: &str) -> Option<ProcessStat> {
@@ -192,9 +192,9 @@ pub fn stale_pid(data_dir: &Path, socket_locks: &[PathBuf]) -> Option<i32> {
         PidFile::parse(&text).filter(|_| is_ours).map(|file| file.pid)
     };
     let named = own.into_iter().chain(socket_locks.iter().filter_map(of_lock));
-    let mut unreal = named
+    let mut stale = named
         .filter(|pid| *pid > 0 && stat(*pid).is_some() && works_in(*pid, data_dir) != Some(true));
-    unreal.next()
+    stale.next()
 }
 
 /// Returns the data directory of another running server that holds this lock file of a socket. Two servers with one port
@@ -208,7 +208,7 @@ pub fn other_socket_owner(data_dir: &Path, socket_lock: &Path) -> Option<PathBuf
 
 /// True if any `postgres` process works in this data directory, whatever `postmaster.pid` says.
 pub fn is_data_dir_in_use(data_dir: &Path) -> bool {
-    all().iter().any(|(pid, _)| works_in(*pid, data_dir) == Some(true))
+    all_processes().iter().any(|(pid, _)| works_in(*pid, data_dir) == Some(true))
 }
 
 /// True if this is a `postgres` whose working directory is `data_dir`. `None`: no permission to find out.
@@ -227,7 +227,7 @@ fn works_in(pid: i32, data_dir: &Path) -> Option<bool> {
 }
 
 /// Returns when a process began, in seconds since 1970, from the boot time and its clock ticks.
-fn wall_start(id: ProcessId) -> Option<u64> {
+fn start_epoch_seconds(id: ProcessId) -> Option<u64> {
     let text = std::fs::read_to_string("/proc/stat").ok()?;
     let boot: u64 =
         text.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
@@ -235,7 +235,7 @@ fn wall_start(id: ProcessId) -> Option<u64> {
 }
 
 /// All processes, with their stat lines.
-fn all() -> Vec<(i32, ProcessStat)> {
+fn all_processes() -> Vec<(i32, ProcessStat)> {
     let Ok(entries) = std::fs::read_dir("/proc") else { return Vec::new() };
     entries
         .flatten()
@@ -248,7 +248,7 @@ fn all() -> Vec<(i32, ProcessStat)> {
 pub fn children(pid: i32) -> Vec<ProcessId> {
     let living = |(_, stat): &(i32, ProcessStat)| stat.parent == pid && !stat.is_dead();
     let id = |(pid, stat): (i32, ProcessStat)| ProcessId { pid, start_time: stat.start_time };
-    all().into_iter().filter(living).map(id).collect()
+    all_processes().into_iter().filter(living).map(id).collect()
 }
 
 /// The process that replays WAL for this postmaster, if there is one.
@@ -263,35 +263,35 @@ pub fn wal_receiver(postmaster: i32) -> Option<ProcessId> {
 
 /// All living descendants of a process.
 pub fn descendants(pid: i32) -> Vec<ProcessId> {
-    let table = all();
-    let mut found: Vec<ProcessId> = Vec::new();
+    let table = all_processes();
+    let mut processes: Vec<ProcessId> = Vec::new();
     let mut parents = vec![pid];
     while let Some(parent) = parents.pop() {
         for (child, stat) in table.iter().filter(|(_, stat)| stat.parent == parent) {
-            if !stat.is_dead() && !found.iter().any(|known| known.pid == *child) {
-                found.push(ProcessId { pid: *child, start_time: stat.start_time });
+            if !stat.is_dead() && !processes.iter().any(|known| known.pid == *child) {
+                processes.push(ProcessId { pid: *child, start_time: stat.start_time });
                 parents.push(*child);
             }
         }
     }
-    found
+    processes
 }
 
 /// Server processes of this data directory whose postmaster is gone. They hold its shared memory
 /// and may still answer clients.
 pub fn orphans(data_dir: &Path) -> Vec<ProcessId> {
-    let mut found = Vec::new();
-    for (pid, stat) in all() {
+    let mut processes = Vec::new();
+    for (pid, stat) in all_processes() {
         if stat.is_dead() || !title(pid).starts_with("postgres: ") {
             continue;
         }
         // Its parent is still a server process of the same directory: not an orphan.
         let has_postmaster = works_in(stat.parent, data_dir) == Some(true);
         if works_in(pid, data_dir) == Some(true) && !has_postmaster {
-            found.push(ProcessId { pid, start_time: stat.start_time });
+            processes.push(ProcessId { pid, start_time: stat.start_time });
         }
     }
-    found
+    processes
 }
 
 /// The command line as `ps` shows it; empty for a process that is gone.
@@ -306,14 +306,16 @@ pub fn find_by_arguments(words: &[&OsStr]) -> Vec<ProcessId> {
     let own = std::process::id().cast_signed();
     // The same path in a container is another directory.
     let namespace = |pid: i32| std::fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
-    let has_them = |pid: i32| {
+    let has_arguments = |pid: i32| {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        let given: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
-        words.iter().all(|word| given.contains(&word.as_bytes()))
+        let arguments: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
+        words.iter().all(|word| arguments.contains(&word.as_bytes()))
     };
-    let found = all().into_iter().filter(|(pid, stat)| *pid != own && !stat.is_dead());
-    let found = found.filter(|(pid, _)| has_them(*pid) && namespace(*pid) == namespace(own));
-    found.map(|(pid, stat)| ProcessId { pid, start_time: stat.start_time }).collect()
+    let processes =
+        all_processes().into_iter().filter(|(pid, stat)| *pid != own && !stat.is_dead());
+    let processes =
+        processes.filter(|(pid, _)| has_arguments(*pid) && namespace(*pid) == namespace(own));
+    processes.map(|(pid, stat)| ProcessId { pid, start_time: stat.start_time }).collect()
 }
 
 /// Sends a signal, if the process is still the same one.

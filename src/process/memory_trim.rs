@@ -10,15 +10,15 @@ use std::collections::BTreeSet;
 /// Returns how many bytes were released at most, for the log.
 pub fn release_program_text() -> usize {
     let Ok(maps) = std::fs::read_to_string("/proc/self/maps") else { return 0 };
-    let mut given = 0;
+    let mut released_bytes = 0;
     for (from, to) in unwritten_mappings(&maps) {
         // SAFETY: a private mapping of a file that was never written:
         // what is dropped is read from the file again, the same bytes.
         if unsafe { madvise(from as *mut _, to - from, Advice::LinuxDontNeed) }.is_ok() {
-            given += to - from;
+            released_bytes += to - from;
         }
     }
-    given
+    released_bytes
 }
 
 /// Returns freed memory to the kernel. The allocator keeps what the start needed, for the command line above all, because

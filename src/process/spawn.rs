@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 /// True for the agent's own variables, and for those that would confuse the server. (PG-024)
-fn is_withheld(name: &str) -> bool {
+fn is_private_variable(name: &str) -> bool {
     name == "NOTIFY_SOCKET"
         || ["PATRONI_", "KUBERNETES_", "HATHI_"].iter().any(|prefix| name.starts_with(prefix))
 }
@@ -15,7 +15,7 @@ fn is_withheld(name: &str) -> bool {
 /// Removes the variables that the server must not see. (PG-024)
 pub fn scrub_environment(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
-        if is_withheld(&name.to_string_lossy()) {
+        if is_private_variable(&name.to_string_lossy()) {
             command.env_remove(&name);
         }
     }
@@ -91,8 +91,8 @@ mod tests {
     #[test]
     fn our_environment_stays_ours() {
         for name in ["NOTIFY_SOCKET", "PATRONI_X", "KUBERNETES_SERVICE_HOST", "HATHI_Y"] {
-            assert!(is_withheld(name), "{name}");
+            assert!(is_private_variable(name), "{name}");
         }
-        assert!(!is_withheld("PATH") && !is_withheld("LANG"));
+        assert!(!is_private_variable("PATH") && !is_private_variable("LANG"));
     }
 }

@@ -47,7 +47,7 @@ impl WatchdogSettings {
 
     /// Reason why no device could work with these settings: the loop is slower than the timeout. (HA-171)
     /// Devices count whole seconds, and a keepalive comes once a second at most. (HA-324)
-    fn unfit(&self) -> Option<String> {
+    fn timing_error(&self) -> Option<String> {
         let (timeout, loop_wait) = (self.timeout(), self.timing.loop_wait);
         if timeout < i64::from(loop_wait) {
             return Some(format!(
@@ -60,12 +60,12 @@ impl WatchdogSettings {
     /// True if the watchdog allows this node to lead with such a lease. (HA-324)
     pub fn allows(&self, timing: Timing) -> bool {
         let with = Self { timing, ..self.clone() };
-        self.mode != WatchdogMode::Required || with.unfit().is_none()
+        self.mode != WatchdogMode::Required || with.timing_error().is_none()
     }
 }
 
 /// The timeout in the range that devices accept.
-fn seconds(settings: &WatchdogSettings) -> u32 {
+fn device_timeout(settings: &WatchdogSettings) -> u32 {
     u32::try_from(settings.timeout().clamp(0, 65_535)).unwrap_or(0)
 }
 
@@ -183,28 +183,28 @@ impl KernelWatchdog {
 }
 
 impl WatchdogState {
-    fn say(&mut self, trouble: String) {
-        if self.last_warning != trouble {
-            tracing::warn!("watchdog: {trouble}");
-            self.last_warning = trouble;
+    fn warn_once(&mut self, warning: String) {
+        if self.last_warning != warning {
+            tracing::warn!("watchdog: {warning}");
+            self.last_warning = warning;
         }
     }
 
     /// Opens the device and sets its timeout. (HA-172, HA-173)
-    fn arm(&mut self, driver: &dyn Driver, left: u64) -> Result<(), String> {
+    fn arm(&mut self, driver: &dyn Driver, remaining_ms: u64) -> Result<(), String> {
         let settings = self.settings.clone();
-        if let Some(why) = settings.unfit() {
+        if let Some(why) = settings.timing_error() {
             return Err(why);
         }
-        let wanted = seconds(&settings);
+        let wanted = device_timeout(&settings);
         // The lock may have been confirmed a while ago.
-        let first = wanted.min(u32::try_from(left / 1000).unwrap_or(u32::MAX));
+        let first = wanted.min(u32::try_from(remaining_ms / 1000).unwrap_or(u32::MAX));
         if first == 0 {
             return Err("the lock is confirmed too late to go on".to_owned());
         }
         let mut device = driver.open(&settings)?;
         // A device that refuses our timeout may have a suitable one of its own.
-        let refused = device.set_timeout(first).err();
+        let set_error = device.set_timeout(first).err();
         let timeout = match device.timeout() {
             Ok(timeout) => timeout,
             Err(why) => {
@@ -212,24 +212,24 @@ impl WatchdogState {
                 return Err(why);
             }
         };
-        let refused = refused.map_or_else(String::new, |why| format!(" ({why})"));
+        let set_error = set_error.map_or_else(String::new, |why| format!(" ({why})"));
         let too_short = timeout < settings.timing.loop_wait.min(first);
         if too_short && device.can_be_disabled() {
             let _ = device.disable();
-            return Err(format!("its timeout of {timeout} s is shorter than loop_wait{refused}"));
+            return Err(format!("its timeout of {timeout} s is shorter than loop_wait{set_error}"));
         }
         if timeout > wanted {
-            let trouble = format!(
-                "its timeout of {timeout} s does not end before the lock, {wanted} s would{refused}"
+            let warning = format!(
+                "its timeout of {timeout} s does not end before the lock, {wanted} s would{set_error}"
             );
             if settings.mode == WatchdogMode::Required {
                 let _ = device.disable();
-                return Err(trouble);
+                return Err(warning);
             }
-            self.say(trouble);
+            self.warn_once(warning);
         }
         if !device.can_be_disabled() {
-            self.say(
+            self.warn_once(
                 "this device cannot be disabled: the machine is reset after the lock is lost"
                     .into(),
             );
@@ -276,20 +276,21 @@ impl WatchdogState {
         }
     }
 
-    /// Restarts the countdown, with a timeout of at most `left` milliseconds. (HA-172, HA-176)
-    fn keep_alive(&mut self, left: u64) {
-        let wanted = seconds(&self.settings).min(u32::try_from(left / 1000).unwrap_or(u32::MAX));
+    /// Restarts the countdown, with a timeout of at most `remaining_ms` milliseconds. (HA-172, HA-176)
+    fn keep_alive(&mut self, remaining_ms: u64) {
+        let wanted = device_timeout(&self.settings)
+            .min(u32::try_from(remaining_ms / 1000).unwrap_or(u32::MAX));
         let automatic = self.settings.mode != WatchdogMode::Required;
         let Some(armed) = &mut self.armed else { return };
-        let trouble = if wanted == 0 {
+        let warning = if wanted == 0 {
             Err("the lock is confirmed too late to go on".to_owned())
         } else if wanted == armed.timeout {
             armed.device.keep_alive()
         } else {
             armed.set_timeout(wanted, automatic)
         };
-        if let Err(why) = trouble {
-            self.say(format!("no sign of life: {why}"));
+        if let Err(why) = warning {
+            self.warn_once(format!("no sign of life: {why}"));
         }
     }
 }
@@ -299,10 +300,10 @@ impl ArmedDevice {
     /// short enough. In automatic mode do so even if it is too long, which was logged when the device was
     /// armed.
     fn set_timeout(&mut self, wanted: u32, automatic: bool) -> Result<(), String> {
-        let refused = self.device.set_timeout(wanted).err();
+        let set_error = self.device.set_timeout(wanted).err();
         let actual = self.device.timeout()?;
         self.timeout = actual;
-        match refused {
+        match set_error {
             None if actual <= wanted => self.device.keep_alive(),
             Some(_) if actual <= wanted || automatic => self.device.keep_alive(),
             None => Err(format!("it took {actual} s for {wanted} s")),
@@ -326,25 +327,25 @@ impl ports::Watchdog for KernelWatchdog {
             }
             Err(why) if state.settings.mode == WatchdogMode::Required => Err(why),
             Err(why) => {
-                state.say(format!("not used: {why}"));
+                state.warn_once(format!("not used: {why}"));
                 Ok(())
             }
         }
     }
 
     fn keep_alive(&self, until: Millis) {
-        let left = until.since((self.now)());
+        let remaining_ms = until.since((self.now)());
         let mut state = self.state();
         let Some(armed) = &state.armed else { return };
-        let moved = armed.settings.device != state.settings.device
+        let is_other_device = armed.settings.device != state.settings.device
             || armed.settings.driver != state.settings.driver;
-        if moved {
+        if is_other_device {
             state.disarm();
-            if let Err(why) = state.arm(&*self.driver, left) {
-                state.say(format!("the new device is not used: {why}"));
+            if let Err(why) = state.arm(&*self.driver, remaining_ms) {
+                state.warn_once(format!("the new device is not used: {why}"));
             }
         }
-        state.keep_alive(left);
+        state.keep_alive(remaining_ms);
     }
 
     fn disable(&self) {
@@ -360,6 +361,6 @@ impl ports::Watchdog for KernelWatchdog {
         if state.settings.mode != WatchdogMode::Required {
             return None;
         }
-        state.settings.unfit().or_else(|| self.driver.access_error(&state.settings))
+        state.settings.timing_error().or_else(|| self.driver.access_error(&state.settings))
     }
 }

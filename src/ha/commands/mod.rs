@@ -17,64 +17,66 @@ use hathi_model::command::{RestartConditions, ScheduledRestart};
 use hathi_model::decision::Decision;
 use serde_json::{Map, Value};
 
-fn said(status: u16, text: impl Into<String>) -> Option<CommandReply> {
+fn reply_now(status: u16, text: impl Into<String>) -> Option<CommandReply> {
     Some(CommandReply::Now(OperatorReply::new(status, text)))
 }
 
 /// Decides, and carries out the operator's command if there is one.
-pub async fn with_command(cycle: &mut Cycle<'_>) -> (Decision, Option<CommandReply>) {
+pub async fn decide_with_command(cycle: &mut Cycle<'_>) -> (Decision, Option<CommandReply>) {
     let command = cycle.loop_state.command.take();
     match &command {
         None => (cycle.decide().await, None),
         Some(MemberCommand::Restart(conditions)) => {
             let decision = cycle.decide().await;
-            match restart::now(cycle, conditions, decision).await {
+            match restart::start_now(cycle, conditions, decision).await {
                 Ok(decision) => (decision, Some(CommandReply::WhenDone)),
                 Err((decision, answer)) => (decision, Some(CommandReply::Now(answer))),
             }
         }
         Some(MemberCommand::ScheduleRestart { at, conditions, request }) => {
-            let said = schedule(cycle, at, conditions, request);
-            (cycle.decide().await, said)
+            let reply = schedule_restart(cycle, at, conditions, request);
+            (cycle.decide().await, reply)
         }
         Some(MemberCommand::CancelRestart) => {
-            let said = match cycle.loop_state.scheduled_restart.take() {
-                Some(_) => said(200, "scheduled restart deleted"),
-                None => said(404, "no restarts are scheduled"),
+            let reply = match cycle.loop_state.scheduled_restart.take() {
+                Some(_) => reply_now(200, "scheduled restart deleted"),
+                None => reply_now(404, "no restarts are scheduled"),
             };
-            (cycle.decide().await, said)
+            (cycle.decide().await, reply)
         }
         Some(MemberCommand::Reinitialize { force, from_leader, full }) => {
             match reinitialize(cycle, *force, *from_leader, *full).await {
-                ReinitDecision::Begins(decision) => (decision, said(200, "reinitialize started")),
-                ReinitDecision::Refused(why) => (cycle.decide().await, said(503, why)),
-                ReinitDecision::AfterTheTask => (cycle.decide().await, Some(CommandReply::Again)),
+                ReinitDecision::Started(decision) => {
+                    (decision, reply_now(200, "reinitialize started"))
+                }
+                ReinitDecision::Refused(why) => (cycle.decide().await, reply_now(503, why)),
+                ReinitDecision::AfterTask => (cycle.decide().await, Some(CommandReply::Again)),
             }
         }
     }
 }
 
 /// Refuses a command during a DCS outage, because its conditions cannot be checked.
-pub fn without_dcs(cycle: &mut Cycle<'_>) -> Option<CommandReply> {
+pub fn refuse_without_dcs(cycle: &mut Cycle<'_>) -> Option<CommandReply> {
     cycle.loop_state.command.take()?;
     match cycle.loop_state.task {
-        Some(task) => said(503, format!("{} already in progress", task.name)),
-        None => said(503, "the DCS does not answer"),
+        Some(task) => reply_now(503, format!("{} already in progress", task.name)),
+        None => reply_now(503, "the DCS does not answer"),
     }
 }
 
 /// Schedules a restart, or refuses to. (REST-220, rows 2, 4 and 5)
-fn schedule(
+fn schedule_restart(
     cycle: &mut Cycle<'_>,
     at: &DateTime<FixedOffset>,
     conditions: &RestartConditions,
     request: &Map<String, Value>,
 ) -> Option<CommandReply> {
     if cycle.settings.pause {
-        return said(500, "Can't schedule restart in the paused state");
+        return reply_now(500, "Can't schedule restart in the paused state");
     }
     if cycle.loop_state.scheduled_restart.is_some() {
-        return said(409, "Another restart is already scheduled");
+        return reply_now(409, "Another restart is already scheduled");
     }
     let started = cycle.pg.details.as_ref().map(|details| details.postmaster_start_time.clone());
     cycle.loop_state.scheduled_restart = Some(ScheduledRestart {
@@ -83,5 +85,5 @@ fn schedule(
         request: request.clone(),
         postmaster_start_time: started,
     });
-    said(202, "Restart scheduled")
+    reply_now(202, "Restart scheduled")
 }

@@ -1,7 +1,7 @@
 //! Reinitialize: an operator asks for a new copy of this member's data. (HA-055)
 
 use crate::cycle::context::Cycle;
-use crate::cycle::freshness;
+use crate::cycle::required_freshness;
 use crate::cycle::startup::{clone_source, is_promotion_pending};
 use hathi_model::decision::Decision;
 use hathi_model::task::{ReinitReason, Task};
@@ -9,9 +9,9 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// The answer to the command.
 pub enum ReinitDecision {
-    Begins(Decision),
+    Started(Decision),
     Refused(String),
-    AfterTheTask,
+    AfterTask,
 }
 
 /// Starts a new copy of the data directory: never on the leader, and only while there is a leader
@@ -38,7 +38,7 @@ pub async fn reinitialize(
         }
         cycle.add_reason("HA-055", format!("{} is cancelled for a forced reinitialize", task.name));
         cycle.ports.postgres.cancel();
-        return ReinitDecision::AfterTheTask;
+        return ReinitDecision::AfterTask;
     }
     if is_promotion_pending(cycle) {
         return ReinitDecision::Refused(format!(
@@ -62,5 +62,5 @@ pub async fn reinitialize(
         } else {
             Task::Reinitialize { source, follow, why }
         };
-    ReinitDecision::Begins(Decision::task("reinitialize in progress", task))
+    ReinitDecision::Started(Decision::task("reinitialize in progress", task))
 }

@@ -3,12 +3,12 @@
 
 use crate::cycle::context::Cycle;
 use crate::cycle::follower;
-use crate::cycle::freshness;
+use crate::cycle::required_freshness;
 use crate::cycle::standby_cluster;
 use crate::rules::schedule;
 use crate::rules::schedule::ScheduleState;
 use crate::task::context::TaskContext;
-use crate::task::stop::{stopped, without_successors};
+use crate::task::stop::{fast_stop_without_successor, stop_server};
 use hathi_model::command::OperatorReply;
 use hathi_model::command::RestartConditions;
 use hathi_model::decision::{Decision, Lock};
@@ -21,7 +21,10 @@ use hathi_dcs::{Deadline, State};
 
 /// The condition that does not hold; `None`: all hold. An unknown value does not satisfy a
 /// condition. (REST-220, row 6)
-fn unsatisfied(cycle: &Cycle<'_>, conditions: &RestartConditions) -> Option<&'static str> {
+fn unsatisfied_condition(
+    cycle: &Cycle<'_>,
+    conditions: &RestartConditions,
+) -> Option<&'static str> {
     let version = cycle.pg.details.as_ref().map(|details| details.server_version);
     if conditions.role.is_some_and(|role| role != cycle.pg.role) {
         Some("the role is different")
@@ -41,12 +44,12 @@ fn unsatisfied(cycle: &Cycle<'_>, conditions: &RestartConditions) -> Option<&'st
 ///
 /// # Errors
 /// The unchanged decision, and the refusal for the operator.
-pub async fn now(
+pub async fn start_now(
     cycle: &mut Cycle<'_>,
     conditions: &RestartConditions,
     decision: Decision,
 ) -> Result<Decision, (Decision, OperatorReply)> {
-    if let Some(why) = unsatisfied(cycle, conditions) {
+    if let Some(why) = unsatisfied_condition(cycle, conditions) {
         cycle.add_reason("REST-220", why);
         return Err((
             decision,
@@ -63,29 +66,29 @@ pub async fn now(
         return Err((decision, OperatorReply::new(503, format!("{name} already in progress"))));
     }
     if decision.exit.is_some() {
-        return Err((decision, failed("the agent ends")));
+        return Err((decision, failure_reply("the agent ends")));
     }
-    match begin(cycle, conditions).await {
+    match prepare_task(cycle, conditions).await {
         Ok(task) => Ok(Decision::task("restart in progress", task)),
-        Err(why) => Err((decision, failed(why))),
+        Err(why) => Err((decision, failure_reply(why))),
     }
 }
 
 /// Starts a scheduled restart that is due. It needs a cluster with a leader, and a cycle without
 /// another task. (HA-078)
-pub async fn when_due(cycle: &mut Cycle<'_>, decision: Decision) -> Decision {
+pub async fn start_if_due(cycle: &mut Cycle<'_>, decision: Decision) -> Decision {
     if decision.start.is_some() || decision.exit.is_some() {
         return decision;
     }
-    let Some(planned) = cycle.loop_state.scheduled_restart.clone() else { return decision };
+    let Some(scheduled) = cycle.loop_state.scheduled_restart.clone() else { return decision };
     let started = cycle.pg.details.as_ref().map(|details| details.postmaster_start_time.clone());
-    let restarted = match (&started, &planned.postmaster_start_time) {
+    let restarted = match (&started, &scheduled.postmaster_start_time) {
         (Some(now), Some(then)) => now != then,
         (Some(_), None) => {
             // The start time was unknown when the restart was scheduled: it is meant for this
             // server.
-            if let Some(planned) = &mut cycle.loop_state.scheduled_restart {
-                planned.postmaster_start_time = started;
+            if let Some(scheduled) = &mut cycle.loop_state.scheduled_restart {
+                scheduled.postmaster_start_time = started;
             }
             false
         }
@@ -96,7 +99,7 @@ pub async fn when_due(cycle: &mut Cycle<'_>, decision: Decision) -> Decision {
         cycle.loop_state.scheduled_restart = None;
         return decision;
     }
-    match schedule::state(cycle, &planned.at) {
+    match schedule::state(cycle, &scheduled.at) {
         ScheduleState::Later(_) | ScheduleState::Paused => return decision,
         ScheduleState::Stale => {
             cycle.add_reason("HA-074", "the scheduled restart is too old");
@@ -110,11 +113,11 @@ pub async fn when_due(cycle: &mut Cycle<'_>, decision: Decision) -> Decision {
     }
     // Whatever the result is, it is attempted only once. (INV-24)
     cycle.loop_state.scheduled_restart = None;
-    if let Some(why) = unsatisfied(cycle, &planned.conditions) {
+    if let Some(why) = unsatisfied_condition(cycle, &scheduled.conditions) {
         cycle.add_reason("HA-078", why);
         return decision;
     }
-    match begin(cycle, &planned.conditions).await {
+    match prepare_task(cycle, &scheduled.conditions).await {
         Ok(task) => {
             cycle.add_reason("HA-078", "the scheduled restart is due");
             Decision::task("restart initiated", task)
@@ -128,7 +131,10 @@ pub async fn when_due(cycle: &mut Cycle<'_>, decision: Decision) -> Decision {
 
 /// Decides whether PostgreSQL may be restarted, and in which role. Sets what the next cycles need
 /// to judge the start. (HA-054, HA-058)
-async fn begin(cycle: &mut Cycle<'_>, conditions: &RestartConditions) -> Result<Task, String> {
+async fn prepare_task(
+    cycle: &mut Cycle<'_>,
+    conditions: &RestartConditions,
+) -> Result<Task, String> {
     if let (Some(mine), Some(theirs)) = (&cycle.pg.system_id, cycle.view.system_id())
         && *mine != theirs
     {
@@ -138,7 +144,7 @@ async fn begin(cycle: &mut Cycle<'_>, conditions: &RestartConditions) -> Result<
              cluster's is {theirs}"
         ));
     }
-    let how = start_as(cycle).await?;
+    let how = choose_start_mode(cycle).await?;
     // The confirmation of the lock may have taken long, and so may the earlier steps of this cycle.
     if let Some(decision) = freshness::ensure_fresh(cycle).await {
         return Err(decision.line);
@@ -150,7 +156,7 @@ async fn begin(cycle: &mut Cycle<'_>, conditions: &RestartConditions) -> Result<
     Ok(Task::Restart { how, timeout_ms })
 }
 
-async fn start_as(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
+async fn choose_start_mode(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
     if !cycle.pg.alive {
         return start_in_pause(cycle).await;
     }
@@ -175,11 +181,13 @@ async fn start_as(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
         }
         (Lock::Other { holder }, false) => {
             // Before it streams again, it must be certain that it can follow that leader. (PG-147)
-            let follows = cycle.loop_state.rewind.may_follow();
-            let upstream = follower::upstream(cycle, &holder).filter(|_| follows);
+            let may_follow = cycle.loop_state.rewind.may_follow();
+            let upstream = follower::choose_upstream(cycle, &holder).filter(|_| may_follow);
             Ok(StartMode::AsStandby(upstream))
         }
-        (Lock::Mine { .. }, false) => Ok(StartMode::AsStandby(standby_cluster::remote(cycle))), // HA-110
+        (Lock::Mine { .. }, false) => {
+            Ok(StartMode::AsStandby(standby_cluster::remote_primary(cycle)))
+        } // HA-110
         (Lock::Free | Lock::Lost { .. } | Lock::Unseen { .. }, false) => {
             Ok(StartMode::AsStandby(None))
         }
@@ -208,7 +216,7 @@ async fn start_in_pause(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
         }
     };
     if control.has_standby_signal {
-        let upstream = upstream.and_then(|holder| follower::upstream(cycle, &holder));
+        let upstream = upstream.and_then(|holder| follower::choose_upstream(cycle, &holder));
         return Ok(StartMode::AsStandby(upstream));
     }
     if let Some(holder) = upstream {
@@ -251,8 +259,8 @@ pub async fn run(context: &TaskContext, how: StartMode, timeout_ms: u64) -> Task
     // If the checkpoint fails, it is restarted all the same. (PG-466)
     let _ = ports.postgres.checkpoint(by).await;
     ports.postgres.set_state(State::Restarting);
-    let stop = StopRequest { checkpoint: true, ..without_successors() };
-    if let Some(why) = stopped(ports, stop).await {
+    let stop = StopRequest { checkpoint: true, ..fast_stop_without_successor() };
+    if let Some(why) = stop_server(ports, stop).await {
         ports.postgres.set_state(State::RestartFailed);
         return TaskOutcome::Failed(why);
     }
@@ -298,18 +306,18 @@ async fn leave_synchronous_duty(context: &TaskContext) {
     crate::rules::member_record::withdraw_from_sync(&context.ports).await;
 }
 
-fn failed(why: impl Into<String>) -> OperatorReply {
+fn failure_reply(why: impl Into<String>) -> OperatorReply {
     OperatorReply::new(503, "restart failed").because([why.into()])
 }
 
 /// The answer for the client that waits for the end of the restart. (REST-220, rows 8 … 11)
-pub fn answer(outcome: &TaskOutcome) -> OperatorReply {
+pub fn reply_for(outcome: &TaskOutcome) -> OperatorReply {
     match outcome {
         TaskOutcome::Done => OperatorReply::new(200, "restarted successfully"),
         TaskOutcome::StillStarting => OperatorReply::new(503, "postgres is still starting"),
         TaskOutcome::Failed(why)
         | TaskOutcome::DataKept(why)
         | TaskOutcome::PromotionRefused(why)
-        | TaskOutcome::Fatal(why) => failed(why),
+        | TaskOutcome::Fatal(why) => failure_reply(why),
     }
 }

@@ -9,7 +9,7 @@ use hathi_model::settings::ConfigSource;
 ///
 /// `bootstrap.dcs` describes a new cluster only. It proves nothing about a cluster whose `/config`
 /// exists and cannot be read.
-pub fn unknown(cycle: &Cycle<'_>) -> Option<&'static str> {
+pub fn unknown_reason(cycle: &Cycle<'_>) -> Option<&'static str> {
     match cycle.settings.config_source {
         ConfigSource::Read => None,
         ConfigSource::Assumed => cycle.view.unreadable_config.map(|_| {

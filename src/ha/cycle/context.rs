@@ -8,7 +8,7 @@ use hathi_dcs::Lsn;
 
 use crate::lease::{DemotionMargins, Lease, LockStatus, min_step_ms};
 use crate::loop_state::LoopState;
-use crate::sync::same;
+use crate::sync::is_same_name;
 use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, MemberName, Millis};
 use hathi_model::decision::Lock;
 use hathi_model::decision::ObservedAt;
@@ -48,7 +48,7 @@ impl Cycle<'_> {
     /// Records a rule that keeps this member from its work. If that lasts, the reason becomes part of a problem. (HA-385)
     #[cfg_attr(feature = "mutations", track_caller)]
     pub fn add_failure(&mut self, rule: &'static str, why: String) {
-        self.loop_state.progress.note_failure(&why);
+        self.loop_state.progress.record_failure(&why);
         self.add_reason(rule, why);
     }
 
@@ -71,10 +71,10 @@ impl Cycle<'_> {
         self.deadline(self.settings.timing.retry_timeout_ms())
     }
 
-    /// Deadline for anything else that this cycle waits for: at most `most_ms` milliseconds away,
+    /// Deadline for anything else that this cycle waits for: at most `limit_ms` milliseconds away,
     /// and before a demotion must begin.
-    pub fn deadline(&self, most_ms: u64) -> Deadline {
-        bounded(self.lease, &self.settings, self.now(), most_ms)
+    pub fn deadline(&self, limit_ms: u64) -> Deadline {
+        bounded_deadline(self.lease, &self.settings, self.now(), limit_ms)
     }
 
     pub fn holds_lock(&self) -> bool {
@@ -88,9 +88,9 @@ impl Cycle<'_> {
     /// the DCS is asked again before either is trusted. (HA-063, HA-305, DCS-305)
     pub async fn resolve_lock(&mut self) -> Lock {
         let holder = self.view.leader_name().cloned();
-        let mine = holder.as_ref() == Some(self.my_name());
-        let believed = self.lease.until(self.now());
-        if mine
+        let is_mine = holder.as_ref() == Some(self.my_name());
+        let lease_until = self.lease.until(self.now());
+        if is_mine
             && !self.may_write()
             && self.lease.is_released()
             && !is_mutated(Mutation::KeepsALateKey)
@@ -98,12 +98,12 @@ impl Cycle<'_> {
             return self.release_stale_key().await;
         }
         if self.loop_state.task.is_some_and(|task| task.releases_lock) {
-            return holder.filter(|_| !mine).map_or(Lock::Free, |holder| Lock::Other { holder });
+            return holder.filter(|_| !is_mine).map_or(Lock::Free, |holder| Lock::Other { holder });
         }
-        match (mine, believed) {
+        match (is_mine, lease_until) {
             (false, None) => holder.map_or(Lock::Free, |holder| Lock::Other { holder }),
             (true, Some(until)) => match self.lease.verdict() {
-                LockStatus::Unreachable { since } if self.renewal_overdue(until) => {
+                LockStatus::Unreachable { since } if self.is_renewal_overdue(until) => {
                     let silent_for = self.now().since(since);
                     self.add_reason("HA-304", format!("no renewal for {silent_for} ms"));
                     Lock::Unseen { until: Some(until) }
@@ -111,7 +111,7 @@ impl Cycle<'_> {
                 // The lease was not renewed, and no error is known: the keeper is stuck, or its
                 // request is unanswered. This cycle renews it, as long as there is time. (HA-304)
                 LockStatus::Mine | LockStatus::NotOwner { .. } | LockStatus::None
-                    if self.renewal_overdue(until) =>
+                    if self.is_renewal_overdue(until) =>
                 {
                     self.add_reason(
                         "HA-304",
@@ -147,7 +147,7 @@ impl Cycle<'_> {
         let by = self.dcs_deadline();
         // If the DCS does not receive this, the next cycle asks again, and the lock expires.
         let released = self.lease.release(self.ports, None, by).await;
-        if !self.read_again().await || self.view.leader_name() == Some(self.my_name()) {
+        if !self.reload_view().await || self.view.leader_name() == Some(self.my_name()) {
             if let Err(error) = released {
                 self.add_reason("HA-326", format!("it was not given up: {error}"));
             }
@@ -158,41 +158,41 @@ impl Cycle<'_> {
 
     /// Renews the lease once because the DCS and the lease differ. The renewal also restores a
     /// leader lock that vanished under a healthy leader, if no other member took it. (HA-305)
-    async fn reconfirm_lock(&mut self, shown: Option<MemberName>) -> Lock {
+    async fn reconfirm_lock(&mut self, view_holder: Option<MemberName>) -> Lock {
         let before = self.lease.until(self.now());
-        let mut shown = shown;
+        let mut view_holder = view_holder;
         if before.is_none() {
             // This process was frozen for long, or has just started. The view that shows its name
             // may be as old as that, and another member may have led and stopped since. A renewal
             // would restore the lock without an election. (INV-8, INV-17)
-            if !self.read_again().await {
+            if !self.reload_view().await {
                 self.add_reason(
                     "HA-305",
                     "the leader lock has my name, and the DCS cannot be read now",
                 );
                 return Lock::Unseen { until: None };
             }
-            shown = self.view.leader_name().cloned();
-            if shown.as_ref() != Some(self.my_name()) {
+            view_holder = self.view.leader_name().cloned();
+            if view_holder.as_ref() != Some(self.my_name()) {
                 self.add_reason("HA-305", "the leader lock in my name is gone");
-                return shown.map_or(Lock::Free, |holder| Lock::Other { holder });
+                return view_holder.map_or(Lock::Free, |holder| Lock::Other { holder });
             }
         }
-        let known = self.view.clone();
-        let asked = self.lease.renew(self.ports, self.dcs_deadline()).await;
+        let previous_view = self.view.clone();
+        let renewal = self.lease.renew(self.ports, self.dcs_deadline()).await;
         self.loop_state.needs_latest_view = true;
-        match asked {
+        match renewal {
             Ok(()) => {
                 self.add_reason("HA-305", "my lease differed from the DCS, which confirms my lock");
-                let read = self.read_again().await;
-                if before.is_some() || self.runs_as_primary_of(&known) {
-                    return self.confirmed();
+                let is_reloaded = self.reload_view().await;
+                if before.is_some() || self.runs_as_primary_of(&previous_view) {
+                    return self.confirmed_lock();
                 }
-                if !read {
+                if !is_reloaded {
                     self.lease.forget();
                     return Lock::Unseen { until: None };
                 }
-                if !self.no_leader_since(&known) {
+                if !self.has_no_other_leader_since(&previous_view) {
                     self.add_reason(
                         "HA-305",
                         "another member may have led before I got the lock back",
@@ -202,11 +202,11 @@ impl Cycle<'_> {
                     let _ = self.lease.release(self.ports, None, by).await;
                     return Lock::Free;
                 }
-                self.confirmed()
+                self.confirmed_lock()
             }
             Err(DcsError::NotOwner { holder }) => {
                 self.add_reason("HA-063", "the DCS says that I do not own the leader lock");
-                match (before, holder.or(shown)) {
+                match (before, holder.or(view_holder)) {
                     (Some(_), holder) => Lock::Lost { holder },
                     (None, Some(holder)) => Lock::Other { holder },
                     (None, None) => Lock::Free,
@@ -224,24 +224,26 @@ impl Cycle<'_> {
 
     /// True if a primary on the cluster's timeline runs here. Such a primary has led without
     /// interruption: otherwise its guard would have stopped it.
-    fn runs_as_primary_of(&self, known: &ClusterView) -> bool {
+    fn runs_as_primary_of(&self, previous_view: &ClusterView) -> bool {
         match &self.pg.server {
-            ServerStatus::Primary { timeline, .. } => *timeline >= known.history.cluster_timeline(),
+            ServerStatus::Primary { timeline, .. } => {
+                *timeline >= previous_view.history.cluster_timeline()
+            }
             ServerStatus::Unresponsive(_) => self.pg.is_primary,
             ServerStatus::Down | ServerStatus::Starting | ServerStatus::Standby(_) => false,
         }
     }
 
-    /// True if there was no other leader since `known`. A leader updates `/status`, and a promotion
+    /// True if there was no other leader since `previous_view`. A leader updates `/status`, and a promotion
     /// appends to `/history`; neither changed.
-    fn no_leader_since(&self, known: &ClusterView) -> bool {
+    fn has_no_other_leader_since(&self, previous_view: &ClusterView) -> bool {
         self.view.leader_name() == Some(self.my_name())
-            && self.view.history == known.history
-            && self.view.status == known.status
+            && self.view.history == previous_view.history
+            && self.view.status == previous_view.status
     }
 
     /// The lock according to the last confirmation of the lease.
-    pub fn confirmed(&self) -> Lock {
+    pub fn confirmed_lock(&self) -> Lock {
         match self.lease.until(self.now()) {
             Some(until) => Lock::Mine { until },
             None => Lock::Unseen { until: None },
@@ -261,7 +263,7 @@ impl Cycle<'_> {
         }
         match self.lease.renew(self.ports, self.dcs_deadline()).await {
             Ok(()) => {
-                self.lock = self.confirmed();
+                self.lock = self.confirmed_lock();
                 true
             }
             Err(DcsError::NotOwner { holder }) => {
@@ -286,7 +288,7 @@ impl Cycle<'_> {
 
     /// Releases the leader lock because another member should have it. This member stays out of
     /// elections for a ttl. (HA-083)
-    pub async fn give_up_lock(&mut self) {
+    pub async fn release_lock_and_abstain(&mut self) {
         self.release_lock().await;
         self.loop_state.election.abstain_from(self.now());
     }
@@ -300,11 +302,12 @@ impl Cycle<'_> {
 
     /// Reads the DCS again, not its cached copy. False: it did not answer, and the view is
     /// unchanged.
-    pub async fn read_again(&mut self) -> bool {
-        let asked = self.now();
+    pub async fn reload_view(&mut self) -> bool {
+        let dcs_requested = self.now();
         match self.ports.dcs.load(Freshness::Latest, self.dcs_deadline()).await {
             Ok(view) => {
-                self.observed_at = ObservedAt { asked, answered: self.now(), ..self.observed_at };
+                self.observed_at =
+                    ObservedAt { dcs_requested, dcs_answered: self.now(), ..self.observed_at };
                 let view = Arc::new(view);
                 self.loop_state.on_view(&view, self.now());
                 self.view = apply_failsafe_promise(self.ports, view, &self.settings.me);
@@ -319,17 +322,17 @@ impl Cycle<'_> {
 
     /// True if a lease with this end requires an action by now: asking the members in failsafe
     /// mode, or the demotion.
-    fn renewal_overdue(&self, until: Millis) -> bool {
+    fn is_renewal_overdue(&self, until: Millis) -> bool {
         !is_mutated(Mutation::IgnoreLeaseDeadline)
-            && self.now() >= fencing::act_at(&self.settings, until)
+            && self.now() >= fencing::first_action_at(&self.settings, until)
     }
 
     /// True if the lease ran down during this cycle, although each step kept its deadline. The rest
     /// of the lease is reserved for the members' failsafe promises or for the demotion. (HA-304)
-    pub fn is_time_up(&self) -> bool {
+    pub fn is_lease_running_out(&self) -> bool {
         match &self.lock {
             Lock::Mine { .. } => match self.lease.until(self.now()) {
-                Some(until) => self.renewal_overdue(until),
+                Some(until) => self.is_renewal_overdue(until),
                 None => !is_mutated(Mutation::IgnoreLeaseDeadline),
             },
             Lock::Free | Lock::Other { .. } | Lock::Lost { .. } | Lock::Unseen { .. } => false,
@@ -337,15 +340,15 @@ impl Cycle<'_> {
     }
 
     /// True if the demotion must begin now to be done before the lease ends at `until`.
-    pub fn demotion_is_due(&self, until: Millis) -> bool {
+    pub fn is_demotion_due(&self, until: Millis) -> bool {
         !is_mutated(Mutation::IgnoreLeaseDeadline)
             && self.now() >= until.minus(DemotionMargins::of(self.settings.timing).demote)
     }
 
     /// Takes what this cycle wrote to `/sync` into its view, for the decisions after it.
-    pub fn remember_sync(&mut self, written: Option<(hathi_dcs::SyncState, hathi_dcs::Version)>) {
+    pub fn set_sync_record(&mut self, record: Option<(hathi_dcs::SyncState, hathi_dcs::Version)>) {
         let mut view = (*self.view).clone();
-        view.sync = written.map(|(value, version)| hathi_dcs::Stored { value, version });
+        view.sync = record.map(|(value, version)| hathi_dcs::Stored { value, version });
         self.view = Arc::new(view);
         // The copy that the watch keeps may be older.
         self.loop_state.needs_latest_view = true;
@@ -367,18 +370,23 @@ impl Cycle<'_> {
     pub fn upstream(&self, name: &MemberName) -> Option<Upstream> {
         let data = &self.view.member(name)?.data;
         let conn_url = data.conn_url.clone()?;
-        let alias = data.namesakes.iter().any(|borne| same(borne, self.my_name()));
+        let alias = data.namesakes.iter().any(|namesake| is_same_name(namesake, self.my_name()));
         Some(Upstream { name: name.clone(), conn_url, remote: false, alias })
     }
 }
 
-/// Returns a deadline at most `most_ms` milliseconds away that ends before a demotion must begin.
+/// Returns a deadline at most `limit_ms` milliseconds away that ends before a demotion must begin.
 /// (HA-304)
-pub fn bounded(lease: &Lease, settings: &HaSettings, now: Millis, most_ms: u64) -> Deadline {
-    let by = Deadline(now.plus(most_ms));
+pub fn bounded_deadline(
+    lease: &Lease,
+    settings: &HaSettings,
+    now: Millis,
+    limit_ms: u64,
+) -> Deadline {
+    let by = Deadline(now.plus(limit_ms));
     match lease.until(now) {
         Some(until) => {
-            let at = fencing::act_at(settings, until);
+            let at = fencing::first_action_at(settings, until);
             by.earlier(Deadline(at.max(now.plus(min_step_ms(settings.timing)))))
         }
         None => by,

@@ -14,10 +14,10 @@ const FAILSAFE_RETRY_MS: u64 = 1_000;
 
 /// Asks the members to let a restarting primary continue, as for a running one. Otherwise its
 /// restart would be cancelled at the end of the lease. (HA-154, HA-163; the simulator, seed 4144)
-pub async fn during_a_task(cycle: &mut Cycle<'_>) {
+pub async fn extend_lease_during_task(cycle: &mut Cycle<'_>) {
     let Some(task) = cycle.loop_state.task else { return };
-    let primary = match task.kind {
-        TaskKind::StartAsPrimary | TaskKind::Restart { primary: true } => true,
+    let is_primary = match task.kind {
+        TaskKind::StartAsPrimary | TaskKind::Restart { is_primary: true } => true,
         TaskKind::Bootstrap
         | TaskKind::Clone
         | TaskKind::Follow
@@ -26,22 +26,22 @@ pub async fn during_a_task(cycle: &mut Cycle<'_>) {
         | TaskKind::Rewind
         | TaskKind::SingleUser
         | TaskKind::CopySlots
-        | TaskKind::Restart { primary: false } => false,
+        | TaskKind::Restart { is_primary: false } => false,
     };
     let Lock::Unseen { until: Some(until) } = cycle.lock else { return };
-    let asks = primary
+    let may_ask = is_primary
         && cycle.settings.failsafe_mode
         && !task.is_cancelled
-        && !cycle.demotion_is_due(until);
-    if !asks {
+        && !cycle.is_demotion_due(until);
+    if !may_ask {
         return;
     }
-    let agreed = failsafe::all_members_accept(cycle, until).await;
+    let is_accepted = failsafe::all_members_accept(cycle, until).await;
     // Asking took time, and the keeper may have got an answer from the DCS meanwhile.
     cycle.lock = Lock::Unseen { until: cycle.lease.until(cycle.now()) };
-    if !agreed {
-        let soon = cycle.now().plus(FAILSAFE_RETRY_MS);
-        cycle.wake_at(soon);
+    if !is_accepted {
+        let retry_at = cycle.now().plus(FAILSAFE_RETRY_MS);
+        cycle.wake_at(retry_at);
     }
 }
 
@@ -58,7 +58,7 @@ pub async fn on_dcs_unreachable(cycle: &mut Cycle<'_>) -> Decision {
     if !cycle.pg.may_become_primary() {
         cycle.add_reason("HA-152", "a standby waits for the DCS");
         if cycle.settings.failsafe_mode {
-            failsafe::keep_slots_of_promise(cycle).await;
+            failsafe::advance_slots_from_promise(cycle).await;
         }
         return Decision::line("DCS is not accessible; I am a secondary");
     }
@@ -71,15 +71,15 @@ pub async fn on_dcs_unreachable(cycle: &mut Cycle<'_>) -> Decision {
         return Decision::line("DCS is not accessible (broken on purpose)");
     }
     if is_mutated(Mutation::UnreachableIsLost) {
-        return leader::lost(cycle, None);
+        return leader::on_lock_lost(cycle, None);
     }
     if cycle.settings.failsafe_mode
         && let Some(until) = until
-        && !cycle.demotion_is_due(until)
+        && !cycle.is_demotion_due(until)
         && failsafe::all_members_accept(cycle, until).await
     {
-        cycle.lock = cycle.confirmed();
-        cycle.keep_slots().await;
+        cycle.lock = cycle.confirmed_lock();
+        cycle.maintain_slots().await;
         return Decision::line(
             "continue to run as a leader because failsafe mode is enabled and all members are \
              accessible",
@@ -88,12 +88,12 @@ pub async fn on_dcs_unreachable(cycle: &mut Cycle<'_>) -> Decision {
     // Asking took time, and the keeper may have got an answer from the DCS meanwhile.
     let until = until.and_then(|_| cycle.lease.until(cycle.now()));
     match until {
-        Some(until) if !cycle.demotion_is_due(until) => {
-            let left = until.since(cycle.now());
-            cycle.add_reason("HA-304", format!("the lease lives for {left} ms more"));
+        Some(until) if !cycle.is_demotion_due(until) => {
+            let remaining_ms = until.since(cycle.now());
+            cycle.add_reason("HA-304", format!("the lease lives for {remaining_ms} ms more"));
             let at = until.minus(DemotionMargins::of(cycle.settings.timing).demote);
-            let soon = cycle.now().plus(FAILSAFE_RETRY_MS);
-            let at = if cycle.settings.failsafe_mode { at.min(soon) } else { at };
+            let retry_at = cycle.now().plus(FAILSAFE_RETRY_MS);
+            let at = if cycle.settings.failsafe_mode { at.min(retry_at) } else { at };
             Decision::line("DCS is not accessible; I am the leader until my lease ends")
                 .again_at(at)
         }

@@ -3,9 +3,9 @@
 
 use crate::cycle::config_source;
 use crate::cycle::context::Cycle;
-use crate::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary, is_dead};
+use crate::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary, is_disk_dead};
 use crate::cycle::standby_cluster;
-use crate::cycle::{freshness, gate};
+use crate::cycle::{gate, required_freshness};
 use crate::rules::eligibility;
 use crate::rules::eligibility::{Ineligible, LocalCandidate, RaceCriteria};
 use crate::rules::race_backoff;
@@ -15,7 +15,7 @@ use crate::rules::timeline_origin;
 use crate::switchover::request;
 use crate::switchover::request::PROBE_LIMIT_MS;
 use crate::sync::election_votes::SyncConstraint;
-use crate::sync::{self, active};
+use crate::sync::{self, active_record};
 use crate::{failsafe, peers};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -30,27 +30,27 @@ use std::sync::Arc;
 
 /// Acquires the leader lock if this member is the healthiest. PostgreSQL runs here, and no member
 /// owns the lock. (section 8)
-pub async fn without_leader(cycle: &mut Cycle<'_>) -> Decision {
+pub async fn run_election(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = race_backoff::postpone(cycle) {
         return decision;
     }
-    match healthiest(cycle).await {
+    match check_eligibility(cycle).await {
         Ok(()) => {}
         Err((rule, why)) => {
             cycle.add_reason(rule, why.clone());
-            return not_healthiest(cycle, &why).await;
+            return on_race_refused(cycle, &why).await;
         }
     }
-    if !view_unchanged(cycle).await {
+    if !is_view_unchanged(cycle).await {
         cycle.add_reason("HA-080", "the cluster went on while I asked the others");
         let at = cycle.now();
         return Decision::line("looking again before the leader race").again_at(at);
     }
-    take_key(cycle).await
+    acquire_lock(cycle).await
 }
 
 /// Acquires the leader lock, and becomes the leader if that succeeds. (HA-080, HA-081)
-pub async fn take_key(cycle: &mut Cycle<'_>) -> Decision {
+pub async fn acquire_lock(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = freshness::ensure_fresh(cycle).await {
         return decision;
     }
@@ -63,11 +63,11 @@ pub async fn take_key(cycle: &mut Cycle<'_>) -> Decision {
     }
     let by = cycle.dcs_deadline();
     cycle.loop_state.election.race_view = Some(cycle.view.clone());
-    let found_free = (cycle.view.status.optime, cycle.observed_at.asked);
+    let takeover_start = (cycle.view.status.optime, cycle.observed_at.dcs_requested);
     match cycle.lease.acquire(cycle.ports, by).await {
         Ok(()) => {
             let is_standby = standby_cluster::is_in_force(cycle);
-            cycle.loop_state.switchover.on_lock_acquired((!is_standby).then_some(found_free));
+            cycle.loop_state.switchover.on_lock_acquired((!is_standby).then_some(takeover_start));
             on_lock_acquired(cycle).await
         }
         Err(_) if is_mutated(Mutation::PromoteWithoutLock) => {
@@ -97,12 +97,12 @@ const MAX_VIEW_AGE_MS: u64 = 100;
 /// Reads the DCS again if asking the members took long, and checks that no member led meanwhile.
 /// That takes up to two seconds. The leader lock alone does not show a leader that came and went,
 /// and what it wrote would be lost. (INV-8, INV-17)
-async fn view_unchanged(cycle: &mut Cycle<'_>) -> bool {
-    if cycle.now().since(cycle.observed_at.asked) <= MAX_VIEW_AGE_MS {
+async fn is_view_unchanged(cycle: &mut Cycle<'_>) -> bool {
+    if cycle.now().since(cycle.observed_at.dcs_requested) <= MAX_VIEW_AGE_MS {
         return true;
     }
     let before = cycle.view.clone();
-    cycle.read_again().await
+    cycle.reload_view().await
         && cycle.view.leader.is_none()
         && cycle.view.history == before.history
         && cycle.view.status == before.status
@@ -114,19 +114,19 @@ async fn view_unchanged(cycle: &mut Cycle<'_>) -> bool {
 async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
     cycle.add_reason("HA-080", "acquired the leader key");
     // In a standby cluster `/sync` bound no member; before a promotion it has to. (HA-099, HA-113)
-    let bound = cycle.view.sync.as_ref().filter(|_| !standby_cluster::is_in_force(cycle));
-    cycle.loop_state.sync.on_lock_acquired(bound.map(|sync| sync.version));
-    cycle.lock = cycle.confirmed();
+    let constraint = cycle.view.sync.as_ref().filter(|_| !standby_cluster::is_in_force(cycle));
+    cycle.loop_state.sync.on_lock_acquired(constraint.map(|sync| sync.version));
+    cycle.lock = cycle.confirmed_lock();
     cycle.loop_state.gate.is_admitted = true;
     // The answers of the members may be old, if this process or the DCS stood still.
-    let waited =
-        cycle.now().since(cycle.observed_at.asked) > freshness::max_age_ms(cycle.settings.timing);
+    let is_view_old = cycle.now().since(cycle.observed_at.dcs_requested)
+        > freshness::max_age_ms(cycle.settings.timing);
     let is_read = match cycle.pg.is_primary {
-        true => !waited || cycle.read_again().await,
+        true => !is_view_old || cycle.reload_view().await,
         // Both at once, because no member accepts writes meanwhile.
         false => {
-            let cleared = clear_request(cycle);
-            futures::join!(cycle.read_again(), cleared).0
+            let clearing = clear_request(cycle);
+            futures::join!(cycle.reload_view(), clearing).0
         }
     };
     if !is_read {
@@ -134,13 +134,14 @@ async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
         return Decision::line("acquired the leader lock, and the DCS cannot be read now")
             .again_at(at);
     }
-    let went_on = |raced: &Arc<ClusterView>| raced.history != cycle.view.history;
+    let has_history_changed =
+        |race_view: &Arc<ClusterView>| race_view.history != cycle.view.history;
     if cycle.pg.is_primary
         && !cycle.settings.pause
-        && cycle.loop_state.election.race_view.as_ref().is_some_and(went_on)
+        && cycle.loop_state.election.race_view.as_ref().is_some_and(has_history_changed)
     {
         cycle.add_reason("HA-325", "another member led while this primary waited for the lock");
-        cycle.loop_state.rewind.ask();
+        cycle.loop_state.rewind.request_check();
         let line = "demoting self: the cluster went on without me";
         return Decision::task(line, Task::Demote(Demotion::Immediate));
     }
@@ -157,34 +158,35 @@ async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
 
 /// Clears the request by which this member was elected. A newer one stays: the next cycle handles it. (HA-080)
 fn clear_request(cycle: &Cycle<'_>) -> BoxFuture<'static, ()> {
-    let Some(asked) = cycle.view.pending_failover().cloned() else {
+    let Some(stored) = cycle.view.pending_failover().cloned() else {
         return std::future::ready(()).boxed();
     };
     let (dcs, by) = (cycle.ports.dcs.clone(), cycle.dcs_deadline());
-    let request = asked.value;
+    let request = stored.value;
     // In pause the candidate is remembered until it is a primary. (HA-061)
-    let left = if cycle.settings.pause && request.leader.is_some() && request.candidate.is_some() {
-        Failover { leader: None, ..request }
-    } else {
-        Failover::default()
-    };
+    let remainder =
+        if cycle.settings.pause && request.leader.is_some() && request.candidate.is_some() {
+            Failover { leader: None, ..request }
+        } else {
+            Failover::default()
+        };
     async move {
-        let _ = dcs.write_failover(&left, Expect::Version(asked.version), by).await;
+        let _ = dcs.write_failover(&remainder, Expect::Version(stored.version), by).await;
     }
     .boxed()
 }
 
 /// Demotes a primary that may not lead. A standby keeps its upstream, because cutting the stream
 /// gains nothing. (HA-082, HA-307)
-async fn not_healthiest(cycle: &mut Cycle<'_>, why: &str) -> Decision {
+async fn on_race_refused(cycle: &mut Cycle<'_>, why: &str) -> Decision {
     if cycle.pg.is_primary && !is_mutated(Mutation::KeepAfterLoss) {
-        cycle.loop_state.rewind.ask();
+        cycle.loop_state.rewind.request_check();
         let line = format!("demoting self: {why}");
         return Decision::task(line, Task::Demote(Demotion::LostLock));
     }
     let at = cycle.now().plus(1_000);
     if cycle.settings.standby_cluster.is_some() && !cycle.pg.is_primary {
-        return standby_cluster::without_leader(cycle).await.again_at(at); // HA-111
+        return standby_cluster::follow_without_leader(cycle).await.again_at(at); // HA-111
     }
     Decision::line(format!(
         "following a different leader because i am not the healthiest node: {why}"
@@ -196,7 +198,7 @@ async fn not_healthiest(cycle: &mut Cycle<'_>, why: &str) -> Decision {
 pub type RaceRefusal = (&'static str, String);
 
 /// Checks whether this member may lead. The first rule that forbids it decides. (section 8.2)
-async fn healthiest(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
+async fn check_eligibility(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
     let now = cycle.now();
     let ttl = cycle.settings.timing.ttl_ms();
     if cycle.loop_state.election.is_abstaining(now, ttl) {
@@ -213,7 +215,7 @@ async fn healthiest(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
         return Err(("HA-091", format!("the watchdog is required and does not work: {why}")));
     }
     let stalls_ms = cycle.pg.disk_stalls_ms;
-    if is_dead(&cycle.settings, stalls_ms) {
+    if is_disk_dead(&cycle.settings, stalls_ms) {
         withdraw_candidacy(cycle).await;
         return Err(("HA-314", format!("a write to my disk has not ended for {stalls_ms} ms")));
     }
@@ -231,7 +233,9 @@ async fn healthiest(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
             }
             let timeline = *timeline;
             if timeline >= cluster_timeline {
-                return gate::objection(cycle).await.map_or(Ok(()), |why| Err(("HA-087", why)));
+                return gate::check_running_server(cycle)
+                    .await
+                    .map_or(Ok(()), |why| Err(("HA-087", why)));
             }
             let why =
                 format!("my timeline {timeline} is older than the cluster's {cluster_timeline}");
@@ -242,7 +246,7 @@ async fn healthiest(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
             return Err(("HA-085", "PostgreSQL does not answer here".into()));
         }
     }
-    if let Some(why) = config_source::unknown(cycle) {
+    if let Some(why) = config_source::unknown_reason(cycle) {
         return Err(("CFG-494", why.into()));
     }
     if let Some(why) =
@@ -255,12 +259,12 @@ async fn healthiest(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
         withdraw_candidacy(cycle).await;
         return Err(("HA-089", "I am tagged nofailover".into()));
     }
-    if failsafe::outside_the_map(cycle) {
+    if failsafe::is_self_outside_map(cycle) {
         withdraw_candidacy(cycle).await;
         return Err(("HA-092", "I am not in /failsafe".into()));
     }
     match cycle.view.pending_failover().map(|stored| stored.value.clone()) {
-        Some(request) => manual_race(cycle, &request).await,
+        Some(request) => check_manual_race(cycle, &request).await,
         None if cycle.settings.pause_is_unclear => {
             let why =
                 "pause in /config is neither on nor off: without an operator no member is promoted";
@@ -272,25 +276,28 @@ async fn healthiest(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
 
 /// True if `/sync` names this member, or there is no `/sync` that binds this election.
 fn is_named_in_sync(cycle: &Cycle<'_>) -> bool {
-    let record = match config_source::unknown(cycle) {
+    let record = match config_source::unknown_reason(cycle) {
         // Without the configuration only `/sync` shows whether the cluster is synchronous.
         // (CFG-494)
         Some(_) => cycle.view.sync.as_ref().filter(|sync| sync.value.leader.is_some()),
-        None => active(&cycle.settings, &cycle.view),
+        None => active_record(&cycle.settings, &cycle.view),
     };
     record.is_none_or(|sync| sync.value.names(cycle.my_name()))
 }
 
 /// The `/sync` that binds this election, if there is one. (8.2, 8.3)
-fn bound(cycle: &Cycle<'_>) -> Option<SyncConstraint> {
-    let record = active(&cycle.settings, &cycle.view)?.value.clone();
+fn sync_constraint(cycle: &Cycle<'_>) -> Option<SyncConstraint> {
+    let record = active_record(&cycle.settings, &cycle.view)?.value.clone();
     let needs_votes = sync::needs_votes(&cycle.settings, &record);
     Some(SyncConstraint { record, needs_votes })
 }
 
 /// Checks whether this member may lead when an operator requested a switchover or failover and
 /// there is no leader. (HA-075)
-pub async fn manual_race(cycle: &mut Cycle<'_>, request: &Failover) -> Result<(), RaceRefusal> {
+pub async fn check_manual_race(
+    cycle: &mut Cycle<'_>,
+    request: &Failover,
+) -> Result<(), RaceRefusal> {
     if request.leader.is_some() && !is_named_in_sync(cycle) {
         return Err(("HA-090", "a switchover, and I am not among the synchronous members".into()));
     }
@@ -304,7 +311,7 @@ pub async fn manual_race(cycle: &mut Cycle<'_>, request: &Failover) -> Result<()
         }
     }
     // A promotion from an old timeline creates a second timeline with the same number. (INV-17)
-    let timeline = eligibility::demanded_timeline(&cycle.settings, &cycle.view);
+    let timeline = eligibility::required_timeline(&cycle.settings, &cycle.view);
     if let Some(candidate) = &request.candidate {
         if candidate == cycle.my_name() {
             let standby = match &cycle.pg.server {
@@ -326,10 +333,10 @@ pub async fn manual_race(cycle: &mut Cycle<'_>, request: &Failover) -> Result<()
             }
             return check_failsafe_primaries(cycle).await;
         }
-        if let Some(bound) = bound(cycle) {
-            bound.may_race(cycle.my_name()).map_err(|why| ("HA-075", why))?;
+        if let Some(constraint) = sync_constraint(cycle) {
+            constraint.may_race(cycle.my_name()).map_err(|why| ("HA-075", why))?;
         }
-        let needs = request::CandidateCriteria {
+        let criteria = request::CandidateCriteria {
             candidate: Some(candidate),
             lsn: Lsn(0),
             maximum_lag: u64::MAX,
@@ -340,10 +347,12 @@ pub async fn manual_race(cycle: &mut Cycle<'_>, request: &Failover) -> Result<()
         };
         // In a switchover the others do not wait for a candidate that `/sync` excludes. (HA-090)
         let may_race = request.leader.is_none()
-            || bound(cycle).is_none_or(|bound| bound.record.names(candidate));
+            || sync_constraint(cycle).is_none_or(|constraint| constraint.record.names(candidate));
         let view = failsafe::eligible_members(cycle);
-        if may_race && request::search(cycle.ports, &view, None, needs).await.found.is_some() {
-            if !no_leader_for_ttl(cycle) {
+        if may_race
+            && request::find_candidate(cycle.ports, &view, None, criteria).await.candidate.is_some()
+        {
+            if !is_leaderless_for_ttl(cycle) {
                 return Err(("HA-075", format!("{candidate} was asked to lead and is healthy")));
             }
             cycle.add_reason("HA-075", format!("{candidate} did not take over within a ttl"));
@@ -352,19 +361,19 @@ pub async fn manual_race(cycle: &mut Cycle<'_>, request: &Failover) -> Result<()
     }
     if request.leader.as_ref() == Some(cycle.my_name()) {
         let me = cycle.my_name().clone();
-        if no_leader_for_ttl(cycle) {
+        if is_leaderless_for_ttl(cycle) {
             cycle.add_reason("HA-075", "no other member took over within a ttl");
             return compare_with_peers(cycle, None).await;
         }
-        let needs = request::CandidateCriteria {
+        let criteria = request::CandidateCriteria {
             lsn: Lsn(0),
             maximum_lag: u64::MAX,
             timeline,
-            ..request::needs(&cycle.settings, &cycle.view, None, Lsn(0))
+            ..request::candidate_criteria(&cycle.settings, &cycle.view, None, Lsn(0))
         };
         let view = failsafe::eligible_members(cycle);
-        let search = request::search(cycle.ports, &view, Some(&me), needs).await;
-        if search.found.is_some() {
+        let search = request::find_candidate(cycle.ports, &view, Some(&me), criteria).await;
+        if search.candidate.is_some() {
             return Err(("HA-075", "another member can lead, and I was asked to stop".into()));
         }
         return check_failsafe_primaries(cycle).await;
@@ -375,7 +384,7 @@ pub async fn manual_race(cycle: &mut Cycle<'_>, request: &Failover) -> Result<()
 /// True if there has been no leader for more than a ttl. The requested candidate had that long, and
 /// something that only the candidate can see prevented it. An operator did not ask for a cluster
 /// without a leader. (HA-075)
-fn no_leader_for_ttl(cycle: &mut Cycle<'_>) -> bool {
+fn is_leaderless_for_ttl(cycle: &mut Cycle<'_>) -> bool {
     let ServerStatus::Standby(standby) = cycle.pg.server.clone() else { return false };
     let leaderless = cycle.loop_state.election.observe_leaderless(&standby, cycle.now());
     leaderless.for_ms > cycle.settings.timing.ttl_ms()
@@ -395,7 +404,7 @@ async fn withdraw_candidacy(cycle: &mut Cycle<'_>) {
     }
     cycle.add_reason("HA-075", "the request that names me is taken off: I may not lead");
     let by = cycle.dcs_deadline();
-    if let Err(error) = request::clean(cycle.ports, &cycle.view, by).await {
+    if let Err(error) = request::clear(cycle.ports, &cycle.view, by).await {
         cycle.add_reason("HA-075", format!("/failover was not cleaned: {error}"));
     }
     cycle.loop_state.needs_latest_view = true;
@@ -412,10 +421,10 @@ async fn check_last_leader_demoted(cycle: &mut Cycle<'_>) -> Result<(), RaceRefu
         Some((name.clone(), member?.data.api_url.clone()?))
     });
     let by = Deadline(cycle.now().plus(PROBE_LIMIT_MS));
-    let mut answers = peers::ask(cycle.ports, &cycle.view, url, by);
+    let mut answers = peers::probe_members(cycle.ports, &cycle.view, url, by);
     while let Some((peer, probe)) = answers.next().await {
         eligibility::check_not_primary(&peer, &probe)
-            .map_err(|unfit| (unfit.rule(), unfit.to_string()))?;
+            .map_err(|ineligible| (ineligible.rule(), ineligible.to_string()))?;
     }
     Ok(())
 }
@@ -429,10 +438,11 @@ async fn check_failsafe_primaries(cycle: &mut Cycle<'_>) -> Result<(), RaceRefus
         return Ok(());
     }
     let by = Deadline(cycle.now().plus(PROBE_LIMIT_MS));
-    let mut answers = peers::ask(cycle.ports, &cycle.view, failsafe::failsafe_members(cycle), by);
+    let mut answers =
+        peers::probe_members(cycle.ports, &cycle.view, failsafe::failsafe_members(cycle), by);
     while let Some((peer, probe)) = answers.next().await {
         eligibility::check_not_primary(&peer, &probe)
-            .map_err(|unfit| (unfit.rule(), unfit.to_string()))?;
+            .map_err(|ineligible| (ineligible.rule(), ineligible.to_string()))?;
         if let Err(why) = probe.running() {
             return Err(unreachable_failsafe_member(&peer, why));
         }
@@ -451,7 +461,11 @@ fn unreachable_failsafe_member(peer: &MemberName, why: &str) -> RaceRefusal {
 ///
 /// A synchronous cluster waits until the WAL ends: after its answer the peer may confirm more commits.
 /// (HA-095 e)
-async fn caught_up(cycle: &mut Cycle<'_>, me: &LocalCandidate, lsn: Lsn) -> LocalCandidate {
+async fn refresh_own_position(
+    cycle: &mut Cycle<'_>,
+    me: &LocalCandidate,
+    lsn: Lsn,
+) -> LocalCandidate {
     let ServerStatus::Standby(before) = cycle.pg.server.clone() else { return me.clone() };
     cycle.observe_again().await;
     match &cycle.pg.server {
@@ -472,9 +486,9 @@ async fn compare_with_peers(
     cycle: &mut Cycle<'_>,
     request: Option<&Failover>,
 ) -> Result<(), RaceRefusal> {
-    let bound = bound(cycle);
-    if let Some(bound) = &bound {
-        bound.may_race(cycle.my_name()).map_err(|why| ("HA-094", why))?;
+    let constraint = sync_constraint(cycle);
+    if let Some(constraint) = &constraint {
+        constraint.may_race(cycle.my_name()).map_err(|why| ("HA-094", why))?;
     }
     let ServerStatus::Standby(standby) = &cycle.pg.server else {
         return Err(("HA-085", "PostgreSQL does not answer here".into()));
@@ -488,21 +502,21 @@ async fn compare_with_peers(
     };
     let old_view = cycle.loop_state.last_leader_view.clone();
     let lag = cycle.settings.maximum_lag_on_failover;
-    let demands = RaceCriteria {
+    let criteria = RaceCriteria {
         leader_lsn_and_lag: request.is_none().then_some((cycle.view.status.optime, lag)),
-        cluster_timeline: eligibility::demanded_timeline(&cycle.settings, &cycle.view),
-        former_leader: match &bound {
-            Some(bound) => bound.record.leader.clone(),
+        cluster_timeline: eligibility::required_timeline(&cycle.settings, &cycle.view),
+        former_leader: match &constraint {
+            Some(constraint) => constraint.record.leader.clone(),
             None => old_view.as_ref().and_then(|view| view.leader_name().cloned()),
         },
-        bound: bound.clone(),
+        constraint: constraint.clone(),
     };
-    let unfit = |unfit: Ineligible| (unfit.rule(), unfit.to_string());
-    eligibility::check_self(&me, &demands).map_err(unfit)?;
+    let ineligible = |ineligible: Ineligible| (ineligible.rule(), ineligible.to_string());
+    eligibility::check_self(&me, &criteria).map_err(ineligible)?;
     if is_mutated(Mutation::RaceAsksNoMember) {
         return Ok(());
     }
-    let leaving = request.and_then(|asked| asked.leader.as_ref());
+    let outgoing_leader = request.and_then(|stored| stored.leader.as_ref());
     let members = gate::known_members(cycle);
     // The members whose position counts. Three kinds do not count: a leader that is to be replaced,
     // members outside `/sync` (8.2), and members outside `/failsafe`, which may not win and for
@@ -513,45 +527,45 @@ async fn compare_with_peers(
     };
     let may_win = members.keys().filter(|name| {
         has_record(name)
-            && bound.as_ref().is_none_or(|bound| bound.record.names(name))
-            && !failsafe::is_outside(cycle, name)
-            && leaving != Some(*name)
+            && constraint.as_ref().is_none_or(|constraint| constraint.record.names(name))
+            && !failsafe::is_outside_map(cycle, name)
+            && outgoing_leader != Some(*name)
     });
     let compared: BTreeSet<MemberName> = may_win.cloned().collect();
-    let of_the_map = failsafe::failsafe_members(cycle);
+    let failsafe_map = failsafe::failsafe_members(cycle);
     let may_have_promised = failsafe::may_have_promised(cycle);
     let by = Deadline(cycle.now().plus(PROBE_LIMIT_MS));
-    let mut answers = peers::ask(cycle.ports, &cycle.view, members, by);
-    let mut count = bound.as_ref().map(|bound| bound.count(cycle.my_name()));
+    let mut answers = peers::probe_members(cycle.ports, &cycle.view, members, by);
+    let mut count = constraint.as_ref().map(|constraint| constraint.count(cycle.my_name()));
     while let Some((peer, probe)) = answers.next().await {
         if compared.contains(&peer) {
-            let checked = match eligibility::check_peer(&me, &demands, &peer, &probe) {
-                Err(Ineligible::Behind { lsn, .. }) if bound.is_none() => {
-                    let me = caught_up(cycle, &me, lsn).await;
-                    eligibility::check_peer(&me, &demands, &peer, &probe)
+            let checked = match eligibility::check_peer(&me, &criteria, &peer, &probe) {
+                Err(Ineligible::Behind { lsn, .. }) if constraint.is_none() => {
+                    let me = refresh_own_position(cycle, &me, lsn).await;
+                    eligibility::check_peer(&me, &criteria, &peer, &probe)
                 }
                 checked => checked,
             };
-            checked.map_err(unfit)?;
+            checked.map_err(ineligible)?;
         } else {
-            eligibility::check_no_newer_leader(me.timeline, &peer, &probe).map_err(unfit)?;
+            eligibility::check_no_newer_leader(me.timeline, &peer, &probe).map_err(ineligible)?;
         }
         // Its position counts as a vote whether or not it may win. (HA-095 g)
-        if leaving != Some(&peer)
-            && let (Some(bound), Some(count)) = (&bound, &mut count)
-            && (bound.record.names(&peer) || of_the_map.contains_key(&peer))
+        if outgoing_leader != Some(&peer)
+            && let (Some(constraint), Some(count)) = (&constraint, &mut count)
+            && (constraint.record.names(&peer) || failsafe_map.contains_key(&peer))
         {
-            bound.add(count, &me, &peer, &probe);
+            constraint.add(count, &me, &peer, &probe);
         }
         if let Err(why) = probe.running()
             && may_have_promised
-            && of_the_map.contains_key(&peer)
+            && failsafe_map.contains_key(&peer)
         {
             return Err(unreachable_failsafe_member(&peer, why));
         }
     }
-    if let (Some(bound), Some(count)) = (&bound, &count) {
-        bound.verdict(count, cycle.my_name()).map_err(|why| ("HA-095", why))?;
+    if let (Some(constraint), Some(count)) = (&constraint, &count) {
+        constraint.verdict(count, cycle.my_name()).map_err(|why| ("HA-095", why))?;
     }
     cycle.add_reason("HA-095", format!("I am the healthiest at {}", me.lsn));
     Ok(())

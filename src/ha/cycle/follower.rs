@@ -1,7 +1,7 @@
 //! Another member is the leader, and this one follows it. (HA-065, HA-125)
 
 use crate::cycle::context::Cycle;
-use crate::cycle::freshness;
+use crate::cycle::required_freshness;
 use crate::cycle::rewind::rewind_if_needed;
 use crate::cycle::standby_cluster;
 use crate::cycle::state::follower::FOLLOW_CHECK_MS;
@@ -38,7 +38,7 @@ pub struct FollowPlan {
 pub async fn follow(cycle: &mut Cycle<'_>, leader: &MemberName) -> Decision {
     if cycle.pg.may_become_primary() && !is_mutated(Mutation::KeepAfterLoss) {
         cycle.add_reason("HA-065", format!("a primary without the lock; {leader} holds it"));
-        cycle.loop_state.rewind.ask();
+        cycle.loop_state.rewind.request_check();
         let line = format!("demoting self because {leader} holds the leader lock");
         return Decision::task(line, Task::Demote(Demotion::LostLock));
     }
@@ -46,14 +46,14 @@ pub async fn follow(cycle: &mut Cycle<'_>, leader: &MemberName) -> Decision {
         cycle.add_reason("HA-111", format!("{leader} does not say where its PostgreSQL is"));
         return Decision::line("continue following the old known standby leader");
     }
-    let place = FollowPlan {
-        upstream: upstream(cycle, leader),
-        sources: standby_cluster::sources(cycle, Some(leader)),
+    let plan = FollowPlan {
+        upstream: choose_upstream(cycle, leader),
+        sources: standby_cluster::rewind_sources(cycle, Some(leader)),
         role: Role::Replica,
         leader: Some(leader.clone()),
-        line: no_action(cycle, leader),
+        line: no_action_line(cycle, leader),
     };
-    apply_follow_plan(cycle, place).await
+    apply_follow_plan(cycle, plan).await
 }
 
 /// Time until a PostgreSQL that does not answer is observed again.
@@ -61,7 +61,7 @@ const UNRESPONSIVE_POLL_MS: u64 = 1_000;
 
 /// Carries out the plan: checks that this member can follow the upstream, then changes what
 /// PostgreSQL streams from.
-pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, place: FollowPlan) -> Decision {
+pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decision {
     if let ServerStatus::Unresponsive(why) = &cycle.pg.server {
         // The role of PostgreSQL is unknown; an operator may have promoted it in a pause. So it is
         // observed again long before the next cycle would be due. (HA-017)
@@ -71,59 +71,59 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, place: FollowPlan) -> Deci
         let line = format!("postgres communication error; I am ({})", cycle.my_name());
         return Decision::line(line).again_at(again);
     }
-    let is_other_role = cycle.pg.role != place.role;
+    let is_other_role = cycle.pg.role != plan.role;
     if is_other_role && !cycle.pg.is_primary {
-        cycle.ports.postgres.set_role(place.role);
-        cycle.pg.role = place.role;
+        cycle.ports.postgres.set_role(plan.role);
+        cycle.pg.role = plan.role;
     }
-    if let Some(leader) = &place.leader {
+    if let Some(leader) = &plan.leader {
         let timeline = cycle.view.member(leader).and_then(|member| member.data.timeline);
         let (now, LoopState { follower, rewind, has_joined, .. }) =
             (cycle.now(), &mut *cycle.loop_state);
         follower.request_divergence_check(rewind, &cycle.pg, timeline, *has_joined, now);
     }
     standby_cluster::request_rewind_after_remote_promotion(cycle).await;
-    if let Some(decision) = rewind_if_needed(cycle, &place.sources, true).await {
+    if let Some(decision) = rewind_if_needed(cycle, &plan.sources, true).await {
         return decision;
     }
     if cycle.loop_state.rewind == RewindState::NotNeeded && target_timeline::blocks_streaming(cycle)
     {
         cycle.add_reason("HA-380", "my recovery aims at another timeline than the leader's");
-        let task = Task::Follow { upstream: place.upstream, restart: true };
+        let task = Task::Follow { upstream: plan.upstream, restart: true };
         return Decision::task("restarting to follow the timeline of the leader", task);
     }
-    let Some(upstream) = place.upstream else {
+    let Some(upstream) = plan.upstream else {
         return if cycle.settings.nostream {
-            stop_streaming(cycle, ("HA-125", "nostream"), place.line).await
+            stop_streaming(cycle, ("HA-125", "nostream"), plan.line).await
         } else {
-            Decision::line(place.line)
+            Decision::line(plan.line)
         };
     };
     let by = Deadline(cycle.now().plus(2_000));
     match cycle.ports.postgres.follow_change(Some(&upstream), by).await {
         FollowChange::Nothing => {
-            if is_other_role && place.role == Role::StandbyLeader {
+            if is_other_role && plan.role == Role::StandbyLeader {
                 cycle.ports.postgres.report_role_change();
             }
-            let line = Decision::line(place.line);
+            let line = Decision::line(plan.line);
             match &cycle.pg.server {
                 ServerStatus::Standby(standby) if !standby.streaming && !standby.from_archive => {
                     recheck_stalled_streaming(cycle);
                     if let Some(decision) =
-                        handle_missing_wal(cycle, &upstream, place.leader.as_ref()).await
+                        handle_missing_wal(cycle, &upstream, plan.leader.as_ref()).await
                     {
                         return decision;
                     }
-                    line.again_at(cycle.now().plus(until_it_streams(&upstream)))
+                    line.again_at(cycle.now().plus(streaming_poll_ms(&upstream)))
                 }
                 ServerStatus::Standby(standby) if !standby.streaming => {
-                    try_delta_copy(cycle, place.leader.as_ref()).await.unwrap_or(line)
+                    try_delta_copy(cycle, plan.leader.as_ref()).await.unwrap_or(line)
                 }
                 ServerStatus::Starting => {
-                    let waits = Decision::line("starting as a secondary, without progress");
-                    handle_missing_wal(cycle, &upstream, place.leader.as_ref())
+                    let wait_decision = Decision::line("starting as a secondary, without progress");
+                    handle_missing_wal(cycle, &upstream, plan.leader.as_ref())
                         .await
-                        .unwrap_or(waits)
+                        .unwrap_or(wait_decision)
                 }
                 ServerStatus::Standby(_)
                 | ServerStatus::Primary { .. }
@@ -133,39 +133,42 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, place: FollowPlan) -> Deci
         }
         FollowChange::Reload => {
             cycle.add_reason("HA-125", format!("following {}", upstream.name));
-            cycle.loop_state.rewind.ask();
+            cycle.loop_state.rewind.request_check();
             // First make sure that the leader has all WAL of this member: a different timeline with
             // the same number would be streamed without an error. (PG-147)
-            if let Some(decision) = rewind_if_needed(cycle, &place.sources, true).await {
+            if let Some(decision) = rewind_if_needed(cycle, &plan.sources, true).await {
                 return decision;
             }
-            if cycle.loop_state.rewind == RewindState::Check && !place.sources.is_empty() {
-                let line = match &place.leader {
+            if cycle.loop_state.rewind == RewindState::Check && !plan.sources.is_empty() {
+                let line = match &plan.leader {
                     Some(leader) => format!("following {leader} as soon as it is a primary"),
                     None => "following the remote member as soon as it answers".to_owned(),
                 };
                 return Decision::line(line).again_at(cycle.now().plus(500));
             }
             let by = Deadline(cycle.now().plus(2_000));
-            let whom = place.leader.as_ref().map_or("the remote member", MemberName::as_str);
+            let upstream_name =
+                plan.leader.as_ref().map_or("the remote member", MemberName::as_str);
             match cycle.ports.postgres.follow_by_reload(Some(&upstream), by).await {
                 Ok(()) => {
-                    let line = Decision::line(match place.role {
-                        Role::StandbyLeader => place.line,
+                    let line = Decision::line(match plan.role {
+                        Role::StandbyLeader => plan.line,
                         Role::Replica
                         | Role::Primary
                         | Role::Promoted
                         | Role::Demoted
-                        | Role::Uninitialized => format!("following a different leader ({whom})"),
+                        | Role::Uninitialized => {
+                            format!("following a different leader ({upstream_name})")
+                        }
                     });
-                    after_reload(cycle, line, Some(&upstream))
+                    schedule_after_reload(cycle, line, Some(&upstream))
                 }
-                Err(error) => Decision::line(format!("could not follow {whom}: {error}")),
+                Err(error) => Decision::line(format!("could not follow {upstream_name}: {error}")),
             }
         }
         FollowChange::Restart => {
             cycle.add_reason("HA-125", format!("following {} needs a restart", upstream.name));
-            cycle.loop_state.rewind.ask();
+            cycle.loop_state.rewind.request_check();
             let task = Task::Follow { upstream: Some(upstream), restart: true };
             Decision::task("changing primary_conninfo and restarting", task)
         }
@@ -174,13 +177,17 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, place: FollowPlan) -> Deci
 
 /// Time until the next cycle while this standby does not stream. Other members wait until it does,
 /// and no event reports that. The remote primary of another site may be away for long.
-fn until_it_streams(upstream: &Upstream) -> u64 {
+fn streaming_poll_ms(upstream: &Upstream) -> u64 {
     if upstream.remote { REMOTE_POLL_MS } else { STREAMING_POLL_MS }
 }
 
 /// Runs the next cycle early, to publish the effect of the reload. A reload that had no effect is
 /// not repeated within `loop_wait`: another tool may override the setting.
-fn after_reload(cycle: &mut Cycle<'_>, line: Decision, upstream: Option<&Upstream>) -> Decision {
+fn schedule_after_reload(
+    cycle: &mut Cycle<'_>,
+    line: Decision,
+    upstream: Option<&Upstream>,
+) -> Decision {
     let now = cycle.now();
     let loop_wait = cycle.settings.timing.loop_wait_ms();
     let name = upstream.map(|upstream| &upstream.name);
@@ -203,7 +210,7 @@ pub async fn stop_streaming(
         FollowChange::Reload => {
             cycle.add_reason(rule, format!("{why}: following no upstream"));
             match cycle.ports.postgres.follow_by_reload(None, by).await {
-                Ok(()) => after_reload(cycle, Decision::line(line), None),
+                Ok(()) => schedule_after_reload(cycle, Decision::line(line), None),
                 Err(error) => Decision::line(format!("could not stop streaming: {error}")),
             }
         }
@@ -216,7 +223,7 @@ pub async fn stop_streaming(
 }
 
 /// The member that `replicatefrom` names while WAL can come from it, else the leader. `None`: `nostream` is set, or the address is unknown.
-pub fn upstream(cycle: &Cycle<'_>, leader: &MemberName) -> Option<Upstream> {
+pub fn choose_upstream(cycle: &Cycle<'_>, leader: &MemberName) -> Option<Upstream> {
     if cycle.settings.nostream {
         return None;
     }
@@ -271,7 +278,7 @@ async fn handle_missing_wal(
 }
 
 /// Time without progress after which the archive is taken to lack the next WAL.
-const ARCHIVE_PATIENCE_MS: u64 = 60_000;
+const ARCHIVE_STALL_LIMIT_MS: u64 = 60_000;
 
 /// Starts a delta copy for a standby that has replayed all it can get. It needs no permission, because the data stay
 /// until better ones are proved. (HA-360)
@@ -279,26 +286,26 @@ async fn try_delta_copy(cycle: &mut Cycle<'_>, leader: Option<&MemberName>) -> O
     if !cycle.pg.tries_delta_copy || cycle.settings.pause {
         return None;
     }
-    let (is_gone, now) = (cycle.loop_state.follower.wal_is_gone, cycle.now());
-    let mut may_copy_all = is_gone && cycle.settings.reinitialize_without_wal;
-    let waits = match &cycle.pg.server {
+    let (is_wal_gone, now) = (cycle.loop_state.follower.wal_is_gone, cycle.now());
+    let mut may_copy_all = is_wal_gone && cycle.settings.reinitialize_without_wal;
+    let is_stalled = match &cycle.pg.server {
         ServerStatus::Standby(standby) if standby.from_archive => {
             // The archive may only be out of reach. (CFG-493)
             may_copy_all = false;
             let follower = &mut cycle.loop_state.follower;
             follower.archive_stall_ms(standby.replayed?, standby.replay_paused, now)
-                >= ARCHIVE_PATIENCE_MS
+                >= ARCHIVE_STALL_LIMIT_MS
         }
         // A standby asks for a stream only at the end of its own WAL.
         ServerStatus::Standby(standby) => {
-            is_gone && standby.received.is_some() && !standby.replay_paused
+            is_wal_gone && standby.received.is_some() && !standby.replay_paused
         }
         // The control file of rewound data does not tell which WAL they need. The task finds it out.
         ServerStatus::Starting => cycle.pg.is_start_stuck(),
         ServerStatus::Primary { .. } | ServerStatus::Down | ServerStatus::Unresponsive(_) => false,
     };
     let can_follow = cycle.loop_state.rewind == RewindState::NotNeeded;
-    if !waits || !can_follow {
+    if !is_stalled || !can_follow {
         return None;
     }
     let leader = cycle.upstream(leader?)?;
@@ -327,11 +334,11 @@ fn recheck_stalled_streaming(cycle: &mut Cycle<'_>) {
             "PG-143",
             "still not streaming: can this data directory follow the leader?",
         );
-        cycle.loop_state.rewind.doubt();
+        cycle.loop_state.rewind.invalidate_good_result();
     }
 }
 
-fn no_action(cycle: &Cycle<'_>, leader: &MemberName) -> String {
+fn no_action_line(cycle: &Cycle<'_>, leader: &MemberName) -> String {
     let what = if cycle.settings.standby_cluster.is_some() { "standby " } else { "" };
     format!(
         "no action. I am ({}), a secondary, and following a {what}leader ({leader})",

@@ -35,23 +35,23 @@ async fn refresh_if_stale(cycle: &mut Cycle<'_>) -> Result<(), &'static str> {
     if is_mutated(Mutation::ActsOnOldObservations) {
         return Ok(());
     }
-    let most = max_age_ms(cycle.settings.timing);
-    let is_old = |at: Millis, now: Millis| now.since(at) > most;
+    let limit_ms = max_age_ms(cycle.settings.timing);
+    let is_old = |at: Millis, now: Millis| now.since(at) > limit_ms;
     // The DCS first: however long it takes, the observation of PostgreSQL is then recent.
-    if is_old(cycle.observed_at.answered, cycle.now()) {
+    if is_old(cycle.observed_at.dcs_answered, cycle.now()) {
         let before = cycle.view.clone();
-        if !cycle.read_again().await {
+        if !cycle.reload_view().await {
             return Err("the DCS cannot be read now");
         }
-        same_cluster(&before, &cycle.view)?;
+        check_same_cluster(&before, &cycle.view)?;
     }
     if is_old(cycle.observed_at.postgres, cycle.now()) {
         let before = cycle.pg.clone();
         cycle.observe_again().await;
-        same_server(&before, &cycle.pg)?;
+        check_same_server(&before, &cycle.pg)?;
     }
     // The repetition must not use up the rest of the lease. (HA-304)
-    if cycle.is_time_up() { Err("the lease runs down") } else { Ok(()) }
+    if cycle.is_lease_running_out() { Err("the lease runs down") } else { Ok(()) }
 }
 
 /// Checks that the DCS still shows what the decision was based on. The values that a leader updates
@@ -59,7 +59,7 @@ async fn refresh_if_stale(cycle: &mut Cycle<'_>) -> Result<(), &'static str> {
 ///
 /// # Errors
 /// What changed.
-pub fn same_cluster(before: &ClusterView, now: &ClusterView) -> Result<(), &'static str> {
+pub fn check_same_cluster(before: &ClusterView, now: &ClusterView) -> Result<(), &'static str> {
     if before.leader_name() != now.leader_name() {
         return Err("the leader key changed");
     }
@@ -89,9 +89,9 @@ pub fn same_cluster(before: &ClusterView, now: &ClusterView) -> Result<(), &'sta
 ///
 /// # Errors
 /// What changed.
-pub fn same_server(before: &Observation, now: &Observation) -> Result<(), &'static str> {
-    let is = |pg: &Observation| (pg.alive, pg.is_primary, shape(&pg.server));
-    if is(before) != is(now) {
+pub fn check_same_server(before: &Observation, now: &Observation) -> Result<(), &'static str> {
+    let summary = |pg: &Observation| (pg.alive, pg.is_primary, server_kind(&pg.server));
+    if summary(before) != summary(now) {
         return Err("PostgreSQL is not what it was");
     }
     if before.data_dir != now.data_dir
@@ -104,7 +104,7 @@ pub fn same_server(before: &Observation, now: &Observation) -> Result<(), &'stat
 }
 
 /// The kind of server, and its timeline.
-fn shape(server: &ServerStatus) -> (u8, Timeline) {
+fn server_kind(server: &ServerStatus) -> (u8, Timeline) {
     match server {
         ServerStatus::Down => (0, Timeline(0)),
         ServerStatus::Starting => (1, Timeline(0)),
@@ -177,7 +177,7 @@ mod tests {
             ("initialize", led.clone(), ClusterView { initialize: None, ..led }, false),
         ];
         for (what, before, now, same) in table {
-            assert_eq!(same_cluster(&before, &now).is_ok(), same, "{what}");
+            assert_eq!(check_same_cluster(&before, &now).is_ok(), same, "{what}");
         }
     }
 
@@ -215,7 +215,7 @@ mod tests {
             ),
             ("other data", Observation { system_id: None, ..before.clone() }, false),
         ] {
-            assert_eq!(same_server(&before, &now).is_ok(), same, "{what}");
+            assert_eq!(check_same_server(&before, &now).is_ok(), same, "{what}");
         }
     }
 }

@@ -9,7 +9,7 @@
 //! backup. A member that fails the gate releases the lock. A failover to that member by name overrules the gate.
 
 use crate::cycle::context::Cycle;
-use crate::cycle::{freshness, leader};
+use crate::cycle::{leader, required_freshness};
 use crate::rules::eligibility;
 use crate::switchover::request::{PROBE_LIMIT_MS, is_manual_failover};
 use crate::{failsafe, peers, sync};
@@ -23,7 +23,7 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::collections::BTreeMap;
 
 /// Time until a member that the gate keeps down looks again.
-const HOLD_POLL_MS: u64 = 1_000;
+const KEEP_DOWN_POLL_MS: u64 = 1_000;
 
 /// True if an operator has asked for a failover to this member, and no other member leads.
 pub fn is_overruled(cycle: &Cycle<'_>) -> bool {
@@ -38,41 +38,41 @@ pub fn is_overruled(cycle: &Cycle<'_>) -> bool {
 /// (HA-371)
 pub fn judge_own_data(cycle: &mut Cycle<'_>) {
     let end = cycle.pg.wal_end();
-    let leads = cycle.holds_lock() && matches!(cycle.pg.server, ServerStatus::Primary { .. });
+    let is_leader = cycle.holds_lock() && matches!(cycle.pg.server, ServerStatus::Primary { .. });
     let gate = &mut cycle.loop_state.gate;
     let is_other = |judged: WalEnd| Some(judged) != end && !cycle.pg.storage.is_unread;
     gate.lost_wal.take_if(|(judged, _)| cycle.pg.alive || is_other(*judged));
-    let led = end.filter(|_| leads).map(|end| end.timeline).unwrap_or_default();
+    let own_timeline = end.filter(|_| is_leader).map(|end| end.timeline).unwrap_or_default();
     gate.cluster_timeline =
-        gate.cluster_timeline.max(cycle.view.history.cluster_timeline()).max(led);
-    let noted = cycle.pg.storage.kept_data.as_ref();
+        gate.cluster_timeline.max(cycle.view.history.cluster_timeline()).max(own_timeline);
+    let stored_note = cycle.pg.storage.kept_data.as_ref();
     if cycle.pg.data_dir == DataDirContent::Present
         && !std::mem::replace(&mut gate.has_read_note, true)
     {
-        gate.diverged = noted.cloned();
+        gate.diverged = stored_note.cloned();
     }
-    if leads {
+    if is_leader {
         gate.diverged = None;
     }
-    let kept = gate.diverged.as_ref().filter(|data| data.is_kept);
+    let preserved = gate.diverged.as_ref().filter(|data| data.is_kept);
     // A task may be removing the data directory.
-    if kept != noted
+    if preserved != stored_note
         && cycle.loop_state.task.is_none()
         && cycle.pg.data_dir == DataDirContent::Present
     {
-        cycle.ports.postgres.note_kept_data(kept);
+        cycle.ports.postgres.note_kept_data(preserved);
     }
-    cycle.loop_state.gate.ineligible = own_obstacle(cycle);
+    cycle.loop_state.gate.ineligible = own_ineligibility(cycle);
 }
 
-fn own_obstacle(cycle: &Cycle<'_>) -> Option<String> {
+fn own_ineligibility(cycle: &Cycle<'_>) -> Option<String> {
     let gate = &cycle.loop_state.gate;
     if let Some(path) = &cycle.pg.storage.missing_tablespace {
         return Some(format!("the directory {path} of a tablespace is missing or empty"));
     }
     // A new leader writes `/status` before `/history`, so beside one the evidence is only a reason to ask it.
-    let known = gate.lost_wal.as_ref().filter(|_| !is_led(cycle)).map(|(_, why)| why);
-    if let Some(why) = known.or(gate.diverged.as_ref().map(|data| &data.why)) {
+    let loss = gate.lost_wal.as_ref().filter(|_| !is_led_by_another(cycle)).map(|(_, why)| why);
+    if let Some(why) = loss.or(gate.diverged.as_ref().map(|data| &data.why)) {
         return Some(why.clone());
     }
     // The position of a server that writes or streams may be older than the view.
@@ -91,14 +91,15 @@ fn own_obstacle(cycle: &Cycle<'_>) -> Option<String> {
         ));
     }
     // The slot of a synchronous standby stands at the position that the standby has confirmed to the leader.
-    let votes = sync::active(&cycle.settings, view)
-        .is_some_and(|record| record.value.voters.iter().any(|voter| sync::same(voter, me)));
+    let is_voter = sync::active_record(&cycle.settings, view).is_some_and(|record| {
+        record.value.voters.iter().any(|voter| sync::is_same_name(voter, me))
+    });
     let confirmed =
-        view.status.slots.get(&me.slot_name()).filter(|lsn| votes && **lsn > end.reach)?;
+        view.status.slots.get(&me.slot_name()).filter(|lsn| is_voter && **lsn > end.reach)?;
     Some(format!("I have confirmed WAL up to {confirmed}, and my WAL ends at {}", end.lsn))
 }
 
-fn is_led(cycle: &Cycle<'_>) -> bool {
+fn is_led_by_another(cycle: &Cycle<'_>) -> bool {
     matches!(cycle.lock, Lock::Other { .. } | Lock::Lost { holder: Some(_) })
 }
 
@@ -113,7 +114,7 @@ fn last_leader(view: &ClusterView) -> Option<&MemberName> {
 }
 
 /// Returns the evidence of the DCS that the primary `me`, whose WAL has this end, once had more.
-fn loss_in_dcs(view: &ClusterView, me: &MemberName, end: WalEnd) -> Option<String> {
+fn wal_loss_in_dcs(view: &ClusterView, me: &MemberName, end: WalEnd) -> Option<String> {
     let cluster = view.history.cluster_timeline();
     let wrote_status = match last_leader(view) {
         Some(leader) => leader == me && end.timeline >= cluster,
@@ -121,10 +122,10 @@ fn loss_in_dcs(view: &ClusterView, me: &MemberName, end: WalEnd) -> Option<Strin
         None => end.timeline == cluster.max(Timeline(1)),
     };
     let row = view.history.entries.iter().find(|row| row.timeline == end.timeline);
-    let known = if wrote_status { view.status.optime } else { row?.switch_lsn };
-    (known > end.reach).then(|| {
+    let dcs_lsn = if wrote_status { view.status.optime } else { row?.switch_lsn };
+    (dcs_lsn > end.reach).then(|| {
         format!(
-            "the DCS knows my timeline {} up to {known}, and my WAL ends at {}",
+            "the DCS knows my timeline {} up to {dcs_lsn}, and my WAL ends at {}",
             end.timeline, end.lsn
         )
     })
@@ -132,7 +133,7 @@ fn loss_in_dcs(view: &ClusterView, me: &MemberName, end: WalEnd) -> Option<Strin
 
 /// What the members say against a primary here.
 #[derive(Default)]
-struct Objections {
+struct PeerEvidence {
     /// One has more WAL of this member's timeline.
     lost_wal: Option<String>,
     /// One is a primary, or on a newer timeline.
@@ -150,12 +151,12 @@ pub fn known_members(cycle: &Cycle<'_>) -> BTreeMap<MemberName, String> {
     members
 }
 
-async fn ask_members(cycle: &mut Cycle<'_>) -> Objections {
+async fn probe_members(cycle: &mut Cycle<'_>) -> PeerEvidence {
     let by = cycle.deadline(PROBE_LIMIT_MS);
     let answers: Vec<(MemberName, Probe)> =
-        peers::ask(cycle.ports, &cycle.view, known_members(cycle), by).collect().await;
+        peers::probe_members(cycle.ports, &cycle.view, known_members(cycle), by).collect().await;
     let is_primary = cycle.pg.is_primary;
-    let judge = |end: WalEnd| {
+    let evaluate = |end: WalEnd| {
         let ahead = answers.iter().find_map(|(peer, probe)| {
             // Two members may have begun timelines of one number. A former primary is therefore no witness, and a standby that
             // cannot tell whose timeline it has is no reason to stop a primary.
@@ -171,45 +172,47 @@ async fn ask_members(cycle: &mut Cycle<'_>) -> Objections {
         let outdated = answers.iter().find_map(|(peer, probe)| {
             eligibility::check_no_newer_leader(end.timeline, peer, probe).err()
         });
-        Objections { lost_wal: ahead, outdated: outdated.map(|why| why.to_string()) }
+        PeerEvidence { lost_wal: ahead, outdated: outdated.map(|why| why.to_string()) }
     };
-    let Some(end) = cycle.pg.wal_end() else { return Objections::default() };
-    let objections = judge(end);
-    if objections.lost_wal.is_none() || !cycle.pg.alive {
-        return objections;
+    let Some(end) = cycle.pg.wal_end() else { return PeerEvidence::default() };
+    let evidence = evaluate(end);
+    if evidence.lost_wal.is_none() || !cycle.pg.alive {
+        return evidence;
     }
     // The answers are younger than the position of a running server.
     cycle.observe_again().await;
     match cycle.pg.wal_end() {
-        Some(end) => judge(end),
-        None => Objections { lost_wal: None, ..objections },
+        Some(end) => evaluate(end),
+        None => PeerEvidence { lost_wal: None, ..evidence },
     }
 }
 
 /// Returns what speaks against this running server as the primary, if it has not been compared in an election. (HA-372)
-pub async fn objection(cycle: &mut Cycle<'_>) -> Option<String> {
-    let objections = ask_members(cycle).await;
+pub async fn check_running_server(cycle: &mut Cycle<'_>) -> Option<String> {
+    let evidence = probe_members(cycle).await;
     // A tablespace that is missing is no reason to stop a primary that serves the others.
     let own = match cycle.pg.is_primary {
-        true => cycle.pg.wal_end().and_then(|end| loss_in_dcs(&cycle.view, cycle.my_name(), end)),
+        true => {
+            cycle.pg.wal_end().and_then(|end| wal_loss_in_dcs(&cycle.view, cycle.my_name(), end))
+        }
         false => cycle.loop_state.gate.ineligible.clone(),
     };
-    objections.outdated.or(own.or(objections.lost_wal).filter(|_| is_in_force(cycle)))
+    evidence.outdated.or(own.or(evidence.lost_wal).filter(|_| is_in_force(cycle)))
 }
 
 /// Checks a member whose PostgreSQL runs, and that has found the leader lock in its name without an election. `None`: it
 /// may lead. (HA-372)
 pub async fn confirm_claim(cycle: &mut Cycle<'_>) -> Option<Decision> {
-    let answers =
+    let is_answering =
         matches!(cycle.pg.server, ServerStatus::Primary { .. } | ServerStatus::Standby(_));
-    if cycle.loop_state.gate.is_admitted || !answers {
+    if cycle.loop_state.gate.is_admitted || !is_answering {
         return None;
     }
     // In a pause the operator chooses the primary. A promotion that was requested cannot be taken back.
     let is_exempt = cycle.settings.pause || cycle.pg.role == Role::Promoted || is_overruled(cycle);
     let mut why = None;
     if is_in_force(cycle) && !is_exempt {
-        why = objection(cycle).await.or_else(|| behind_history(cycle));
+        why = check_running_server(cycle).await.or_else(|| outdated_timeline_reason(cycle));
     }
     let Some(why) = why else {
         cycle.loop_state.gate.is_admitted = true;
@@ -222,13 +225,13 @@ pub async fn confirm_claim(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return Some(decision);
     }
     cycle.add_reason("HA-372", format!("the leader lock has my name, but {why}"));
-    cycle.loop_state.rewind.ask();
+    cycle.loop_state.rewind.request_check();
     Some(Decision::task(format!("demoting self: {why}"), Task::Demote(Demotion::Immediate)))
 }
 
 /// Returns the evidence that the cluster has had a later timeline than this member. An election may still choose it, if
 /// `check_timeline` is off.
-fn behind_history(cycle: &Cycle<'_>) -> Option<String> {
+fn outdated_timeline_reason(cycle: &Cycle<'_>) -> Option<String> {
     let (mine, cluster) = (cycle.pg.wal_end()?.timeline, cycle.view.history.cluster_timeline());
     (Timeline(1)..cluster)
         .contains(&mine)
@@ -239,7 +242,7 @@ fn behind_history(cycle: &Cycle<'_>) -> Option<String> {
 ///
 /// A primary that has lost WAL stays down until another member leads. Its crash recovery would write new WAL at the
 /// positions of the lost one: it could win the election with that, and it could never stream the rest.
-pub async fn before_start(
+pub async fn check_before_start(
     cycle: &mut Cycle<'_>,
     control: Option<&ControlData>,
 ) -> Option<Decision> {
@@ -248,7 +251,7 @@ pub async fn before_start(
     }
     // The replay would create the tablespace again in the empty mount point.
     if cycle.pg.storage.missing_tablespace.is_some() {
-        return Some(hold(cycle).await);
+        return Some(keep_server_down(cycle).await);
     }
     if cycle.pg.storage.is_unread {
         if cycle.holds_lock() && leader::is_promotion_overdue(cycle).await {
@@ -257,38 +260,38 @@ pub async fn before_start(
         }
         let line =
             "not starting PostgreSQL: the disk of its WAL or of a tablespace does not answer";
-        return Some(Decision::line(line).again_at(cycle.now().plus(HOLD_POLL_MS)));
+        return Some(Decision::line(line).again_at(cycle.now().plus(KEEP_DOWN_POLL_MS)));
     }
     let was_primary = control.is_some_and(|it| !it.has_standby_signal && !it.has_backup_label);
     if !was_primary || !is_in_force(cycle) {
         return None;
     }
     let end = cycle.pg.storage.wal_end?;
-    let mut objections = Objections::default();
-    let mut lost = cycle.loop_state.gate.lost_wal.take().map(|(_, why)| why);
-    lost = lost.or_else(|| loss_in_dcs(&cycle.view, cycle.my_name(), end));
+    let mut evidence = PeerEvidence::default();
+    let mut loss = cycle.loop_state.gate.lost_wal.take().map(|(_, why)| why);
+    loss = loss.or_else(|| wal_loss_in_dcs(&cycle.view, cycle.my_name(), end));
     // After the crash recovery the members are asked again at the promotion.
-    if lost.is_none() && !is_led(cycle) && !cycle.loop_state.recovery.ran_single_user {
-        objections = ask_members(cycle).await;
-        lost = objections.lost_wal;
+    if loss.is_none() && !is_led_by_another(cycle) && !cycle.loop_state.recovery.ran_single_user {
+        evidence = probe_members(cycle).await;
+        loss = evidence.lost_wal;
     }
-    if let Some(why) = lost {
+    if let Some(why) = loss {
         cycle.loop_state.gate.lost_wal = Some((end, why.clone()));
-        if is_led(cycle) {
+        if is_led_by_another(cycle) {
             return None;
         }
         cycle.loop_state.gate.ineligible = Some(why);
-        return Some(hold(cycle).await);
+        return Some(keep_server_down(cycle).await);
     }
     if !cycle.holds_lock() || cycle.loop_state.gate.is_admitted {
         return None;
     }
-    let why = objections.outdated.or_else(|| behind_history(cycle))?;
+    let why = evidence.outdated.or_else(|| outdated_timeline_reason(cycle))?;
     Some(release_lock(cycle, &why).await)
 }
 
 /// Keeps PostgreSQL down, without the leader lock.
-async fn hold(cycle: &mut Cycle<'_>) -> Decision {
+async fn keep_server_down(cycle: &mut Cycle<'_>) -> Decision {
     let why = cycle.loop_state.gate.ineligible.clone().unwrap_or_default();
     if cycle.holds_lock() {
         return release_lock(cycle, &why).await;
@@ -296,7 +299,7 @@ async fn hold(cycle: &mut Cycle<'_>) -> Decision {
     cycle.add_reason("HA-373", why.clone());
     cycle.ports.watchdog.disable();
     Decision::line(format!("not starting PostgreSQL: {why}"))
-        .again_at(cycle.now().plus(HOLD_POLL_MS))
+        .again_at(cycle.now().plus(KEEP_DOWN_POLL_MS))
 }
 
 /// Releases the lock of a member that accepts no writes. An election follows, in which it takes part like any other.

@@ -3,7 +3,7 @@
 
 use crate::cycle::context::Cycle;
 use crate::cycle::state::leader::PromotionCheckpoint;
-use crate::cycle::{config_source, freshness, gate, standby_cluster};
+use crate::cycle::{config_source, gate, required_freshness, standby_cluster};
 use crate::failsafe;
 use crate::lease::DemotionMargins;
 use crate::loop_state::RunningTask;
@@ -11,7 +11,7 @@ use crate::rules::{retained_rows, slots, target_timeline, timeline_history, time
 use crate::switchover::on_leader;
 use crate::sync;
 use crate::sync::promotion::PromotionReadiness;
-use crate::task::stop::{immediate, within};
+use crate::task::stop::{fast_stop_within_lease, immediate_stop};
 use hathi_dcs::{Deadline, MemberName, Role, Timeline};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::effects::StopRequest;
@@ -22,12 +22,12 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Demotes a primary whose leader lock is gone according to the DCS, with or without a new owner.
 /// (HA-063)
-pub fn lost(cycle: &mut Cycle<'_>, holder: Option<MemberName>) -> Decision {
+pub fn on_lock_lost(cycle: &mut Cycle<'_>, holder: Option<MemberName>) -> Decision {
     if !cycle.pg.may_become_primary() {
         return Decision::line("not promoting because failed to update leader lock in DCS");
     }
     cycle.add_reason("HA-063", format!("the lock belongs to {holder:?}"));
-    cycle.loop_state.rewind.ask();
+    cycle.loop_state.rewind.request_check();
     if is_mutated(Mutation::KeepAfterLoss) {
         return Decision::line("kept on purpose");
     }
@@ -36,78 +36,78 @@ pub fn lost(cycle: &mut Cycle<'_>, holder: Option<MemberName>) -> Decision {
 }
 
 /// Runs the steps of the leader while PostgreSQL runs. (HA-062)
-pub async fn with_lock(cycle: &mut Cycle<'_>) -> Decision {
+pub async fn run_as_leader(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = gate::confirm_claim(cycle).await {
         return decision;
     }
     write_status(cycle).await;
-    if !cycle.is_time_up() {
+    if !cycle.is_lease_running_out() {
         failsafe::write_map(cycle).await;
     }
-    if cycle.is_time_up() {
-        return renewal_running_out(cycle);
+    if cycle.is_lease_running_out() {
+        return end_cycle_early(cycle);
     }
-    if let Some(decision) = dead_disk(cycle).await {
+    if let Some(decision) = demote_on_dead_disk(cycle).await {
         return decision;
     }
-    if let Some(decision) = on_leader::on_owner(cycle).await {
+    if let Some(decision) = on_leader::handle_request(cycle).await {
         return decision;
     }
     if standby_cluster::is_in_force(cycle) {
         return standby_cluster::lead(cycle).await;
     }
-    stop_reserve(cycle);
+    warn_of_slow_stop(cycle);
     detect_missing_promotion_checkpoint(cycle).await;
-    checkpoint_after_promotion(cycle);
+    start_promotion_checkpoint(cycle);
     enforce_primary(cycle).await
 }
 
 /// Demotes a primary whose disk does not complete writes any more. Its processes may not even die,
 /// so the leader lock is not released but expires, and the guard does what is possible before that.
 /// (HA-314)
-async fn dead_disk(cycle: &mut Cycle<'_>) -> Option<Decision> {
+async fn demote_on_dead_disk(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let stalls_ms = cycle.pg.disk_stalls_ms;
-    if !is_dead(&cycle.settings, stalls_ms) || cycle.settings.pause || !cycle.pg.is_primary {
+    if !is_disk_dead(&cycle.settings, stalls_ms) || cycle.settings.pause || !cycle.pg.is_primary {
         return None;
     }
     let why = format!("a write to the data directory has not ended for {stalls_ms} ms");
     cycle.add_reason("HA-314", why);
-    if !on_leader::someone_can_take_over(cycle).await {
+    if !on_leader::can_any_member_take_over(cycle).await {
         return None;
     }
     cycle.lease.forget();
-    cycle.loop_state.rewind.ask();
+    cycle.loop_state.rewind.request_check();
     let line = "demoting self because the disk of the data directory does not answer";
     Some(Decision::task(line, Task::Demote(Demotion::LostLock)))
 }
 
 /// True if a write to the data directory has taken longer than the operator allows. (HA-314)
-pub fn is_dead(settings: &HaSettings, stalls_ms: u64) -> bool {
+pub fn is_disk_dead(settings: &HaSettings, stalls_ms: u64) -> bool {
     settings.primary_disk_timeout_ms > 0 && stalls_ms >= settings.primary_disk_timeout_ms
 }
 
 /// Warns if a recent fast stop took longer than the lease leaves for one. (HA-321)
-fn stop_reserve(cycle: &mut Cycle<'_>) {
-    let Some(took) = cycle.pg.fast_stop_ms else { return };
-    let reserve = DemotionMargins::of(cycle.settings.timing);
-    let left = reserve.demote - reserve.immediate;
-    if took <= left || cycle.loop_state.last_seen.slow_stop_ms == Some(took) {
+fn warn_of_slow_stop(cycle: &mut Cycle<'_>) {
+    let Some(stop_ms) = cycle.pg.fast_stop_ms else { return };
+    let margins = DemotionMargins::of(cycle.settings.timing);
+    let available_ms = margins.demote - margins.immediate;
+    if stop_ms <= available_ms || cycle.loop_state.last_seen.slow_stop_ms == Some(stop_ms) {
         return;
     }
-    cycle.loop_state.last_seen.slow_stop_ms = Some(took);
-    let enough = took.saturating_mul(12).div_ceil(1000);
+    cycle.loop_state.last_seen.slow_stop_ms = Some(stop_ms);
+    let sufficient_ttl = stop_ms.saturating_mul(12).div_ceil(1000);
     cycle.add_reason(
         "HA-321",
         format!(
-            "a fast stop took {took} ms here, and the lease leaves {left} ms for it: a demotion \
-             in a DCS outage would end in an immediate stop; a ttl of {enough} s would do"
+            "a fast stop took {stop_ms} ms here, and the lease leaves {available_ms} ms for it: a demotion \
+             in a DCS outage would end in an immediate stop; a ttl of {sufficient_ttl} s would do"
         ),
     );
 }
 
 /// Ends the cycle early because the DCS is slow and the lease runs down. The next cycle deals with
 /// that. (HA-304)
-fn renewal_running_out(cycle: &mut Cycle<'_>) -> Decision {
+fn end_cycle_early(cycle: &mut Cycle<'_>) -> Decision {
     cycle.add_reason("HA-304", "the lease runs down while the DCS is slow");
     let at = cycle.now();
     Decision::line(format!("I am ({}), the leader, and the DCS is slow", cycle.my_name()))
@@ -137,8 +137,8 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
     if let Err(why) = arm_watchdog(cycle) {
         return on_watchdog_failure(cycle, &why).await;
     }
-    if cycle.is_time_up() {
-        return renewal_running_out(cycle);
+    if cycle.is_lease_running_out() {
+        return end_cycle_early(cycle);
     }
     let me = cycle.my_name().clone();
     if !standby_cluster::rearm_fence(cycle).await {
@@ -152,7 +152,7 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
                 cycle.pg.role = Role::Primary;
             }
             let again = sync::reconcile::keep(cycle).await;
-            if !cycle.is_time_up() {
+            if !cycle.is_lease_running_out() {
                 write_history(cycle, timeline).await;
             }
             let line = Decision::line(format!("no action. I am ({me}), the leader with the lock"));
@@ -169,11 +169,11 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
         ServerStatus::Down | ServerStatus::Starting => {
             Decision::line(format!("I am ({me}), the leader, and PostgreSQL is starting"))
         }
-        ServerStatus::Standby(_) => match config_source::unknown(cycle) {
+        ServerStatus::Standby(_) => match config_source::unknown_reason(cycle) {
             // The lock dates from before a restart of this agent. (CFG-494)
             Some(why) => {
                 cycle.add_reason("CFG-494", why);
-                cycle.give_up_lock().await;
+                cycle.release_lock_and_abstain().await;
                 Decision::line("released leader key: the configuration of the cluster is not known")
             }
             None => promote(cycle).await,
@@ -204,20 +204,20 @@ pub fn arm_watchdog(cycle: &Cycle<'_>) -> Result<(), String> {
 async fn on_watchdog_failure(cycle: &mut Cycle<'_>, why: &str) -> Decision {
     cycle.add_reason("HA-100", format!("the watchdog is required and does not work: {why}"));
     if cycle.pg.is_primary {
-        cycle.loop_state.rewind.ask();
+        cycle.loop_state.rewind.request_check();
         let line = "Demoting self because watchdog could not be activated";
         return Decision::task(line, Task::Demote(Demotion::Immediate));
     }
-    cycle.give_up_lock().await;
+    cycle.release_lock_and_abstain().await;
     Decision::line("Not promoting self because watchdog could not be activated")
 }
 
 /// True if another member led after this member was found eligible. Only the owner of the leader
 /// lock writes `/status` and `/history`, so a difference dates from before this member owned the
 /// lock. (INV-8, INV-17)
-fn leader_changed_since_race(cycle: &Cycle<'_>) -> bool {
-    cycle.loop_state.election.race_view.as_ref().is_some_and(|raced| {
-        raced.status != cycle.view.status || raced.history != cycle.view.history
+fn has_leader_changed_since_race(cycle: &Cycle<'_>) -> bool {
+    cycle.loop_state.election.race_view.as_ref().is_some_and(|race_view| {
+        race_view.status != cycle.view.status || race_view.history != cycle.view.history
     })
 }
 
@@ -230,10 +230,10 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
     }
     if let Some(why) = cycle.ports.fence.failure_reason() {
         cycle.add_reason("HA-091", format!("the guard does not work: {why}"));
-        cycle.give_up_lock().await;
+        cycle.release_lock_and_abstain().await;
         return Decision::line("released leader key: PostgreSQL could not be fenced here");
     }
-    if leader_changed_since_race(cycle) || failsafe::outside_the_map(cycle) {
+    if has_leader_changed_since_race(cycle) || failsafe::is_self_outside_map(cycle) {
         cycle.add_reason("HA-080", "another member led after I was found eligible");
         cycle.loop_state.election.race_view = None;
         cycle.release_lock().await;
@@ -243,7 +243,7 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = leave_dead_timeline(cycle) {
         return decision;
     }
-    if let Some(decision) = give_way(cycle).await {
+    if let Some(decision) = abandon_slow_promotion(cycle).await {
         return decision;
     }
     match sync::promotion::prepare(cycle).await {
@@ -252,7 +252,7 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
             let line = "postponing promotion because synchronous replication is not prepared";
             return Decision::line(line).again_at(cycle.now().plus(500));
         }
-        PromotionReadiness::RaceAgain => {
+        PromotionReadiness::RepeatElection => {
             cycle.release_lock().await;
             return Decision::line("released leader key: the synchronous members changed");
         }
@@ -282,18 +282,18 @@ pub async fn is_promotion_overdue(cycle: &mut Cycle<'_>) -> bool {
         0 => DEFAULT_PROMOTION_MS,
         seconds => u64::from(seconds) * 1000,
     };
-    let stalls_ms = cycle.loop_state.progress.note_promotion(now);
+    let stalls_ms = cycle.loop_state.progress.promotion_stall_ms(now);
     if stalls_ms < limit_ms {
         cycle.wake_at(now.plus(limit_ms - stalls_ms));
         return false;
     }
-    let may = !cycle.settings.pause && !cycle.loop_state.progress.has_given_way;
-    may && on_leader::someone_can_take_over(cycle).await
+    let may_abandon = !cycle.settings.pause && !cycle.loop_state.progress.has_abandoned_promotion;
+    may_abandon && on_leader::can_any_member_take_over(cycle).await
 }
 
 /// Leaves the leader lock to another member, because this one does not become a primary. Only a stop takes the request for
 /// a promotion back. (HA-387)
-async fn give_way(cycle: &mut Cycle<'_>) -> Option<Decision> {
+async fn abandon_slow_promotion(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if !is_promotion_overdue(cycle).await {
         return None;
     }
@@ -302,14 +302,14 @@ async fn give_way(cycle: &mut Cycle<'_>) -> Option<Decision> {
     }
     cycle.add_reason("HA-387", "my promotion makes no progress, and another member can take over");
     cycle.loop_state.election.abstain_from(cycle.now());
-    cycle.loop_state.progress.has_given_way = true;
+    cycle.loop_state.progress.has_abandoned_promotion = true;
     let line = "demoting self because the promotion takes too long";
     Some(Decision::task(line, Task::Demote(Demotion::Immediate)))
 }
 
 /// Time without progress after which the archive is taken to have no more WAL for a promotion, in milliseconds. PostgreSQL
 /// asks the archive every five seconds by default.
-const REPLAY_REST_MS: u64 = 10_000;
+const REPLAY_STALL_LIMIT_MS: u64 = 10_000;
 
 /// Restarts a standby that aims at a timeline whose beginning it does not reach, so that it is promoted from its own.
 /// (HA-381)
@@ -322,7 +322,7 @@ fn leave_dead_timeline(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     }
     let now = cycle.now();
-    if cycle.loop_state.progress.note_promotion(now) < REPLAY_REST_MS {
+    if cycle.loop_state.progress.promotion_stall_ms(now) < REPLAY_STALL_LIMIT_MS {
         let line = "postponing promotion: the WAL up to a later timeline may still arrive";
         return Some(Decision::line(line).again_at(now.plus(500)));
     }
@@ -365,7 +365,7 @@ pub async fn detect_missing_promotion_checkpoint(cycle: &mut Cycle<'_>) {
 }
 
 /// Requests the checkpoint after a promotion. It runs in the background, once. (PG-065)
-fn checkpoint_after_promotion(cycle: &mut Cycle<'_>) {
+fn start_promotion_checkpoint(cycle: &mut Cycle<'_>) {
     let ServerStatus::Primary { .. } = cycle.pg.server else { return };
     if cycle.loop_state.leader.checkpoint != PromotionCheckpoint::Due {
         return;
@@ -392,7 +392,7 @@ async fn write_history(cycle: &mut Cycle<'_>, timeline: Timeline) {
         }
     };
     let max = cycle.settings.max_timelines_history;
-    let new = timeline_history::merged(&stored, &local, &cycle.settings.me, max);
+    let new = timeline_history::merge(&stored, &local, &cycle.settings.me, max);
     if new == cycle.view.history {
         return;
     }
@@ -404,30 +404,35 @@ async fn write_history(cycle: &mut Cycle<'_>, timeline: Timeline) {
 
 /// Decides whether the running task goes on, and enforces the end of the lease while the task
 /// controls PostgreSQL. (HA-160 … HA-164)
-pub async fn task_runs(cycle: &mut Cycle<'_>, task: RunningTask, line: Decision) -> Decision {
+pub async fn supervise_task(cycle: &mut Cycle<'_>, task: RunningTask, line: Decision) -> Decision {
     let until = match &cycle.lock {
         Lock::Mine { until } => Some(*until),
         Lock::Unseen { until } => *until,
         Lock::Free | Lock::Other { .. } | Lock::Lost { .. } => None,
     };
-    match loss_means(task.kind) {
-        OnLockLoss::GoesOn if task.kind == TaskKind::SingleUser => {
-            crash_recovery(cycle, task, line).await
+    match effect_of_lock_loss(task.kind) {
+        OnLockLoss::Continue if task.kind == TaskKind::SingleUser => {
+            supervise_crash_recovery(cycle, task, line).await
         }
-        OnLockLoss::GoesOn => line, // HA-161, HA-164
+        OnLockLoss::Continue => line, // HA-161, HA-164
         OnLockLoss::Cancel | OnLockLoss::CancelAndStop if cycle.settings.pause => line,
-        ends @ (OnLockLoss::Cancel | OnLockLoss::CancelAndStop) => match until {
-            Some(until) if !cycle.demotion_is_due(until) => {
+        effect @ (OnLockLoss::Cancel | OnLockLoss::CancelAndStop) => match until {
+            Some(until) if !cycle.is_demotion_due(until) => {
                 line.again_at(until.minus(DemotionMargins::of(cycle.settings.timing).demote))
             }
             // The lock is not lost, but the DCS does not confirm it: there is time for a fast stop.
             // (INV-31)
             Some(until) => {
-                cancel_task_on_lock_loss(cycle, task, ends, within(cycle.settings.timing, until));
+                cancel_task_on_lock_loss(
+                    cycle,
+                    task,
+                    effect,
+                    fast_stop_within_lease(cycle.settings.timing, until),
+                );
                 line
             }
             None => {
-                cancel_task_on_lock_loss(cycle, task, ends, immediate());
+                cancel_task_on_lock_loss(cycle, task, effect, immediate_stop());
                 line
             }
         },
@@ -438,14 +443,14 @@ pub async fn task_runs(cycle: &mut Cycle<'_>, task: RunningTask, line: Decision)
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OnLockLoss {
     /// The task goes on: it does not make a primary, or it stops one.
-    GoesOn,
+    Continue,
     /// The task is cancelled: it has not made a primary yet.
     Cancel,
     /// The task is cancelled and PostgreSQL stopped: the server is a primary, or starts as one.
     CancelAndStop,
 }
 
-fn loss_means(kind: TaskKind) -> OnLockLoss {
+fn effect_of_lock_loss(kind: TaskKind) -> OnLockLoss {
     match kind {
         TaskKind::Promote => OnLockLoss::Cancel,
         TaskKind::StartAsPrimary | TaskKind::Restart { primary: true } => OnLockLoss::CancelAndStop,
@@ -456,7 +461,7 @@ fn loss_means(kind: TaskKind) -> OnLockLoss {
         | TaskKind::Rewind
         | TaskKind::SingleUser
         | TaskKind::CopySlots
-        | TaskKind::Restart { primary: false } => OnLockLoss::GoesOn,
+        | TaskKind::Restart { primary: false } => OnLockLoss::Continue,
     }
 }
 
@@ -464,7 +469,7 @@ fn loss_means(kind: TaskKind) -> OnLockLoss {
 fn cancel_task_on_lock_loss(
     cycle: &mut Cycle<'_>,
     task: RunningTask,
-    ends: OnLockLoss,
+    effect: OnLockLoss,
     how: StopRequest,
 ) {
     if task.is_cancelled || is_mutated(Mutation::IgnoreLeaseDeadline) {
@@ -475,10 +480,10 @@ fn cancel_task_on_lock_loss(
         return;
     }
     cancel_task(cycle, task);
-    if ends == OnLockLoss::CancelAndStop {
+    if effect == OnLockLoss::CancelAndStop {
         cycle
             .add_reason("HA-163", format!("the lock was lost during {}; it is stopped", task.name));
-        cycle.loop_state.rewind.ask();
+        cycle.loop_state.rewind.request_check();
         // The signal is sent whether or not the stream is read. The task notices that the server
         // ended.
         drop(cycle.ports.postgres.stop(how));
@@ -492,7 +497,11 @@ fn cancel_task_on_lock_loss(
 
 /// Ends a crash recovery that exceeds `primary_start_timeout`, if another member can take over.
 /// (HA-160)
-async fn crash_recovery(cycle: &mut Cycle<'_>, task: RunningTask, line: Decision) -> Decision {
+async fn supervise_crash_recovery(
+    cycle: &mut Cycle<'_>,
+    task: RunningTask,
+    line: Decision,
+) -> Decision {
     if !cycle.holds_lock() || task.is_cancelled {
         return line;
     }
@@ -500,7 +509,7 @@ async fn crash_recovery(cycle: &mut Cycle<'_>, task: RunningTask, line: Decision
     if cycle.now() < limit {
         return line.again_at(limit);
     }
-    if !on_leader::someone_can_take_over(cycle).await {
+    if !on_leader::can_any_member_take_over(cycle).await {
         return line;
     }
     cycle.add_reason("HA-160", "the crash recovery takes too long, and a member can take over");

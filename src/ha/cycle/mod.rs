@@ -22,7 +22,7 @@ pub(crate) mod state;
 pub mod unfinished_rewind;
 
 use crate::commands;
-use crate::cycle::context::{Cycle, bounded};
+use crate::cycle::context::{Cycle, bounded_deadline};
 use crate::cycle::context::{OBSERVATION_LIMIT_MS, apply_failsafe_promise};
 use crate::rules::fencing;
 use hathi_model::decision::{CycleResult, Decision, Lock};
@@ -52,10 +52,10 @@ pub async fn run_cycle(
     let settings = ports.configuration.settings();
     let now = ports.clock.now();
     loop_state.failsafe.on_cycle(now);
-    let freshness = freshness(loop_state, urgent);
+    let freshness = required_freshness(loop_state, urgent);
     // Both end before the lease requires an action, however slow the DCS and PostgreSQL are.
-    let read_by = bounded(lease, &settings, now, settings.timing.retry_timeout_ms());
-    let observe_by = bounded(lease, &settings, now, OBSERVATION_LIMIT_MS);
+    let read_by = bounded_deadline(lease, &settings, now, settings.timing.retry_timeout_ms());
+    let observe_by = bounded_deadline(lease, &settings, now, OBSERVATION_LIMIT_MS);
     let clock = &ports.clock;
     let (mut pg, postgres, (loaded, answered)) = {
         let observed = async {
@@ -66,13 +66,13 @@ pub async fn run_cycle(
         let ((pg, postgres), read) = futures::future::join(observed, read).await;
         (pg, postgres, read)
     };
-    let mut observed_at = ObservedAt { asked: now, answered, postgres };
+    let mut observed_at = ObservedAt { dcs_requested: now, dcs_answered: answered, postgres };
     if answered.since(postgres) > freshness::max_age_ms(settings.timing)
         && !is_mutated(Mutation::ActsOnOldObservations)
     {
         // The DCS took long to answer, so the observation of PostgreSQL is too old to decide by.
         // (HA-325)
-        let by = bounded(lease, &settings, answered, OBSERVATION_LIMIT_MS);
+        let by = bounded_deadline(lease, &settings, answered, OBSERVATION_LIMIT_MS);
         pg = observe_postgres(ports, lease, loop_state, by).await;
         observed_at.postgres = clock.now();
     }
@@ -105,9 +105,9 @@ async fn observe_postgres(
 
 /// Accepts the copy that a watch of the DCS keeps up to date while the cluster has a leader and
 /// nothing happened.
-fn freshness(loop_state: &LoopState, urgent: bool) -> Freshness {
-    let quiet = loop_state.view.as_ref().is_some_and(|(view, _)| !view.is_unlocked());
-    if quiet && !urgent && !loop_state.needs_latest_view {
+fn required_freshness(loop_state: &LoopState, urgent: bool) -> Freshness {
+    let has_leader = loop_state.view.as_ref().is_some_and(|(view, _)| !view.is_unlocked());
+    if has_leader && !urgent && !loop_state.needs_latest_view {
         Freshness::Watched
     } else {
         Freshness::Latest
@@ -132,7 +132,7 @@ async fn run_with_view(
     timeline_origin::record_origin(&mut loop_state.origin, &view, &pg, &settings.me);
     let now = ports.clock.now();
     loop_state.failsafe.on_view(&view, settings.failsafe_mode, now);
-    slots::note(&settings, &view, &mut loop_state.slots, now);
+    slots::record_wanted_slots(&settings, &view, &mut loop_state.slots, now);
     let view = apply_failsafe_promise(ports, view, &settings.me);
     let lock = Lock::Free;
     let wake = None;
@@ -142,7 +142,7 @@ async fn run_with_view(
     cycle.lock = cycle.resolve_lock().await;
     gate::judge_own_data(&mut cycle);
     target_timeline::update(&mut cycle);
-    let (decision, said) = commands::with_command(&mut cycle).await;
+    let (decision, reply) = commands::decide_with_command(&mut cycle).await;
     progress::update(&mut cycle, &decision);
     let decision = cycle.finish(decision).await;
     cycle.update_race_claim(&decision);
@@ -152,7 +152,7 @@ async fn run_with_view(
         pg: cycle.pg,
         view: Some(cycle.view),
         reasons: cycle.reasons,
-        command_reply: said,
+        command_reply: reply,
     }
 }
 
@@ -181,13 +181,13 @@ async fn run_without_dcs(
         wake: None,
         observed_at,
     };
-    let said = commands::without_dcs(&mut cycle);
+    let reply = commands::refuse_without_dcs(&mut cycle);
     cycle.add_reason("HA-001", format!("the DCS could not be read: {error}"));
     let decision = if cycle.settings.pause {
-        pause::paused(&mut cycle).await
+        pause::run_paused(&mut cycle).await
     } else if cycle.loop_state.task.is_some() {
-        dcs_outage::during_a_task(&mut cycle).await;
-        cycle.while_task_runs().await
+        dcs_outage::extend_lease_during_task(&mut cycle).await;
+        cycle.supervise_task().await
     } else {
         dcs_outage::on_dcs_unreachable(&mut cycle).await
     };
@@ -202,7 +202,7 @@ async fn run_without_dcs(
         pg: cycle.pg,
         view,
         reasons: cycle.reasons,
-        command_reply: said,
+        command_reply: reply,
     }
 }
 
@@ -239,18 +239,18 @@ fn agree_on_ttl(
 ) {
     let settings = ports.configuration.settings();
     let others = view.members.iter().filter(|member| member.name != settings.me);
-    let long = others.into_iter().find(|member| !member.data.short_ttl);
-    let short = settings.short_ttl && long.is_none();
-    if short == loop_state.last_seen.short_ttl {
+    let member_with_long_ttl = others.into_iter().find(|member| !member.data.short_ttl);
+    let is_short = settings.short_ttl && member_with_long_ttl.is_none();
+    if is_short == loop_state.last_seen.short_ttl {
         return;
     }
-    loop_state.last_seen.short_ttl = short;
-    ports.configuration.allow_short_ttl(short);
-    let why = match long {
+    loop_state.last_seen.short_ttl = is_short;
+    ports.configuration.allow_short_ttl(is_short);
+    let why = match member_with_long_ttl {
         Some(member) if settings.short_ttl => {
             format!("{} does not live with so short a ttl: 20 s are in force", member.name)
         }
-        Some(_) | None => format!("a ttl below 20 s is in force: {short}"),
+        Some(_) | None => format!("a ttl below 20 s is in force: {is_short}"),
     };
     reasons.push(Reason { rule: "HA-324", why });
 }
@@ -262,13 +262,13 @@ impl Cycle<'_> {
             self.add_reason("INV-32", format!("turn {} of this program", hidden()));
         }
         if self.settings.pause {
-            return pause::paused(self).await;
+            return pause::run_paused(self).await;
         }
         if self.loop_state.pause.was_paused {
-            pause::resumed(self).await; // HA-005
+            pause::on_pause_ended(self).await; // HA-005
         }
         if self.loop_state.task.is_some() {
-            return self.while_task_runs().await; // HA-009
+            return self.supervise_task().await; // HA-009
         }
         if let Lock::Unseen { .. } = self.lock {
             return dcs_outage::on_dcs_unreachable(self).await;
@@ -277,8 +277,8 @@ impl Cycle<'_> {
         if let Some(decision) = unfinished_rewind::repair(self).await {
             return decision; // HA-350
         }
-        if self.pg.alive && starting(self.pg.state) {
-            if let Some(decision) = startup::starting(self).await {
+        if self.pg.alive && is_starting(self.pg.state) {
+            if let Some(decision) = startup::on_server_starting(self).await {
                 return decision; // HA-010
             }
         } else {
@@ -289,25 +289,25 @@ impl Cycle<'_> {
         {
             return decision; // HA-012
         }
-        if let Some(decision) = startup::empty_data_dir(self).await {
+        if let Some(decision) = startup::on_empty_data_dir(self).await {
             return decision; // HA-013
         }
-        if let Some(decision) = startup::identity(self).await {
+        if let Some(decision) = startup::check_system_identifier(self).await {
             return decision; // HA-014
         }
         if !self.pg.alive {
-            return recovery::not_running(self).await; // HA-015
+            return recovery::on_server_down(self).await; // HA-015
         }
         let decision = match self.lock.clone() {
             Lock::Mine { .. } => {
-                let decision = leader::with_lock(self).await;
-                restart::when_due(self, decision).await
+                let decision = leader::run_as_leader(self).await;
+                restart::start_if_due(self, decision).await
             }
-            Lock::Free => election::without_leader(self).await,
-            Lock::Lost { holder } => leader::lost(self, holder),
+            Lock::Free => election::run_election(self).await,
+            Lock::Lost { holder } => leader::on_lock_lost(self, holder),
             Lock::Other { holder } => {
                 let decision = follower::follow(self, &holder).await;
-                restart::when_due(self, decision).await
+                restart::start_if_due(self, decision).await
             }
             Lock::Unseen { .. } => dcs_outage::on_dcs_unreachable(self).await,
         };
@@ -320,8 +320,9 @@ impl Cycle<'_> {
     /// bound by none. (HA-018, HA-157)
     fn update_race_claim(&mut self, decision: &Decision) {
         let running = self.loop_state.task.map(|task| task.kind);
-        let begins = decision.start.as_ref().map(Task::kind);
-        let at_work = running.into_iter().chain(begins).any(TaskKind::concerns_a_primary);
+        let next_kind = decision.start.as_ref().map(Task::kind);
+        let concerns_primary =
+            running.into_iter().chain(next_kind).any(TaskKind::concerns_a_primary);
         match &self.lock {
             Lock::Mine { .. } if self.pg.is_primary => {
                 self.loop_state.election.race_view = None;
@@ -334,7 +335,7 @@ impl Cycle<'_> {
             }
             Lock::Mine { .. } | Lock::Unseen { .. } => {}
             Lock::Free | Lock::Other { .. } | Lock::Lost { .. } => {
-                if !at_work && !self.pg.is_primary {
+                if !concerns_primary && !self.pg.is_primary {
                     self.ports.promises.disclaim();
                 }
             }
@@ -343,10 +344,10 @@ impl Cycle<'_> {
 
     /// Supervises the running task: goes on, or cancels the task because the lock was lost. (HA-160
     /// … HA-164)
-    pub async fn while_task_runs(&mut self) -> Decision {
+    pub async fn supervise_task(&mut self) -> Decision {
         let Some(task) = self.loop_state.task else { return Decision::line("no task") };
         let line = Decision::line(format!("{} in progress", task.name));
-        leader::task_runs(self, task, line).await
+        leader::supervise_task(self, task, line).await
     }
 
     /// Writes the system identifier and `/config` again if they are missing in the DCS. Only the
@@ -369,7 +370,7 @@ impl Cycle<'_> {
         }
         let absent = self.view.config.as_ref().is_none_or(|config| config.value.is_empty());
         let dynamic = self.ports.configuration.dynamic();
-        if absent && !dynamic.is_empty() && config_source::unknown(self).is_none() {
+        if absent && !dynamic.is_empty() && config_source::unknown_reason(self).is_none() {
             self.add_reason("HA-008", "/config is absent, empty, or cannot be read");
             let by = self.dcs_deadline();
             let _ = self.ports.dcs.write_config(&dynamic, hathi_dcs::Expect::Anything, by).await;
@@ -388,7 +389,7 @@ impl Cycle<'_> {
         if let Some(at) = self.wake {
             decision = decision.again_at(at);
         }
-        if self.is_time_up() && decision.start.is_none() {
+        if self.is_lease_running_out() && decision.start.is_none() {
             return decision.again_at(self.now());
         }
         let idle =
@@ -396,7 +397,7 @@ impl Cycle<'_> {
         if !idle || !self.pg.alive {
             self.loop_state.slot_maintenance.announces_copy = false;
         } else {
-            decision.start = self.keep_slots().await;
+            decision.start = self.maintain_slots().await;
             if let Some(at) = self.wake {
                 decision = decision.again_at(at);
             }
@@ -406,7 +407,7 @@ impl Cycle<'_> {
             // the record. (HA-317)
             return decision.again_at(self.now());
         }
-        if self.is_time_up() {
+        if self.is_lease_running_out() {
             return decision.again_at(self.now());
         }
         if self.view.member(self.my_name()).is_none() {
@@ -431,7 +432,7 @@ impl Cycle<'_> {
     }
 }
 
-fn starting(state: State) -> bool {
+fn is_starting(state: State) -> bool {
     match state {
         State::Starting | State::BootstrapStarting => true,
         State::Initdb

@@ -8,7 +8,9 @@
 use crate::cycle::context::Cycle;
 use crate::cycle::state::PauseState;
 use crate::cycle::state::rewind::RewindState;
-use crate::cycle::{dcs_outage, election, follower, freshness, leader, recovery, standby_cluster};
+use crate::cycle::{
+    dcs_outage, election, follower, leader, recovery, required_freshness, standby_cluster,
+};
 use crate::failsafe;
 use crate::switchover::request;
 use hathi_dcs::{Role, State, Timeline};
@@ -18,7 +20,7 @@ use hathi_model::task::{Demotion, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Runs one cycle in a pause.
-pub async fn paused(cycle: &mut Cycle<'_>) -> Decision {
+pub async fn run_paused(cycle: &mut Cycle<'_>) -> Decision {
     cycle.loop_state.pause.was_paused = true;
     // HA-004, HA-130: the operator is responsible for PostgreSQL.
     cycle.ports.fence.disarm();
@@ -33,7 +35,7 @@ pub async fn paused(cycle: &mut Cycle<'_>) -> Decision {
 /// Runs first in the first cycle after a pause. What the operator did meanwhile is unknown, so all
 /// earlier conclusions are checked again, and a renewal of the lease arms the guard. (HA-005,
 /// HA-138)
-pub async fn resumed(cycle: &mut Cycle<'_>) {
+pub async fn on_pause_ended(cycle: &mut Cycle<'_>) {
     cycle.loop_state.pause = PauseState::default();
     cycle.loop_state.rewind = RewindState::Check;
     cycle.loop_state.slot_maintenance.judged_postmaster = None; // PG-267
@@ -77,14 +79,14 @@ async fn decide(cycle: &mut Cycle<'_>) -> Decision {
         return dcs_outage::on_dcs_unreachable(cycle).await;
     }
     cycle.restore_missing_keys().await; // HA-007, HA-008
-    if let Some(decision) = without_data(cycle).await {
+    if let Some(decision) = on_missing_data(cycle).await {
         return decision;
     }
-    if let Some(decision) = foreign_data(cycle).await {
+    if let Some(decision) = on_foreign_data(cycle).await {
         return decision;
     }
     if !cycle.pg.alive {
-        return not_running(cycle).await;
+        return on_server_down(cycle).await;
     }
     cycle.loop_state.pause.owes_restart = false;
     cycle.loop_state.recovery.is_start_pending = false;
@@ -93,9 +95,9 @@ async fn decide(cycle: &mut Cycle<'_>) -> Decision {
     }
     let me = cycle.my_name().clone();
     match cycle.lock.clone() {
-        Lock::Mine { .. } if cycle.pg.is_primary => with_lock(cycle).await,
-        Lock::Mine { .. } => lock_of_a_standby(cycle).await,
-        Lock::Free => match may_lead(cycle).await {
+        Lock::Mine { .. } if cycle.pg.is_primary => run_as_leader(cycle).await,
+        Lock::Mine { .. } => on_standby_with_lock(cycle).await,
+        Lock::Free => match check_may_lead(cycle).await {
             Ok(()) => lead(cycle).await,
             Err((rule, why)) => {
                 cycle.add_reason(rule, why);
@@ -104,7 +106,7 @@ async fn decide(cycle: &mut Cycle<'_>) -> Decision {
         },
         // Whatever the DCS answers, the primary goes on. (HA-063, HA-132)
         Lock::Lost { .. } if cycle.pg.is_primary && is_mutated(Mutation::PauseDemotes) => {
-            leader::lost(cycle, None)
+            leader::on_lock_lost(cycle, None)
         }
         Lock::Lost { .. } if cycle.pg.is_primary => {
             cycle.add_reason("HA-063", "in pause a primary goes on without the lock");
@@ -113,10 +115,10 @@ async fn decide(cycle: &mut Cycle<'_>) -> Decision {
         Lock::Lost { .. } | Lock::Unseen { .. } => {
             Decision::line(format!("no action. I am ({me})"))
         }
-        Lock::Other { holder } if cycle.pg.is_primary => parallel_primary(cycle, &holder).await,
+        Lock::Other { holder } if cycle.pg.is_primary => on_second_primary(cycle, &holder).await,
         Lock::Other { holder } => {
             let decision = follower::follow(cycle, &holder).await;
-            without_restart(cycle, decision)
+            suppress_restart(cycle, decision)
         }
     }
 }
@@ -125,16 +127,16 @@ async fn decide(cycle: &mut Cycle<'_>) -> Decision {
 /// promotion is done. If a standby leader would have to be stopped for a change, the change waits.
 /// (HA-133, HA-134; the simulator, seeds 637, 1051)
 async fn lead(cycle: &mut Cycle<'_>) -> Decision {
-    let decision = election::take_key(cycle).await;
+    let decision = election::acquire_lock(cycle).await;
     match &decision.start {
         Some(Task::Promote) | None => decision,
-        Some(_) => without_restart(cycle, decision),
+        Some(_) => suppress_restart(cycle, decision),
     }
 }
 
 /// Allows a change of the upstream by a reload, and drops a task that would restart PostgreSQL.
 /// (HA-134)
-fn without_restart(cycle: &mut Cycle<'_>, decision: Decision) -> Decision {
+fn suppress_restart(cycle: &mut Cycle<'_>, decision: Decision) -> Decision {
     match decision {
         Decision { start: Some(task), line, .. } => {
             cycle.add_reason("HA-134", format!("in pause not done: {}", task.name()));
@@ -145,7 +147,7 @@ fn without_restart(cycle: &mut Cycle<'_>, decision: Decision) -> Decision {
 }
 
 /// Releases the leader lock if there is no usable data directory; creates none. (HA-013, HA-135)
-async fn without_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
+async fn on_missing_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let what = match &cycle.pg.data_dir {
         DataDirContent::Present => return None,
         DataDirContent::Empty => "running with an empty data directory".to_owned(),
@@ -156,13 +158,15 @@ async fn without_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
         cycle.pg.role = Role::Uninitialized;
     }
     if cycle.holds_lock() {
-        return Some(release(cycle, "HA-013", "released leader key: there is no data here").await);
+        return Some(
+            release_lock(cycle, "HA-013", "released leader key: there is no data here").await,
+        );
     }
     Some(Decision::line(what))
 }
 
 /// Releases the leader lock if the data directory belongs to another cluster. (HA-035, HA-037)
-async fn foreign_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
+async fn on_foreign_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let Some(mine) = cycle.pg.system_id.clone() else {
         cycle.add_reason("HA-035", "the system identifier of the data directory cannot be read");
         return Some(Decision::line("system ID is invalid: consider doing reinitialize"));
@@ -170,14 +174,16 @@ async fn foreign_data(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let theirs = cycle.view.system_id().filter(|theirs| *theirs != mine)?;
     cycle.add_reason("HA-037", format!("my system identifier is {mine}, the cluster's {theirs}"));
     if cycle.holds_lock() {
-        return Some(release(cycle, "HA-037", "released leader key: another cluster's data").await);
+        return Some(
+            release_lock(cycle, "HA-037", "released leader key: another cluster's data").await,
+        );
     }
     None
 }
 
 /// Leaves a stopped PostgreSQL alone, because the operator who stopped it will start it. One
 /// exception: a server that a requested failover stopped is started as a standby. (HA-040)
-async fn not_running(cycle: &mut Cycle<'_>) -> Decision {
+async fn on_server_down(cycle: &mut Cycle<'_>) -> Decision {
     if cycle.pg.state.implies_crash() {
         cycle.ports.postgres.set_state(State::Stopped);
         cycle.pg.state = State::Stopped;
@@ -185,7 +191,7 @@ async fn not_running(cycle: &mut Cycle<'_>) -> Decision {
     cycle.ports.postgres.report_demotion(); // PG-089
     if cycle.holds_lock() {
         let line = "removed leader lock because postgres is not running";
-        return release(cycle, "HA-040", line).await;
+        return release_lock(cycle, "HA-040", line).await;
     }
     let led_by_another = match cycle.lock {
         Lock::Other { .. } => true,
@@ -202,20 +208,20 @@ async fn not_running(cycle: &mut Cycle<'_>) -> Decision {
 
 /// Runs the steps of the leader. Only a failover to a named candidate stops this primary in a
 /// pause. (HA-062)
-async fn with_lock(cycle: &mut Cycle<'_>) -> Decision {
-    let decision = leader::with_lock(cycle).await;
+async fn run_as_leader(cycle: &mut Cycle<'_>) -> Decision {
+    let decision = leader::run_as_leader(cycle).await;
     match decision.start {
         Some(Task::Demote(Demotion::Graceful)) => {
             cycle.loop_state.pause.owes_restart = true;
             decision
         }
-        Some(_) | None => without_restart(cycle, decision),
+        Some(_) | None => suppress_restart(cycle, decision),
     }
 }
 
 /// Handles a standby that owns the leader lock: finishes a promotion that an operator asked for,
 /// goes on as a standby leader, or releases the lock. (HA-061, HA-131)
-async fn lock_of_a_standby(cycle: &mut Cycle<'_>) -> Decision {
+async fn on_standby_with_lock(cycle: &mut Cycle<'_>) -> Decision {
     if let ServerStatus::Unresponsive(why) = &cycle.pg.server {
         // PostgreSQL may be a primary in a moment: it may have stopped answering during a
         // promotion. If the lock were released now, another member could be promoted beside it.
@@ -224,11 +230,11 @@ async fn lock_of_a_standby(cycle: &mut Cycle<'_>) -> Decision {
         cycle.add_reason("HA-017", why);
         return Decision::line("postgres communication error");
     }
-    let asked = cycle
+    let is_requested = cycle
         .view
         .pending_failover()
         .is_some_and(|request| request.value.candidate.as_ref() == Some(cycle.my_name()));
-    if asked && !standby_cluster::is_in_force(cycle) {
+    if is_requested && !standby_cluster::is_in_force(cycle) {
         cycle.add_reason("HA-061", "an operator asked for me; the promotion is not finished");
         return leader::enforce_primary(cycle).await;
     }
@@ -240,7 +246,7 @@ async fn lock_of_a_standby(cycle: &mut Cycle<'_>) -> Decision {
         return match &cycle.pg.server {
             ServerStatus::Standby(_) => {
                 let decision = standby_cluster::lead(cycle).await;
-                without_restart(cycle, decision)
+                suppress_restart(cycle, decision)
             }
             ServerStatus::Primary { .. }
             | ServerStatus::Down
@@ -250,11 +256,11 @@ async fn lock_of_a_standby(cycle: &mut Cycle<'_>) -> Decision {
             }
         };
     }
-    release(cycle, "HA-131", "released leader key voluntarily").await
+    release_lock(cycle, "HA-131", "released leader key voluntarily").await
 }
 
 /// Leaves a second primary alone while another member owns the leader lock. (HA-134)
-async fn parallel_primary(cycle: &mut Cycle<'_>, holder: &hathi_dcs::MemberName) -> Decision {
+async fn on_second_primary(cycle: &mut Cycle<'_>, holder: &hathi_dcs::MemberName) -> Decision {
     if is_mutated(Mutation::PauseDemotes) {
         return follower::follow(cycle, holder).await;
     }
@@ -268,7 +274,7 @@ async fn parallel_primary(cycle: &mut Cycle<'_>, holder: &hathi_dcs::MemberName)
 }
 
 /// Checks whether this member may take the leader lock in a pause. (section 8.2; HA-083 … HA-088)
-async fn may_lead(cycle: &mut Cycle<'_>) -> Result<(), election::RaceRefusal> {
+async fn check_may_lead(cycle: &mut Cycle<'_>) -> Result<(), election::RaceRefusal> {
     let ttl = cycle.settings.timing.ttl_ms();
     if cycle.loop_state.election.is_abstaining(cycle.now(), ttl) {
         return Err(("HA-083", "I released the leader lock a moment ago".into()));
@@ -279,19 +285,19 @@ async fn may_lead(cycle: &mut Cycle<'_>) -> Result<(), election::RaceRefusal> {
     {
         match &request.candidate {
             Some(candidate) if candidate == cycle.my_name() => {
-                return election::manual_race(cycle, &request).await; // HA-084, HA-075
+                return election::check_manual_race(cycle, &request).await; // HA-084, HA-075
             }
             Some(candidate) if cycle.pg.is_primary && cycle.view.member(candidate).is_none() => {
                 cycle.add_reason("HA-075", format!("{candidate} is not there any more"));
                 let by = cycle.dcs_deadline();
                 // The next cycle repeats it.
-                let _ = request::clean(cycle.ports, &cycle.view, by).await;
+                let _ = request::clear(cycle.ports, &cycle.view, by).await;
             }
             Some(candidate) => return Err(("HA-075", format!("left to {candidate}"))),
             None => return Err(("HA-075", "in pause only to a named candidate".into())),
         }
     }
-    let leads = match &cycle.pg.server {
+    let was_leader = match &cycle.pg.server {
         ServerStatus::Primary { .. } => true,
         // A standby leader that lost the lock in a pause takes it again. (HA-131)
         ServerStatus::Standby(_) => {
@@ -301,7 +307,7 @@ async fn may_lead(cycle: &mut Cycle<'_>) -> Result<(), election::RaceRefusal> {
             return Err(("HA-085", "PostgreSQL does not answer here".into()));
         }
     };
-    if !leads {
+    if !was_leader {
         return Err(("HA-088", "in a pause only an operator can have a member promoted".into()));
     }
     match cycle.view.system_id() {
@@ -311,7 +317,7 @@ async fn may_lead(cycle: &mut Cycle<'_>) -> Result<(), election::RaceRefusal> {
     }
 }
 
-async fn release(cycle: &mut Cycle<'_>, rule: &'static str, line: &str) -> Decision {
+async fn release_lock(cycle: &mut Cycle<'_>, rule: &'static str, line: &str) -> Decision {
     if let Some(decision) = freshness::ensure_fresh(cycle).await {
         return decision;
     }

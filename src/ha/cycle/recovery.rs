@@ -3,7 +3,7 @@
 use crate::cycle::context::Cycle;
 use crate::cycle::rewind::{is_earlier_state_of_leader, rewind_if_needed};
 use crate::cycle::state::rewind::RewindState;
-use crate::cycle::{freshness, gate, leader, standby_cluster, unfinished_rewind};
+use crate::cycle::{gate, leader, required_freshness, standby_cluster, unfinished_rewind};
 use crate::rules::timeline_origin;
 use crate::switchover::on_leader;
 use hathi_dcs::{Deadline, Role, State};
@@ -19,7 +19,7 @@ pub async fn judge_start(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if cycle.pg.alive || cycle.loop_state.rewind == RewindState::Needed {
         cycle.loop_state.recovery.ran_single_user = false;
         if cycle.loop_state.rewind == RewindState::Succeeded {
-            cycle.loop_state.rewind = RewindState::NotAsked;
+            cycle.loop_state.rewind = RewindState::Unchecked;
         }
         return None;
     }
@@ -42,13 +42,13 @@ pub async fn judge_start(cycle: &mut Cycle<'_>) -> Option<Decision> {
 }
 
 /// Decides what to do while PostgreSQL does not run. (HA-041 … HA-049)
-pub async fn not_running(cycle: &mut Cycle<'_>) -> Decision {
-    let decision = without_server(cycle).await;
-    let starts = matches!(decision.start, Some(Task::Follow { .. }));
+pub async fn on_server_down(cycle: &mut Cycle<'_>) -> Decision {
+    let decision = recover_server(cycle).await;
+    let will_start = matches!(decision.start, Some(Task::Follow { .. }));
     match cycle.lock {
         // Another member leads, or may in a moment, and no start follows that would run the
         // callbacks. (PG-089)
-        Lock::Free | Lock::Other { .. } | Lock::Lost { .. } if !starts => {
+        Lock::Free | Lock::Other { .. } | Lock::Lost { .. } if !will_start => {
             cycle.ports.postgres.report_demotion();
         }
         Lock::Free
@@ -60,7 +60,7 @@ pub async fn not_running(cycle: &mut Cycle<'_>) -> Decision {
     decision
 }
 
-async fn without_server(cycle: &mut Cycle<'_>) -> Decision {
+async fn recover_server(cycle: &mut Cycle<'_>) -> Decision {
     let crashed = cycle.pg.state.implies_crash();
     if crashed && cycle.pg.state != State::Crashed {
         cycle.add_reason("HA-041", "the postmaster is gone");
@@ -68,7 +68,7 @@ async fn without_server(cycle: &mut Cycle<'_>) -> Decision {
         cycle.pg.state = State::Crashed;
     }
     if cycle.loop_state.recovery.must_release_lock && cycle.holds_lock() {
-        return give_up_the_key(cycle, "stopped the crash recovery to fail over").await; // HA-160
+        return release_lock_for_failover(cycle, "stopped the crash recovery to fail over").await; // HA-160
     }
     cycle.loop_state.recovery.must_release_lock = false;
     let by = Deadline(cycle.now().plus(2_000));
@@ -86,7 +86,7 @@ async fn without_server(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = first {
         return decision;
     }
-    if let Some(decision) = gate::before_start(cycle, control.as_ref()).await {
+    if let Some(decision) = gate::check_before_start(cycle, control.as_ref()).await {
         return decision;
     }
     if cycle.holds_lock() {
@@ -95,14 +95,14 @@ async fn without_server(cycle: &mut Cycle<'_>) -> Decision {
         }
         cycle.ports.watchdog.disable(); // HA-044: it is not a primary any more
     }
-    if let Some(decision) = single_user(cycle, control.as_ref()).await {
+    if let Some(decision) = start_single_user_recovery(cycle, control.as_ref()).await {
         return decision;
     }
     if let Lock::Mine { .. } = cycle.lock
         && cycle.settings.standby_cluster.is_none()
     {
         cycle.add_reason("HA-045", "I own the lock; the promotion comes after the start");
-        cycle.loop_state.rewind = RewindState::NotAsked;
+        cycle.loop_state.rewind = RewindState::Unchecked;
         cycle.loop_state.recovery.is_start_pending = true;
         let task = Task::Follow { upstream: None, restart: false };
         return Decision::task("starting as readonly because i had the session lock", task);
@@ -117,16 +117,16 @@ async fn fail_over(cycle: &mut Cycle<'_>, crashed: bool) -> Option<Decision> {
     let may_fail_over = crashed || settings.standby_cluster.is_none();
     if settings.primary_start_timeout == 0
         && may_fail_over
-        && on_leader::someone_can_take_over(cycle).await
+        && on_leader::can_any_member_take_over(cycle).await
     {
         cycle.add_reason("HA-042", "primary_start_timeout is 0 and another member can take over");
         let line = "stopped PostgreSQL to fail over after a crash";
-        return Some(give_up_the_key(cycle, line).await);
+        return Some(release_lock_for_failover(cycle, line).await);
     }
-    if crashed_too_often(cycle) && on_leader::someone_can_take_over(cycle).await {
+    if has_crashed_too_often(cycle) && on_leader::can_any_member_take_over(cycle).await {
         cycle.add_reason("HA-313", "it crashed too often, and another member can take over");
         let line = "stopped PostgreSQL to fail over after several crashes";
-        return Some(give_up_the_key(cycle, line).await);
+        return Some(release_lock_for_failover(cycle, line).await);
     }
     None
 }
@@ -181,7 +181,7 @@ async fn start_in_place(
 
 /// True if the primary crashed as often within `primary_start_timeout` as the operator allows.
 /// (HA-313)
-fn crashed_too_often(cycle: &mut Cycle<'_>) -> bool {
+fn has_crashed_too_often(cycle: &mut Cycle<'_>) -> bool {
     let limit = cycle.settings.primary_restart_limit as usize;
     let window = u64::from(cycle.settings.primary_start_timeout) * 1000;
     let now = cycle.now();
@@ -189,7 +189,7 @@ fn crashed_too_often(cycle: &mut Cycle<'_>) -> bool {
 }
 
 /// Releases the leader lock. PostgreSQL is dead, so nothing is written here any more. (INV-23)
-async fn give_up_the_key(cycle: &mut Cycle<'_>, line: &str) -> Decision {
+async fn release_lock_for_failover(cycle: &mut Cycle<'_>, line: &str) -> Decision {
     if let Some(decision) = freshness::ensure_fresh(cycle).await {
         return decision;
     }
@@ -220,14 +220,17 @@ fn yield_to_others(cycle: &mut Cycle<'_>) -> Option<Decision> {
 
 /// Starts a crash recovery in single-user mode for a server that was not shut down cleanly, once
 /// per outage. (HA-044)
-async fn single_user(cycle: &mut Cycle<'_>, control: Option<&ControlData>) -> Option<Decision> {
+async fn start_single_user_recovery(
+    cycle: &mut Cycle<'_>,
+    control: Option<&ControlData>,
+) -> Option<Decision> {
     let control = control?;
     let dirty = matches!(
         control.state,
         ControlState::InProduction | ControlState::ShuttingDown | ControlState::InCrashRecovery
     );
-    let worth_it = cycle.view.is_unlocked() || cycle.pg.can_rewind;
-    if !dirty || control.has_backup_label || cycle.loop_state.recovery.ran_single_user || !worth_it
+    let is_useful = cycle.view.is_unlocked() || cycle.pg.can_rewind;
+    if !dirty || control.has_backup_label || cycle.loop_state.recovery.ran_single_user || !is_useful
     {
         return None;
     }
@@ -255,9 +258,9 @@ pub async fn start_as_standby(cycle: &mut Cycle<'_>) -> Decision {
         Lock::Free | Lock::Mine { .. } | Lock::Unseen { .. } => None,
     };
     if !cycle.loop_state.rewind.was_executed() {
-        cycle.loop_state.rewind.ask();
+        cycle.loop_state.rewind.request_check();
     }
-    let sources = standby_cluster::sources(cycle, leader.as_ref());
+    let sources = standby_cluster::rewind_sources(cycle, leader.as_ref());
     if let Some(decision) = rewind_if_needed(cycle, &sources, false).await {
         return decision;
     }
@@ -269,8 +272,8 @@ pub async fn start_as_standby(cycle: &mut Cycle<'_>) -> Decision {
         cycle.add_reason("HA-315", "after a rewind it starts behind a leader only");
         return Decision::line("waiting for a leader after a rewind");
     }
-    let (upstream, line) = match standby_cluster::start_place(cycle) {
-        Some(place) => place,
+    let (upstream, line) = match standby_cluster::start_upstream(cycle) {
+        Some(start) => start,
         None => {
             let upstream = leader.as_ref().and_then(|name| cycle.upstream(name));
             if leader.is_some() && upstream.is_none() {
@@ -281,14 +284,14 @@ pub async fn start_as_standby(cycle: &mut Cycle<'_>) -> Decision {
     };
     // It is not yet known whether the leader has all WAL of this member. Until then PostgreSQL runs
     // without an upstream. (PG-147)
-    let known = cycle.loop_state.rewind != RewindState::Check || sources.is_empty();
+    let is_checked = cycle.loop_state.rewind != RewindState::Check || sources.is_empty();
     if cycle.pg.pending_step == Some(PendingStep::CheckWal)
         && cycle.pg.tries_delta_copy
         && !cycle.settings.pause
         && let Some(leader) = upstream.clone().filter(|upstream| !upstream.remote)
     {
         cycle.add_reason("HA-360", "rewound data start only with the WAL since the divergence");
-        if !known {
+        if !is_checked {
             return Decision::line(format!("waiting for {} after a rewind", leader.name))
                 .again_at(cycle.now().plus(1_000));
         }
@@ -301,7 +304,7 @@ pub async fn start_as_standby(cycle: &mut Cycle<'_>) -> Decision {
             Task::DeltaCopy { leader, fallback, why: ReinitReason::WalIsGone },
         );
     }
-    let upstream = upstream.filter(|_| known);
+    let upstream = upstream.filter(|_| is_checked);
     cycle.add_reason("HA-049", "starting as a standby");
     cycle.loop_state.recovery.is_start_pending = true;
     Decision::task(line, Task::Follow { upstream, restart: false })

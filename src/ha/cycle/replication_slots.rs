@@ -14,16 +14,17 @@ const COPY_POLL_MS: u64 = 2_000;
 impl Cycle<'_> {
     /// Brings the replication slots of this server up to date. Copying logical slots that a standby
     /// lacks is a task, which is returned. (HA-016)
-    pub async fn keep_slots(&mut self) -> Option<Task> {
+    pub async fn maintain_slots(&mut self) -> Option<Task> {
         let announced = std::mem::take(&mut self.loop_state.slot_maintenance.announces_copy);
         if self.pg.state != State::Running {
             return None;
         }
-        let life = self.pg.details.as_ref().map(|details| details.postmaster_start_time.clone());
+        let postmaster_start =
+            self.pg.details.as_ref().map(|details| details.postmaster_start_time.clone());
         // Unknown slots are judged only when it is known which members need slots: with a leader,
         // and after the first cycle. (PG-267)
-        let judged = life.is_none()
-            || self.loop_state.slot_maintenance.judged_postmaster == life
+        let judged = postmaster_start.is_none()
+            || self.loop_state.slot_maintenance.judged_postmaster == postmaster_start
             || self.view.leader.is_none()
             || !self.loop_state.has_joined
             || self.settings.pause;
@@ -32,7 +33,7 @@ impl Cycle<'_> {
         let mut plan =
             slots::plan(&self.settings, &self.view, &self.pg, state, has_joined, judged, now);
         if !judged {
-            self.loop_state.slot_maintenance.judged_postmaster = life;
+            self.loop_state.slot_maintenance.judged_postmaster = postmaster_start;
         }
         for (rule, why) in std::mem::take(&mut plan.remarks) {
             self.add_reason(rule, why);
@@ -53,13 +54,13 @@ impl Cycle<'_> {
                 plan.slots.unsynced = Some(UnsyncedSlots { leader, names: plan.unsynced });
             }
         }
-        plan.slots.copies_failover_slots = failover_slots::copies_at_once(self);
+        plan.slots.copies_failover_slots = failover_slots::must_copy_now(self);
         if !slots::is_plan_done(&plan.slots, &self.pg) {
             // A server that does not answer must not use up the time that the members' failsafe
             // promises give. (HA-154)
             let by = self.deadline(1_000);
-            let done = self.ports.postgres.set_slots(&plan.slots, by).await;
-            let reason = match (done, &plan.slots.synchronized) {
+            let result = self.ports.postgres.set_slots(&plan.slots, by).await;
+            let reason = match (result, &plan.slots.synchronized) {
                 (Ok(()), Some(slots)) => {
                     let slots = slots.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
                     Some(("PG-570", format!("synchronized_standby_slots is now '{slots}'")))
@@ -92,12 +93,17 @@ impl Cycle<'_> {
         let published =
             self.loop_state.published_record.as_ref().is_some_and(|(data, _)| data.copies_slots);
         let (now, awaited) = (self.now(), &mut self.loop_state.slot_maintenance.awaited_member);
-        let turn =
-            slot_copies::turn(&self.settings, &self.view, announced && published, awaited, now);
+        let turn = slot_copies::decide_turn(
+            &self.settings,
+            &self.view,
+            announced && published,
+            awaited,
+            now,
+        );
         let (announces, first) = match turn {
             CopyTurn::Copy => return true,
             CopyTurn::Announce => (true, None),
-            CopyTurn::KeepPlace(first) => (true, Some(first)),
+            CopyTurn::KeepAnnouncement(first) => (true, Some(first)),
             CopyTurn::Wait(first) => (false, Some(first)),
         };
         self.loop_state.slot_maintenance.announces_copy = announces;
@@ -107,8 +113,8 @@ impl Cycle<'_> {
             let why = format!("the leader's logical slots are copied after {first} is ready");
             self.add_reason("PG-458", why);
         }
-        let waits = first.is_some() || announced;
-        self.wake_at(now.plus(if waits { COPY_POLL_MS } else { 0 }));
+        let is_waiting = first.is_some() || announced;
+        self.wake_at(now.plus(if is_waiting { COPY_POLL_MS } else { 0 }));
         false
     }
 }

@@ -3,8 +3,8 @@
 
 use crate::cycle::context::Cycle;
 use crate::cycle::state::rewind::RewindState;
-use crate::cycle::{follower, freshness};
-use crate::rules::divergence::{Divergence, diverged};
+use crate::cycle::{follower, required_freshness};
+use crate::rules::divergence::{Divergence, compare_histories};
 use crate::rules::timeline_origin;
 use crate::switchover::on_leader;
 use hathi_dcs::{Deadline, Role};
@@ -26,17 +26,17 @@ pub async fn rewind_if_needed(
         return None;
     }
     let source = sources.first()?.clone();
-    let is_resting = cycle.now() < cycle.loop_state.rewind_attempts.rounds.due(0);
-    if cycle.loop_state.rewind == RewindState::Failed && !is_resting {
+    let is_backing_off = cycle.now() < cycle.loop_state.rewind_attempts.rounds.next_allowed_at(0);
+    if cycle.loop_state.rewind == RewindState::Failed && !is_backing_off {
         cycle.loop_state.rewind = RewindState::Check; // HA-386
     }
-    if cycle.loop_state.rewind == RewindState::Check && !check(cycle, &source).await {
+    if cycle.loop_state.rewind == RewindState::Check && !check_divergence(cycle, &source).await {
         for other in sources.iter().skip(1) {
-            check(cycle, other).await;
+            check_divergence(cycle, other).await;
         }
     }
-    if let Some(why) = kept_data(cycle) {
-        return Some(keep_data(cycle, why, running).await);
+    if let Some(why) = preservation_reason(cycle) {
+        return Some(preserve_data(cycle, why, running).await);
     }
     match cycle.loop_state.rewind {
         RewindState::Needed
@@ -44,19 +44,20 @@ pub async fn rewind_if_needed(
         {
             return Some(replace_unused_copy(cycle, source).await);
         }
-        RewindState::Needed if is_resting => return None,
+        RewindState::Needed if is_backing_off => return None,
         RewindState::Needed => {}
-        RewindState::Failed => return after_failed_rewind(cycle, source).await,
-        RewindState::OtherHistory => return Some(another_history(cycle, source, running).await),
-        RewindState::NotAsked
+        RewindState::Failed => return on_rewind_failed(cycle, source).await,
+        RewindState::OtherHistory => return Some(on_other_history(cycle, source, running).await),
+        RewindState::Unchecked
         | RewindState::Check
         | RewindState::NotNeeded
         | RewindState::Succeeded => return None,
     }
     if cycle.pg.can_rewind {
-        let leads_on = ask_source(cycle, &source).await.filter(|history| !history.in_recovery);
+        let primary_history =
+            fetch_source_history(cycle, &source).await.filter(|history| !history.in_recovery);
         // No server is stopped, and no attempt is used up, for a rewind that cannot begin. (HA-375)
-        if let Some(why) = leads_on.as_ref().and_then(|it| it.rewind_login_error.as_ref()) {
+        if let Some(why) = primary_history.as_ref().and_then(|it| it.rewind_login_error.as_ref()) {
             let name = &source.name;
             cycle.add_failure(
                 "HA-375",
@@ -65,7 +66,7 @@ pub async fn rewind_if_needed(
             let line = format!("waiting for a login to {name} before rewind");
             return Some(Decision::line(line).again_at(cycle.now().plus(LOGIN_POLL_MS)));
         }
-        let checkpointing = match &leads_on {
+        let checkpointing = match &primary_history {
             None => true,
             // It has no member record here; its control file shows it. (PG-154)
             Some(history) if source.remote => {
@@ -113,14 +114,14 @@ pub async fn rewind_if_needed(
 const LOGIN_POLL_MS: u64 = 3_000;
 
 /// The reason why the data here must stay as they are, if there is one.
-fn kept_data(cycle: &Cycle<'_>) -> Option<String> {
+fn preservation_reason(cycle: &Cycle<'_>) -> Option<String> {
     let diverged = cycle.loop_state.gate.diverged.as_ref();
     diverged.filter(|data| data.is_kept).map(|data| data.why.clone())
 }
 
 /// Leaves data alone that may be the only copy of confirmed commits, whatever the configuration allows. A stream would
 /// overwrite their WAL. (HA-382)
-async fn keep_data(cycle: &mut Cycle<'_>, why: String, running: bool) -> Decision {
+async fn preserve_data(cycle: &mut Cycle<'_>, why: String, running: bool) -> Decision {
     cycle.add_reason("HA-382", why);
     // The next leader may have that WAL.
     cycle.loop_state.rewind = RewindState::Check;
@@ -144,7 +145,7 @@ async fn replace_unused_copy(cycle: &mut Cycle<'_>, source: Upstream) -> Decisio
 /// Prevents streaming between two timelines that only share their number: it would mix two
 /// histories without an error. A stream that runs already is ended. (PG-147; the simulator, seeds
 /// 4556, 7544)
-async fn another_history(cycle: &mut Cycle<'_>, source: Upstream, running: bool) -> Decision {
+async fn on_other_history(cycle: &mut Cycle<'_>, source: Upstream, running: bool) -> Decision {
     cycle.add_reason(
         "PG-147",
         format!("pg_rewind cannot find where my WAL parted from that of {}", source.name),
@@ -157,7 +158,7 @@ async fn another_history(cycle: &mut Cycle<'_>, source: Upstream, running: bool)
         // the simulator, seed 1819)
         if !running
             && cycle.holds_lock()
-            && let Some(decision) = on_leader::on_owner(cycle).await
+            && let Some(decision) = on_leader::handle_request(cycle).await
         {
             return decision;
         }
@@ -183,28 +184,28 @@ async fn another_history(cycle: &mut Cycle<'_>, source: Upstream, running: bool)
 /// the simulator, seed 9856)
 async fn hand_over_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
     // Once: if all members have this WAL, the lock would pass from one to the next for ever.
-    let wants = cycle.holds_lock() && !cycle.loop_state.leader.has_handed_over_lock;
-    if !wants || !on_leader::someone_can_take_over(cycle).await {
+    let may_hand_over = cycle.holds_lock() && !cycle.loop_state.leader.has_handed_over_lock;
+    if !may_hand_over || !on_leader::can_any_member_take_over(cycle).await {
         return None;
     }
     cycle.loop_state.leader.has_handed_over_lock = true;
     cycle.add_reason("PG-147", "I cannot follow the remote member, but another member can");
-    cycle.give_up_lock().await;
+    cycle.release_lock_and_abstain().await;
     Some(Decision::line("released leader key: my timeline parted from the remote member's"))
 }
 
-async fn after_failed_rewind(cycle: &mut Cycle<'_>, source: Upstream) -> Option<Decision> {
+async fn on_rewind_failed(cycle: &mut Cycle<'_>, source: Upstream) -> Option<Decision> {
     let remove = cycle.settings.remove_data_directory_on_rewind_failure
         || cycle.settings.remove_data_directory_on_diverged_timelines;
     // The first round may have met a failure of some seconds. (HA-386)
-    if !remove || cycle.loop_state.rewind_attempts.rounds.times() < 2 {
+    if !remove || cycle.loop_state.rewind_attempts.rounds.attempts() < 2 {
         return None;
     }
     if let Some(decision) = freshness::ensure_fresh(cycle).await {
         return Some(decision);
     }
     cycle.add_reason("PG-160", "pg_rewind failed, and the configuration says to start over");
-    cycle.loop_state.rewind = RewindState::NotAsked;
+    cycle.loop_state.rewind = RewindState::Unchecked;
     // The owner of the lock keeps what it has. (INV-20)
     if cycle.holds_lock() {
         return None;
@@ -216,13 +217,13 @@ async fn after_failed_rewind(cycle: &mut Cycle<'_>, source: Upstream) -> Option<
 
 /// Compares the local data directory with the history of one source, and notes the result in the
 /// loop state. False: this source cannot tell, another one may. (PG-144 … PG-151)
-async fn check(cycle: &mut Cycle<'_>, source: &Upstream) -> bool {
+async fn check_divergence(cycle: &mut Cycle<'_>, source: &Upstream) -> bool {
     let by = Deadline(cycle.now().plus(3_000));
     let Some(mut local) = cycle.ports.postgres.local_end(by).await else {
         cycle.add_reason("PG-144", "the end of this data directory is not known now");
         return true;
     };
-    let Some(mut history) = ask_source(cycle, source).await else { return false };
+    let Some(mut history) = fetch_source_history(cycle, source).await else { return false };
     if history.rewind_login_error.is_some() && is_mutated(Mutation::FollowingNeedsRewindLogin) {
         return false;
     }
@@ -240,31 +241,32 @@ async fn check(cycle: &mut Cycle<'_>, source: &Upstream) -> bool {
         Some(end) => local.lsn = local.lsn.max(end.lsn),
         None => history.position = None,
     }
-    let twin = timeline_origin::has_foreign_origin(cycle, &local, source, &history);
-    let parted = twin || parted(cycle, &local, &history).await;
+    let has_foreign_origin = timeline_origin::has_foreign_origin(cycle, &local, source, &history);
+    let has_forked = has_foreign_origin || has_other_switch_points(cycle, &local, &history).await;
     let shares_numbers = "we share the numbers of our timelines, not their history";
-    let (answer, rule) = if twin || parted && local.timeline == history.timeline {
-        (Divergence::OtherHistory(shares_numbers), "PG-147")
-    } else if parted {
-        (Divergence::Diverged(shares_numbers), "PG-147")
-    } else {
-        diverged(&local, &history)
-    };
+    let (divergence, rule) =
+        if has_foreign_origin || has_forked && local.timeline == history.timeline {
+            (Divergence::OtherHistory(shares_numbers), "PG-147")
+        } else if has_forked {
+            (Divergence::Diverged(shares_numbers), "PG-147")
+        } else {
+            compare_histories(&local, &history)
+        };
     if !standby_cluster {
-        cycle.loop_state.gate.record_divergence(answer, &local, source, &history);
+        cycle.loop_state.gate.record_divergence(divergence, &local, source, &history);
     }
-    match answer {
+    match divergence {
         Divergence::None => {
             cycle.add_reason(rule, format!("no rewind needed, according to {}", source.name));
             // A standby that lags in its replay has the WAL that it received.
-            let has = match &cycle.pg.server {
+            let local_lsn = match &cycle.pg.server {
                 ServerStatus::Standby(standby) if standby.timeline == local.timeline => {
                     standby.lsn().max(local.lsn)
                 }
                 _ => local.lsn,
             };
             cycle.loop_state.follower.wal_is_gone =
-                history.oldest.is_some_and(|oldest| has < oldest);
+                history.oldest.is_some_and(|oldest| local_lsn < oldest);
             cycle.loop_state.rewind = RewindState::NotNeeded;
             cycle.loop_state.leader.has_handed_over_lock = false;
             timeline_origin::expect_timeline(
@@ -295,7 +297,11 @@ async fn check(cycle: &mut Cycle<'_>, source: &Upstream) -> bool {
 
 /// True if the earlier timelines ended at other positions in the source's history. Then two members
 /// were promoted from the same timeline without knowing of each other.
-async fn parted(cycle: &Cycle<'_>, local: &LocalEnd, source: &SourceHistory) -> bool {
+async fn has_other_switch_points(
+    cycle: &Cycle<'_>,
+    local: &LocalEnd,
+    source: &SourceHistory,
+) -> bool {
     let by = Deadline(cycle.now().plus(1_000));
     match cycle.ports.postgres.local_history(local.timeline, by).await {
         Some(mine) if local.timeline <= source.timeline => {
@@ -317,21 +323,22 @@ pub async fn is_earlier_state_of_leader(cycle: &mut Cycle<'_>) -> Option<bool> {
     let leader = cycle.view.leader_name().filter(|leader| *leader != cycle.my_name());
     let (Some(end), Some(leader)) = (lost, leader) else { return Some(false) };
     let source = cycle.upstream(leader)?;
-    let history = ask_source(cycle, &source).await.filter(|history| !history.in_recovery)?;
+    let history =
+        fetch_source_history(cycle, &source).await.filter(|history| !history.in_recovery)?;
     let local = LocalEnd {
         timeline: end.timeline,
         lsn: end.reach,
         was_primary: false,
         checkpoint_end: None,
     };
-    let is_shared = diverged(&local, &history).0 == Divergence::None
+    let is_shared = compare_histories(&local, &history).0 == Divergence::None
         && !timeline_origin::has_foreign_origin(cycle, &local, &source, &history)
-        && !parted(cycle, &local, &history).await;
+        && !has_other_switch_points(cycle, &local, &history).await;
     Some(is_shared)
 }
 
 /// Asks a source for its timeline and history. `None`: it does not answer.
-async fn ask_source(cycle: &mut Cycle<'_>, source: &Upstream) -> Option<SourceHistory> {
+async fn fetch_source_history(cycle: &mut Cycle<'_>, source: &Upstream) -> Option<SourceHistory> {
     let by = Deadline(cycle.now().plus(3_000));
     match cycle.ports.postgres.source_history(source, by).await {
         Ok(history) => Some(history),

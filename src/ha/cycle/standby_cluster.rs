@@ -4,7 +4,7 @@
 use crate::cycle::context::Cycle;
 use crate::cycle::follower;
 use crate::cycle::follower::FollowPlan;
-use crate::cycle::freshness;
+use crate::cycle::required_freshness;
 use crate::rules::timeline_history;
 use crate::switchover::request;
 use crate::task::context::TaskContext;
@@ -51,7 +51,7 @@ pub async fn lead(cycle: &mut Cycle<'_>) -> Decision {
             cycle.add_reason("HA-116", "a primary in a standby cluster");
             cycle.lease.disable_fencing(cycle.ports, false);
             cycle.loop_state.leader.is_standby_leader = false;
-            cycle.loop_state.rewind.ask();
+            cycle.loop_state.rewind.request_check();
             let line = "cannot be a real primary in standby cluster";
             Decision::task(line, Task::Demote(Demotion::Cluster))
         }
@@ -65,8 +65,8 @@ pub async fn lead(cycle: &mut Cycle<'_>) -> Decision {
             } else {
                 "promoted self to a standby leader by acquiring session lock".to_owned()
             };
-            let place = place(cycle, Role::StandbyLeader, line);
-            follower::apply_follow_plan(cycle, place).await
+            let plan = remote_follow_plan(cycle, Role::StandbyLeader, line);
+            follower::apply_follow_plan(cycle, plan).await
         }
         ServerStatus::Unresponsive(why) => {
             let why = why.clone();
@@ -91,34 +91,34 @@ pub async fn lead(cycle: &mut Cycle<'_>) -> Decision {
 async fn clear_primary_records(cycle: &mut Cycle<'_>) {
     let ServerStatus::Standby(standby) = &cycle.pg.server else { return };
     let timeline = standby.timeline;
-    let record = cycle.view.sync.clone().filter(|read| read.value.leader.is_some());
-    let outlived = cycle.view.history.cluster_timeline() > timeline;
-    let follows = standby.streaming
+    let record = cycle.view.sync.clone().filter(|stored| stored.value.leader.is_some());
+    let is_history_outdated = cycle.view.history.cluster_timeline() > timeline;
+    let is_following = standby.streaming
         && !cycle.settings.pause
         && timeline != Timeline(0)
-        && (record.is_some() || outlived)
-        && streams_from_the_remote(cycle).await;
-    if !follows {
+        && (record.is_some() || is_history_outdated)
+        && is_streaming_from_remote(cycle).await;
+    if !is_following {
         return;
     }
-    if let Some(read) = record {
+    if let Some(stored) = record {
         let by = cycle.dcs_deadline();
-        match cycle.ports.dcs.delete_sync(Expect::Version(read.version), by).await {
+        match cycle.ports.dcs.delete_sync(Expect::Version(stored.version), by).await {
             Ok(()) => {
                 cycle.add_reason("HA-117", "/sync from the time as a primary cluster is deleted");
-                cycle.remember_sync(None);
+                cycle.set_sync_record(None);
             }
             // The next cycle repeats it.
             Err(error) => cycle.add_reason("HA-117", format!("/sync was not deleted: {error}")),
         }
     }
-    if !outlived {
+    if !is_history_outdated {
         return;
     }
     let by = Deadline(cycle.now().plus(1_000));
     let Some(local) = cycle.ports.postgres.local_history(timeline, by).await else { return };
     let max = cycle.settings.max_timelines_history;
-    let new = timeline_history::merged(&cycle.view.history, &local, &cycle.settings.me, max);
+    let new = timeline_history::merge(&cycle.view.history, &local, &cycle.settings.me, max);
     cycle.add_reason("HA-117", format!("history ends before timeline {timeline} again"));
     let by = cycle.dcs_deadline();
     // The next cycle repeats it.
@@ -127,25 +127,25 @@ async fn clear_primary_records(cycle: &mut Cycle<'_>) {
 
 /// True if this member streams from the remote primary, and not still from a member of its own
 /// cluster, as before it became the standby leader.
-async fn streams_from_the_remote(cycle: &mut Cycle<'_>) -> bool {
-    let known = cycle.loop_state.rewind.may_follow();
-    let Some(remote) = remote(cycle).filter(|_| known) else { return false };
+async fn is_streaming_from_remote(cycle: &mut Cycle<'_>) -> bool {
+    let may_follow = cycle.loop_state.rewind.may_follow();
+    let Some(remote) = remote_primary(cycle).filter(|_| may_follow) else { return false };
     let by = cycle.deadline(1_000);
     cycle.ports.postgres.follow_change(Some(&remote), by).await == FollowChange::Nothing
 }
 
 /// Follows the remote primary while this cluster has no leader and this member may not become it.
 /// (HA-111)
-pub async fn without_leader(cycle: &mut Cycle<'_>) -> Decision {
+pub async fn follow_without_leader(cycle: &mut Cycle<'_>) -> Decision {
     let me = cycle.my_name().clone();
     let line = format!("no action. I am ({me}), and following the remote member without a leader");
-    let place = place(cycle, Role::Replica, line);
-    follower::apply_follow_plan(cycle, place).await
+    let plan = remote_follow_plan(cycle, Role::Replica, line);
+    follower::apply_follow_plan(cycle, plan).await
 }
 
 /// A plan to follow the remote primary.
-fn place(cycle: &Cycle<'_>, role: Role, line: String) -> FollowPlan {
-    let remote = remote(cycle);
+fn remote_follow_plan(cycle: &Cycle<'_>, role: Role, line: String) -> FollowPlan {
+    let remote = remote_primary(cycle);
     // With `nostream` only the archive feeds a standby leader.
     let nostream = cycle.settings.nostream;
     FollowPlan {
@@ -158,7 +158,7 @@ fn place(cycle: &Cycle<'_>, role: Role, line: String) -> FollowPlan {
 }
 
 /// The remote primary that `standby_cluster` names.
-pub fn remote(cycle: &Cycle<'_>) -> Option<Upstream> {
+pub fn remote_primary(cycle: &Cycle<'_>) -> Option<Upstream> {
     cycle.settings.standby_cluster.as_ref().map(hathi_model::settings::RemotePrimary::remote)
 }
 
@@ -166,10 +166,10 @@ pub fn remote(cycle: &Cycle<'_>) -> Option<Upstream> {
 /// which it can be rewound: the leader, or the remote primary. While the remote primary is away, a
 /// member behind a standby leader asks the standby leader. Its answer is enough to follow it, never
 /// to rewind to it. (HA-047, PG-145)
-pub fn sources(cycle: &Cycle<'_>, leader: Option<&MemberName>) -> Vec<Upstream> {
+pub fn rewind_sources(cycle: &Cycle<'_>, leader: Option<&MemberName>) -> Vec<Upstream> {
     let member =
         leader.filter(|name| *name != cycle.my_name()).and_then(|name| cycle.upstream(name));
-    let remote = remote(cycle).filter(Upstream::has_address);
+    let remote = remote_primary(cycle).filter(Upstream::has_address);
     remote.into_iter().chain(member).collect()
 }
 
@@ -187,14 +187,14 @@ pub async fn request_rewind_after_remote_promotion(cycle: &mut Cycle<'_>) {
     let by = Deadline(cycle.now().plus(1_000));
     if cycle.ports.postgres.local_history(next, by).await.is_some() {
         cycle.add_reason("HA-114", format!("the remote member is on timeline {next} or later"));
-        cycle.loop_state.rewind.ask();
+        cycle.loop_state.rewind.request_check();
     }
 }
 
 /// The upstream of a server that is to be started, and the status line. `None`: this is no standby
 /// cluster, or another member leads it. (HA-046)
-pub fn start_place(cycle: &Cycle<'_>) -> Option<(Option<Upstream>, &'static str)> {
-    let remote = remote(cycle)?;
+pub fn start_upstream(cycle: &Cycle<'_>) -> Option<(Option<Upstream>, &'static str)> {
+    let remote = remote_primary(cycle)?;
     let remote = (!cycle.settings.nostream).then_some(remote);
     match &cycle.lock {
         Lock::Mine { .. } => {
@@ -225,15 +225,15 @@ pub async fn demote_cluster(context: &TaskContext) -> TaskOutcome {
     let mut steps = ports.postgres.stop(how);
     // Ends when a replica has the shutdown checkpoint.
     let mut successor: Option<BoxFuture<'_, ()>> = None;
-    let mut written = None;
+    let mut shutdown_checkpoint = None;
     let stopped = loop {
         let step = match &mut successor {
             None => steps.next().await,
-            Some(found) => futures::select_biased! {
+            Some(caught_up) => futures::select_biased! {
                 step = steps.next().fuse() => step,
-                () = found.fuse() => {
+                () = caught_up.fuse() => {
                     successor = None;
-                    release(context, written.take()).await;
+                    release_lock(context, shutdown_checkpoint.take()).await;
                     continue;
                 }
             },
@@ -242,9 +242,10 @@ pub async fn demote_cluster(context: &TaskContext) -> TaskOutcome {
         disarm_watchdog(ports, &step);
         match step {
             StopProgress::ShutDown { checkpoint, .. } if !archives => {
-                written = Some(checkpoint);
-                successor =
-                    Some(request::until_some_member_has(ports, &context.view, checkpoint).boxed());
+                shutdown_checkpoint = Some(checkpoint);
+                successor = Some(
+                    request::wait_for_caught_up_member(ports, &context.view, checkpoint).boxed(),
+                );
             }
             StopProgress::SafePoint | StopProgress::ShutDown { .. } => {}
             StopProgress::Stopped => break Ok(()),
@@ -256,10 +257,10 @@ pub async fn demote_cluster(context: &TaskContext) -> TaskOutcome {
         return TaskOutcome::Failed(why);
     }
     // The last receiver may have got it only at the end.
-    if let Some(checkpoint) = written
-        && request::has_some_member(ports, &context.view, checkpoint).await
+    if let Some(checkpoint) = shutdown_checkpoint
+        && request::has_caught_up_member(ports, &context.view, checkpoint).await
     {
-        release(context, written).await;
+        release_lock(context, shutdown_checkpoint).await;
     }
     ports.postgres.set_role(Role::Demoted);
     ports.fence.disarm();
@@ -275,7 +276,7 @@ pub async fn demote_cluster(context: &TaskContext) -> TaskOutcome {
 
 /// Releases the leader lock and publishes the shutdown checkpoint as the position in `/status`,
 /// because the next standby leader must have it.
-async fn release(context: &TaskContext, checkpoint: Option<Lsn>) {
+async fn release_lock(context: &TaskContext, checkpoint: Option<Lsn>) {
     let Some(checkpoint) = checkpoint else { return };
     let ports = &context.ports;
     ports.postgres.set_role(Role::Demoted);

@@ -2,7 +2,7 @@
 //! this cluster. (sections 4 and 6 of docs/spec/ha-loop.md)
 
 use crate::cycle::context::Cycle;
-use crate::cycle::{config_source, freshness, standby_cluster};
+use crate::cycle::{config_source, required_freshness, standby_cluster};
 use crate::switchover::on_leader;
 use hathi_dcs::{DcsError, Expect, Millis, Role, State, Version};
 use hathi_model::decision::{Decision, Lock};
@@ -17,7 +17,7 @@ const START_POLL_MS: u64 = 500;
 
 /// Decides while the server does not accept connections yet. `None`: the cycle goes on as if it
 /// ran. (section 6)
-pub async fn starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
+pub async fn on_server_starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
     // No event reports that a server accepts connections, so it is observed again soon.
     let again = cycle.now().plus(START_POLL_MS);
     cycle.wake_at(again);
@@ -32,7 +32,7 @@ pub async fn starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
         // It would be writable in a moment, and has no lease for that.
         Lock::Lost { .. } | Lock::Free | Lock::Other { .. } if starts_as_primary => {
             cycle.add_reason("HA-057", "the lock was lost while starting");
-            cycle.loop_state.rewind.ask();
+            cycle.loop_state.rewind.request_check();
             let line = "demoting self because leader lock was lost while starting";
             return Some(Decision::task(line, Task::Demote(Demotion::LostLock)));
         }
@@ -46,16 +46,17 @@ pub async fn starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
     }
     let configured = u64::from(cycle.settings.primary_start_timeout) * 1000;
     let timeout_ms = cycle.loop_state.recovery.start_timeout_ms.unwrap_or(configured);
-    let waited = cycle.now().since(cycle.pg.state_since);
-    if waited < timeout_ms {
-        if let Some(decision) = on_leader::on_owner(cycle).await {
+    let waited_ms = cycle.now().since(cycle.pg.state_since);
+    if waited_ms < timeout_ms {
+        if let Some(decision) = on_leader::handle_request(cycle).await {
             return Some(decision); // HA-059
         }
-        let left = (timeout_ms - waited).div_ceil(1000);
-        let line = format!("PostgreSQL is still starting up, {left} seconds until timeout");
+        let remaining_seconds = (timeout_ms - waited_ms).div_ceil(1000);
+        let line =
+            format!("PostgreSQL is still starting up, {remaining_seconds} seconds until timeout");
         return Some(Decision::line(line).again_at(cycle.pg.state_since.plus(timeout_ms)));
     }
-    if on_leader::someone_can_take_over(cycle).await {
+    if on_leader::can_any_member_take_over(cycle).await {
         if let Some(decision) = freshness::ensure_fresh(cycle).await {
             return Some(decision);
         }
@@ -68,7 +69,7 @@ pub async fn starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
 
 /// Releases the leader lock if the data directory is empty or unreadable, and fills an empty one. A
 /// server that still runs is stopped before that. `None`: there is a data directory. (HA-013, HA-030)
-pub async fn empty_data_dir(cycle: &mut Cycle<'_>) -> Option<Decision> {
+pub async fn on_empty_data_dir(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let inaccessible = match &cycle.pg.data_dir {
         DataDirContent::Present => return None,
         DataDirContent::Empty => None,
@@ -131,18 +132,18 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
         cycle.loop_state.has_joined = true;
         return Decision::task("finishing a delta copy", Task::CloneWithoutLeader);
     }
-    let waits = waiting(cycle);
+    let wait_decision = wait_for_bootstrap(cycle);
     let may_create = !cycle.settings.nofailover && cycle.settings.may_bootstrap;
     let expect = match cycle.view.initialize.as_deref() {
         None if may_create => Expect::Absent,
-        Some("") => match abandoned(cycle) {
+        Some("") => match detect_abandoned_bootstrap(cycle) {
             AbandonedBootstrap::Since(version) if may_create => Expect::Version(version),
-            AbandonedBootstrap::PerhapsAt(at) => return waits.again_at(at),
-            AbandonedBootstrap::Since(_) | AbandonedBootstrap::No => return waits,
+            AbandonedBootstrap::CertainAt(at) => return wait_decision.again_at(at),
+            AbandonedBootstrap::Since(_) | AbandonedBootstrap::No => return wait_decision,
         },
-        None | Some(_) => return copy_without_leader(cycle).await.unwrap_or(waits),
+        None | Some(_) => return copy_without_leader(cycle).await.unwrap_or(wait_decision),
     };
-    if let Some(why) = config_source::unknown(cycle) {
+    if let Some(why) = config_source::unknown_reason(cycle) {
         cycle.add_reason("CFG-494", why);
         return Decision::line(format!("not creating a cluster: {why}"));
     }
@@ -151,13 +152,13 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
         Ok(()) => {
             cycle.add_reason("HA-030", "won the race for initialize");
             // Its version shows later whether this member still owns it. (HA-308)
-            if !cycle.read_again().await || !cycle.view.is_bootstrapping() {
+            if !cycle.reload_view().await || !cycle.view.is_bootstrapping() {
                 return Decision::line("won the race for initialize, and cannot read it");
             }
             if let Some(decision) = freshness::ensure_fresh(cycle).await {
                 return decision;
             }
-            if let Some(remote) = standby_cluster::remote(cycle) {
+            if let Some(remote) = standby_cluster::remote_primary(cycle) {
                 cycle.add_reason("HA-030", "the cluster begins as a copy of the remote member");
                 let line = "trying to bootstrap a new standby leader";
                 return Decision::task(line, Task::BootstrapStandbyLeader { remote });
@@ -197,14 +198,14 @@ async fn copy_without_leader(cycle: &mut Cycle<'_>) -> Option<Decision> {
 enum AbandonedBootstrap {
     No,
     /// Not seen for long enough; certain at this moment.
-    PerhapsAt(Millis),
+    CertainAt(Millis),
     /// No member creates the cluster. The member that replaces this version takes over.
     Since(Version),
 }
 
 /// Finds out whether `initialize` is abandoned: for a ttl and two cycles no member was seen that
 /// has data or could be creating the cluster. (HA-308)
-fn abandoned(cycle: &mut Cycle<'_>) -> AbandonedBootstrap {
+fn detect_abandoned_bootstrap(cycle: &mut Cycle<'_>) -> AbandonedBootstrap {
     let Some(version) = cycle.view.initialize_version else { return AbandonedBootstrap::No };
     let me = cycle.my_name().clone();
     let others = cycle.view.members.iter().filter(|member| member.name != me);
@@ -220,14 +221,14 @@ fn abandoned(cycle: &mut Cycle<'_>) -> AbandonedBootstrap {
     // Another version comes from another member that began to create the cluster: the time starts
     // again.
     let since = match cycle.loop_state.election.idle_initialize {
-        Some((seen, since)) if seen == version => since,
+        Some((last_version, since)) if last_version == version => since,
         Some(_) | None => now,
     };
     cycle.loop_state.election.idle_initialize = Some((version, since));
     let timing = cycle.settings.timing;
-    let sure_at = since.plus(timing.ttl_ms() + 2 * timing.loop_wait_ms());
-    if now < sure_at {
-        return AbandonedBootstrap::PerhapsAt(sure_at);
+    let certain_at = since.plus(timing.ttl_ms() + 2 * timing.loop_wait_ms());
+    if now < certain_at {
+        return AbandonedBootstrap::CertainAt(certain_at);
     }
     cycle.add_reason("HA-308", "initialize is empty and no member creates the cluster");
     AbandonedBootstrap::Since(version)
@@ -254,7 +255,7 @@ fn is_idle(state: Option<State>) -> bool {
     }
 }
 
-fn waiting(cycle: &Cycle<'_>) -> Decision {
+fn wait_for_bootstrap(cycle: &Cycle<'_>) -> Decision {
     let what = if cycle.settings.standby_cluster.is_some() { "standby_" } else { "" };
     Decision::line(format!("waiting for {what}leader to bootstrap"))
 }
@@ -277,7 +278,7 @@ const MAX_SOURCE_LAG: u64 = 1 << 30;
 /// leader. (PG-120, PG-639)
 pub fn clone_source(cycle: &Cycle<'_>) -> Option<Upstream> {
     let leader = cycle.view.leader_name()?;
-    let offered: Vec<_> = cycle
+    let sources: Vec<_> = cycle
         .view
         .members
         .iter()
@@ -292,17 +293,17 @@ pub fn clone_source(cycle: &Cycle<'_>) -> Option<Upstream> {
                 })
         })
         .collect();
-    let chosen = if offered.is_empty() {
+    let source_name = if sources.is_empty() {
         leader
     } else {
-        let at = cycle.ports.clock.random(offered.len() as u64) as usize;
-        offered.get(at).map_or(leader, |member| &member.name)
+        let at = cycle.ports.clock.random(sources.len() as u64) as usize;
+        sources.get(at).map_or(leader, |member| &member.name)
     };
-    cycle.upstream(chosen)
+    cycle.upstream(source_name)
 }
 
 /// Checks that the data directory belongs to this cluster. `None`: it does. (section 4.3)
-pub async fn identity(cycle: &mut Cycle<'_>) -> Option<Decision> {
+pub async fn check_system_identifier(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let Some(mine) = cycle.pg.system_id.clone() else {
         cycle.add_reason("HA-035", "the system identifier of the data directory cannot be read");
         let line = "system ID is invalid: consider doing reinitialize";
@@ -344,7 +345,7 @@ async fn claim_system_identifier(cycle: &mut Cycle<'_>, mine: &str) -> Option<De
     match cycle.ports.dcs.write_initialize(mine, expect, by).await {
         Ok(()) => {
             cycle.add_reason("HA-038", "gave the cluster my system identifier");
-            cycle.read_again().await;
+            cycle.reload_view().await;
             None
         }
         Err(error) => {

@@ -5,7 +5,7 @@
 
 use crate::cycle::context::Cycle;
 use crate::cycle::state::rewind::RewindState;
-use crate::cycle::{freshness, rewind, standby_cluster, startup};
+use crate::cycle::{required_freshness, rewind, standby_cluster, startup};
 use hathi_dcs::{Deadline, State};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::UnfinishedRewind;
@@ -21,7 +21,7 @@ const SOURCE_POLL_MS: u64 = 1_000;
 enum Repair {
     RewindAgain,
     /// Only a new copy helps, for this reason.
-    CopyAnew(&'static str),
+    FullCopy(&'static str),
     /// It is not known yet.
     Wait,
 }
@@ -43,19 +43,19 @@ struct RepairFacts<'a> {
 /// that this source never had: rows would be wrong without an error.
 fn choose_repair(facts: &RepairFacts<'_>) -> Repair {
     if facts.failed {
-        return Repair::CopyAnew("pg_rewind failed again");
+        return Repair::FullCopy("pg_rewind failed again");
     }
     if !facts.can_rewind {
-        return Repair::CopyAnew("pg_rewind does not work with it any more");
+        return Repair::FullCopy("pg_rewind does not work with it any more");
     }
     if facts.source.name != facts.unfinished.source {
-        return Repair::CopyAnew("it contains files of a server that does not lead any more");
+        return Repair::FullCopy("it contains files of a server that does not lead any more");
     }
     match facts.history {
         None => Repair::Wait,
         Some(history) if history.in_recovery => Repair::Wait,
         Some(history) if history.timeline != facts.unfinished.timeline => {
-            Repair::CopyAnew("it contains files of a timeline that has ended")
+            Repair::FullCopy("it contains files of a timeline that has ended")
         }
         Some(_) => Repair::RewindAgain,
     }
@@ -78,7 +78,8 @@ pub async fn repair(cycle: &mut Cycle<'_>) -> Option<Decision> {
         Lock::Lost { holder } => holder,
         Lock::Free | Lock::Unseen { .. } => None,
     };
-    let Some(source) = standby_cluster::sources(cycle, leader.as_ref()).into_iter().next() else {
+    let Some(source) = standby_cluster::rewind_sources(cycle, leader.as_ref()).into_iter().next()
+    else {
         return Some(Decision::line("waiting for a leader: pg_rewind did not finish here"));
     };
     let by = Deadline(cycle.now().plus(3_000));
@@ -99,19 +100,19 @@ pub async fn repair(cycle: &mut Cycle<'_>) -> Option<Decision> {
             let running = cycle.pg.alive;
             rewind::rewind_if_needed(cycle, &[source], running).await.unwrap_or(wait)
         }
-        Repair::CopyAnew(why) => copy_anew(cycle, why).await,
+        Repair::FullCopy(why) => reinitialize(cycle, why).await,
     })
 }
 
 /// Replaces the data directory by a copy of the leader. A standby cluster in which no other member
 /// runs copies the remote primary: otherwise it would never have a leader again.
-async fn copy_anew(cycle: &mut Cycle<'_>, why: &'static str) -> Decision {
+async fn reinitialize(cycle: &mut Cycle<'_>, why: &'static str) -> Decision {
     let me = cycle.my_name().clone();
     let others = cycle.view.members.iter().filter(|member| member.name != me);
     let alone = !others.into_iter().any(|member| member.data.state == Some(State::Running));
     let source = match cycle.view.leader_name() {
         Some(_) => startup::clone_source(cycle).filter(|_| !startup::is_promotion_pending(cycle)),
-        None => standby_cluster::remote(cycle).filter(|_| alone),
+        None => standby_cluster::remote_primary(cycle).filter(|_| alone),
     };
     let Some(source) = source else {
         return Decision::line("waiting for a leader to copy: pg_rewind did not finish here");
@@ -132,7 +133,7 @@ async fn release_lock(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = freshness::ensure_fresh(cycle).await {
         return decision;
     }
-    cycle.give_up_lock().await;
+    cycle.release_lock_and_abstain().await;
     let at = cycle.now();
     Decision::line("released leader key: pg_rewind did not finish here").again_at(at)
 }
@@ -171,7 +172,7 @@ mod tests {
             let (unfinished, source, history) = (&unfinished, &source, history.as_ref());
             choose_repair(&RepairFacts { unfinished, source, history, can_rewind, failed })
         };
-        let copies = |repair: Repair| matches!(repair, Repair::CopyAnew(_));
+        let copies = |repair: Repair| matches!(repair, Repair::FullCopy(_));
         assert_eq!(decide("b", Some(history(2, false)), true, false), Repair::RewindAgain);
         assert_eq!(decide("b", None, true, false), Repair::Wait);
         assert_eq!(decide("b", Some(history(2, true)), true, false), Repair::Wait);

@@ -17,7 +17,7 @@ pub(crate) mod state;
 use crate::cycle::context::Cycle;
 use crate::failsafe::state::FailsafeState;
 use crate::lease::DemotionMargins;
-use crate::rules::fencing::asking_ms;
+use crate::rules::fencing::failsafe_request_limit_ms;
 use crate::rules::slots;
 use futures::stream::StreamExt;
 use hathi_dcs::Millis;
@@ -31,7 +31,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The map of members that the leader writes to the DCS. (HA-103)
-fn wanted(settings: &HaSettings, view: &ClusterView) -> Failsafe {
+fn wanted_map(settings: &HaSettings, view: &ClusterView) -> Failsafe {
     let members = view.members.iter().filter_map(|member| {
         let url = member.data.api_url.clone()?;
         Some((member.name.to_string(), url))
@@ -46,7 +46,7 @@ pub async fn write_map(cycle: &mut Cycle<'_>) {
     if !cycle.settings.failsafe_mode {
         return;
     }
-    let wanted = wanted(&cycle.settings, &cycle.view);
+    let wanted = wanted_map(&cycle.settings, &cycle.view);
     if cycle.view.failsafe.as_ref() == Some(&wanted) {
         cycle.loop_state.failsafe.unconfirmed.clear();
         return;
@@ -64,15 +64,18 @@ pub async fn write_map(cycle: &mut Cycle<'_>) {
 ///
 /// # Errors
 /// Why the primary cannot ask, and so cannot go on.
-fn to_ask(known: &FailsafeState, me: &MemberName) -> Result<Vec<(MemberName, String)>, String> {
-    let Some(Failsafe(read)) = &known.last_read else {
+fn members_to_ask(
+    state: &FailsafeState,
+    me: &MemberName,
+) -> Result<Vec<(MemberName, String)>, String> {
+    let Some(Failsafe(map)) = &state.last_read else {
         return Err("/failsafe is not there, or cannot be read".into());
     };
-    if !read.contains_key(me.as_str()) {
+    if !map.contains_key(me.as_str()) {
         return Err("I am not in /failsafe".into());
     }
-    let mut all = known.unconfirmed.clone();
-    all.extend(read.clone());
+    let mut all = state.unconfirmed.clone();
+    all.extend(map.clone());
     all.remove(me.as_str());
     Ok(all.into_iter().map(|(name, url)| (MemberName::from(name.as_str()), url)).collect())
 }
@@ -80,7 +83,7 @@ fn to_ask(known: &FailsafeState, me: &MemberName) -> Result<Vec<(MemberName, Str
 /// Asks all members whether this primary may go on during a DCS outage, and extends the lease if
 /// all agree. (HA-154 … HA-156)
 pub async fn all_members_accept(cycle: &mut Cycle<'_>, until: Millis) -> bool {
-    let members = match to_ask(&cycle.loop_state.failsafe, cycle.my_name()) {
+    let members = match members_to_ask(&cycle.loop_state.failsafe, cycle.my_name()) {
         Ok(members) => members,
         Err(why) => {
             cycle.add_reason("HA-156", why);
@@ -89,8 +92,8 @@ pub async fn all_members_accept(cycle: &mut Cycle<'_>, until: Millis) -> bool {
     };
     let sent = cycle.now();
     let demote_at = until.minus(DemotionMargins::of(cycle.settings.timing).demote);
-    let by = Deadline(sent.plus(asking_ms(&cycle.settings)).min(demote_at));
-    let call = FailsafeRequest {
+    let by = Deadline(sent.plus(failsafe_request_limit_ms(&cycle.settings)).min(demote_at));
+    let request = FailsafeRequest {
         name: cycle.my_name().clone(),
         conn_url: cycle.settings.conn_url.clone(),
         api_url: cycle.settings.api_url.clone(),
@@ -105,8 +108,8 @@ pub async fn all_members_accept(cycle: &mut Cycle<'_>, until: Millis) -> bool {
         .unwrap_or_default(),
         ttl: Some(cycle.settings.timing.ttl),
     };
-    let asked = members.len();
-    let mut replies = cycle.ports.peers.failsafe(members, call, by);
+    let member_count = members.len();
+    let mut replies = cycle.ports.peers.failsafe(members, request, by);
     let mut accepted: BTreeMap<MemberName, Option<Lsn>> = BTreeMap::new();
     while let Some((name, reply)) = replies.next().await {
         match reply {
@@ -118,7 +121,7 @@ pub async fn all_members_accept(cycle: &mut Cycle<'_>, until: Millis) -> bool {
             }
         }
     }
-    let missing = asked.saturating_sub(accepted.len());
+    let missing = member_count.saturating_sub(accepted.len());
     let enough = missing == 0 || (is_mutated(Mutation::OneRefusalIsEnough) && missing == 1);
     if !enough {
         return false;
@@ -127,14 +130,14 @@ pub async fn all_members_accept(cycle: &mut Cycle<'_>, until: Millis) -> bool {
         cycle.add_reason("HA-154", "the lease ended while the members were asked");
         return false;
     }
-    cycle.add_reason("HA-154", format!("{asked} members accept that I go on"));
-    with_positions(cycle, &accepted);
+    cycle.add_reason("HA-154", format!("{member_count} members accept that I go on"));
+    apply_reported_positions(cycle, &accepted);
     true
 }
 
 /// Takes the positions from the members' answers, for the slots of members that stream from another
 /// one. (HA-156)
-fn with_positions(cycle: &mut Cycle<'_>, accepted: &BTreeMap<MemberName, Option<Lsn>>) {
+fn apply_reported_positions(cycle: &mut Cycle<'_>, accepted: &BTreeMap<MemberName, Option<Lsn>>) {
     let mut view = (*cycle.view).clone();
     for member in &mut view.members {
         if let Some(Some(lsn)) = accepted.get(&member.name) {
@@ -148,48 +151,49 @@ fn with_positions(cycle: &mut Cycle<'_>, accepted: &BTreeMap<MemberName, Option<
 
 /// Advances the slots of a standby during a DCS outage to the positions of the primary that has its
 /// promise. (HA-152)
-pub async fn keep_slots_of_promise(cycle: &mut Cycle<'_>) {
+pub async fn advance_slots_from_promise(cycle: &mut Cycle<'_>) {
     let promised = cycle.ports.promises.current_promise(cycle.now());
     if let (Some(promise), ServerStatus::Standby(_)) = (promised, &cycle.pg.server) {
         let mut view = (*cycle.view).clone();
         view.status.slots.extend(promise.call.slots);
         cycle.view = Arc::new(view);
         // No slot is copied during a DCS outage. (PG-277)
-        let _ = cycle.keep_slots().await;
+        let _ = cycle.maintain_slots().await;
     }
 }
 
 /// True if this member may not run for leader because `/failsafe` does not contain it. The map
 /// binds for one more ttl after the mode was switched off, because a primary without the DCS may
 /// not know of that yet. (HA-092)
-pub fn outside_the_map(cycle: &Cycle<'_>) -> bool {
-    is_outside(cycle, cycle.my_name())
+pub fn is_self_outside_map(cycle: &Cycle<'_>) -> bool {
+    is_outside_map(cycle, cycle.my_name())
 }
 
 /// The view without the members that `/failsafe` excludes from elections, so that no member waits
 /// for one of them. (HA-075, HA-092)
 pub fn eligible_members(cycle: &Cycle<'_>) -> ClusterView {
     let mut view = (*cycle.view).clone();
-    view.members.retain(|member| !is_outside(cycle, &member.name));
+    view.members.retain(|member| !is_outside_map(cycle, &member.name));
     view
 }
 
-/// As [`outside_the_map`], for any member.
-pub fn is_outside(cycle: &Cycle<'_>, who: &MemberName) -> bool {
+/// As [`is_self_outside_map`], for any member.
+pub fn is_outside_map(cycle: &Cycle<'_>, member: &MemberName) -> bool {
     let now = cycle.now();
-    let binds = promise::may_bind_ms(cycle.settings.timing);
-    let was_on = cycle.loop_state.failsafe.last_enabled_at.is_some_and(|at| now.since(at) <= binds);
+    let promise_ms = promise::max_promise_duration_ms(cycle.settings.timing);
+    let was_on =
+        cycle.loop_state.failsafe.last_enabled_at.is_some_and(|at| now.since(at) <= promise_ms);
     let map = cycle.view.failsafe.as_ref().map(|map| &map.0);
     (cycle.settings.failsafe_mode || was_on)
-        && map.is_some_and(|map| !map.is_empty() && !map.contains_key(who.as_str()))
+        && map.is_some_and(|map| !map.is_empty() && !map.contains_key(member.as_str()))
         && !is_mutated(Mutation::RaceOutsideFailsafe)
 }
 
 /// The members of `/failsafe`, which an election asks besides the members of the view. (section
 /// 8.2)
 pub fn failsafe_members(cycle: &Cycle<'_>) -> BTreeMap<MemberName, String> {
-    let asked = cycle.settings.failsafe_mode || may_have_promised(cycle);
-    let map = cycle.view.failsafe.iter().filter(|_| asked);
+    let is_relevant = cycle.settings.failsafe_mode || may_have_promised(cycle);
+    let map = cycle.view.failsafe.iter().filter(|_| is_relevant);
     map.flat_map(|map| &map.0)
         .filter(|(name, _)| **name != *cycle.my_name().as_str())
         .map(|(name, url)| (MemberName::from(name.as_str()), url.clone()))
@@ -203,5 +207,5 @@ pub fn failsafe_members(cycle: &Cycle<'_>) -> BTreeMap<MemberName, String> {
 pub fn may_have_promised(cycle: &Cycle<'_>) -> bool {
     let since =
         cycle.loop_state.failsafe.agent_started_at.map_or(0, |began| cycle.now().since(began));
-    since < promise::may_bind_ms(cycle.settings.timing)
+    since < promise::max_promise_duration_ms(cycle.settings.timing)
 }

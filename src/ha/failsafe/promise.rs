@@ -14,7 +14,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 
 /// Duration of a promise in milliseconds.
-pub fn binds_ms(ttl_ms: u64) -> u64 {
+pub fn promise_duration_ms(ttl_ms: u64) -> u64 {
     ttl_ms + ttl_ms / 20
 }
 
@@ -24,8 +24,8 @@ const MIN_PATRONI_TTL: u32 = Timing::PATRONIS_SHORTEST_TTL;
 
 /// The longest time that a promise may bind of which nothing else is known, in milliseconds.
 /// (HA-323)
-pub fn may_bind_ms(timing: Timing) -> u64 {
-    binds_ms(timing.ttl_ms().max(u64::from(MIN_PATRONI_TTL) * 1000))
+pub fn max_promise_duration_ms(timing: Timing) -> u64 {
+    promise_duration_ms(timing.ttl_ms().max(u64::from(MIN_PATRONI_TTL) * 1000))
 }
 
 #[derive(Debug, Default)]
@@ -60,8 +60,8 @@ impl PromiseGuard {
         if state.claims && !is_mutated(Mutation::PromiseWhileRacing) {
             return Err("asking for the leader key itself");
         }
-        let theirs = u64::from(call.ttl.unwrap_or(MIN_PATRONI_TTL)).min(86_400) * 1000;
-        let until = now.plus(binds_ms(ttl_ms.max(theirs)));
+        let caller_ttl_ms = u64::from(call.ttl.unwrap_or(MIN_PATRONI_TTL)).min(86_400) * 1000;
+        let until = now.plus(promise_duration_ms(ttl_ms.max(caller_ttl_ms)));
         let until = match &state.promise {
             Some(before) => before.until.max(until),
             None => until,
@@ -83,8 +83,8 @@ impl Promises for PromiseGuard {
 
     fn claim(&self, now: Millis) -> bool {
         let mut state = self.lock();
-        let bound = state.promise.as_ref().is_some_and(|promise| now < promise.until);
-        if bound && !is_mutated(Mutation::RaceDespitePromise) {
+        let is_bound = state.promise.as_ref().is_some_and(|promise| now < promise.until);
+        if is_bound && !is_mutated(Mutation::RaceDespitePromise) {
             return false;
         }
         state.claims = true;
@@ -113,20 +113,21 @@ pub fn with_promised_leader(
     if view.leader.is_some() {
         return view;
     }
-    let mut led = (*view).clone();
-    led.leader = Some(Leader { name: call.name.clone(), version: Version(0) });
-    led.status.slots.extend(call.slots.clone());
-    if led.member(&call.name).is_none() {
-        led.members.push(Member { name: call.name, data: MemberData::default() });
-        led.members.sort_by(|a, b| a.name.cmp(&b.name));
+    let mut led_view = (*view).clone();
+    led_view.leader = Some(Leader { name: call.name.clone(), version: Version(0) });
+    led_view.status.slots.extend(call.slots.clone());
+    if led_view.member(&call.name).is_none() {
+        led_view.members.push(Member { name: call.name, data: MemberData::default() });
+        led_view.members.sort_by(|a, b| a.name.cmp(&b.name));
     }
-    let name = led.leader_name().cloned();
-    if let Some(member) = led.members.iter_mut().find(|member| Some(&member.name) == name.as_ref())
+    let name = led_view.leader_name().cloned();
+    if let Some(member) =
+        led_view.members.iter_mut().find(|member| Some(&member.name) == name.as_ref())
     {
         member.data.conn_url = Some(call.conn_url);
         member.data.api_url = Some(call.api_url);
     }
-    Arc::new(led)
+    Arc::new(led_view)
 }
 
 #[cfg(test)]
@@ -198,7 +199,10 @@ mod tests {
                 && promise_guard.current_promise(Millis(3_150)).is_none()
         );
         let short = Timing { ttl: 3, loop_wait: 1, retry_timeout: 1 };
-        assert_eq!((may_bind_ms(short), may_bind_ms(Timing::default())), (21_000, 31_500));
+        assert_eq!(
+            (max_promise_duration_ms(short), max_promise_duration_ms(Timing::default())),
+            (21_000, 31_500)
+        );
     }
 
     /// Proves HA-156 (the body): Patroni can read the request, and this agent can read Patroni's.

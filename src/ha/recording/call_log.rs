@@ -27,7 +27,7 @@ pub enum CallLog {
 pub struct CallWriter {
     /// `None`: it became too long, or could not be serialized.
     bytes: Option<Vec<u8>>,
-    longest: usize,
+    max_bytes: usize,
     first: bool,
     /// The last recorded settings. They are read all the time, and recorded only when they change.
     settings: Arc<HaSettings>,
@@ -40,78 +40,78 @@ pub struct CallReader {
     settings: Arc<HaSettings>,
     waiting: Vec<Waker>,
     /// The last call that still waits for its answer.
-    wanted: Option<String>,
+    pending_call: Option<String>,
     diverged: Option<String>,
 }
 
 impl CallWriter {
     fn write(&mut self, what: impl FnOnce(&mut Vec<u8>) -> serde_json::Result<()>) {
         let Some(bytes) = &mut self.bytes else { return };
-        if what(bytes).is_err() || bytes.len() > self.longest {
+        if what(bytes).is_err() || bytes.len() > self.max_bytes {
             self.bytes = None;
         }
     }
 
-    fn line(&mut self, name: &str, asked: &impl Serialize, answer: &impl Serialize) {
+    fn write_line(&mut self, name: &str, arguments: &impl Serialize, answer: &impl Serialize) {
         let first = std::mem::take(&mut self.first);
         self.write(|bytes| {
             bytes.extend_from_slice(if first { b"\n" } else { b",\n" });
-            serde_json::to_writer(bytes, &(name, asked, answer))
+            serde_json::to_writer(bytes, &(name, arguments, answer))
         });
     }
 }
 
 impl CallReader {
     /// Takes the next line if it is this call.
-    fn take<T: DeserializeOwned>(&mut self, name: &str, asked: &Value) -> Option<T> {
-        let (next, was_asked, _) = self.lines.front()?;
-        if next != name || was_asked != asked {
+    fn take<T: DeserializeOwned>(&mut self, name: &str, arguments: &Value) -> Option<T> {
+        let (next, recorded_arguments, _) = self.lines.front()?;
+        if next != name || recorded_arguments != arguments {
             return None;
         }
         let (_, _, answer) = self.lines.pop_front()?;
         self.taken += 1;
-        self.wanted = None;
+        self.pending_call = None;
         for waiting in self.waiting.drain(..) {
             waiting.wake();
         }
         match serde_json::from_value(answer) {
             Ok(answer) => Some(answer),
             Err(why) => {
-                self.stray(format!("line {} ({name}) cannot be read: {why}", self.taken));
+                self.mark_diverged(format!("line {} ({name}) cannot be read: {why}", self.taken));
                 None
             }
         }
     }
 
-    fn stray(&mut self, why: String) {
+    fn mark_diverged(&mut self, why: String) {
         self.diverged.get_or_insert(why);
     }
 
-    fn here(&self) -> String {
+    fn describe_position(&self) -> String {
         match self.lines.front() {
-            Some((name, asked, _)) => {
-                format!("line {} of the recording is {name} {asked}", self.taken + 1)
+            Some((name, arguments, _)) => {
+                format!("line {} of the recording is {name} {arguments}", self.taken + 1)
             }
             None => "the recording ends here".to_owned(),
         }
     }
 }
 
-fn value(asked: &impl Serialize) -> Value {
-    serde_json::to_value(asked).unwrap_or(Value::Null)
+fn to_json(arguments: &impl Serialize) -> Value {
+    serde_json::to_value(arguments).unwrap_or(Value::Null)
 }
 
 impl CallLog {
     /// Starts a call log of at most `longest` bytes. `head` writes the part before the lines.
     pub fn record(
-        longest: usize,
+        max_bytes: usize,
         settings: Arc<HaSettings>,
         head: impl FnOnce(&mut Vec<u8>) -> serde_json::Result<()>,
     ) -> Self {
         let bytes = Some(Vec::with_capacity(8 * 1024));
-        let mut written = CallWriter { bytes, longest, first: true, settings };
-        written.write(head);
-        Self::Recording(Mutex::new(written))
+        let mut writer = CallWriter { bytes, max_bytes, first: true, settings };
+        writer.write(head);
+        Self::Recording(Mutex::new(writer))
     }
 
     /// Opens a recorded call log, with the settings at its start.
@@ -121,7 +121,7 @@ impl CallLog {
             taken: 0,
             settings: Arc::new(settings),
             waiting: Vec::new(),
-            wanted: None,
+            pending_call: None,
             diverged: None,
         }))
     }
@@ -132,19 +132,19 @@ impl CallLog {
         tail: impl FnOnce(&mut Vec<u8>) -> serde_json::Result<()>,
     ) -> Option<Vec<u8>> {
         match self {
-            Self::Recording(written) => {
-                let mut written = written.lock();
-                written.write(tail);
-                written.bytes.take()
+            Self::Recording(writer) => {
+                let mut writer = writer.lock();
+                writer.write(tail);
+                writer.bytes.take()
             }
             Self::Replaying(_) => None,
         }
     }
 
     /// Records an answer.
-    pub fn note(&self, name: &str, asked: &impl Serialize, answer: &impl Serialize) {
+    pub fn note(&self, name: &str, arguments: &impl Serialize, answer: &impl Serialize) {
         match self {
-            Self::Recording(written) => written.lock().line(name, asked, answer),
+            Self::Recording(writer) => writer.lock().write_line(name, arguments, answer),
             Self::Replaying(_) => {}
         }
     }
@@ -154,58 +154,63 @@ impl CallLog {
     pub fn ask<T: Serialize + DeserializeOwned>(
         &self,
         name: &str,
-        asked: impl Serialize,
+        arguments: impl Serialize,
         real: Option<T>,
-        otherwise: impl FnOnce() -> T,
+        fallback: impl FnOnce() -> T,
     ) -> T {
         match (self, real) {
-            (Self::Recording(written), Some(answer)) => {
-                written.lock().line(name, &asked, &answer);
+            (Self::Recording(writer), Some(answer)) => {
+                writer.lock().write_line(name, &arguments, &answer);
                 answer
             }
-            (Self::Recording(_), None) => otherwise(),
-            (Self::Replaying(read), _) => {
-                let asked = value(&asked);
-                let mut read = read.lock();
-                read.take(name, &asked).unwrap_or_else(|| {
-                    let here = read.here();
-                    read.stray(format!("the cycle asks {name} {asked}, and {here}"));
-                    otherwise()
+            (Self::Recording(_), None) => fallback(),
+            (Self::Replaying(reader), _) => {
+                let arguments = to_json(&arguments);
+                let mut reader = reader.lock();
+                reader.take(name, &arguments).unwrap_or_else(|| {
+                    let here = reader.describe_position();
+                    reader.mark_diverged(format!("the cycle asks {name} {arguments}, and {here}"));
+                    fallback()
                 })
             }
         }
     }
 
     /// Records or replays a call without an answer.
-    pub fn done(&self, name: &str, asked: impl Serialize) {
-        self.ask(name, asked, Some(()), || ());
+    pub fn done(&self, name: &str, arguments: impl Serialize) {
+        self.ask(name, arguments, Some(()), || ());
     }
 
     /// Records or replays a call whose answer takes time.
     pub async fn wait<T: Serialize + DeserializeOwned>(
         &self,
         name: &str,
-        asked: impl Serialize,
+        arguments: impl Serialize,
         real: Option<impl Future<Output = T>>,
     ) -> T {
-        if let (Self::Recording(written), Some(real)) = (self, real) {
+        if let (Self::Recording(writer), Some(real)) = (self, real) {
             let answer = real.await;
-            written.lock().line(name, &asked, &answer);
+            writer.lock().write_line(name, &arguments, &answer);
             return answer;
         }
-        let asked = value(&asked);
-        std::future::poll_fn(|context| self.poll(name, &asked, context.waker())).await
+        let arguments = to_json(&arguments);
+        std::future::poll_fn(|context| self.poll(name, &arguments, context.waker())).await
     }
 
     /// Returns the recorded answer, if all earlier lines were taken.
-    pub fn poll<T: DeserializeOwned>(&self, name: &str, asked: &Value, waker: &Waker) -> Poll<T> {
-        let Self::Replaying(read) = self else { return Poll::Pending };
-        let mut read = read.lock();
-        match read.take(name, asked) {
+    pub fn poll<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        arguments: &Value,
+        waker: &Waker,
+    ) -> Poll<T> {
+        let Self::Replaying(reader) = self else { return Poll::Pending };
+        let mut reader = reader.lock();
+        match reader.take(name, arguments) {
             Some(answer) => Poll::Ready(answer),
             None => {
-                read.wanted = Some(format!("{name} {asked}"));
-                read.waiting.push(waker.clone());
+                reader.pending_call = Some(format!("{name} {arguments}"));
+                reader.waiting.push(waker.clone());
                 Poll::Pending
             }
         }
@@ -214,26 +219,27 @@ impl CallLog {
     /// The settings in force. `null` in the recording means unchanged.
     pub fn settings(&self, real: Option<Arc<HaSettings>>) -> Arc<HaSettings> {
         match self {
-            Self::Recording(written) => {
-                let mut written = written.lock();
+            Self::Recording(writer) => {
+                let mut writer = writer.lock();
                 if let Some(real) = real {
-                    let same = Arc::ptr_eq(&written.settings, &real);
-                    written.line("configuration.settings", &(), &(!same).then_some(&*real));
-                    written.settings = real;
+                    let same = Arc::ptr_eq(&writer.settings, &real);
+                    writer.write_line("configuration.settings", &(), &(!same).then_some(&*real));
+                    writer.settings = real;
                 }
-                written.settings.clone()
+                writer.settings.clone()
             }
-            Self::Replaying(read) => {
-                let mut read = read.lock();
-                match read.take::<Option<HaSettings>>("configuration.settings", &Value::Null) {
-                    Some(Some(new)) => read.settings = Arc::new(new),
+            Self::Replaying(reader) => {
+                let mut reader = reader.lock();
+                match reader.take::<Option<HaSettings>>("configuration.settings", &Value::Null) {
+                    Some(Some(new)) => reader.settings = Arc::new(new),
                     Some(None) => {}
                     None => {
-                        let here = read.here();
-                        read.stray(format!("the cycle asks for the settings, and {here}"));
+                        let here = reader.describe_position();
+                        reader
+                            .mark_diverged(format!("the cycle asks for the settings, and {here}"));
                     }
                 }
-                read.settings.clone()
+                reader.settings.clone()
             }
         }
     }
@@ -242,30 +248,30 @@ impl CallLog {
     pub fn progress(&self) -> (usize, Option<String>) {
         match self {
             Self::Recording(_) => (0, None),
-            Self::Replaying(read) => {
-                let read = read.lock();
-                (read.taken, read.diverged.clone())
+            Self::Replaying(reader) => {
+                let reader = reader.lock();
+                (reader.taken, reader.diverged.clone())
             }
         }
     }
 
     /// Describes the call that a replay waits for and that the recording does not have.
-    pub fn stuck(&self) -> String {
+    pub fn describe_stall(&self) -> String {
         match self {
             Self::Recording(_) => String::new(),
-            Self::Replaying(read) => {
-                let read = read.lock();
-                let wanted = read.wanted.clone().unwrap_or_else(|| "nothing".into());
-                format!("the cycle waits for {wanted}, and {}", read.here())
+            Self::Replaying(reader) => {
+                let reader = reader.lock();
+                let pending_call = reader.pending_call.clone().unwrap_or_else(|| "nothing".into());
+                format!("the cycle waits for {pending_call}, and {}", reader.describe_position())
             }
         }
     }
 
     /// Lines of the recording that the replay did not ask for.
-    pub fn left(&self) -> usize {
+    pub fn remaining_lines(&self) -> usize {
         match self {
             Self::Recording(_) => 0,
-            Self::Replaying(read) => read.lock().lines.len(),
+            Self::Replaying(reader) => reader.lock().lines.len(),
         }
     }
 }

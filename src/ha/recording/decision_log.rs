@@ -31,7 +31,7 @@ pub struct WakeReasons {
 
 impl WakeReasons {
     /// Notes an event. Only the first eight are kept.
-    pub fn heard(&mut self, event: Event) {
+    pub fn add_event(&mut self, event: Event) {
         if self.events.len() < 8 {
             self.events.push(event);
         }
@@ -50,7 +50,7 @@ impl WakeReasons {
         self.ended = Some(format!("{:?}: {how}", report.kind));
     }
 
-    fn words(&self) -> Vec<String> {
+    fn describe(&self) -> Vec<String> {
         if self.events.is_empty() && self.ended.is_none() {
             return vec!["time".to_owned()];
         }
@@ -61,7 +61,7 @@ impl WakeReasons {
     }
 }
 
-fn word(event: &Event) -> String {
+fn describe_event(event: &Event) -> String {
     match event {
         Event::Store(change) => match change {
             Change::Initialize => "DCS: initialize".to_owned(),
@@ -83,7 +83,7 @@ fn word(event: &Event) -> String {
 }
 
 /// The lock in words. Without times, so that quiet cycles are equal.
-fn lock_words(lock: &Lock) -> String {
+fn describe_lock(lock: &Lock) -> String {
     match lock {
         Lock::Free => "free".to_owned(),
         Lock::Mine { .. } => "mine".to_owned(),
@@ -104,23 +104,23 @@ pub struct CycleStart {
 }
 
 /// Builds the entry for one cycle, before the HA loop acts on its decision.
-pub fn entry(
-    began: CycleStart,
+pub fn build_entry(
+    start: CycleStart,
     now: Millis,
-    calls: &WakeReasons,
+    wake_reasons: &WakeReasons,
     result: &CycleResult,
     recording: Option<Recording>,
 ) -> DecisionEntry {
     let pg: &Observation = &result.pg;
     DecisionEntry {
-        number: began.number,
+        number: start.number,
         times: 1,
-        since: began.wall,
-        at: began.wall,
-        took_ms: now.since(began.at),
-        woken_by: calls.words(),
-        ended: calls.ended.clone(),
-        lock: lock_words(&result.lock),
+        since: start.wall,
+        at: start.wall,
+        took_ms: now.since(start.at),
+        woken_by: wake_reasons.describe(),
+        ended: wake_reasons.ended.clone(),
+        lock: describe_lock(&result.lock),
         role: pg.role,
         state: pg.state,
         line: result.decision.line.clone(),
@@ -134,27 +134,27 @@ pub fn entry(
 /// The last decisions of this agent.
 #[derive(Debug, Default)]
 pub struct DecisionLog {
-    kept: Mutex<VecDeque<Arc<DecisionEntry>>>,
+    entries: Mutex<VecDeque<Arc<DecisionEntry>>>,
 }
 
 impl DecisionLog {
     /// Adds an entry, or merges it into the last one if they are equal. Drops what exceeds the
     /// limits.
     pub fn add(&self, mut decision: DecisionEntry) {
-        let mut kept = self.kept.lock();
-        if let Some(last) = kept.back()
+        let mut entries = self.entries.lock();
+        if let Some(last) = entries.back()
             && last.has_same_outcome(&decision)
         {
             decision.times = last.times.saturating_add(1);
             decision.since = last.since;
-            kept.pop_back();
+            entries.pop_back();
         }
-        kept.push_back(Arc::new(decision));
-        if kept.len() > MAX_DECISIONS {
-            kept.pop_front();
+        entries.push_back(Arc::new(decision));
+        if entries.len() > MAX_DECISIONS {
+            entries.pop_front();
         }
         let mut bytes = 0;
-        for decision in kept.iter_mut().rev() {
+        for decision in entries.iter_mut().rev() {
             bytes += decision.recording.as_ref().map_or(0, Recording::len);
             if bytes > MAX_RECORDED_BYTES && decision.recording.is_some() {
                 bytes -= decision.recording.as_ref().map_or(0, Recording::len);
@@ -165,12 +165,12 @@ impl DecisionLog {
 
     /// The newest entries first, at most `limit`.
     pub fn last(&self, limit: usize) -> Vec<Arc<DecisionEntry>> {
-        self.kept.lock().iter().rev().take(limit).cloned().collect()
+        self.entries.lock().iter().rev().take(limit).cloned().collect()
     }
 
     /// The entry that contains this cycle.
     pub fn find(&self, number: u64) -> Option<Arc<DecisionEntry>> {
-        let kept = self.kept.lock();
-        kept.iter().rev().find(|kept| (kept.first()..=kept.number).contains(&number)).cloned()
+        let entries = self.entries.lock();
+        entries.iter().rev().find(|entry| (entry.first()..=entry.number).contains(&number)).cloned()
     }
 }

@@ -101,10 +101,10 @@ impl CycleRecorder {
 
     /// Ends the recording, after the cycle. `None`: it was too long.
     pub fn end(self, result: &CycleResult, loop_state: &LoopState) -> Option<Recording> {
-        let came = RecordedResult::of(result, loop_state);
+        let recorded = RecordedResult::of(result, loop_state);
         let bytes = self.call_log.finish(|bytes| {
             bytes.extend_from_slice(b"\n],\n\"result\":");
-            serde_json::to_writer(&mut *bytes, &came)?;
+            serde_json::to_writer(&mut *bytes, &recorded)?;
             bytes.extend_from_slice(b"}\n");
             Ok(())
         })?;

@@ -187,7 +187,7 @@ recorded_port! {
 }
 
 /// Answers that arrive one by one, each recorded when it arrives.
-fn answers<T: Serialize + DeserializeOwned + Send + 'static>(
+fn record_stream<T: Serialize + DeserializeOwned + Send + 'static>(
     call_log: &Arc<CallLog>,
     name: &'static str,
     real: Option<BoxStream<'static, T>>,
@@ -217,7 +217,7 @@ impl Peers for RecordedPorts {
     ) -> BoxStream<'static, (MemberName, Probe)> {
         self.call_log.done("peers.probe", (&members, by));
         let real = self.real.as_ref().map(|real| real.peers.probe(members, by));
-        answers(&self.call_log, "peers.probe_answer", real)
+        record_stream(&self.call_log, "peers.probe_answer", real)
     }
 
     fn failsafe(
@@ -228,7 +228,7 @@ impl Peers for RecordedPorts {
     ) -> BoxStream<'static, (MemberName, FailsafeReply)> {
         self.call_log.done("peers.failsafe", (&members, &call, by));
         let real = self.real.as_ref().map(|real| real.peers.failsafe(members, call, by));
-        answers(&self.call_log, "peers.failsafe_reply", real)
+        record_stream(&self.call_log, "peers.failsafe_reply", real)
     }
 }
 

@@ -39,7 +39,7 @@ pub struct ReplayedCycle {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordedCall {
     pub name: String,
-    pub asked: String,
+    pub arguments: String,
     pub answer: String,
 }
 
@@ -84,9 +84,9 @@ pub fn replay(bytes: &[u8]) -> Result<ReplayedCycle, ReplayError> {
     let calls = document
         .calls
         .iter()
-        .map(|(name, asked, answer)| RecordedCall {
+        .map(|(name, arguments, answer)| RecordedCall {
             name: name.clone(),
-            asked: asked.to_string(),
+            arguments: arguments.to_string(),
             answer: answer.to_string(),
         })
         .collect();
@@ -109,14 +109,14 @@ pub fn replay(bytes: &[u8]) -> Result<ReplayedCycle, ReplayError> {
             match polled {
                 Poll::Ready(result) => break result,
                 Poll::Pending if taken == before => {
-                    return Err(ReplayError::Diverged(call_log.stuck()));
+                    return Err(ReplayError::Diverged(call_log.describe_stall()));
                 }
                 Poll::Pending => before = taken,
             }
         }
     };
-    if call_log.left() > 0 {
-        let why = format!("it ends {} lines before the recording does", call_log.left());
+    if call_log.remaining_lines() > 0 {
+        let why = format!("it ends {} lines before the recording does", call_log.remaining_lines());
         return Err(ReplayError::Diverged(why));
     }
     let replayed = RecordedResult::of(&result, &loop_state);

@@ -19,7 +19,7 @@ pub enum Divergence {
 
 /// Compares the end of the local data directory with the history of the source. Also returns the
 /// number of the rule that decided.
-pub fn diverged(local: &LocalEnd, source: &SourceHistory) -> (Divergence, &'static str) {
+pub fn compare_histories(local: &LocalEnd, source: &SourceHistory) -> (Divergence, &'static str) {
     if local.timeline > source.timeline {
         return (Divergence::Diverged("my timeline is ahead of the leader's"), "PG-146");
     }
@@ -118,23 +118,23 @@ mod tests {
             ("primary, unreadable", primary(2, 150, None), true, "PG-152"),
             ("first timeline", standby(1, 100), false, "PG-148"),
         ] {
-            let (answer, said) = diverged(&local, &source);
+            let (answer, said) = compare_histories(&local, &source);
             assert_eq!((answer != Divergence::None, said), (needed, rule), "{name}");
         }
         let restored = SourceHistory { position: Some(Lsn(999)), ..source.clone() };
-        assert_eq!(diverged(&standby(3, 999), &restored).0, Divergence::None);
-        assert_eq!(diverged(&standby(3, 1000), &restored).0, Divergence::Ahead);
+        assert_eq!(compare_histories(&standby(3, 999), &restored).0, Divergence::None);
+        assert_eq!(compare_histories(&standby(3, 1000), &restored).0, Divergence::Ahead);
         // Timeline 2 ends before it begins: the source has left timeline 1 at 40.
         let mut falling = source.clone();
         falling.ends[1].switch_lsn = Lsn(40);
-        assert_eq!(diverged(&standby(1, 40), &falling).0, Divergence::None);
+        assert_eq!(compare_histories(&standby(1, 40), &falling).0, Divergence::None);
         for local in [standby(1, 41), standby(2, 150), primary(1, 60, Some(100))] {
             assert!(
-                matches!(diverged(&local, &falling).0, Divergence::OtherHistory(_)),
+                matches!(compare_histories(&local, &falling).0, Divergence::OtherHistory(_)),
                 "{local:?}"
             );
         }
         let unknown = SourceHistory { ends: vec![], ..source };
-        assert_eq!(diverged(&standby(2, 1), &unknown).1, "PG-151");
+        assert_eq!(compare_histories(&standby(2, 1), &unknown).1, "PG-151");
     }
 }

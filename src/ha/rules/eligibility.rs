@@ -27,7 +27,7 @@ pub struct RaceCriteria {
     /// The member whose higher priority at an equal position does not count. (HA-095 f)
     pub former_leader: Option<MemberName>,
     /// The record of synchronous members, if it binds. (HA-095 e, f, g)
-    pub bound: Option<SyncConstraint>,
+    pub constraint: Option<SyncConstraint>,
 }
 
 /// A reason why this member may not lead.
@@ -83,15 +83,15 @@ impl std::fmt::Display for Ineligible {
 }
 
 /// Checks this member's own position and timeline, before the others are asked. (HA-095 a, b)
-pub fn check_self(me: &LocalCandidate, demands: &RaceCriteria) -> Result<(), Ineligible> {
-    if let Some((leader_lsn, maximum_lag)) = demands.leader_lsn_and_lag {
+pub fn check_self(me: &LocalCandidate, criteria: &RaceCriteria) -> Result<(), Ineligible> {
+    if let Some((leader_lsn, maximum_lag)) = criteria.leader_lsn_and_lag {
         let behind = leader_lsn.0.saturating_sub(me.lsn.0);
         if behind > maximum_lag && !is_mutated(Mutation::LagIsIgnored) {
             return Err(Ineligible::Lags { behind });
         }
     }
-    if me.timeline < demands.cluster_timeline {
-        let (mine, cluster) = (me.timeline, demands.cluster_timeline);
+    if me.timeline < criteria.cluster_timeline {
+        let (mine, cluster) = (me.timeline, criteria.cluster_timeline);
         return Err(Ineligible::OldTimeline { mine, cluster });
     }
     Ok(())
@@ -99,7 +99,7 @@ pub fn check_self(me: &LocalCandidate, demands: &RaceCriteria) -> Result<(), Ine
 
 /// Checks only that this server is no primary. (HA-095 d)
 pub fn check_not_primary(peer: &MemberName, probe: &Probe) -> Result<(), Ineligible> {
-    probe.running().map_or(Ok(()), |answer| primary_alive(peer, answer))
+    probe.running().map_or(Ok(()), |answer| check_in_recovery(peer, answer))
 }
 
 /// Checks that the cluster has not gone on without a member on the timeline `mine`: the other one is no primary, and on no
@@ -125,13 +125,13 @@ pub fn check_no_newer_leader(
 /// (HA-095 c … f)
 pub fn check_peer(
     me: &LocalCandidate,
-    demands: &RaceCriteria,
+    criteria: &RaceCriteria,
     peer: &MemberName,
     probe: &Probe,
 ) -> Result<(), Ineligible> {
     // The other member cannot win itself (a). If it excluded others, no member could win.
     let lags = |answer: &PeerStatus| {
-        demands
+        criteria
             .leader_lsn_and_lag
             .is_some_and(|(at, most)| at.0.saturating_sub(answer.lsn.0) > most)
     };
@@ -142,7 +142,7 @@ pub fn check_peer(
     let Some(answer) = probe.running().ok().filter(|answer| !answer.abstains()) else {
         return Ok(());
     };
-    if answer.timeline != Timeline(0) && answer.timeline < demands.cluster_timeline {
+    if answer.timeline != Timeline(0) && answer.timeline < criteria.cluster_timeline {
         return Ok(()); // HA-095 b
     }
     // WAL past the fork point of an older timeline was discarded, so a larger LSN there does not count. (HA-322)
@@ -151,14 +151,17 @@ pub fn check_peer(
     }
     // The members that `/sync` makes electable have all confirmed commits. What the former leader
     // has beyond that was never confirmed to a client. (HA-095 e)
-    if demands.bound.as_ref().is_some_and(|bound| bound.is_leader(peer)) {
+    if criteria.constraint.as_ref().is_some_and(|constraint| constraint.is_leader(peer)) {
         return Ok(());
     }
     if answer.lsn > me.lsn {
         return Err(Ineligible::Behind { peer: peer.clone(), lsn: answer.lsn });
     }
-    let former_leader = demands.former_leader.as_ref() == Some(peer)
-        || demands.bound.as_ref().is_some_and(|bound| bound.needs_votes && !bound.is_voter(peer));
+    let former_leader = criteria.former_leader.as_ref() == Some(peer)
+        || criteria
+            .constraint
+            .as_ref()
+            .is_some_and(|constraint| constraint.needs_votes && !constraint.is_voter(peer));
     if answer.lsn == me.lsn && answer.failover_priority > me.failover_priority && !former_leader {
         return Err(Ineligible::LowerPriority(peer.clone()));
     }
@@ -184,7 +187,7 @@ fn older_timeline(mine: Timeline, theirs: Timeline) -> Option<OlderTimeline> {
 
 /// A running primary excludes every other member, even if it may never be promoted: its clients are
 /// writing. (HA-095 d; stricter than Patroni, which ignores it)
-fn primary_alive(peer: &MemberName, answer: &PeerStatus) -> Result<(), Ineligible> {
+fn check_in_recovery(peer: &MemberName, answer: &PeerStatus) -> Result<(), Ineligible> {
     if answer.in_recovery { Ok(()) } else { Err(Ineligible::PrimaryAlive(peer.clone())) }
 }
 
@@ -219,7 +222,7 @@ pub fn can_take_over(
 
 /// The timeline that a candidate must have reached; zero: any. In a standby cluster `/history`
 /// dates from its time as a primary cluster, and does not count. (HA-112, HA-117)
-pub fn demanded_timeline(settings: &HaSettings, view: &ClusterView) -> Timeline {
+pub fn required_timeline(settings: &HaSettings, view: &ClusterView) -> Timeline {
     if settings.check_timeline && settings.standby_cluster.is_none() {
         view.history.cluster_timeline()
     } else {
@@ -246,12 +249,12 @@ mod tests {
         LocalCandidate { lsn: Lsn(lsn), timeline: Timeline(1), failover_priority: 1 }
     }
 
-    fn demands() -> RaceCriteria {
+    fn criteria() -> RaceCriteria {
         RaceCriteria {
             leader_lsn_and_lag: None,
             cluster_timeline: Timeline(0),
             former_leader: Some("old".into()),
-            bound: None,
+            constraint: None,
         }
     }
 
@@ -260,12 +263,12 @@ mod tests {
     fn lag_and_timeline_are_judged_alone() {
         let lag = |leader, limit| RaceCriteria {
             leader_lsn_and_lag: Some((Lsn(leader), limit)),
-            ..demands()
+            ..criteria()
         };
         assert_eq!(check_self(&me(100), &lag(200, 100)), Ok(()));
         assert_eq!(check_self(&me(100), &lag(201, 100)), Err(Ineligible::Lags { behind: 101 }));
         assert_eq!(check_self(&me(300), &lag(200, 0)), Ok(()));
-        let timeline = RaceCriteria { cluster_timeline: Timeline(2), ..demands() };
+        let timeline = RaceCriteria { cluster_timeline: Timeline(2), ..criteria() };
         assert!(matches!(check_self(&me(1), &timeline), Err(Ineligible::OldTimeline { .. })));
     }
 
@@ -274,7 +277,7 @@ mod tests {
     fn answers_are_judged_one_by_one() {
         let peer = MemberName::from("p");
         let old = MemberName::from("old");
-        let judge = |who: &MemberName, probe: Probe| check_peer(&me(100), &demands(), who, &probe);
+        let judge = |who: &MemberName, probe: Probe| check_peer(&me(100), &criteria(), who, &probe);
         let table: Vec<(&str, &MemberName, Probe, Result<(), Ineligible>)> = vec![
             ("unreachable", &peer, Probe::Unreachable("x".into()), Ok(())),
             ("behind me", &peer, Probe::Answered(answer(99)), Ok(())),
@@ -319,11 +322,11 @@ mod tests {
         for (name, who, probe, expected) in table {
             assert_eq!(judge(who, probe), expected, "{name}");
         }
-        let demands = RaceCriteria { cluster_timeline: Timeline(2), ..demands() };
+        let criteria = RaceCriteria { cluster_timeline: Timeline(2), ..criteria() };
         let me = LocalCandidate { timeline: Timeline(2), ..me(100) };
         let old = Probe::Answered(answer(101));
         assert_eq!(
-            check_peer(&me, &demands, &peer, &old),
+            check_peer(&me, &criteria, &peer, &old),
             Ok(()),
             "ahead on a timeline that ended"
         );
@@ -356,11 +359,11 @@ mod tests {
         let me = LocalCandidate { timeline: Timeline(2), ..me(100) };
         for (name, answer, expected) in table {
             let probe = Probe::Answered(answer);
-            assert_eq!(check_peer(&me, &demands(), &peer, &probe), expected, "{name}");
+            assert_eq!(check_peer(&me, &criteria(), &peer, &probe), expected, "{name}");
         }
         let unknown = LocalCandidate { timeline: Timeline(0), ..me };
         let probe = Probe::Answered(on(3, 1));
-        assert_eq!(check_peer(&unknown, &demands(), &peer, &probe), Ok(()), "mine is unknown");
+        assert_eq!(check_peer(&unknown, &criteria(), &peer, &probe), Ok(()), "mine is unknown");
     }
 
     /// Proves HA-095 (steps a and b) with HA-322: a member that lags too far to win excludes no
@@ -372,8 +375,8 @@ mod tests {
         let me = LocalCandidate { timeline: Timeline(2), ..me(10_000) };
         let judge = |limit: Option<(Lsn, u64)>, lsn: u64| {
             let probe = Probe::Answered(PeerStatus { timeline: Timeline(4), ..answer(lsn) });
-            let demands = RaceCriteria { leader_lsn_and_lag: limit, ..demands() };
-            check_peer(&me, &demands, &peer, &probe)
+            let criteria = RaceCriteria { leader_lsn_and_lag: limit, ..criteria() };
+            check_peer(&me, &criteria, &peer, &probe)
         };
         let newer = Err(Ineligible::NewerTimeline {
             peer: peer.clone(),
@@ -384,8 +387,9 @@ mod tests {
         assert_eq!(judge(Some((Lsn(10_000), 1_000)), 9_000), newer);
         assert_eq!(judge(None, 1), newer);
         let primary = PeerStatus { in_recovery: false, ..answer(1) };
-        let demands = RaceCriteria { leader_lsn_and_lag: Some((Lsn(10_000), 1_000)), ..demands() };
-        let alive = check_peer(&me, &demands, &peer, &Probe::Answered(primary));
+        let criteria =
+            RaceCriteria { leader_lsn_and_lag: Some((Lsn(10_000), 1_000)), ..criteria() };
+        let alive = check_peer(&me, &criteria, &peer, &Probe::Answered(primary));
         assert_eq!(alive, Err(Ineligible::PrimaryAlive(peer)), "a primary does, whatever it lacks");
     }
 

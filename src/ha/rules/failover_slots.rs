@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 /// It lists the slots of the members that may take over: with synchronous replication those that
 /// `/sync` names, otherwise those that stream. Without failover slots the list is empty. A standby
 /// needs none: its configuration is written without the parameter.
-pub fn list_to_set(
+pub fn wanted_synchronized_slots(
     settings: &HaSettings,
     view: &ClusterView,
     pg: &Observation,
@@ -45,10 +45,10 @@ fn slots_of_successors(
     view: &ClusterView,
     pg: &Observation,
 ) -> BTreeSet<String> {
-    let record = sync::active(settings, view).map(|sync| &sync.value);
+    let record = sync::active_record(settings, view).map(|sync| &sync.value);
     let may_take_over = |member: &&Member| {
         let slot = member.name.slot_name();
-        let is_usable = pg.slots.iter().any(|kept| kept.name == slot && !kept.lost);
+        let is_usable = pg.slots.iter().any(|existing| existing.name == slot && !existing.lost);
         let streams = || {
             // A copy reads the slot of its member, too, and confirms only whole segments. (PG-638)
             let mut senders =
@@ -96,7 +96,7 @@ pub fn lacks_slots_of_leader(settings: &HaSettings, view: &ClusterView, pg: &Obs
 }
 
 /// Names these slots with their consumers: `cdc (read by warehouse), audit`.
-pub fn with_consumers(pg: &Observation, slots: &[String]) -> String {
+pub fn describe_with_consumers(pg: &Observation, slots: &[String]) -> String {
     let named = slots.iter().map(|slot| {
         let mut senders = pg.replication.senders.iter();
         match senders.find(|sender| sender.slot.as_ref() == Some(slot)) {

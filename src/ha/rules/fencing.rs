@@ -7,29 +7,33 @@ use hathi_model::settings::HaSettings;
 use hathi_model::task::TaskKind;
 
 /// The most time that asking the members may take, in milliseconds. (HA-306)
-pub fn asking_ms(settings: &HaSettings) -> u64 {
+pub fn failsafe_request_limit_ms(settings: &HaSettings) -> u64 {
     (settings.timing.retry_timeout_ms() / 2).min(DemotionMargins::of(settings.timing).demote)
 }
 
 /// Returns the time at which a lease that is not renewed first requires an action. Without failsafe
 /// mode that is the demotion. With it, the members are asked, early enough that a refusal leaves
 /// the time for the demotion. (HA-304, HA-306)
-pub fn act_at(settings: &HaSettings, until: Millis) -> Millis {
+pub fn first_action_at(settings: &HaSettings, until: Millis) -> Millis {
     let demote_at = until.minus(DemotionMargins::of(settings.timing).demote);
-    if settings.failsafe_mode { demote_at.minus(asking_ms(settings)) } else { demote_at }
+    if settings.failsafe_mode {
+        demote_at.minus(failsafe_request_limit_ms(settings))
+    } else {
+        demote_at
+    }
 }
 
 /// The next moment at which something is due for this lease.
-pub fn next_act(settings: &HaSettings, until: Millis, now: Millis) -> Millis {
-    let act_at = act_at(settings, until);
+pub fn next_action_at(settings: &HaSettings, until: Millis, now: Millis) -> Millis {
+    let act_at = first_action_at(settings, until);
     if now < act_at { act_at } else { until.minus(DemotionMargins::of(settings.timing).demote) }
 }
 
 /// True if PostgreSQL is not writable and no running task can make it writable. The observation is
 /// older than the cycle, and the end of a task is noticed after it, so a promotion or a bootstrap
 /// may have made a primary since. (INV-26; the simulator, seed 3687)
-pub fn can_disarm_fence(seen: &ServerStatus, task: Option<TaskKind>) -> bool {
-    cannot_write(seen) && !task.is_some_and(TaskKind::concerns_a_primary)
+pub fn can_disarm_fence(server: &ServerStatus, task: Option<TaskKind>) -> bool {
+    cannot_write(server) && !task.is_some_and(TaskKind::concerns_a_primary)
 }
 
 /// True if PostgreSQL was seen not to be a primary. A server that does not answer may be one.

@@ -12,7 +12,7 @@ use hathi_model::task::TaskKind;
 
 /// Builds the record from an observation. `with_positions`: no task controls PostgreSQL, or only a
 /// promotion.
-pub fn record(
+pub fn build_record(
     settings: &HaSettings,
     pg: &Observation,
     checkpoint_pending: bool,
@@ -78,7 +78,7 @@ fn waits_for(pg: &Observation, loop_state: &LoopState) -> Option<&'static str> {
 
 /// True if the record must be written. A record in which only WAL positions or the progress of a copy
 /// changed is written once per `loop_wait`, so that members do not wake each other for ever. (HA-317)
-pub fn worth_writing(
+pub fn needs_writing(
     old: Option<&(MemberData, Millis)>,
     new: &MemberData,
     now: Millis,
@@ -111,8 +111,8 @@ pub async fn publish(
         Role::StandbyLeader => true,
         Role::Promoted | Role::Replica | Role::Demoted | Role::Uninitialized => false,
     };
-    let planned = loop_state.scheduled_restart.as_ref();
-    let mut data = record(settings, pg, pending, with_positions, planned);
+    let scheduled = loop_state.scheduled_restart.as_ref();
+    let mut data = build_record(settings, pg, pending, with_positions, scheduled);
     if pg.is_primary {
         data.namesakes.clone_from(&loop_state.sync.namesakes);
     }
@@ -126,7 +126,7 @@ pub async fn publish(
     if loop_state.is_withdrawn_from_sync && crate::sync::is_requested(settings) {
         data = withdraw::exclude_from_sync(data);
     }
-    if !worth_writing(
+    if !needs_writing(
         loop_state.published_record.as_ref(),
         &data,
         now,
@@ -146,7 +146,7 @@ pub async fn publish_now(ports: &Ports) {
     let settings = ports.configuration.settings();
     let now = ports.clock.now();
     let pg = ports.postgres.observe(Deadline(now.plus(1_000))).await;
-    let data = record(&settings, &pg, false, false, None);
+    let data = build_record(&settings, &pg, false, false, None);
     let by = Deadline(now.plus(settings.timing.retry_timeout_ms() / 2));
     // The next cycle publishes again; here it only has to be early.
     let _ = ports.dcs.write_member(&data, by).await;
@@ -172,11 +172,11 @@ async fn publish_withdrawal(ports: &Ports, complete: fn(MemberData) -> MemberDat
     if pg.is_primary {
         return;
     }
-    let data = withdraw::exclude_from_sync(record(&settings, &pg, false, true, None));
+    let data = withdraw::exclude_from_sync(build_record(&settings, &pg, false, true, None));
     let data = complete(data);
     let by = Deadline(now.plus(settings.timing.retry_timeout_ms() / 2));
     if ports.dcs.write_member(&data, by).await.is_ok() {
-        withdraw::wait_until_relieved(ports).await;
+        withdraw::wait_until_unlisted(ports).await;
     }
 }
 
@@ -195,7 +195,7 @@ mod tests {
         };
         let old = (data(1), Millis(1_000));
         let is_written =
-            |new: &MemberData, ms: u64| worth_writing(Some(&old), new, Millis(ms), 10_000);
+            |new: &MemberData, ms: u64| needs_writing(Some(&old), new, Millis(ms), 10_000);
         assert!(!is_written(&data(2), 5_000));
         assert!(is_written(&data(2), 10_500));
         assert!(is_written(&MemberData { pause: true, ..data(2) }, 5_000));

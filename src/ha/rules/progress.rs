@@ -14,13 +14,13 @@ use hathi_model::testing::mutation::{Mutation, is_mutated};
 use serde::{Deserialize, Serialize};
 
 /// The shortest wait that is reported, in milliseconds. With a short `ttl` an ordinary failover takes longer than that.
-const LEAST_PATIENCE_MS: u64 = 20_000;
+const MIN_REPORT_DELAY_MS: u64 = 20_000;
 /// A standby that is further behind its leader than this many bytes may need long to replay what it has.
 const BACKLOG_BYTES: u64 = 64 << 20;
 
 /// What a member that does not do its work is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Awaited {
+enum WaitTarget {
     Leader,
     Promotion,
     Wal,
@@ -29,7 +29,7 @@ enum Awaited {
 /// The state of the watch. All times are on the member's own clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ProgressWatch {
+pub struct ProgressMonitor {
     /// Time without progress, not counting long work that has not failed.
     waited_ms: u64,
     /// Time of the last cycle, unless such work was under way.
@@ -41,7 +41,7 @@ pub struct ProgressWatch {
     /// Time at which this member began the promotion under its present lock.
     promotes_since: Option<Millis>,
     /// This member has left the lock to another one since it last did its work. (HA-387)
-    pub has_given_way: bool,
+    pub has_abandoned_promotion: bool,
     /// The last reason for which an attempt failed.
     failure: Option<String>,
     /// A task has failed during this wait, so the next one is no reason for patience.
@@ -49,28 +49,28 @@ pub struct ProgressWatch {
     /// The last cycle has seen this member at work.
     was_at_work: bool,
     /// The wait that has lasted too long, and the words for it.
-    overdue: Option<(Awaited, String)>,
+    overdue: Option<(WaitTarget, String)>,
 }
 
-impl ProgressWatch {
+impl ProgressMonitor {
     /// Notes why an attempt has failed. It is reported if the wait goes on.
-    pub fn note_failure(&mut self, why: &str) {
+    pub fn record_failure(&mut self, why: &str) {
         self.failure = Some(why.lines().collect::<Vec<_>>().join("; "));
     }
 
     /// Does the same for a task.
-    pub fn note_failed_task(&mut self, why: &str) {
-        self.note_failure(why);
+    pub fn record_failed_task(&mut self, why: &str) {
+        self.record_failure(why);
         self.has_failed_task = true;
     }
 
     /// Notes that the data were rewound or replaced, so that earlier positions mean nothing.
-    pub fn note_new_data(&mut self) {
+    pub fn forget_positions(&mut self) {
         (self.furthest, self.failure, self.has_failed_task) = ((None, 0), None, false);
     }
 
     /// Notes an attempt of the promotion. Returns for how many milliseconds the promotion has made no progress.
-    pub fn note_promotion(&mut self, now: Millis) -> u64 {
+    pub fn promotion_stall_ms(&mut self, now: Millis) -> u64 {
         let since = *self.promotes_since.get_or_insert(now);
         now.since(since.max(self.moved_at))
     }
@@ -82,16 +82,16 @@ impl ProgressWatch {
 
     /// True if this standby reports that it gets no WAL.
     pub fn lacks_wal(&self) -> bool {
-        matches!(self.overdue, Some((Awaited::Wal, _)))
+        matches!(self.overdue, Some((WaitTarget::Wal, _)))
     }
 
     /// The problem to report, if a wait has lasted too long.
     pub fn problem(&self) -> Option<Problem> {
         let (awaited, what) = self.overdue.as_ref()?;
         let kind = match awaited {
-            Awaited::Leader => ProblemKind::Election,
-            Awaited::Promotion => ProblemKind::Promotion,
-            Awaited::Wal => ProblemKind::Replication,
+            WaitTarget::Leader => ProblemKind::Election,
+            WaitTarget::Promotion => ProblemKind::Promotion,
+            WaitTarget::Wal => ProblemKind::Replication,
         };
         Some(Problem::new(kind, what))
     }
@@ -114,23 +114,23 @@ impl ProgressWatch {
 }
 
 /// The time after which a wait is reported, in milliseconds.
-fn patience_ms(settings: &HaSettings) -> u64 {
-    settings.timing.ttl_ms().max(LEAST_PATIENCE_MS)
+fn report_delay_ms(settings: &HaSettings) -> u64 {
+    settings.timing.ttl_ms().max(MIN_REPORT_DELAY_MS)
 }
 
 /// Returns what this member waits for; `None`: it does its work, or an operator has taken charge of it.
-fn awaited(cycle: &Cycle<'_>) -> Option<Awaited> {
+fn wait_target(cycle: &Cycle<'_>) -> Option<WaitTarget> {
     let (settings, pg) = (&cycle.settings, &cycle.pg);
-    let is_fed = matches!(&pg.server, ServerStatus::Standby(standby) if standby.streaming
+    let receives_wal = matches!(&pg.server, ServerStatus::Standby(standby) if standby.streaming
         || settings.nostream
         || settings.standby_cluster.as_ref().is_some_and(|it| cycle.holds_lock() && !it.remote().has_address()));
-    let serves = pg.is_primary && pg.server != ServerStatus::Starting && pg.alive;
+    let accepts_writes = pg.is_primary && pg.server != ServerStatus::Starting && pg.alive;
     match cycle.lock {
-        _ if settings.pause || serves => None,
-        Lock::Mine { .. } if settings.standby_cluster.is_none() => Some(Awaited::Promotion),
-        Lock::Free | Lock::Lost { holder: None } => Some(Awaited::Leader),
+        _ if settings.pause || accepts_writes => None,
+        Lock::Mine { .. } if settings.standby_cluster.is_none() => Some(WaitTarget::Promotion),
+        Lock::Free | Lock::Lost { holder: None } => Some(WaitTarget::Leader),
         Lock::Mine { .. } | Lock::Other { .. } | Lock::Lost { .. } | Lock::Unseen { .. } => {
-            (!is_fed).then_some(Awaited::Wal)
+            (!receives_wal).then_some(WaitTarget::Wal)
         }
     }
 }
@@ -138,49 +138,50 @@ fn awaited(cycle: &Cycle<'_>) -> Option<Awaited> {
 /// Brings the watch up to date at the end of a cycle that has read the DCS.
 pub fn update(cycle: &mut Cycle<'_>, decision: &Decision) {
     let now = cycle.now();
-    let Some(awaited) = awaited(cycle).filter(|_| !is_mutated(Mutation::WaitsInSilence)) else {
+    let Some(awaited) = wait_target(cycle).filter(|_| !is_mutated(Mutation::WaitsInSilence)) else {
         // A WAL receiver shows as streaming for a moment even if its request is refused, so one look proves nothing.
-        let watch = &mut cycle.loop_state.progress;
-        watch.counted_until = None;
-        if std::mem::replace(&mut watch.was_at_work, true) || cycle.pg.is_primary {
-            *watch = ProgressWatch::default();
+        let monitor = &mut cycle.loop_state.progress;
+        monitor.counted_until = None;
+        if std::mem::replace(&mut monitor.was_at_work, true) || cycle.pg.is_primary {
+            *monitor = ProgressMonitor::default();
         }
         return;
     };
     let (pg, task) = (&cycle.pg, cycle.loop_state.task);
-    let patience_ms = patience_ms(&cycle.settings);
-    let watch = &mut cycle.loop_state.progress;
-    watch.was_at_work = false;
-    if awaited != Awaited::Promotion {
-        watch.promotes_since = None;
+    let patience_ms = report_delay_ms(&cycle.settings);
+    let monitor = &mut cycle.loop_state.progress;
+    monitor.was_at_work = false;
+    if awaited != WaitTarget::Promotion {
+        monitor.promotes_since = None;
     }
     // A standby that only keeps up through the archive should stream.
-    let backlog = cycle.view.status.optime.0.saturating_sub(watch.furthest.0.unwrap_or_default().0);
-    if watch.has_moved(pg, awaited == Awaited::Promotion || backlog > BACKLOG_BYTES) {
-        (watch.waited_ms, watch.moved_at, watch.overdue) = (0, now, None);
-    } else if let Some(until) = watch.counted_until {
-        watch.waited_ms += now.since(until);
+    let backlog =
+        cycle.view.status.optime.0.saturating_sub(monitor.furthest.0.unwrap_or_default().0);
+    if monitor.has_moved(pg, awaited == WaitTarget::Promotion || backlog > BACKLOG_BYTES) {
+        (monitor.waited_ms, monitor.moved_at, monitor.overdue) = (0, now, None);
+    } else if let Some(until) = monitor.counted_until {
+        monitor.waited_ms += now.since(until);
     }
     // Not every copy and no rewind shows its progress, so they get the time that a start gets.
     let work_limit_ms = patience_ms.max(u64::from(cycle.settings.primary_start_timeout) * 1000);
     let work_ms = task
         .filter(|task| task.kind != TaskKind::Promote)
-        .map(|task| now.since(task.since.max(watch.moved_at)));
-    let recovers = pg.server == ServerStatus::Starting && pg.start_stalls_ms == 0;
-    let works = !watch.has_failed_task && (work_ms.is_some() || recovers);
-    watch.counted_until = (!works).then_some(now);
-    let waited_ms = watch.waited_ms.max(work_ms.filter(|ms| *ms >= work_limit_ms).unwrap_or(0));
-    watch.overdue = (waited_ms >= patience_ms).then(|| {
+        .map(|task| now.since(task.since.max(monitor.moved_at)));
+    let is_recovering = pg.server == ServerStatus::Starting && pg.start_stalls_ms == 0;
+    let is_working = !monitor.has_failed_task && (work_ms.is_some() || is_recovering);
+    monitor.counted_until = (!is_working).then_some(now);
+    let waited_ms = monitor.waited_ms.max(work_ms.filter(|ms| *ms >= work_limit_ms).unwrap_or(0));
+    monitor.overdue = (waited_ms >= patience_ms).then(|| {
         let what = match awaited {
-            Awaited::Leader => "the cluster has had no leader",
-            Awaited::Promotion => "this member owns the leader lock, and has accepted no writes",
-            Awaited::Wal => "this member has not streamed",
+            WaitTarget::Leader => "the cluster has had no leader",
+            WaitTarget::Promotion => "this member owns the leader lock, and has accepted no writes",
+            WaitTarget::Wal => "this member has not streamed",
         };
         let mut text = format!("{what} for {} s", waited_ms / 1000);
         if !decision.line.starts_with("no action") {
             text += &format!("; {}", decision.line.lines().next().unwrap_or_default());
         }
-        if let Some(why) = watch.failure.as_ref().filter(|why| !text.contains(why.as_str())) {
+        if let Some(why) = monitor.failure.as_ref().filter(|why| !text.contains(why.as_str())) {
             text += &format!("; the last failure: {why}");
         }
         (awaited, text)

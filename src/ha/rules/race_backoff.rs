@@ -11,13 +11,17 @@ use hathi_model::observation::ServerStatus;
 /// Returns the remaining time that the election waits, in milliseconds; `None`: it does not wait.
 /// It waits for the first `loop_wait` in any case, then as long as WAL arrives, but never longer
 /// than the backoff.
-pub fn waits(seen: LeaderlessStatus, backoff_ms: u64, loop_wait_ms: u64) -> Option<u64> {
-    let left = backoff_ms.saturating_sub(seen.for_ms);
-    let first = loop_wait_ms.saturating_sub(seen.for_ms);
-    match (left, first, seen.wal_arrives) {
+pub fn remaining_backoff_ms(
+    leaderless: LeaderlessStatus,
+    backoff_ms: u64,
+    loop_wait_ms: u64,
+) -> Option<u64> {
+    let remaining_ms = backoff_ms.saturating_sub(leaderless.for_ms);
+    let initial_ms = loop_wait_ms.saturating_sub(leaderless.for_ms);
+    match (remaining_ms, initial_ms, leaderless.wal_arrives) {
         (0, _, _) | (_, 0, false) => None,
-        (left, 0, true) => Some(left.min(POSITION_INTERVAL_MS)),
-        (left, first, _) => Some(left.min(first)),
+        (remaining_ms, 0, true) => Some(remaining_ms.min(POSITION_INTERVAL_MS)),
+        (remaining_ms, initial_ms, _) => Some(remaining_ms.min(initial_ms)),
     }
 }
 
@@ -26,20 +30,21 @@ pub fn waits(seen: LeaderlessStatus, backoff_ms: u64, loop_wait_ms: u64) -> Opti
 pub fn postpone(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let backoff_ms = u64::from(cycle.settings.primary_race_backoff) * 1000;
     let ServerStatus::Standby(standby) = cycle.pg.server.clone() else { return None };
-    let asked = cycle.view.pending_failover().map(|request| request.value.clone());
-    let asked = asked.is_some_and(|request| {
+    let is_requested = cycle.view.pending_failover().map(|request| request.value.clone());
+    let is_requested = is_requested.is_some_and(|request| {
         let due = |at| match schedule::state(cycle, at) {
             ScheduleState::Now => true,
             ScheduleState::Later(_) | ScheduleState::Stale | ScheduleState::Paused => false,
         };
         request.candidate.is_some() || request.scheduled_at.as_ref().is_none_or(due)
     });
-    if backoff_ms == 0 || asked || cycle.settings.standby_cluster.is_some() {
+    if backoff_ms == 0 || is_requested || cycle.settings.standby_cluster.is_some() {
         return None;
     }
     let now = cycle.now();
-    let seen = cycle.loop_state.election.observe_leaderless(&standby, now);
-    let wait_ms = waits(seen, backoff_ms, cycle.settings.timing.loop_wait_ms())?;
+    let leaderless = cycle.loop_state.election.observe_leaderless(&standby, now);
+    let wait_ms =
+        remaining_backoff_ms(leaderless, backoff_ms, cycle.settings.timing.loop_wait_ms())?;
     cycle.add_reason("CFG-420", format!("the race waits for {wait_ms} ms"));
     let line = "postponing the leader race: primary_race_backoff";
     Some(Decision::line(line).again_at(now.plus(wait_ms)))
@@ -63,7 +68,7 @@ mod tests {
             (seen(0, true), 5_000, 10_000, Some(5_000)),
             (seen(0, true), 0, 10_000, None),
         ] {
-            assert_eq!(waits(seen, backoff, loop_wait), wait, "{seen:?} {backoff}");
+            assert_eq!(remaining_backoff_ms(seen, backoff, loop_wait), wait, "{seen:?} {backoff}");
         }
     }
 }

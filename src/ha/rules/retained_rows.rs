@@ -18,16 +18,16 @@ const ROWS_OF_ABSENT_MEMBER_MS: u64 = 60_000;
 
 /// Returns the idle physical slots that keep dead rows needlessly. The primary cannot remove rows
 /// that a slot keeps, also if the slot is a standby's own. (PG-265, PG-457)
-pub fn releases(
+pub fn rows_to_release(
     settings: &HaSettings,
     pg: &Observation,
-    seen: &SlotLastWanted,
+    last_wanted: &SlotLastWanted,
     now: Millis,
     plan: &SlotPlan,
 ) -> BTreeMap<String, RowRelease> {
     let release = |slot: &Slot| {
         let position = plan.physical.get(&slot.name)?;
-        let absent_ms = seen.get(&slot.name).map_or(0, |at| now.since(*at));
+        let absent_ms = last_wanted.get(&slot.name).map_or(0, |at| now.since(*at));
         let release = if position.is_some() {
             RowRelease::All
         } else if absent_ms > ROWS_OF_ABSENT_MEMBER_MS {
@@ -35,11 +35,11 @@ pub fn releases(
         } else {
             return None;
         };
-        let held = match release {
+        let holds_rows = match release {
             RowRelease::All => slot.holds_rows || slot.holds_catalog,
             RowRelease::AllButCatalog => slot.holds_rows,
         };
-        held.then(|| (slot.name.clone(), release))
+        holds_rows.then(|| (slot.name.clone(), release))
     };
     let idle = pg.slots.iter().filter(|slot| slot.logical.is_none() && !slot.active && !slot.lost);
     idle.filter(|slot| !is_ignored(settings, slot)).filter_map(release).collect()

@@ -18,7 +18,7 @@ pub enum ScheduleState {
 
 /// Judges a schedule: it is never early, and at most one and a half `loop_wait` late. `ahead_ms`:
 /// milliseconds until the scheduled time on the wall clock; negative when it has passed.
-pub fn due(ahead_ms: i64, loop_wait_ms: u64, paused: bool) -> ScheduleState {
+pub fn classify(ahead_ms: i64, loop_wait_ms: u64, paused: bool) -> ScheduleState {
     if is_mutated(Mutation::ScheduleIgnoresTheClock) && !paused {
         return ScheduleState::Now;
     }
@@ -36,10 +36,10 @@ pub fn due(ahead_ms: i64, loop_wait_ms: u64, paused: bool) -> ScheduleState {
     }
 }
 
-/// Like [`due`], with the settings of this cycle. A later schedule starts a cycle when it is due.
+/// Like [`classify`], with the settings of this cycle. A later schedule starts a cycle when it is due.
 pub fn state(cycle: &mut Cycle<'_>, at: &DateTime<FixedOffset>) -> ScheduleState {
     let ahead = at.timestamp_millis().saturating_sub(wall_ms(cycle));
-    let due = due(ahead, cycle.settings.timing.loop_wait_ms(), cycle.settings.pause);
+    let due = classify(ahead, cycle.settings.timing.loop_wait_ms(), cycle.settings.pause);
     if let ScheduleState::Later(ms) = due {
         let at = cycle.now().plus(ms);
         cycle.wake_at(at);
@@ -70,7 +70,11 @@ mod tests {
             (0, 10_000, true, ScheduleState::Paused),
             (-60_000, 10_000, true, ScheduleState::Paused),
         ] {
-            assert_eq!(due(ahead_ms, loop_wait_ms, paused), expected, "{ahead_ms} {loop_wait_ms}");
+            assert_eq!(
+                classify(ahead_ms, loop_wait_ms, paused),
+                expected,
+                "{ahead_ms} {loop_wait_ms}"
+            );
         }
     }
 }

@@ -24,7 +24,7 @@ pub enum CopyTurn {
     /// Publish nothing, or take it back, because this member comes first.
     Wait(MemberName),
     /// Keep the announcement: this member is copying, or will see it and take its own back.
-    KeepPlace(MemberName),
+    KeepAnnouncement(MemberName),
     Copy,
 }
 
@@ -33,7 +33,7 @@ pub type AwaitedMember = Option<(MemberName, Millis)>;
 
 /// Decides whether this standby may copy now. `announced`: the record with `copies_slots` was
 /// written before `view` was read.
-pub fn turn(
+pub fn decide_turn(
     settings: &HaSettings,
     view: &ClusterView,
     announced: bool,
@@ -53,7 +53,7 @@ pub fn turn(
         return if announced { CopyTurn::Copy } else { CopyTurn::Announce };
     }
     if announced && copying.is_some_and(|other| settings.me < *other) {
-        CopyTurn::KeepPlace(first.clone())
+        CopyTurn::KeepAnnouncement(first.clone())
     } else {
         CopyTurn::Wait(first.clone())
     }
@@ -63,7 +63,7 @@ pub fn turn(
 /// Commits would wait for the restart, or be confirmed without a second copy. If there is no such
 /// member, the restart cannot be avoided.
 fn successor_in_sync<'a>(settings: &HaSettings, view: &'a ClusterView) -> Option<&'a MemberName> {
-    let record = &sync::active(settings, view)?.value;
+    let record = &sync::active_record(settings, view)?.value;
     if record.voters != [settings.me.clone()] {
         return None;
     }
@@ -93,7 +93,7 @@ mod tests {
         awaited: &mut AwaitedMember,
         now: u64,
     ) -> CopyTurn {
-        turn(settings, view, announced, awaited, Millis(now))
+        decide_turn(settings, view, announced, awaited, Millis(now))
     }
 
     /// Proves PG-458 (one at a time): of two that announce at the same time the first by name copies.
@@ -106,7 +106,10 @@ mod tests {
         assert_eq!(turn_of(&view, &settings, true, awaited, 0), CopyTurn::Copy);
         view.members[2].data.copies_slots = true;
         assert_eq!(turn_of(&view, &settings, false, awaited, 1), CopyTurn::Wait("c".into()));
-        assert_eq!(turn_of(&view, &settings, true, awaited, 1), CopyTurn::KeepPlace("c".into()));
+        assert_eq!(
+            turn_of(&view, &settings, true, awaited, 1),
+            CopyTurn::KeepAnnouncement("c".into())
+        );
         settings.me = "d".into();
         assert_eq!(turn_of(&view, &settings, true, awaited, 1), CopyTurn::Wait("c".into()));
         let late = WAIT_LIMIT_MS + 2;
@@ -130,15 +133,15 @@ mod tests {
         };
         view.sync = named(&["a"]);
         let turn = |view: &ClusterView| turn_of(view, &settings, false, &mut None, 0);
-        assert_eq!(turn(&view), CopyTurn::Wait("c".into()), "c does not stream yet");
+        assert_eq!(decide_turn(&view), CopyTurn::Wait("c".into()), "c does not stream yet");
         view.members[2] =
             member("c", r#"{"state":"running","role":"replica","replication_state":"streaming"}"#);
-        assert_eq!(turn(&view), CopyTurn::Announce, "c can replace it");
+        assert_eq!(decide_turn(&view), CopyTurn::Announce, "c can replace it");
         view.members[2] = running("c", "replica");
         view.sync = named(&["a", "c"]);
-        assert_eq!(turn(&view), CopyTurn::Announce, "it is not the only one");
+        assert_eq!(decide_turn(&view), CopyTurn::Announce, "it is not the only one");
         view.sync = named(&["a"]);
         view.members.pop();
-        assert_eq!(turn(&view), CopyTurn::Announce, "there is no other one");
+        assert_eq!(decide_turn(&view), CopyTurn::Announce, "there is no other one");
     }
 }

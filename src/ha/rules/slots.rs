@@ -1,7 +1,7 @@
 //! The replication slots of this server: one for every other member, so that the WAL it needs is
 //! kept, and those that the operator declared permanent. (PG-261 … PG-277, PG-395, HA-016, HA-137)
 //!
-//! [`note`] records which members slots are kept for, [`plan`] returns what this server needs for
+//! [`record_wanted_slots`] records which members slots are kept for, [`plan`] returns what this server needs for
 //! that, and [`status`] what the leader publishes about it.
 
 use crate::rules::cascade;
@@ -41,7 +41,7 @@ impl SlotState {
     /// are usable now. (PG-273)
     pub fn on_copy_ended(&mut self, restarted: bool, now: Millis) {
         for name in self.being_copied.drain(..).filter(|_| restarted) {
-            self.copies.entry(name).or_default().note(now);
+            self.copies.entry(name).or_default().record_attempt(now);
         }
     }
 
@@ -58,7 +58,7 @@ impl SlotState {
 
 /// The result of [`plan`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SlotPlanner {
+pub struct PlannedSlots {
     pub slots: SlotPlan,
     /// Logical slots that the leader has and this standby lacks. (PG-272)
     pub to_copy: Vec<String>,
@@ -75,7 +75,7 @@ pub struct SlotPlanner {
 pub fn is_plan_done(plan: &SlotPlan, pg: &Observation) -> bool {
     let slot = |name: &str| pg.slots.iter().find(|slot| slot.name == name);
     let physical_done = plan.physical.iter().all(|(name, position)| {
-        slot(name).is_some_and(|slot| slot.active || is_in_place(slot, *position))
+        slot(name).is_some_and(|slot| slot.active || is_at_position(slot, *position))
     });
     let logical_done = plan.logical.iter().all(|(name, wanted)| {
         slot(name).is_some_and(|slot| match (&slot.logical, wanted.position) {
@@ -97,7 +97,7 @@ pub fn is_plan_done(plan: &SlotPlan, pg: &Observation) -> bool {
 
 /// True if this physical slot keeps the WAL from this position on, and, if it is idle, not more.
 /// (PG-264, PG-266)
-fn is_in_place(slot: &Slot, position: Option<Lsn>) -> bool {
+fn is_at_position(slot: &Slot, position: Option<Lsn>) -> bool {
     let keeps = slot.logical.is_none() && !slot.lost;
     let idle = position.is_some();
     keeps
@@ -111,14 +111,19 @@ pub type SlotLastWanted = BTreeMap<String, Millis>;
 
 /// Notes which members' slots are kept. The leader keeps the slot of a missing member for
 /// `member_slots_ttl`, the other members as long as the leader lists it. (PG-261, PG-263)
-pub fn note(settings: &HaSettings, view: &ClusterView, state: &mut SlotState, now: Millis) {
-    let seen = &mut state.last_wanted;
-    let i_lead = view.leader_name() == Some(&settings.me);
+pub fn record_wanted_slots(
+    settings: &HaSettings,
+    view: &ClusterView,
+    state: &mut SlotState,
+    now: Millis,
+) {
+    let last_wanted = &mut state.last_wanted;
+    let is_leader = view.leader_name() == Some(&settings.me);
     let mut unread = BTreeSet::from([settings.me.slot_name()]);
     let mut read = BTreeSet::new();
     for member in view.members.iter().filter(|member| member.name != settings.me) {
         let slot = member.name.slot_name();
-        if reads(settings, view, member) {
+        if may_stream_from_here(settings, view, member) {
             read.insert(slot)
         } else {
             unread.insert(slot)
@@ -129,42 +134,44 @@ pub fn note(settings: &HaSettings, view: &ClusterView, state: &mut SlotState, no
     let published: BTreeSet<&String> =
         view.status.retain_slots.iter().filter(|_| !settings.nofailover).collect();
     for name in &published {
-        let at = seen.entry((*name).clone()).or_insert(now);
-        if !i_lead {
+        let at = last_wanted.entry((*name).clone()).or_insert(now);
+        if !is_leader {
             *at = now;
         }
     }
-    seen.extend(read.iter().map(|slot| (slot.clone(), now)));
-    let lists = !i_lead && !published.is_empty();
-    seen.retain(|name, at| {
+    last_wanted.extend(read.iter().map(|slot| (slot.clone(), now)));
+    let leader_lists_slots = !is_leader && !published.is_empty();
+    last_wanted.retain(|name, at| {
         let wanted = read.contains(name) || !unread.contains(name);
         // The leader's own earlier list must not restart the time.
         let listed = published.contains(name);
         wanted
             && !declares_physical(settings, name)
-            && (read.contains(name) || listed || !lists && is_kept(settings, *at, now))
+            && (read.contains(name)
+                || listed
+                || !leader_lists_slots && is_retained(settings, *at, now))
     });
 }
 
 /// True if this member may stream from this server. (PG-261)
-fn reads(settings: &HaSettings, view: &ClusterView, member: &Member) -> bool {
+fn may_stream_from_here(settings: &HaSettings, view: &ClusterView, member: &Member) -> bool {
     let upstream = member.data.replicatefrom();
     let from_me = upstream.as_ref() == Some(&settings.me);
     // Without retention each upstream keeps only the slots of the members that stream from it.
     let reads = if settings.nofailover {
         from_me
     } else if settings.member_slots_ttl == 0 {
-        let i_lead = view.leader_name() == Some(&settings.me);
-        from_me || (i_lead && cascade::upstream(view, &member.name, upstream.as_ref()).is_none())
+        let is_leader = view.leader_name() == Some(&settings.me);
+        from_me || (is_leader && cascade::upstream(view, &member.name, upstream.as_ref()).is_none())
     } else {
         true
     };
     reads && !member.data.tag_is_truthy("nostream")
 }
 
-fn is_kept(settings: &HaSettings, at: Millis, now: Millis) -> bool {
-    let kept_ms = u64::from(settings.member_slots_ttl) * 1000;
-    now.since(at) <= if is_mutated(Mutation::SlotGoesWithTheRecord) { 0 } else { kept_ms }
+fn is_retained(settings: &HaSettings, at: Millis, now: Millis) -> bool {
+    let retention_ms = u64::from(settings.member_slots_ttl) * 1000;
+    now.since(at) <= if is_mutated(Mutation::SlotGoesWithTheRecord) { 0 } else { retention_ms }
 }
 
 /// Plans the slots of this server. `judged`: its unknown slots were already judged since its start.
@@ -177,19 +184,19 @@ pub fn plan(
     has_joined: bool,
     judged: bool,
     now: Millis,
-) -> SlotPlanner {
-    let mut plan = SlotPlanner::default();
+) -> PlannedSlots {
+    let mut plan = PlannedSlots::default();
     let mut declared = BTreeSet::new();
     if settings.use_slots {
-        note(settings, view, state, now);
-        note_inherited(settings, view, pg, &mut state.inherited);
-        for_members(settings, view, &state.last_wanted, now, &mut plan);
-        declared = permanent(settings, view, pg, &mut plan);
-        wait_before_copies(state, now, &mut plan);
+        record_wanted_slots(settings, view, state, now);
+        record_inherited_positions(settings, view, pg, &mut state.inherited);
+        plan_member_slots(settings, view, &state.last_wanted, now, &mut plan);
+        declared = plan_permanent_slots(settings, view, pg, &mut plan);
+        delay_repeated_copies(state, now, &mut plan);
     }
-    leave_alone(settings, pg, &mut plan);
+    exclude_protected_slots(settings, pg, &mut plan);
     plan.slots.releases =
-        retained_rows::releases(settings, pg, &state.last_wanted, now, &plan.slots);
+        retained_rows::rows_to_release(settings, pg, &state.last_wanted, now, &plan.slots);
     let wanted = |name: &String| plan.slots.physical.contains_key(name) || declared.contains(name);
     let is_unwanted =
         |slot: &&Slot| !slot.unsynced && !wanted(&slot.name) && !is_ignored(settings, slot);
@@ -201,7 +208,7 @@ pub fn plan(
     // Only with a leader, and after the first cycle, it is known which members need slots.
     if view.leader.is_some() && has_joined && !settings.pause {
         let since = &mut state.unknown;
-        for slot in unknown_slots::note(unknown, since, now) {
+        for slot in unknown_slots::record_idle_times(unknown, since, now) {
             if unknown_slots::is_due(settings, slot, since, judged, now) {
                 unwanted.push(slot.name.clone());
             } else {
@@ -212,23 +219,23 @@ pub fn plan(
         // An operator may drop or declare a slot meanwhile; the status document must not go on naming it.
         state.unknown.retain(|name, _| unknown.iter().any(|slot| slot.name == *name));
     }
-    let kept = &mut state.managed;
+    let managed = &mut state.managed;
     let failover = &pg.replication.failover.ready;
     if let ServerStatus::Primary { .. } = &pg.server {
-        let goes = |name: &&String| kept.contains(*name) && !wanted(name);
-        unwanted.extend(failover.iter().filter(goes).cloned());
+        let is_obsolete = |name: &&String| managed.contains(*name) && !wanted(name);
+        unwanted.extend(failover.iter().filter(is_obsolete).cloned());
     }
     if matches!(pg.server, ServerStatus::Primary { .. } | ServerStatus::Standby(_)) {
         let is_here = |name: &String| pg.slots.iter().any(|slot| slot.name == *name);
-        kept.retain(|name| is_here(name) || failover.contains(name));
+        managed.retain(|name| is_here(name) || failover.contains(name));
     }
-    kept.extend(plan.slots.physical.keys().cloned().chain(declared));
+    managed.extend(plan.slots.physical.keys().cloned().chain(declared));
     plan.slots.unwanted.extend(unwanted);
     if let ServerStatus::Standby(_) = &pg.server {
         let unsynced = pg.slots.iter().filter(|slot| slot.unsynced && !slot.active);
         plan.unsynced = unsynced.map(|slot| slot.name.clone()).collect();
     }
-    plan.slots.synchronized = failover_slots::list_to_set(settings, view, pg);
+    plan.slots.synchronized = failover_slots::wanted_synchronized_slots(settings, view, pg);
     for name in failover_slots::unused_slots_of_users_list(pg) {
         let why = format!(
             "consumers of failover slots wait for {name}, a slot that no standby uses: the configured \
@@ -240,7 +247,7 @@ pub fn plan(
 }
 
 /// Notes where each slot was when this member became the leader. (PG-276)
-fn note_inherited(
+fn record_inherited_positions(
     settings: &HaSettings,
     view: &ClusterView,
     pg: &Observation,
@@ -258,30 +265,30 @@ fn note_inherited(
 }
 
 /// Plans the physical slots of the other members. (PG-261 … PG-264)
-fn for_members(
+fn plan_member_slots(
     settings: &HaSettings,
     view: &ClusterView,
-    seen: &SlotLastWanted,
+    last_wanted: &SlotLastWanted,
     now: Millis,
-    plan: &mut SlotPlanner,
+    plan: &mut PlannedSlots,
 ) {
-    let i_lead = view.leader_name() == Some(&settings.me);
-    let mut here = BTreeSet::new();
+    let is_leader = view.leader_name() == Some(&settings.me);
+    let mut read_here = BTreeSet::new();
     let mut published_by_member = BTreeMap::new();
-    let mut wanted: BTreeSet<String> = seen
+    let mut wanted: BTreeSet<String> = last_wanted
         .iter()
-        .filter(|(_, at)| is_kept(settings, **at, now))
+        .filter(|(_, at)| is_retained(settings, **at, now))
         .map(|(name, _)| name.clone())
         .collect();
     for member in view.members.iter().filter(|member| member.name != settings.me) {
         let slot = member.name.slot_name();
         if member.data.replicatefrom().as_ref() == Some(&settings.me) {
-            here.insert(slot.clone());
-        } else if let Some(lsn) = published_position(view, i_lead, member) {
+            read_here.insert(slot.clone());
+        } else if let Some(lsn) = published_position(view, is_leader, member) {
             published_by_member.insert(slot.clone(), lsn);
         }
         // Even if the slot is declared, the member of that name reads it.
-        if declares_physical(settings, &slot) && reads(settings, view, member) {
+        if declares_physical(settings, &slot) && may_stream_from_here(settings, view, member) {
             wanted.insert(slot);
         }
     }
@@ -289,9 +296,9 @@ fn for_members(
         // Slots that are read here advance with their readers. The other slots follow the leader's;
         // those of members behind another upstream follow the position that the member publishes.
         // Otherwise their WAL would be kept for ever.
-        let published = view.status.slots.get(&name).filter(|_| !i_lead).copied();
+        let published = view.status.slots.get(&name).filter(|_| !is_leader).copied();
         let position = published.max(published_by_member.get(&name).copied());
-        let position = position.filter(|_| !here.contains(&name));
+        let position = position.filter(|_| !read_here.contains(&name));
         plan.slots.physical.insert(name, position);
     }
 }
@@ -299,38 +306,38 @@ fn for_members(
 /// The position that a member itself publishes, if its slot does not advance on the leader: it
 /// streams from another member, or the leader is a Patroni before 4.0, which publishes permanent
 /// slots only. What is replayed is on the member's disk. (PG-262, PG-264, DCS-060)
-fn published_position(view: &ClusterView, i_lead: bool, member: &Member) -> Option<Lsn> {
+fn published_position(view: &ClusterView, is_leader: bool, member: &Member) -> Option<Lsn> {
     let leader = view.leader_name();
     let cascades =
         cascade::upstream(view, &member.name, member.data.replicatefrom().as_ref()).is_some();
     let version = leader.and_then(|name| view.member(name)?.data.version.clone());
     let major = version.and_then(|text| text.split('.').next()?.parse::<u32>().ok());
-    let silent = !i_lead && major.is_some_and(|major| major < 4);
-    (cascades || silent).then(|| member.data.replay_lsn.or(member.data.lsn())).flatten()
+    let is_old_patroni = !is_leader && major.is_some_and(|major| major < 4);
+    (cascades || is_old_patroni).then(|| member.data.replay_lsn.or(member.data.lsn())).flatten()
 }
 
 /// Plans the permanent slots. Returns the names of those that belong here, even if they are not
 /// possible now. (PG-269 … PG-275)
-fn permanent(
+fn plan_permanent_slots(
     settings: &HaSettings,
     view: &ClusterView,
     pg: &Observation,
-    plan: &mut SlotPlanner,
+    plan: &mut PlannedSlots,
 ) -> BTreeSet<String> {
     let mut declared = BTreeSet::new();
     if settings.nofailover {
         return declared;
     }
-    let i_lead = view.leader_name() == Some(&settings.me);
+    let is_leader = view.leader_name() == Some(&settings.me);
     let mine = settings.me.slot_name();
     for (name, slot) in settings.slots.iter().filter(|(name, _)| **name != mine) {
-        if !belongs_here(slot, settings) {
+        if !matches_cluster_type(slot, settings) {
             continue;
         }
         let published = view.status.slots.get(name).copied();
         match &slot.kind {
             PermanentSlotKind::Physical => {
-                let position = published.filter(|_| !i_lead);
+                let position = published.filter(|_| !is_leader);
                 plan.slots.physical.entry(name.clone()).or_insert(position);
             }
             PermanentSlotKind::Logical { .. } if plan.slots.physical.contains_key(name) => {
@@ -345,7 +352,7 @@ fn permanent(
                     | ServerStatus::Starting
                     | ServerStatus::Unresponsive(_) => None,
                 };
-                if standby.is_some() && !decodes(settings, view) {
+                if standby.is_some() && !gets_logical_slots(settings, view) {
                     continue;
                 }
                 declared.insert(name.clone());
@@ -357,8 +364,8 @@ fn permanent(
                         .extend(pg.slots.iter().filter(copied).map(|slot| slot.name.clone()));
                     continue;
                 }
-                let here = pg.slots.iter().find(|slot| slot.name == *name && !slot.unsynced);
-                if here.is_some_and(|here| !slot.is(here)) {
+                let existing = pg.slots.iter().find(|slot| slot.name == *name && !slot.unsynced);
+                if existing.is_some_and(|existing| !slot.is(existing)) {
                     // A later cycle that finds it gone creates it again. (PG-271)
                     plan.slots.unwanted.push(name.clone());
                     continue;
@@ -378,21 +385,21 @@ fn permanent(
                     // (PG-272)
                     (Some(_), None) => {}
                     (Some(standby), Some(lsn)) => {
-                        if let Some(here) = here.filter(|slot| !slot.lost) {
+                        if let Some(existing) = existing.filter(|slot| !slot.lost) {
                             let safe_with =
-                                here.logical.as_ref().and_then(|it| it.safe_with.as_ref());
-                            if !i_lead && safe_with != view.leader_name() {
+                                existing.logical.as_ref().and_then(|it| it.safe_with.as_ref());
+                            if !is_leader && safe_with != view.leader_name() {
                                 plan.unproven.push(name.clone());
                             }
                             let replayed = standby.replayed.unwrap_or_default();
                             let passes = is_mutated(Mutation::SlotPassesItsConsumer);
-                            let position = match shared_wal_end(view, i_lead, standby) {
+                            let position = match shared_wal_end(view, is_leader, standby) {
                                 _ if passes => replayed,
                                 Some(end) => lsn.min(end),
-                                None => here.position().unwrap_or_default(),
+                                None => existing.position().unwrap_or_default(),
                             };
                             plan.slots.logical.insert(name.clone(), wanted(Some(position)));
-                        } else if !i_lead {
+                        } else if !is_leader {
                             plan.to_copy.push(name.clone());
                         }
                     }
@@ -406,8 +413,8 @@ fn permanent(
 /// Returns the end of the WAL that this standby shares with the writer of `/status`; `None`: unknown.
 /// Positions in `/status` have no timeline. A position in the lost WAL of a former leader would move
 /// a logical slot past rows that its consumer never received. (PG-273; the simulator, seed 8379)
-fn shared_wal_end(view: &ClusterView, i_lead: bool, standby: &StandbyStatus) -> Option<Lsn> {
-    let leader = view.leader_name().filter(|_| !i_lead)?;
+fn shared_wal_end(view: &ClusterView, is_leader: bool, standby: &StandbyStatus) -> Option<Lsn> {
+    let leader = view.leader_name().filter(|_| !is_leader)?;
     let timeline = view.member(leader).and_then(|member| member.data.timeline);
     let timeline = timeline.filter(|_| standby.timeline.0 != 0);
     let follows = timeline.map_or(standby.streaming, |it| it == standby.timeline);
@@ -419,13 +426,13 @@ fn shared_wal_end(view: &ClusterView, i_lead: bool, standby: &StandbyStatus) -> 
 
 /// Delays repeated copies of a logical slot. Each copy is a restart, and a slot that became
 /// unusable again waits longer each time, whatever the reason. (PG-273)
-fn wait_before_copies(state: &SlotState, now: Millis, plan: &mut SlotPlanner) {
+fn delay_repeated_copies(state: &SlotState, now: Millis, plan: &mut PlannedSlots) {
     let remarks = &mut plan.remarks;
     plan.to_copy.retain(|name| {
         let copied = state.copies.get(name).copied().unwrap_or_default();
-        let left = copied.due(0).since(now);
+        let left = copied.next_allowed_at(0).since(now);
         if left > 0 {
-            let (times, seconds) = (copied.times(), left.div_ceil(1000));
+            let (times, seconds) = (copied.attempts(), left.div_ceil(1000));
             let why = format!(
                 "the slot {name} was copied from the leader and is of no use again ({times} times): not copied \
                  before {seconds} s have passed"
@@ -439,7 +446,7 @@ fn wait_before_copies(state: &SlotState, now: Millis, plan: &mut SlotPlanner) {
 /// Removes slots from the plan that must be left alone. A slot that `ignore_slots` names is neither
 /// dropped nor created again. In a pause that is also true for a slot whose reader may come back.
 /// (PG-268, HA-137)
-fn leave_alone(settings: &HaSettings, pg: &Observation, plan: &mut SlotPlanner) {
+fn exclude_protected_slots(settings: &HaSettings, pg: &Observation, plan: &mut PlannedSlots) {
     for slot in &pg.slots {
         let ignored = is_ignored(settings, slot);
         if !ignored && !settings.pause {
@@ -463,13 +470,13 @@ pub(super) fn is_ignored(settings: &HaSettings, slot: &Slot) -> bool {
 /// True if a physical slot of this name is declared for this kind of cluster. Then it is not a
 /// member's slot, whichever server reads it, and it is dropped with its declaration. (PG-263)
 fn declares_physical(settings: &HaSettings, name: &str) -> bool {
-    let declared = settings.slots.get(name).filter(|slot| belongs_here(slot, settings));
+    let declared = settings.slots.get(name).filter(|slot| matches_cluster_type(slot, settings));
     declared.is_some_and(|slot| slot.kind == PermanentSlotKind::Physical)
 }
 
 /// True if the slot belongs to this kind of cluster. A standby cluster has physical slots only.
 /// (PG-270, PG-275, PG-459)
-fn belongs_here(slot: &PermanentSlot, settings: &HaSettings) -> bool {
+fn matches_cluster_type(slot: &PermanentSlot, settings: &HaSettings) -> bool {
     let standby = settings.standby_cluster.is_some();
     let logical = matches!(slot.kind, PermanentSlotKind::Logical { .. });
     match (slot.cluster_type, standby) {
@@ -483,14 +490,14 @@ fn belongs_here(slot: &PermanentSlot, settings: &HaSettings) -> bool {
 
 /// True if this standby gets logical slots. Every server from here up to the leader must stream:
 /// without a stream the catalog rows that the slots need would not be protected. (PG-275)
-fn decodes(settings: &HaSettings, view: &ClusterView) -> bool {
+fn gets_logical_slots(settings: &HaSettings, view: &ClusterView) -> bool {
     if settings.nostream {
         return false;
     }
     let mut upstream = settings.replicatefrom.clone();
-    let mut passed: Vec<MemberName> = vec![settings.me.clone()];
+    let mut visited: Vec<MemberName> = vec![settings.me.clone()];
     while let Some(name) = upstream {
-        if passed.contains(&name) {
+        if visited.contains(&name) {
             return false;
         }
         let Some(member) = view.member(&name) else { return true };
@@ -498,7 +505,7 @@ fn decodes(settings: &HaSettings, view: &ClusterView) -> bool {
             return false;
         }
         upstream = member.data.replicatefrom();
-        passed.push(name);
+        visited.push(name);
     }
     true
 }
@@ -512,7 +519,7 @@ pub fn status(
     state: &SlotState,
     now: Millis,
 ) -> Option<Status> {
-    let seen = &state.last_wanted;
+    let last_wanted = &state.last_wanted;
     let lsn = match &pg.server {
         ServerStatus::Primary { lsn, .. } => *lsn,
         ServerStatus::Standby(standby) if settings.standby_cluster.is_some() => standby.lsn(),
@@ -526,26 +533,28 @@ pub fn status(
     }
     let permanent = |slot: &Slot| {
         let declared = settings.slots.get(&slot.name);
-        declared.is_some_and(|declared| belongs_here(declared, settings) && declared.is(slot))
+        declared
+            .is_some_and(|declared| matches_cluster_type(declared, settings) && declared.is(slot))
     };
     let retained = settings.member_slots_ttl > 0;
-    let is_member =
-        |name: &String| retained && seen.get(name).is_some_and(|at| is_kept(settings, *at, now));
+    let is_member = |name: &String| {
+        retained && last_wanted.get(name).is_some_and(|at| is_retained(settings, *at, now))
+    };
     // On a recent copy a member's slot begins after the WAL that the member needs. The standbys may
     // still have that WAL, so the published position stays until the slot is read or moves.
     let position = |slot: &Slot| {
-        let here = slot.position()?;
-        let has_moved = state.inherited.get(&slot.name).is_some_and(|at| *at != here);
+        let local_lsn = slot.position()?;
+        let has_moved = state.inherited.get(&slot.name).is_some_and(|at| *at != local_lsn);
         let is_unconfirmed = is_member(&slot.name) && !slot.active && !has_moved;
         let published = view.status.slots.get(&slot.name).filter(|_| is_unconfirmed);
-        Some(published.map_or(here, |lsn| here.min(*lsn)))
+        Some(published.map_or(local_lsn, |lsn| local_lsn.min(*lsn)))
     };
     // A lost slot is left out: a standby would copy it, or advance its own slot to a position
     // without WAL.
     let mut slots: BTreeMap<String, Lsn> = pg
         .slots
         .iter()
-        .filter(|slot| !slot.lost && (is_member(&slot.name) || permanent(slot)))
+        .filter(|slot| !slot.lost && (is_member(&slot.name) || plan_permanent_slots(slot)))
         .filter_map(|slot| Some((slot.name.clone(), position(slot)?)))
         .collect();
     if !retained {
@@ -554,7 +563,7 @@ pub fn status(
     let mine = settings.me.slot_name();
     slots.insert(mine.clone(), lsn);
     let mut retain_slots: BTreeSet<String> =
-        seen.keys().filter(|name| is_member(name)).cloned().collect();
+        last_wanted.keys().filter(|name| is_member(name)).cloned().collect();
     retain_slots.insert(mine);
     let retain_slots = retain_slots.into_iter().filter(|name| !declares_physical(settings, name));
     Some(Status { optime: lsn, slots, retain_slots: retain_slots.collect() })

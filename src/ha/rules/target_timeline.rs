@@ -54,9 +54,9 @@ fn choose(
 pub fn update(cycle: &mut Cycle<'_>) {
     let (end, later) = (cycle.pg.wal_end(), cycle.pg.storage.later_timeline);
     let before = cycle.loop_state.target_timeline;
-    let seen = later.map(|later| later.timeline).max(end.map(|end| end.timeline));
+    let observed = later.map(|later| later.timeline).max(end.map(|end| end.timeline));
     let remembered = cycle.pg.storage.has_archive.then_some(before.highest);
-    let highest = seen.max(remembered).unwrap_or_default();
+    let highest = observed.max(remembered).unwrap_or_default();
     let leader = cycle.view.leader_member().map(|leader| &leader.data);
     let leadership = match (cycle.holds_lock(), cycle.view.leader_name()) {
         (true, _) => Some(Leadership::Mine),

@@ -17,7 +17,7 @@ pub fn is_stale(stored: &History, mine: Timeline) -> bool {
 
 /// Builds the rows from the local history file. Only the newest row gets a new time and leader;
 /// older rows keep those that the DCS has. `max`: how many rows are kept, 0 for all.
-pub fn merged(stored: &History, local: &[TimelineEnd], me: &MemberName, max: u32) -> History {
+pub fn merge(stored: &History, local: &[TimelineEnd], me: &MemberName, max: u32) -> History {
     let newest = local.len().saturating_sub(1);
     let mut entries: Vec<HistoryEntry> = local
         .iter()
@@ -51,7 +51,7 @@ pub fn merged(stored: &History, local: &[TimelineEnd], me: &MemberName, max: u32
     History { entries, readable: true }
 }
 
-/// Removes the row of the promotion to this timeline, so that [`merged`] writes a new one.
+/// Removes the row of the promotion to this timeline, so that [`merge`] writes a new one.
 pub fn without_row(stored: &History, timeline: Timeline) -> History {
     let mut rest = stored.clone();
     rest.entries.retain(|row| row.timeline.0.saturating_add(1) != timeline.0);
@@ -80,12 +80,12 @@ mod tests {
         assert!(!is_stale(&stored, Timeline(2)));
         assert!(is_stale(&stored, Timeline(1)));
         assert!(!is_stale(&History::parse("[]"), Timeline(1)));
-        let new = merged(&stored, &[end(1, 100), end(2, 200)], &"b".into(), 0);
+        let new = merge(&stored, &[end(1, 100), end(2, 200)], &"b".into(), 0);
         assert_eq!(new.entries[0].new_leader, Some("a".into()));
         assert_eq!(new.entries[1].new_leader, Some("b".into()));
         assert_eq!(new.cluster_timeline(), Timeline(3));
-        let other_branch = merged(&stored, &[end(1, 101), end(2, 200)], &"b".into(), 0);
+        let other_branch = merge(&stored, &[end(1, 101), end(2, 200)], &"b".into(), 0);
         assert_eq!(other_branch.entries[0].new_leader, None);
-        assert_eq!(merged(&stored, &[end(1, 100), end(2, 200)], &"b".into(), 1).entries.len(), 1);
+        assert_eq!(merge(&stored, &[end(1, 100), end(2, 200)], &"b".into(), 1).entries.len(), 1);
     }
 }

@@ -62,14 +62,14 @@ pub fn record_origin(
             && view.leader_name().is_none_or(|leader| *leader == member.name)
     };
     let mut primaries = view.members.iter().filter(leads);
-    let whose = match (primaries.next(), primaries.next()) {
+    let originator = match (primaries.next(), primaries.next()) {
         (Some(only), None) => Some(only.name.clone()),
         (_, _) => expected_origin(origin, standby.timeline),
     };
-    let Some(whose) = whose.filter(|_| standby.timeline.0 > 1) else { return };
+    let Some(originator) = originator.filter(|_| standby.timeline.0 > 1) else { return };
     origin.is_looked_up = true;
     if origin.current.as_ref().is_none_or(|(known, _)| *known != standby.timeline) {
-        origin.current = Some((standby.timeline, whose));
+        origin.current = Some((standby.timeline, originator));
     }
 }
 
@@ -125,16 +125,16 @@ pub fn expect_timeline(
     origin: &mut OriginState,
     local: &LocalEnd,
     source: &Upstream,
-    there: &SourceHistory,
+    source_history: &SourceHistory,
 ) {
-    if !source.remote && !there.in_recovery && local.timeline < there.timeline {
-        origin.expected = Some((there.timeline, source.name.clone()));
+    if !source.remote && !source_history.in_recovery && local.timeline < source_history.timeline {
+        origin.expected = Some((source_history.timeline, source.name.clone()));
     }
 }
 
 fn expected_origin(origin: &OriginState, timeline: Timeline) -> Option<MemberName> {
     let next = origin.expected.as_ref().filter(|(of, _)| *of == timeline);
-    next.map(|(_, whose)| whose.clone())
+    next.map(|(_, originator)| originator.clone())
 }
 
 /// Takes the origin of the timeline that this agent found at its start from `/history`. It does not
@@ -144,12 +144,12 @@ fn record_origin_from_history(origin: &mut OriginState, view: &ClusterView, time
     if timeline.0 <= 1 || std::mem::replace(&mut origin.is_looked_up, true) {
         return;
     }
-    let led_there = view.leader_name().is_some_and(|leader| {
-        let leads_on = view.member(leader).and_then(|member| member.data.timeline);
-        leads_on.is_none_or(|leads_on| leads_on >= timeline)
+    let has_leader_there = view.leader_name().is_some_and(|leader| {
+        let leader_timeline = view.member(leader).and_then(|member| member.data.timeline);
+        leader_timeline.is_none_or(|leader_timeline| leader_timeline >= timeline)
     });
-    if !led_there && let Some(whose) = origin_in_history(&view.history, timeline) {
-        origin.current = Some((timeline, whose));
+    if !has_leader_there && let Some(originator) = origin_in_history(&view.history, timeline) {
+        origin.current = Some((timeline, originator));
     }
 }
 
@@ -168,10 +168,10 @@ pub fn abandoned_timeline(
     pg: &Observation,
 ) -> Option<Timeline> {
     let ServerStatus::Standby(standby) = &pg.server else { return None };
-    let (timeline, whose) = origin.current.as_ref()?;
-    let began =
-        origin_in_history(&view.history, *timeline).filter(|began| view.member(began).is_some())?;
-    (*timeline == standby.timeline && *whose != began).then_some(*timeline)
+    let (timeline, originator) = origin.current.as_ref()?;
+    let history_origin = origin_in_history(&view.history, *timeline)
+        .filter(|history_origin| view.member(history_origin).is_some())?;
+    (*timeline == standby.timeline && *originator != history_origin).then_some(*timeline)
 }
 
 /// The last timeline that a server on `timeline` shares with the cluster. On an abandoned timeline
@@ -188,27 +188,28 @@ pub fn has_foreign_origin(
     cycle: &mut Cycle<'_>,
     local: &LocalEnd,
     source: &Upstream,
-    there: &SourceHistory,
+    source_history: &SourceHistory,
 ) -> bool {
-    let noted = cycle.loop_state.origin.current.as_ref().filter(|(of, _)| *of == local.timeline);
-    let whose = match noted {
+    let recorded = cycle.loop_state.origin.current.as_ref().filter(|(of, _)| *of == local.timeline);
+    let originator = match recorded {
         _ if local.was_primary => Some(cycle.my_name().clone()),
-        Some((_, whose)) => Some(whose.clone()),
+        Some((_, originator)) => Some(originator.clone()),
         None => expected_origin(&cycle.loop_state.origin, local.timeline),
     };
     // A promotion skips the numbers that the archive has, and the rows of `/history` do not show that.
-    let has_number = there.timeline <= local.timeline
-        || there.ends.iter().any(|end| end.timeline == local.timeline);
-    let Some(whose) = whose.filter(|_| has_number) else { return false };
-    let leads_there = !source.remote && !there.in_recovery && there.timeline == local.timeline;
-    let other = if leads_there {
+    let has_number = source_history.timeline <= local.timeline
+        || source_history.ends.iter().any(|end| end.timeline == local.timeline);
+    let Some(originator) = originator.filter(|_| has_number) else { return false };
+    let source_is_primary =
+        !source.remote && !source_history.in_recovery && source_history.timeline == local.timeline;
+    let other = if source_is_primary {
         (local.timeline.0 > 1).then(|| source.name.clone())
     } else {
         origin_in_history(&cycle.view.history, local.timeline)
-            .filter(|began| cycle.view.member(began).is_some())
+            .filter(|history_origin| cycle.view.member(history_origin).is_some())
     };
-    let Some(other) = other.filter(|other| *other != whose) else { return false };
-    cycle.add_reason("PG-147", format!("{other} began the timeline that I got from {whose}"));
+    let Some(other) = other.filter(|other| *other != originator) else { return false };
+    cycle.add_reason("PG-147", format!("{other} began the timeline that I got from {originator}"));
     true
 }
 
@@ -219,8 +220,9 @@ pub fn has_foreign_origin(
 pub fn corrected_history(cycle: &Cycle<'_>, timeline: Timeline) -> Option<History> {
     let named =
         origin_in_history(&cycle.view.history, timeline).filter(|name| name != cycle.my_name())?;
-    let noted = cycle.loop_state.origin.current.as_ref();
-    let is_mine = noted.is_some_and(|(of, whose)| *of == timeline && whose == cycle.my_name());
+    let recorded = cycle.loop_state.origin.current.as_ref();
+    let is_mine =
+        recorded.is_some_and(|(of, originator)| *of == timeline && originator == cycle.my_name());
     // A name that no member has is an earlier name of this member.
     let promoted = cycle.loop_state.origin.promoted_to == Some(timeline)
         || is_mine && cycle.view.member(&named).is_some();

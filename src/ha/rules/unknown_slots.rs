@@ -10,7 +10,11 @@ use std::collections::BTreeMap;
 pub type IdleSince = BTreeMap<String, Millis>;
 
 /// Notes the unknown slots that exist now, and returns them.
-pub fn note<'a>(unknown: Vec<&'a Slot>, since: &mut IdleSince, now: Millis) -> Vec<&'a Slot> {
+pub fn record_idle_times<'a>(
+    unknown: Vec<&'a Slot>,
+    since: &mut IdleSince,
+    now: Millis,
+) -> Vec<&'a Slot> {
     since.retain(|name, _| unknown.iter().any(|slot| slot.name == *name));
     for slot in &unknown {
         let idle_since = since.entry(slot.name.clone()).or_insert(now);

@@ -66,38 +66,38 @@ pub async fn prepare(
     // Where the whole cluster is stopped, the standbys are gone during a checkpoint, and would lack what clients
     // write meanwhile. (PG-049)
     if reason != HandoverReason::Shutdown {
-        while_renewed(context, ports.postgres.prepare_stop(&how)).await;
+        run_while_lease_renewed(context, ports.postgres.prepare_stop(&how)).await;
     }
     // Only now: a checkpoint may take minutes, and clients would wait for it.
     let HandoverAnnouncement { id, at, reason: why } = announcement;
     let announced = AnnouncedHandover { id, at, reason: why, from: settings.me.clone(), to };
     ports.routers.announce(Some(&announced));
-    let told = ports.clock.now();
-    context.handover.announced(told);
+    let announced_at = ports.clock.now();
+    context.handover.on_announced(announced_at);
     match reason {
         HandoverReason::Switchover | HandoverReason::Shutdown => {
             wait_for_routers(context, &announced).await;
         }
         HandoverReason::Failover => {}
     }
-    let ready = ports.clock.now();
-    context.handover.reached(HandoverStep::RoutersPaused, ready);
-    let is_old = reason != HandoverReason::Shutdown && ready.since(began) > MAX_CHECK_AGE_MS;
-    if is_old && !request::has_some_member(ports, &context.view, Lsn(0)).await {
+    let paused_at = ports.clock.now();
+    context.handover.on_step_ended(HandoverStep::RoutersPaused, paused_at);
+    let is_old = reason != HandoverReason::Shutdown && paused_at.since(began) > MAX_CHECK_AGE_MS;
+    if is_old && !request::has_caught_up_member(ports, &context.view, Lsn(0)).await {
         ports.routers.announce(None);
         return Err("no member can take over any more".into());
     }
-    Ok(immediate_at.map(|at| at.plus(ready.since(told))))
+    Ok(immediate_at.map(|at| at.plus(paused_at.since(announced_at))))
 }
 
 /// Runs `work` while the keeper renews the lease. Without a renewal it is dropped when the rest of the lease is needed
 /// for a fast stop.
-async fn while_renewed(context: &TaskContext, work: impl Future<Output = ()>) {
+async fn run_while_lease_renewed(context: &TaskContext, work: impl Future<Output = ()>) {
     let ports = &context.ports;
-    let reserve = DemotionMargins::of(ports.configuration.settings().timing).demote;
+    let demotion_ms = DemotionMargins::of(ports.configuration.settings().timing).demote;
     let mut work = std::pin::pin!(work.fuse());
     while let Some(until) = context.lease.until(ports.clock.now()) {
-        let due = until.minus(reserve);
+        let due = until.minus(demotion_ms);
         if ports.clock.now() >= due {
             return;
         }
@@ -119,9 +119,9 @@ async fn wait_for_routers(context: &TaskContext, announced: &AnnouncedHandover) 
         return;
     }
     let end = ports.clock.now().plus(settings.router_pause_timeout_ms);
-    let reserve = DemotionMargins::of(settings.timing).demote;
+    let demotion_ms = DemotionMargins::of(settings.timing).demote;
     while let Some(until) = context.lease.until(ports.clock.now()) {
-        let by = end.min(until.minus(reserve));
+        let by = end.min(until.minus(demotion_ms));
         if ports.clock.now() >= by || ports.routers.paused(&announced.id, Deadline(by)).await {
             return;
         }

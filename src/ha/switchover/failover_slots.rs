@@ -6,7 +6,7 @@
 //! leading meanwhile, and the standbys copy the slots at once.
 
 use crate::cycle::context::Cycle;
-use crate::rules::failover_slots::{lacks_slots_of_leader, with_consumers};
+use crate::rules::failover_slots::{describe_with_consumers, lacks_slots_of_leader};
 use crate::rules::schedule::{self, ScheduleState};
 use crate::switchover::request;
 use hathi_dcs::{ClusterView, Deadline, Expect, Failover, MemberName, Millis, State, Stored};
@@ -27,20 +27,20 @@ struct Successor {
     lacks: Vec<String>,
 }
 
-/// True if the switchover may begin now. `found` can take over.
+/// True if the switchover may begin now. `candidate` can take over.
 ///
 /// If the operator named no candidate, the request gets the one with the most slots, so that the
 /// others leave the leader lock to it. The next cycle continues with that request.
-pub async fn are_settled(
+pub async fn may_begin_switchover(
     cycle: &mut Cycle<'_>,
-    asked: &Stored<Failover>,
-    found: &MemberName,
+    stored: &Stored<Failover>,
+    candidate: &MemberName,
 ) -> bool {
     let slots = cycle.pg.replication.failover.ready.clone();
     if slots.is_empty() {
         return true;
     }
-    let names = candidates(cycle, &asked.value, found).await;
+    let names = find_candidates(cycle, &stored.value, candidate).await;
     let mut successors = Vec::new();
     for name in names {
         let lacks = missing_slots(cycle, &name, &slots).await;
@@ -49,37 +49,38 @@ pub async fn are_settled(
     let fewest = |one: &&Successor| one.lacks.len();
     let Some(best) = successors.iter().min_by_key(fewest) else { return true };
     let now = cycle.now();
-    let known = cycle.loop_state.switchover.slot_wait;
-    let since = known.filter(|(version, _)| *version == asked.version).map_or(now, |(_, at)| at);
-    cycle.loop_state.switchover.slot_wait = Some((asked.version, since));
-    let lost = with_consumers(&cycle.pg, &best.lacks);
-    let limit = wait_limit_ms(&asked.value, cycle.settings.timing.loop_wait_ms());
+    let last_wait = cycle.loop_state.switchover.slot_wait;
+    let since =
+        last_wait.filter(|(version, _)| *version == stored.version).map_or(now, |(_, at)| at);
+    cycle.loop_state.switchover.slot_wait = Some((stored.version, since));
+    let lost = describe_with_consumers(&cycle.pg, &best.lacks);
+    let limit = wait_limit_ms(&stored.value, cycle.settings.timing.loop_wait_ms());
     if !best.lacks.is_empty() && now.since(since) < limit {
         let why = format!("the switchover waits until {} has the failover slots {lost}", best.name);
-        tell(cycle, why);
+        add_slot_reason(cycle, why);
         cycle.wake_at(now.plus(RECHECK_INTERVAL_MS));
         return false;
     }
     let others_lack_more = successors.iter().any(|other| other.lacks.len() > best.lacks.len());
-    if others_lack_more && name_candidate(cycle, asked, &best.name, since).await {
+    if others_lack_more && name_candidate(cycle, stored, &best.name, since).await {
         return false;
     }
     if !best.lacks.is_empty() {
         let why =
             format!("consumers lose their place: {} lacks the failover slots {lost}", best.name);
-        tell(cycle, why);
+        add_slot_reason(cycle, why);
     }
     true
 }
 
 /// True if this standby must copy the failover slots of the leader now: an operator's switchover
 /// waits for them, and PostgreSQL's own worker may sleep for half a minute.
-pub fn copies_at_once(cycle: &mut Cycle<'_>) -> bool {
-    let Some(asked) = cycle.view.pending_failover().cloned() else { return false };
+pub fn must_copy_now(cycle: &mut Cycle<'_>) -> bool {
+    let Some(stored) = cycle.view.pending_failover().cloned() else { return false };
     if !lacks_slots_of_leader(&cycle.settings, &cycle.view, &cycle.pg) {
         return false;
     }
-    let is_due = match asked.value.scheduled_at {
+    let is_due = match stored.value.scheduled_at {
         Some(at) => schedule::state(cycle, &at) == ScheduleState::Now,
         None => true,
     };
@@ -90,7 +91,7 @@ pub fn copies_at_once(cycle: &mut Cycle<'_>) -> bool {
     is_due
 }
 
-fn tell(cycle: &mut Cycle<'_>, why: String) {
+fn add_slot_reason(cycle: &mut Cycle<'_>, why: String) {
     cycle.add_reason("PG-572", why);
 }
 
@@ -106,31 +107,36 @@ fn wait_limit_ms(request: &Failover, loop_wait_ms: u64) -> u64 {
     }
 }
 
-/// Returns the members that can take over: the one that the operator named, or `found` and the
+/// Returns the members that can take over: the one that the operator named, or `candidate` and the
 /// others. Members that do not run are not asked, because each would cost time.
-async fn candidates(cycle: &Cycle<'_>, request: &Failover, found: &MemberName) -> Vec<MemberName> {
-    let mut able = vec![found.clone()];
+async fn find_candidates(
+    cycle: &Cycle<'_>,
+    request: &Failover,
+    candidate: &MemberName,
+) -> Vec<MemberName> {
+    let mut candidates = vec![candidate.clone()];
     if request.candidate.is_some() {
-        return able;
+        return candidates;
     }
     let me = cycle.my_name();
     for member in &cycle.view.members {
         let name = &member.name;
-        if name == me || name == found || member.data.state != Some(State::Running) {
+        if name == me || name == candidate || member.data.state != Some(State::Running) {
             continue;
         }
-        let needs = request::needs(&cycle.settings, &cycle.view, Some(name), cycle.my_lsn());
-        let search = request::search(cycle.ports, &cycle.view, Some(me), needs).await;
-        able.extend(search.found);
+        let criteria =
+            request::candidate_criteria(&cycle.settings, &cycle.view, Some(name), cycle.my_lsn());
+        let search = request::find_candidate(cycle.ports, &cycle.view, Some(me), criteria).await;
+        candidates.extend(search.candidate);
     }
-    able
+    candidates
 }
 
 /// Returns which of these slots are not ready on a member. If its PostgreSQL does not answer, its
 /// member record tells.
 async fn missing_slots(cycle: &mut Cycle<'_>, name: &MemberName, slots: &[String]) -> Vec<String> {
     let recorded = cycle.view.member(name).map(|member| member.data.failover_slots.clone());
-    let asked = match cycle.upstream(name) {
+    let reply = match cycle.upstream(name) {
         Some(server) => {
             let by = cycle.deadline(ANSWER_LIMIT_MS);
             let answer = cycle.ports.postgres.ready_failover_slots(&server, by).await;
@@ -138,8 +144,8 @@ async fn missing_slots(cycle: &mut Cycle<'_>, name: &MemberName, slots: &[String
         }
         None => Err("it has no address".to_owned()),
     };
-    let ready = asked.unwrap_or_else(|why| {
-        tell(cycle, format!("the failover slots of {name} are not known: {why}"));
+    let ready = reply.unwrap_or_else(|why| {
+        add_slot_reason(cycle, format!("the failover slots of {name} are not known: {why}"));
         recorded.unwrap_or_default()
     });
     slots.iter().filter(|slot| !ready.contains(slot)).cloned().collect()
@@ -149,23 +155,23 @@ async fn missing_slots(cycle: &mut Cycle<'_>, name: &MemberName, slots: &[String
 /// goes on without.
 async fn name_candidate(
     cycle: &mut Cycle<'_>,
-    asked: &Stored<Failover>,
+    stored: &Stored<Failover>,
     best: &MemberName,
     since: Millis,
 ) -> bool {
-    let request = Failover { candidate: Some(best.clone()), ..asked.value.clone() };
+    let request = Failover { candidate: Some(best.clone()), ..stored.value.clone() };
     let by = cycle.dcs_deadline();
-    match cycle.ports.dcs.write_failover(&request, Expect::Version(asked.version), by).await {
+    match cycle.ports.dcs.write_failover(&request, Expect::Version(stored.version), by).await {
         Ok(version) => {
             cycle.loop_state.switchover.slot_wait = Some((version, since));
             cycle.loop_state.needs_latest_view = true;
-            tell(cycle, format!("{best} takes over: it has the most failover slots"));
+            add_slot_reason(cycle, format!("{best} takes over: it has the most failover slots"));
             let at = cycle.now();
             cycle.wake_at(at);
             true
         }
         Err(error) => {
-            tell(cycle, format!("{best} could not be named as candidate: {error}"));
+            add_slot_reason(cycle, format!("{best} could not be named as candidate: {error}"));
             false
         }
     }
@@ -173,7 +179,7 @@ async fn name_candidate(
 
 /// Tells the operator which consumers lost their place in a finished switchover. `slots`: the
 /// failover slots of the old leader.
-pub async fn lost_slots(
+pub async fn report_lost_slots(
     ports: &Ports,
     view: &ClusterView,
     slots: &[String],

@@ -8,10 +8,10 @@ use std::sync::Arc;
 /// The old leader's part of the handover that runs or ran last. The task writes it, and the HA loop publishes it
 /// in the member record while the task may still wait for PostgreSQL's last processes.
 #[derive(Clone, Debug, Default)]
-pub struct HandoverProgress(Arc<Mutex<Measured>>);
+pub struct HandoverProgress(Arc<Mutex<Measurement>>);
 
 #[derive(Debug, Default)]
-struct Measured {
+struct Measurement {
     part: Option<HandoverPart>,
     /// The end of the last step.
     last: Millis,
@@ -19,45 +19,45 @@ struct Measured {
 }
 
 impl HandoverProgress {
-    fn lock(&self) -> MutexGuard<'_, Measured> {
+    fn lock(&self) -> MutexGuard<'_, Measurement> {
         self.0.lock()
     }
 
-    /// Begins a handover. The first step is measured from here, or from [`HandoverProgress::announced`].
+    /// Begins a handover. The first step is measured from here, or from [`HandoverProgress::on_announced`].
     pub fn begin(&self, announced: HandoverAnnouncement, now: Millis) {
         let part = HandoverPart { announced: Some(announced), ..HandoverPart::default() };
-        *self.lock() = Measured { part: Some(part), last: now, is_new: true };
+        *self.lock() = Measurement { part: Some(part), last: now, is_new: true };
     }
 
     /// Notes that the routers know of the handover.
-    pub fn announced(&self, now: Millis) {
+    pub fn on_announced(&self, now: Millis) {
         self.lock().last = now;
     }
 
     /// Notes the end of a step. Only its first end counts; without a handover nothing is noted.
-    pub fn reached(&self, step: HandoverStep, now: Millis) {
-        let mut measured = self.lock();
-        let took_ms = now.since(measured.last);
-        let Some(part) = &mut measured.part else { return };
+    pub fn on_step_ended(&self, step: HandoverStep, now: Millis) {
+        let mut measurement = self.lock();
+        let took_ms = now.since(measurement.last);
+        let Some(part) = &mut measurement.part else { return };
         if part.steps_ms.contains_key(step.as_str()) {
             return;
         }
         part.steps_ms.insert(step.as_str().to_owned(), took_ms);
-        measured.last = now;
-        measured.is_new = true;
+        measurement.last = now;
+        measurement.is_new = true;
     }
 
     /// Notes the release of the leader lock, with the position that `/status` got.
-    pub fn released(&self, optime: Option<Lsn>, now: Millis) {
+    pub fn on_lock_released(&self, optime: Option<Lsn>, now: Millis) {
         if let Some(part) = &mut self.lock().part {
             part.optime = optime;
         }
-        self.reached(HandoverStep::LockReleased, now);
+        self.on_step_ended(HandoverStep::LockReleased, now);
     }
 
     /// Returns the part if it changed since the last call.
-    pub fn news(&self) -> Option<HandoverPart> {
-        let mut measured = self.lock();
-        std::mem::take(&mut measured.is_new).then(|| measured.part.clone()).flatten()
+    pub fn take_update(&self) -> Option<HandoverPart> {
+        let mut measurement = self.lock();
+        std::mem::take(&mut measurement.is_new).then(|| measurement.part.clone()).flatten()
     }
 }

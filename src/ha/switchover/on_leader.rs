@@ -2,7 +2,7 @@
 //! (section 11.1 of docs/spec/ha-loop.md)
 
 use crate::cycle::context::Cycle;
-use crate::cycle::freshness;
+use crate::cycle::required_freshness;
 use crate::rules::schedule;
 use crate::rules::schedule::ScheduleState;
 use crate::switchover::{failover_slots, request};
@@ -11,9 +11,9 @@ use hathi_model::task::{Demotion, Task};
 
 /// Handles an operator's request on the owner of the leader lock. `None`: there is nothing to do.
 /// (HA-070)
-pub async fn on_owner(cycle: &mut Cycle<'_>) -> Option<Decision> {
-    let asked = cycle.view.pending_failover()?.clone();
-    let (request, version) = (asked.value.clone(), asked.version);
+pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
+    let stored = cycle.view.pending_failover()?.clone();
+    let (request, version) = (stored.value.clone(), stored.version);
     if cycle.settings.pause && !cycle.pg.is_primary {
         return None;
     }
@@ -25,36 +25,46 @@ pub async fn on_owner(cycle: &mut Cycle<'_>) -> Option<Decision> {
                 return None;
             }
             ScheduleState::Stale => {
-                return clean(cycle, "HA-074", "the scheduled switchover is too old").await;
+                return reject_request(cycle, "HA-074", "the scheduled switchover is too old")
+                    .await;
             }
         }
     }
     if request.leader.as_ref().is_some_and(|leader| leader != cycle.my_name()) {
-        return clean(cycle, "HA-070", "the request names another leader").await;
+        return reject_request(cycle, "HA-070", "the request names another leader").await;
     }
     if request.candidate.as_ref() == Some(cycle.my_name()) {
-        return clean(cycle, "HA-070", "I am the leader already").await;
+        return reject_request(cycle, "HA-070", "I am the leader already").await;
     }
     if cycle.loop_state.switchover.demoted_for == Some(version) {
-        return clean(cycle, "HA-070", "I was demoted for it, and no member took over").await;
+        return reject_request(cycle, "HA-070", "I was demoted for it, and no member took over")
+            .await;
     }
     if cycle.settings.pause && request.candidate.is_none() {
-        return clean(cycle, "HA-070", "in pause only to a named candidate").await;
+        return reject_request(cycle, "HA-070", "in pause only to a named candidate").await;
     }
-    let needs =
-        request::needs(&cycle.settings, &cycle.view, request.candidate.as_ref(), cycle.my_lsn());
-    let needs = if request::is_manual_failover(&request) { needs.overruling() } else { needs };
+    let criteria = request::candidate_criteria(
+        &cycle.settings,
+        &cycle.view,
+        request.candidate.as_ref(),
+        cycle.my_lsn(),
+    );
+    let criteria = if request::is_manual_failover(&request) {
+        criteria.for_manual_failover()
+    } else {
+        criteria
+    };
     let me = cycle.my_name().clone();
-    let search = request::search(cycle.ports, &cycle.view, Some(&me), needs).await;
-    if let Some(target) = &search.found {
-        if !failover_slots::are_settled(cycle, &asked, target).await {
+    let search = request::find_candidate(cycle.ports, &cycle.view, Some(&me), criteria).await;
+    if let Some(target) = &search.candidate {
+        if !failover_slots::may_begin_switchover(cycle, &stored, target).await {
             return None;
         }
         if let Some(decision) = freshness::ensure_fresh(cycle).await {
             return Some(decision);
         }
         cycle.add_reason("HA-070", format!("{target} can take over"));
-        cycle.loop_state.rewind.ask();
+        cycle.loop_state.rewind.request_check();
         cycle.loop_state.switchover.demoted_for = Some(version);
         let line = match request.leader {
             Some(_) => "switchover: demoting myself",
@@ -63,14 +73,14 @@ pub async fn on_owner(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return Some(Decision::task(line, Task::Demote(Demotion::Graceful)));
     }
     let why = format!("no member can take over ({})", search.reasons());
-    clean(cycle, "HA-070", &why).await
+    reject_request(cycle, "HA-070", &why).await
 }
 
 /// Deletes the request, and lets the cycle go on.
-async fn clean(cycle: &mut Cycle<'_>, rule: &'static str, why: &str) -> Option<Decision> {
+async fn reject_request(cycle: &mut Cycle<'_>, rule: &'static str, why: &str) -> Option<Decision> {
     cycle.add_reason(rule, why);
     let by = cycle.dcs_deadline();
-    if let Err(error) = request::clean(cycle.ports, &cycle.view, by).await {
+    if let Err(error) = request::clear(cycle.ports, &cycle.view, by).await {
         cycle.add_reason(rule, format!("/failover was not emptied: {error}"));
     }
     cycle.loop_state.needs_latest_view = true;
@@ -78,12 +88,12 @@ async fn clean(cycle: &mut Cycle<'_>, rule: &'static str, why: &str) -> Option<D
 }
 
 /// Asks the other members whether one of them could take over now. (HA-076)
-pub async fn someone_can_take_over(cycle: &mut Cycle<'_>) -> bool {
+pub async fn can_any_member_take_over(cycle: &mut Cycle<'_>) -> bool {
     let me = cycle.my_name().clone();
-    let needs = request::needs(&cycle.settings, &cycle.view, None, cycle.my_lsn());
-    let search = request::search(cycle.ports, &cycle.view, Some(&me), needs).await;
-    if search.found.is_none() {
+    let criteria = request::candidate_criteria(&cycle.settings, &cycle.view, None, cycle.my_lsn());
+    let search = request::find_candidate(cycle.ports, &cycle.view, Some(&me), criteria).await;
+    if search.candidate.is_none() {
         cycle.add_reason("HA-076", format!("no member can take over ({})", search.reasons()));
     }
-    search.found.is_some()
+    search.candidate.is_some()
 }

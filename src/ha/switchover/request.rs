@@ -39,7 +39,7 @@ pub struct CandidateCriteria<'a> {
 #[derive(Clone, Debug, Default)]
 pub struct CandidateSearch {
     /// The first member that can.
-    pub found: Option<MemberName>,
+    pub candidate: Option<MemberName>,
     /// The members that cannot, each with the reason. (REST-463)
     pub refused: Vec<(MemberName, String)>,
 }
@@ -47,29 +47,30 @@ pub struct CandidateSearch {
 impl CandidateSearch {
     /// `p1: not allowed to promote; p2: not reachable`
     pub fn reasons(&self) -> String {
-        self.each().collect::<Vec<_>>().join("; ")
+        self.refusal_lines().collect::<Vec<_>>().join("; ")
     }
 
-    fn each(&self) -> impl Iterator<Item = String> {
-        self.refused.iter().map(|(who, why)| format!("{who}: {why}"))
+    fn refusal_lines(&self) -> impl Iterator<Item = String> {
+        self.refused.iter().map(|(name, why)| format!("{name}: {why}"))
     }
 }
 
 /// Asks the members that may take over from `from`, all at once. Ends with the first one that can.
 /// (HA-076)
-pub async fn search(
+pub async fn find_candidate(
     ports: &Ports,
     view: &ClusterView,
     from: Option<&MemberName>,
-    needs: CandidateCriteria<'_>,
+    criteria: CandidateCriteria<'_>,
 ) -> CandidateSearch {
     let mut search = CandidateSearch::default();
-    let mut asked = Vec::new();
+    let mut members = Vec::new();
     for member in &view.members {
-        if Some(&member.name) == from || needs.candidate.is_some_and(|name| *name != member.name) {
+        if Some(&member.name) == from || criteria.candidate.is_some_and(|name| *name != member.name)
+        {
             continue;
         }
-        let named = needs.record.is_none_or(|record| record.names(&member.name));
+        let named = criteria.record.is_none_or(|record| record.names(&member.name));
         match &member.data.api_url {
             _ if !named => {
                 search.refused.push((member.name.clone(), "not a synchronous member".into()));
@@ -77,20 +78,25 @@ pub async fn search(
             Some(_) if member.data.nofailover() => {
                 search.refused.push((member.name.clone(), "not allowed to promote".into()));
             }
-            Some(url) => asked.push((member.name.clone(), url.clone())),
+            Some(url) => members.push((member.name.clone(), url.clone())),
             None => search.refused.push((member.name.clone(), "has no REST address".into())),
         }
     }
     let by = Deadline(ports.clock.now().plus(PROBE_LIMIT_MS));
-    let mut answers = peers::ask(ports, view, asked, by);
-    let mut fit = 0_u64;
+    let mut answers = peers::probe_members(ports, view, members, by);
+    let mut eligible_count = 0_u64;
     while let Some((name, probe)) = answers.next().await {
-        let probe = if needs.overrules_gate { overrule_gate(probe, view) } else { probe };
-        match eligibility::can_take_over(&probe, needs.lsn, needs.maximum_lag, needs.timeline) {
+        let probe = if criteria.overrules_gate { overrule_gate(probe, view) } else { probe };
+        match eligibility::can_take_over(
+            &probe,
+            criteria.lsn,
+            criteria.maximum_lag,
+            criteria.timeline,
+        ) {
             Ok(()) => {
-                fit += 1;
-                if fit > needs.quorum.unwrap_or(0) {
-                    search.found = Some(name);
+                eligible_count += 1;
+                if eligible_count > criteria.quorum.unwrap_or(0) {
+                    search.candidate = Some(name);
                     return search;
                 }
             }
@@ -131,7 +137,7 @@ pub fn successors(settings: &HaSettings, view: &ClusterView) -> WalReceivers {
     if let Some(candidate) = named_candidate(settings, view) {
         return WalReceivers::Successors(vec![candidate.clone()]);
     }
-    let record = sync::active(settings, view).map(|sync| &sync.value);
+    let record = sync::active_record(settings, view).map(|sync| &sync.value);
     if record.is_some_and(|record| sync::needs_votes(settings, record)) {
         return WalReceivers::All;
     }
@@ -150,36 +156,36 @@ const RECHECK_INTERVAL_MS: (u64, u64) = (10, 100);
 
 /// Waits until another member has all WAL up to this position. The server has written it, and it is
 /// on its way. (HA-105)
-pub async fn until_some_member_has(ports: &Ports, view: &ClusterView, lsn: Lsn) {
-    let (mut interval_ms, most_ms) = RECHECK_INTERVAL_MS;
-    while !has_some_member(ports, view, lsn).await {
+pub async fn wait_for_caught_up_member(ports: &Ports, view: &ClusterView, lsn: Lsn) {
+    let (mut interval_ms, max_interval_ms) = RECHECK_INTERVAL_MS;
+    while !has_caught_up_member(ports, view, lsn).await {
         ports.clock.sleep_until(ports.clock.now().plus(interval_ms)).await;
-        interval_ms = (2 * interval_ms).min(most_ms);
+        interval_ms = (2 * interval_ms).min(max_interval_ms);
     }
 }
 
 /// True if another member that may take over has all WAL up to this position. (HA-105)
-pub async fn has_some_member(ports: &Ports, view: &ClusterView, lsn: Lsn) -> bool {
+pub async fn has_caught_up_member(ports: &Ports, view: &ClusterView, lsn: Lsn) -> bool {
     let settings = ports.configuration.settings();
     let candidate = named_candidate(&settings, view);
-    let restricted = self::needs(&settings, view, candidate, lsn);
-    let needs = CandidateCriteria { maximum_lag: 0, timeline: Timeline(0), ..restricted };
-    let needs = match view.pending_failover() {
-        Some(request) if is_manual_failover(&request.value) => needs.overruling(),
-        Some(_) | None => needs,
+    let restricted = self::candidate_criteria(&settings, view, candidate, lsn);
+    let criteria = CandidateCriteria { maximum_lag: 0, timeline: Timeline(0), ..restricted };
+    let criteria = match view.pending_failover() {
+        Some(request) if is_manual_failover(&request.value) => criteria.for_manual_failover(),
+        Some(_) | None => criteria,
     };
-    search(ports, view, Some(&settings.me), needs).await.found.is_some()
+    find_candidate(ports, view, Some(&settings.me), criteria).await.candidate.is_some()
 }
 
 /// Returns the requirements for the successor in a planned change of the leader. (HA-076)
-pub fn needs<'a>(
+pub fn candidate_criteria<'a>(
     settings: &HaSettings,
     view: &'a ClusterView,
     candidate: Option<&'a MemberName>,
     lsn: Lsn,
 ) -> CandidateCriteria<'a> {
-    let timeline = eligibility::demanded_timeline(settings, view);
-    let record = sync::active(settings, view).map(|sync| &sync.value);
+    let timeline = eligibility::required_timeline(settings, view);
+    let record = sync::active_record(settings, view).map(|sync| &sync.value);
     let votes = record.filter(|record| candidate.is_none() && sync::needs_votes(settings, record));
     CandidateCriteria {
         candidate,
@@ -200,7 +206,7 @@ pub fn is_manual_failover(request: &Failover) -> bool {
 
 impl CandidateCriteria<'_> {
     /// Ignores `/sync` and the gate, for a failover that an operator wants regardless.
-    pub fn overruling(self) -> Self {
+    pub fn for_manual_failover(self) -> Self {
         Self { record: None, quorum: None, overrules_gate: true, ..self }
     }
 }
@@ -212,7 +218,7 @@ fn synchronous_refusal(
     request: &SwitchoverRequest,
     leader: Option<&MemberName>,
 ) -> Option<OperatorReply> {
-    let record = &sync::active(settings, view)?.value;
+    let record = &sync::active_record(settings, view)?.value;
     if settings.synchronous.mode == SynchronousMode::Quorum {
         return None;
     }
@@ -222,13 +228,13 @@ fn synchronous_refusal(
         }
         Some(_) => None,
         None => {
-            let found = view
+            let has_sync_standby = view
                 .members
                 .iter()
                 .any(|member| Some(&member.name) != leader && record.names(&member.name));
             let action = request.action();
             let text = format!("{action} is not possible: can not find sync_standby");
-            (!found).then(|| OperatorReply::new(412, text))
+            (!has_sync_standby).then(|| OperatorReply::new(412, text))
         }
     }
 }
@@ -292,12 +298,12 @@ pub async fn submit(
             return Err(OperatorReply::new(412, text));
         }
         // The leader judges lag and timeline. (REST-191)
-        let needs = CandidateCriteria {
+        let criteria = CandidateCriteria {
             candidate: wanted.candidate.as_ref(),
             lsn: Lsn(0),
             maximum_lag: u64::MAX,
             timeline: Timeline(0),
-            record: sync::active(&settings, &view)
+            record: sync::active_record(&settings, &view)
                 .filter(|_| wanted.candidate.is_none())
                 .map(|sync| &sync.value)
                 .filter(|_| settings.synchronous.mode == SynchronousMode::Priority),
@@ -307,10 +313,10 @@ pub async fn submit(
         // If the candidate is the leader itself, it is asked as well, and its HA loop deletes the
         // request. (REST-193)
         let from = leader.as_ref().filter(|_| wanted.candidate.is_none());
-        let found = search(ports, &view, from, needs).await;
-        if found.found.is_none() {
+        let search = find_candidate(ports, &view, from, criteria).await;
+        if search.candidate.is_none() {
             let text = format!("{action} is not possible: no good candidates have been found");
-            return Err(OperatorReply::new(412, text).because(found.each()));
+            return Err(OperatorReply::new(412, text).because(search.refusal_lines()));
         }
     }
     match ports.dcs.write_failover(wanted, Expect::Anything, by).await {
@@ -338,7 +344,7 @@ pub async fn await_outcome(
     let noun = request.title();
     // The new leader clears the request right after it acquired the lock. A view with neither is
     // possible in between, so a failure must be seen twice.
-    let mut emptied = 0;
+    let mut times_empty = 0;
     let mut waits_for = None;
     // The old leader's record tells them until it is a standby.
     let mut slots = Vec::new();
@@ -361,7 +367,8 @@ pub async fn await_outcome(
                 let waited_ms = now.since(*taken_at.get_or_insert(now));
                 let done = end_of_handover(&view, old_leader.as_ref(), waited_ms);
                 if let HandoverEnd::Known(times) = done {
-                    let lost = failover_slots::lost_slots(ports, &view, &slots, leader).await; // PG-572
+                    let lost =
+                        failover_slots::report_lost_slots(ports, &view, &slots, leader).await; // PG-572
                     let reply = OperatorReply::new(200, request.success(leader)).because(lost);
                     return OperatorReply { times, ..reply };
                 }
@@ -369,9 +376,9 @@ pub async fn await_outcome(
                 taken_at = None;
             }
             let is_dropped = taken_at.is_none() && view.pending_failover().is_none();
-            emptied = if is_dropped { emptied + 1 } else { 0 };
-            if emptied >= 2 {
-                let why = why_it_failed(ports, &view, &request.failover).await;
+            times_empty = if is_dropped { times_empty + 1 } else { 0 };
+            if times_empty >= 2 {
+                let why = failure_reasons(ports, &view, &request.failover).await;
                 return OperatorReply::new(503, format!("{noun} failed")).because(why);
             }
             waits_for = old_leader.as_ref().and_then(|leader| {
@@ -379,14 +386,17 @@ pub async fn await_outcome(
                 Some(format!("{leader} cannot stop yet: it waits for {what}"))
             });
         }
-        let pause_ms = if emptied > 0 || taken_at.is_some() { 300 } else { 1_000 };
+        let pause_ms = if times_empty > 0 || taken_at.is_some() { 300 } else { 1_000 };
         let again = Deadline(ports.clock.now().plus(pause_ms));
         wait_for_change(ports, &mut changes, taken_at.is_some(), again.earlier(by)).await;
     }
     // The outcome is unknown when the time is up. (REST-362)
     let waited = by.0.since(began) / 1000;
-    let still = format!("not known after {waited} seconds; the operation may still be in progress");
-    OperatorReply::new(503, format!("{noun} status unknown")).because(waits_for).because([still])
+    let explanation =
+        format!("not known after {waited} seconds; the operation may still be in progress");
+    OperatorReply::new(503, format!("{noun} status unknown"))
+        .because(waits_for)
+        .because([explanation])
 }
 
 /// What is known of a handover whose next leader has the lock.
@@ -414,10 +424,11 @@ fn end_of_handover(
 
 /// The reasons why the other members cannot lead now. The leader that refused knows more; that is
 /// in its log.
-async fn why_it_failed(ports: &Ports, view: &ClusterView, asked: &Failover) -> Vec<String> {
+async fn failure_reasons(ports: &Ports, view: &ClusterView, request: &Failover) -> Vec<String> {
     let settings = ports.configuration.settings();
-    let needs = needs(&settings, view, asked.candidate.as_ref(), view.status.optime);
-    search(ports, view, view.leader_name(), needs).await.each().collect()
+    let criteria =
+        candidate_criteria(&settings, view, request.candidate.as_ref(), view.status.optime);
+    find_candidate(ports, view, view.leader_name(), criteria).await.refusal_lines().collect()
 }
 
 async fn wait_for_change(
@@ -443,7 +454,7 @@ async fn wait_for_change(
 }
 
 /// Deletes the request if it is still the one that was read. (HA-070, row 7)
-pub async fn clean(ports: &Ports, view: &ClusterView, by: Deadline) -> Result<(), DcsError> {
+pub async fn clear(ports: &Ports, view: &ClusterView, by: Deadline) -> Result<(), DcsError> {
     let Some(request) = &view.failover else { return Ok(()) };
     if request.value.is_empty() {
         return Ok(());

@@ -7,7 +7,7 @@ use hathi_model::handover::HandoverStep;
 use hathi_model::ports::Ports;
 
 /// Shows that this server is a primary, before the next cycle writes anything to the DCS.
-pub async fn show_new_primary(ports: &Ports, state: &mut SwitchoverState) {
+pub async fn publish_new_primary(ports: &Ports, state: &mut SwitchoverState) {
     let promoted = ports.clock.now();
     ports.routers.show_server().await;
     let accepted = ports.clock.now();

@@ -1,6 +1,6 @@
 //! The choice of synchronous standbys. (HA-097, PG-283 … PG-285)
 
-use crate::sync::{same, unknown_standbys};
+use crate::sync::{is_same_name, unknown_standbys};
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, State};
 use hathi_model::observation::{Observation, ServerStatus, WalSender};
 use hathi_model::settings::{HaSettings, SynchronousMode};
@@ -13,27 +13,31 @@ struct Candidate<'a> {
 }
 
 /// The number of confirmations that a commit should wait for. (section 12)
-pub fn wanted(settings: &HaSettings) -> u32 {
+pub fn wanted_count(settings: &HaSettings) -> u32 {
     settings.synchronous.node_count.max(1)
 }
 
 /// Chooses the synchronous standbys, the preferred ones first.
 pub fn choose(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> Vec<MemberName> {
     let mut candidates: Vec<Candidate<'_>> = Vec::new();
-    let senders =
-        pg.replication.senders.iter().filter(|sender| unknown_standbys::counts(pg, sender));
+    let senders = pg
+        .replication
+        .senders
+        .iter()
+        .filter(|sender| unknown_standbys::counts_for_member(pg, sender));
     for sender in senders.filter(|sender| sender.streaming) {
-        let Some(member) = view.members.iter().find(|member| same(&member.name, &sender.name))
+        let Some(member) =
+            view.members.iter().find(|member| is_same_name(&member.name, &sender.name))
         else {
             continue;
         };
         let priority = member.data.sync_priority();
         let running = member.data.state == Some(State::Running);
-        if same(&member.name, &settings.me)
+        if is_same_name(&member.name, &settings.me)
             || !running
             || member.data.nosync()
             || cascades(member, &pg.replication.senders)
-            || !unknown_standbys::of(pg, &member.name).is_empty()
+            || !unknown_standbys::foreign_senders(pg, &member.name).is_empty()
             || candidates.iter().any(|other| other.member.name == member.name)
         {
             continue;
@@ -44,15 +48,15 @@ pub fn choose(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> Ve
     candidates.sort_by(|one, other| other.rank.cmp(&one.rank));
     candidates.sort_by_key(|candidate| candidate.member.data.nofailover());
     drop_laggards(settings, pg, &mut candidates);
-    let wanted = usize::try_from(wanted(settings)).unwrap_or(usize::MAX);
+    let wanted = usize::try_from(wanted_count(settings)).unwrap_or(usize::MAX);
     let mut chosen = Vec::new();
     for candidate in candidates {
-        let takes = match settings.synchronous.mode {
+        let is_chosen = match settings.synchronous.mode {
             SynchronousMode::Quorum => !candidate.member.data.nofailover() || chosen.len() < wanted,
             SynchronousMode::Priority => chosen.len() < wanted,
             SynchronousMode::Off => false,
         };
-        if takes {
+        if is_chosen {
             chosen.push(candidate.member.name.clone());
         }
     }
@@ -63,15 +67,17 @@ pub fn choose(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> Ve
 fn cascades(member: &Member, senders: &[WalSender]) -> bool {
     member.data.replicatefrom().is_some_and(|from| {
         senders.iter().any(|sender| {
-            sender.streaming && same(&sender.name, &from) && !same(&from, &member.name)
+            sender.streaming
+                && is_same_name(&sender.name, &from)
+                && !is_same_name(&from, &member.name)
         })
     })
 }
 
 /// Removes standbys that are further behind than `maximum_lag_on_syncnode` allows. (CFG-264)
 fn drop_laggards(settings: &HaSettings, pg: &Observation, candidates: &mut Vec<Candidate<'_>>) {
-    let Ok(most) = u64::try_from(settings.synchronous.maximum_lag) else { return };
-    if most == 0 {
+    let Ok(max_lag) = u64::try_from(settings.synchronous.maximum_lag) else { return };
+    if max_lag == 0 {
         return;
     }
     let mine = match &pg.server {
@@ -85,14 +91,14 @@ fn drop_laggards(settings: &HaSettings, pg: &Observation, candidates: &mut Vec<C
         [_] => mine,
         all => all.iter().map(|candidate| candidate.lsn).max().unwrap_or_default(),
     };
-    candidates.retain(|candidate| best.0.saturating_sub(candidate.lsn.0) <= most);
+    candidates.retain(|candidate| best.0.saturating_sub(candidate.lsn.0) <= max_lag);
 }
 
 /// The standbys that have all WAL from before the current names were in force. (PG-285)
-pub fn confirmed(pg: &Observation, mark: Lsn) -> Vec<MemberName> {
+pub fn confirmed_standbys(pg: &Observation, mark: Lsn) -> Vec<MemberName> {
     let counts = |sender: &&WalSender| {
         sender.streaming
-            && unknown_standbys::counts(pg, sender)
+            && unknown_standbys::counts_for_member(pg, sender)
             && matches!(sender.sync_state.as_str(), "sync" | "quorum")
             && sender.position(pg.replication.commit) >= mark
     };

@@ -1,7 +1,7 @@
 //! The requirements of `/sync` for a candidate in an election. (HA-090, HA-094, HA-095 e … g)
 
 use crate::rules::eligibility::LocalCandidate;
-use crate::sync::same;
+use crate::sync::is_same_name;
 use hathi_dcs::{MemberName, SyncState, Timeline};
 use hathi_model::peers::{PeerStatus, Probe};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -22,11 +22,11 @@ pub struct VoteCount {
 
 impl SyncConstraint {
     pub fn is_leader(&self, member: &MemberName) -> bool {
-        self.record.leader.as_ref().is_some_and(|leader| same(leader, member))
+        self.record.leader.as_ref().is_some_and(|leader| is_same_name(leader, member))
     }
 
     pub fn is_voter(&self, member: &MemberName) -> bool {
-        self.record.voters.iter().any(|voter| same(voter, member))
+        self.record.voters.iter().any(|voter| is_same_name(voter, member))
     }
 
     /// Checks this member before the others are asked. In priority mode only the voters may lead,

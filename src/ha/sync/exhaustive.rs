@@ -29,7 +29,7 @@ impl ModelCluster {
 
     /// The sets that may have a commit confirmed under these names.
     fn confirmed_under(&self, sync: MemberSet, num: u32) -> Holders {
-        self.which(|holders| holders.common(sync).len() >= num)
+        self.which(|holders| holders.intersection(sync).len() >= num)
     }
 
     /// The sets after all these standbys have caught up.
@@ -41,7 +41,7 @@ impl ModelCluster {
     /// True if an election under this `/sync` can miss a commit of these sets. Without voters only
     /// the primary itself is elected.
     fn election_misses(&self, voters: MemberSet, quorum: u32, holders: Holders) -> bool {
-        let reached = |set: MemberSet| set.common(voters).len() + quorum >= voters.len();
+        let reached = |set: MemberSet| set.intersection(voters).len() + quorum >= voters.len();
         !voters.is_empty() && self.sets().any(|set| holders >> set.0 & 1 == 1 && !reached(set))
     }
 }
@@ -68,8 +68,8 @@ fn follow(
     // Commits from before the current names: `/sync` vouches for them, and the confirmed standbys
     // have them.
     let by_record = |holders: MemberSet| {
-        holders.common(start.voters).len() + start.quorum >= start.voters.len()
-            && facts.confirmed.is_within(holders)
+        holders.intersection(start.voters).len() + start.quorum >= start.voters.len()
+            && facts.confirmed.is_subset(holders)
     };
     let mut past = cluster.which(by_record);
     let mut waited = false;
@@ -90,7 +90,7 @@ fn follow(
             QuorumStep::Wait => {
                 assert!(!waited, "{start:?} {facts:?} waits for ever, {state:?}");
                 waited = true;
-                facts.confirmed = state.sync.common(facts.active);
+                facts.confirmed = state.sync.intersection(facts.active);
                 past = cluster.catch_up(past, facts.confirmed);
             }
             QuorumStep::Done => break,
@@ -144,7 +144,7 @@ fn everything(
     let mut counts = StateCounts { states: 0, steps: 0, longest: 0 };
     for state in states(&cluster, cluster.me()) {
         for active in cluster.sets() {
-            for confirmed in cluster.sets().filter(|set| set.is_within(state.sync)) {
+            for confirmed in cluster.sets().filter(|set| set.is_subset(state.sync)) {
                 for wanted in 1..=3 {
                     let facts = QuorumFacts { active, confirmed, wanted };
                     if !is_quorum && active.len() > wanted {
@@ -200,7 +200,7 @@ fn no_change_is_made_twice_in_a_row() {
     let mut pairs = 0;
     for state in states(&cluster, cluster.me()) {
         for active in cluster.sets() {
-            for confirmed in cluster.sets().filter(|set| set.is_within(state.sync)) {
+            for confirmed in cluster.sets().filter(|set| set.is_subset(state.sync)) {
                 for wanted in 1..=3 {
                     let all = changes(state, QuorumFacts { active, confirmed, wanted });
                     for pair in all.windows(2) {
@@ -244,7 +244,7 @@ fn a_successor_takes_the_record_over() {
                         else {
                             panic!("{state:?}");
                         };
-                        assert!(!me.is_within(new) && old.is_within(new), "{state:?}");
+                        assert!(!me.is_subset(new) && old.is_subset(new), "{state:?}");
                         assert!(
                             q <= new.len() && is_safe(new, q, state.sync, state.num),
                             "{state:?}"
@@ -272,7 +272,7 @@ fn an_unconfirmed_record_is_corrected() {
         for sync in cluster.sets() {
             for quorum in 0..=5 {
                 for num in 0..=sync.len() {
-                    for confirmed in cluster.sets().filter(|set| set.is_within(sync)) {
+                    for confirmed in cluster.sets().filter(|set| set.is_subset(sync)) {
                         let state = QuorumState {
                             me: cluster.me(),
                             leader: cluster.me(),
@@ -308,7 +308,7 @@ fn changes(state: QuorumState, facts: QuorumFacts) -> Vec<QuorumStep> {
                 state = QuorumState { sync, num, ..state };
                 facts.confirmed = MemberSet::EMPTY;
             }
-            QuorumStep::Wait => facts.confirmed = state.sync.common(facts.active),
+            QuorumStep::Wait => facts.confirmed = state.sync.intersection(facts.active),
             QuorumStep::Done => return all,
         }
         all.push(step);
@@ -332,7 +332,7 @@ fn the_order_of_the_changes() {
                 wanted: u32| {
         let me = MemberSet(8);
         let state = QuorumState { me, leader: me, voters, quorum, sync, num };
-        changes(state, QuorumFacts { active, confirmed: sync.common(active), wanted })
+        changes(state, QuorumFacts { active, confirmed: sync.intersection(active), wanted })
     };
     let wait = QuorumStep::Wait;
     let table: Vec<(&str, Vec<QuorumStep>, Vec<QuorumStep>)> = vec![

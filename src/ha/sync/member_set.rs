@@ -1,6 +1,6 @@
 //! Sets of members as bits, so that tests can try the order of changes for every possible state.
 
-use crate::sync::same;
+use crate::sync::is_same_name;
 use hathi_dcs::MemberName;
 
 /// A set of the members of one [`MemberIndex`].
@@ -22,7 +22,7 @@ impl MemberSet {
         Self(self.0 | other.0)
     }
 
-    pub fn common(self, other: Self) -> Self {
+    pub fn intersection(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
@@ -30,7 +30,7 @@ impl MemberSet {
         Self(self.0 & !other.0)
     }
 
-    pub fn is_within(self, other: Self) -> bool {
+    pub fn is_subset(self, other: Self) -> bool {
         self.without(other).is_empty()
     }
 }
@@ -48,7 +48,7 @@ pub struct TooManyMembers;
 impl MemberIndex {
     /// The set of one member, which gets a bit if it has none.
     pub fn set(&mut self, name: &MemberName) -> Result<MemberSet, TooManyMembers> {
-        let at = match self.names.iter().position(|known| same(known, name)) {
+        let at = match self.names.iter().position(|known| is_same_name(known, name)) {
             Some(at) => at,
             None => {
                 self.names.push(name.clone());
@@ -63,7 +63,7 @@ impl MemberIndex {
     }
 
     /// The set of several members.
-    pub fn sets<'a>(
+    pub fn set_of_all<'a>(
         &mut self,
         names: impl IntoIterator<Item = &'a MemberName>,
     ) -> Result<MemberSet, TooManyMembers> {

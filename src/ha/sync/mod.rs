@@ -46,7 +46,10 @@ pub fn is_requested(settings: &HaSettings) -> bool {
 }
 
 /// The `/sync` that binds every election; `None`: the healthiest member may lead.
-pub fn active<'a>(settings: &HaSettings, view: &'a ClusterView) -> Option<&'a Stored<SyncState>> {
+pub fn active_record<'a>(
+    settings: &HaSettings,
+    view: &'a ClusterView,
+) -> Option<&'a Stored<SyncState>> {
     let binds = is_requested(settings) || is_configured(view);
     view.sync.as_ref().filter(|sync| binds && sync.value.leader.is_some())
 }
@@ -67,6 +70,6 @@ pub fn needs_votes(settings: &HaSettings, record: &SyncState) -> bool {
 }
 
 /// Compares two names without regard to case, as PostgreSQL does.
-pub fn same(one: &MemberName, other: &MemberName) -> bool {
+pub fn is_same_name(one: &MemberName, other: &MemberName) -> bool {
     one.as_str().eq_ignore_ascii_case(other.as_str())
 }

@@ -18,27 +18,27 @@ pub fn next(state: QuorumState, facts: QuorumFacts) -> QuorumStep {
     }
     if !is_safe(state.voters, 0, state.sync, state.num) {
         let all = state.num == state.sync.len();
-        let held = if all {
-            state.voters.common(state.sync).common(facts.confirmed)
+        let safe_voters = if all {
+            state.voters.intersection(state.sync).intersection(facts.confirmed)
         } else {
             MemberSet::EMPTY
         };
-        return QuorumStep::Record { voters: held, quorum: 0 };
+        return QuorumStep::Record { voters: safe_voters, quorum: 0 };
     }
     let (sync, num) = (facts.active, facts.active.len());
     if (state.sync, state.num) == (sync, num) {
         let confirmed = if is_mutated(Mutation::CountUnconfirmed) { sync } else { facts.confirmed };
-        let voters = sync.common(state.voters.union(confirmed));
+        let voters = sync.intersection(state.voters.union(confirmed));
         if voters != state.voters {
             return QuorumStep::Record { voters, quorum: 0 }; // steps 3 and 9
         }
         return if voters == sync { QuorumStep::Done } else { QuorumStep::Wait }; // steps 4 and 8
     }
-    if is_mutated(Mutation::RecordGrowsFirst) && !sync.is_within(state.voters) {
+    if is_mutated(Mutation::RecordGrowsFirst) && !sync.is_subset(state.voters) {
         return QuorumStep::Record { voters: state.voters.union(sync), quorum: 0 };
     }
-    if state.voters.is_within(sync) || is_mutated(Mutation::NamesShrinkFirst) {
+    if state.voters.is_subset(sync) || is_mutated(Mutation::NamesShrinkFirst) {
         return QuorumStep::Names { sync, num }; // steps 6 and 7
     }
-    QuorumStep::Record { voters: state.voters.common(sync), quorum: 0 } // step 5
+    QuorumStep::Record { voters: state.voters.intersection(sync), quorum: 0 } // step 5
 }

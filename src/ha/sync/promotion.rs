@@ -3,9 +3,9 @@
 use crate::cycle::context::Cycle;
 use crate::sync::member_set::MemberSet;
 use crate::sync::quorum::{QuorumStep, handover};
-use crate::sync::reconcile::{disable_synchronous_mode, first_names, put_in_force, write};
+use crate::sync::reconcile::{apply_names, disable_synchronous_mode, initial_names, write_record};
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
-use crate::sync::{active, is_requested, same};
+use crate::sync::{active_record, is_requested, is_same_name};
 use hathi_dcs::{Lsn, SyncState};
 use hathi_model::settings::SynchronousMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -18,7 +18,7 @@ pub enum PromotionReadiness {
     Postponed,
     /// The `/sync` by which this member won is not in force any more: the election must be
     /// repeated.
-    RaceAgain,
+    RepeatElection,
 }
 
 /// Takes over `/sync` before a commit can be confirmed here.
@@ -32,20 +32,20 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> PromotionReadiness {
         return PromotionReadiness::Ready;
     }
     let me = cycle.my_name().clone();
-    let record = active(&cycle.settings, &cycle.view).cloned();
+    let record = active_record(&cycle.settings, &cycle.view).cloned();
     if let Some(record) = &record
-        && !record.value.leader.as_ref().is_some_and(|leader| same(leader, &me))
+        && !record.value.leader.as_ref().is_some_and(|leader| is_same_name(leader, &me))
         && cycle.loop_state.sync.race_version != Some(record.version)
     {
         cycle.add_reason("HA-099", "/sync changed since I was found eligible");
-        return PromotionReadiness::RaceAgain;
+        return PromotionReadiness::RepeatElection;
     }
     let prepared = match (cycle.settings.synchronous.mode, record) {
-        (SynchronousMode::Quorum, Some(_)) => take_quorum_over(cycle).await,
-        (SynchronousMode::Priority, _) => start_alone(cycle).await,
+        (SynchronousMode::Quorum, Some(_)) => take_over_quorum(cycle).await,
+        (SynchronousMode::Priority, _) => take_over_priority(cycle).await,
         (SynchronousMode::Quorum | SynchronousMode::Off, _) => {
-            let first = first_names(&cycle.settings).unwrap_or_default();
-            put_in_force(cycle, first).await
+            let first = initial_names(&cycle.settings).unwrap_or_default();
+            apply_names(cycle, first).await
         }
     };
     if !prepared {
@@ -56,21 +56,21 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> PromotionReadiness {
 }
 
 /// Priority mode: allows no other member to be elected until a standby has what is written here.
-async fn start_alone(cycle: &mut Cycle<'_>) -> bool {
+async fn take_over_priority(cycle: &mut Cycle<'_>) -> bool {
     let mine = SyncState { leader: Some(cycle.my_name().clone()), quorum: 0, voters: Vec::new() };
     let written = cycle.view.sync.as_ref().is_some_and(|read| read.value == mine);
-    if !written && let Err(error) = write(cycle, &mine).await {
+    if !written && let Err(error) = write_record(cycle, &mine).await {
         cycle.add_reason("HA-099", format!("/sync was not written: {error}"));
         cycle.loop_state.needs_latest_view = true;
         return false;
     }
-    let first = first_names(&cycle.settings).unwrap_or_default();
-    put_in_force(cycle, first).await
+    let first = initial_names(&cycle.settings).unwrap_or_default();
+    apply_names(cycle, first).await
 }
 
 /// Quorum mode: lets commits wait for so many standbys that every election includes one of them.
 /// Then writes `/sync` with this member as the leader. (HA-099, HA-200)
-async fn take_quorum_over(cycle: &mut Cycle<'_>) -> bool {
+async fn take_over_quorum(cycle: &mut Cycle<'_>) -> bool {
     let Ok(snapshot) = SyncSnapshot::of(&cycle.settings, &cycle.view, &cycle.pg, Lsn(u64::MAX))
     else {
         cycle.add_reason("HA-099", "more members than synchronous replication can manage");
@@ -79,18 +79,18 @@ async fn take_quorum_over(cycle: &mut Cycle<'_>) -> bool {
     let (voters, quorum, num) = handover(snapshot.state);
     let sync = if num == 0 { MemberSet::EMPTY } else { voters };
     let names = snapshot.wanted_names(&cycle.settings, sync, num).to_text();
-    if !put_in_force(cycle, &names).await {
+    if !apply_names(cycle, &names).await {
         return false;
     }
     if snapshot.state.leader == snapshot.state.me {
         return true;
     }
     let SyncChange::Record(record) =
-        snapshot.named(&cycle.settings, QuorumStep::Record { voters, quorum })
+        snapshot.to_change(&cycle.settings, QuorumStep::Record { voters, quorum })
     else {
         return false;
     };
-    if let Err(error) = write(cycle, &record).await {
+    if let Err(error) = write_record(cycle, &record).await {
         cycle.add_reason("HA-099", format!("/sync was not written: {error}"));
         cycle.loop_state.needs_latest_view = true;
         return false;

@@ -72,23 +72,23 @@ pub fn next(state: QuorumState, facts: QuorumFacts) -> QuorumStep {
         return QuorumStep::Record { voters: MemberSet::EMPTY, quorum: 0 };
     }
     if state.leader != state.me {
-        return succeed(state);
+        return take_over_record(state);
     }
     let state = QuorumState { quorum: state.quorum.min(state.voters.len()), ..state };
     if !is_safe(state.voters, state.quorum, state.sync, state.num) {
         // `/sync` claims more than is true. Only what was observed counts. (HA-201)
-        let seen = state.num.min(facts.confirmed.common(state.sync).len());
-        let quorum = state.sync.len() - seen;
-        return match seen {
+        let confirmed_count = state.num.min(facts.confirmed.intersection(state.sync).len());
+        let quorum = state.sync.len() - confirmed_count;
+        return match confirmed_count {
             0 => QuorumStep::Record { voters: MemberSet::EMPTY, quorum: 0 },
             _ => QuorumStep::Record { voters: state.sync, quorum },
         };
     }
     let (sync, num) = (facts.active, facts.wanted.min(facts.active.len()));
     if (state.sync, state.num) == (sync, num) {
-        return settle(state, facts);
+        return adjust_record(state, facts);
     }
-    let growing = is_mutated(Mutation::RecordGrowsFirst) && !sync.is_within(state.voters);
+    let growing = is_mutated(Mutation::RecordGrowsFirst) && !sync.is_subset(state.voters);
     if growing {
         return QuorumStep::Record { voters: state.voters.union(sync), quorum: state.quorum };
     }
@@ -96,12 +96,12 @@ pub fn next(state: QuorumState, facts: QuorumFacts) -> QuorumStep {
     if is_safe(state.voters, state.quorum, sync, num) || shrinking {
         return QuorumStep::Names { sync, num }; // HA-203, HA-207, HA-208, HA-210
     }
-    make_room(state, facts, sync, num)
+    relax_record(state, facts, sync, num)
 }
 
 /// Takes over the `/sync` of the former leader after a failover. The former leader becomes a voter,
 /// and this primary stops being one. (HA-200)
-fn succeed(state: QuorumState) -> QuorumStep {
+fn take_over_record(state: QuorumState) -> QuorumStep {
     let (voters, quorum, num) = handover(state);
     if voters.union(state.sync).len() <= quorum + state.num {
         return QuorumStep::Record { voters, quorum };
@@ -120,26 +120,27 @@ pub fn handover(state: QuorumState) -> (MemberSet, u32, u32) {
 
 /// Returns the smallest quorum with which these voters can be written under the current names;
 /// `None`: they cannot be written now.
-fn least_quorum(state: QuorumState, facts: QuorumFacts, voters: MemberSet) -> Option<u32> {
+fn min_quorum(state: QuorumState, facts: QuorumFacts, voters: MemberSet) -> Option<u32> {
     if voters.is_empty() {
         return Some(0);
     }
     // Commits from now on.
-    let to_come = voters.union(state.sync).len().saturating_sub(state.num);
+    let future_quorum = voters.union(state.sync).len().saturating_sub(state.num);
     // Commits from before the current names.
-    let seen = facts.confirmed.common(voters).len();
+    let confirmed_count = facts.confirmed.intersection(voters).len();
     let recorded =
         (state.voters.len() - state.quorum).saturating_sub(state.voters.without(voters).len());
-    let seen = if is_mutated(Mutation::CountUnconfirmed) { voters.len() } else { seen };
-    let past = voters.len() - seen.max(recorded).min(voters.len());
-    let quorum = to_come.max(past);
+    let confirmed_count =
+        if is_mutated(Mutation::CountUnconfirmed) { voters.len() } else { confirmed_count };
+    let past_quorum = voters.len() - confirmed_count.max(recorded).min(voters.len());
+    let quorum = future_quorum.max(past_quorum);
     (quorum <= voters.len()).then_some(quorum)
 }
 
 /// Adjusts `/sync`, because the names are as wanted. (HA-205, HA-206, HA-209, HA-211)
-fn settle(state: QuorumState, facts: QuorumFacts) -> QuorumStep {
+fn adjust_record(state: QuorumState, facts: QuorumFacts) -> QuorumStep {
     let (voters, target) = (state.sync, state.sync.len() - state.num);
-    let Some(mut quorum) = least_quorum(state, facts, voters) else { return QuorumStep::Wait };
+    let Some(mut quorum) = min_quorum(state, facts, voters) else { return QuorumStep::Wait };
     if is_mutated(Mutation::QuorumOffByOne) {
         quorum = quorum.saturating_sub(1);
     }
@@ -156,11 +157,11 @@ fn settle(state: QuorumState, facts: QuorumFacts) -> QuorumStep {
 /// Changes `/sync` first, because the names cannot change safely under it. Among the records that
 /// allow the change it chooses the one that tolerates the loss of most voters. (HA-204, HA-207,
 /// HA-209)
-fn make_room(state: QuorumState, facts: QuorumFacts, sync: MemberSet, num: u32) -> QuorumStep {
+fn relax_record(state: QuorumState, facts: QuorumFacts, sync: MemberSet, num: u32) -> QuorumStep {
     let all_named = state.voters.union(state.sync).union(sync);
     let mut best = (MemberSet::EMPTY, 0, 0);
-    for voters in [sync, state.voters.common(sync), state.voters.union(sync), all_named] {
-        let Some(least) = least_quorum(state, facts, voters) else { continue };
+    for voters in [sync, state.voters.intersection(sync), state.voters.union(sync), all_named] {
+        let Some(least) = min_quorum(state, facts, voters) else { continue };
         let after = voters.union(sync).len().saturating_sub(num);
         let quorum = if voters.is_empty() { 0 } else { least.max(after) };
         if quorum > voters.len() {

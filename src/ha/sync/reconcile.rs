@@ -7,7 +7,7 @@ use crate::sync::quorum::QuorumState;
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::standby_names::PLACEHOLDER;
 use crate::sync::standby_names::StandbyNames;
-use crate::sync::state::SyncMemory;
+use crate::sync::state::SyncTracking;
 use crate::sync::{is_configured, is_requested, unknown_standbys};
 use hathi_dcs::{DcsError, Expect, Lsn, Millis, SyncState};
 use hathi_model::observation::ServerStatus;
@@ -20,26 +20,26 @@ const MAX_CHANGES: u32 = 12;
 
 /// Runs one pass of a primary that owns the leader lock. Returns when the next cycle should begin,
 /// if there is something to wait for.
-pub async fn keep(cycle: &mut Cycle<'_>) -> Option<Millis> {
+pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
     if !is_requested(&cycle.settings) {
         return disable_synchronous_mode(cycle).await;
     }
     cycle.loop_state.sync.is_user_value_restored = false;
-    unknown_standbys::tell(cycle);
+    unknown_standbys::report_namesakes(cycle);
     let began = cycle.now();
     let timing = cycle.settings.timing;
     let end = began.plus(timing.loop_wait_ms().min(timing.ttl_ms() / 4));
     if cycle.loop_state.sync.is_change_pending {
         let again = cycle.pg.replication.names.clone();
-        if !put_in_force(cycle, &again).await {
+        if !apply_names(cycle, &again).await {
             return Some(cycle.now().plus(500));
         }
     }
     let mut read_once = false;
     for _ in 0..MAX_CHANGES {
         let ServerStatus::Primary { lsn, .. } = cycle.pg.server else { return None };
-        note_mark(cycle, lsn);
-        if cycle.now() > end || cycle.is_time_up() {
+        record_wal_mark(cycle, lsn);
+        if cycle.now() > end || cycle.is_lease_running_out() {
             cycle.add_reason("HA-213", "the changes take longer than a cycle may");
             return Some(cycle.now().plus(200));
         }
@@ -48,17 +48,17 @@ pub async fn keep(cycle: &mut Cycle<'_>) -> Option<Millis> {
             cycle.add_reason("HA-212", "more members than synchronous replication can manage");
             return None;
         };
-        if starts_alone(cycle, &snapshot) {
+        if awaits_standbys_after_promotion(cycle, &snapshot) {
             return Some(cycle.now().plus(500));
         }
         match snapshot.next(&cycle.settings) {
-            SyncChange::Record(record) => match write(cycle, &record).await {
+            SyncChange::Record(record) => match write_record(cycle, &record).await {
                 Ok(()) => {}
                 Err(DcsError::Conflict { .. }) if !read_once => {
                     read_once = true; // HA-310
                     // Another leader wrote the conflicting value, so `/sync` belongs to that
                     // leader. (INV-12)
-                    if !cycle.read_again().await
+                    if !cycle.reload_view().await
                         || cycle.view.leader_name() != Some(cycle.my_name())
                     {
                         cycle.loop_state.needs_latest_view = true;
@@ -97,26 +97,28 @@ pub async fn keep(cycle: &mut Cycle<'_>) -> Option<Millis> {
 
 /// True while the standbys still connect after a promotion. Until then nothing is taken back.
 /// (HA-200)
-fn starts_alone(cycle: &mut Cycle<'_>, snapshot: &SyncSnapshot) -> bool {
+fn awaits_standbys_after_promotion(cycle: &mut Cycle<'_>, snapshot: &SyncSnapshot) -> bool {
     let quorum = cycle.settings.synchronous.mode == SynchronousMode::Quorum;
     let QuorumState { me, leader, sync, .. } = snapshot.state;
     let now = cycle.now();
     let loop_wait = cycle.settings.timing.loop_wait_ms();
-    let fresh = cycle.loop_state.sync.promoted_at.is_some_and(|at| now.since(at) < loop_wait);
-    let has_no_common = snapshot.facts.active.common(sync).is_empty();
-    let waits = quorum && fresh && leader == me && !sync.is_empty() && has_no_common;
-    if waits {
+    let is_just_promoted =
+        cycle.loop_state.sync.promoted_at.is_some_and(|at| now.since(at) < loop_wait);
+    let has_no_common = snapshot.facts.active.intersection(sync).is_empty();
+    let is_waiting =
+        quorum && is_just_promoted && leader == me && !sync.is_empty() && has_no_common;
+    if is_waiting {
         cycle.add_reason("HA-200", "the standbys have not connected yet");
     }
-    waits
+    is_waiting
 }
 
 /// Notes the end of the WAL when the names change: all commits confirmed before end there. (HA-097)
-fn note_mark(cycle: &mut Cycle<'_>, lsn: Lsn) {
-    let kept = &mut cycle.loop_state.sync;
-    if kept.names.as_ref() != Some(&cycle.pg.replication.names) {
-        kept.names = Some(cycle.pg.replication.names.clone());
-        kept.mark = lsn;
+fn record_wal_mark(cycle: &mut Cycle<'_>, lsn: Lsn) {
+    let tracking = &mut cycle.loop_state.sync;
+    if tracking.names.as_ref() != Some(&cycle.pg.replication.names) {
+        tracking.names = Some(cycle.pg.replication.names.clone());
+        tracking.mark = lsn;
     }
 }
 
@@ -133,21 +135,24 @@ fn wait_for_standby(cycle: &mut Cycle<'_>, snapshot: &SyncSnapshot) -> Millis {
 }
 
 /// Writes `/sync`, if it is still the one that was read. (HA-310)
-pub(super) async fn write(cycle: &mut Cycle<'_>, record: &SyncState) -> Result<(), DcsError> {
+pub(super) async fn write_record(
+    cycle: &mut Cycle<'_>,
+    record: &SyncState,
+) -> Result<(), DcsError> {
     let expect = match &cycle.view.sync {
-        Some(read) => Expect::Version(read.version),
+        Some(stored) => Expect::Version(stored.version),
         None => Expect::Absent,
     };
     let by = cycle.dcs_deadline();
     let version = cycle.ports.dcs.write_sync(record, expect, by).await?;
     cycle.add_reason("HA-098", format!("/sync is now {}", record.to_wire()));
-    cycle.remember_sync(Some((record.clone(), version)));
+    cycle.set_sync_record(Some((record.clone(), version)));
     Ok(())
 }
 
 async fn change_names(cycle: &mut Cycle<'_>, names: &StandbyNames) -> bool {
     let text = names.to_text();
-    if !put_in_force(cycle, &text).await {
+    if !apply_names(cycle, &text).await {
         return false;
     }
     cycle.add_reason("PG-282", format!("synchronous_standby_names is now '{text}'"));
@@ -156,7 +161,7 @@ async fn change_names(cycle: &mut Cycle<'_>, names: &StandbyNames) -> bool {
 
 /// Applies `synchronous_standby_names`, and observes PostgreSQL afterwards. Only after this do
 /// commits wait for these names, and only for these.
-pub(super) async fn put_in_force(cycle: &mut Cycle<'_>, text: &str) -> bool {
+pub(super) async fn apply_names(cycle: &mut Cycle<'_>, text: &str) -> bool {
     cycle.loop_state.sync.is_change_pending = true;
     let by = cycle.deadline(NAMES_LIMIT_MS);
     if let Err(error) = cycle.ports.postgres.set_sync_names(Some(text), by).await {
@@ -184,17 +189,17 @@ pub(super) async fn disable_synchronous_mode(cycle: &mut Cycle<'_>) -> Option<Mi
     if is_configured(&cycle.view) {
         return None;
     }
-    if let Some(read) = cycle.view.sync.clone()
-        && read.value.leader.is_some()
+    if let Some(stored) = cycle.view.sync.clone()
+        && stored.value.leader.is_some()
     {
         let by = cycle.dcs_deadline();
-        if let Err(error) = cycle.ports.dcs.delete_sync(Expect::Version(read.version), by).await {
+        if let Err(error) = cycle.ports.dcs.delete_sync(Expect::Version(stored.version), by).await {
             cycle.add_reason("HA-196", format!("/sync was not deleted: {error}"));
             cycle.loop_state.needs_latest_view = true;
             return again;
         }
         cycle.add_reason("HA-196", "synchronous mode is off: /sync is deleted");
-        cycle.remember_sync(None);
+        cycle.set_sync_record(None);
         cycle.loop_state.sync.is_user_value_restored = false;
     }
     if cycle.loop_state.sync.is_user_value_restored {
@@ -204,7 +209,7 @@ pub(super) async fn disable_synchronous_mode(cycle: &mut Cycle<'_>) -> Option<Mi
     match cycle.ports.postgres.set_sync_names(None, by).await {
         Ok(()) => {
             cycle.loop_state.sync =
-                SyncMemory { is_user_value_restored: true, ..SyncMemory::default() };
+                SyncTracking { is_user_value_restored: true, ..SyncTracking::default() };
             None
         }
         Err(error) => {
@@ -216,7 +221,7 @@ pub(super) async fn disable_synchronous_mode(cycle: &mut Cycle<'_>) -> Option<Mi
 
 /// The names for a new cluster: none, or in strict mode, where no commit may go unconfirmed, a name that no server
 /// bears. (HA-031, PG-390)
-pub fn first_names(settings: &HaSettings) -> Option<&'static str> {
+pub fn initial_names(settings: &HaSettings) -> Option<&'static str> {
     match (is_requested(settings), settings.synchronous.strict) {
         (false, _) => None,
         (true, false) => Some(""),

@@ -3,7 +3,7 @@
 use crate::sync::member_set::{MemberIndex, MemberSet, TooManyMembers};
 use crate::sync::quorum::{QuorumFacts, QuorumState, QuorumStep};
 use crate::sync::standby_names::StandbyNames;
-use crate::sync::{candidates, priority, quorum, same};
+use crate::sync::{candidates, is_same_name, priority, quorum};
 use hathi_dcs::{ClusterView, Lsn, MemberName, SyncState};
 use hathi_model::observation::{ALIAS_PREFIX, Observation};
 use hathi_model::settings::{HaSettings, SynchronousMode};
@@ -41,8 +41,8 @@ impl SyncSnapshot {
         let mut directory = MemberIndex::default();
         let me = directory.set(&settings.me)?;
         let record = view.sync.as_ref().map(|sync| sync.value.clone()).unwrap_or_default();
-        let leader = directory.sets(&record.leader)?;
-        let voters = directory.sets(&record.voters)?;
+        let leader = directory.set_of_all(&record.leader)?;
+        let voters = directory.set_of_all(&record.voters)?;
         // Before this member takes over `/sync` it may be one of its voters.
         let voters = if leader == me { voters.without(me) } else { voters };
         let (sync, num) = match StandbyNames::parse(&pg.replication.names) {
@@ -51,15 +51,16 @@ impl SyncSnapshot {
             }
             StandbyNames::List { num, names, .. } => {
                 let members: Vec<MemberName> = names.iter().map(member_of).collect();
-                let sync = directory.sets(&members)?.without(me);
+                let sync = directory.set_of_all(&members)?.without(me);
                 (sync, num.min(sync.len()))
             }
         };
-        let active = directory.sets(&candidates::choose(settings, view, pg))?.without(me);
-        let confirmed = directory.sets(&candidates::confirmed(pg, mark))?.common(sync);
+        let active = directory.set_of_all(&candidates::choose(settings, view, pg))?.without(me);
+        let confirmed =
+            directory.set_of_all(&candidates::confirmed_standbys(pg, mark))?.intersection(sync);
         let quorum = u32::try_from(record.quorum).unwrap_or(u32::MAX);
         let state = QuorumState { me, leader, voters, quorum, sync, num };
-        let facts = QuorumFacts { active, confirmed, wanted: candidates::wanted(settings) };
+        let facts = QuorumFacts { active, confirmed, wanted: candidates::wanted_count(settings) };
         let aliased = pg.replication.senders.iter().filter(|sender| sender.alias);
         let aliases = aliased.map(|sender| sender.name.clone()).collect();
         Ok(Self { directory, state, facts, aliases })
@@ -72,11 +73,11 @@ impl SyncSnapshot {
             SynchronousMode::Priority => priority::next(self.state, self.facts),
             SynchronousMode::Off => QuorumStep::Done,
         };
-        self.named(settings, step)
+        self.to_change(settings, step)
     }
 
     /// Translates a change from sets into names.
-    pub fn named(&self, settings: &HaSettings, step: QuorumStep) -> SyncChange {
+    pub fn to_change(&self, settings: &HaSettings, step: QuorumStep) -> SyncChange {
         match step {
             QuorumStep::Record { voters, quorum } => {
                 SyncChange::Record(self.record(&settings.me, voters, quorum))
@@ -97,7 +98,8 @@ impl SyncSnapshot {
     /// The value of `synchronous_standby_names` for these standbys, under the names with which they
     /// connect. (HA-214, PG-281)
     pub fn wanted_names(&self, settings: &HaSettings, sync: MemberSet, num: u32) -> StandbyNames {
-        let aliased = |name: &MemberName| self.aliases.iter().any(|alias| same(alias, name));
+        let aliased =
+            |name: &MemberName| self.aliases.iter().any(|alias| is_same_name(alias, name));
         let as_it_streams = |name: MemberName| {
             if aliased(&name) {
                 MemberName::from(format!("{ALIAS_PREFIX}{name}").as_str())

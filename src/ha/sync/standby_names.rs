@@ -44,7 +44,8 @@ impl StandbyNames {
             Self::All => "*".to_owned(),
             Self::Placeholder => PLACEHOLDER.to_owned(),
             Self::List { any, num, names } => {
-                let mut sorted: Vec<_> = names.iter().map(|name| quoted(name.as_str())).collect();
+                let mut sorted: Vec<_> =
+                    names.iter().map(|name| quote_name(name.as_str())).collect();
                 sorted.sort_unstable();
                 match (any, sorted.as_slice()) {
                     (false, [one]) => one.clone(),
@@ -57,8 +58,8 @@ impl StandbyNames {
 
     /// Parses a value with PostgreSQL's grammar. An invalid one names no standby. (PG-286)
     pub fn parse(text: &str) -> Self {
-        let Some(words) = words(text) else { return Self::Empty };
-        let mut at = words.as_slice();
+        let Some(tokens) = tokenize(text) else { return Self::Empty };
+        let mut at = tokens.as_slice();
         let mut any = false;
         if let [NameToken::Bare(method), rest @ ..] = at
             && matches!(rest.first(), Some(NameToken::Bare(number)) if number.parse::<u32>().is_ok())
@@ -78,8 +79,8 @@ impl StandbyNames {
             list => (1, list),
         };
         let mut names = Vec::new();
-        for (position, word) in list.iter().enumerate() {
-            match (position % 2, word) {
+        for (position, token) in list.iter().enumerate() {
+            match (position % 2, token) {
                 (0, NameToken::Bare(name)) if name == "*" => return Self::All,
                 (0, NameToken::Bare(name) | NameToken::Quoted(name)) if name == PLACEHOLDER => {
                     return Self::Placeholder;
@@ -95,12 +96,12 @@ impl StandbyNames {
     }
 }
 
-fn quoted(name: &str) -> String {
+fn quote_name(name: &str) -> String {
     let mut letters = name.chars();
-    let begins = letters.next().is_some_and(|c| c.is_ascii_alphabetic() || c == '_');
-    let goes_on = letters.all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '$');
-    let reserved = ["first", "any"].iter().any(|word| name.eq_ignore_ascii_case(word));
-    if begins && goes_on && !reserved {
+    let has_plain_start = letters.next().is_some_and(|c| c.is_ascii_alphabetic() || c == '_');
+    let has_plain_rest = letters.all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '$');
+    let reserved = ["first", "any"].iter().any(|token| name.eq_ignore_ascii_case(token));
+    if has_plain_start && has_plain_rest && !reserved {
         name.to_owned()
     } else {
         format!("\"{}\"", name.replace('"', "\"\""))
@@ -116,16 +117,16 @@ enum NameToken {
     Comma,
 }
 
-fn words(text: &str) -> Option<Vec<NameToken>> {
-    let mut words = Vec::new();
+fn tokenize(text: &str) -> Option<Vec<NameToken>> {
+    let mut tokens = Vec::new();
     let mut letters = text.chars().peekable();
     while let Some(c) = letters.next() {
         match c {
             c if c.is_whitespace() => {}
-            '(' => words.push(NameToken::Open),
-            ')' => words.push(NameToken::Close),
-            ',' => words.push(NameToken::Comma),
-            '*' => words.push(NameToken::Bare("*".to_owned())),
+            '(' => tokens.push(NameToken::Open),
+            ')' => tokens.push(NameToken::Close),
+            ',' => tokens.push(NameToken::Comma),
+            '*' => tokens.push(NameToken::Bare("*".to_owned())),
             '"' => {
                 let mut name = String::new();
                 loop {
@@ -138,7 +139,7 @@ fn words(text: &str) -> Option<Vec<NameToken>> {
                         other => name.push(other),
                     }
                 }
-                words.push(NameToken::Quoted(name));
+                tokens.push(NameToken::Quoted(name));
             }
             first => {
                 let mut name = first.to_string();
@@ -147,11 +148,11 @@ fn words(text: &str) -> Option<Vec<NameToken>> {
                 {
                     name.push(c);
                 }
-                words.push(NameToken::Bare(name));
+                tokens.push(NameToken::Bare(name));
             }
         }
     }
-    Some(words)
+    Some(tokens)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// The part of the loop state about synchronous standbys, on a primary.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct SyncMemory {
+pub struct SyncTracking {
     /// The value of `synchronous_standby_names` that `mark` belongs to.
     pub(super) names: Option<String>,
     /// The end of the WAL when that value was first seen in force. A standby that has this much has
@@ -27,7 +27,7 @@ pub struct SyncMemory {
     pub namesakes: Vec<MemberName>,
 }
 
-impl SyncMemory {
+impl SyncTracking {
     /// Notes the version of `/sync` by which this member won the election, if one bound it. (HA-099)
     pub fn on_lock_acquired(&mut self, version: Option<Version>) {
         self.race_version = version;

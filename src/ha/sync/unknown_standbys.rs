@@ -10,7 +10,7 @@
 //! know aliases.
 
 use crate::cycle::context::Cycle;
-use crate::sync::same;
+use crate::sync::is_same_name;
 use hathi_dcs::MemberName;
 use hathi_model::observation::{Observation, WalSender};
 
@@ -22,11 +22,11 @@ use hathi_model::observation::{Observation, WalSender};
 ///
 /// A member uses the slot that is kept for it. If it has none, two connections cannot be told
 /// apart.
-pub fn of<'a>(pg: &'a Observation, member: &MemberName) -> Vec<&'a WalSender> {
+pub fn foreign_senders<'a>(pg: &'a Observation, member: &MemberName) -> Vec<&'a WalSender> {
     let slot = member.slot_name();
-    let has_slot = pg.slots.iter().any(|kept| kept.name == slot);
+    let has_slot = pg.slots.iter().any(|existing| existing.name == slot);
     let streaming = || pg.replication.senders.iter().filter(|sender| sender.streaming);
-    let named = || streaming().filter(|sender| same(&sender.name, member));
+    let named = || streaming().filter(|sender| is_same_name(&sender.name, member));
     let several = named().count() > 1;
     let is_other = |sender: &&WalSender| match &sender.slot {
         Some(used) => *used != slot,
@@ -40,16 +40,16 @@ pub fn of<'a>(pg: &'a Observation, member: &MemberName) -> Vec<&'a WalSender> {
 
 /// True if the confirmations of this connection count for the member. A connection under the plain
 /// name does not count while the member streams under its alias.
-pub fn counts(pg: &Observation, sender: &WalSender) -> bool {
+pub fn counts_for_member(pg: &Observation, sender: &WalSender) -> bool {
     let mut all = pg.replication.senders.iter().filter(|other| other.streaming);
-    sender.alias || !all.any(|other| other.alias && same(&other.name, &sender.name))
+    sender.alias || !all.any(|other| other.alias && is_same_name(&other.name, &sender.name))
 }
 
 /// Notes and reports which members cannot be synchronous standbys for this reason.
-pub fn tell(cycle: &mut Cycle<'_>) {
+pub fn report_namesakes(cycle: &mut Cycle<'_>) {
     let mut lines = Vec::new();
     for member in cycle.view.members.iter().filter(|member| member.name != cycle.settings.me) {
-        let strangers = of(&cycle.pg, &member.name);
+        let strangers = foreign_senders(&cycle.pg, &member.name);
         if strangers.is_empty() {
             continue;
         }

@@ -1,7 +1,7 @@
 //! Withdrawal of a standby from synchronous replication before it stops or restarts, so that no
 //! commit waits for it. (HA-197, PG-060)
 
-use crate::sync::active;
+use crate::sync::active_record;
 use futures::FutureExt;
 use futures::stream::StreamExt;
 use hathi_dcs::{Change, Deadline, Freshness, MemberData};
@@ -19,7 +19,7 @@ pub fn exclude_from_sync(mut data: MemberData) -> MemberData {
 
 /// Waits until `/sync` does not name this standby, at most for two `loop_wait`. The member record
 /// with `nosync` is already written. A DCS that does not answer ends the wait.
-pub async fn wait_until_relieved(ports: &Ports) {
+pub async fn wait_until_unlisted(ports: &Ports) {
     let settings = ports.configuration.settings();
     if settings.nosync {
         return;
@@ -33,7 +33,7 @@ pub async fn wait_until_relieved(ports: &Ports) {
         }
         let by = Deadline(now.plus(settings.timing.retry_timeout_ms())).earlier(Deadline(end));
         let Ok(view) = ports.dcs.load(Freshness::Latest, by).await else { return };
-        let named = active(&settings, &view).is_some_and(|sync| {
+        let named = active_record(&settings, &view).is_some_and(|sync| {
             sync.value.names(&settings.me)
                 && sync.value.leader.as_ref().is_none_or(|leader| *leader != settings.me)
         });

@@ -4,7 +4,7 @@ use crate::lease::lease_duration_ms;
 use crate::rules::member_record;
 use crate::sync;
 use crate::task::context::{TaskContext, dcs_deadline, start_deadline};
-use crate::task::stop::{immediate, stopped};
+use crate::task::stop::{immediate_stop, stop_server};
 use hathi_dcs::{DcsError, Deadline, Expect, Freshness, Role, State, SystemId};
 use hathi_model::effects::{CloneMethod, StartMode, StopRequest};
 use hathi_model::ports::Postgres;
@@ -38,7 +38,7 @@ pub async fn bootstrap(context: &TaskContext) -> TaskOutcome {
         return cancel_bootstrap(context, &format!("the watchdog does not work: {why}"), None)
             .await;
     }
-    found_the_cluster(context).await
+    register_cluster(context).await
 }
 
 /// Creates the first member of a standby cluster. Users and scripts are not needed: the users come
@@ -59,22 +59,23 @@ pub async fn bootstrap_standby_leader(context: &TaskContext, remote: &Upstream) 
     }
     // Nothing can be written here, so there is nothing to fence when the lease ends. (HA-110)
     context.lease.disable_fencing(ports, true);
-    found_the_cluster(context).await
+    register_cluster(context).await
 }
 
 /// Writes the records of the new cluster to the DCS, the leader lock last.
-async fn found_the_cluster(context: &TaskContext) -> TaskOutcome {
+async fn register_cluster(context: &TaskContext) -> TaskOutcome {
     let ports = &context.ports;
-    let seen = ports.postgres.observe(Deadline(ports.clock.now().plus(2_000))).await;
-    let Some(system_id) = seen.system_id else {
+    let pg = ports.postgres.observe(Deadline(ports.clock.now().plus(2_000))).await;
+    let Some(system_id) = pg.system_id else {
         return cancel_bootstrap(context, "the new cluster has no system identifier", None).await;
     };
     let finished: Result<(), DcsError> = async {
         let by = dcs_deadline(context);
         // Only if `initialize` is still this member's: another member may have taken this one for
         // dead. (HA-308, INV-22)
-        let mine = context.view.initialize_version.filter(|_| context.view.is_bootstrapping());
-        let expect = mine.map_or(Expect::Anything, Expect::Version);
+        let own_version =
+            context.view.initialize_version.filter(|_| context.view.is_bootstrapping());
+        let expect = own_version.map_or(Expect::Anything, Expect::Version);
         ports.dcs.write_initialize(system_id.as_str(), expect, by).await?;
         ports.dcs.write_config(&ports.configuration.dynamic(), Expect::Anything, by).await?;
         context.lease.take(ports, by).await
@@ -97,10 +98,10 @@ async fn found_the_cluster(context: &TaskContext) -> TaskOutcome {
 async fn cancel_bootstrap(
     context: &TaskContext,
     why: &str,
-    made: Option<&SystemId>,
+    created_id: Option<&SystemId>,
 ) -> TaskOutcome {
     clear_bootstrap(context).await;
-    if initialize_is_mine(context, made).await {
+    if owns_initialize(context, created_id).await {
         let _ = context.ports.dcs.delete_initialize(dcs_deadline(context)).await;
     }
     TaskOutcome::Fatal(format!("failed to bootstrap the cluster: {why}"))
@@ -108,13 +109,13 @@ async fn cancel_bootstrap(
 
 /// True if `initialize` still has the value that this member wrote. What another member wrote since
 /// must not be deleted. (HA-308)
-async fn initialize_is_mine(context: &TaskContext, made: Option<&SystemId>) -> bool {
-    let read = context.ports.dcs.load(Freshness::Latest, dcs_deadline(context)).await;
-    let Ok(view) = read else { return false };
+async fn owns_initialize(context: &TaskContext, created_id: Option<&SystemId>) -> bool {
+    let loaded = context.ports.dcs.load(Freshness::Latest, dcs_deadline(context)).await;
+    let Ok(view) = loaded else { return false };
     match view.initialize.as_deref() {
         None => false,
         Some("") => view.initialize_version == context.view.initialize_version,
-        Some(text) => made.is_some_and(|made| made.as_str() == text),
+        Some(text) => created_id.is_some_and(|created_id| created_id.as_str() == text),
     }
 }
 
@@ -122,7 +123,7 @@ async fn clear_bootstrap(context: &TaskContext) {
     let ports = &context.ports;
     let retry = ports.configuration.settings().timing.retry_timeout_ms();
     let immediate_at = Some(ports.clock.now().plus(retry));
-    stopped(ports, StopRequest { immediate_at, ..immediate() }).await;
+    stop_server(ports, StopRequest { immediate_at, ..immediate_stop() }).await;
     // Best effort at the end: each failure can be seen in the DCS or on the disk.
     let _ = ports.postgres.set_data_dir_aside().await;
 }

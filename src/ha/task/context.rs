@@ -19,7 +19,7 @@ pub struct TaskContext {
     pub handover: HandoverProgress,
 }
 
-pub fn done(result: Result<(), PgError>) -> TaskOutcome {
+pub fn task_outcome(result: Result<(), PgError>) -> TaskOutcome {
     match result {
         Ok(()) => TaskOutcome::Done,
         Err(error) => TaskOutcome::Failed(error.to_string()),
@@ -37,7 +37,7 @@ pub fn start_deadline(context: &TaskContext) -> Deadline {
     Deadline(context.ports.clock.now().plus(60_000))
 }
 
-pub async fn start(context: &TaskContext, how: StartMode, by: Deadline) -> TaskOutcome {
+pub async fn start_server(context: &TaskContext, how: StartMode, by: Deadline) -> TaskOutcome {
     match how {
         StartMode::AsPrimary => {}
         StartMode::AsStandby(_) => context.ports.watchdog.disable(), // HA-174

@@ -1,9 +1,9 @@
 //! Tries a delta copy, and falls back to a full copy where that is permitted. (HA-360)
 
 use crate::rules::member_record;
-use crate::task::context::{TaskContext, start, start_deadline};
+use crate::task::context::{TaskContext, start_deadline, start_server};
 use crate::task::reinitialize::reinitialize;
-use crate::task::stop::{immediate, stopped, without_successors};
+use crate::task::stop::{fast_stop_without_successor, immediate_stop, stop_server};
 use hathi_dcs::{Deadline, Role, State};
 use hathi_model::delta_copy::{DeltaReason, DeltaRefusal, DeltaRequest, PendingStep};
 use hathi_model::effects::{StartMode, StopRequest};
@@ -20,11 +20,10 @@ pub async fn replace_data(
     fallback: Option<&Upstream>,
     why: ReinitReason,
 ) -> TaskOutcome {
-    let seen =
-        context.ports.postgres.observe(Deadline(context.ports.clock.now().plus(2_000))).await;
+    let pg = context.ports.postgres.observe(Deadline(context.ports.clock.now().plus(2_000))).await;
     let reason = if matches!(why, ReinitReason::Asked { .. }) {
         DeltaReason::Asked
-    } else if seen.pending_step == Some(PendingStep::CheckWal) && !seen.alive {
+    } else if pg.pending_step == Some(PendingStep::CheckWal) && !pg.alive {
         DeltaReason::Rewound
     } else {
         DeltaReason::WalIsGone
@@ -66,8 +65,12 @@ async fn run(
     };
     match (copied, fallback) {
         (Ok(()), _) => {
-            start(context, StartMode::AsStandby(Some(leader.clone())), start_deadline(context))
-                .await
+            start_server(
+                context,
+                StartMode::AsStandby(Some(leader.clone())),
+                start_deadline(context),
+            )
+            .await
         }
         (Err(DeltaRefusal::UseFullCopy(_)), Some((source, why))) => {
             reinitialize(context, source, leader, why).await
@@ -89,13 +92,13 @@ async fn copy(context: &TaskContext, request: &DeltaRequest) -> Result<(), Delta
     ports.postgres.check_delta_copy(request).await?;
     let immediate_at = Some(ports.clock.now().plus(STOP_LIMIT_MS));
     let stop = match request.reason {
-        DeltaReason::Asked => Some(without_successors()),
+        DeltaReason::Asked => Some(fast_stop_without_successor()),
         // A restartpoint of rewound data could lie in their lost history.
-        DeltaReason::WalIsGone => Some(immediate()),
+        DeltaReason::WalIsGone => Some(immediate_stop()),
         DeltaReason::Rewound => None,
     };
     if let Some(stop) = stop
-        && let Some(why) = stopped(ports, StopRequest { immediate_at, ..stop }).await
+        && let Some(why) = stop_server(ports, StopRequest { immediate_at, ..stop }).await
     {
         return Err(DeltaRefusal::KeepData(why));
     }

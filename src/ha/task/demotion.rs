@@ -4,9 +4,10 @@
 use crate::cycle::standby_cluster;
 use crate::switchover::announcement::HandoverReason;
 use crate::switchover::{announcement, request};
-use crate::task::context::{TaskContext, dcs_deadline, start, start_deadline};
+use crate::task::context::{TaskContext, dcs_deadline, start_deadline, start_server};
 use crate::task::stop::{
-    ON_STOP_DELAY_MS, disarm_watchdog, immediate, stop_limit, stop_or_report, within,
+    ON_STOP_DELAY_MS, disarm_watchdog, fast_stop_within_lease, immediate_stop, stop_limit,
+    stop_or_report,
 };
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -22,8 +23,8 @@ pub async fn demote(context: &TaskContext, how: Demotion) -> TaskOutcome {
     let ports = &context.ports;
     match how {
         Demotion::Graceful => {
-            let asked = context.view.pending_failover().map(|request| &request.value);
-            let reason = match asked.is_some_and(request::is_manual_failover) {
+            let failover = context.view.pending_failover().map(|request| &request.value);
+            let reason = match failover.is_some_and(request::is_manual_failover) {
                 true => HandoverReason::Failover,
                 false => HandoverReason::Switchover,
             };
@@ -39,7 +40,7 @@ pub async fn demote(context: &TaskContext, how: Demotion) -> TaskOutcome {
             }
         }
         Demotion::Immediate => {
-            let failed = stop_or_report(ports, immediate()).await;
+            let failed = stop_or_report(ports, immediate_stop()).await;
             ports.postgres.set_role(Role::Demoted);
             match failed {
                 // The lock is not released, because PostgreSQL may still be writable. It expires.
@@ -47,12 +48,12 @@ pub async fn demote(context: &TaskContext, how: Demotion) -> TaskOutcome {
                 Some(why) => TaskOutcome::Failed(why),
                 None => {
                     ports.fence.disarm();
-                    released(context, None).await
+                    release_lock(context, None).await
                 }
             }
         }
         Demotion::LostLock => {
-            let failed = stop_or_report(ports, immediate()).await;
+            let failed = stop_or_report(ports, immediate_stop()).await;
             ports.postgres.set_role(Role::Demoted);
             if failed.is_none() {
                 ports.fence.disarm();
@@ -62,7 +63,7 @@ pub async fn demote(context: &TaskContext, how: Demotion) -> TaskOutcome {
         Demotion::Cluster => standby_cluster::demote_cluster(context).await,
         Demotion::Offline { until } => {
             let until = until.unwrap_or_else(|| ports.clock.now());
-            let how = within(ports.configuration.settings().timing, until);
+            let how = fast_stop_within_lease(ports.configuration.settings().timing, until);
             let failed = stop_or_report(ports, how).await;
             context.lease.forget();
             ports.postgres.set_role(Role::Demoted);
@@ -74,12 +75,12 @@ pub async fn demote(context: &TaskContext, how: Demotion) -> TaskOutcome {
             ports.fence.disarm();
             // Read-only during the DCS outage. (section 10, "offline")
             ports.postgres.set_role(Role::Replica);
-            start(context, StartMode::AsStandby(None), start_deadline(context)).await
+            start_server(context, StartMode::AsStandby(None), start_deadline(context)).await
         }
     }
 }
 
-async fn released(context: &TaskContext, status: Option<&Status>) -> TaskOutcome {
+async fn release_lock(context: &TaskContext, status: Option<&Status>) -> TaskOutcome {
     match context.lease.release(&context.ports, status, dcs_deadline(context)).await {
         // The lock is gone, which was the aim.
         Ok(()) | Err(DcsError::NotOwner { .. }) => TaskOutcome::Done,
@@ -91,9 +92,9 @@ async fn released(context: &TaskContext, status: Option<&Status>) -> TaskOutcome
 enum HandoverEvent {
     Step(Option<StopProgress>),
     /// Another member has the shutdown checkpoint.
-    Heir,
+    SuccessorCaughtUp,
     /// The lock was released, and the server is still not gone.
-    Lingers,
+    StopOverdue,
 }
 
 /// Stops PostgreSQL fast, and releases the leader lock as soon as nothing can be written here any
@@ -107,7 +108,7 @@ pub async fn stop_and_release(
 ) -> Result<(), String> {
     let ports = &context.ports;
     if is_mutated(Mutation::ReleaseBeforeStopped) {
-        let _ = released(context, None).await;
+        let _ = release_lock(context, None).await;
     }
     let receivers = request::successors(&ports.configuration.settings(), &context.view);
     let how = StopRequest {
@@ -117,18 +118,18 @@ pub async fn stop_and_release(
         immediate_at,
         wait_for: receivers,
     };
-    let reached = |step| context.handover.reached(step, ports.clock.now());
+    let end_step = |step| context.handover.on_step_ended(step, ports.clock.now());
     let mut steps = ports.postgres.stop(how);
-    let mut announced: Option<Lsn> = None;
-    let mut gave_up_early = false;
+    let mut final_lsn: Option<Lsn> = None;
+    let mut is_lock_released = false;
     // Waits until a successor has the shutdown checkpoint, and afterwards until the callbacks must
     // run.
-    let mut meanwhile: Option<BoxFuture<'_, HandoverEvent>> = None;
+    let mut side_event: Option<BoxFuture<'_, HandoverEvent>> = None;
     if is_mutated(Mutation::WatchdogOffTooEarly) {
         ports.watchdog.disable();
     }
     loop {
-        let next = match &mut meanwhile {
+        let next = match &mut side_event {
             None => HandoverEvent::Step(steps.next().await),
             Some(other) => futures::select_biased! {
                 step = steps.next().fuse() => HandoverEvent::Step(step),
@@ -138,43 +139,43 @@ pub async fn stop_and_release(
         let step = match next {
             HandoverEvent::Step(Some(step)) => step,
             HandoverEvent::Step(None) => return Err("the stop was given up".into()),
-            HandoverEvent::Heir => {
-                gave_up_early = true;
-                reached(HandoverStep::CheckpointReceived);
+            HandoverEvent::SuccessorCaughtUp => {
+                is_lock_released = true;
+                end_step(HandoverStep::CheckpointReceived);
                 ports.postgres.set_role(Role::Demoted);
-                give_up(context, announced).await?;
+                release_lock_at(context, final_lsn).await?;
                 let at = ports.clock.now().plus(ON_STOP_DELAY_MS);
-                let lingers = async move {
+                let overdue = async move {
                     ports.clock.sleep_until(at).await;
-                    HandoverEvent::Lingers
+                    HandoverEvent::StopOverdue
                 };
-                meanwhile = Some(lingers.boxed());
+                side_event = Some(overdue.boxed());
                 continue;
             }
-            HandoverEvent::Lingers => {
+            HandoverEvent::StopOverdue => {
                 ports.postgres.report_demotion(); // PG-089
-                meanwhile = None;
+                side_event = None;
                 continue;
             }
         };
         disarm_watchdog(ports, &step);
         match step {
-            StopProgress::SafePoint => reached(HandoverStep::WritesStopped),
+            StopProgress::SafePoint => end_step(HandoverStep::WritesStopped),
             StopProgress::ShutDown { checkpoint, previous } => {
-                announced = Some(previous);
+                final_lsn = Some(previous);
                 let successor = async move {
-                    request::until_some_member_has(ports, &context.view, checkpoint).await;
-                    HandoverEvent::Heir
+                    request::wait_for_caught_up_member(ports, &context.view, checkpoint).await;
+                    HandoverEvent::SuccessorCaughtUp
                 };
-                meanwhile = Some(successor.boxed());
+                side_event = Some(successor.boxed());
             }
             StopProgress::Stopped => {
-                if gave_up_early {
+                if is_lock_released {
                     return Ok(());
                 }
-                reached(HandoverStep::WritesStopped);
-                reached(HandoverStep::CheckpointReceived);
-                let at = match announced {
+                end_step(HandoverStep::WritesStopped);
+                end_step(HandoverStep::CheckpointReceived);
+                let at = match final_lsn {
                     Some(lsn) => Some(lsn),
                     None => {
                         let by = Deadline(ports.clock.now().plus(1_000));
@@ -187,7 +188,7 @@ pub async fn stop_and_release(
                     }
                 };
                 ports.postgres.set_role(Role::Demoted);
-                return give_up(context, at).await;
+                return release_lock_at(context, at).await;
             }
             // The stop failed: the lock is not released but expires, and the guard stays armed.
             // (HA-140)
@@ -196,11 +197,11 @@ pub async fn stop_and_release(
     }
 }
 
-async fn give_up(context: &TaskContext, optime: Option<Lsn>) -> Result<(), String> {
+async fn release_lock_at(context: &TaskContext, optime: Option<Lsn>) -> Result<(), String> {
     let status = optime.map(|optime| Status { optime, ..context.view.status.clone() });
-    if let Some(why) = released(context, status.as_ref()).await.failure() {
+    if let Some(why) = release_lock(context, status.as_ref()).await.failure() {
         return Err(why.to_owned());
     }
-    context.handover.released(optime, context.ports.clock.now());
+    context.handover.on_lock_released(optime, context.ports.clock.now());
     Ok(())
 }

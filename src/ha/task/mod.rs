@@ -14,8 +14,8 @@ pub mod stop;
 
 use crate::commands::restart;
 use crate::rules::member_record;
-use crate::task::context::{TaskContext, done, start, start_deadline};
-use crate::task::stop::{stopped, without_successors};
+use crate::task::context::{TaskContext, start_deadline, start_server, task_outcome};
+use crate::task::stop::{fast_stop_without_successor, stop_server};
 use hathi_dcs::{Deadline, Role, State};
 use hathi_model::effects::{CloneMethod, StartMode, StopRequest};
 use hathi_model::task::{Task, TaskOutcome, TaskReport};
@@ -56,7 +56,7 @@ pub async fn run(task: Task, context: TaskContext) -> TaskReport {
                 TaskOutcome::Failed("lost the lease before the start".into())
             } else {
                 ports.postgres.set_role(Role::Primary);
-                start(&context, StartMode::AsPrimary, Deadline(by)).await
+                start_server(&context, StartMode::AsPrimary, Deadline(by)).await
             }
         }
         Task::Follow { upstream, restart } => follow(&context, upstream, restart).await,
@@ -65,7 +65,9 @@ pub async fn run(task: Task, context: TaskContext) -> TaskReport {
         Task::Rewind { source, stop_first, delta_copy } => {
             rewind::rewind(&context, &source, stop_first, delta_copy).await
         }
-        Task::SingleUser => done(context.ports.postgres.recover_in_single_user_mode().await),
+        Task::SingleUser => {
+            task_outcome(context.ports.postgres.recover_in_single_user_mode().await)
+        }
         Task::CopySlots { source, names } => copy_slots(&context, &source, &names).await,
         Task::Restart { how, timeout_ms } => restart::run(&context, how, timeout_ms).await,
     };
@@ -82,7 +84,7 @@ async fn copy_slots(context: &TaskContext, source: &Upstream, names: &[String]) 
         Err(error) => return TaskOutcome::Failed(error.to_string()),
     };
     member_record::withdraw_to_copy_slots(&context.ports).await;
-    done(postgres.write_logical_slots(&files).await)
+    task_outcome(postgres.write_logical_slots(&files).await)
 }
 
 async fn follow(context: &TaskContext, upstream: Option<Upstream>, restart: bool) -> TaskOutcome {
@@ -90,17 +92,17 @@ async fn follow(context: &TaskContext, upstream: Option<Upstream>, restart: bool
     if restart {
         member_record::withdraw_from_sync(ports).await; // HA-197
         ports.postgres.set_state(State::Restarting);
-        let how = StopRequest { checkpoint: true, ..without_successors() };
-        if let Some(why) = stopped(ports, how).await {
+        let how = StopRequest { checkpoint: true, ..fast_stop_without_successor() };
+        if let Some(why) = stop_server(ports, how).await {
             ports.postgres.set_state(State::RestartFailed);
             return TaskOutcome::Failed(why);
         }
     }
     // The owner of the lock that follows the remote primary is the standby leader. (HA-110)
-    let leads = upstream.as_ref().is_some_and(|upstream| upstream.remote)
+    let is_leader = upstream.as_ref().is_some_and(|upstream| upstream.remote)
         && context.lease.until(ports.clock.now()).is_some();
-    ports.postgres.set_role(if leads { Role::StandbyLeader } else { Role::Replica });
-    start(context, StartMode::AsStandby(upstream), start_deadline(context)).await
+    ports.postgres.set_role(if is_leader { Role::StandbyLeader } else { Role::Replica });
+    start_server(context, StartMode::AsStandby(upstream), start_deadline(context)).await
 }
 
 /// Promotes the standby. This member owns the leader lock, and the renewal of the lease has armed
@@ -123,5 +125,5 @@ async fn promote(context: &TaskContext) -> TaskOutcome {
     let by = Deadline(
         ports.clock.now().plus(ports.configuration.settings().timing.loop_wait_ms().max(10_000)),
     );
-    done(ports.postgres.promote(by).await)
+    task_outcome(ports.postgres.promote(by).await)
 }

@@ -1,8 +1,8 @@
 //! Copies the data of another member: into an empty data directory, or in place of the existing data.
 
 use crate::rules::member_record;
-use crate::task::context::{TaskContext, start, start_deadline};
-use crate::task::stop::{immediate, stopped};
+use crate::task::context::{TaskContext, start_deadline, start_server};
+use crate::task::stop::{immediate_stop, stop_server};
 use hathi_dcs::{Role, State};
 use hathi_model::effects::{CloneMethod, StartMode, StopRequest};
 use hathi_model::ports::Postgres;
@@ -24,7 +24,7 @@ pub async fn clone(
         ports.postgres.set_state(State::Stopped);
         return TaskOutcome::Failed(error.to_string());
     }
-    start(context, StartMode::AsStandby(upstream.cloned()), start_deadline(context)).await
+    start_server(context, StartMode::AsStandby(upstream.cloned()), start_deadline(context)).await
 }
 
 pub async fn reinitialize(
@@ -36,8 +36,8 @@ pub async fn reinitialize(
     let ports = &context.ports;
     let retry = ports.configuration.settings().timing.retry_timeout_ms();
     let immediate_at = Some(ports.clock.now().plus(retry));
-    let stop = StopRequest { immediate_at, ..immediate() };
-    if let Some(why) = stopped(ports, stop).await {
+    let stop = StopRequest { immediate_at, ..immediate_stop() };
+    if let Some(why) = stop_server(ports, stop).await {
         return TaskOutcome::Failed(why);
     }
     let by = match why {

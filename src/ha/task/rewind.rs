@@ -1,8 +1,8 @@
 //! Rewinds diverged data to the history of another member. (PG-154)
 
-use crate::task::context::{TaskContext, start, start_deadline};
+use crate::task::context::{TaskContext, start_deadline, start_server};
 use crate::task::delta_copy;
-use crate::task::stop::{stopped, without_successors};
+use crate::task::stop::{fast_stop_without_successor, stop_server};
 use hathi_dcs::{Deadline, Role};
 use hathi_model::effects::StartMode;
 use hathi_model::ports::Ports;
@@ -15,15 +15,15 @@ const REMOTE_CHECKPOINT_LIMIT_MS: u64 = 60_000;
 /// Waits for the first checkpoint of the remote primary. The remote cluster may have failed over
 /// while the local server stopped. Until that checkpoint the remote control file names the old
 /// timeline, which pg_rewind relies on. (PG-154, INV-30)
-async fn until_remote_checkpoint(ports: &Ports, source: &Upstream) {
+async fn wait_for_remote_checkpoint(ports: &Ports, source: &Upstream) {
     let end = ports.clock.now().plus(REMOTE_CHECKPOINT_LIMIT_MS);
     while source.remote && ports.clock.now() < end {
         let by = Deadline(ports.clock.now().plus(3_000));
         let history = ports.postgres.source_history(source, by).await;
-        let waits = history.is_ok_and(|history| {
+        let is_pending = history.is_ok_and(|history| {
             history.checkpoint_timeline.is_some_and(|done| done < history.timeline)
         });
-        if !waits {
+        if !is_pending {
             return;
         }
         ports.clock.sleep_until(ports.clock.now().plus(500)).await;
@@ -38,11 +38,11 @@ pub async fn rewind(
 ) -> TaskOutcome {
     let ports = &context.ports;
     if stop_first {
-        let how = without_successors();
-        if let Some(why) = stopped(ports, how).await {
+        let how = fast_stop_without_successor();
+        if let Some(why) = stop_server(ports, how).await {
             return TaskOutcome::Failed(why);
         }
-        until_remote_checkpoint(ports, source).await;
+        wait_for_remote_checkpoint(ports, source).await;
     }
     ports.postgres.report_demotion(); // PG-089
     if let Err(error) = ports.postgres.rewind(source).await {
@@ -53,9 +53,10 @@ pub async fn rewind(
         // The rewind is done in any case. The next cycle repeats a copy or a start that failed.
         return TaskOutcome::Done;
     }
-    let leads = source.remote && context.lease.until(ports.clock.now()).is_some();
-    ports.postgres.set_role(if leads { Role::StandbyLeader } else { Role::Replica });
-    match start(context, StartMode::AsStandby(Some(source.clone())), start_deadline(context)).await
+    let is_leader = source.remote && context.lease.until(ports.clock.now()).is_some();
+    ports.postgres.set_role(if is_leader { Role::StandbyLeader } else { Role::Replica });
+    match start_server(context, StartMode::AsStandby(Some(source.clone())), start_deadline(context))
+        .await
     {
         // The rewind itself succeeded; the next cycle finds a server that does not run, and starts
         // it.

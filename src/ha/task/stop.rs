@@ -33,7 +33,7 @@ pub fn stop_limit(ports: &Ports) -> Option<Millis> {
 }
 
 /// Stops PostgreSQL. `None`: it is gone; `Some`: why it is not.
-pub async fn stopped(ports: &Ports, how: StopRequest) -> Option<String> {
+pub async fn stop_server(ports: &Ports, how: StopRequest) -> Option<String> {
     let mut steps = ports.postgres.stop(how);
     if is_mutated(Mutation::WatchdogOffTooEarly) {
         ports.watchdog.disable();
@@ -49,10 +49,10 @@ pub async fn stopped(ports: &Ports, how: StopRequest) -> Option<String> {
     Some("the stop was given up".into())
 }
 
-/// Like [`stopped`], for a primary that may soon have a successor. If the stop takes long, the
+/// Like [`stop_server`], for a primary that may soon have a successor. If the stop takes long, the
 /// callbacks run before its end, because they may hold an address. (PG-089)
 pub async fn stop_or_report(ports: &Ports, how: StopRequest) -> Option<String> {
-    let mut stop = std::pin::pin!(stopped(ports, how).fuse());
+    let mut stop = std::pin::pin!(stop_server(ports, how).fuse());
     let mut late = ports.clock.sleep_until(ports.clock.now().plus(ON_STOP_DELAY_MS)).fuse();
     futures::select_biased! {
         failed = stop => return failed,
@@ -62,7 +62,7 @@ pub async fn stop_or_report(ports: &Ports, how: StopRequest) -> Option<String> {
 }
 
 /// A fast stop that becomes immediate shortly before the lease ends. (HA-153, HA-304)
-pub fn within(timing: Timing, until: Millis) -> StopRequest {
+pub fn fast_stop_within_lease(timing: Timing, until: Millis) -> StopRequest {
     let immediate_at = Some(until.minus(DemotionMargins::of(timing).immediate));
     let receivers = WalReceivers::All;
     StopRequest {
@@ -76,7 +76,7 @@ pub fn within(timing: Timing, until: Millis) -> StopRequest {
 
 /// A fast stop without a limit, for a server without a successor: a standby, or a server that
 /// starts again.
-pub fn without_successors() -> StopRequest {
+pub fn fast_stop_without_successor() -> StopRequest {
     StopRequest {
         mode: StopMode::Fast,
         checkpoint: false,
@@ -87,7 +87,7 @@ pub fn without_successors() -> StopRequest {
 }
 
 /// An immediate stop.
-pub fn immediate() -> StopRequest {
+pub fn immediate_stop() -> StopRequest {
     let receivers = WalReceivers::All;
     StopRequest {
         mode: StopMode::Immediate,

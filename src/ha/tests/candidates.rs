@@ -1,6 +1,6 @@
 //! The standbys that a primary chooses as synchronous, and the ones whose confirmation counts.
 
-use crate::sync::candidates::{choose, confirmed};
+use crate::sync::candidates::{choose, confirmed_standbys};
 use crate::tests::harness::{Scenario, member};
 use hathi_dcs::{ClusterView, Lsn, Timeline};
 use hathi_model::observation::{Observation, ServerStatus, SynchronousCommit, WalSender};
@@ -139,7 +139,7 @@ fn a_standby_confirms_by_the_position_that_commits_wait_for() {
         (SynchronousCommit::Replayed, 880, 890),
     ] {
         case.pg.replication.commit = commit;
-        let count = |case: &Case, mark: u64| confirmed(&case.pg, Lsn(mark)).len();
+        let count = |case: &Case, mark: u64| confirmed_standbys(&case.pg, Lsn(mark)).len();
         assert_eq!(count(&case, 0), 0, "nobody is named");
         for state in ["sync", "quorum"] {
             case.sender("b").sync_state = state.to_owned();

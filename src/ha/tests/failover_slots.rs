@@ -1,6 +1,6 @@
 //! Failover slots, which PostgreSQL itself copies to the standbys. (PG-570 … PG-574)
 
-use crate::rules::failover_slots::list_to_set;
+use crate::rules::failover_slots::wanted_synchronized_slots;
 use crate::switchover::request::await_outcome;
 use crate::tests::harness::{Scenario, TestWorld, WALL};
 use hathi_dcs::{Deadline, Failover, Leader, Lsn, MemberName, Stored, SyncState, Version};
@@ -49,7 +49,7 @@ fn consumers_wait_for_possible_successors() {
     let listed = |change: Change| {
         let scene = with_consumer(Scenario::leader()).set(change);
         let (settings, pg) = scene.facts();
-        let list = list_to_set(&settings, &scene.view(), &pg);
+        let list = wanted_synchronized_slots(&settings, &scene.view(), &pg);
         list.map(|slots| slots.into_iter().collect::<Vec<_>>().join(","))
     };
     let table: [(&str, Change, Option<&str>); 9] = [

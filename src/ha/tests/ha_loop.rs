@@ -58,7 +58,7 @@ fn the_start_of_the_next_cycle() {
     let after = |scene: &Scenario, started: u64, again: Option<u64>| {
         let mut decision = Decision::line("x");
         decision.again_at = again.map(Millis);
-        ha_loop::next_cycle(&scene.ports(), scene.lease(), &decision, Millis(started)).since(now)
+        ha_loop::next_cycle_at(&scene.ports(), scene.lease(), &decision, Millis(started)).since(now)
     };
     let replica = Scenario::replica();
     assert_eq!(after(&replica, 1_000_000, None), 10_000);
@@ -190,7 +190,7 @@ fn useless_repetitions_become_rare() {
             let mut loop_state = crate::loop_state::LoopState::default();
             let (ports, lease, mut came) =
                 (scene.ports(), scene.shared_lease(), Decision::line("x"));
-            ha_loop::start(
+            ha_loop::start_task(
                 &ports,
                 &lease,
                 &mut loop_state,

@@ -245,7 +245,7 @@ fn the_next_leader_measures_its_part() {
         script.done.clear();
     });
     let ports = scene.ports();
-    futures::executor::block_on(takeover::show_new_primary(
+    futures::executor::block_on(takeover::publish_new_primary(
         &ports,
         &mut scene.loop_state.switchover,
     ));

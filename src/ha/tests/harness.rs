@@ -555,7 +555,7 @@ impl Scenario {
         let context = TaskContext { ports: self.ports(), lease, view, handover: handover.clone() };
         let task = Task::Demote(hathi_model::task::Demotion::Graceful);
         futures::executor::block_on(task::run(task, context));
-        handover.news().expect("a handover")
+        handover.take_update().expect("a handover")
     }
 
     /// Number of times that the DCS was read, and that PostgreSQL was observed, since the last call.

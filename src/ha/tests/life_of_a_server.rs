@@ -205,9 +205,9 @@ fn a_member_is_known_before_it_is_copied() {
 /// Proves PG-142 (when a state leads to a new check, and which ones mean that pg_rewind ran).
 #[test]
 fn the_states_of_a_rewind() {
-    use RewindState::{Check, Failed, Needed, NotAsked, NotNeeded, OtherHistory, Succeeded};
+    use RewindState::{Check, Failed, Needed, NotNeeded, OtherHistory, Succeeded, Unchecked};
     for (state, asked, executed) in [
-        (NotAsked, Check, false),
+        (Unchecked, Check, false),
         (Check, Check, false),
         (Needed, Needed, false),
         (OtherHistory, Check, false),

@@ -90,7 +90,7 @@ fn a_half_written_directory_is_rewound_again_or_copied() {
 /// neither a standby nor a crash recovery. The member says what it waits for.
 #[test]
 fn nothing_is_started_in_a_half_written_directory() {
-    for state in [RewindState::NotAsked, RewindState::Needed, RewindState::Failed] {
+    for state in [RewindState::Unchecked, RewindState::Needed, RewindState::Failed] {
         for found in
             [ControlState::ShutDown, ControlState::InArchiveRecovery, ControlState::InProduction]
         {

@@ -46,9 +46,9 @@ impl FollowerState {
             if pg.is_start_stuck() && is_due {
                 self.checked_at = now;
                 if is_on_new_timeline {
-                    rewind.ask();
+                    rewind.request_check();
                 } else {
-                    rewind.doubt();
+                    rewind.invalidate_good_result();
                 }
                 self.leader_timeline = leader_timeline.unwrap_or(self.leader_timeline);
             }
@@ -72,7 +72,7 @@ impl FollowerState {
             // An earlier answer is checked again, too: before this standby followed this leader it may
             // have received more WAL from another server, and then it would never stream.
             self.checked_at = now;
-            rewind.ask();
+            rewind.request_check();
         }
         if let Some(timeline) = leader_timeline {
             self.leader_timeline = timeline;

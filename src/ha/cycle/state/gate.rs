@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// What a member remembers of its own right to lead. (HA-371 … HA-373)
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GateMemory {
+pub struct GateState {
     /// This member has passed the gate since its lease began, so no other member can have led meanwhile.
     pub(in crate::cycle) is_admitted: bool,
     /// Why the data here keep this member from leading, as of the last cycle.
@@ -22,24 +22,24 @@ pub struct GateMemory {
     pub(in crate::cycle) cluster_timeline: Timeline,
 }
 
-impl GateMemory {
+impl GateState {
     /// Remembers data with WAL that the leader lacks although no later timeline has replaced it. Either the leader has gone
     /// back in time, or this server was promoted without the leader lock. (HA-382)
     pub fn record_divergence(
         &mut self,
-        answer: Divergence,
+        divergence: Divergence,
         local: &LocalEnd,
         source: &Upstream,
         history: &SourceHistory,
     ) {
         let (name, mine, theirs) = (&source.name, local.timeline, history.timeline);
         let has_successor =
-            |data: &DivergedData| answer == Divergence::None && data.leader != *name;
+            |data: &DivergedData| divergence == Divergence::None && data.leader != *name;
         if self.diverged.as_ref().is_some_and(|data| data.is_kept && !has_successor(data)) {
             return;
         }
         let leader = name.clone();
-        self.diverged = if answer == Divergence::Ahead {
+        self.diverged = if divergence == Divergence::Ahead {
             let position = history.position.unwrap_or_default();
             let why = format!(
                 "I have timeline {mine} up to {}, and the leader {name} had it only up to {position}",

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub enum RewindState {
     /// There is no reason to check.
     #[default]
-    NotAsked,
+    Unchecked,
     /// Must be checked as soon as a leader answers. (PG-143)
     Check,
     /// Checked: it diverged.
@@ -26,14 +26,14 @@ pub enum RewindState {
 
 impl RewindState {
     /// Requests a new check, unless it is known that the data diverged. (PG-143)
-    pub fn ask(&mut self) {
+    pub fn request_check(&mut self) {
         if *self != Self::Needed {
             *self = Self::Check;
         }
     }
 
     /// Requests a new check of a good result, which may be outdated. A bad result stays.
-    pub fn doubt(&mut self) {
+    pub fn invalidate_good_result(&mut self) {
         if self.may_follow() {
             *self = Self::Check;
         }
@@ -42,7 +42,7 @@ impl RewindState {
     /// True if nothing suggests that the data diverged, and no check is pending.
     pub fn may_follow(self) -> bool {
         match self {
-            Self::NotAsked | Self::NotNeeded | Self::Succeeded => true,
+            Self::Unchecked | Self::NotNeeded | Self::Succeeded => true,
             Self::Check | Self::Needed | Self::OtherHistory | Self::Failed => false,
         }
     }
@@ -51,7 +51,7 @@ impl RewindState {
     pub fn was_executed(self) -> bool {
         match self {
             Self::Succeeded | Self::Failed => true,
-            Self::NotAsked | Self::Check | Self::Needed | Self::OtherHistory | Self::NotNeeded => {
+            Self::Unchecked | Self::Check | Self::Needed | Self::OtherHistory | Self::NotNeeded => {
                 false
             }
         }
@@ -80,7 +80,7 @@ impl RewindAttempts {
             1..MAX_REWIND_ATTEMPTS => RewindState::Needed,
             MAX_REWIND_ATTEMPTS.. => {
                 self.failures = 0;
-                self.rounds.note(now);
+                self.rounds.record_attempt(now);
                 RewindState::Failed
             }
         }
