@@ -41,7 +41,7 @@ impl DeathSignal {
             fcntl(reading, F_SETSIG, libc::SIGQUIT)?;
             fcntl(reading, libc::F_SETFL, libc::O_ASYNC)?;
             // exec leaves the reading end open.
-            control(reading, libc::F_SETFD, 0)
+            fcntl(reading, libc::F_SETFD, 0)
         }
     }
 

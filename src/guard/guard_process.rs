@@ -7,9 +7,7 @@ use crate::process_title::GuardRole;
 use crate::shared_state::SharedState;
 use crate::wakeup::Wakeup;
 use hathi_dcs::boottime;
-use hathi_process::ProcessId;
-use hathi_process::spawn;
-use hathi_process::{Postmaster, stat};
+use hathi_process::{Postmaster, ProcessId, spawn, stat};
 use nix::sys::signal::{SigHandler, signal};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Signal;
@@ -236,7 +234,7 @@ fn wait_briefly(ms: u64, process: &Postmaster) {
 /// Stops PostgreSQL at the end of the lease. On return the postmaster and all its children are gone, unless
 /// the kernel cannot kill them.
 pub(super) fn fence(postmaster: &Postmaster, logs: bool) {
-    let began = boottime();
+    let started_at = boottime();
     if logs {
         eprintln!(
             "hathi guard: the lease ends and the agent did not renew it; stopping PostgreSQL (pid {})",
@@ -245,7 +243,7 @@ pub(super) fn fence(postmaster: &Postmaster, logs: bool) {
     }
     let mut tree = children_of(postmaster.id);
     let _ = postmaster.signal(Signal::QUIT);
-    while postmaster.is_alive() && boottime().since(began) < SIGKILL_DELAY_MS {
+    while postmaster.is_alive() && boottime().since(started_at) < SIGKILL_DELAY_MS {
         wait_briefly(5, postmaster);
     }
     if postmaster.is_alive() {
@@ -257,11 +255,11 @@ pub(super) fn fence(postmaster: &Postmaster, logs: bool) {
     for child in tree.iter().filter_map(|id| Postmaster::open(*id)) {
         let _ = child.signal(Signal::KILL);
     }
-    while postmaster.is_alive() && boottime().since(began) < 10 * SIGKILL_DELAY_MS {
+    while postmaster.is_alive() && boottime().since(started_at) < 10 * SIGKILL_DELAY_MS {
         wait_briefly(5, postmaster);
     }
     if logs && !postmaster.is_alive() {
-        eprintln!("hathi guard: PostgreSQL is down after {} ms", boottime().since(began));
+        eprintln!("hathi guard: PostgreSQL is down after {} ms", boottime().since(started_at));
     }
 }
 

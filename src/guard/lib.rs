@@ -7,8 +7,8 @@
 //! ```
 //! The guard process has no runtime, no threads and no connections. It uses one shared page of memory and
 //! the two processes that it watches. It outlives its agent: a restarted agent finds the shared state by
-//! the path of the data directory and continues with it. Never in here: the DCS, and decisions about
-//! leadership.
+//! the path of the data directory and continues with it. This crate never calls the DCS, runs no SQL, and
+//! decides nothing about leadership.
 //!
 //! A second guard process is the parent of each postmaster that the agent starts. If all of them are
 //! killed during a lease, the kernel stops PostgreSQL. [`fence_after_agent`] is for a service manager, in case

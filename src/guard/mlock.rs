@@ -27,7 +27,7 @@ pub fn lock_memory() -> Result<(), String> {
     let (mut locked, mut wanted, mut last_error) = (0, 0, None);
     // Writable pages first: they exist in no file, so the kernel swaps them out first.
     let (own, of_files): (Vec<&str>, Vec<&str>) = maps.lines().partition(|line| is_writable(line));
-    for (from, to) in own.into_iter().chain(of_files).filter_map(range) {
+    for (from, to) in own.into_iter().chain(of_files).filter_map(parse_range) {
         for (start, pages) in resident_runs(&pagemap, from / page, to / page) {
             wanted += pages;
             // SAFETY: locking pages that are mapped changes nothing that any code could see; if they

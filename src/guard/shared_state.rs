@@ -188,7 +188,7 @@ impl SharedState {
     /// one agent. The lock is held as long as the returned file is open.
     ///
     /// # Errors
-    /// Another agent holds the or the shared memory cannot be used.
+    /// Another agent holds the lock, or the shared memory cannot be used.
     pub fn open_as_agent(data_dir: &Path) -> Result<(Self, File), SharedStateError> {
         // A guard process that ends holds this lock while it removes the files. So try again for a moment.
         let mut tries = 10;

@@ -69,11 +69,11 @@ impl Wakeup {
         let is_complete = armed && self.signals.is_some();
         let now = boottime();
         if until > now {
-            let left = Timespec {
+            let remaining = Timespec {
                 tv_sec: i64::try_from(until.since(now) / 1000).unwrap_or(1),
                 tv_nsec: i64::try_from(until.since(now) % 1000).unwrap_or(0) * 1_000_000,
             };
-            let timeout = if is_complete { None } else { Some(left.min(POLL_INTERVAL)) };
+            let timeout = if is_complete { None } else { Some(remaining.min(POLL_INTERVAL)) };
             let _ = poll(&mut polled, timeout.as_ref());
         }
         if let Some(signals) = &mut self.signals {

@@ -181,7 +181,7 @@ impl SentRequest {
 }
 
 impl Lease {
-    /// Creates a lease whose answers all come from `front`.
+    /// Creates a lease whose answers all come from `recorder`.
     pub fn replayed_from(recorder: Box<dyn LeaseAnswers>) -> Self {
         Self { recorder: Some(recorder), ..Self::default() }
     }
@@ -271,8 +271,8 @@ impl Lease {
 
     /// True if no cycle was finished for a whole ttl. False before the end of the first cycle.
     pub fn is_stuck(&self, now: Millis, timing: Timing) -> bool {
-        let done = self.state.lock().last_cycle;
-        done != Millis(0) && now.since(done) > timing.ttl_ms()
+        let last_cycle = self.state.lock().last_cycle;
+        last_cycle != Millis(0) && now.since(last_cycle) > timing.ttl_ms()
     }
 
     /// Ends the keeper. The lease is not released; it expires.

@@ -1,8 +1,8 @@
 //! The decision core: decides what this member does next, from what PostgreSQL and the DCS show.
 //!
-//! Nothing here names a runtime, a clock, a file, a socket or a log macro. Everything outside is
-//! behind the traits in [`ports`], so the simulator runs this very code. The core logs nothing: it
-//! returns its reasons ([`hathi_model::status::Reason`]), and the agent logs them.
+//! This crate never names a runtime, a clock, a file, a socket or a log macro. Everything outside is
+//! behind the traits in [`hathi_model::ports`], so the simulator runs this very code. The core logs
+//! nothing: it returns its reasons ([`hathi_model::status::Reason`]), and the agent logs them.
 //!
 //! ```text
 //!  DCS changes, commands,
@@ -24,12 +24,14 @@
 //!         ├─ leader           a task runs: it goes on, or is cancelled because the lock was lost
 //!         ├─ dcs_outage       the DCS does not answer (failsafe: go on if all members agree)
 //!         ├─ startup          PostgreSQL is starting; the data directory is empty or foreign
-//!         ├─ recovery         PostgreSQL is down, or its data diverged from the leader's
+//!         ├─ recovery         PostgreSQL is down
 //!         ├─ leader           this member owns the leader lock
 //!         ├─ election         no member owns it
 //!         └─ follower         another member owns it
 //!
 //!  used by several of them:
+//!            rewind           the data here diverged from the leader's
+//!            gate             the checks before a member becomes a primary
 //!            standby_cluster  the cluster follows another one
 //!            freshness        an irreversible step needs a recent observation
 //!            config_source    a member that does not know the configuration must not lead
@@ -41,15 +43,14 @@
 //! | [`cycle`] | one cycle: the context, the order of the steps, one file for each situation |
 //! | `task` | the long work that runs beside the cycles |
 //! | [`lease`] | the lease of the leader lock, and the keeper that renews it |
-//! | [`ports`] | the traits towards PostgreSQL, DCS, other members, clock, guard and watchdog |
-//! | [`model`] | plain data: the settings, and the loop state that one cycle leaves to the next |
+//! | [`loop_state`] | what one cycle leaves to the next: the owner of one part for each situation |
 //! | [`rules`] | small decisions: eligibility, divergence, slots, schedules, backoffs |
 //! | [`sync`] | synchronous replication: `/sync` and `synchronous_standby_names` |
 //! | [`failsafe`] | promises by which a primary goes on during a DCS outage |
 //! | [`switchover`] | planned changes of the leader, from the request to the reply |
 //! | [`commands`] | restart and reinitialize of this member |
 //! | [`recording`] | the decision log, and recordings from which a cycle can be run again |
-//! | [`testing`] | deliberate faults and branch coverage for the simulator |
+//! | [`events`], [`peers`] | the queue into the loop; requests for the state of other members |
 //!
 //! The rules (`HA-063`, `PG-147`, ...) are those of docs/spec, the terms those of docs/glossary.md.
 

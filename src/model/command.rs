@@ -1,11 +1,10 @@
 //! Commands of operators for this member or the cluster, and the replies.
 
 use crate::handover::HandoverTimes;
-use hathi_dcs::Failover;
+use hathi_dcs::{Failover, MemberName, Role, timestamp};
 
 use chrono::{DateTime, FixedOffset};
 use futures::channel::oneshot;
-use hathi_dcs::{MemberName, Role, timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -61,7 +60,6 @@ pub enum MemberCommand {
         force: bool,
         from_leader: bool,
         /// No delta copy is tried. (HA-360)
-        #[serde(default)]
         full: bool,
     },
 }

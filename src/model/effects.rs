@@ -34,12 +34,10 @@ pub struct StopRequest {
     /// The checkpoint and the script `before_stop` are done: [`Postgres::prepare_stop`] ran with this request.
     ///
     /// [`Postgres::prepare_stop`]: crate::ports::Postgres::prepare_stop
-    #[serde(default)]
     pub prepared: bool,
     /// Time at which the stop becomes immediate; later it kills. `None`: it takes as long as it
     /// takes.
     pub immediate_at: Option<Millis>,
-    #[serde(default)]
     pub wait_for: WalReceivers,
 }
 

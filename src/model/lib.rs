@@ -1,4 +1,4 @@
-//! The words that the decision core shares with the rest of hathi: observations, settings, commands, decisions,
+//! The types that the decision core shares with the rest of hathi: observations, settings, commands, decisions,
 //! and the traits in [`ports`] through which the core reaches the outside.
 //!
 //! This crate holds data and traits only. It never reads a clock, a file or a socket.

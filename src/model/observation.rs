@@ -99,7 +99,6 @@ pub struct DivergedData {
 
 /// What the files of the data directory show, whatever the server answers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct StorageStatus {
     /// Only while the server is down or starting. `None` also for a copy in which no server has run yet.
     pub wal_end: Option<WalEnd>,
@@ -164,44 +163,33 @@ pub struct Observation {
     /// According to the last monitoring query, or else to the role. (HA-017)
     pub is_primary: bool,
     /// The receivers of this server's WAL, and the standbys its commits wait for.
-    #[serde(default)]
     pub replication: ReplicationStatus,
     /// The longest of the last fast stops here, in milliseconds from the signal until no client was
     /// left. (HA-321)
-    #[serde(default)]
     pub fast_stop_ms: Option<u64>,
     /// Milliseconds for which a small write to the data directory has not completed; 0: none is
     /// pending, or the check is off. (HA-314)
-    #[serde(default)]
     pub disk_stalls_ms: u64,
     /// How far the copy of another server is; `None`: none is being made, or nothing is known yet. No
     /// decision uses it. (PG-580)
-    #[serde(default)]
     pub copy_progress: Option<CopyProgress>,
     /// The last method that made no usable copy of another server, and why; `None`: no copy failed, or a later one
     /// succeeded. No decision uses it. (PG-461)
-    #[serde(default)]
     pub copy_failure: Option<String>,
     /// Why the last copy over existing data was a delta copy, or a full one. (PG-636)
-    #[serde(default)]
     pub copy_choice: Option<String>,
     /// A delta copy is considered for these data: their version has it, and the configuration wants it. (HA-360)
-    #[serde(default)]
     pub tries_delta_copy: bool,
-    #[serde(default)]
     pub pending_step: Option<PendingStep>,
     /// The data are a delta copy that has not yet followed a leader, so they have nothing of their own. (PG-641)
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unused_copy: bool,
     /// pg_rewind left the data directory half written; PostgreSQL does not start in it. `None` also for
     /// a primary. (PG-610)
-    #[serde(default)]
     pub unfinished_rewind: Option<UnfinishedRewind>,
     /// Milliseconds for which a starting server has shown no progress; 0: it makes progress, or it is
     /// not starting. (PG-611)
-    #[serde(default)]
     pub start_stalls_ms: u64,
-    #[serde(default)]
     pub storage: StorageStatus,
 }
 
@@ -247,7 +235,6 @@ pub struct ReplicationStatus {
     pub commit: SynchronousCommit,
     /// Rows of pg_stat_replication.
     pub senders: Vec<WalSender>,
-    #[serde(default)]
     pub failover: FailoverSlots,
 }
 
@@ -283,14 +270,11 @@ pub struct WalSender {
     /// `application_name`: the member's name, if it is a member. Without the [`ALIAS_PREFIX`] mark.
     pub name: MemberName,
     /// It streams under its alias, which no other server uses. (HA-341)
-    #[serde(default)]
     pub alias: bool,
     pub streaming: bool,
     /// The slot that it uses, if that is not a temporary one.
-    #[serde(default)]
     pub slot: Option<String>,
     /// The address of the receiver; `None` for a Unix socket.
-    #[serde(default)]
     pub address: Option<String>,
     /// `sync`, `quorum`, `potential` or `async`, as PostgreSQL reports it.
     pub sync_state: String,

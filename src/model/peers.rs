@@ -1,7 +1,6 @@
 //! Answers of other members, and the requests and replies of failsafe mode.
 
-use hathi_dcs::{Lsn, Timeline};
-use hathi_dcs::{MemberName, Millis};
+use hathi_dcs::{Lsn, MemberName, Millis, Timeline};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;

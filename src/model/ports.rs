@@ -8,8 +8,7 @@ use crate::delta_copy::{DeltaRefusal, DeltaRequest};
 use crate::effects::{CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest};
 use crate::handover::AnnouncedHandover;
 use crate::observation::{ControlData, DivergedData, Observation};
-use crate::peers::Probe;
-use crate::peers::{FailsafeReply, FailsafeRequest, Promise};
+use crate::peers::{FailsafeReply, FailsafeRequest, Probe, Promise};
 use crate::settings::HaSettings;
 use crate::slots::{SlotFiles, SlotPlan};
 use crate::status::LoopStatus;
@@ -86,7 +85,7 @@ pub trait Configuration: Send + Sync {
 
 /// Publishes the result of each cycle to the rest of the agent: REST API, log, demo.
 pub trait Publish: Send + Sync {
-    fn publish(&self, seen: LoopStatus);
+    fn publish(&self, status: LoopStatus);
 
     /// True if decisions and recordings are kept. Otherwise none are made. (HA-320)
     fn keeps_decisions(&self) -> bool {

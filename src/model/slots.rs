@@ -13,26 +13,20 @@ pub struct Slot {
     pub active: bool,
     pub restart_lsn: Option<Lsn>,
     /// `None`: a physical slot.
-    #[serde(default)]
     pub logical: Option<LogicalSlot>,
     /// PostgreSQL invalidated it, for whatever reason: it keeps no WAL, and no client can read from
     /// it. (PG-266)
-    #[serde(default)]
     pub lost: bool,
     /// It keeps dead rows for a standby (`xmin`). (PG-265, PG-457)
-    #[serde(default)]
     pub holds_rows: bool,
     /// A physical slot that keeps dead rows of the system catalogs (`catalog_xmin`) for the logical
     /// slots of a standby. (PG-265, PG-457)
-    #[serde(default)]
     pub holds_catalog: bool,
     /// It has been idle for more than half of the time after which PostgreSQL 18 invalidates it.
     /// (PG-264)
-    #[serde(default)]
     pub expires: bool,
     /// A failover slot from this standby's time as a primary. PostgreSQL synchronizes no slot while
     /// it exists. (PG-395)
-    #[serde(default)]
     pub unsynced: bool,
 }
 
@@ -44,7 +38,6 @@ pub struct LogicalSlot {
     pub confirmed: Lsn,
     /// On a standby: the leader that is known to keep the rows of the system catalogs that this slot
     /// needs. (PG-274)
-    #[serde(default)]
     pub safe_with: Option<MemberName>,
 }
 
@@ -67,24 +60,19 @@ pub struct SlotPlan {
     /// Created on a primary if they are missing; advanced on a standby. (PG-271, PG-273)
     pub logical: BTreeMap<String, WantedLogicalSlot>,
     /// Idle physical slots that stop keeping dead rows. Their positions stay. (PG-265, PG-457)
-    #[serde(default)]
     pub releases: BTreeMap<String, RowRelease>,
     /// Dropped, unless a client reads from them. (PG-267)
     pub unwanted: Vec<String>,
     /// Dropped as soon as the leader has slots with these names, which PostgreSQL can then copy.
     /// (PG-395)
-    #[serde(default)]
     pub unsynced: Option<UnsyncedSlots>,
     /// Logical slots of a standby, to be compared with those of the leader. (PG-274)
-    #[serde(default)]
     pub unproven: Option<UnprovenSlots>,
     /// The new value of `synchronized_standby_slots`, which is in force before a slot is dropped;
     /// `None`: it stays. (PG-570)
-    #[serde(default)]
     pub synchronized: Option<BTreeSet<String>>,
     /// This standby copies the leader's failover slots at once, because a switchover waits for them.
     /// (PG-572)
-    #[serde(default)]
     pub copies_failover_slots: bool,
 }
 
@@ -134,7 +122,6 @@ pub struct WantedLogicalSlot {
     pub database: String,
     pub plugin: String,
     /// Created as a failover slot, if `sync_replication_slots` is on. (PG-458)
-    #[serde(default)]
     pub failover: bool,
     /// Only on a standby: the position that the leader's reader confirmed, but not beyond what is
     /// replayed here.

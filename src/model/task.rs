@@ -83,12 +83,7 @@ pub enum Task {
     Demote(Demotion),
     /// Rewinds the data directory to `source`, and starts it as a standby of that. `delta_copy`: one follows if the
     /// WAL since the divergence is gone. (HA-047, HA-360)
-    Rewind {
-        source: Upstream,
-        stop_first: bool,
-        #[serde(default)]
-        delta_copy: bool,
-    },
+    Rewind { source: Upstream, stop_first: bool, delta_copy: bool },
     /// Runs crash recovery in single-user mode. (HA-044)
     SingleUser,
     /// Copies logical slots that only the leader has. The server is stopped and started for it.

@@ -11,11 +11,9 @@ pub struct Upstream {
     /// which only the archive can be read.
     pub conn_url: String,
     /// It is outside this cluster: the remote primary that `standby_cluster` names. (HA-110)
-    #[serde(default)]
     pub remote: bool,
     /// It knows another standby with this member's name, so this member streams under its alias.
     /// (HA-341)
-    #[serde(default)]
     pub alias: bool,
 }
 
@@ -53,16 +51,12 @@ pub struct SourceHistory {
     pub ends: Vec<TimelineEnd>,
     /// The timeline of its last checkpoint. Until this equals `timeline`, no server may rewind to
     /// it. `None`: not asked, or no answer. (PG-154)
-    #[serde(default)]
     pub checkpoint_timeline: Option<Timeline>,
     /// The start of the oldest WAL that it still has; `None`: no answer. (HA-316)
-    #[serde(default)]
     pub oldest: Option<Lsn>,
     /// The end of its flushed WAL; `None`: not to be compared. (HA-382)
-    #[serde(default)]
     pub position: Option<Lsn>,
     /// Why the user for pg_rewind cannot log in there. Following does not need that user. (HA-375)
-    #[serde(default)]
     pub rewind_login_error: Option<String>,
 }
 

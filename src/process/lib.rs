@@ -171,7 +171,7 @@ pub fn find(data_dir: &Path) -> Option<ProcessId> {
     let is_ours = id.pid != own
         && works_in(id.pid, data_dir).unwrap_or_else(|| {
             // Another user's process: only the start time can decide.
-            wall_start(id).is_some_and(|started| started.abs_diff(file.started) <= 3)
+            start_epoch_seconds(id).is_some_and(|started| started.abs_diff(file.started) <= 3)
         });
     is_ours.then_some(id)
 }

@@ -6,7 +6,7 @@
 //! ```
 //! Each keepalive names the moment until which the leader lock is confirmed, and the device never resets
 //! the machine later than that. If the device accepts only whole seconds or only a timeout of its own, a
-//! confirmation that arrived too late keeps nothing alive. Never in here: a decision about leadership.
+//! confirmation that arrived too late keeps nothing alive. This crate never decides about leadership.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
@@ -20,7 +20,7 @@ pub use linux::LinuxDriver;
 use hathi_dcs::{Millis, Timing};
 use hathi_model::ports;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -162,14 +162,10 @@ impl KernelWatchdog {
         Self { driver, now: Box::new(now), state: Mutex::new(state) }
     }
 
-    fn state(&self) -> MutexGuard<'_, WatchdogState> {
-        self.state.lock()
-    }
-
     /// Replaces the settings. Mode `off` takes effect at once, everything else with the next keepalive, so
     /// that it fits the lease. (HA-175)
     pub fn configure(&self, settings: WatchdogSettings) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if settings.mode == WatchdogMode::Off {
             state.disarm();
         }
@@ -178,7 +174,7 @@ impl KernelWatchdog {
 
     /// True if a device is open.
     pub fn is_running(&self) -> bool {
-        self.state().armed.is_some()
+        self.state.lock().armed.is_some()
     }
 }
 
@@ -315,7 +311,7 @@ impl ArmedDevice {
 impl ports::Watchdog for KernelWatchdog {
     fn activate(&self, until: Millis) -> Result<(), String> {
         let now = (self.now)();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.settings.mode == WatchdogMode::Off || state.armed.is_some() {
             return Ok(());
         }
@@ -335,7 +331,7 @@ impl ports::Watchdog for KernelWatchdog {
 
     fn keep_alive(&self, until: Millis) {
         let remaining_ms = until.since((self.now)());
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let Some(armed) = &state.armed else { return };
         let is_other_device = armed.settings.device != state.settings.device
             || armed.settings.driver != state.settings.driver;
@@ -349,7 +345,7 @@ impl ports::Watchdog for KernelWatchdog {
     }
 
     fn disable(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.armed.is_none() {
             state.disarm_inherited(&*self.driver);
         }
@@ -357,7 +353,7 @@ impl ports::Watchdog for KernelWatchdog {
     }
 
     fn failure_reason(&self) -> Option<String> {
-        let state = self.state();
+        let state = self.state.lock();
         if state.settings.mode != WatchdogMode::Required {
             return None;
         }

@@ -312,7 +312,7 @@ fn a_device_that_comes_late_is_used() {
     for _ in 0..3 {
         assert!(watchdog.activate(second(1030)).is_err() && !watchdog.is_running());
     }
-    assert_eq!(watchdog.state().last_warning, "", "a required one is the core's to tell");
+    assert_eq!(watchdog.state.lock().last_warning, "", "a required one is the core's to tell");
     driver.with(|model| model.missing = false);
     assert_eq!(watchdog.activate(second(1030)), Ok(()));
     assert!(watchdog.is_running());
@@ -321,7 +321,7 @@ fn a_device_that_comes_late_is_used() {
     for _ in 0..3 {
         assert_eq!(watchdog.activate(second(1030)), Ok(()));
         assert_eq!(
-            watchdog.state().last_warning,
+            watchdog.state.lock().last_warning,
             "not used: no such file",
             "said once, kept to compare"
         );

@@ -1,7 +1,7 @@
 //! Commands of an operator for this member: restart, reinitialize, and scheduled restarts.
 //!
 //! ```text
-//! REST API ─► Events::submit ─► HA loop: one command per cycle ─► with_command ─► CommandReply
+//! REST API ─► Events::submit ─► HA loop: one command per cycle ─► decide_with_command ─► CommandReply
 //!                                 └─ the answer, at once or when the task has ended
 //! ```
 
@@ -11,9 +11,9 @@ pub mod restart;
 use crate::commands::reinitialize::{ReinitDecision, reinitialize};
 use crate::cycle::context::Cycle;
 use chrono::{DateTime, FixedOffset};
-use hathi_model::command::OperatorReply;
-use hathi_model::command::{CommandReply, MemberCommand};
-use hathi_model::command::{RestartConditions, ScheduledRestart};
+use hathi_model::command::{
+    CommandReply, MemberCommand, OperatorReply, RestartConditions, ScheduledRestart,
+};
 use hathi_model::decision::Decision;
 use serde_json::{Map, Value};
 

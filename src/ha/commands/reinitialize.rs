@@ -1,7 +1,7 @@
 //! Reinitialize: an operator asks for a new copy of this member's data. (HA-055)
 
 use crate::cycle::context::Cycle;
-use crate::cycle::required_freshness;
+use crate::cycle::freshness;
 use crate::cycle::startup::{clone_source, is_promotion_pending};
 use hathi_model::decision::Decision;
 use hathi_model::task::{ReinitReason, Task};

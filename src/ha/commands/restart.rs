@@ -2,15 +2,12 @@
 //! REST-220)
 
 use crate::cycle::context::Cycle;
-use crate::cycle::follower;
-use crate::cycle::required_freshness;
-use crate::cycle::standby_cluster;
-use crate::rules::schedule;
+use crate::cycle::{follower, freshness, standby_cluster};
 use crate::rules::schedule::ScheduleState;
+use crate::rules::{member_record, schedule};
 use crate::task::context::TaskContext;
 use crate::task::stop::{fast_stop_without_successor, stop_server};
-use hathi_model::command::OperatorReply;
-use hathi_model::command::RestartConditions;
+use hathi_model::command::{OperatorReply, RestartConditions};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::effects::{StartMode, StartOutcome, StopRequest};
 use hathi_model::observation::ControlState;
@@ -186,8 +183,8 @@ async fn choose_start_mode(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
             Ok(StartMode::AsStandby(upstream))
         }
         (Lock::Mine { .. }, false) => {
-            Ok(StartMode::AsStandby(standby_cluster::remote_primary(cycle)))
-        } // HA-110
+            Ok(StartMode::AsStandby(standby_cluster::remote_primary(cycle))) // HA-110
+        }
         (Lock::Free | Lock::Lost { .. } | Lock::Unseen { .. }, false) => {
             Ok(StartMode::AsStandby(None))
         }
@@ -251,7 +248,7 @@ pub async fn run(context: &TaskContext, how: StartMode, timeout_ms: u64) -> Task
     let ports = &context.ports;
     let primary = how == StartMode::AsPrimary;
     if !primary {
-        leave_synchronous_duty(context).await;
+        member_record::withdraw_from_sync(ports).await; // HA-197
     }
     // It serves clients until the stop begins. A checkpoint before that makes the stop short.
     // (PG-042)
@@ -299,11 +296,6 @@ fn ensure_may_write(context: &TaskContext) -> Result<(), String> {
     };
     let armed = ports.watchdog.activate(until);
     armed.map_err(|why| format!("the watchdog is required and does not work: {why}"))
-}
-
-/// Withdraws a synchronous standby before it stops, so that no commit waits for it. (HA-197)
-async fn leave_synchronous_duty(context: &TaskContext) {
-    crate::rules::member_record::withdraw_from_sync(&context.ports).await;
 }
 
 fn failure_reply(why: impl Into<String>) -> OperatorReply {

@@ -4,14 +4,12 @@
 
 use crate::failsafe::promise;
 use crate::rules::fencing;
-use hathi_dcs::Lsn;
+use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, Lsn, MemberName, Millis};
 
 use crate::lease::{DemotionMargins, Lease, LockStatus, min_step_ms};
 use crate::loop_state::LoopState;
 use crate::sync::is_same_name;
-use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, MemberName, Millis};
-use hathi_model::decision::Lock;
-use hathi_model::decision::ObservedAt;
+use hathi_model::decision::{Lock, ObservedAt};
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::ports::Ports;
 use hathi_model::settings::HaSettings;
@@ -158,9 +156,8 @@ impl Cycle<'_> {
 
     /// Renews the lease once because the DCS and the lease differ. The renewal also restores a
     /// leader lock that vanished under a healthy leader, if no other member took it. (HA-305)
-    async fn reconfirm_lock(&mut self, view_holder: Option<MemberName>) -> Lock {
+    async fn reconfirm_lock(&mut self, mut view_holder: Option<MemberName>) -> Lock {
         let before = self.lease.until(self.now());
-        let mut view_holder = view_holder;
         if before.is_none() {
             // This process was frozen for long, or has just started. The view that shows its name
             // may be as old as that, and another member may have led and stopped since. A renewal

@@ -2,11 +2,11 @@
 //! docs/spec/ha-loop.md)
 
 use crate::cycle::context::Cycle;
-use crate::cycle::leader;
+use crate::cycle::leader::{self, OnLockLoss, effect_of_lock_loss};
 use crate::failsafe;
 use crate::lease::DemotionMargins;
 use hathi_model::decision::{Decision, Lock};
-use hathi_model::task::{Demotion, Task, TaskKind};
+use hathi_model::task::{Demotion, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Time until members that did not agree are asked again, while the lease lasts.
@@ -16,18 +16,7 @@ const FAILSAFE_RETRY_MS: u64 = 1_000;
 /// restart would be cancelled at the end of the lease. (HA-154, HA-163; the simulator, seed 4144)
 pub async fn extend_lease_during_task(cycle: &mut Cycle<'_>) {
     let Some(task) = cycle.loop_state.task else { return };
-    let is_primary = match task.kind {
-        TaskKind::StartAsPrimary | TaskKind::Restart { is_primary: true } => true,
-        TaskKind::Bootstrap
-        | TaskKind::Clone
-        | TaskKind::Follow
-        | TaskKind::Promote
-        | TaskKind::Demote
-        | TaskKind::Rewind
-        | TaskKind::SingleUser
-        | TaskKind::CopySlots
-        | TaskKind::Restart { is_primary: false } => false,
-    };
+    let is_primary = effect_of_lock_loss(task.kind) == OnLockLoss::CancelAndStop;
     let Lock::Unseen { until: Some(until) } = cycle.lock else { return };
     let may_ask = is_primary
         && cycle.settings.failsafe_mode

@@ -1,17 +1,12 @@
 //! Election: no member owns the leader lock, and this member decides whether to acquire it.
 //! (section 8 of docs/spec/ha-loop.md)
 
-use crate::cycle::config_source;
 use crate::cycle::context::Cycle;
 use crate::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary, is_disk_dead};
-use crate::cycle::standby_cluster;
-use crate::cycle::{gate, required_freshness};
-use crate::rules::eligibility;
+use crate::cycle::{config_source, freshness, gate, standby_cluster};
 use crate::rules::eligibility::{Ineligible, LocalCandidate, RaceCriteria};
-use crate::rules::race_backoff;
-use crate::rules::schedule;
 use crate::rules::schedule::ScheduleState;
-use crate::rules::timeline_origin;
+use crate::rules::{eligibility, race_backoff, schedule, timeline_origin};
 use crate::switchover::request;
 use crate::switchover::request::PROBE_LIMIT_MS;
 use crate::sync::election_votes::SyncConstraint;
@@ -114,8 +109,8 @@ async fn is_view_unchanged(cycle: &mut Cycle<'_>) -> bool {
 async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
     cycle.add_reason("HA-080", "acquired the leader key");
     // In a standby cluster `/sync` bound no member; before a promotion it has to. (HA-099, HA-113)
-    let constraint = cycle.view.sync.as_ref().filter(|_| !standby_cluster::is_in_force(cycle));
-    cycle.loop_state.sync.on_lock_acquired(constraint.map(|sync| sync.version));
+    let record = cycle.view.sync.as_ref().filter(|_| !standby_cluster::is_in_force(cycle));
+    cycle.loop_state.sync.on_lock_acquired(record.map(|sync| sync.version));
     cycle.lock = cycle.confirmed_lock();
     cycle.loop_state.gate.is_admitted = true;
     // The answers of the members may be old, if this process or the DCS stood still.
@@ -511,12 +506,12 @@ async fn compare_with_peers(
         },
         constraint: constraint.clone(),
     };
-    let ineligible = |ineligible: Ineligible| (ineligible.rule(), ineligible.to_string());
-    eligibility::check_self(&me, &criteria).map_err(ineligible)?;
+    let refusal = |ineligible: Ineligible| (ineligible.rule(), ineligible.to_string());
+    eligibility::check_self(&me, &criteria).map_err(refusal)?;
     if is_mutated(Mutation::RaceAsksNoMember) {
         return Ok(());
     }
-    let outgoing_leader = request.and_then(|stored| stored.leader.as_ref());
+    let outgoing_leader = request.and_then(|request| request.leader.as_ref());
     let members = gate::known_members(cycle);
     // The members whose position counts. Three kinds do not count: a leader that is to be replaced,
     // members outside `/sync` (8.2), and members outside `/failsafe`, which may not win and for
@@ -546,9 +541,9 @@ async fn compare_with_peers(
                 }
                 checked => checked,
             };
-            checked.map_err(ineligible)?;
+            checked.map_err(refusal)?;
         } else {
-            eligibility::check_no_newer_leader(me.timeline, &peer, &probe).map_err(ineligible)?;
+            eligibility::check_no_newer_leader(me.timeline, &peer, &probe).map_err(refusal)?;
         }
         // Its position counts as a vote whether or not it may win. (HA-095 g)
         if outgoing_leader != Some(&peer)

@@ -1,11 +1,10 @@
 //! Another member is the leader, and this one follows it. (HA-065, HA-125)
 
 use crate::cycle::context::Cycle;
-use crate::cycle::required_freshness;
 use crate::cycle::rewind::rewind_if_needed;
-use crate::cycle::standby_cluster;
 use crate::cycle::state::follower::FOLLOW_CHECK_MS;
 use crate::cycle::state::rewind::RewindState;
+use crate::cycle::{freshness, standby_cluster};
 use crate::loop_state::LoopState;
 use crate::rules::{cascade, target_timeline};
 use hathi_dcs::{Deadline, MemberName, Role};
@@ -194,7 +193,7 @@ fn schedule_after_reload(
     if cycle.loop_state.follower.record_reload(name, now, loop_wait) {
         return line;
     }
-    line.again_at(now.plus(upstream.map_or(STREAMING_POLL_MS, until_it_streams)))
+    line.again_at(now.plus(upstream.map_or(STREAMING_POLL_MS, streaming_poll_ms)))
 }
 
 /// Ends the stream and follows no upstream. Either `nostream` was set while this standby streamed,

@@ -9,7 +9,7 @@
 //! backup. A member that fails the gate releases the lock. A failover to that member by name overrules the gate.
 
 use crate::cycle::context::Cycle;
-use crate::cycle::{leader, required_freshness};
+use crate::cycle::{freshness, leader};
 use crate::rules::eligibility;
 use crate::switchover::request::{PROBE_LIMIT_MS, is_manual_failover};
 use crate::{failsafe, peers, sync};
@@ -40,8 +40,8 @@ pub fn judge_own_data(cycle: &mut Cycle<'_>) {
     let end = cycle.pg.wal_end();
     let is_leader = cycle.holds_lock() && matches!(cycle.pg.server, ServerStatus::Primary { .. });
     let gate = &mut cycle.loop_state.gate;
-    let is_other = |judged: WalEnd| Some(judged) != end && !cycle.pg.storage.is_unread;
-    gate.lost_wal.take_if(|(judged, _)| cycle.pg.alive || is_other(*judged));
+    let is_other = |checked_end: WalEnd| Some(checked_end) != end && !cycle.pg.storage.is_unread;
+    gate.lost_wal.take_if(|(checked_end, _)| cycle.pg.alive || is_other(*checked_end));
     let own_timeline = end.filter(|_| is_leader).map(|end| end.timeline).unwrap_or_default();
     gate.cluster_timeline =
         gate.cluster_timeline.max(cycle.view.history.cluster_timeline()).max(own_timeline);

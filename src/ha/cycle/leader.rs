@@ -3,7 +3,7 @@
 
 use crate::cycle::context::Cycle;
 use crate::cycle::state::leader::PromotionCheckpoint;
-use crate::cycle::{config_source, gate, required_freshness, standby_cluster};
+use crate::cycle::{config_source, freshness, gate, standby_cluster};
 use crate::failsafe;
 use crate::lease::DemotionMargins;
 use crate::loop_state::RunningTask;
@@ -151,7 +151,7 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
                 cycle.ports.postgres.set_role(Role::Primary);
                 cycle.pg.role = Role::Primary;
             }
-            let again = sync::reconcile::keep(cycle).await;
+            let again = sync::reconcile::run(cycle).await;
             if !cycle.is_lease_running_out() {
                 write_history(cycle, timeline).await;
             }
@@ -441,7 +441,7 @@ pub async fn supervise_task(cycle: &mut Cycle<'_>, task: RunningTask, line: Deci
 
 /// The effect of a lost leader lock on a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum OnLockLoss {
+pub(super) enum OnLockLoss {
     /// The task goes on: it does not make a primary, or it stops one.
     Continue,
     /// The task is cancelled: it has not made a primary yet.
@@ -450,7 +450,7 @@ enum OnLockLoss {
     CancelAndStop,
 }
 
-fn effect_of_lock_loss(kind: TaskKind) -> OnLockLoss {
+pub(super) fn effect_of_lock_loss(kind: TaskKind) -> OnLockLoss {
     match kind {
         TaskKind::Promote => OnLockLoss::Cancel,
         TaskKind::StartAsPrimary | TaskKind::Restart { primary: true } => OnLockLoss::CancelAndStop,

@@ -22,17 +22,16 @@ pub(crate) mod state;
 pub mod unfinished_rewind;
 
 use crate::commands;
-use crate::cycle::context::{Cycle, bounded_deadline};
-use crate::cycle::context::{OBSERVATION_LIMIT_MS, apply_failsafe_promise};
-use crate::rules::fencing;
-use hathi_model::decision::{CycleResult, Decision, Lock};
+use crate::cycle::context::{
+    Cycle, OBSERVATION_LIMIT_MS, apply_failsafe_promise, bounded_deadline,
+};
+use crate::rules::{fencing, member_record, progress, slots, target_timeline, timeline_origin};
+use hathi_model::decision::{CycleResult, Decision, Lock, ObservedAt};
 
 use crate::commands::restart;
-use hathi_model::decision::ObservedAt;
 
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
-use crate::rules::{member_record, progress, slots, target_timeline, timeline_origin};
 use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, State};
 use hathi_model::observation::Observation;
 use hathi_model::ports::Ports;

@@ -8,9 +8,7 @@
 use crate::cycle::context::Cycle;
 use crate::cycle::state::PauseState;
 use crate::cycle::state::rewind::RewindState;
-use crate::cycle::{
-    dcs_outage, election, follower, leader, recovery, required_freshness, standby_cluster,
-};
+use crate::cycle::{dcs_outage, election, follower, freshness, leader, recovery, standby_cluster};
 use crate::failsafe;
 use crate::switchover::request;
 use hathi_dcs::{Role, State, Timeline};

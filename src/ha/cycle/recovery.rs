@@ -3,7 +3,7 @@
 use crate::cycle::context::Cycle;
 use crate::cycle::rewind::{is_earlier_state_of_leader, rewind_if_needed};
 use crate::cycle::state::rewind::RewindState;
-use crate::cycle::{gate, leader, required_freshness, standby_cluster, unfinished_rewind};
+use crate::cycle::{freshness, gate, leader, standby_cluster, unfinished_rewind};
 use crate::rules::timeline_origin;
 use crate::switchover::on_leader;
 use hathi_dcs::{Deadline, Role, State};

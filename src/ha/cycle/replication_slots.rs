@@ -23,16 +23,23 @@ impl Cycle<'_> {
             self.pg.details.as_ref().map(|details| details.postmaster_start_time.clone());
         // Unknown slots are judged only when it is known which members need slots: with a leader,
         // and after the first cycle. (PG-267)
-        let judged = postmaster_start.is_none()
+        let are_unknown_judged = postmaster_start.is_none()
             || self.loop_state.slot_maintenance.judged_postmaster == postmaster_start
             || self.view.leader.is_none()
             || !self.loop_state.has_joined
             || self.settings.pause;
         let now = self.now();
         let (has_joined, state) = (self.loop_state.has_joined, &mut self.loop_state.slots);
-        let mut plan =
-            slots::plan(&self.settings, &self.view, &self.pg, state, has_joined, judged, now);
-        if !judged {
+        let mut plan = slots::plan(
+            &self.settings,
+            &self.view,
+            &self.pg,
+            state,
+            has_joined,
+            are_unknown_judged,
+            now,
+        );
+        if !are_unknown_judged {
             self.loop_state.slot_maintenance.judged_postmaster = postmaster_start;
         }
         for (rule, why) in std::mem::take(&mut plan.remarks) {

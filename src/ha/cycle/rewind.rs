@@ -3,7 +3,7 @@
 
 use crate::cycle::context::Cycle;
 use crate::cycle::state::rewind::RewindState;
-use crate::cycle::{follower, required_freshness};
+use crate::cycle::{follower, freshness};
 use crate::rules::divergence::{Divergence, compare_histories};
 use crate::rules::timeline_origin;
 use crate::switchover::on_leader;
@@ -70,7 +70,7 @@ pub async fn rewind_if_needed(
             None => true,
             // It has no member record here; its control file shows it. (PG-154)
             Some(history) if source.remote => {
-                history.checkpoint_timeline.is_some_and(|done| done < history.timeline)
+                history.checkpoint_timeline.is_some_and(|timeline| timeline < history.timeline)
             }
             // A member record from before the promotion proves nothing about the checkpoint after it.
             // (INV-30)

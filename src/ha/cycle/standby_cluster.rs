@@ -2,19 +2,18 @@
 //! members cascade behind it. (section 15 of docs/spec/ha-loop.md)
 
 use crate::cycle::context::Cycle;
-use crate::cycle::follower;
 use crate::cycle::follower::FollowPlan;
-use crate::cycle::required_freshness;
+use crate::cycle::{follower, freshness};
 use crate::rules::timeline_history;
 use crate::switchover::request;
 use crate::task::context::TaskContext;
-use crate::task::stop::disarm_watchdog;
+use crate::task::stop::{disarm_watchdog, immediate_stop};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;
 use hathi_dcs::{Deadline, Expect, Lsn, MemberName, Role, Status, Timeline};
 use hathi_model::decision::{Decision, Lock};
-use hathi_model::effects::{StopMode, StopProgress, StopRequest, WalReceivers};
+use hathi_model::effects::{StopMode, StopProgress, StopRequest};
 use hathi_model::observation::ServerStatus;
 use hathi_model::task::{Demotion, Task, TaskOutcome};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -215,13 +214,7 @@ pub fn start_upstream(cycle: &Cycle<'_>) -> Option<(Option<Upstream>, &'static s
 pub async fn demote_cluster(context: &TaskContext) -> TaskOutcome {
     let ports = &context.ports;
     let archives = ports.postgres.archives(Deadline(ports.clock.now().plus(5_000))).await;
-    let how = StopRequest {
-        mode: StopMode::Fast,
-        checkpoint: false,
-        prepared: false,
-        immediate_at: None,
-        wait_for: WalReceivers::All,
-    };
+    let how = StopRequest { mode: StopMode::Fast, ..immediate_stop() };
     let mut steps = ports.postgres.stop(how);
     // Ends when a replica has the shutdown checkpoint.
     let mut successor: Option<BoxFuture<'_, ()>> = None;

@@ -2,7 +2,7 @@
 //! this cluster. (sections 4 and 6 of docs/spec/ha-loop.md)
 
 use crate::cycle::context::Cycle;
-use crate::cycle::{config_source, required_freshness, standby_cluster};
+use crate::cycle::{config_source, freshness, standby_cluster};
 use crate::switchover::on_leader;
 use hathi_dcs::{DcsError, Expect, Millis, Role, State, Version};
 use hathi_model::decision::{Decision, Lock};

@@ -5,7 +5,7 @@
 
 use crate::cycle::context::Cycle;
 use crate::cycle::state::rewind::RewindState;
-use crate::cycle::{required_freshness, rewind, standby_cluster, startup};
+use crate::cycle::{freshness, rewind, standby_cluster, startup};
 use hathi_dcs::{Deadline, State};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::UnfinishedRewind;

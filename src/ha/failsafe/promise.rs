@@ -4,14 +4,13 @@
 //! A promise and a candidacy exclude each other, and the first one wins. The REST API gives
 //! promises, the election runs in a cycle, and both take the same lock.
 
-use hathi_dcs::{ClusterView, Leader, Member, MemberData, MemberName, Version};
-use hathi_dcs::{Millis, Timing};
+use hathi_dcs::{ClusterView, Leader, Member, MemberData, MemberName, Millis, Timing, Version};
 use hathi_model::peers::{FailsafeRequest, Promise};
 use hathi_model::ports::Promises;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Duration of a promise in milliseconds.
 pub fn promise_duration_ms(ttl_ms: u64) -> u64 {
@@ -41,10 +40,6 @@ struct PromiseState {
 pub struct PromiseGuard(Mutex<PromiseState>);
 
 impl PromiseGuard {
-    fn lock(&self) -> MutexGuard<'_, PromiseState> {
-        self.0.lock()
-    }
-
     /// Gives a promise, unless this member asks for the leader lock itself. `ttl_ms`: the ttl in
     /// force here.
     ///
@@ -56,7 +51,7 @@ impl PromiseGuard {
         ttl_ms: u64,
         now: Millis,
     ) -> Result<(), &'static str> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if state.claims && !is_mutated(Mutation::PromiseWhileRacing) {
             return Err("asking for the leader key itself");
         }
@@ -72,17 +67,17 @@ impl PromiseGuard {
 
     /// True if a promise was given less than a ttl ago. For display only. (REST-093)
     pub fn is_active(&self, now: Millis, ttl_ms: u64) -> bool {
-        self.lock().promise.as_ref().is_some_and(|promise| now.since(promise.at) < ttl_ms)
+        self.0.lock().promise.as_ref().is_some_and(|promise| now.since(promise.at) < ttl_ms)
     }
 }
 
 impl Promises for PromiseGuard {
     fn current_promise(&self, now: Millis) -> Option<Promise> {
-        self.lock().promise.clone().filter(|promise| now < promise.until)
+        self.0.lock().promise.clone().filter(|promise| now < promise.until)
     }
 
     fn claim(&self, now: Millis) -> bool {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let is_bound = state.promise.as_ref().is_some_and(|promise| now < promise.until);
         if is_bound && !is_mutated(Mutation::RaceDespitePromise) {
             return false;
@@ -92,11 +87,11 @@ impl Promises for PromiseGuard {
     }
 
     fn disclaim(&self) {
-        self.lock().claims = false;
+        self.0.lock().claims = false;
     }
 
     fn forget_promise(&self) {
-        self.lock().promise = None;
+        self.0.lock().promise = None;
     }
 }
 

@@ -102,7 +102,7 @@ fn to_json(arguments: &impl Serialize) -> Value {
 }
 
 impl CallLog {
-    /// Starts a call log of at most `longest` bytes. `head` writes the part before the lines.
+    /// Starts a call log of at most `max_bytes` bytes. `head` writes the part before the lines.
     pub fn record(
         max_bytes: usize,
         settings: Arc<HaSettings>,
@@ -142,16 +142,16 @@ impl CallLog {
     }
 
     /// Records an answer.
-    pub fn note(&self, name: &str, arguments: &impl Serialize, answer: &impl Serialize) {
+    pub fn log_stream_item(&self, name: &str, arguments: &impl Serialize, answer: &impl Serialize) {
         match self {
             Self::Recording(writer) => writer.lock().write_line(name, arguments, answer),
             Self::Replaying(_) => {}
         }
     }
 
-    /// Records or replays a call that is answered at once. `otherwise` is the answer in a replay
+    /// Records or replays a call that is answered at once. `fallback` is the answer in a replay
     /// that differs from the recording, until the replay is stopped.
-    pub fn ask<T: Serialize + DeserializeOwned>(
+    pub fn log_query<T: Serialize + DeserializeOwned>(
         &self,
         name: &str,
         arguments: impl Serialize,
@@ -168,8 +168,10 @@ impl CallLog {
                 let arguments = to_json(&arguments);
                 let mut reader = reader.lock();
                 reader.take(name, &arguments).unwrap_or_else(|| {
-                    let here = reader.describe_position();
-                    reader.mark_diverged(format!("the cycle asks {name} {arguments}, and {here}"));
+                    let position = reader.describe_position();
+                    reader.mark_diverged(format!(
+                        "the cycle asks {name} {arguments}, and {position}"
+                    ));
                     fallback()
                 })
             }
@@ -177,12 +179,12 @@ impl CallLog {
     }
 
     /// Records or replays a call without an answer.
-    pub fn done(&self, name: &str, arguments: impl Serialize) {
-        self.ask(name, arguments, Some(()), || ());
+    pub fn log_effect(&self, name: &str, arguments: impl Serialize) {
+        self.log_query(name, arguments, Some(()), || ());
     }
 
     /// Records or replays a call whose answer takes time.
-    pub async fn wait<T: Serialize + DeserializeOwned>(
+    pub async fn log_async_call<T: Serialize + DeserializeOwned>(
         &self,
         name: &str,
         arguments: impl Serialize,
@@ -234,9 +236,10 @@ impl CallLog {
                     Some(Some(new)) => reader.settings = Arc::new(new),
                     Some(None) => {}
                     None => {
-                        let here = reader.describe_position();
-                        reader
-                            .mark_diverged(format!("the cycle asks for the settings, and {here}"));
+                        let position = reader.describe_position();
+                        reader.mark_diverged(format!(
+                            "the cycle asks for the settings, and {position}"
+                        ));
                     }
                 }
                 reader.settings.clone()

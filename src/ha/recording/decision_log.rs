@@ -6,9 +6,7 @@
 
 use chrono::{DateTime, Utc};
 use hathi_dcs::{Change, Millis};
-use hathi_model::decision::DecisionEntry;
-use hathi_model::decision::Recording;
-use hathi_model::decision::{CycleResult, Lock};
+use hathi_model::decision::{CycleResult, DecisionEntry, Lock, Recording};
 use hathi_model::event::Event;
 use hathi_model::observation::Observation;
 use hathi_model::task::{TaskOutcome, TaskReport};
@@ -54,7 +52,7 @@ impl WakeReasons {
         if self.events.is_empty() && self.ended.is_none() {
             return vec!["time".to_owned()];
         }
-        let mut words: Vec<String> = self.events.iter().map(word).collect();
+        let mut words: Vec<String> = self.events.iter().map(describe_event).collect();
         words.extend(self.ended.as_ref().map(|_| "task ended".to_owned()));
         words.dedup();
         words

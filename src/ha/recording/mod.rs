@@ -20,14 +20,13 @@ mod serde_help;
 
 pub use crate::recording::recorded_lease::RecordedLease;
 pub use crate::recording::replay::{RecordedCall, ReplayError, ReplayedCycle, replay};
-use hathi_model::decision::Recording;
+use hathi_model::decision::{CycleResult, Recording};
 
 use crate::cycle::run_cycle;
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
 use crate::recording::call_log::CallLog;
 use hathi_dcs::Millis;
-use hathi_model::decision::CycleResult;
 use hathi_model::event::LoopExit;
 use hathi_model::ports::Ports;
 use hathi_model::status::Reason;

@@ -35,32 +35,32 @@ impl RecordedLease {
 impl LeaseAnswers for RecordedLease {
     fn until(&self, now: Millis) -> Option<Millis> {
         let real = self.real.as_ref().map(|(lease, _)| lease.until(now));
-        self.call_log.ask("lease.until", now, real, || None)
+        self.call_log.log_query("lease.until", now, real, || None)
     }
 
     fn verdict(&self) -> LockStatus {
         let real = self.real.as_ref().map(|(lease, _)| lease.verdict());
-        self.call_log.ask("lease.verdict", (), real, || LockStatus::None)
+        self.call_log.log_query("lease.verdict", (), real, || LockStatus::None)
     }
 
     fn is_released(&self) -> bool {
         let real = self.real.as_ref().map(|(lease, _)| lease.is_released());
-        self.call_log.ask("lease.is_released", (), real, || false)
+        self.call_log.log_query("lease.is_released", (), real, || false)
     }
 
     fn acquire(&self, by: Deadline) -> BoxFuture<'_, Result<(), DcsError>> {
         let real = self.real.as_ref().map(|(lease, ports)| lease.acquire(ports, by).boxed());
-        self.call_log.wait("lease.acquire", by, real).boxed()
+        self.call_log.log_async_call("lease.acquire", by, real).boxed()
     }
 
     fn take(&self, by: Deadline) -> BoxFuture<'_, Result<(), DcsError>> {
         let real = self.real.as_ref().map(|(lease, ports)| lease.take(ports, by).boxed());
-        self.call_log.wait("lease.take", by, real).boxed()
+        self.call_log.log_async_call("lease.take", by, real).boxed()
     }
 
     fn renew(&self, by: Deadline) -> BoxFuture<'_, Result<(), DcsError>> {
         let real = self.real.as_ref().map(|(lease, ports)| lease.renew(ports, by).boxed());
-        self.call_log.wait("lease.renew", by, real).boxed()
+        self.call_log.log_async_call("lease.renew", by, real).boxed()
     }
 
     fn release<'a>(
@@ -70,35 +70,35 @@ impl LeaseAnswers for RecordedLease {
     ) -> BoxFuture<'a, Result<(), DcsError>> {
         let real =
             self.real.as_ref().map(|(lease, ports)| lease.release(ports, status, by).boxed());
-        self.call_log.wait("lease.release", (status, by), real).boxed()
+        self.call_log.log_async_call("lease.release", (status, by), real).boxed()
     }
 
     fn extend_by_failsafe(&self, sent: Millis) -> bool {
         let real = self.real.as_ref().map(|(lease, ports)| lease.extend_by_failsafe(ports, sent));
-        self.call_log.ask("lease.extend_by_failsafe", sent, real, || false)
+        self.call_log.log_query("lease.extend_by_failsafe", sent, real, || false)
     }
 
     fn failsafe_until(&self, now: Millis) -> Option<Millis> {
         let real = self.real.as_ref().map(|(lease, _)| lease.failsafe_until(now));
-        self.call_log.ask("lease.failsafe_until", now, real, || None)
+        self.call_log.log_query("lease.failsafe_until", now, real, || None)
     }
 
     fn shorten(&self) {
-        self.call_log.done("lease.shorten", ());
+        self.call_log.log_effect("lease.shorten", ());
         if let Some((lease, ports)) = &self.real {
             lease.shorten(ports);
         }
     }
 
     fn forget(&self) {
-        self.call_log.done("lease.forget", ());
+        self.call_log.log_effect("lease.forget", ());
         if let Some((lease, _)) = &self.real {
             lease.forget();
         }
     }
 
     fn disable_fencing(&self, yes: bool) {
-        self.call_log.done("lease.disable_fencing", yes);
+        self.call_log.log_effect("lease.disable_fencing", yes);
         if let Some((lease, ports)) = &self.real {
             lease.disable_fencing(ports, yes);
         }

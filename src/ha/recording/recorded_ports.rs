@@ -11,27 +11,17 @@ use hathi_dcs::{
     Version,
 };
 use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
-use hathi_model::effects::CloneMethod;
-use hathi_model::effects::PgError;
-use hathi_model::effects::StartMode;
-use hathi_model::effects::StartOutcome;
-use hathi_model::effects::StopProgress;
-use hathi_model::effects::StopRequest;
+use hathi_model::effects::{
+    CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
+};
 use hathi_model::handover::AnnouncedHandover;
-use hathi_model::observation::Observation;
-use hathi_model::observation::{ControlData, DivergedData};
-use hathi_model::peers::Probe;
-use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
+use hathi_model::observation::{ControlData, DivergedData, Observation};
+use hathi_model::peers::{FailsafeReply, FailsafeRequest, Probe, Promise};
 use hathi_model::ports::*;
 use hathi_model::settings::HaSettings;
-use hathi_model::slots::SlotFiles;
-use hathi_model::slots::SlotPlan;
+use hathi_model::slots::{SlotFiles, SlotPlan};
 use hathi_model::status::LoopStatus;
-use hathi_model::upstream::FollowChange;
-use hathi_model::upstream::LocalEnd;
-use hathi_model::upstream::SourceHistory;
-use hathi_model::upstream::TimelineEnd;
-use hathi_model::upstream::Upstream;
+use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -76,17 +66,17 @@ macro_rules! recorded_port {
         impl $trait for RecordedPorts {
             $($(async fn $wait(&self, $($w: $wt),*) $(-> $wr)? {
                 let real = self.real.as_ref().map(|real| $trait::$wait(&*real.$port, $(Clone::clone(&$w)),*));
-                self.call_log.wait(concat!(stringify!($port), ".", stringify!($wait)), ($($w),*), real).await
+                self.call_log.log_async_call(concat!(stringify!($port), ".", stringify!($wait)), ($($w),*), real).await
             })*)?
             $($(fn $ask(&self, $($a: $at),*) -> $ar {
                 let real = self.real.as_ref().map(|real| real.$port.$ask($($a),*));
-                self.call_log.ask(concat!(stringify!($port), ".", stringify!($ask)), ($($a),*), real, Default::default)
+                self.call_log.log_query(concat!(stringify!($port), ".", stringify!($ask)), ($($a),*), real, Default::default)
             })*)?
             $($(fn $done(&self, $($d: $dt),*) {
                 if let Some(real) = &self.real {
                     real.$port.$done($($d),*);
                 }
-                self.call_log.done(concat!(stringify!($port), ".", stringify!($done)), ($($d),*));
+                self.call_log.log_effect(concat!(stringify!($port), ".", stringify!($done)), ($($d),*));
             })*)?
             $($($other)*)?
         }
@@ -111,7 +101,7 @@ impl Spawn for RecordedPorts {
         if let Some(real) = &self.real {
             real.spawn.spawn(name, work);
         }
-        self.call_log.done("spawn.spawn", name);
+        self.call_log.log_effect("spawn.spawn", name);
     }
 }
 
@@ -134,9 +124,9 @@ recorded_port! {
 }
 
 impl Publish for RecordedPorts {
-    fn publish(&self, seen: LoopStatus) {
+    fn publish(&self, status: LoopStatus) {
         if let Some(real) = &self.real {
-            real.publish.publish(seen);
+            real.publish.publish(status);
         }
     }
 }
@@ -164,7 +154,7 @@ recorded_port! {
     other {
         fn activate(&self, until: Millis) -> Result<(), String> {
             let real = self.real.as_ref().map(|real| real.watchdog.activate(until));
-            self.call_log.ask("watchdog.activate", until, real, || Ok(()))
+            self.call_log.log_query("watchdog.activate", until, real, || Ok(()))
         }
     }
 }
@@ -181,7 +171,7 @@ recorded_port! {
             if let Some(real) = &self.real {
                 real.routers.announce(handover);
             }
-            self.call_log.done("routers.announce", handover.map(|handover| &handover.id));
+            self.call_log.log_effect("routers.announce", handover.map(|handover| &handover.id));
         }
     }
 }
@@ -198,7 +188,7 @@ fn record_stream<T: Serialize + DeserializeOwned + Send + 'static>(
             .map(Some)
             .chain(stream::once(async { None }))
             .map(move |answer| {
-                call_log.note(name, &(), &answer);
+                call_log.log_stream_item(name, &(), &answer);
                 answer
             })
             .take_while(|answer| std::future::ready(answer.is_some()))
@@ -215,7 +205,7 @@ impl Peers for RecordedPorts {
         members: Vec<(MemberName, String)>,
         by: Deadline,
     ) -> BoxStream<'static, (MemberName, Probe)> {
-        self.call_log.done("peers.probe", (&members, by));
+        self.call_log.log_effect("peers.probe", (&members, by));
         let real = self.real.as_ref().map(|real| real.peers.probe(members, by));
         record_stream(&self.call_log, "peers.probe_answer", real)
     }
@@ -226,7 +216,7 @@ impl Peers for RecordedPorts {
         call: FailsafeRequest,
         by: Deadline,
     ) -> BoxStream<'static, (MemberName, FailsafeReply)> {
-        self.call_log.done("peers.failsafe", (&members, &call, by));
+        self.call_log.log_effect("peers.failsafe", (&members, &call, by));
         let real = self.real.as_ref().map(|real| real.peers.failsafe(members, call, by));
         record_stream(&self.call_log, "peers.failsafe_reply", real)
     }
@@ -338,7 +328,7 @@ recorded_port! {
     }
     other {
         fn stop(&self, how: StopRequest) -> BoxStream<'static, StopProgress> {
-            self.call_log.done("postgres.stop", how.clone());
+            self.call_log.log_effect("postgres.stop", how.clone());
             match &self.real {
                 Some(real) => real.postgres.stop(how),
                 None => stream::empty().boxed(),

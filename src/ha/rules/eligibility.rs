@@ -2,8 +2,7 @@
 //! (section 8 of ha-loop.md)
 
 use crate::sync::election_votes::SyncConstraint;
-use hathi_dcs::ClusterView;
-use hathi_dcs::{Lsn, MemberName, Timeline};
+use hathi_dcs::{ClusterView, Lsn, MemberName, Timeline};
 use hathi_model::peers::{PeerStatus, Probe};
 use hathi_model::settings::HaSettings;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -249,7 +248,7 @@ mod tests {
         LocalCandidate { lsn: Lsn(lsn), timeline: Timeline(1), failover_priority: 1 }
     }
 
-    fn criteria() -> RaceCriteria {
+    fn default_criteria() -> RaceCriteria {
         RaceCriteria {
             leader_lsn_and_lag: None,
             cluster_timeline: Timeline(0),
@@ -263,12 +262,12 @@ mod tests {
     fn lag_and_timeline_are_judged_alone() {
         let lag = |leader, limit| RaceCriteria {
             leader_lsn_and_lag: Some((Lsn(leader), limit)),
-            ..criteria()
+            ..default_criteria()
         };
         assert_eq!(check_self(&me(100), &lag(200, 100)), Ok(()));
         assert_eq!(check_self(&me(100), &lag(201, 100)), Err(Ineligible::Lags { behind: 101 }));
         assert_eq!(check_self(&me(300), &lag(200, 0)), Ok(()));
-        let timeline = RaceCriteria { cluster_timeline: Timeline(2), ..criteria() };
+        let timeline = RaceCriteria { cluster_timeline: Timeline(2), ..default_criteria() };
         assert!(matches!(check_self(&me(1), &timeline), Err(Ineligible::OldTimeline { .. })));
     }
 
@@ -277,7 +276,8 @@ mod tests {
     fn answers_are_judged_one_by_one() {
         let peer = MemberName::from("p");
         let old = MemberName::from("old");
-        let judge = |who: &MemberName, probe: Probe| check_peer(&me(100), &criteria(), who, &probe);
+        let judge =
+            |who: &MemberName, probe: Probe| check_peer(&me(100), &default_criteria(), who, &probe);
         let table: Vec<(&str, &MemberName, Probe, Result<(), Ineligible>)> = vec![
             ("unreachable", &peer, Probe::Unreachable("x".into()), Ok(())),
             ("behind me", &peer, Probe::Answered(answer(99)), Ok(())),
@@ -322,7 +322,7 @@ mod tests {
         for (name, who, probe, expected) in table {
             assert_eq!(judge(who, probe), expected, "{name}");
         }
-        let criteria = RaceCriteria { cluster_timeline: Timeline(2), ..criteria() };
+        let criteria = RaceCriteria { cluster_timeline: Timeline(2), ..default_criteria() };
         let me = LocalCandidate { timeline: Timeline(2), ..me(100) };
         let old = Probe::Answered(answer(101));
         assert_eq!(
@@ -359,11 +359,15 @@ mod tests {
         let me = LocalCandidate { timeline: Timeline(2), ..me(100) };
         for (name, answer, expected) in table {
             let probe = Probe::Answered(answer);
-            assert_eq!(check_peer(&me, &criteria(), &peer, &probe), expected, "{name}");
+            assert_eq!(check_peer(&me, &default_criteria(), &peer, &probe), expected, "{name}");
         }
         let unknown = LocalCandidate { timeline: Timeline(0), ..me };
         let probe = Probe::Answered(on(3, 1));
-        assert_eq!(check_peer(&unknown, &criteria(), &peer, &probe), Ok(()), "mine is unknown");
+        assert_eq!(
+            check_peer(&unknown, &default_criteria(), &peer, &probe),
+            Ok(()),
+            "mine is unknown"
+        );
     }
 
     /// Proves HA-095 (steps a and b) with HA-322: a member that lags too far to win excludes no
@@ -375,7 +379,7 @@ mod tests {
         let me = LocalCandidate { timeline: Timeline(2), ..me(10_000) };
         let judge = |limit: Option<(Lsn, u64)>, lsn: u64| {
             let probe = Probe::Answered(PeerStatus { timeline: Timeline(4), ..answer(lsn) });
-            let criteria = RaceCriteria { leader_lsn_and_lag: limit, ..criteria() };
+            let criteria = RaceCriteria { leader_lsn_and_lag: limit, ..default_criteria() };
             check_peer(&me, &criteria, &peer, &probe)
         };
         let newer = Err(Ineligible::NewerTimeline {
@@ -388,7 +392,7 @@ mod tests {
         assert_eq!(judge(None, 1), newer);
         let primary = PeerStatus { in_recovery: false, ..answer(1) };
         let criteria =
-            RaceCriteria { leader_lsn_and_lag: Some((Lsn(10_000), 1_000)), ..criteria() };
+            RaceCriteria { leader_lsn_and_lag: Some((Lsn(10_000), 1_000)), ..default_criteria() };
         let alive = check_peer(&me, &criteria, &peer, &Probe::Answered(primary));
         assert_eq!(alive, Err(Ineligible::PrimaryAlive(peer)), "a primary does, whatever it lacks");
     }

@@ -28,7 +28,6 @@ enum WaitTarget {
 
 /// The state of the watch. All times are on the member's own clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct ProgressMonitor {
     /// Time without progress, not counting long work that has not failed.
     waited_ms: u64,
@@ -87,8 +86,8 @@ impl ProgressMonitor {
 
     /// The problem to report, if a wait has lasted too long.
     pub fn problem(&self) -> Option<Problem> {
-        let (awaited, what) = self.overdue.as_ref()?;
-        let kind = match awaited {
+        let (target, what) = self.overdue.as_ref()?;
+        let kind = match target {
             WaitTarget::Leader => ProblemKind::Election,
             WaitTarget::Promotion => ProblemKind::Promotion,
             WaitTarget::Wal => ProblemKind::Replication,
@@ -138,7 +137,7 @@ fn wait_target(cycle: &Cycle<'_>) -> Option<WaitTarget> {
 /// Brings the watch up to date at the end of a cycle that has read the DCS.
 pub fn update(cycle: &mut Cycle<'_>, decision: &Decision) {
     let now = cycle.now();
-    let Some(awaited) = wait_target(cycle).filter(|_| !is_mutated(Mutation::WaitsInSilence)) else {
+    let Some(target) = wait_target(cycle).filter(|_| !is_mutated(Mutation::WaitsInSilence)) else {
         // A WAL receiver shows as streaming for a moment even if its request is refused, so one look proves nothing.
         let monitor = &mut cycle.loop_state.progress;
         monitor.counted_until = None;
@@ -151,13 +150,13 @@ pub fn update(cycle: &mut Cycle<'_>, decision: &Decision) {
     let patience_ms = report_delay_ms(&cycle.settings);
     let monitor = &mut cycle.loop_state.progress;
     monitor.was_at_work = false;
-    if awaited != WaitTarget::Promotion {
+    if target != WaitTarget::Promotion {
         monitor.promotes_since = None;
     }
     // A standby that only keeps up through the archive should stream.
     let backlog =
         cycle.view.status.optime.0.saturating_sub(monitor.furthest.0.unwrap_or_default().0);
-    if monitor.has_moved(pg, awaited == WaitTarget::Promotion || backlog > BACKLOG_BYTES) {
+    if monitor.has_moved(pg, target == WaitTarget::Promotion || backlog > BACKLOG_BYTES) {
         (monitor.waited_ms, monitor.moved_at, monitor.overdue) = (0, now, None);
     } else if let Some(until) = monitor.counted_until {
         monitor.waited_ms += now.since(until);
@@ -172,7 +171,7 @@ pub fn update(cycle: &mut Cycle<'_>, decision: &Decision) {
     monitor.counted_until = (!is_working).then_some(now);
     let waited_ms = monitor.waited_ms.max(work_ms.filter(|ms| *ms >= work_limit_ms).unwrap_or(0));
     monitor.overdue = (waited_ms >= patience_ms).then(|| {
-        let what = match awaited {
+        let what = match target {
             WaitTarget::Leader => "the cluster has had no leader",
             WaitTarget::Promotion => "this member owns the leader lock, and has accepted no writes",
             WaitTarget::Wal => "this member has not streamed",
@@ -184,6 +183,6 @@ pub fn update(cycle: &mut Cycle<'_>, decision: &Decision) {
         if let Some(why) = monitor.failure.as_ref().filter(|why| !text.contains(why.as_str())) {
             text += &format!("; the last failure: {why}");
         }
-        (awaited, text)
+        (target, text)
     });
 }

@@ -30,8 +30,8 @@ pub fn remaining_backoff_ms(
 pub fn postpone(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let backoff_ms = u64::from(cycle.settings.primary_race_backoff) * 1000;
     let ServerStatus::Standby(standby) = cycle.pg.server.clone() else { return None };
-    let is_requested = cycle.view.pending_failover().map(|request| request.value.clone());
-    let is_requested = is_requested.is_some_and(|request| {
+    let request = cycle.view.pending_failover().map(|request| request.value.clone());
+    let is_requested = request.is_some_and(|request| {
         let due = |at| match schedule::state(cycle, at) {
             ScheduleState::Now => true,
             ScheduleState::Later(_) | ScheduleState::Stale | ScheduleState::Paused => false,

@@ -133,15 +133,15 @@ mod tests {
         };
         view.sync = named(&["a"]);
         let turn = |view: &ClusterView| turn_of(view, &settings, false, &mut None, 0);
-        assert_eq!(decide_turn(&view), CopyTurn::Wait("c".into()), "c does not stream yet");
+        assert_eq!(turn(&view), CopyTurn::Wait("c".into()), "c does not stream yet");
         view.members[2] =
             member("c", r#"{"state":"running","role":"replica","replication_state":"streaming"}"#);
-        assert_eq!(decide_turn(&view), CopyTurn::Announce, "c can replace it");
+        assert_eq!(turn(&view), CopyTurn::Announce, "c can replace it");
         view.members[2] = running("c", "replica");
         view.sync = named(&["a", "c"]);
-        assert_eq!(decide_turn(&view), CopyTurn::Announce, "it is not the only one");
+        assert_eq!(turn(&view), CopyTurn::Announce, "it is not the only one");
         view.sync = named(&["a"]);
         view.members.pop();
-        assert_eq!(decide_turn(&view), CopyTurn::Announce, "there is no other one");
+        assert_eq!(turn(&view), CopyTurn::Announce, "there is no other one");
     }
 }

@@ -4,9 +4,8 @@
 //! [`record_wanted_slots`] records which members slots are kept for, [`plan`] returns what this server needs for
 //! that, and [`status`] what the leader publishes about it.
 
-use crate::rules::cascade;
 use crate::rules::repeat_backoff::RepeatBackoff;
-use crate::rules::{failover_slots, retained_rows, unknown_slots};
+use crate::rules::{cascade, failover_slots, retained_rows, unknown_slots};
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Millis, Status};
 use hathi_model::observation::{Observation, ServerStatus, StandbyStatus};
 use hathi_model::settings::{ClusterType, HaSettings, PermanentSlot, PermanentSlotKind};
@@ -119,14 +118,14 @@ pub fn record_wanted_slots(
 ) {
     let last_wanted = &mut state.last_wanted;
     let is_leader = view.leader_name() == Some(&settings.me);
-    let mut unread = BTreeSet::from([settings.me.slot_name()]);
-    let mut read = BTreeSet::new();
+    let mut without_reader = BTreeSet::from([settings.me.slot_name()]);
+    let mut with_reader = BTreeSet::new();
     for member in view.members.iter().filter(|member| member.name != settings.me) {
         let slot = member.name.slot_name();
         if may_stream_from_here(settings, view, member) {
-            read.insert(slot)
+            with_reader.insert(slot)
         } else {
-            unread.insert(slot)
+            without_reader.insert(slot)
         };
     }
     // A member that never becomes the leader keeps slots only for members that stream from it.
@@ -139,15 +138,15 @@ pub fn record_wanted_slots(
             *at = now;
         }
     }
-    last_wanted.extend(read.iter().map(|slot| (slot.clone(), now)));
+    last_wanted.extend(with_reader.iter().map(|slot| (slot.clone(), now)));
     let leader_lists_slots = !is_leader && !published.is_empty();
     last_wanted.retain(|name, at| {
-        let wanted = read.contains(name) || !unread.contains(name);
+        let wanted = with_reader.contains(name) || !without_reader.contains(name);
         // The leader's own earlier list must not restart the time.
         let listed = published.contains(name);
         wanted
             && !declares_physical(settings, name)
-            && (read.contains(name)
+            && (with_reader.contains(name)
                 || listed
                 || !leader_lists_slots && is_retained(settings, *at, now))
     });
@@ -174,7 +173,7 @@ fn is_retained(settings: &HaSettings, at: Millis, now: Millis) -> bool {
     now.since(at) <= if is_mutated(Mutation::SlotGoesWithTheRecord) { 0 } else { retention_ms }
 }
 
-/// Plans the slots of this server. `judged`: its unknown slots were already judged since its start.
+/// Plans the slots of this server. `are_unknown_judged`: its unknown slots were already judged since its start.
 /// (PG-267)
 pub fn plan(
     settings: &HaSettings,
@@ -182,7 +181,7 @@ pub fn plan(
     pg: &Observation,
     state: &mut SlotState,
     has_joined: bool,
-    judged: bool,
+    are_unknown_judged: bool,
     now: Millis,
 ) -> PlannedSlots {
     let mut plan = PlannedSlots::default();
@@ -209,7 +208,7 @@ pub fn plan(
     if view.leader.is_some() && has_joined && !settings.pause {
         let since = &mut state.unknown;
         for slot in unknown_slots::record_idle_times(unknown, since, now) {
-            if unknown_slots::is_due(settings, slot, since, judged, now) {
+            if unknown_slots::is_due(settings, slot, since, are_unknown_judged, now) {
                 unwanted.push(slot.name.clone());
             } else {
                 plan.remarks.push(("PG-456", unknown_slots::remark(settings, slot)));
@@ -430,16 +429,16 @@ fn delay_repeated_copies(state: &SlotState, now: Millis, plan: &mut PlannedSlots
     let remarks = &mut plan.remarks;
     plan.to_copy.retain(|name| {
         let copied = state.copies.get(name).copied().unwrap_or_default();
-        let left = copied.next_allowed_at(0).since(now);
-        if left > 0 {
-            let (times, seconds) = (copied.attempts(), left.div_ceil(1000));
+        let remaining_ms = copied.next_allowed_at(0).since(now);
+        if remaining_ms > 0 {
+            let (times, seconds) = (copied.attempts(), remaining_ms.div_ceil(1000));
             let why = format!(
                 "the slot {name} was copied from the leader and is of no use again ({times} times): not copied \
                  before {seconds} s have passed"
             );
             remarks.push(("PG-273", why));
         }
-        left == 0
+        remaining_ms == 0
     });
 }
 
@@ -531,7 +530,7 @@ pub fn status(
     if !settings.use_slots {
         return Some(Status { optime: lsn, ..Status::default() });
     }
-    let permanent = |slot: &Slot| {
+    let is_permanent = |slot: &Slot| {
         let declared = settings.slots.get(&slot.name);
         declared
             .is_some_and(|declared| matches_cluster_type(declared, settings) && declared.is(slot))
@@ -554,7 +553,7 @@ pub fn status(
     let mut slots: BTreeMap<String, Lsn> = pg
         .slots
         .iter()
-        .filter(|slot| !slot.lost && (is_member(&slot.name) || plan_permanent_slots(slot)))
+        .filter(|slot| !slot.lost && (is_member(&slot.name) || is_permanent(slot)))
         .filter_map(|slot| Some((slot.name.clone(), position(slot)?)))
         .collect();
     if !retained {

@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 /// What a member remembers for that choice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct TargetTimeline {
     /// The target of the next start; `None`: `latest`.
     wanted: Option<Timeline>,

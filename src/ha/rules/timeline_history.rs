@@ -23,12 +23,12 @@ pub fn merge(stored: &History, local: &[TimelineEnd], me: &MemberName, max: u32)
         .iter()
         .enumerate()
         .map(|(at, end)| {
-            let known = stored
+            let stored_entry = stored
                 .entries
                 .iter()
                 .find(|entry| entry.timeline == end.timeline && entry.switch_lsn == end.switch_lsn);
             let stamp =
-                known.and_then(|entry| Some((entry.at.clone()?, entry.new_leader.clone()?)));
+                stored_entry.and_then(|entry| Some((entry.at.clone()?, entry.new_leader.clone()?)));
             let stamp = match stamp {
                 Some(stamp) => Some(stamp),
                 None if at == newest => end.at.clone().map(|at| (at, me.clone())),

@@ -25,19 +25,19 @@ pub fn record_idle_times<'a>(
     unknown
 }
 
-/// True if the slot is dropped now. `judged`: the unknown slots were already judged since the last start of the
+/// True if the slot is dropped now. `are_unknown_judged`: the unknown slots were already judged since the last start of the
 /// server, and since the last pause.
 pub fn is_due(
     settings: &HaSettings,
     slot: &Slot,
     since: &IdleSince,
-    judged: bool,
+    are_unknown_judged: bool,
     now: Millis,
 ) -> bool {
     let idle_ms = since.get(&slot.name).map_or(0, |since| now.since(*since));
     match settings.unknown_slots_ttl {
         _ if slot.active => false,
-        0 => !judged,
+        0 => !are_unknown_judged,
         ttl => idle_ms >= u64::from(ttl) * 1000,
     }
 }

@@ -44,13 +44,13 @@ pub async fn prepare(
 ) -> Result<Option<Millis>, String> {
     let ports = &context.ports;
     let settings = ports.configuration.settings();
-    let (began, wall) = (ports.clock.now(), ports.clock.wall());
+    let (started_at, wall) = (ports.clock.now(), ports.clock.wall());
     let announcement = HandoverAnnouncement {
         id: format!("{}-{}", wall.timestamp_millis(), settings.me),
         reason: reason.as_str().to_owned(),
         at: timestamp::iso(&wall.fixed_offset()),
     };
-    context.handover.begin(announcement.clone(), began);
+    context.handover.begin(announcement.clone(), started_at);
     let successors = request::successors(&settings, &context.view);
     let to = match &successors {
         WalReceivers::Successors(names) if names.len() == 1 => names.first().cloned(),
@@ -82,7 +82,8 @@ pub async fn prepare(
     }
     let paused_at = ports.clock.now();
     context.handover.on_step_ended(HandoverStep::RoutersPaused, paused_at);
-    let is_old = reason != HandoverReason::Shutdown && paused_at.since(began) > MAX_CHECK_AGE_MS;
+    let is_old =
+        reason != HandoverReason::Shutdown && paused_at.since(started_at) > MAX_CHECK_AGE_MS;
     if is_old && !request::has_caught_up_member(ports, &context.view, Lsn(0)).await {
         ports.routers.announce(None);
         return Err("no member can take over any more".into());

@@ -2,7 +2,7 @@
 
 use hathi_dcs::{HandoverAnnouncement, HandoverPart, Lsn, Millis};
 use hathi_model::handover::HandoverStep;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// The old leader's part of the handover that runs or ran last. The task writes it, and the HA loop publishes it
@@ -19,24 +19,20 @@ struct Measurement {
 }
 
 impl HandoverProgress {
-    fn lock(&self) -> MutexGuard<'_, Measurement> {
-        self.0.lock()
-    }
-
     /// Begins a handover. The first step is measured from here, or from [`HandoverProgress::on_announced`].
     pub fn begin(&self, announced: HandoverAnnouncement, now: Millis) {
         let part = HandoverPart { announced: Some(announced), ..HandoverPart::default() };
-        *self.lock() = Measurement { part: Some(part), last: now, is_new: true };
+        *self.0.lock() = Measurement { part: Some(part), last: now, is_new: true };
     }
 
     /// Notes that the routers know of the handover.
     pub fn on_announced(&self, now: Millis) {
-        self.lock().last = now;
+        self.0.lock().last = now;
     }
 
     /// Notes the end of a step. Only its first end counts; without a handover nothing is noted.
     pub fn on_step_ended(&self, step: HandoverStep, now: Millis) {
-        let mut measurement = self.lock();
+        let mut measurement = self.0.lock();
         let took_ms = now.since(measurement.last);
         let Some(part) = &mut measurement.part else { return };
         if part.steps_ms.contains_key(step.as_str()) {
@@ -49,7 +45,7 @@ impl HandoverProgress {
 
     /// Notes the release of the leader lock, with the position that `/status` got.
     pub fn on_lock_released(&self, optime: Option<Lsn>, now: Millis) {
-        if let Some(part) = &mut self.lock().part {
+        if let Some(part) = &mut self.0.lock().part {
             part.optime = optime;
         }
         self.on_step_ended(HandoverStep::LockReleased, now);
@@ -57,7 +53,7 @@ impl HandoverProgress {
 
     /// Returns the part if it changed since the last call.
     pub fn take_update(&self) -> Option<HandoverPart> {
-        let mut measurement = self.lock();
+        let mut measurement = self.0.lock();
         std::mem::take(&mut measurement.is_new).then(|| measurement.part.clone()).flatten()
     }
 }

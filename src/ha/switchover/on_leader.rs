@@ -2,7 +2,7 @@
 //! (section 11.1 of docs/spec/ha-loop.md)
 
 use crate::cycle::context::Cycle;
-use crate::cycle::required_freshness;
+use crate::cycle::freshness;
 use crate::rules::schedule;
 use crate::rules::schedule::ScheduleState;
 use crate::switchover::{failover_slots, request};

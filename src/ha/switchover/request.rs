@@ -250,7 +250,7 @@ pub async fn submit(
     by: Deadline,
 ) -> Result<Option<MemberName>, OperatorReply> {
     let settings = ports.configuration.settings();
-    let wanted = &request.failover;
+    let failover = &request.failover;
     let action = request.action();
     let view = match ports.dcs.load(Freshness::Latest, by).await {
         Ok(view) => view,
@@ -259,32 +259,32 @@ pub async fn submit(
         }
     };
     let paused = view.config_value("pause").and_then(serde_json::Value::as_bool).unwrap_or(false);
-    if wanted.scheduled_at.is_some() && paused {
+    if failover.scheduled_at.is_some() && paused {
         return Err(OperatorReply::new(400, "Can't schedule switchover in the paused state"));
     }
-    if paused && wanted.candidate.is_none() {
+    if paused && failover.candidate.is_none() {
         let text = "Switchover is possible only to a specific candidate in a paused state";
         return Err(OperatorReply::new(400, text));
     }
-    if wanted.leader.is_some() && wanted.leader == wanted.candidate {
+    if failover.leader.is_some() && failover.leader == failover.candidate {
         return Err(OperatorReply::new(400, "Switchover target and source are the same"));
     }
     let leader = view.leader_name().cloned();
-    if wanted.leader.is_some() && wanted.leader != leader {
+    if failover.leader.is_some() && failover.leader != leader {
         return Err(OperatorReply::new(412, "leader name does not match"));
     }
-    if wanted.scheduled_at.is_none()
-        && wanted.candidate.is_some()
+    if failover.scheduled_at.is_none()
+        && failover.candidate.is_some()
         && let Some(refusal) = synchronous_refusal(&settings, &view, request, leader.as_ref())
     {
         return Err(refusal);
     }
-    if let Some(candidate) = &wanted.candidate
+    if let Some(candidate) = &failover.candidate
         && view.member(candidate).is_none()
     {
         return Err(OperatorReply::new(412, "candidate does not exists"));
     }
-    if wanted.scheduled_at.is_none() {
+    if failover.scheduled_at.is_none() {
         if let Some(refusal) = synchronous_refusal(&settings, &view, request, leader.as_ref()) {
             return Err(refusal);
         }
@@ -292,35 +292,35 @@ pub async fn submit(
             .members
             .iter()
             .any(|member| Some(&member.name) != leader.as_ref() && member.data.api_url.is_some());
-        if wanted.candidate.is_none() && !others {
+        if failover.candidate.is_none() && !others {
             let text =
                 format!("{action} is not possible: cluster does not have members except leader");
             return Err(OperatorReply::new(412, text));
         }
         // The leader judges lag and timeline. (REST-191)
         let criteria = CandidateCriteria {
-            candidate: wanted.candidate.as_ref(),
+            candidate: failover.candidate.as_ref(),
             lsn: Lsn(0),
             maximum_lag: u64::MAX,
             timeline: Timeline(0),
             record: sync::active_record(&settings, &view)
-                .filter(|_| wanted.candidate.is_none())
+                .filter(|_| failover.candidate.is_none())
                 .map(|sync| &sync.value)
                 .filter(|_| settings.synchronous.mode == SynchronousMode::Priority),
             quorum: None,
-            overrules_gate: is_manual_failover(wanted),
+            overrules_gate: is_manual_failover(failover),
         };
         // If the candidate is the leader itself, it is asked as well, and its HA loop deletes the
         // request. (REST-193)
-        let from = leader.as_ref().filter(|_| wanted.candidate.is_none());
+        let from = leader.as_ref().filter(|_| failover.candidate.is_none());
         let search = find_candidate(ports, &view, from, criteria).await;
         if search.candidate.is_none() {
             let text = format!("{action} is not possible: no good candidates have been found");
             return Err(OperatorReply::new(412, text).because(search.refusal_lines()));
         }
     }
-    match ports.dcs.write_failover(wanted, Expect::Anything, by).await {
-        Ok(_) if wanted.scheduled_at.is_some() => {
+    match ports.dcs.write_failover(failover, Expect::Anything, by).await {
+        Ok(_) if failover.scheduled_at.is_some() => {
             Err(OperatorReply::new(202, "Switchover scheduled"))
         }
         Ok(_) => Ok(leader),
@@ -340,7 +340,7 @@ pub async fn await_outcome(
     by: Deadline,
 ) -> OperatorReply {
     let mut changes = ports.dcs.watch();
-    let began = ports.clock.now();
+    let started_at = ports.clock.now();
     let noun = request.title();
     // The new leader clears the request right after it acquired the lock. A view with neither is
     // possible in between, so a failure must be seen twice.
@@ -365,8 +365,8 @@ pub async fn await_outcome(
             {
                 let now = ports.clock.now();
                 let waited_ms = now.since(*taken_at.get_or_insert(now));
-                let done = end_of_handover(&view, old_leader.as_ref(), waited_ms);
-                if let HandoverEnd::Known(times) = done {
+                let handover = end_of_handover(&view, old_leader.as_ref(), waited_ms);
+                if let HandoverEnd::Known(times) = handover {
                     let lost =
                         failover_slots::report_lost_slots(ports, &view, &slots, leader).await; // PG-572
                     let reply = OperatorReply::new(200, request.success(leader)).because(lost);
@@ -391,7 +391,7 @@ pub async fn await_outcome(
         wait_for_change(ports, &mut changes, taken_at.is_some(), again.earlier(by)).await;
     }
     // The outcome is unknown when the time is up. (REST-362)
-    let waited = by.0.since(began) / 1000;
+    let waited = by.0.since(started_at) / 1000;
     let explanation =
         format!("not known after {waited} seconds; the operation may still be in progress");
     OperatorReply::new(503, format!("{noun} status unknown"))
@@ -413,10 +413,11 @@ fn end_of_handover(
     old_leader: Option<&MemberName>,
     waited_ms: u64,
 ) -> HandoverEnd {
-    let done = completed::find_completed(view).filter(|done| Some(&done.from.name) == old_leader);
+    let handover =
+        completed::find_completed(view).filter(|handover| Some(&handover.from.name) == old_leader);
     let patience_ms = old_leader.map_or(0, |old| completed::reply_wait_limit_ms(view, old));
-    match done {
-        Some(done) => HandoverEnd::Known(Some(done.times)),
+    match handover {
+        Some(handover) => HandoverEnd::Known(Some(handover.times)),
         None if waited_ms < patience_ms => HandoverEnd::Awaited,
         None => HandoverEnd::Known(None),
     }

@@ -58,8 +58,8 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> PromotionReadiness {
 /// Priority mode: allows no other member to be elected until a standby has what is written here.
 async fn take_over_priority(cycle: &mut Cycle<'_>) -> bool {
     let mine = SyncState { leader: Some(cycle.my_name().clone()), quorum: 0, voters: Vec::new() };
-    let written = cycle.view.sync.as_ref().is_some_and(|read| read.value == mine);
-    if !written && let Err(error) = write_record(cycle, &mine).await {
+    let is_written = cycle.view.sync.as_ref().is_some_and(|stored| stored.value == mine);
+    if !is_written && let Err(error) = write_record(cycle, &mine).await {
         cycle.add_reason("HA-099", format!("/sync was not written: {error}"));
         cycle.loop_state.needs_latest_view = true;
         return false;

@@ -5,8 +5,7 @@
 use crate::cycle::context::Cycle;
 use crate::sync::quorum::QuorumState;
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
-use crate::sync::standby_names::PLACEHOLDER;
-use crate::sync::standby_names::StandbyNames;
+use crate::sync::standby_names::{PLACEHOLDER, StandbyNames};
 use crate::sync::state::SyncTracking;
 use crate::sync::{is_configured, is_requested, unknown_standbys};
 use hathi_dcs::{DcsError, Expect, Lsn, Millis, SyncState};
@@ -26,9 +25,9 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
     }
     cycle.loop_state.sync.is_user_value_restored = false;
     unknown_standbys::report_namesakes(cycle);
-    let began = cycle.now();
+    let started_at = cycle.now();
     let timing = cycle.settings.timing;
-    let end = began.plus(timing.loop_wait_ms().min(timing.ttl_ms() / 4));
+    let end = started_at.plus(timing.loop_wait_ms().min(timing.ttl_ms() / 4));
     if cycle.loop_state.sync.is_change_pending {
         let again = cycle.pg.replication.names.clone();
         if !apply_names(cycle, &again).await {

@@ -23,7 +23,7 @@ pub async fn bootstrap(context: &TaskContext) -> TaskOutcome {
     if let Err(error) = ports.postgres.post_bootstrap().await {
         return cancel_bootstrap(context, &error.to_string(), None).await;
     }
-    if let Some(names) = sync::reconcile::first_names(&ports.configuration.settings()) {
+    if let Some(names) = sync::reconcile::initial_names(&ports.configuration.settings()) {
         let by = Deadline(ports.clock.now().plus(5_000));
         if let Err(error) = ports.postgres.set_sync_names(Some(names), by).await {
             return cancel_bootstrap(context, &error.to_string(), None).await;

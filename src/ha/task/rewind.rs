@@ -21,7 +21,7 @@ async fn wait_for_remote_checkpoint(ports: &Ports, source: &Upstream) {
         let by = Deadline(ports.clock.now().plus(3_000));
         let history = ports.postgres.source_history(source, by).await;
         let is_pending = history.is_ok_and(|history| {
-            history.checkpoint_timeline.is_some_and(|done| done < history.timeline)
+            history.checkpoint_timeline.is_some_and(|timeline| timeline < history.timeline)
         });
         if !is_pending {
             return;

@@ -64,36 +64,22 @@ pub async fn stop_or_report(ports: &Ports, how: StopRequest) -> Option<String> {
 /// A fast stop that becomes immediate shortly before the lease ends. (HA-153, HA-304)
 pub fn fast_stop_within_lease(timing: Timing, until: Millis) -> StopRequest {
     let immediate_at = Some(until.minus(DemotionMargins::of(timing).immediate));
-    let receivers = WalReceivers::All;
-    StopRequest {
-        mode: StopMode::Fast,
-        checkpoint: false,
-        prepared: false,
-        immediate_at,
-        wait_for: receivers,
-    }
+    StopRequest { mode: StopMode::Fast, immediate_at, ..immediate_stop() }
 }
 
 /// A fast stop without a limit, for a server without a successor: a standby, or a server that
 /// starts again.
 pub fn fast_stop_without_successor() -> StopRequest {
-    StopRequest {
-        mode: StopMode::Fast,
-        checkpoint: false,
-        prepared: false,
-        immediate_at: None,
-        wait_for: WalReceivers::None,
-    }
+    StopRequest { mode: StopMode::Fast, wait_for: WalReceivers::None, ..immediate_stop() }
 }
 
 /// An immediate stop.
 pub fn immediate_stop() -> StopRequest {
-    let receivers = WalReceivers::All;
     StopRequest {
         mode: StopMode::Immediate,
         checkpoint: false,
         prepared: false,
         immediate_at: None,
-        wait_for: receivers,
+        wait_for: WalReceivers::All,
     }
 }

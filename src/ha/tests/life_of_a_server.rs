@@ -216,7 +216,7 @@ fn the_states_of_a_rewind() {
         (Failed, Check, true),
     ] {
         let mut after = state;
-        after.ask();
+        after.request_check();
         assert_eq!((after, state.was_executed()), (asked, executed), "{state:?}");
     }
 }

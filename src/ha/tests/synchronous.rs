@@ -62,7 +62,7 @@ fn the_passes_go_on_after_a_promotion() {
     let now = Scenario::leader().now();
     let mut scene = leader(Quorum, &[])
         .set(|script| {
-            // State after `take_quorum_over`: d was the leader, and a has taken over its voters.
+            // State after `take_over_quorum`: d was the leader, and a has taken over its voters.
             script.view.sync = Some(recorded("a", &["b", "c"], 1, 7));
             script.pg.replication.names = "ANY 1 (b,c)".into();
         })
