@@ -13,7 +13,7 @@
 //! show. If no password is configured, an empty one is used.
 
 use bytes::{Buf, BufMut, BytesMut};
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use std::io;

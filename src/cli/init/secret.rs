@@ -2,7 +2,7 @@
 
 use crate::cli::demo::program;
 use anyhow::ensure;
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
 /// 128 random bits, in hexadecimal digits.

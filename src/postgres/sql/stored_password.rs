@@ -3,7 +3,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use postgres_protocol::authentication::sasl::{ChannelBinding, ScramSha256};
 use sha2::Sha256;
 
