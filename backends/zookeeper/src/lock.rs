@@ -228,11 +228,11 @@ impl ZooKeeperStore {
         self.to_lock_result(result)
     }
 
-    fn renew_if_owner(&self, session: &Session, owner: LockOwner) -> LockOwner {
+    fn renew_if_owner(&self, session: &Session, owner: LockOwner) -> Result<LockOwner, Error> {
         if let LockOwner::Mine = owner {
-            self.sessions.record_renewal(session);
+            self.sessions.record_renewal(session)?;
         }
-        owner
+        Ok(owner)
     }
 }
 
@@ -241,7 +241,7 @@ impl LeaderKey for ZooKeeperStore {
     async fn acquire(&self, by: Deadline) -> Result<(), DcsError> {
         let steps = |session: Arc<Session>| async move {
             let owner = self.acquire_on(&session).await?;
-            Ok(self.renew_if_owner(&session, owner))
+            self.renew_if_owner(&session, owner)
         };
         self.run_lock_steps(by, steps).await
     }
@@ -249,7 +249,7 @@ impl LeaderKey for ZooKeeperStore {
     async fn take(&self, by: Deadline) -> Result<(), DcsError> {
         let steps = |session: Arc<Session>| async move {
             let owner = self.take_on(&session).await?;
-            Ok(self.renew_if_owner(&session, owner))
+            self.renew_if_owner(&session, owner)
         };
         self.run_lock_steps(by, steps).await
     }
@@ -257,7 +257,7 @@ impl LeaderKey for ZooKeeperStore {
     async fn renew(&self, by: Deadline) -> Result<(), DcsError> {
         let steps = |session: Arc<Session>| async move {
             let owner = self.renew_on(&session).await?;
-            Ok(self.renew_if_owner(&session, owner))
+            self.renew_if_owner(&session, owner)
         };
         self.run_lock_steps(by, steps).await
     }

@@ -293,8 +293,9 @@ impl Records for ZooKeeperStore {
         let name = format!("members/{}", self.me);
         let session = self.sessions.get(by).await?;
         let same = |entry: KeyValue<i64>| entry.value == value && entry.lease == session.id;
-        if self.own_writes.cached_entry(&name).is_some_and(same) {
-            self.sessions.record_renewal(&session);
+        if self.own_writes.cached_entry(&name).is_some_and(same)
+            && self.sessions.record_renewal(&session).is_ok()
+        {
             return Ok(());
         }
         drop(session);
@@ -302,7 +303,7 @@ impl Records for ZooKeeperStore {
         let (path, new_value) = (name.as_str(), value.as_str());
         let steps = |session: Arc<Session>| async move {
             self.set_member_on(&session, path, new_value).await?;
-            self.sessions.record_renewal(&session);
+            self.sessions.record_renewal(&session)?;
             Ok(session.id)
         };
         let result = self.call(by, steps).await;

@@ -199,14 +199,20 @@ impl Sessions {
         self.state.lock().longest
     }
 
-    /// Notes that a call wrote or confirmed a key of this member.
-    pub fn record_renewal(&self, session: &Session) {
+    /// Notes that a call wrote or confirmed a key of this member, so that its session lasts for another ttl.
+    ///
+    /// # Errors
+    /// The session was given up while the call waited for its answer: its ttl had passed, or has changed. Its keys
+    /// are about to vanish, so the call must bind them to the next session before it reports success. (DCS-133)
+    pub fn record_renewal(&self, session: &Session) -> Result<(), Error> {
         let mut state = self.state.lock();
-        if state.current.as_ref().is_some_and(|current| current.id == session.id) {
-            state.extend_expiry(boottime());
+        if state.current.as_ref().is_none_or(|current| current.id != session.id) {
+            return Err(Error::SessionExpired);
         }
+        state.extend_expiry(boottime());
         drop(state);
         self.changed.notify_one();
+        Ok(())
     }
 
     /// True for a session of this process. A key on an earlier one was created by a call whose answer was
