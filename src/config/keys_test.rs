@@ -141,8 +141,9 @@ fn every_field_of_the_configuration_is_used() {
         let all = sections.iter().flat_map(|section| &section.fields);
         let holders: Vec<&String> =
             all.filter(|(_, of)| names(of, name)).map(|(holder, _)| holder).collect();
-        // `PostgresSettings` dereferences to `Postgresql`.
-        let name_in_use = if name == "Postgresql" { "PostgresSettings" } else { name };
+        // These two are read through a variable `settings`; `PostgresSettings` dereferences to `Postgresql`.
+        let name_in_use =
+            if name == "Postgresql" || name == "Settings" { "settings" } else { name };
         let users: Vec<&String> = files
             .iter()
             .filter(|code| {

@@ -64,8 +64,14 @@ pub fn ha_settings(
 
 /// Returns the watchdog's settings for this configuration. (CFG-145 … CFG-148)
 pub fn watchdog_settings(local: &Local, timing: Timing) -> WatchdogSettings {
-    let config::WatchdogSection { mode, driver, device, safety_margin } = local.watchdog.clone();
-    WatchdogSettings { mode, driver, device, safety_margin, timing }
+    let section = &local.watchdog;
+    WatchdogSettings {
+        mode: section.mode,
+        driver: section.driver,
+        device: section.device.clone(),
+        safety_margin: section.safety_margin,
+        timing,
+    }
 }
 
 /// Returns the address of a PostgreSQL as member records have it.
