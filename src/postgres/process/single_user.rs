@@ -86,7 +86,7 @@ impl SingleUserMode {
         let options = try_blocking(OPERATION, move || {
             write_signal_files(&task_settings, &RecoverySettings::Primary)?;
             let text = std::fs::read_to_string(task_settings.data_dir.join("postmaster.opts"));
-            Ok(parse_options(&text.unwrap_or_default()))
+            std::io::Result::Ok(parse_options(&text.unwrap_or_default()))
         });
         let options = options.await?;
         self.config_files.write_configuration(&RecoverySettings::Primary, None).await?;
