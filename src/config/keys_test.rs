@@ -142,13 +142,16 @@ fn every_field_of_the_configuration_is_used() {
         let holders: Vec<&String> =
             all.filter(|(_, of)| names(of, name)).map(|(holder, _)| holder).collect();
         // These two are read through a variable `settings`; `PostgresSettings` dereferences to `Postgresql`.
-        let name_in_use =
-            if name == "Postgresql" || name == "Settings" { "settings" } else { name };
+        let aliases: &[&str] = match name.as_str() {
+            "Postgresql" => &["settings", "PostgresSettings"],
+            "Settings" => &["settings"],
+            _ => &[],
+        };
         let users: Vec<&String> = files
             .iter()
             .filter(|code| {
                 names(code, name)
-                    || names(code, name_in_use)
+                    || aliases.iter().any(|alias| names(code, alias))
                     || holders.iter().any(|holder| reads(code, holder))
             })
             .collect();
@@ -158,6 +161,8 @@ fn every_field_of_the_configuration_is_used() {
             }
         }
     }
+    // The others get it from `Local::first_dynamic`.
+    unused.remove("BootstrapSection::dcs");
     assert!(sections.len() > 20 && files.len() > 100, "the sources are not found");
     assert!(
         unused.is_empty(),

@@ -64,7 +64,7 @@ mod tests {
         let listed: Vec<String> =
             of_alter_system(dir.path()).iter().map(ToString::to_string).collect();
         assert_eq!(listed.len(), 2, "{listed:?}");
-        assert_eq!(listed[0], format!("postgresql.parameters.work_mem: \"77MB\"  # {file}:4"));
+        assert_eq!(listed[0], format!("postgresql.parameters.work_mem: 77MB  # {file}:4"));
         assert!(!listed[1].contains("dummy"), "{listed:?}");
     }
 }

@@ -4,55 +4,6 @@
 //!  magic, count, truncation length, count block numbers (4 bytes each) │ zeros to a full page │ count pages
 //! ```
 
-#[cfg(test)]
-pub mod tests {
-    use super::*;
-
-    /// Returns a segment in which each page consists of one of these bytes.
-    pub fn pages(bytes: &[u8]) -> Vec<u8> {
-        bytes.iter().flat_map(|byte| [*byte; PAGE_BYTES as usize]).collect()
-    }
-
-    /// Returns an incremental file whose pages consist of `n`.
-    pub fn incremental(truncation_length: u32, blocks: &[u32]) -> Vec<u8> {
-        let header = [MAGIC, blocks.len() as u32, truncation_length];
-        let mut bytes: Vec<u8> =
-            header.iter().chain(blocks).flat_map(|it| it.to_ne_bytes()).collect();
-        if !blocks.is_empty() {
-            bytes.resize(PAGE_BYTES as usize, 0);
-        }
-        [bytes, pages(&vec![b'n'; blocks.len()])].concat()
-    }
-
-    /// Proves PG-635 (one segment).
-    #[test]
-    fn a_segment_shrinks_changes_and_grows() {
-        let dir = tempfile::tempdir().unwrap();
-        let (old, changes) = (dir.path().join("7"), dir.path().join("changes"));
-        for (length, blocks, expected) in [
-            (3, &[][..], &b"ooo"[..]),
-            (3, &[1], b"ono"),
-            (1, &[], b"o"),
-            (1, &[3], b"o\0\0n"),
-            (5, &[0, 3], b"noon\0"),
-        ] {
-            std::fs::write(&old, pages(b"ooo")).unwrap();
-            std::fs::write(&changes, incremental(length, blocks)).unwrap();
-            for _ in 0..2 {
-                IncrementalFile::open(&changes).unwrap().apply(&old).unwrap();
-                assert!(std::fs::read(&old).unwrap() == pages(expected), "{length} {blocks:?}");
-            }
-        }
-        let cut = incremental(3, &[1])[..9000].to_vec();
-        for damaged in
-            [vec![], pages(b"x"), cut, incremental(3, &[2, 1]), incremental(3, &[u32::MAX])]
-        {
-            std::fs::write(&changes, damaged).unwrap();
-            assert!(IncrementalFile::open(&changes).is_err());
-        }
-    }
-}
-
 use super::{PAGE_BYTES, SEGMENT_PAGES, with_path};
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -133,5 +84,54 @@ impl IncrementalFile {
             target.write_all_at(&page, u64::from(*block) * PAGE_BYTES)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+pub mod tests {
+    use super::*;
+
+    /// Returns a segment in which each page consists of one of these bytes.
+    pub fn pages(bytes: &[u8]) -> Vec<u8> {
+        bytes.iter().flat_map(|byte| [*byte; PAGE_BYTES as usize]).collect()
+    }
+
+    /// Returns an incremental file whose pages consist of `n`.
+    pub fn incremental(truncation_length: u32, blocks: &[u32]) -> Vec<u8> {
+        let header = [MAGIC, blocks.len() as u32, truncation_length];
+        let mut bytes: Vec<u8> =
+            header.iter().chain(blocks).flat_map(|it| it.to_ne_bytes()).collect();
+        if !blocks.is_empty() {
+            bytes.resize(PAGE_BYTES as usize, 0);
+        }
+        [bytes, pages(&vec![b'n'; blocks.len()])].concat()
+    }
+
+    /// Proves PG-635 (one segment).
+    #[test]
+    fn a_segment_shrinks_changes_and_grows() {
+        let dir = tempfile::tempdir().unwrap();
+        let (old, changes) = (dir.path().join("7"), dir.path().join("changes"));
+        for (length, blocks, expected) in [
+            (3, &[][..], &b"ooo"[..]),
+            (3, &[1], b"ono"),
+            (1, &[], b"o"),
+            (1, &[3], b"o\0\0n"),
+            (5, &[0, 3], b"noon\0"),
+        ] {
+            std::fs::write(&old, pages(b"ooo")).unwrap();
+            std::fs::write(&changes, incremental(length, blocks)).unwrap();
+            for _ in 0..2 {
+                IncrementalFile::open(&changes).unwrap().apply(&old).unwrap();
+                assert!(std::fs::read(&old).unwrap() == pages(expected), "{length} {blocks:?}");
+            }
+        }
+        let cut = incremental(3, &[1])[..9000].to_vec();
+        for damaged in
+            [vec![], pages(b"x"), cut, incremental(3, &[2, 1]), incremental(3, &[u32::MAX])]
+        {
+            std::fs::write(&changes, damaged).unwrap();
+            assert!(IncrementalFile::open(&changes).is_err());
+        }
     }
 }
