@@ -37,7 +37,7 @@ pub fn integer(value: &Value, base: BaseUnit) -> Option<i64> {
 }
 
 /// Reads a size in a request, such as that of `lag=16MB`, in bytes. It differs from a setting in three ways: a fraction
-/// of a unit is rounded in the next smaller unit, a value beyond 64 bits counts as the largest, and `1.` and `0X1` are
+/// of a unit is rounded in the next smaller unit, a decimal beyond 64 bits counts as the largest, and `1.` and `0X1` are
 /// no numbers. (REST-060)
 pub fn parse_size(text: &str) -> Option<i64> {
     let has_digit = |fraction: &str| fraction.starts_with(|c: char| c.is_ascii_digit());

@@ -6,8 +6,8 @@
 //!                 ├──► commands/*: one file per command, on top of model/*, reports/* and operations/*
 //!                 └──► Console, output/*: lines, questions, tables, JSON, YAML
 //! ```
-//! What never enters: a decision about leadership, a second client for a DCS or for HTTP. The commands use
-//! those of the agent. Requirements: docs/spec/ctl.md.
+//! This crate never starts an agent, decides about leadership, or has a client of its own for a DCS or for HTTP.
+//! Requirements: docs/spec/ctl.md.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 

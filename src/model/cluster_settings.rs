@@ -1,7 +1,6 @@
 //! The settings of `/config` that the HA loop uses as they are written there.
 //!
-//! A new one takes three source files: `config/keys.rs` accepts its key, this file declares it with its default, and
-//! `config/effective.rs` reads it.
+//! CONTRIBUTING.md has the steps for a new one.
 
 use serde::{Deserialize, Serialize};
 

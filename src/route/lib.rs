@@ -5,8 +5,9 @@
 //!                                ▲                      └─► pgbouncer  console, file of databases
 //!                                └──── PauseNotice ◄─────────────┘
 //! ```
-//! The router is no part of the cluster. It needs no access to the DCS, and it carries no data of clients. The
-//! balancer's own checks remain in force, and remain alone when the router ends. (docs/spec/router.md)
+//! The router is no part of the cluster. It knows the members by their REST API only: it never uses the DCS, and never
+//! carries data of clients. The balancer's own checks remain in force, and remain alone when the router ends.
+//! (docs/spec/router.md)
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
