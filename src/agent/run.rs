@@ -204,6 +204,9 @@ pub async fn run(
     if let Some(line) = startup_checks::check_identity(&local, &view, &observation, source) {
         return Err(AgentError::Fatal(line));
     }
+    if matches!(observation.server, ServerStatus::Standby(_)) {
+        postgres.delta_copier.discard_earlier_fetch().await;
+    }
     let lease = Arc::new(Lease::default());
     let keeper = start_lease_keeper(ports.clone(), lease.clone(), events.clone())?;
     let watch_task = tokio::spawn(watch_dcs(dcs.clone(), events.clone()));

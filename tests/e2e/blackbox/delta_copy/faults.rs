@@ -1,7 +1,7 @@
 //! Delta copies that meet wrong pages, bad summaries, and interruptions.
 
 use super::{DONE, DeltaCluster, STAGE, major_or};
-use hathi_test_support::{process, sql};
+use hathi_test_support::{osuser, process, sql};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::os::unix::fs::FileExt;
@@ -248,4 +248,19 @@ async fn a_promotion_wakes_the_summarizer() {
         process::signal_pid(pid, Signal::CONT);
     };
     tokio::join!(it.switch_over(1), woken);
+}
+
+/// Proves PG-633 (the stage of an earlier agent): a standby that needs no copy any more does not keep its files.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_abandoned_fetch_is_removed_beside_a_running_standby() {
+    let mut it = pair(17, json!({})).await;
+    let stage = it.cluster.nodes[1].data().join(STAGE);
+    it.cluster.kill_agent(1);
+    let mut mkdir = std::process::Command::new("mkdir");
+    let status = osuser::as_server(mkdir.arg("-p").arg(stage.join("backup/base"))).status();
+    assert!(status.unwrap().success());
+    it.cluster.start_agent(1);
+    it.cluster.logged(1, "joining a running PostgreSQL").await;
+    let is_removed = || async { (!stage.exists()).then_some(()).ok_or("it exists".to_owned()) };
+    it.cluster.wait("the removal of the stage", is_removed).await;
 }

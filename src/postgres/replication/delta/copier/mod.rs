@@ -227,6 +227,12 @@ impl DeltaCopier {
             .into())
     }
 
+    /// Removes what an earlier agent fetched beside the running standby, and ends its pg_basebackup. The standby may
+    /// stream again without a copy, and then no start would remove it. Must not run beside a copy. (PG-633)
+    pub async fn discard_earlier_fetch(&self) {
+        discard_stage(&self.server.settings()).await;
+    }
+
     /// Checks what was fetched, and completes it. Returns the files that have to be fetched whole instead.
     async fn verify_stage(
         &self,
