@@ -196,8 +196,10 @@ async fn a_renewal_is_sent_to_another_one_as_well() {
     let (answer, took) = renewed(15_000).await;
     answer.unwrap_or_else(|error| panic!("after {took} ms: {error}"));
     assert!(took >= 4_900, "a third is 5 s; it took {took} ms");
-    // The next member has answered. Only a renewal that begins with it has to wait when it hangs in turn.
+    // Another member has answered; the discovery decides which is the next. Only a renewal that begins with it has to
+    // wait when the others hang in turn.
     etcd.proxy(1).hold_answers(false);
+    etcd.proxy(0).hold_answers(true);
     etcd.proxy(2).hold_answers(true);
     let (answer, took) = renewed(15_000).await;
     answer.expect("mine");

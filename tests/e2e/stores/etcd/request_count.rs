@@ -59,9 +59,9 @@ async fn deleting_an_absent_key_leaves_the_copy_in_use() {
     until("the copy is in use", in_use).await;
 }
 
-/// Proves DCS-034: NOSPACE proves nothing about the lock.
+/// Proves DCS-034: NOSPACE is named, and proves nothing about the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_store_is_unreachable_and_takes_no_lock() {
+async fn a_full_store_names_its_alarm_and_takes_no_lock() {
     install_tls();
     let quota_bytes = Some(1_000_000);
     let options = EtcdOptions { quota_bytes, ..EtcdOptions::new(EtcdVersion::V35, 1) };
@@ -74,16 +74,17 @@ async fn a_full_store_is_unreachable_and_takes_no_lock() {
         async move { filler.put("/fill", vec![b'x'; 200_000], None).await.err().map(drop) }
     })
     .await;
+    let names_the_alarm = |error: &DcsError| matches!(error, DcsError::NotRetriable { why, .. } if why.contains("NOSPACE"));
     let status = Status { optime: Lsn(5), ..Status::default() };
     let full = a.write_status(&status, soon()).await;
-    assert!(matches!(full, Err(DcsError::Unreachable { .. })), "{full:?}");
+    assert!(full.as_ref().is_err_and(names_the_alarm), "{full:?}");
     let full = a.write_sync(&Default::default(), Expect::Absent, soon()).await;
-    assert!(matches!(full, Err(DcsError::Unreachable { .. })), "{full:?}");
+    assert!(full.as_ref().is_err_and(names_the_alarm), "{full:?}");
     // The lease needs no space.
     a.renew_leader(soon()).await.expect("the lock is mine");
     let lease = filler.get("/service/batman/leader", None).await.expect("a read");
     let lease = lease.kvs().first().expect("the leader key").lease();
     filler.lease_revoke(lease).await.expect("a revocation");
     let lost = a.renew_leader(Deadline::in_ms(2_000)).await;
-    assert!(matches!(lost, Err(DcsError::Unreachable { .. })), "{lost:?}");
+    assert!(lost.as_ref().is_err_and(names_the_alarm), "{lost:?}");
 }
