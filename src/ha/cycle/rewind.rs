@@ -132,7 +132,7 @@ async fn preserve_data(cycle: &mut Cycle<'_>, why: String, running: bool) -> Dec
     Decision::line(line)
 }
 
-/// Copies anew if a delta copy is ahead of the leader that followed its source. It has no WAL for pg_rewind. (PG-641)
+/// Copies again if a delta copy is ahead of the leader that followed its source. It has no WAL for pg_rewind. (PG-641)
 async fn replace_unused_copy(cycle: &mut Cycle<'_>, source: Upstream) -> Decision {
     if let Some(decision) = freshness::ensure_fresh(cycle).await {
         return decision;
