@@ -75,11 +75,11 @@ impl HttpPeers {
         by: Deadline,
     ) -> Option<MemberPasswords> {
         let url = member.api_url.as_deref()?;
-        let ask = async |url: &str| -> Option<StatusDocument> {
+        let fetch_status = async |url: &str| -> Option<StatusDocument> {
             let answer = self.client().get(url, by).await.ok()?;
             Some(serde_json::from_slice(&answer.body).unwrap_or_default())
         };
-        let StatusDocument { awaited_passwords: awaited, role, .. } = ask(url).await?;
+        let StatusDocument { awaited_passwords: awaited, role, .. } = fetch_status(url).await?;
         if !awaited.is_empty() {
             return Some(MemberPasswords::Awaited(awaited));
         }
@@ -87,7 +87,7 @@ impl HttpPeers {
             return Some(MemberPasswords::WithoutData);
         }
         // Patroni answers with its status document, whatever the path. (REST-033)
-        let other = ask(&endpoint(url, "settings")?).await?;
+        let other = fetch_status(&endpoint(url, "settings")?).await?;
         Some(match other.patroni {
             Some(_) => MemberPasswords::OfPatroni,
             None => MemberPasswords::Awaited(awaited),
@@ -187,8 +187,8 @@ fn failsafe_reply(answer: &HttpAnswer) -> FailsafeReply {
             lsn: lsn.and_then(|lsn| lsn.trim().parse().ok()).map(Lsn),
         };
     }
-    let said: String = String::from_utf8_lossy(&answer.body).chars().take(80).collect();
-    FailsafeReply::Refused(format!("{} {said}", answer.status.as_u16()))
+    let body_start: String = String::from_utf8_lossy(&answer.body).chars().take(80).collect();
+    FailsafeReply::Refused(format!("{} {body_start}", answer.status.as_u16()))
 }
 
 #[cfg(test)]

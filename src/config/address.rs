@@ -58,7 +58,7 @@ impl Listen {
     }
 
     /// True if the server listens on every address.
-    pub fn everywhere(&self) -> bool {
+    pub fn has_wildcard(&self) -> bool {
         self.hosts.iter().any(|host| matches!(host.as_str(), "*" | "0.0.0.0" | "::"))
     }
 
@@ -140,9 +140,9 @@ mod tests {
     fn several_hosts_share_a_port() {
         let listen = Listen::parse("a, b,[::1]:5432", None).unwrap();
         assert_eq!((listen.hosts_text().as_str(), listen.port), ("a,b,::1", 5432));
-        assert!(Listen::parse(":8008", None).unwrap().everywhere());
-        assert!(Listen::parse("*:8008", None).unwrap().everywhere());
-        assert!(!Listen::parse("10.0.0.1", Some(5432)).unwrap().everywhere());
+        assert!(Listen::parse(":8008", None).unwrap().has_wildcard());
+        assert!(Listen::parse("*:8008", None).unwrap().has_wildcard());
+        assert!(!Listen::parse("10.0.0.1", Some(5432)).unwrap().has_wildcard());
         assert_eq!(Listen::parse("10.0.0.1 10.0.0.2:5432", None), None);
     }
 }

@@ -129,7 +129,7 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         use_slots: use_slots(&postgresql),
     };
     let mut settings = Settings {
-        timing: requested_timing.adjusted(),
+        timing: requested_timing.within_patroni_limits(),
         requested_timing,
         cluster,
         synchronous: SynchronousSettings {
@@ -193,7 +193,7 @@ fn timing(root: &Reader<'_>) -> Timing {
         loop_wait: number("loop_wait", default.loop_wait),
         retry_timeout: number("retry_timeout", default.retry_timeout),
     };
-    let used = configured.adjusted();
+    let used = configured.within_patroni_limits();
     for (key, configured, used) in [
         ("ttl", configured.ttl, used.ttl),
         ("loop_wait", configured.loop_wait, used.loop_wait),

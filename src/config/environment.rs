@@ -213,7 +213,7 @@ pub(super) fn apply(document: &mut Document, environment: &Environment) -> Vec<C
         match value(text, read) {
             Some(value) => document.set(&path, value, Origin::Environment(name.clone())),
             None => {
-                let text = format!("cannot be read as {}; ignored", described(read));
+                let text = format!("cannot be read as {}; ignored", expected_value_text(read));
                 warnings.push(warning(name, &path, text));
             }
         }
@@ -293,7 +293,7 @@ fn value(text: &str, read: ValueKind) -> Option<Value> {
     }
 }
 
-fn described(read: ValueKind) -> &'static str {
+fn expected_value_text(read: ValueKind) -> &'static str {
     match read {
         ValueKind::Text => "text",
         ValueKind::Boolean => "a boolean (on or off)",

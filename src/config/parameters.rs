@@ -58,7 +58,7 @@ pub(super) fn is_forced(name: &str) -> bool {
 /// among them.
 pub(super) fn merged(dynamic: &Reader<'_>, local: &Reader<'_>) -> (Parameters, Parameters) {
     let (mut parameters, recovery) = without_forced(dynamic, local);
-    parameters.extend(forced(dynamic));
+    parameters.extend(cluster_wide_parameters(dynamic));
     (parameters, recovery)
 }
 
@@ -99,10 +99,10 @@ pub fn shared_value(name: &str, value: &Value) -> Option<String> {
     let origins = Origins::default();
     let findings = IssueCollector::forgiving(&origins);
     let document = Value::Object(Map::from_iter([(name.to_owned(), value.clone())]));
-    forced(&Reader::at(&findings, "", &document)).remove(name)
+    cluster_wide_parameters(&Reader::at(&findings, "", &document)).remove(name)
 }
 
-fn forced(dynamic: &Reader<'_>) -> Parameters {
+fn cluster_wide_parameters(dynamic: &Reader<'_>) -> Parameters {
     let given = dynamic.entries();
     let find = |name: &str| given.iter().rev().find(|(key, _)| key.eq_ignore_ascii_case(name));
     // The value in force: the given one if it passes the check, otherwise the default with a

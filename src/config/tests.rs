@@ -113,7 +113,7 @@ fn a_port_alone_means_sockets_only() {
         loaded(json!({"restapi": {"listen": ":8009"}, "postgresql": {"listen": ":5433"}}));
     let listen = &local.postgresql.listen;
     assert_eq!((listen.hosts_text().as_str(), listen.port), ("", 5433));
-    assert!(local.restapi.listen.everywhere());
+    assert!(local.restapi.listen.has_wildcard());
 }
 
 /// Proves CFG-163, CFG-164, CFG-169: relative paths, as in Patroni's own example, are below the working directory

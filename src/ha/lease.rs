@@ -126,7 +126,7 @@ pub trait LeaseAnswers: std::fmt::Debug + Send + Sync {
     fn extend_by_failsafe(&self, sent: Millis) -> bool;
     fn failsafe_until(&self, now: Millis) -> Option<Millis>;
     fn shorten(&self);
-    fn forget(&self);
+    fn end_locally(&self);
     fn disable_fencing(&self, yes: bool);
     fn close(&self);
     fn cycle_done(&self, now: Millis);
@@ -331,11 +331,11 @@ impl Lease {
         if let Some(recorder) = &self.recorder {
             return recorder.release(status, by).await;
         }
-        self.forget();
+        self.end_locally();
         self.state.lock().is_released = true;
         let _operation = self.lock_operations(ports, by).await?;
         // A renewal that was under way may have been confirmed in between.
-        self.forget();
+        self.end_locally();
         self.state.lock().is_released = true;
         ports.dcs.release_leader(status, by).await
     }
@@ -379,9 +379,9 @@ impl Lease {
 
     /// Ends the lease here, because another member or none owns the lock. Writes nothing to the
     /// DCS.
-    pub fn forget(&self) {
+    pub fn end_locally(&self) {
         if let Some(recorder) = &self.recorder {
-            return recorder.forget();
+            return recorder.end_locally();
         }
         let mut state = self.state.lock();
         state.clear();

@@ -145,12 +145,12 @@ impl LoopState {
             TaskKind::Clone => {
                 self.follower.forget_missing_wal();
                 self.gate.forget_divergence();
-                self.origin.forget();
+                self.origin.reset();
                 self.slots.forget_copies();
                 self.rewind = RewindState::Unchecked;
             }
             TaskKind::Rewind => {
-                self.origin.forget();
+                self.origin.reset();
                 self.slots.forget_copies();
                 self.recovery.is_start_pending = has_succeeded;
                 self.rewind = self.rewind_attempts.count_run(!has_succeeded, now);

@@ -138,7 +138,7 @@ impl OperatorReply {
     }
 
     /// Adds explanations.
-    pub fn because(self, reasons: impl IntoIterator<Item = String>) -> Self {
+    pub fn with_reasons(self, reasons: impl IntoIterator<Item = String>) -> Self {
         Self { reasons: self.reasons.into_iter().chain(reasons).collect(), ..self }
     }
 }

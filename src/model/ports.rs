@@ -181,10 +181,10 @@ pub trait Promises: Send + Sync {
 
     /// Gives no more promises, because this member asks for the leader lock. False: a promise
     /// binds, and this member must not ask.
-    fn claim(&self, now: Millis) -> bool;
+    fn suspend_promises(&self, now: Millis) -> bool;
 
     /// Allows promises again: this member neither owns the leader lock nor asks for it.
-    fn disclaim(&self);
+    fn resume_promises(&self);
 
     /// Cancels the promise: this member is the leader, and the DCS confirms it. (HA-018)
     fn forget_promise(&self);

@@ -52,7 +52,7 @@ struct CallbackQueue {
 struct QueuedCallbacks {
     waiting: VecDeque<(CallbackAction, Command)>,
     /// A task runs the scripts of this queue.
-    working: bool,
+    has_worker: bool,
 }
 
 impl QueuedCallbacks {
@@ -61,12 +61,12 @@ impl QueuedCallbacks {
     fn push(&mut self, action: CallbackAction, command: Command) -> bool {
         self.waiting.retain(|(waits, _)| *waits != action);
         self.waiting.push_back((action, command));
-        !std::mem::replace(&mut self.working, true)
+        !std::mem::replace(&mut self.has_worker, true)
     }
 
     fn next(&mut self) -> Option<(CallbackAction, Command)> {
         let next = self.waiting.pop_front();
-        self.working = next.is_some();
+        self.has_worker = next.is_some();
         next
     }
 }
@@ -250,7 +250,7 @@ impl CallbackRunner {
     /// True while a callback runs or waits.
     pub fn has_callbacks(&self) -> bool {
         [&self.main, &self.reload].into_iter().any(|scripts| {
-            let is_queued = scripts.queue.lock().working;
+            let is_queued = scripts.queue.lock().has_worker;
             is_queued || scripts.running.lock().as_ref().is_some_and(|task| !task.is_finished())
         })
     }

@@ -565,12 +565,12 @@ impl Promises for AgentPorts {
         self.promise_guard().current_promise(now)
     }
 
-    fn claim(&self, now: Millis) -> bool {
-        self.promise_guard().claim(now)
+    fn suspend_promises(&self, now: Millis) -> bool {
+        self.promise_guard().suspend_promises(now)
     }
 
-    fn disclaim(&self) {
-        self.promise_guard().disclaim();
+    fn resume_promises(&self) {
+        self.promise_guard().resume_promises();
     }
 
     fn forget_promise(&self) {

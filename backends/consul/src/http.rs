@@ -66,7 +66,7 @@ pub(crate) struct ConsulResponse {
     pub index: u64,
     pub body: Bytes,
     /// An earlier attempt of this call had no answer, so it may have been carried out.
-    pub repeated: bool,
+    pub was_retried: bool,
 }
 
 /// Result of one attempt.
@@ -184,7 +184,7 @@ impl Agents {
         let client = self.client()?;
         let started_at = boottime();
         let mut backoff = RetryBackoff::default();
-        let mut repeated = false;
+        let mut was_retried = false;
         let mut last_error = "no time to ask".to_owned();
         let mut attempts = 0_usize;
         let unreachable = |last_error: String| {
@@ -203,9 +203,11 @@ impl Agents {
             let share = if is_only_agent { left / 2 } else { left / 3 };
             let limit = left.min(share.max(self.timeout_floor));
             match self.attempt(client, host, limit, call).await? {
-                Attempt::Answered(response) => return Ok(ConsulResponse { repeated, ..response }),
+                Attempt::Answered(response) => {
+                    return Ok(ConsulResponse { was_retried, ..response });
+                }
                 Attempt::Unknown(why) => {
-                    repeated = true;
+                    was_retried = true;
                     last_error = why;
                 }
                 Attempt::NotNow(why) => last_error = why,
@@ -252,13 +254,13 @@ impl Agents {
                 if number > 0 {
                     self.move_to(index, index.wrapping_add(number));
                 }
-                Ok(ConsulResponse { repeated: number > 0, ..outcome? })
+                Ok(ConsulResponse { was_retried: number > 0, ..outcome? })
             }
             None if by.left().is_zero() => {
                 let (store, tried_ms) = (format!("consul {first}"), boottime().since(started_at));
                 Err(DcsError::unreachable(store, tried_ms, last_error.into_inner()))
             }
-            None => Ok(ConsulResponse { repeated: true, ..self.call(by, call).await? }),
+            None => Ok(ConsulResponse { was_retried: true, ..self.call(by, call).await? }),
         }
     }
 
@@ -337,7 +339,7 @@ impl Agents {
         };
         let index = head.headers.get("X-Consul-Index").and_then(|value| value.to_str().ok());
         let index = index.and_then(|text| text.parse().ok()).unwrap_or(0);
-        let response = ConsulResponse { status: head.status, index, body, repeated: false };
+        let response = ConsulResponse { status: head.status, index, body, was_retried: false };
         classify_response(host, response)
     }
 }
@@ -382,7 +384,7 @@ mod tests {
         let ask = |status: u16, text: &'static str| {
             let status = StatusCode::from_u16(status).unwrap();
             let body = Bytes::from_static(text.as_bytes());
-            classify_response("h:1", ConsulResponse { status, index: 0, body, repeated: false })
+            classify_response("h:1", ConsulResponse { status, index: 0, body, was_retried: false })
         };
         assert!(matches!(ask(200, "true"), Ok(Attempt::Answered(_))));
         assert!(matches!(ask(404, ""), Ok(Attempt::Answered(_))));

@@ -133,7 +133,7 @@ impl LeaderKey for ConsulStore {
                     self.record_write(0);
                     return Ok(());
                 }
-                TxnResult::Refused { repeated } => sent_before |= repeated,
+                TxnResult::Refused { was_retried } => sent_before |= was_retried,
                 TxnResult::SessionGone => {}
             }
         }

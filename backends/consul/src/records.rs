@@ -73,14 +73,14 @@ impl Records for ConsulStore {
             }
             // The store has the wanted value, and an attempt of this call had no answer: that attempt wrote
             // it, or another client that wanted the same value. (DCS-025)
-            TxnResult::Refused { repeated: true } => match self.read_entry(name, by).await? {
+            TxnResult::Refused { was_retried: true } => match self.read_entry(name, by).await? {
                 Some(entry) if entry.value == value => {
                     self.record_unconfirmed_write(&entry);
                     Ok(version(entry.version))
                 }
                 Some(_) | None => Err(DcsError::conflict(name)),
             },
-            TxnResult::Refused { repeated: false } | TxnResult::SessionGone => {
+            TxnResult::Refused { was_retried: false } | TxnResult::SessionGone => {
                 Err(DcsError::conflict(name))
             }
         }
@@ -116,14 +116,14 @@ impl Records for ConsulStore {
         }
         match self.txn(by, &[TxnOperation::unlock(key, "", &session)]).await? {
             TxnResult::Committed { .. } => Ok(()),
-            TxnResult::Refused { repeated: true } => match self.read_entry(name, by).await? {
+            TxnResult::Refused { was_retried: true } => match self.read_entry(name, by).await? {
                 Some(entry) if entry.lease.is_empty() && entry.value.is_empty() => {
                     self.record_unconfirmed_write(&entry);
                     Ok(())
                 }
                 Some(_) | None => Err(DcsError::conflict(name)),
             },
-            TxnResult::Refused { repeated: false } | TxnResult::SessionGone => {
+            TxnResult::Refused { was_retried: false } | TxnResult::SessionGone => {
                 Err(DcsError::conflict(name))
             }
         }
@@ -147,14 +147,14 @@ impl Records for ConsulStore {
                 self.record_write(0);
                 Ok(())
             }
-            TxnResult::Refused { repeated: true } => match self.read_entry(name, by).await? {
+            TxnResult::Refused { was_retried: true } => match self.read_entry(name, by).await? {
                 None => {
                     self.record_write(0);
                     Ok(())
                 }
                 Some(_) => Err(DcsError::conflict(name)),
             },
-            TxnResult::Refused { repeated: false } | TxnResult::SessionGone => {
+            TxnResult::Refused { was_retried: false } | TxnResult::SessionGone => {
                 Err(DcsError::conflict(name))
             }
         }

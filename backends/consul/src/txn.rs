@@ -71,8 +71,8 @@ impl TxnOperation {
 pub(crate) enum TxnResult {
     /// Carried out. Holds the index of its writes; 0 if it only deleted.
     Committed { index: u64 },
-    /// A condition was not met. `repeated`: an earlier attempt may have been carried out.
-    Refused { repeated: bool },
+    /// A condition was not met. `was_retried`: an earlier attempt may have been carried out.
+    Refused { was_retried: bool },
     /// A session in the transaction does not exist (any more).
     SessionGone,
 }
@@ -155,7 +155,7 @@ fn parse_result(response: &ConsulResponse) -> Result<TxnResult, DcsError> {
                 }
                 tracing::trace!("consul refused a transaction: {}", error.what);
             }
-            Ok(TxnResult::Refused { repeated: response.repeated })
+            Ok(TxnResult::Refused { was_retried: response.was_retried })
         }
         other => Err(unexpected_answer(&format!("status {other}"))),
     }
@@ -173,7 +173,7 @@ mod tests {
             status,
             index: 0,
             body: Bytes::from_static(text.as_bytes()),
-            repeated: true,
+            was_retried: true,
         }
     }
 
@@ -198,7 +198,7 @@ mod tests {
         let refused = r#"{"Results":null,"Errors":[{"OpIndex":0,"What":"key \"k\" exists"}]}"#;
         assert_eq!(
             parse_result(&response(409, refused)).unwrap(),
-            TxnResult::Refused { repeated: true }
+            TxnResult::Refused { was_retried: true }
         );
         let gone = r#"{"Results":null,"Errors":[{"OpIndex":0,"What":"invalid session \"x\""}]}"#;
         assert_eq!(parse_result(&response(409, gone)).unwrap(), TxnResult::SessionGone);

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The timing of the HA loop, in whole seconds, as the dynamic configuration gives it and as
-/// [`Timing::adjusted`] corrected it. `/config` itself is never rewritten. (HA-021)
+/// [`Timing::within_patroni_limits`] corrected it. `/config` itself is never rewritten. (HA-021)
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
     /// Lifetime of the leader lock without a renewal, in seconds.
@@ -29,11 +29,11 @@ impl Timing {
     /// The values in force for this configuration if some members may run Patroni. First each value
     /// is raised to its minimum; then `loop_wait` and `retry_timeout` are reduced until one cycle
     /// and two full retries fit into the lease. (HA-021, CFG-037)
-    pub fn adjusted(self) -> Self {
+    pub fn within_patroni_limits(self) -> Self {
         self.adjusted_for(Self::PATRONIS_SHORTEST_TTL)
     }
 
-    /// As [`Timing::adjusted`], with another minimum for `ttl`, in seconds; at least
+    /// As [`Timing::within_patroni_limits`], with another minimum for `ttl`, in seconds; at least
     /// [`Timing::SHORTEST_TTL`] applies. (HA-324)
     pub fn adjusted_for(self, shortest: u32) -> Self {
         let ttl = self.ttl.max(shortest).max(Self::SHORTEST_TTL);
@@ -119,9 +119,9 @@ mod tests {
             ((20, 20, 3), (20, 14, 3)),
             ((u32::MAX, u32::MAX, u32::MAX), (u32::MAX, 1, (u32::MAX - 1) / 2)),
         ] {
-            let got = Timing { ttl, loop_wait, retry_timeout }.adjusted();
+            let got = Timing { ttl, loop_wait, retry_timeout }.within_patroni_limits();
             assert_eq!((got.ttl, got.loop_wait, got.retry_timeout), expected, "{ttl} {loop_wait}");
-            assert_eq!(got, got.adjusted(), "adjusting twice changes nothing");
+            assert_eq!(got, got.within_patroni_limits(), "adjusting twice changes nothing");
         }
     }
 }

@@ -15,10 +15,10 @@ use std::time::Duration;
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
-/// An answer. `repeated`: the store may have applied an earlier attempt of the same call. (DCS-025)
+/// An answer. `was_retried`: the store may have applied an earlier attempt of the same call. (DCS-025)
 pub(crate) struct EtcdResponse<T> {
     pub value: T,
-    pub repeated: bool,
+    pub was_retried: bool,
 }
 
 /// Reason why a call has no answer.
@@ -82,7 +82,7 @@ impl Endpoints {
         let mut backoff = RetryBackoff::default();
         let mut failures = 0;
         let mut logins = 0;
-        let mut repeated = false;
+        let mut was_retried = false;
         let mut why = String::from("the deadline had passed");
         let mut dns_result = self.resolve_servers_if_due(by).await;
         loop {
@@ -115,10 +115,10 @@ impl Endpoints {
                 Ok(Ok(value)) => {
                     if !self.is_stale(value.header()) {
                         self.discover_if_due();
-                        return Ok(EtcdResponse { value, repeated });
+                        return Ok(EtcdResponse { value, was_retried });
                     }
                     why = "it missed an election".to_owned();
-                    repeated = true;
+                    was_retried = true;
                     ErrorKind::OtherEndpoint
                 }
                 Ok(Err(ConnectError::Config(text))) => {
@@ -129,13 +129,13 @@ impl Endpoints {
                     why = describe_error(&error);
                     let kind = classify(&error);
                     if sent_on.is_some() && kind == ErrorKind::OtherEndpoint && !never_sent(&why) {
-                        repeated = true;
+                        was_retried = true;
                     }
                     kind
                 }
                 Err(_elapsed) => {
                     why = "no answer".to_owned();
-                    repeated |= sent_on.is_some();
+                    was_retried |= sent_on.is_some();
                     ErrorKind::OtherEndpoint
                 }
             };
@@ -248,7 +248,7 @@ impl Endpoints {
                     self.prefer(endpoint);
                 }
                 self.discover_if_due();
-                outcome.map(|value| EtcdResponse { value, repeated: number > 0 })
+                outcome.map(|value| EtcdResponse { value, was_retried: number > 0 })
             }
             (None, Some(endpoint)) if by.left().is_zero() => {
                 Err(unreachable(endpoint, started_at, &why.into_inner()))
@@ -256,7 +256,7 @@ impl Endpoints {
             // `call` handles these errors: it sends the request again and meets them again.
             (None, _) => {
                 let response = self.call(by, &request).await?;
-                Ok(EtcdResponse { repeated: true, ..response })
+                Ok(EtcdResponse { was_retried: true, ..response })
             }
         }
     }

@@ -192,7 +192,7 @@ impl LeaderKey for EtcdStore {
         }
         match key_read_by(&response.value) {
             // An earlier attempt of this call has deleted the key.
-            None if response.repeated => {
+            None if response.was_retried => {
                 self.record_unconfirmed_delete(response.value.header());
                 Ok(())
             }

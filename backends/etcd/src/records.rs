@@ -52,7 +52,7 @@ impl Records for EtcdStore {
         match key_read_by(&response.value) {
             // The store has the wanted value, and an attempt of this call had no answer: that attempt wrote
             // it, or another client that wanted the same value. (DCS-025)
-            Some(kv) if response.repeated && kv.value() == value.as_bytes() => {
+            Some(kv) if response.was_retried && kv.value() == value.as_bytes() => {
                 self.record_unconfirmed_write(&kv);
                 Ok(version(kv.mod_revision()))
             }
@@ -126,7 +126,7 @@ impl Records for EtcdStore {
             return Ok(());
         }
         match key_read_by(&response.value) {
-            Some(kv) if response.repeated && kv.lease() == 0 && kv.value().is_empty() => {
+            Some(kv) if response.was_retried && kv.lease() == 0 && kv.value().is_empty() => {
                 self.record_unconfirmed_write(&kv);
                 Ok(())
             }
@@ -147,7 +147,7 @@ impl Records for EtcdStore {
             self.record_write(response.value.header());
             return Ok(());
         }
-        if response.repeated && key_read_by(&response.value).is_none() {
+        if response.was_retried && key_read_by(&response.value).is_none() {
             self.record_unconfirmed_delete(response.value.header());
             return Ok(());
         }

@@ -158,8 +158,8 @@ impl LeaderKey for KubernetesStore {
                     }
                     return Ok(());
                 }
-                WriteResult::Conflict { repeated } | WriteResult::Absent { repeated } => {
-                    sent_before |= repeated;
+                WriteResult::Conflict { was_retried } | WriteResult::Absent { was_retried } => {
+                    sent_before |= was_retried;
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
             }

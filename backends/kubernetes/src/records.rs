@@ -66,12 +66,13 @@ impl KubernetesStore {
                         WriteResult::Written(object) => return Ok(object),
                         // The store has the wanted value, and an attempt of this call had no answer: that
                         // attempt wrote it, or another client that wanted the same value. (DCS-025)
-                        WriteResult::Conflict { repeated: true } => {
+                        WriteResult::Conflict { was_retried: true } => {
                             let stored = self.get(target, false, by).await?;
                             let is_mine = stored.filter(same);
                             return is_mine.ok_or_else(|| DcsError::conflict(name));
                         }
-                        WriteResult::Conflict { repeated: false } | WriteResult::Absent { .. } => {
+                        WriteResult::Conflict { was_retried: false }
+                        | WriteResult::Absent { .. } => {
                             return Err(DcsError::conflict(name));
                         }
                     }
@@ -91,8 +92,9 @@ impl KubernetesStore {
                     };
                     match result {
                         WriteResult::Written(object) => return Ok(object),
-                        WriteResult::Conflict { repeated } | WriteResult::Absent { repeated } => {
-                            may_be_written |= repeated;
+                        WriteResult::Conflict { was_retried }
+                        | WriteResult::Absent { was_retried } => {
+                            may_be_written |= was_retried;
                         }
                     }
                 }
@@ -131,8 +133,8 @@ impl KubernetesStore {
                     tokio::time::sleep(RETRY_PAUSE).await
                 }
                 (
-                    WriteResult::Conflict { repeated: true }
-                    | WriteResult::Absent { repeated: true },
+                    WriteResult::Conflict { was_retried: true }
+                    | WriteResult::Absent { was_retried: true },
                     _,
                 ) => {
                     let gone = self.get(target, false, by).await?.is_none_or(|o| !has_record(&o));

@@ -63,7 +63,7 @@ pub(crate) struct ApiResponse {
     pub status: u16,
     pub body: Vec<u8>,
     /// An earlier attempt of this call had no answer, so it may have been carried out.
-    pub repeated: bool,
+    pub was_retried: bool,
 }
 
 enum Attempt {
@@ -252,13 +252,13 @@ impl Servers {
                     self.prefer(server);
                 }
                 let (status, body) = outcome?;
-                Ok(ApiResponse { status, body, repeated: number > 0 })
+                Ok(ApiResponse { status, body, was_retried: number > 0 })
             }
             None if by.left().is_zero() => Err(match last_error.into_inner() {
                 (true, why) => DcsError::Refused { store: self.store(), why },
                 (false, why) => self.unreachable(started_at, why),
             }),
-            None => Ok(ApiResponse { repeated: true, ..self.call_in_turn(by, call).await? }),
+            None => Ok(ApiResponse { was_retried: true, ..self.call_in_turn(by, call).await? }),
         }
     }
 
@@ -285,7 +285,7 @@ impl Servers {
     async fn call_in_turn(&self, by: Deadline, call: &ApiRequest) -> Result<ApiResponse, DcsError> {
         let started_at = boottime();
         let mut backoff = RetryBackoff::default();
-        let mut repeated = false;
+        let mut was_retried = false;
         let mut last_error = "no time to ask".to_owned();
         let mut attempts = 0_usize;
         let mut refused: Option<String> = None;
@@ -303,10 +303,10 @@ impl Servers {
             let mut pause = None;
             match self.attempt(&client, limit, call).await? {
                 Attempt::Answered { status, body } => {
-                    return Ok(ApiResponse { status, body, repeated });
+                    return Ok(ApiResponse { status, body, was_retried });
                 }
                 Attempt::Unknown(why, retry_after) => {
-                    (repeated, refused, last_error, pause) = (true, None, why, retry_after);
+                    (was_retried, refused, last_error, pause) = (true, None, why, retry_after);
                 }
                 Attempt::NotNow(why, retry_after) => {
                     (refused, last_error, pause) = (None, why, retry_after)

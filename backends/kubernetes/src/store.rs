@@ -79,10 +79,10 @@ pub(crate) enum WriteResult {
     Written(Object),
     /// The object has another version, or exists although it should not.
     Conflict {
-        repeated: bool,
+        was_retried: bool,
     },
     Absent {
-        repeated: bool,
+        was_retried: bool,
     },
 }
 
@@ -158,10 +158,10 @@ impl KubernetesStore {
         kind: ObjectKind,
         response: &ApiResponse,
     ) -> Result<WriteResult, DcsError> {
-        let repeated = response.repeated;
+        let was_retried = response.was_retried;
         match response.status {
-            404 => Ok(WriteResult::Absent { repeated }),
-            409 => Ok(WriteResult::Conflict { repeated }),
+            404 => Ok(WriteResult::Absent { was_retried }),
+            409 => Ok(WriteResult::Conflict { was_retried }),
             _ => Ok(WriteResult::Written(self.cache_object(kind, &response.body)?)),
         }
     }

@@ -229,7 +229,7 @@ async fn majority_would_vote(node: &Arc<RaftNode>) -> bool {
 }
 
 /// Sends heartbeats and ends expired leases while this member leads. (DCS-193)
-pub(crate) async fn lead(node: Arc<RaftNode>, mut timer: BoottimeTimer) {
+pub(crate) async fn send_heartbeats_while_leading(node: Arc<RaftNode>, mut timer: BoottimeTimer) {
     let mut metrics = node.engine.server_metrics();
     loop {
         let leads = |m: &openraft::metrics::RaftServerMetrics<u64, openraft::BasicNode>| {

@@ -96,7 +96,7 @@ impl RaftNode {
         tokio::spawn(serve::accept(node.clone(), listener));
         tokio::spawn(formation::form_or_wait(node.clone()));
         tokio::spawn(election::watch_leader(node.clone(), election_timer));
-        tokio::spawn(election::lead(node.clone(), heartbeat_timer));
+        tokio::spawn(election::send_heartbeats_while_leading(node.clone(), heartbeat_timer));
         Ok(node)
     }
 }

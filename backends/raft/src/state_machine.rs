@@ -136,8 +136,8 @@ pub struct Effects {
 impl StateMachine {
     /// Applies the command at `index` of the log. A repeated command only gets its first reply again.
     pub fn apply(&mut self, index: u64, command: &Command, effects: &mut Effects) -> Reply {
-        let repeated = self.answers.iter().rev().find(|(id, _)| *id == command.id);
-        if let Some((_, reply)) = repeated {
+        let earlier_answer = self.answers.iter().rev().find(|(id, _)| *id == command.id);
+        if let Some((_, reply)) = earlier_answer {
             return reply.clone();
         }
         let reply = self.run(index, &command.op, effects);

@@ -118,7 +118,7 @@ impl LeaderKey for RedisStore {
                 Ok(())
             }
             // An earlier attempt of this call has deleted the key.
-            ScriptReply::Nothing if response.repeated => {
+            ScriptReply::Nothing if response.was_retried => {
                 self.own_writes.record_write(UNKNOWN_REVISION);
                 Ok(())
             }

@@ -90,14 +90,14 @@ impl Records for RedisStore {
 
     async fn delete(&self, name: &str, expect: Expect, by: Deadline) -> Result<(), DcsError> {
         self.own_writes.forget(name);
-        let RedisResponse { reply, repeated } =
+        let RedisResponse { reply, was_retried } =
             self.servers.call(by, &["delete", name, &expectation_argument(expect)]).await?;
         match reply {
             ScriptReply::Done(revision) => {
                 self.own_writes.record_write(revision);
                 Ok(())
             }
-            ScriptReply::Nothing if repeated => {
+            ScriptReply::Nothing if was_retried => {
                 self.own_writes.record_write(UNKNOWN_REVISION);
                 Ok(())
             }

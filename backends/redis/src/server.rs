@@ -35,10 +35,10 @@ pub(crate) enum ScriptReply {
     All(Vec<Value>),
 }
 
-/// A reply. `repeated`: an earlier attempt of the same call may have been carried out.
+/// A reply. `was_retried`: an earlier attempt of the same call may have been carried out.
 pub(crate) struct RedisResponse {
     pub reply: ScriptReply,
-    pub repeated: bool,
+    pub was_retried: bool,
 }
 
 /// Reason why an attempt has no answer.
@@ -292,7 +292,7 @@ impl Servers {
         let started_at = boottime();
         let mut backoff = RetryBackoff::default();
         let (mut first, mut last) = (String::new(), "no time to ask".to_owned());
-        let mut repeated = false;
+        let mut was_retried = false;
         loop {
             let left = by.left();
             if left.is_zero() {
@@ -312,7 +312,7 @@ impl Servers {
                 self.attempt(connection, &args).await
             };
             let error = match timeout(limit, attempt).await {
-                Ok(Ok(reply)) => return Ok(RedisResponse { reply, repeated }),
+                Ok(Ok(reply)) => return Ok(RedisResponse { reply, was_retried }),
                 Ok(Err(error)) => error,
                 Err(_elapsed) => {
                     RequestError::Unknown(format!("no answer within {} ms", limit.as_millis()))
@@ -322,7 +322,7 @@ impl Servers {
                 RequestError::Final(error) => return Err(error),
                 RequestError::NotNow(why) => why,
                 RequestError::Unknown(why) => {
-                    repeated = true;
+                    was_retried = true;
                     // The first attempt that may have been carried out matters more than later errors.
                     if first.is_empty() {
                         first.clone_from(&why);

@@ -106,7 +106,7 @@ impl ZooKeeperStore {
         Ok(LockOwner::Contended)
     }
 
-    async fn take_on(&self, session: &Session) -> Result<LockOwner, Error> {
+    async fn bind_lock_to_session(&self, session: &Session) -> Result<LockOwner, Error> {
         for _ in 0..MAX_ATTEMPTS {
             let node = self.read_node(session, LEADER_KEY).await?;
             let version = match node {
@@ -248,7 +248,7 @@ impl LeaderKey for ZooKeeperStore {
 
     async fn take(&self, by: Deadline) -> Result<(), DcsError> {
         let steps = |session: Arc<Session>| async move {
-            let owner = self.take_on(&session).await?;
+            let owner = self.bind_lock_to_session(&session).await?;
             self.renew_if_owner(&session, owner)
         };
         self.run_lock_steps(by, steps).await

@@ -272,7 +272,7 @@ async fn commands_reach_the_agent() {
                 AgentCommand::Manual { request, reply } => {
                     let text = format!("{} {:?}", request.switchover, request.failover.candidate);
                     let why = ["b: \"lags\"".to_owned(), "a: down".to_owned()];
-                    reply.send(OperatorReply::new(412, text).because(why)).expect("it waits");
+                    reply.send(OperatorReply::new(412, text).with_reasons(why)).expect("it waits");
                 }
                 AgentCommand::DeleteSchedule { reply } => {
                     let text = "no switchover is scheduled";
@@ -346,7 +346,7 @@ async fn who_accepts_a_failsafe_request() {
     let shown = follower.send("GET", "/patroni", "").await;
     assert!(shown.body.contains(r#""failsafe_mode_is_active": true"#), "{shown:?}");
     let racing = Snapshot { failsafe_mode: true, ..replica() };
-    assert!(racing.promise_guard.claim(hathi_dcs::boottime()));
+    assert!(racing.promise_guard.suspend_promises(hathi_dcs::boottime()));
     let reply = Served::new(racing).await.send("POST", "/failsafe", body).await;
     assert!(reply.status == 500 && reply.body != "Accepted", "{reply:?}");
     let holder = Snapshot {

@@ -102,7 +102,8 @@ async fn send_to_member(
     if request.switchover && is_old {
         answer = send("failover").await?;
     }
-    let reply = OperatorReply::new(answer.status.as_u16(), body(&answer)).because(reasons(&answer));
+    let reply =
+        OperatorReply::new(answer.status.as_u16(), body(&answer)).with_reasons(reasons(&answer));
     Ok(OperatorReply { times: steps_ms(&answer), ..reply })
 }
 
@@ -195,7 +196,7 @@ async fn wait_for_result(
         if reads_without_request > 1 {
             let why = "the members dropped the request; the log of the leader tells why".to_owned();
             let text = format!("{} failed", request.title());
-            return Some(OperatorReply::new(503, text).because([why]));
+            return Some(OperatorReply::new(503, text).with_reasons([why]));
         }
         let pause = Duration::from_millis(if reads_without_request > 0 { 300 } else { 1_000 });
         let _ = tokio::time::timeout(pause, changes.next()).await;

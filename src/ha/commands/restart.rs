@@ -51,7 +51,7 @@ pub async fn start_now(
         return Err((
             decision,
             OperatorReply::new(503, "restart conditions are not satisfied")
-                .because([why.to_owned()]),
+                .with_reasons([why.to_owned()]),
         ));
     }
     let busy = match (&decision.start, cycle.loop_state.task) {
@@ -299,7 +299,7 @@ fn ensure_may_write(context: &TaskContext) -> Result<(), String> {
 }
 
 fn failure_reply(why: impl Into<String>) -> OperatorReply {
-    OperatorReply::new(503, "restart failed").because([why.into()])
+    OperatorReply::new(503, "restart failed").with_reasons([why.into()])
 }
 
 /// The answer for the client that waits for the end of the restart. (REST-220, rows 8 … 11)

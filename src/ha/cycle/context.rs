@@ -186,7 +186,7 @@ impl Cycle<'_> {
                     return self.confirmed_lock();
                 }
                 if !is_reloaded {
-                    self.lease.forget();
+                    self.lease.end_locally();
                     return Lock::Unseen { until: None };
                 }
                 if !self.has_no_other_leader_since(&previous_view) {

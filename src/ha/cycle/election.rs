@@ -51,7 +51,7 @@ pub async fn acquire_lock(cycle: &mut Cycle<'_>) -> Decision {
     }
     // From here on this member gives no failsafe promise; one that it gave a moment ago is kept.
     // (HA-103)
-    if !cycle.ports.promises.claim(cycle.now()) {
+    if !cycle.ports.promises.suspend_promises(cycle.now()) {
         cycle.add_reason("HA-103", "I promised a primary without the DCS not to run for leader");
         let at = cycle.now().plus(1_000);
         return Decision::line("not racing: another member goes on as the leader").again_at(at);
@@ -145,7 +145,7 @@ async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
     }
     cycle.loop_state.needs_latest_view = true;
     if standby_cluster::is_in_force(cycle) {
-        return standby_cluster::lead(cycle).await; // HA-112
+        return standby_cluster::run_standby_leader(cycle).await; // HA-112
     }
     detect_missing_promotion_checkpoint(cycle).await;
     enforce_primary(cycle).await

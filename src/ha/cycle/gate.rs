@@ -137,7 +137,7 @@ struct PeerEvidence {
     /// One has more WAL of this member's timeline.
     lost_wal: Option<String>,
     /// One is a primary, or on a newer timeline.
-    outdated: Option<String>,
+    newer_primary: Option<String>,
 }
 
 /// Returns the REST addresses of all other members that this one knows of.
@@ -169,10 +169,10 @@ async fn probe_members(cycle: &mut Cycle<'_>) -> PeerEvidence {
                 )
             })
         });
-        let outdated = answers.iter().find_map(|(peer, probe)| {
+        let newer_primary = answers.iter().find_map(|(peer, probe)| {
             eligibility::check_no_newer_leader(end.timeline, peer, probe).err()
         });
-        PeerEvidence { lost_wal: ahead, outdated: outdated.map(|why| why.to_string()) }
+        PeerEvidence { lost_wal: ahead, newer_primary: newer_primary.map(|why| why.to_string()) }
     };
     let Some(end) = cycle.pg.wal_end() else { return PeerEvidence::default() };
     let evidence = evaluate(end);
@@ -197,7 +197,7 @@ pub async fn check_running_server(cycle: &mut Cycle<'_>) -> Option<String> {
         }
         false => cycle.loop_state.gate.ineligible.clone(),
     };
-    evidence.outdated.or(own.or(evidence.lost_wal).filter(|_| is_in_force(cycle)))
+    evidence.newer_primary.or(own.or(evidence.lost_wal).filter(|_| is_in_force(cycle)))
 }
 
 /// Checks a member whose PostgreSQL runs, and that has found the leader lock in its name without an election. `None`: it
@@ -286,7 +286,7 @@ pub async fn check_before_start(
     if !cycle.holds_lock() || cycle.loop_state.gate.is_admitted {
         return None;
     }
-    let why = evidence.outdated.or_else(|| outdated_timeline_reason(cycle))?;
+    let why = evidence.newer_primary.or_else(|| outdated_timeline_reason(cycle))?;
     Some(release_lock(cycle, &why).await)
 }
 

@@ -54,7 +54,7 @@ pub async fn run_as_leader(cycle: &mut Cycle<'_>) -> Decision {
         return decision;
     }
     if standby_cluster::is_in_force(cycle) {
-        return standby_cluster::lead(cycle).await;
+        return standby_cluster::run_standby_leader(cycle).await;
     }
     warn_of_slow_stop(cycle);
     detect_missing_promotion_checkpoint(cycle).await;
@@ -75,7 +75,7 @@ async fn demote_on_dead_disk(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if !on_leader::can_any_member_take_over(cycle).await {
         return None;
     }
-    cycle.lease.forget();
+    cycle.lease.end_locally();
     cycle.loop_state.rewind.request_check();
     let line = "demoting self because the disk of the data directory does not answer";
     Some(Decision::task(line, Task::Demote(Demotion::LostLock)))
@@ -222,7 +222,7 @@ fn has_leader_changed_since_race(cycle: &Cycle<'_>) -> bool {
 }
 
 async fn promote(cycle: &mut Cycle<'_>) -> Decision {
-    if !cycle.ports.promises.claim(cycle.now()) {
+    if !cycle.ports.promises.suspend_promises(cycle.now()) {
         // The lock may be the late result of an election from before the promise. (HA-103)
         cycle.add_reason("HA-103", "I promised a primary without the DCS not to lead");
         cycle.release_lock().await;

@@ -335,7 +335,7 @@ impl Cycle<'_> {
             Lock::Mine { .. } | Lock::Unseen { .. } => {}
             Lock::Free | Lock::Other { .. } | Lock::Lost { .. } => {
                 if !concerns_primary && !self.pg.is_primary {
-                    self.ports.promises.disclaim();
+                    self.ports.promises.resume_promises();
                 }
             }
         }

@@ -96,7 +96,7 @@ async fn decide(cycle: &mut Cycle<'_>) -> Decision {
         Lock::Mine { .. } if cycle.pg.is_primary => run_as_leader(cycle).await,
         Lock::Mine { .. } => on_standby_with_lock(cycle).await,
         Lock::Free => match check_may_lead(cycle).await {
-            Ok(()) => lead(cycle).await,
+            Ok(()) => take_lock_in_pause(cycle).await,
             Err((rule, why)) => {
                 cycle.add_reason(rule, why);
                 Decision::line(format!("no action. I am ({me})"))
@@ -124,7 +124,7 @@ async fn decide(cycle: &mut Cycle<'_>) -> Decision {
 /// Takes the leader lock, because an operator named this member or it led before. A requested
 /// promotion is done. If a standby leader would have to be stopped for a change, the change waits.
 /// (HA-133, HA-134; the simulator, seeds 637, 1051)
-async fn lead(cycle: &mut Cycle<'_>) -> Decision {
+async fn take_lock_in_pause(cycle: &mut Cycle<'_>) -> Decision {
     let decision = election::acquire_lock(cycle).await;
     match &decision.start {
         Some(Task::Promote) | None => decision,
@@ -243,7 +243,7 @@ async fn on_standby_with_lock(cycle: &mut Cycle<'_>) -> Decision {
         let me = cycle.my_name().clone();
         return match &cycle.pg.server {
             ServerStatus::Standby(_) => {
-                let decision = standby_cluster::lead(cycle).await;
+                let decision = standby_cluster::run_standby_leader(cycle).await;
                 suppress_restart(cycle, decision)
             }
             ServerStatus::Primary { .. }

@@ -158,7 +158,7 @@ async fn start_in_place(
     }
     if !standby_cluster::rearm_fence(cycle).await
         || !cycle.confirm_lock().await
-        || !cycle.ports.promises.claim(cycle.now())
+        || !cycle.ports.promises.suspend_promises(cycle.now())
     {
         return None;
     }

@@ -99,12 +99,13 @@ impl Cycle<'_> {
     fn may_copy_slots(&mut self, announced: bool) -> bool {
         let published =
             self.loop_state.published_record.as_ref().is_some_and(|(data, _)| data.copies_slots);
-        let (now, awaited) = (self.now(), &mut self.loop_state.slot_maintenance.awaited_member);
+        let (now, awaited_member) =
+            (self.now(), &mut self.loop_state.slot_maintenance.awaited_member);
         let turn = slot_copies::decide_turn(
             &self.settings,
             &self.view,
             announced && published,
-            awaited,
+            awaited_member,
             now,
         );
         let (announces, first) = match turn {

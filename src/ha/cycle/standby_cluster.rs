@@ -40,7 +40,7 @@ pub async fn rearm_fence(cycle: &mut Cycle<'_>) -> bool {
 
 /// Runs the steps of the standby leader: follows the remote primary, whatever PostgreSQL is now.
 /// (HA-110, HA-116)
-pub async fn lead(cycle: &mut Cycle<'_>) -> Decision {
+pub async fn run_standby_leader(cycle: &mut Cycle<'_>) -> Decision {
     let me = cycle.my_name().clone();
     match &cycle.pg.server {
         ServerStatus::Primary { .. } => {

@@ -76,7 +76,7 @@ impl Promises for PromiseGuard {
         self.0.lock().promise.clone().filter(|promise| now < promise.until)
     }
 
-    fn claim(&self, now: Millis) -> bool {
+    fn suspend_promises(&self, now: Millis) -> bool {
         let mut state = self.0.lock();
         let is_bound = state.promise.as_ref().is_some_and(|promise| now < promise.until);
         if is_bound && !is_mutated(Mutation::RaceDespitePromise) {
@@ -86,7 +86,7 @@ impl Promises for PromiseGuard {
         true
     }
 
-    fn disclaim(&self) {
+    fn resume_promises(&self) {
         self.0.lock().claims = false;
     }
 
@@ -146,18 +146,21 @@ mod tests {
     #[test]
     fn a_promise_and_a_candidacy_exclude_each_other() {
         let promise_guard = PromiseGuard::default();
-        assert!(promise_guard.claim(Millis(0)));
+        assert!(promise_guard.suspend_promises(Millis(0)));
         assert!(
             promise_guard.accept(call("a"), 30_000, Millis(1)).is_err(),
             "it asks for the key itself"
         );
-        promise_guard.disclaim();
+        promise_guard.resume_promises();
         assert_eq!(promise_guard.accept(call("a"), 30_000, Millis(1_000)), Ok(()));
-        assert!(!promise_guard.claim(Millis(31_000)), "a ttl, and a twentieth for the clocks");
+        assert!(
+            !promise_guard.suspend_promises(Millis(31_000)),
+            "a ttl, and a twentieth for the clocks"
+        );
         assert!(promise_guard.current_promise(Millis(32_499)).is_some());
         assert!(
             promise_guard.current_promise(Millis(32_500)).is_none()
-                && promise_guard.claim(Millis(32_500))
+                && promise_guard.suspend_promises(Millis(32_500))
         );
     }
 

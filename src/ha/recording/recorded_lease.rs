@@ -90,10 +90,10 @@ impl LeaseAnswers for RecordedLease {
         }
     }
 
-    fn forget(&self) {
-        self.call_log.log_effect("lease.forget", ());
+    fn end_locally(&self) {
+        self.call_log.log_effect("lease.end_locally", ());
         if let Some((lease, _)) = &self.real {
-            lease.forget();
+            lease.end_locally();
         }
     }
 

@@ -226,10 +226,10 @@ recorded_port! {
     Promises as promises,
     ask {
         current_promise(now: Millis) -> Option<Promise>;
-        claim(now: Millis) -> bool;
+        suspend_promises(now: Millis) -> bool;
     }
     done {
-        disclaim();
+        resume_promises();
         forget_promise();
     }
 }

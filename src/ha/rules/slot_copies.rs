@@ -37,18 +37,19 @@ pub fn decide_turn(
     settings: &HaSettings,
     view: &ClusterView,
     announced: bool,
-    awaited: &mut AwaitedMember,
+    awaited_member: &mut AwaitedMember,
     now: Millis,
 ) -> CopyTurn {
     let others = view.members.iter().filter(|member| member.name != settings.me);
     let copying = others.filter(|member| member.data.copies_slots).map(|member| &member.name);
     let copying = copying.min();
     let Some(first) = copying.or_else(|| successor_in_sync(settings, view)) else {
-        *awaited = None;
+        *awaited_member = None;
         return if announced { CopyTurn::Copy } else { CopyTurn::Announce };
     };
-    let since = awaited.as_ref().filter(|(name, _)| name == first).map_or(now, |(_, at)| *at);
-    *awaited = Some((first.clone(), since));
+    let since =
+        awaited_member.as_ref().filter(|(name, _)| name == first).map_or(now, |(_, at)| *at);
+    *awaited_member = Some((first.clone(), since));
     if now.since(since) > WAIT_LIMIT_MS {
         return if announced { CopyTurn::Copy } else { CopyTurn::Announce };
     }
@@ -90,10 +91,10 @@ mod tests {
         view: &ClusterView,
         settings: &HaSettings,
         announced: bool,
-        awaited: &mut AwaitedMember,
+        awaited_member: &mut AwaitedMember,
         now: u64,
     ) -> CopyTurn {
-        decide_turn(settings, view, announced, awaited, Millis(now))
+        decide_turn(settings, view, announced, awaited_member, Millis(now))
     }
 
     /// Proves PG-458 (one at a time): of two that announce at the same time the first by name copies.
@@ -101,22 +102,26 @@ mod tests {
     fn one_standby_copies_after_the_other() {
         let scene = Scenario::replica();
         let ((mut settings, _), mut view) = (scene.facts(), scene.view());
-        let awaited = &mut None;
-        assert_eq!(turn_of(&view, &settings, false, awaited, 0), CopyTurn::Announce);
-        assert_eq!(turn_of(&view, &settings, true, awaited, 0), CopyTurn::Copy);
+        let awaited_member = &mut None;
+        assert_eq!(turn_of(&view, &settings, false, awaited_member, 0), CopyTurn::Announce);
+        assert_eq!(turn_of(&view, &settings, true, awaited_member, 0), CopyTurn::Copy);
         view.members[2].data.copies_slots = true;
-        assert_eq!(turn_of(&view, &settings, false, awaited, 1), CopyTurn::Wait("c".into()));
+        assert_eq!(turn_of(&view, &settings, false, awaited_member, 1), CopyTurn::Wait("c".into()));
         assert_eq!(
-            turn_of(&view, &settings, true, awaited, 1),
+            turn_of(&view, &settings, true, awaited_member, 1),
             CopyTurn::KeepAnnouncement("c".into())
         );
         settings.me = "d".into();
-        assert_eq!(turn_of(&view, &settings, true, awaited, 1), CopyTurn::Wait("c".into()));
+        assert_eq!(turn_of(&view, &settings, true, awaited_member, 1), CopyTurn::Wait("c".into()));
         let late = WAIT_LIMIT_MS + 2;
-        assert_eq!(turn_of(&view, &settings, true, awaited, late), CopyTurn::Copy, "c is dead");
+        assert_eq!(
+            turn_of(&view, &settings, true, awaited_member, late),
+            CopyTurn::Copy,
+            "c is dead"
+        );
         view.members[2].data.copies_slots = false;
-        assert_eq!(turn_of(&view, &settings, true, awaited, late), CopyTurn::Copy);
-        assert_eq!(*awaited, None);
+        assert_eq!(turn_of(&view, &settings, true, awaited_member, late), CopyTurn::Copy);
+        assert_eq!(*awaited_member, None);
     }
 
     /// Proves PG-458 (the only synchronous standby): it waits for a member that will be able to replace it.

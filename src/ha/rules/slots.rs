@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct SlotState {
     last_wanted: SlotLastWanted,
     /// Position of each slot when this member first observed it as the leader. (PG-276)
-    inherited: BTreeMap<String, Lsn>,
+    inherited_positions: BTreeMap<String, Lsn>,
     /// The slots that this agent keeps here because a member needed them or an operator declared them. (PG-267)
     managed: BTreeSet<String>,
     /// For each slot that the agent does not know, since when it has had no reader. (PG-456)
@@ -188,7 +188,7 @@ pub fn plan(
     let mut declared = BTreeSet::new();
     if settings.use_slots {
         record_wanted_slots(settings, view, state, now);
-        record_inherited_positions(settings, view, pg, &mut state.inherited);
+        record_inherited_positions(settings, view, pg, &mut state.inherited_positions);
         plan_member_slots(settings, view, &state.last_wanted, now, &mut plan);
         declared = plan_permanent_slots(settings, view, pg, &mut plan);
         delay_repeated_copies(state, now, &mut plan);
@@ -250,15 +250,15 @@ fn record_inherited_positions(
     settings: &HaSettings,
     view: &ClusterView,
     pg: &Observation,
-    inherited: &mut BTreeMap<String, Lsn>,
+    inherited_positions: &mut BTreeMap<String, Lsn>,
 ) {
     if view.leader_name() != Some(&settings.me) {
-        return inherited.clear();
+        return inherited_positions.clear();
     }
-    inherited.retain(|name, _| view.status.slots.contains_key(name));
+    inherited_positions.retain(|name, _| view.status.slots.contains_key(name));
     for slot in &pg.slots {
         if let Some(lsn) = slot.position() {
-            inherited.entry(slot.name.clone()).or_insert(lsn);
+            inherited_positions.entry(slot.name.clone()).or_insert(lsn);
         }
     }
 }
@@ -543,7 +543,8 @@ pub fn status(
     // still have that WAL, so the published position stays until the slot is read or moves.
     let position = |slot: &Slot| {
         let local_lsn = slot.position()?;
-        let has_moved = state.inherited.get(&slot.name).is_some_and(|at| *at != local_lsn);
+        let has_moved =
+            state.inherited_positions.get(&slot.name).is_some_and(|at| *at != local_lsn);
         let is_unconfirmed = is_member(&slot.name) && !slot.active && !has_moved;
         let published = view.status.slots.get(&slot.name).filter(|_| is_unconfirmed);
         Some(published.map_or(local_lsn, |lsn| local_lsn.min(*lsn)))

@@ -37,7 +37,7 @@ impl OriginState {
     }
 
     /// Forgets the origin after the data directory was copied or rewound. The next observation determines it again.
-    pub fn forget(&mut self) {
+    pub fn reset(&mut self) {
         (self.current, self.expected, self.is_looked_up) = (None, None, true);
     }
 }

@@ -316,7 +316,7 @@ pub async fn submit(
         let search = find_candidate(ports, &view, from, criteria).await;
         if search.candidate.is_none() {
             let text = format!("{action} is not possible: no good candidates have been found");
-            return Err(OperatorReply::new(412, text).because(search.refusal_lines()));
+            return Err(OperatorReply::new(412, text).with_reasons(search.refusal_lines()));
         }
     }
     match ports.dcs.write_failover(failover, Expect::Anything, by).await {
@@ -326,7 +326,7 @@ pub async fn submit(
         Ok(_) => Ok(leader),
         Err(error) => {
             let text = "failed to write failover key into DCS";
-            Err(OperatorReply::new(503, text).because([error.to_string()]))
+            Err(OperatorReply::new(503, text).with_reasons([error.to_string()]))
         }
     }
 }
@@ -369,7 +369,7 @@ pub async fn await_outcome(
                 if let HandoverEnd::Known(times) = handover {
                     let lost =
                         failover_slots::report_lost_slots(ports, &view, &slots, leader).await; // PG-572
-                    let reply = OperatorReply::new(200, request.success(leader)).because(lost);
+                    let reply = OperatorReply::new(200, request.success(leader)).with_reasons(lost);
                     return OperatorReply { times, ..reply };
                 }
             } else {
@@ -379,7 +379,7 @@ pub async fn await_outcome(
             times_empty = if is_dropped { times_empty + 1 } else { 0 };
             if times_empty >= 2 {
                 let why = failure_reasons(ports, &view, &request.failover).await;
-                return OperatorReply::new(503, format!("{noun} failed")).because(why);
+                return OperatorReply::new(503, format!("{noun} failed")).with_reasons(why);
             }
             waits_for = old_leader.as_ref().and_then(|leader| {
                 let what = view.member(leader)?.data.waits_for.as_ref()?;
@@ -395,8 +395,8 @@ pub async fn await_outcome(
     let explanation =
         format!("not known after {waited} seconds; the operation may still be in progress");
     OperatorReply::new(503, format!("{noun} status unknown"))
-        .because(waits_for)
-        .because([explanation])
+        .with_reasons(waits_for)
+        .with_reasons([explanation])
 }
 
 /// What is known of a handover whose next leader has the lock.

@@ -65,7 +65,7 @@ pub async fn demote(context: &TaskContext, how: Demotion) -> TaskOutcome {
             let until = until.unwrap_or_else(|| ports.clock.now());
             let how = fast_stop_within_lease(ports.configuration.settings().timing, until);
             let failed = stop_or_report(ports, how).await;
-            context.lease.forget();
+            context.lease.end_locally();
             ports.postgres.set_role(Role::Demoted);
             if let Some(why) = failed {
                 return TaskOutcome::Failed(why);

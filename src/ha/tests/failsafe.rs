@@ -412,7 +412,7 @@ fn a_former_leader_promises_as_soon_as_it_cannot_write() {
         let mut scene = in_failsafe_mode(Scenario::replica()).remember(|loop_state| {
             loop_state.task = Some(running_task("task", kind, Millis(0)));
         });
-        assert!(scene.promise_guard().claim(Millis(0)));
+        assert!(scene.promise_guard().suspend_promises(Millis(0)));
         scene.cycle();
         let answer = scene.promise_guard().accept(call("b"), 30_000, Millis(1_000_000));
         assert_eq!(answer.is_ok(), promises, "{kind:?}: {answer:?}");

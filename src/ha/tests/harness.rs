@@ -669,7 +669,7 @@ impl Configuration for TestPorts {
         self.note(format!("short ttl {yes}"));
         self.with(|script| {
             let wished = Timing { ttl: 3, loop_wait: 1, retry_timeout: 1 };
-            script.settings.timing = if yes { wished } else { wished.adjusted() };
+            script.settings.timing = if yes { wished } else { wished.within_patroni_limits() };
         });
     }
 }
@@ -788,12 +788,12 @@ impl Promises for TestPorts {
         self.with(|script| script.promise_guard.clone()).current_promise(now)
     }
 
-    fn claim(&self, now: Millis) -> bool {
-        self.with(|script| script.promise_guard.clone()).claim(now)
+    fn suspend_promises(&self, now: Millis) -> bool {
+        self.with(|script| script.promise_guard.clone()).suspend_promises(now)
     }
 
-    fn disclaim(&self) {
-        self.with(|script| script.promise_guard.clone()).disclaim();
+    fn resume_promises(&self) {
+        self.with(|script| script.promise_guard.clone()).resume_promises();
     }
 
     fn forget_promise(&self) {

@@ -20,7 +20,7 @@ pub struct ActiveSettings {
     /// The passwords that the settings in use contain. (PG-591)
     passwords: Mutex<KnownPasswords>,
     /// The users whose configured password is not in force yet. (PG-590)
-    awaited: watch::Sender<BTreeSet<AgentUser>>,
+    pending_users: watch::Sender<BTreeSet<AgentUser>>,
     /// One writer of configuration files and records at a time.
     files: tokio::sync::Mutex<()>,
 }
@@ -32,7 +32,7 @@ impl ActiveSettings {
         let last_start = StartMemory::load(settings, role_of_settings(role));
         Self {
             current: RwLock::new(passwords.applied_to(last_start.settings())),
-            awaited: watch::Sender::new(passwords.awaited()),
+            pending_users: watch::Sender::new(passwords.users_with_pending_password()),
             passwords: Mutex::new(passwords),
             last_start: Mutex::new(last_start),
             files: tokio::sync::Mutex::default(),
@@ -88,16 +88,16 @@ impl ActiveSettings {
         self: &Arc<Self>,
         change: impl FnOnce(&mut StartMemory, &mut KnownPasswords),
     ) -> bool {
-        let (is_new, awaited) = self.change_start_memory(|memory| {
+        let (is_new, pending_users) = self.change_start_memory(|memory| {
             let mut known = self.passwords.lock();
             let before = known.clone();
             change(memory, &mut known);
-            (*known != before, known.awaited())
+            (*known != before, known.users_with_pending_password())
         });
         if is_new {
-            self.awaited.send_if_modified(|now| {
-                let is_other = *now != awaited;
-                *now = awaited;
+            self.pending_users.send_if_modified(|now| {
+                let is_other = *now != pending_users;
+                *now = pending_users;
                 is_other
             });
             self.save_passwords();
@@ -107,7 +107,7 @@ impl ActiveSettings {
 
     /// Watches the users whose configured password the local server does not accept yet.
     pub fn awaited_passwords(&self) -> watch::Receiver<BTreeSet<AgentUser>> {
-        self.awaited.subscribe()
+        self.pending_users.subscribe()
     }
 
     /// Returns the users for whom a new password is configured, while the old one is in force.
@@ -135,15 +135,15 @@ impl ActiveSettings {
 
     /// Records the configuration of this attempt. [`Self::record_start`] confirms it.
     pub(crate) async fn record_start_attempt(&self, settings: Arc<PostgresSettings>) {
-        let tried = run_blocking(move || StartedConfiguration::of(&settings)).await;
-        self.last_start.lock().tried = tried;
+        let start_in_progress = run_blocking(move || StartedConfiguration::of(&settings)).await;
+        self.last_start.lock().start_in_progress = start_in_progress;
     }
 
     /// Records that PostgreSQL started with this configuration.
     pub(crate) fn record_start(self: &Arc<Self>) {
         let mut memory = self.last_start.lock();
-        let Some(tried) = memory.tried.take() else { return };
-        memory.started = Some(tried);
+        let Some(start_in_progress) = memory.start_in_progress.take() else { return };
+        memory.started = Some(start_in_progress);
         drop(memory);
         let active = self.clone();
         tokio::spawn(async move { active.save_last_start().await });

@@ -199,7 +199,7 @@ fn copy_of(settings: &PostgresSettings, file: &Path) -> std::path::PathBuf {
 
 pub(super) fn copy_files(settings: &PostgresSettings) -> io::Result<()> {
     // An agent that died at the very end of a bootstrap may have left this record. (PG-541)
-    restore_progress::forget(&settings.data_dir)?;
+    restore_progress::remove_record(&settings.data_dir)?;
     for file in copied_files(settings) {
         let Ok(content) = std::fs::read(&file) else { continue };
         let copy = copy_of(settings, &file);

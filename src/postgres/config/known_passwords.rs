@@ -160,7 +160,7 @@ impl KnownPasswords {
     }
 
     /// Returns these, and the users whose configured password is refused although no other one is known.
-    pub fn awaited(&self) -> BTreeSet<AgentUser> {
+    pub fn users_with_pending_password(&self) -> BTreeSet<AgentUser> {
         self.users(|known| known.is_changed() || known.is_refused)
     }
 
@@ -232,7 +232,7 @@ mod tests {
         let used = known.applied_to(Arc::new(settings("of the file")));
         let mut all = vec![used.superuser.password.clone().unwrap_or_default()];
         all.extend(used.superuser.other_passwords.clone());
-        (all, !known.awaited().is_empty())
+        (all, !known.users_with_pending_password().is_empty())
     }
 
     fn store(known: &mut KnownPasswords, password: Option<&str>) {
@@ -268,7 +268,7 @@ mod tests {
         store(&mut known, None);
         is(&known, &["four", "three", "one"], false);
         known.record_refusal();
-        assert_eq!(known.awaited(), [AgentUser::Superuser].into());
+        assert_eq!(known.users_with_pending_password(), [AgentUser::Superuser].into());
         assert!(known.changed().is_empty(), "no other password is known");
     }
 

@@ -180,20 +180,20 @@ impl HeldBack {
     pub(super) fn between(configured: &PostgresSettings, started: &StartedConfiguration) -> Self {
         let names: BTreeSet<&String> =
             configured.parameters.keys().chain(started.parameters.keys()).collect();
-        let mut held = Self::default();
+        let mut held_back = Self::default();
         for name in names {
             let change = HeldParameter {
                 configured: configured.parameters.get(name).cloned(),
                 used: started.parameters.get(name).cloned(),
             };
             if change.configured != change.used && !NEVER_HELD_BACK.contains(&name.as_str()) {
-                held.parameters.insert(name.clone(), change);
+                held_back.parameters.insert(name.clone(), change);
             }
         }
         for (file, used) in &started.access {
-            held.hold_back_lines(*file, configured, used.clone());
+            held_back.hold_back_lines(*file, configured, used.clone());
         }
-        held
+        held_back
     }
 
     /// Uses other lines for this file, if it is one that the configuration writes.
@@ -222,24 +222,24 @@ impl HeldBack {
     /// Releases values whose configuration has changed. One changed parameter releases all of them, because
     /// PostgreSQL refused them together and the cause is not known.
     fn release_changed(&mut self, configured: &PostgresSettings) {
-        let is_same = |(name, held): (&String, &HeldParameter)| {
-            configured.parameters.get(name) == held.configured.as_ref()
+        let is_same = |(name, parameter): (&String, &HeldParameter)| {
+            configured.parameters.get(name) == parameter.configured.as_ref()
         };
         if !self.parameters.iter().all(is_same) {
             self.parameters.clear();
         }
-        self.access.retain(|file, held| *file.configured(configured) == held.configured);
+        self.access.retain(|file, held_back| *file.configured(configured) == held_back.configured);
         self.restore_command
-            .take_if(|held| configured.recovery_conf.get(RESTORE_COMMAND) != Some(held));
+            .take_if(|held_back| configured.recovery_conf.get(RESTORE_COMMAND) != Some(held_back));
     }
 
     fn apply(&self, settings: &mut PostgresSettings) {
-        for (name, held) in &self.parameters {
+        for (name, parameter) in &self.parameters {
             settings.parameters.remove(name);
-            settings.parameters.extend(held.used.clone().map(|value| (name.clone(), value)));
+            settings.parameters.extend(parameter.used.clone().map(|value| (name.clone(), value)));
         }
-        for (file, held) in &self.access {
-            file.configure(settings, held.used.clone());
+        for (file, held_back) in &self.access {
+            file.configure(settings, held_back.used.clone());
         }
         if self.restore_command.is_some() {
             settings.recovery_conf.remove(RESTORE_COMMAND);
@@ -252,14 +252,14 @@ impl HeldBack {
             Some(value) => format!("{value:?}"),
             None => "the default".to_owned(),
         };
-        let parameter = |(name, held): (&String, &HeldParameter)| {
+        let describe = |(name, parameter): (&String, &HeldParameter)| {
             format!(
                 "{name}: {} (in force: {})",
-                format_value(&held.configured),
-                format_value(&held.used)
+                format_value(&parameter.configured),
+                format_value(&parameter.used)
             )
         };
-        let mut all: Vec<String> = self.parameters.iter().map(parameter).collect();
+        let mut all: Vec<String> = self.parameters.iter().map(describe).collect();
         let section = |file: &AccessFile| format!("postgresql.{}", file.section(configured));
         all.extend(self.access.keys().map(section));
         // A command may contain a password.
@@ -275,7 +275,8 @@ pub(super) struct StartRecord {
     scope: String,
     member: String,
     started: Option<StartedConfiguration>,
-    held: HeldBack,
+    #[serde(rename = "held")]
+    held_back: HeldBack,
 }
 
 /// The configuration of the last start, and the settings that follow from it.
@@ -287,8 +288,8 @@ pub struct StartMemory {
     pub(super) configured: Arc<PostgresSettings>,
     pub(super) started: Option<StartedConfiguration>,
     /// The configuration of the start in progress.
-    pub(super) tried: Option<StartedConfiguration>,
-    pub(super) held: HeldBack,
+    pub(super) start_in_progress: Option<StartedConfiguration>,
+    pub(super) held_back: HeldBack,
     /// True if this agent has asked the server about the access files.
     pub(super) access_checked: bool,
 }
@@ -301,24 +302,33 @@ impl StartMemory {
         let record = serde_json::from_slice::<StartRecord>(&text).ok().filter(|record| {
             record.scope == configured.scope && record.member == configured.name.as_str()
         });
-        let (started, mut held) = record.map(|it| (it.started, it.held)).unwrap_or_default();
-        held.release_changed(&configured);
-        if !held.is_empty() {
+        let (started, mut held_back) =
+            record.map(|it| (it.started, it.held_back)).unwrap_or_default();
+        held_back.release_changed(&configured);
+        if !held_back.is_empty() {
             tracing::warn!(
                 target: "hathi::postgres",
-                "still not in force, because PostgreSQL refused it: {}", held.text(&configured)
+                "still not in force, because PostgreSQL refused it: {}", held_back.text(&configured)
             );
         }
-        Self { all_roles, role, configured, started, tried: None, held, access_checked: false }
+        Self {
+            all_roles,
+            role,
+            configured,
+            started,
+            start_in_progress: None,
+            held_back,
+            access_checked: false,
+        }
     }
 
     /// Returns the configured settings, with the last good values for those that are held back.
     pub fn settings(&self) -> Arc<PostgresSettings> {
-        if self.held.is_empty() {
+        if self.held_back.is_empty() {
             return self.configured.clone();
         }
         let mut settings = (*self.configured).clone();
-        self.held.apply(&mut settings);
+        self.held_back.apply(&mut settings);
         Arc::new(settings)
     }
 
@@ -340,30 +350,30 @@ impl StartMemory {
 
     fn configure_role(&mut self) {
         self.configured = self.all_roles.in_role(self.role);
-        self.held.release_changed(&self.configured);
+        self.held_back.release_changed(&self.configured);
     }
 
     /// Uses the configured parameters again, because a restart was requested. Lines that the server refused
     /// stay held back.
     pub fn use_configured_parameters(&mut self) {
-        self.held.parameters.clear();
-        self.held.restore_command = None;
+        self.held_back.parameters.clear();
+        self.held_back.restore_command = None;
     }
 
     /// Returns what has to be held back to start with the values of the last start. `None`: there are none,
     /// or they are in use already.
     pub fn changes_since_start(&self) -> Option<HeldBack> {
-        let mut held = HeldBack::between(&self.configured, self.started.as_ref()?);
-        held.restore_command.clone_from(&self.held.restore_command);
-        (!held.is_empty() && held != self.held).then_some(held)
+        let mut held_back = HeldBack::between(&self.configured, self.started.as_ref()?);
+        held_back.restore_command.clone_from(&self.held_back.restore_command);
+        (!held_back.is_empty() && held_back != self.held_back).then_some(held_back)
     }
 
     pub fn held_back(&self) -> HeldBack {
-        self.held.clone()
+        self.held_back.clone()
     }
 
-    pub fn set_held_back(&mut self, held: HeldBack) {
-        self.held = held;
+    pub fn set_held_back(&mut self, held_back: HeldBack) {
+        self.held_back = held_back;
     }
 
     /// The entries of postgresql.auto.conf at the last start.
@@ -375,14 +385,14 @@ impl StartMemory {
     pub(super) fn restore_command_remark(&self) -> Option<String> {
         let why =
             "the shell cannot run it; correct it, or install its program and restart this member";
-        self.held
+        self.held_back
             .restore_command
             .as_ref()
             .map(|_| format!("postgresql.recovery_conf.{RESTORE_COMMAND}: is left out: {why}"))
     }
 
     pub fn held_parameters(&self) -> BTreeMap<String, HeldParameter> {
-        self.held.parameters.clone()
+        self.held_back.parameters.clone()
     }
 
     /// Returns the lines that the server accepted last.
@@ -392,7 +402,7 @@ impl StartMemory {
 
     pub(super) fn hold_back_lines(&mut self, file: AccessFile, used: Vec<String>) {
         let configured = self.configured.clone();
-        self.held.hold_back_lines(file, &configured, used);
+        self.held_back.hold_back_lines(file, &configured, used);
     }
 
     pub(super) fn record(&self) -> StartRecord {
@@ -400,7 +410,7 @@ impl StartMemory {
             scope: self.configured.scope.clone(),
             member: self.configured.name.to_string(),
             started: self.started.clone(),
-            held: self.held.clone(),
+            held_back: self.held_back.clone(),
         }
     }
 }
@@ -442,8 +452,8 @@ mod tests {
             role: ServerRole::Primary,
             configured,
             started: Some(started),
-            tried: None,
-            held: HeldBack::default(),
+            start_in_progress: None,
+            held_back: HeldBack::default(),
             access_checked: true,
         }
     }
@@ -456,8 +466,8 @@ mod tests {
         let wrong = settings(&wrong, &["local all all pear"]);
         let mut memory = memory(wrong.clone(), &good);
         let go_back = |memory: &mut StartMemory| {
-            let held = memory.changes_since_start();
-            held.map(|held| memory.set_held_back(held)).is_some()
+            let held_back = memory.changes_since_start();
+            held_back.map(|held_back| memory.set_held_back(held_back)).is_some()
         };
         assert!(go_back(&mut memory) && !go_back(&mut memory), "once");
         let used = memory.settings();

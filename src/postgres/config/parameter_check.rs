@@ -131,7 +131,7 @@ impl TrialLine {
 pub struct TrialKey {
     program: PathBuf,
     /// The path by which the program is called. It finds its libraries relative to that path.
-    called: PathBuf,
+    invocation_path: PathBuf,
     /// Device, inode, size and time of change.
     identity: (u64, u64, u64, i64),
     lines: Vec<TrialLine>,
@@ -147,17 +147,17 @@ impl TrialKey {
     /// Reads the files that matter. Blocks on the disk. `running`: a reload concerns this process, whose
     /// program may be older than the one on the disk. `None`: there is no program to ask.
     pub fn new(settings: &PostgresSettings, running: Option<ProcessId>) -> Option<Self> {
-        let called = find(&settings.binary("postgres"))?;
+        let invocation_path = find(&settings.binary("postgres"))?;
         let identity = |path: &Path| {
             let meta = std::fs::metadata(path).ok()?;
             Some((meta.dev(), meta.ino(), meta.len(), meta.mtime()))
         };
-        let of_file = identity(&called)?;
+        let of_file = identity(&invocation_path)?;
         let running = running.map(|id| PathBuf::from(format!("/proc/{}/exe", id.pid)));
         let of_process = running.as_deref().and_then(identity).filter(|it| *it != of_file);
         let (program, identity) = match (running, of_process) {
             (Some(process), Some(it)) => (process, it),
-            _ => (called.clone(), of_file),
+            _ => (invocation_path.clone(), of_file),
         };
         let written = std::fs::read_to_string(settings.config_file()).unwrap_or_default();
         let base = settings.base_config_file();
@@ -220,7 +220,16 @@ impl TrialKey {
             }
         }
         let control = Some(control).filter(|path| whole && path.exists());
-        Some(Self { program, called, identity, lines, auto_conf, preloaded, control, major })
+        Some(Self {
+            program,
+            invocation_path,
+            identity,
+            lines,
+            auto_conf,
+            preloaded,
+            control,
+            major,
+        })
     }
 
     /// Returns one sentence for each value for which this machine lacks a file or memory. Blocks on the disk. (REST-477)
@@ -402,7 +411,7 @@ impl Trial<'_> {
         if requested.is_empty() {
             return;
         }
-        let (Some(search), program) = (search, self.key.called.clone()) else { return };
+        let (Some(search), program) = (search, self.key.invocation_path.clone()) else { return };
         let search_results = run_blocking(move || {
             let search_path = LibrarySearchPath { libdir: library_dir(&program)?, search };
             let split = |(at, line, names): (usize, TrialLine, Vec<String>)| {
@@ -600,7 +609,7 @@ impl Trial<'_> {
         let mut command = Command::new(&self.key.program);
         // PostgreSQL allows root to run it only if `-C` comes first.
         let what = if self.whole { "shared_memory_size" } else { "server_version" };
-        command.arg0(&self.key.called).args(["-C", what]).arg("-D").arg(&self.trial_dir);
+        command.arg0(&self.key.invocation_path).args(["-C", what]).arg("-D").arg(&self.trial_dir);
         for option in READABLE_ERROR_OPTIONS {
             command.args(["-c", option]);
         }

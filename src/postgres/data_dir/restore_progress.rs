@@ -71,7 +71,7 @@ pub(crate) fn record(data_dir: &Path, step: RestoreStep) -> io::Result<()> {
 }
 
 /// Removes the record of the bootstrap, because it is finished.
-pub(crate) fn forget(data_dir: &Path) -> io::Result<()> {
+pub(crate) fn remove_record(data_dir: &Path) -> io::Result<()> {
     match std::fs::remove_dir_all(data_dir.join(RESTORE_DIR)) {
         Err(why) if why.kind() != io::ErrorKind::NotFound => Err(why),
         Ok(()) | Err(_) => Ok(()),
@@ -99,8 +99,8 @@ mod tests {
         assert_eq!(unfinished(dir.path()), Some(RestoreStep::Finished));
         std::fs::write(&opts, "/bin/postgres \"-D\" \"/x\" \"--port=5432\"\n").unwrap();
         assert_eq!(unfinished(dir.path()), None);
-        forget(dir.path()).unwrap();
-        forget(dir.path()).unwrap();
+        remove_record(dir.path()).unwrap();
+        remove_record(dir.path()).unwrap();
         assert!(!dir.path().join(RESTORE_DIR).exists());
     }
 }

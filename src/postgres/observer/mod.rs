@@ -43,7 +43,7 @@ pub(crate) type SharedObservation = Shared<BoxFuture<'static, Option<Observation
 #[derive(Default)]
 pub(crate) struct ObserverMemory {
     /// True until the first answer of a server that was found running. (PG-014)
-    joining: AtomicBool,
+    is_joining_server: AtomicBool,
     shared_observation: Mutex<Option<SharedObservation>>,
     /// What the running start showed last. (PG-611)
     start_progress: Mutex<Option<StartProgress>>,
@@ -286,8 +286,8 @@ impl Observer {
             // An operator promoted it, or the agent did not wait for the end of the promotion.
             self.config_files.set_recovery(Some(RecoverySettings::Primary));
         }
-        let joining = self.memory.joining.swap(false, Ordering::AcqRel);
-        if joining {
+        let is_joining_server = self.memory.is_joining_server.swap(false, Ordering::AcqRel);
+        if is_joining_server {
             let role = match (is_primary, self.server.role()) {
                 (true, Role::Promoted) => Role::Promoted,
                 (true, _) => Role::Primary,
@@ -311,7 +311,7 @@ impl Observer {
             | State::StopFailed
             | State::Crashed => self.starter.complete_start(),
         }
-        if !joining {
+        if !is_joining_server {
             self.config_files.apply_due_settings();
             return;
         }
@@ -334,7 +334,7 @@ impl Observer {
         let postmaster = self.supervisor.track_postmaster(id)?;
         if !self.server.is_busy() {
             tracing::info!(target: "hathi::postgres", pid = id.pid, "joining a running PostgreSQL");
-            self.memory.joining.store(true, Ordering::Release);
+            self.memory.is_joining_server.store(true, Ordering::Release);
             self.callbacks.expect_start();
             if self.server.state() != State::Restarting {
                 self.server.set_state(State::Starting);

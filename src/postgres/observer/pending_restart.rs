@@ -35,7 +35,7 @@ impl Observer {
         }
         // The new values come from the files, which are written later than the configured values change.
         key.extend((!waiting.is_empty()).then(|| ("@loaded".to_owned(), row.loaded.clone())));
-        for (name, change) in &last_known.raised {
+        for (name, change) in &last_known.raised_settings {
             key.insert(format!("<{name}"), change.old_value.clone());
         }
         let held_back = self.server.active_settings.start_memory().held_parameters();
@@ -47,7 +47,7 @@ impl Observer {
         }
         let settings =
             self.parameter_checker.without_refused_parameters(Arc::new(settings.clone())).await;
-        let mut reasons = last_known.raised;
+        let mut reasons = last_known.raised_settings;
         if !waiting.is_empty() || !held_back.is_empty() {
             let names = waiting.keys().chain(held_back.keys()).cloned().collect();
             let ParameterValues { units, in_files, current, default } =

@@ -119,19 +119,21 @@ impl Starter {
             let before = self.data_dir.required_limits(by).await;
             let (began, stops) = (boottime(), self.supervisor.stop_count());
             self.server.take_settings_due();
-            let tried = self.server.settings();
-            let (started, has_run, ended) =
-                match self.launch_postmaster(tried.clone(), recovery.clone(), by, &[]).await {
-                    Ok(Some(server)) => {
-                        let started = self.wait_until_ready(&server, by).await;
-                        (started, true, !server.is_alive())
-                    }
-                    Ok(None) => (Err(self.record_exit_during_start()), true, true),
-                    Err(why) => {
-                        self.server.set_state(State::StartFailed);
-                        (Err(why), false, true)
-                    }
-                };
+            let start_settings = self.server.settings();
+            let (started, has_run, ended) = match self
+                .launch_postmaster(start_settings.clone(), recovery.clone(), by, &[])
+                .await
+            {
+                Ok(Some(server)) => {
+                    let started = self.wait_until_ready(&server, by).await;
+                    (started, true, !server.is_alive())
+                }
+                Ok(None) => (Err(self.record_exit_during_start()), true, true),
+                Err(why) => {
+                    self.server.set_state(State::StartFailed);
+                    (Err(why), false, true)
+                }
+            };
             let why = match started {
                 Ok(outcome) => {
                     if let Some(failed) = failed {
@@ -160,7 +162,7 @@ impl Starter {
                     Some(failed) if !by_itself => return Err(self.end_attempts(failed).await),
                     Some(failed) => failed,
                     None if !by_itself => return Err(why),
-                    None => self.plan_attempts(why, tried, has_run, by).await?,
+                    None => self.plan_attempts(why, start_settings, has_run, by).await?,
                 };
                 if !self.next_attempt(&mut attempts).await {
                     return Err(attempts.why);
@@ -178,12 +180,13 @@ impl Starter {
     /// listen on: then it ends before it changes the data.
     pub(super) async fn find_refusal(
         &self,
-        tried: Arc<PostgresSettings>,
+        start_settings: Arc<PostgresSettings>,
         by: Deadline,
     ) -> Option<String> {
-        let tried = self.parameter_checker.without_refused_parameters(tried).await;
-        let mut command = std::process::Command::new(tried.binary("postgres"));
-        command.args(spawn::arguments(&tried, &tried.effective_parameters()));
+        let start_settings =
+            self.parameter_checker.without_refused_parameters(start_settings).await;
+        let mut command = std::process::Command::new(start_settings.binary("postgres"));
+        command.args(spawn::arguments(&start_settings, &start_settings.effective_parameters()));
         command.args(["--listen_addresses=", "--unix_socket_directories="]);
         for option in READABLE_ERROR_OPTIONS {
             command.args(["-c", option]);
@@ -202,7 +205,7 @@ impl Starter {
             return Some(error_reason(&fatal.join("\n")));
         }
         // PostgreSQL reads these files last.
-        let parameters = tried.effective_parameters();
+        let parameters = start_settings.effective_parameters();
         let is_missing = |path: &&String| !std::path::Path::new(path).exists();
         let mut access =
             ["hba_file", "ident_file"].into_iter().filter_map(|name| parameters.get(name));
@@ -232,7 +235,7 @@ impl Starter {
             RecoverySettings::Primary => None,
             _ => self.data_dir.control_file(by).await,
         };
-        let raised = match &recovery {
+        let raised_settings = match &recovery {
             // A restored backup demands them as well. (PG-106)
             RecoverySettings::Standby(_)
             | RecoverySettings::Explicit(_)
@@ -248,7 +251,7 @@ impl Starter {
             },
             RecoverySettings::Primary => BTreeMap::new(),
         };
-        self.monitor.reset_for_start(raised, control.as_ref());
+        self.monitor.reset_for_start(raised_settings, control.as_ref());
         let task_settings = settings.clone();
         let signals = recovery.clone();
         let prepared = try_blocking(OPERATION, move || {
@@ -401,7 +404,7 @@ fn raise_to_control(
     control: &ControlFile,
     parameters: &mut BTreeMap<String, String>,
 ) -> BTreeMap<String, PendingChange> {
-    let mut raised = BTreeMap::new();
+    let mut raised_settings = BTreeMap::new();
     for (name, needed) in control.limits {
         let configured: Option<i64> = parameters.get(name).and_then(|value| value.parse().ok());
         if let Some(configured) = configured
@@ -409,11 +412,11 @@ fn raise_to_control(
         {
             let change =
                 PendingChange { old_value: needed.to_string(), new_value: configured.to_string() };
-            raised.insert(name.to_owned(), change);
+            raised_settings.insert(name.to_owned(), change);
             parameters.insert(name.to_owned(), needed.to_string());
         }
     }
-    raised
+    raised_settings
 }
 
 /// Returns the directories that a start needs. (PG-021)

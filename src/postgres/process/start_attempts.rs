@@ -32,14 +32,14 @@ struct StartChange {
     /// Uses the configured values of the last start.
     last_values: bool,
     /// Lines of postgresql.auto.conf that are set aside.
-    aside: BTreeSet<usize>,
+    disabled_lines: BTreeSet<usize>,
     without_restore_command: bool,
 }
 
 impl StartChange {
     /// Returns the part of a successful change that outlasts the start. `restore_command` needs no refusal,
     /// because it is left out only if the shell has shown that it cannot run it. (PG-643)
-    fn lasting(&self, is_refused: bool) -> Self {
+    fn outlasting_start(&self, is_refused: bool) -> Self {
         if is_refused {
             return self.clone();
         }
@@ -54,9 +54,9 @@ fn plan(
     suspects: &BTreeSet<usize>,
     restores: bool,
 ) -> VecDeque<StartChange> {
-    let without = |last_values, aside: &BTreeSet<usize>| StartChange {
+    let without = |last_values, disabled_lines: &BTreeSet<usize>| StartChange {
         last_values,
-        aside: aside.clone(),
+        disabled_lines: disabled_lines.clone(),
         without_restore_command: false,
     };
     let mut plan = VecDeque::new();
@@ -83,12 +83,12 @@ fn plan(
 
 /// True if the shell cannot run the `restore_command`. No other failure may cost a standby its archive: a promotion would
 /// miss the WAL there.
-async fn cannot_run_restore_command(tried: &PostgresSettings, by: Deadline) -> bool {
-    let Some(text) = tried.recovery_conf.get(RESTORE_COMMAND) else { return false };
+async fn cannot_run_restore_command(failed_settings: &PostgresSettings, by: Deadline) -> bool {
+    let Some(text) = failed_settings.recovery_conf.get(RESTORE_COMMAND) else { return false };
     // As PostgreSQL asks for a timeline that does not exist. A wrapper may hide the missing program from a mere look.
     let text = text.replace("%f", "FFFFFFFF.history").replace("%p", "pg_wal/RECOVERYHISTORY");
     let mut command = Command::new("/bin/sh");
-    command.args(["-c", &text]).current_dir(&tried.data_dir);
+    command.args(["-c", &text]).current_dir(&failed_settings.data_dir);
     let by = by.earlier(Deadline::in_ms(5_000));
     let ended = SubprocessOptions::new(RESTORE_COMMAND).by(by).quiet().run(command).await;
     // The codes of a shell for "not executable" and "not found".
@@ -99,15 +99,15 @@ async fn cannot_run_restore_command(tried: &PostgresSettings, by: Deadline) -> b
 pub(crate) struct FailedStart {
     /// The error of the first attempt.
     pub why: PgError,
-    tried: Arc<PostgresSettings>,
+    failed_settings: Arc<PostgresSettings>,
     /// The reason for which PostgreSQL refuses the configuration. `None`: the cause may be the machine.
     refusal: Option<String>,
     /// What was held back before, and what has to be for the values of the last start.
-    held: HeldBack,
+    held_back: HeldBack,
     last_values: HeldBack,
     auto_conf: AutoConf,
     current: StartChange,
-    left: VecDeque<StartChange>,
+    remaining_changes: VecDeque<StartChange>,
 }
 
 impl Starter {
@@ -118,40 +118,50 @@ impl Starter {
     pub(super) async fn plan_attempts(
         &self,
         why: PgError,
-        tried: Arc<PostgresSettings>,
+        failed_settings: Arc<PostgresSettings>,
         was_running: bool,
         by: Deadline,
     ) -> Result<FailedStart, PgError> {
-        let (held, last_values, started) = {
+        let (held_back, last_values, started) = {
             let memory = self.server.active_settings.start_memory();
             (memory.held_back(), memory.changes_since_start(), memory.started_auto_conf())
         };
-        let settings = tried.clone();
+        let settings = failed_settings.clone();
         let auto_conf = run_blocking(move || AutoConf::read(&settings, started)).await;
         let auto_conf = auto_conf.unwrap_or_default();
         let suspects = if auto_conf.is_empty() {
             BTreeSet::new()
         } else {
-            auto_conf.suspects(&self.parameter_contexts(&tried, by).await)
+            auto_conf.suspects(&self.parameter_contexts(&failed_settings, by).await)
         };
-        let restores = was_running && cannot_run_restore_command(&tried, by).await;
-        let left = plan(last_values.is_some(), &suspects, restores);
-        if left.is_empty() {
+        let restores = was_running && cannot_run_restore_command(&failed_settings, by).await;
+        let remaining_changes = plan(last_values.is_some(), &suspects, restores);
+        if remaining_changes.is_empty() {
             self.hold_back(HeldBack::default());
             return Err(why);
         }
-        let refusal = if was_running { self.find_refusal(tried.clone(), by).await } else { None };
+        let refusal =
+            if was_running { self.find_refusal(failed_settings.clone(), by).await } else { None };
         let (last_values, current) = (last_values.unwrap_or_default(), StartChange::default());
-        Ok(FailedStart { why, tried, refusal, held, last_values, auto_conf, current, left })
+        Ok(FailedStart {
+            why,
+            failed_settings,
+            refusal,
+            held_back,
+            last_values,
+            auto_conf,
+            current,
+            remaining_changes,
+        })
     }
 
     /// Prepares the next attempt. `false`: none is left, and everything is configured as before.
     pub(super) async fn next_attempt(&self, failed: &mut FailedStart) -> bool {
-        let next = failed.left.pop_front();
+        let next = failed.remaining_changes.pop_front();
         let is_planned = next.is_some();
         if !is_planned {
             // The next start is tried with what is configured.
-            failed.held = HeldBack::default();
+            failed.held_back = HeldBack::default();
         }
         self.apply_change(failed, next.unwrap_or_default()).await;
         is_planned
@@ -159,15 +169,17 @@ impl Starter {
 
     /// Makes the settings and postgresql.auto.conf differ from those of the failed start by this change alone.
     async fn apply_change(&self, failed: &mut FailedStart, change: StartChange) {
-        let held = if change.last_values { &failed.last_values } else { &failed.held }.clone();
+        let held_back =
+            if change.last_values { &failed.last_values } else { &failed.held_back }.clone();
         self.hold_back(if change.without_restore_command {
-            held.and_restore_command(&failed.tried)
+            held_back.and_restore_command(&failed.failed_settings)
         } else {
-            held
+            held_back
         });
-        if change.aside != failed.current.aside {
-            let (auto_conf, aside) = (failed.auto_conf.clone(), change.aside.clone());
-            let written = run_blocking(move || auto_conf.write_without(&aside)).await;
+        if change.disabled_lines != failed.current.disabled_lines {
+            let (auto_conf, disabled_lines) =
+                (failed.auto_conf.clone(), change.disabled_lines.clone());
+            let written = run_blocking(move || auto_conf.write_without(&disabled_lines)).await;
             if let Some(Err(why)) = written {
                 tracing::warn!(target: "hathi::postgres", "postgresql.auto.conf: {why}");
             }
@@ -177,7 +189,7 @@ impl Starter {
 
     /// Ends the attempts, because the last one was stopped or took long. Everything is configured as before.
     pub(super) async fn end_attempts(&self, mut failed: FailedStart) -> PgError {
-        failed.left.clear();
+        failed.remaining_changes.clear();
         self.next_attempt(&mut failed).await;
         failed.why
     }
@@ -188,14 +200,14 @@ impl Starter {
         let reason = failed.refusal.clone();
         let reason =
             reason.unwrap_or_else(|| format!("{}; PostgreSQL's log may say more", failed.why));
-        let lasting = failed.current.lasting(failed.refusal.is_some());
-        if lasting != failed.current {
+        let lasting_change = failed.current.outlasting_start(failed.refusal.is_some());
+        if lasting_change != failed.current {
             tracing::warn!(
                 target: "hathi::postgres",
                 "PostgreSQL did not start as configured, and has started with earlier values. The configured ones \
                  take effect as far as a reload can, and the next start tries them again. The reason: {reason}"
             );
-            self.apply_change(&mut failed, lasting).await;
+            self.apply_change(&mut failed, lasting_change).await;
             self.server.mark_settings_due(); // PG-622
             // The start has recorded the values of its attempt as held back.
             self.server.active_settings.save_last_start().await;
@@ -204,10 +216,10 @@ impl Starter {
         if current.last_values || current.without_restore_command {
             self.config_files.report_held_back(&reason, outcome).await;
         }
-        if current.aside.is_empty() {
+        if current.disabled_lines.is_empty() {
             return;
         }
-        match run_blocking(move || auto_conf.save_refused_lines(&current.aside)).await {
+        match run_blocking(move || auto_conf.save_refused_lines(&current.disabled_lines)).await {
             Some(Ok(lines)) => tracing::warn!(
                 target: "hathi::postgres",
                 "PostgreSQL does not start with {lines}, and runs without it. What was set aside is kept in \
@@ -222,8 +234,8 @@ impl Starter {
         }
     }
 
-    fn hold_back(&self, held: HeldBack) {
-        self.server.active_settings.change_start_memory(|memory| memory.set_held_back(held));
+    fn hold_back(&self, held_back: HeldBack) {
+        self.server.active_settings.change_start_memory(|memory| memory.set_held_back(held_back));
     }
 
     /// Asks the program when each parameter can be changed. Empty if it does not say.
@@ -250,7 +262,7 @@ mod tests {
     fn only_a_refusal_makes_a_change_last() {
         let change = |last_values, lines: &[usize], without_restore_command| StartChange {
             last_values,
-            aside: lines.iter().copied().collect(),
+            disabled_lines: lines.iter().copied().collect(),
             without_restore_command,
         };
         for (succeeded, without_refusal) in [
@@ -258,8 +270,8 @@ mod tests {
             (change(false, &[3], false), change(false, &[], false)),
             (change(true, &[], true), change(false, &[], true)),
         ] {
-            assert_eq!(succeeded.lasting(true), succeeded);
-            assert_eq!(succeeded.lasting(false), without_refusal, "{succeeded:?}");
+            assert_eq!(succeeded.outlasting_start(true), succeeded);
+            assert_eq!(succeeded.outlasting_start(false), without_refusal, "{succeeded:?}");
         }
     }
 
@@ -268,7 +280,7 @@ mod tests {
     fn small_changes_are_tried_first() {
         let change = |last_values, lines: &[usize]| StartChange {
             last_values,
-            aside: lines.iter().copied().collect(),
+            disabled_lines: lines.iter().copied().collect(),
             without_restore_command: false,
         };
         let all = [1, 2, 3, 4, 5];

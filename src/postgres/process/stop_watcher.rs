@@ -139,17 +139,17 @@ impl StopWatcher {
     /// waits for. Blocks: it reads `/proc`.
     pub fn check(&mut self, postmaster: i32, now: Millis) -> Option<String> {
         self.next = now.plus(CHECK_INTERVAL_MS);
-        let mut left = Vec::new();
+        let mut remaining = Vec::new();
         for id in hathi_process::children(postmaster) {
             let title = hathi_process::title(id.pid);
             let known = self.titles.entry(id.pid).or_insert_with(|| (title.clone(), now));
             if known.0 != title {
                 *known = (title.clone(), now);
             }
-            left.push(RemainingProcess { id, title, unchanged_ms: now.since(known.1) });
+            remaining.push(RemainingProcess { id, title, unchanged_ms: now.since(known.1) });
         }
         let waited_ms = now.since(self.since);
-        let mut blockers = self.blockers(&left);
+        let mut blockers = self.blockers(&remaining);
         if waited_ms < TOLERATED_DELAY_MS {
             blockers.retain(|process| self.is_ended_early(process, waited_ms));
             if blockers.is_empty() {
@@ -157,7 +157,7 @@ impl StopWatcher {
             }
         }
         for process in &blockers {
-            if !self.may_be_ended(process, &left, waited_ms) {
+            if !self.may_be_ended(process, &remaining, waited_ms) {
                 continue;
             }
             if is_archiver(&process.title) {
@@ -171,7 +171,7 @@ impl StopWatcher {
                 hathi_process::kill(process.id, Signal::TERM);
             }
         }
-        self.is_stuck = !blockers.is_empty() && self.may_turn_immediate(&left, waited_ms);
+        self.is_stuck = !blockers.is_empty() && self.may_turn_immediate(&remaining, waited_ms);
         let names: Vec<_> = blockers.iter().map(|process| self.describe_process(process)).collect();
         let text = match (names.is_empty(), self.phase) {
             (false, _) => names.join(", "),
@@ -203,7 +203,7 @@ impl StopWatcher {
     }
 
     /// Returns the processes that this phase waits for.
-    fn blockers<'a>(&self, left: &'a [RemainingProcess]) -> Vec<&'a RemainingProcess> {
+    fn blockers<'a>(&self, remaining: &'a [RemainingProcess]) -> Vec<&'a RemainingProcess> {
         let holds = |process: &&RemainingProcess| match self.phase {
             StopPhase::Clients => {
                 let title = &process.title;
@@ -212,23 +212,25 @@ impl StopWatcher {
                 !title.is_empty() && (is_client || !is_auxiliary(title))
             }
             // A standby that has all WAL is not waited for, and its sender stays until the end.
-            StopPhase::Senders => is_sender(&process.title) && !self.has_everything(process, left),
+            StopPhase::Senders => {
+                is_sender(&process.title) && !self.has_sent_all_wal(process, remaining)
+            }
             StopPhase::Rest => is_sender(&process.title) || is_archiver(&process.title),
         };
-        left.iter().filter(holds).collect()
+        remaining.iter().filter(holds).collect()
     }
 
     /// True if this sender, according to its title, has sent all WAL that existed when the stop began, and
     /// no other sender is ahead of it.
-    fn has_everything(&self, process: &RemainingProcess, left: &[RemainingProcess]) -> bool {
-        let furthest = left.iter().filter_map(|other| sent_lsn(&other.title)).max();
+    fn has_sent_all_wal(&self, process: &RemainingProcess, remaining: &[RemainingProcess]) -> bool {
+        let furthest = remaining.iter().filter_map(|other| sent_lsn(&other.title)).max();
         sent_lsn(&process.title).is_some_and(|sent| sent >= self.end && Some(sent) >= furthest)
     }
 
     fn may_be_ended(
         &self,
         process: &RemainingProcess,
-        left: &[RemainingProcess],
+        remaining: &[RemainingProcess],
         waited_ms: u64,
     ) -> bool {
         if self.phase == StopPhase::Clients {
@@ -249,12 +251,12 @@ impl StopWatcher {
             (WalReceivers::None, _) => true,
             (WalReceivers::Successors(successors), Some(user)) => {
                 let is_successor = |user: &ServerClient| is_successor_of(successors, user);
-                let another_has_everything = left.iter().any(|other| {
+                let another_has_everything = remaining.iter().any(|other| {
                     other.id != process.id
                         && self.clients_by_pid.get(&other.id.pid).is_some_and(is_successor)
-                        && self.has_everything(other, left)
+                        && self.has_sent_all_wal(other, remaining)
                 });
-                !self.has_everything(process, left)
+                !self.has_sent_all_wal(process, remaining)
                     && (!is_successor(user) || another_has_everything)
             }
             (WalReceivers::Successors(_), None) | (WalReceivers::All, _) => false,
@@ -264,18 +266,18 @@ impl StopWatcher {
     /// True if an immediate stop loses nothing. By now no other client is left that could commit. What an
     /// immediate stop does not write is not needed: the server starts again and recovers, or a possible
     /// successor has had all WAL for a while.
-    fn may_turn_immediate(&self, left: &[RemainingProcess], waited_ms: u64) -> bool {
+    fn may_turn_immediate(&self, remaining: &[RemainingProcess], waited_ms: u64) -> bool {
         if self.phase != StopPhase::Clients || waited_ms < CLIENT_LIMIT_MS {
             return false;
         }
         match &self.receivers {
             WalReceivers::All => false,
             WalReceivers::None => self.restarts,
-            WalReceivers::Successors(successors) => left.iter().any(|process| {
+            WalReceivers::Successors(successors) => remaining.iter().any(|process| {
                 let user = self.clients_by_pid.get(&process.id.pid);
                 user.is_some_and(|user| is_successor_of(successors, user))
                     && process.unchanged_ms >= TOLERATED_DELAY_MS
-                    && self.has_everything(process, left)
+                    && self.has_sent_all_wal(process, remaining)
             }),
         }
     }
@@ -358,7 +360,7 @@ async fn query_clients(
 mod tests {
     use super::*;
 
-    fn left(pid: i32, title: &str, unchanged_ms: u64) -> RemainingProcess {
+    fn remaining_process(pid: i32, title: &str, unchanged_ms: u64) -> RemainingProcess {
         let id = ProcessId { pid, start_time: 1 };
         RemainingProcess { id, title: format!("postgres: demo: {title}"), unchanged_ms }
     }
@@ -385,9 +387,10 @@ mod tests {
         stop
     }
 
-    fn ended(stop: &StopWatcher, left: &[RemainingProcess], waited_ms: u64) -> Vec<i32> {
-        let held = stop.blockers(left);
-        let ended = held.into_iter().filter(|process| stop.may_be_ended(process, left, waited_ms));
+    fn ended(stop: &StopWatcher, remaining: &[RemainingProcess], waited_ms: u64) -> Vec<i32> {
+        let held = stop.blockers(remaining);
+        let ended =
+            held.into_iter().filter(|process| stop.may_be_ended(process, remaining, waited_ms));
         ended.map(|process| process.id.pid).collect()
     }
 
@@ -396,14 +399,18 @@ mod tests {
     fn senders_that_a_stop_ends() {
         let far = "walsender s 10.0.0.2(1) streaming 0/5000000";
         let near = "walsender s 10.0.0.3(1) streaming 0/4000000";
-        let reader = left(3, "walsender s 10.0.0.7(4711) START_REPLICATION", 0);
+        let reader = remaining_process(3, "walsender s 10.0.0.7(4711) START_REPLICATION", 0);
         let successors = |names: &[&str]| {
             WalReceivers::Successors(names.iter().map(|name| MemberName::from(*name)).collect())
         };
         let stuck = |far_pid, near_pid, unchanged_ms| {
-            vec![left(far_pid, far, 9_000), left(near_pid, near, unchanged_ms), reader.clone()]
+            vec![
+                remaining_process(far_pid, far, 9_000),
+                remaining_process(near_pid, near, unchanged_ms),
+                reader.clone(),
+            ]
         };
-        for (name, receivers, left, expected) in [
+        for (name, receivers, remaining, expected) in [
             (
                 "the other one has everything",
                 successors(&["node2", "node3"]),
@@ -417,9 +424,9 @@ mod tests {
             ("it starts again", WalReceivers::None, stuck(1, 2, 9_000), vec![2, 3]),
         ] {
             let stop = stop(receivers, false, StopPhase::Senders);
-            assert_eq!(ended(&stop, &left, 9_000), expected, "{name}");
+            assert_eq!(ended(&stop, &remaining, 9_000), expected, "{name}");
         }
-        let alone = [left(1, near, 9_000)];
+        let alone = [remaining_process(1, near, 9_000)];
         let stop = stop(successors(&["node2"]), false, StopPhase::Senders);
         assert!(ended(&stop, &alone, 9_000).is_empty(), "the last one that may lead");
     }
@@ -437,7 +444,7 @@ mod tests {
             (WalReceivers::All, 3, 1_000, false),
         ] {
             let stop = stop(receivers, false, StopPhase::Senders);
-            let is_ended = stop.is_ended_early(&left(pid, "walsender", 0), waited_ms);
+            let is_ended = stop.is_ended_early(&remaining_process(pid, "walsender", 0), waited_ms);
             assert_eq!(is_ended, expected, "{pid} after {waited_ms} ms");
         }
     }
@@ -448,10 +455,13 @@ mod tests {
     fn when_a_stop_turns_immediate() {
         let successor = |position: &str, unchanged_ms| {
             let title = format!("walsender s 10.0.0.2(1) streaming {position}");
-            [left(1, &title, unchanged_ms), left(4, "u shop 10.0.0.7(4711) SELECT", 60_000)]
+            [
+                remaining_process(1, &title, unchanged_ms),
+                remaining_process(4, "u shop 10.0.0.7(4711) SELECT", 60_000),
+            ]
         };
         let node2 = || WalReceivers::Successors(vec!["node2".into()]);
-        for (name, receivers, left, waited_ms, expected) in [
+        for (name, receivers, remaining, waited_ms, expected) in [
             ("it has everything", node2(), successor("0/5000000", 2_000), 15_000, true),
             ("not yet", node2(), successor("0/5000000", 2_000), 14_999, false),
             ("the log goes on", node2(), successor("0/5000000", 1_000), 15_000, false),
@@ -468,9 +478,9 @@ mod tests {
         ] {
             let restarts = receivers == WalReceivers::None;
             let mut stop = stop(receivers, restarts, StopPhase::Clients);
-            assert_eq!(stop.may_turn_immediate(&left, waited_ms), expected, "{name}");
+            assert_eq!(stop.may_turn_immediate(&remaining, waited_ms), expected, "{name}");
             stop.phase = StopPhase::Senders;
-            assert!(!stop.may_turn_immediate(&left, waited_ms), "{name}");
+            assert!(!stop.may_turn_immediate(&remaining, waited_ms), "{name}");
         }
     }
 
@@ -478,14 +488,14 @@ mod tests {
     /// signal again.
     #[test]
     fn archivers_and_clients_that_a_stop_ends() {
-        let archiver = left(9, "archiver archiving 000000010000000000000004", 60_000);
+        let archiver = remaining_process(9, "archiver archiving 000000010000000000000004", 60_000);
         for (restarts, waited_ms, expected) in
             [(false, 60_000, vec![]), (true, 5_000, vec![]), (true, 10_000, vec![9])]
         {
             let stop = stop(WalReceivers::All, restarts, StopPhase::Rest);
             assert_eq!(ended(&stop, std::slice::from_ref(&archiver), waited_ms), expected);
         }
-        let clients = [left(4, "writer shop 10.0.0.7(4711) idle", 0), archiver];
+        let clients = [remaining_process(4, "writer shop 10.0.0.7(4711) idle", 0), archiver];
         let stop = stop(WalReceivers::All, false, StopPhase::Clients);
         assert_eq!(ended(&stop, &clients, 3_000), [4], "although the user is called writer");
         assert_eq!(

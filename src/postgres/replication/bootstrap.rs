@@ -161,7 +161,7 @@ impl Bootstrapper {
                 .set_preserved_bootstrap(Some(PreservedBootstrap::Restored(RestoreStep::Finished)));
             let data_dir = settings.data_dir.clone();
             let forgotten =
-                try_blocking(OPERATION, move || restore_progress::forget(&data_dir)).await;
+                try_blocking(OPERATION, move || restore_progress::remove_record(&data_dir)).await;
             self.data_dir.invalidate_cache();
             forgotten?;
         }

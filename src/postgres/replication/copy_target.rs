@@ -81,7 +81,7 @@ impl CopyTarget {
         let task_settings = settings.clone();
         try_blocking(OPERATION, move || {
             // It belongs to the bootstrap of the source, not to this copy. (PG-541)
-            restore_progress::forget(&task_settings.data_dir)?;
+            restore_progress::remove_record(&task_settings.data_dir)?;
             unfinished_copy::unmark(&task_settings.data_dir)?;
             restore_copies(&task_settings)?;
             remove_triggers(&task_settings)

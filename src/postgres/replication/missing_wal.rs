@@ -33,15 +33,15 @@ const PIECE_LIMIT_MS: u64 = 10_000;
 const SEGMENTS_QUERY: &str = "SELECT name, (SELECT setting FROM pg_settings WHERE name = 'wal_segment_size') \
      FROM pg_ls_dir('pg_wal', true, false) AS name WHERE name ~ '^[0-9A-F]{24}$' ORDER BY name";
 
-/// Copies the segments that hold the WAL from `needed` up to `oldest`, the beginning of the WAL that is here.
+/// Copies the segments that hold the WAL from `required_lsn` up to `oldest`, the beginning of the WAL that is here.
 /// They come into use with [`install_segments`]. The error is the reason why they could not be copied; then none is left.
 pub(super) async fn copy(
     source: &Session,
     data_dir: &Path,
-    needed: Lsn,
+    required_lsn: Lsn,
     oldest: Lsn,
 ) -> Result<(), String> {
-    let copied = copy_segments(source, data_dir, needed, oldest).await;
+    let copied = copy_segments(source, data_dir, required_lsn, oldest).await;
     if copied.is_err() {
         let pg_wal = data_dir.join("pg_wal");
         write_result(run_blocking(move || remove_copies(&pg_wal)).await)?;
@@ -52,7 +52,7 @@ pub(super) async fn copy(
 async fn copy_segments(
     source: &Session,
     data_dir: &Path,
-    needed: Lsn,
+    required_lsn: Lsn,
     oldest: Lsn,
 ) -> Result<(), String> {
     let rows = source.rows(SEGMENTS_QUERY, Deadline::in_ms(PIECE_LIMIT_MS)).await;
@@ -61,7 +61,7 @@ async fn copy_segments(
         let text = |at: usize| row.try_get(at).ok().flatten();
         Some((text(0)?.to_owned(), text(1)?.parse().ok()?))
     });
-    let segments = missing_segments(segments.collect(), needed, oldest)?;
+    let segments = missing_segments(segments.collect(), required_lsn, oldest)?;
     let pg_wal = data_dir.join("pg_wal");
     let cleaned = pg_wal.clone();
     write_result(run_blocking(move || remove_copies(&cleaned)).await)?;
@@ -101,16 +101,16 @@ fn write_result(written: Option<io::Result<()>>) -> Result<(), String> {
 /// source lacks, or that it is too much.
 fn missing_segments(
     segments: Vec<(String, u64)>,
-    needed: Lsn,
+    required_lsn: Lsn,
     oldest: Lsn,
 ) -> Result<Vec<(String, u64)>, String> {
     let begin = |(name, size): &(String, u64)| begin_of_segment(name.get(8..)?, *size);
     let is_missing = |segment: &(String, u64)| {
-        begin(segment).is_some_and(|begin| begin.0 + segment.1 > needed.0 && begin < oldest)
+        begin(segment).is_some_and(|begin| begin.0 + segment.1 > required_lsn.0 && begin < oldest)
     };
     let segments: Vec<_> = segments.into_iter().filter(is_missing).collect();
-    if !segments.iter().any(|segment| begin(segment).is_some_and(|begin| begin <= needed)) {
-        return Err(format!("the source does not have the WAL from {needed} on"));
+    if !segments.iter().any(|segment| begin(segment).is_some_and(|begin| begin <= required_lsn)) {
+        return Err(format!("the source does not have the WAL from {required_lsn} on"));
     }
     let bytes: u64 = segments.iter().map(|(_, size)| size).sum();
     if bytes > MAX_BYTES {

@@ -37,13 +37,13 @@ impl PasswordChanger {
     pub async fn check_passwords(&self, by: Deadline) {
         // The cycles need this connection, too.
         let by = by.earlier(Deadline::in_ms(QUERY_LIMIT_MS));
-        let stored = {
+        let stored_passwords = {
             let Ok(mut session_guard) = self.supervisor.session.lock(by).await else {
                 return;
             };
             let Some(session) = session_guard.as_ref() else { return };
             match self.stored_passwords(session, by).await {
-                Ok(stored) => stored,
+                Ok(stored_passwords) => stored_passwords,
                 Err(why) => {
                     if why.code().is_none() {
                         *session_guard = None;
@@ -54,7 +54,9 @@ impl PasswordChanger {
             }
         };
         let known = self.server.active_settings.known_passwords().clone();
-        let Some(in_force) = run_blocking(move || passwords_in_force(&known, &stored)).await else {
+        let Some(in_force) =
+            run_blocking(move || passwords_in_force(&known, &stored_passwords)).await
+        else {
             return;
         };
         if self
@@ -137,10 +139,10 @@ impl PasswordChanger {
             encryption: text("encryption").unwrap_or_default(),
             iterations: text("iterations").filter(|text| !text.is_empty()),
         };
-        let stored = self.stored_passwords(&session, by).await?;
+        let stored_passwords = self.stored_passwords(&session, by).await?;
         let mut known = self.server.active_settings.known_passwords().clone();
         known.0.retain(|user, _| users.contains(user));
-        let new = run_blocking(move || new_passwords(&known, &stored, &storage)).await;
+        let new = run_blocking(move || new_passwords(&known, &stored_passwords, &storage)).await;
         let new = new.unwrap_or_default();
         if new.is_empty() {
             return Ok(());
@@ -164,16 +166,17 @@ impl PasswordChanger {
 /// login for each of them.
 fn new_passwords(
     known: &KnownPasswords,
-    stored: &StoredPasswords,
+    stored_passwords: &StoredPasswords,
     storage: &PasswordStorage,
 ) -> StoredPasswords {
     let new = |passwords: &UserPasswords| {
         let UserPasswords { username, configured, tried, .. } = passwords;
-        let old = stored.get(username)?;
+        let old = stored_passwords.get(username)?;
         let is_stored =
             |password: &String| stored_password::matches_password(old, username, password);
         let is_earlier = !is_stored(configured) && tried.iter().any(is_stored);
-        is_earlier.then(|| (username.clone(), storage.stored(old, username, configured)))
+        is_earlier
+            .then(|| (username.clone(), storage.hash_for_alter_role(old, username, configured)))
     };
     known.0.values().filter_map(new).collect()
 }
@@ -181,14 +184,15 @@ fn new_passwords(
 /// Returns which of the known passwords each user has in the database. Takes as long as a login for each of them.
 fn passwords_in_force(
     known: &KnownPasswords,
-    stored: &StoredPasswords,
+    stored_passwords: &StoredPasswords,
 ) -> BTreeMap<AgentUser, Option<String>> {
     let in_force = |(user, passwords): (&AgentUser, &UserPasswords)| {
         let UserPasswords { username, tried, .. } = passwords;
-        let stored = stored.get(username);
+        let stored_passwords = stored_passwords.get(username);
         let is = |password: &&String| {
-            stored
-                .is_some_and(|stored| stored_password::matches_password(stored, username, password))
+            stored_passwords.is_some_and(|stored_passwords| {
+                stored_password::matches_password(stored_passwords, username, password)
+            })
         };
         (*user, tried.iter().find(is).cloned())
     };

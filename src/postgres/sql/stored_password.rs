@@ -53,7 +53,7 @@ pub struct PasswordStorage {
 impl PasswordStorage {
     /// Returns what `ALTER ROLE … PASSWORD` gets for this password. A role whose `old` password is stored for SCRAM
     /// stays able to log in by SCRAM. Only for another number of iterations, the server has to hash the password.
-    pub fn stored(&self, old: &str, username: &str, password: &str) -> String {
+    pub fn hash_for_alter_role(&self, old: &str, username: &str, password: &str) -> String {
         let is_md5 = self.encryption == MD5;
         if is_md5 && !old.starts_with(SCRAM_PREFIX) {
             return postgres_protocol::password::md5(password.as_bytes(), username);
@@ -121,7 +121,7 @@ mod tests {
             (storage("md5", Some("9000")), md5, "md5"),
             (storage("scram-sha-256", Some("9000")), scram, "dummy-new"),
         ] {
-            let stored = storage.stored(old, "a", "dummy-new");
+            let stored = storage.hash_for_alter_role(old, "a", "dummy-new");
             assert!(stored.starts_with(expected), "{storage:?}");
             assert_eq!(
                 matches_password(&stored, "a", "dummy-new"),

@@ -190,7 +190,7 @@ impl ConfigFiles {
         let before = before.and_then(Result::ok).unwrap_or_default();
         self.insert_sync_names(&recovery, settings.synchronous, &before, &mut parameters);
         self.insert_synchronized_slots(&recovery, &before, &mut parameters);
-        for (name, change) in self.monitor.last_known().raised {
+        for (name, change) in self.monitor.last_known().raised_settings {
             parameters.insert(name, change.old_value);
         }
         let target = self.monitor.last_known().target_timeline;

@@ -16,7 +16,7 @@ impl ConfigFiles {
     pub(crate) async fn report_held_back(&self, why: &str, outcome: StartOutcome) {
         let text = {
             let memory = self.server.active_settings.start_memory();
-            memory.held.text(&memory.configured)
+            memory.held_back.text(&memory.configured)
         };
         tracing::error!(
             target: "hathi::postgres",
@@ -28,7 +28,7 @@ impl ConfigFiles {
         }
         let had_lines = self.server.active_settings.change_start_memory(|memory| {
             memory.access_checked = false;
-            !std::mem::take(&mut memory.held.access).is_empty()
+            !std::mem::take(&mut memory.held_back.access).is_empty()
         });
         if had_lines && let Err(why) = self.write_and_reload().await {
             tracing::warn!(target: "hathi::postgres", "{why}");

@@ -25,7 +25,7 @@ const LIMIT_MS: u64 = 10_000;
 pub(super) struct ComparedSlot {
     leader: MemberName,
     /// The `catalog_xmin` of the leader's slot when the leader began to protect this one.
-    needed: u32,
+    required_xmin: u32,
     safe: bool,
 }
 
@@ -41,20 +41,20 @@ struct CatalogXmins {
 }
 
 /// Compares two transaction numbers, which wrap around.
-fn is_reached(xid: u32, needed: u32) -> bool {
-    xid.wrapping_sub(needed) < 1 << 31
+fn is_reached(xid: u32, required_xmin: u32) -> bool {
+    xid.wrapping_sub(required_xmin) < 1 << 31
 }
 
 impl ComparedSlot {
     /// Returns what is known after another comparison; `None`: the leader does not protect the slot yet.
     fn after(known: Option<Self>, leader: &MemberName, now: CatalogXmins) -> Option<Self> {
         let (protected, here) = (now.protected?, now.here?);
-        let needed = match known.filter(|known| known.leader == *leader) {
-            Some(known) => known.needed,
+        let required_xmin = match known.filter(|known| known.leader == *leader) {
+            Some(known) => known.required_xmin,
             None => now.there?,
         };
-        let safe = is_reached(here, needed) && is_reached(here, protected);
-        Some(Self { leader: leader.clone(), needed, safe })
+        let safe = is_reached(here, required_xmin) && is_reached(here, protected);
+        Some(Self { leader: leader.clone(), required_xmin, safe })
     }
 }
 

@@ -33,7 +33,7 @@ pub(crate) struct LastKnown {
     pub target_timeline: Option<Timeline>,
     pub next_target_timeline: Option<Timeline>,
     /// Settings kept above the configured ones because the control file demands it. (PG-190)
-    pub raised: BTreeMap<String, PendingChange>,
+    pub raised_settings: BTreeMap<String, PendingChange>,
     pub pending: BTreeMap<String, PendingChange>,
     /// The parameters from which `pending` was computed.
     pub pending_of: BTreeMap<String, String>,
@@ -121,11 +121,11 @@ impl Monitor {
     /// Forgets the answers of the last postmaster. `control`: the control file, if the next one recovers.
     pub(crate) fn reset_for_start(
         &self,
-        raised: BTreeMap<String, PendingChange>,
+        raised_settings: BTreeMap<String, PendingChange>,
         control: Option<&ControlFile>,
     ) {
         let mut known = self.last_known.lock();
-        known.raised = raised;
+        known.raised_settings = raised_settings;
         known.pending.clear(); // PG-246
         known.pending_of.clear();
         known.row = None;
