@@ -135,11 +135,23 @@ mod tests {
         assert_eq!(Address { host: "::1".into(), port: 1 }.to_string(), "[::1]:1");
     }
 
-    /// Proves CFG-025, CFG-097, CFG-160.
+    /// Proves CFG-025, CFG-097, CFG-160, REST-290 (the spellings).
     #[test]
     fn several_hosts_share_a_port() {
-        let listen = Listen::parse("a, b,[::1]:5432", None).unwrap();
-        assert_eq!((listen.hosts_text().as_str(), listen.port), ("a,b,::1", 5432));
+        for (text, hosts, port) in [
+            ("a, b,[::1]:5432", "a,b,::1", 5432),
+            ("127.0.0.1:8008", "127.0.0.1", 8008),
+            ("[::1]:8008", "::1", 8008),
+            ("::1:8008", "::1", 8008),
+            (":8008", "*", 8008),
+            ("node1:1", "node1", 1),
+        ] {
+            let listen = Listen::parse(text, None).unwrap();
+            assert_eq!((listen.hosts_text().as_str(), listen.port), (hosts, port), "{text}");
+        }
+        for bad in ["8008", "host:", "host:70000", "a b:1", "http://x:1", "1::x::2:80"] {
+            assert_eq!(Listen::parse(bad, None), None, "{bad}");
+        }
         assert!(Listen::parse(":8008", None).unwrap().has_wildcard());
         assert!(Listen::parse("*:8008", None).unwrap().has_wildcard());
         assert!(!Listen::parse("10.0.0.1", Some(5432)).unwrap().has_wildcard());

@@ -3,7 +3,8 @@
 //! Ordinary documents look as PyYAML writes them, because scripts read the output of `patronictl` line by line. Unlike
 //! PyYAML, this writer never folds a line.
 
-use super::{is_plain_text, python_text};
+use super::python_text;
+use super::yaml::is_plain_text;
 use serde_json::{Map, Value};
 
 /// Parsers look no further than 1024 characters for the colon of a key, so a longer key needs the form `? key`.

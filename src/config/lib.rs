@@ -93,4 +93,3 @@ pub use settings::{
     StandbyCluster,
 };
 pub use stores::ALL_STORES;
-pub use yaml::is_plain_text;

@@ -818,6 +818,15 @@ fn services() {
     assert_eq!(warnings.len(), 1);
 }
 
+/// Proves PG-101, PG-481.
+#[test]
+fn a_bootstrap_method_without_a_command_is_a_warning() {
+    let (local, warnings) = loaded(json!({"bootstrap": {"method": "typo"}}));
+    assert_eq!(local.bootstrap.unwrap().method, BootstrapMethod::Initdb);
+    let names_initdb = |warning: &String| warning.contains("would be made by initdb");
+    assert!(warnings.iter().any(names_initdb), "{warnings:?}");
+}
+
 /// Proves CFG-132 (ours): `none` creates nothing, unless it is the name of a method.
 #[test]
 fn a_node_may_be_kept_from_creating_a_cluster() {

@@ -10,11 +10,27 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.ok()
 }
 
-/// Like [`run_blocking`], for work whose error fails the operation `what`. Work that did not return has
-/// not succeeded either.
+/// Like [`run_blocking`], for work whose error fails the operation `what`. A panic fails it too.
+/// [`PgError::Cancelled`] means that the runtime is ending.
 pub(crate) async fn try_blocking<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
     what: &'static str,
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, PgError> {
-    run_blocking(work).await.ok_or(PgError::Cancelled)?.map_err(|why| PgError::failed(what, why))
+    match tokio::task::spawn_blocking(work).await {
+        Ok(result) => result.map_err(|why| PgError::failed(what, why)),
+        Err(why) if why.is_panic() => Err(PgError::failed(what, why)),
+        Err(_) => Err(PgError::Cancelled),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_panic_fails_the_operation_with_its_reason() {
+        let work = || -> Result<(), String> { panic!("a fault of ours") };
+        let error = try_blocking("remove", work).await.unwrap_err().to_string();
+        assert!(error.contains("remove") && error.contains("a fault of ours"), "{error}");
+    }
 }

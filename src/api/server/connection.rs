@@ -379,7 +379,8 @@ mod tests {
             closed,
             alive: weak,
         };
-        let listeners = crate::server::listen::bind("127.0.0.1:0", 64).await.expect("a free port");
+        let listen = hathi_config::Listen::parse("127.0.0.1:0", None).expect("an address");
+        let listeners = crate::server::listen::bind(&listen, 64).await.expect("a free port");
         let address = listeners[0].local_addr().expect("bound");
         (
             address,

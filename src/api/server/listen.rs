@@ -1,8 +1,9 @@
-//! Parses `restapi.listen` and binds its addresses. (REST-290)
+//! Binds the addresses of `restapi.listen`. (REST-290)
 
+use hathi_config::Listen;
 use rustix::net::sockopt;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpSocket};
@@ -10,8 +11,6 @@ use tokio::net::{TcpListener, TcpSocket};
 /// Reason why the API cannot listen: one line, with the text of the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    #[error("restapi.listen: {text:?} is not host:port ({why})")]
-    Syntax { text: String, why: &'static str },
     #[error("restapi.listen: the host {host:?} cannot be resolved: {cause}")]
     Unknown { host: String, cause: io::Error },
     #[error(
@@ -30,48 +29,17 @@ pub enum ListenError {
     Failed { address: SocketAddr, cause: io::Error },
 }
 
-/// One host of `restapi.listen`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ListenHost {
-    /// `*` or nothing: every address, IPv4 and IPv6.
-    Every,
-    Address(IpAddr),
-    Name(String),
-}
-
-/// Reads `host:port`, `[v6]:port`, `v6:port`, `*:port`, `:port`, and several hosts with commas.
-pub fn parse(text: &str) -> Result<(Vec<ListenHost>, u16), ListenError> {
-    let error = |why| ListenError::Syntax { text: text.to_owned(), why };
-    let (hosts, port) = text.trim().rsplit_once(':').ok_or_else(|| error("the port is missing"))?;
-    let port = port.parse().map_err(|_| error("the port is no number from 0 to 65535"))?;
-    let hosts = hosts.split(',').map(|host| {
-        let host = host.trim();
-        let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-        match bare {
-            "" | "*" => Ok(ListenHost::Every),
-            bare => match bare.parse() {
-                Ok(address) => Ok(ListenHost::Address(address)),
-                Err(_) if bare.contains([':', '/', ' ', '[', ']']) => {
-                    Err(error("that is no IPv6 address"))
-                }
-                Err(_) => Ok(ListenHost::Name(bare.to_owned())),
-            },
-        }
-    });
-    Ok((hosts.collect::<Result<_, _>>()?, port))
-}
-
-/// Binds all addresses of `text`, or none.
-pub async fn bind(text: &str, backlog: u32) -> Result<Vec<TcpListener>, ListenError> {
-    let (hosts, port) = parse(text)?;
+/// Binds all addresses of `listen`, or none.
+pub async fn bind(listen: &Listen, backlog: u32) -> Result<Vec<TcpListener>, ListenError> {
+    let port = listen.port;
     let mut listeners = Vec::new();
-    for host in hosts {
-        match host {
-            ListenHost::Every => listeners.push(bind_all_addresses(port, backlog)?),
-            ListenHost::Address(address) => {
-                listeners.push(bind_address(SocketAddr::new(address, port), false, backlog)?);
-            }
-            ListenHost::Name(name) => bind_host_name(&name, port, backlog, &mut listeners).await?,
+    for host in &listen.hosts {
+        if host == "*" {
+            listeners.push(bind_all_addresses(port, backlog)?);
+        } else if let Ok(address) = host.parse() {
+            listeners.push(bind_address(SocketAddr::new(address, port), false, backlog)?);
+        } else {
+            bind_host_name(host, port, backlog, &mut listeners).await?;
         }
     }
     Ok(listeners)
@@ -159,45 +127,27 @@ fn open_listener(address: SocketAddr, dual_stack: bool, backlog: u32) -> io::Res
 mod tests {
     use super::*;
 
-    /// Proves REST-290 (the spellings).
-    #[test]
-    fn the_address_is_read() {
-        let v4 = |a, b, c, d| ListenHost::Address(IpAddr::V4(Ipv4Addr::new(a, b, c, d)));
-        let v6 = ListenHost::Address(IpAddr::V6(Ipv6Addr::LOCALHOST));
-        for (text, hosts, port) in [
-            ("127.0.0.1:8008", vec![v4(127, 0, 0, 1)], 8008),
-            ("[::1]:8008", vec![v6.clone()], 8008),
-            ("::1:8008", vec![v6.clone()], 8008),
-            ("*:8008", vec![ListenHost::Every], 8008),
-            (":8008", vec![ListenHost::Every], 8008),
-            ("node1:1", vec![ListenHost::Name("node1".into())], 1),
-            ("127.0.0.1, 10.0.0.1,[::1]:8008", vec![v4(127, 0, 0, 1), v4(10, 0, 0, 1), v6], 8008),
-        ] {
-            let read = parse(text).unwrap_or_else(|why| panic!("{text}: {why}"));
-            assert_eq!(read, (hosts, port), "{text}");
-        }
-        for bad in ["8008", "host:", "host:70000", "a b:1", "http://x:1", "1::x::2:80"] {
-            assert!(parse(bad).is_err(), "{bad}");
-        }
+    async fn bind_text(text: &str) -> Result<Vec<TcpListener>, ListenError> {
+        bind(&Listen::parse(text, None).expect("an address"), 128).await
     }
 
     #[tokio::test]
     async fn a_port_in_use_is_reported_in_one_line() {
-        let first = bind("127.0.0.1:0", 128).await.expect("a free port");
+        let first = bind_text("127.0.0.1:0").await.expect("a free port");
         let address = first[0].local_addr().expect("an address");
-        let second = bind(&address.to_string(), 128).await.expect_err("it is taken");
+        let second = bind_text(&address.to_string()).await.expect_err("it is taken");
         assert!(matches!(second, ListenError::InUse { .. }));
         let line = second.to_string();
         assert!(line.contains(&address.to_string()) && line.contains("in use"), "{line}");
         assert!(!line.contains('\n'));
-        let elsewhere = bind("192.0.2.1:0", 128).await.expect_err("not our address");
+        let elsewhere = bind_text("192.0.2.1:0").await.expect_err("not our address");
         assert!(matches!(elsewhere, ListenError::NotHere { .. }), "{elsewhere}");
     }
 
     /// Proves REST-008.
     #[tokio::test]
     async fn accepted_connections_notice_dead_clients() {
-        let listener = bind("127.0.0.1:0", 128).await.expect("a free port").remove(0);
+        let listener = bind_text("127.0.0.1:0").await.expect("a free port").remove(0);
         let address = listener.local_addr().expect("an address");
         let _client = tokio::net::TcpStream::connect(address).await.expect("it listens");
         let (stream, _) = listener.accept().await.expect("a client");
@@ -214,7 +164,7 @@ mod tests {
     /// Proves REST-290 (every address).
     #[tokio::test]
     async fn a_star_accepts_ipv4() {
-        let listeners = bind("*:0", 128).await.expect("a free port");
+        let listeners = bind_text("*:0").await.expect("a free port");
         let port = listeners[0].local_addr().expect("an address").port();
         let accepted = tokio::join!(
             listeners[0].accept(),

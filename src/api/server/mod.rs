@@ -84,7 +84,7 @@ pub async fn serve(
 const MIN_ACCEPT_QUEUE: u32 = 1024;
 
 async fn bind_listeners(config: &RestConfig) -> Result<Vec<TcpListener>, ListenError> {
-    listen::bind(&config.listen.to_string(), config.request_queue_size.max(MIN_ACCEPT_QUEUE)).await
+    listen::bind(&config.listen, config.request_queue_size.max(MIN_ACCEPT_QUEUE)).await
 }
 
 async fn bind_unix_socket(config: &RestConfig) -> Result<Option<LocalSocket>, ListenError> {

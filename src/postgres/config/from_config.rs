@@ -1,7 +1,7 @@
 //! Makes [`PostgresSettings`] from the configuration, and adapts its parameters to this member.
 
+use crate::config::PostgresSettings;
 use crate::config::files::synchronized_standby_slots;
-use crate::config::{Bootstrap, PostgresSettings};
 use hathi_config as config;
 use hathi_model::settings::PermanentSlotKind;
 use hathi_pgclient::Login;
@@ -48,7 +48,7 @@ impl PostgresSettings {
             is_cascading: local.tags.replicatefrom.is_some(),
             watch_disk: settings.primary_disk_timeout > 0,
             synchronous: settings.synchronous.mode != config::SynchronousMode::Off,
-            bootstrap: local.bootstrap.as_ref().map(bootstrap).unwrap_or_default(),
+            bootstrap: local.bootstrap.clone().unwrap_or_default(),
             server_output: None,
         }
     }
@@ -95,24 +95,5 @@ fn login(credentials: &config::Credentials) -> Login {
         password: credentials.password.as_ref().map(|secret| secret.expose().to_owned()),
         other_passwords: Vec::new(),
         options: options.map(|(key, value)| ((*key).into(), value.expose().into())).collect(),
-    }
-}
-
-fn bootstrap(section: &config::BootstrapSection) -> Bootstrap {
-    let mut custom = BTreeMap::new();
-    let method = match &section.method {
-        config::BootstrapMethod::Initdb => "initdb".to_owned(),
-        config::BootstrapMethod::Never => "none".to_owned(),
-        config::BootstrapMethod::Custom(method) => {
-            custom.insert(method.name.clone(), method.clone());
-            method.name.clone()
-        }
-    };
-    Bootstrap {
-        method,
-        initdb: section.initdb.clone(),
-        custom,
-        post_bootstrap: section.post_bootstrap.clone(),
-        pg_hba: section.pg_hba.clone(),
     }
 }

@@ -16,28 +16,15 @@ pub mod overridden_values;
 pub mod parameter_check;
 pub mod postgresql_conf;
 
-pub use hathi_config::{CustomBootstrap, ReplicaMethod, ToolOption};
+pub use hathi_config::{BootstrapMethod, CustomBootstrap, ReplicaMethod, ToolOption};
 
-use hathi_config::{Postgresql, RoleSettings, ServerRole, StandbyCluster};
+use hathi_config::{BootstrapSection, Postgresql, RoleSettings, ServerRole, StandbyCluster};
 use hathi_dcs::{MemberName, Role};
 use hathi_pgclient::Login;
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-
-/// How a new cluster is made.
-#[derive(Clone, Debug, Default)]
-pub struct Bootstrap {
-    /// `initdb`, or a key of `custom`. (PG-101, PG-481)
-    pub method: String,
-    pub initdb: Vec<ToolOption>,
-    pub custom: BTreeMap<String, CustomBootstrap>,
-    /// A command line. (PG-082)
-    pub post_bootstrap: Option<String>,
-    /// Lines for pg_hba.conf, if no other setting provides them. (PG-107)
-    pub pg_hba: Vec<String>,
-}
 
 /// All settings of the one PostgreSQL that this agent manages.
 #[derive(Clone, Debug)]
@@ -75,7 +62,7 @@ pub struct PostgresSettings {
     pub watch_disk: bool,
     /// Synchronous mode is on: the agent sets `synchronous_standby_names`, not the user. (PG-198, PG-280)
     pub synchronous: bool,
-    pub bootstrap: Bootstrap,
+    pub bootstrap: BootstrapSection,
     /// File for the output of the postmaster before its logging collector starts; `None`: the agent's own
     /// standard output and error, as in Patroni. (PG-023)
     pub server_output: Option<PathBuf>,
@@ -156,7 +143,7 @@ impl PostgresSettings {
             is_cascading: false,
             watch_disk: false,
             synchronous: false,
-            bootstrap: Bootstrap { method: "initdb".into(), ..Bootstrap::default() },
+            bootstrap: BootstrapSection::default(),
             server_output: None,
         }
     }

@@ -413,23 +413,8 @@ mod tests {
                 data_checksums,
                 limits: [("max_connections", 100); 5],
             });
-            let disk = DataDirState {
-                data_dir: DataDirContent::Present,
-                control,
-                major: 15,
-                has_standby_signal: false,
-                is_standby_mode: false,
-                pending_step: None,
-                is_unused_copy: false,
-                has_backup_label: false,
-                postmaster: None,
-                listens: None,
-                passfile: None,
-                unfinished_rewind: None,
-                has_tablespaces: false,
-                kept_data: None,
-                read_at: None,
-            };
+            let disk =
+                DataDirState { control, major: 15, ..DataDirState::of(DataDirContent::Present) };
             let postgres =
                 LocalPostgres::new(Arc::new(settings.clone()), PostmasterHooks::default());
             postgres

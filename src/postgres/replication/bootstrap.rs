@@ -2,10 +2,10 @@
 
 use crate::blocking::{run_blocking, try_blocking};
 use crate::callbacks::{CallbackAction, CallbackRunner};
-use crate::config::PostgresSettings;
 use crate::config::file_operations::{ensure_base, write_access_files};
 use crate::config::files::ConfigFiles;
 use crate::config::postgresql_conf::RecoverySettings;
+use crate::config::{BootstrapMethod, PostgresSettings};
 use crate::data_dir::atomic_files::{mode_for, remove, rename_tree, replace};
 use crate::data_dir::directory::DataDirectory;
 use crate::data_dir::restore_progress::RestoreStep;
@@ -65,39 +65,37 @@ impl Bootstrapper {
 
     async fn bootstrap_and_start(&self) -> Result<(), PgError> {
         let settings = self.server.settings();
-        let method = settings.bootstrap.method.as_str();
         self.copy_target.set_preserved_bootstrap(None);
-        let state = if method == "initdb" {
-            let data_dir = settings.data_dir.clone();
-            if run_blocking(move || restore_progress::unfinished(&data_dir))
-                .await
-                .flatten()
-                .is_some()
-            {
-                let why = format!(
-                    "{} holds a restored backup whose bootstrap did not end: set bootstrap.method as it was to go on \
+        let state = match &settings.bootstrap.method {
+            BootstrapMethod::Initdb => {
+                let data_dir = settings.data_dir.clone();
+                if run_blocking(move || restore_progress::unfinished(&data_dir))
+                    .await
+                    .flatten()
+                    .is_some()
+                {
+                    let why = format!(
+                        "{} holds a restored backup whose bootstrap did not end: set bootstrap.method as it was to go on \
                      with it, or remove the directory",
-                    settings.data_dir.display()
-                );
-                return Err(PgError::failed(OPERATION, why));
+                        settings.data_dir.display()
+                    );
+                    return Err(PgError::failed(OPERATION, why));
+                }
+                self.server.set_state(State::Initdb);
+                self.run_initdb(&settings)
+                    .await
+                    .inspect_err(|_| self.server.set_state(State::InitdbFailed))?;
+                State::Starting
             }
-            self.server.set_state(State::Initdb);
-            self.run_initdb(&settings)
-                .await
-                .inspect_err(|_| self.server.set_state(State::InitdbFailed))?;
-            State::Starting
-        } else {
-            let custom = settings.bootstrap.custom.get(method).ok_or_else(|| {
-                // PG-481: a typo must not create an empty cluster.
-                PgError::failed(
-                    OPERATION,
-                    format!("bootstrap.method is {method:?}, and no section has it"),
-                )
-            })?;
-            self.server.set_state(State::CustomBootstrap);
-            let restored = self.restore(&settings, custom).await;
-            restored.inspect_err(|_| self.server.set_state(State::CustomBootstrapFailed))?;
-            State::BootstrapStarting
+            BootstrapMethod::Custom(custom) => {
+                self.server.set_state(State::CustomBootstrap);
+                let restored = self.restore(&settings, custom).await;
+                restored.inspect_err(|_| self.server.set_state(State::CustomBootstrapFailed))?;
+                State::BootstrapStarting
+            }
+            BootstrapMethod::Never => {
+                return Err(PgError::failed(OPERATION, "bootstrap.method is none"));
+            }
         };
         self.server.set_role(Role::Primary);
         let by = Deadline::in_ms(u64::from(settings.pg_ctl_timeout) * 1000);

@@ -40,7 +40,7 @@ fn haproxy_accepts_its_configuration() {
     for (members, settings, expected) in [
         (plain, None, "server node_1 10.0.0.1:5432 check port 8008\n"),
         (plain, None, "server node2 [fd00::2]:5432 check port 8009\n"),
-        (plain, None, "#   members: [10.0.0.1:8008, \"[fd00::2]:8009\"]\n"),
+        (plain, None, "#   members: ['10.0.0.1:8008', '[fd00::2]:8009']\n"),
         (encrypted, None, "check port 8008 check-ssl verify none\n"),
         (
             encrypted,

@@ -8,7 +8,7 @@ use super::api_url::ApiUrl;
 use super::cluster_status::Server;
 use super::report::{listed_members, server_of};
 use super::settings::{self, RouterSettings};
-use hathi_config::{ConfigError, Environment, is_plain_text};
+use hathi_config::{ConfigError, Environment, to_flow_yaml};
 use hathi_dcs::Deadline;
 use hathi_rest::client::{ClientSettings, HttpClient, SettingsError};
 use hathi_rest::cluster::ClusterDocument;
@@ -134,19 +134,15 @@ impl Cluster {
         if self.settings.is_some() {
             return String::new();
         }
-        let is_simple = |c: char| c.is_ascii_alphanumeric() || "-_.:/".contains(c);
-        let quoted = |text: &str| match is_plain_text(text) && text.chars().all(is_simple) {
-            true => text.to_owned(),
-            false => serde_json::Value::from(text).to_string(),
-        };
         let urls = self.members.iter().map(|member| member.api.to_string());
-        let urls = urls.map(|url| quoted(url.strip_prefix("http://").unwrap_or(&url)));
-        let (scope, urls) = (quoted(&self.scope), urls.collect::<Vec<_>>().join(", "));
+        let urls = urls.map(|url| url.strip_prefix("http://").unwrap_or(&url).to_owned());
+        let (scope, urls) =
+            (to_flow_yaml(&self.scope.as_str().into()), to_flow_yaml(&urls.collect()));
         format!(
             "{comment} The file of `hathi route`:\n\
              {comment}\n\
              {comment}   scope: {scope}\n\
-             {comment}   members: [{urls}]\n\
+             {comment}   members: {urls}\n\
              {comment}   {balancer}: {{}}\n"
         )
     }

@@ -5,6 +5,7 @@ use hathi_dcs::{Role, State, Timeline};
 use hathi_model::effects::{CloneMethod, PgError, StartMode, StopMode};
 use hathi_model::observation::{ControlState, DataDirContent, ServerStatus};
 use hathi_model::ports::Postgres;
+use hathi_postgres::config::BootstrapMethod;
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
@@ -219,15 +220,15 @@ async fn a_mount_point_is_emptied_and_used_again() {
     assert!(data.join("global").is_dir());
 }
 
-/// Proves PG-101, PG-113, PG-350, PG-351, PG-481: a failed directory is renamed, and a removed one is gone.
+/// Proves PG-113, PG-350, PG-351: a failed directory is renamed, and a removed one is gone.
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_and_unwanted_directories() {
     let node = Node::new("alpha");
-    node.change(|settings| settings.bootstrap.method = "typo".into());
+    node.change(|settings| settings.bootstrap.method = BootstrapMethod::Never);
     assert!(node.pg.bootstrap().await.is_err());
     assert_eq!(node.observe().await.data_dir, DataDirContent::Empty, "nothing touched");
     node.change(|settings| {
-        settings.bootstrap.method = "initdb".into();
+        settings.bootstrap.method = BootstrapMethod::Initdb;
         settings.bootstrap.post_bootstrap = Some("sh -c 'echo hopeless; exit 7'".into());
     });
     node.pg.bootstrap().await.unwrap();

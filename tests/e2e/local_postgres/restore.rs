@@ -5,7 +5,7 @@ use hathi_dcs::{Role, State};
 use hathi_model::effects::{CloneMethod, StartMode, StopMode};
 use hathi_model::observation::{DataDirContent, ServerStatus};
 use hathi_model::ports::Postgres;
-use hathi_postgres::config::CustomBootstrap;
+use hathi_postgres::config::{BootstrapMethod, CustomBootstrap};
 use std::path::PathBuf;
 
 /// A stopped server of another cluster. Its backup has row 1, and its archive rows 2 and 3. Two limits were
@@ -55,15 +55,13 @@ fn restores(node: &Node, backup: &std::path::Path, recovery: &[(&str, String)]) 
     let command = node.script("restore.sh", &body).display().to_string();
     let recovery = recovery.iter().map(|(name, value)| ((*name).to_owned(), value.clone()));
     let method = CustomBootstrap {
+        name: "restore".into(),
         command,
         arguments: vec![("level".into(), "9".into())],
         recovery_conf: Some(recovery.collect()),
         ..CustomBootstrap::default()
     };
-    node.change(|settings| {
-        settings.bootstrap.method = "restore".into();
-        settings.bootstrap.custom.insert("restore".into(), method);
-    });
+    node.change(|settings| settings.bootstrap.method = BootstrapMethod::Custom(method));
 }
 
 /// Proves PG-103, PG-104, PG-106, PG-110, PG-540: a backup with another superuser and other passwords is
@@ -148,7 +146,9 @@ async fn users_that_a_backup_locks_out_are_let_in() {
     let node = Node::new("alpha");
     restores(&node, &far.data(), &[]);
     node.change(|settings| {
-        let method = settings.bootstrap.custom.get_mut("restore").unwrap();
+        let BootstrapMethod::Custom(method) = &mut settings.bootstrap.method else {
+            panic!("no restore")
+        };
         method.recovery_conf = None;
     });
     node.pg.bootstrap().await.unwrap();

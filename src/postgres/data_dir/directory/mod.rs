@@ -62,6 +62,29 @@ pub(crate) struct DataDirState {
     pub read_at: Option<Instant>,
 }
 
+impl DataDirState {
+    /// Returns the state of a directory of which nothing else is known.
+    pub(crate) fn of(data_dir: DataDirContent) -> Self {
+        Self {
+            data_dir,
+            control: None,
+            major: 0,
+            has_standby_signal: false,
+            is_standby_mode: false,
+            pending_step: None,
+            is_unused_copy: false,
+            has_backup_label: false,
+            postmaster: None,
+            listens: None,
+            passfile: None,
+            unfinished_rewind: None,
+            has_tablespaces: false,
+            kept_data: None,
+            read_at: None,
+        }
+    }
+}
+
 /// Reads the data directory and its control file, and caches the last result.
 pub struct DataDirectory {
     server: Arc<ServerState>,
@@ -98,23 +121,7 @@ impl DataDirectory {
     ) -> DataDirState {
         let unknown = || {
             let silent = "the data directory did not answer in time".to_owned();
-            self.last_state().unwrap_or(DataDirState {
-                data_dir: DataDirContent::Inaccessible(silent),
-                control: None,
-                major: 0,
-                has_standby_signal: false,
-                is_standby_mode: false,
-                pending_step: None,
-                is_unused_copy: false,
-                has_backup_label: false,
-                postmaster: None,
-                listens: None,
-                passfile: None,
-                unfinished_rewind: None,
-                has_tablespaces: false,
-                kept_data: None,
-                read_at: None,
-            })
+            self.last_state().unwrap_or(DataDirState::of(DataDirContent::Inaccessible(silent)))
         };
         while self.is_reading.swap(true, Ordering::AcqRel) {
             // Another task is reading the disk; its result is new enough.
