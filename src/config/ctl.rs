@@ -55,8 +55,7 @@ pub fn load_ctl(
     let reader = Reader::root(&lenient, &root);
     let restapi = reader.get("restapi");
     let mut ctl = services::ctl(&reader.get("ctl"), None);
-    ctl.authentication =
-        ctl.authentication.or_else(|| services::basic_auth(&restapi.get("authentication")));
+    ctl.authentication = ctl.authentication.or_else(|| services::login(&restapi));
     ctl.cacert = ctl.cacert.or_else(|| restapi.get("cafile").file());
     let own_api = restapi.first(&["connect_address", "listen"]).text().map(|address| {
         let scheme = if restapi.get("certfile").is_present() { "https" } else { "http" };

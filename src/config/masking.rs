@@ -10,7 +10,7 @@ fn is_secret(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     let ends = ["password", "passwd", "-pass", "_pass", "_key", "token"];
     let ends = ends.iter().any(|end| name.ends_with(end));
-    ends || ["secret", "passphrase"].iter().any(|part| name.contains(part))
+    ends || name == "auth" || ["secret", "passphrase"].iter().any(|part| name.contains(part))
 }
 
 /// Returns the value of this path as it may be shown.

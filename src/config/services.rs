@@ -40,11 +40,6 @@ pub(super) fn restapi(section: &Reader<'_>) -> Option<RestConfig> {
         let entries = section.get(key).entries();
         entries.iter().filter_map(|(name, value)| Some((name.clone(), value.text()?))).collect()
     };
-    let verify = [
-        ("none", VerifyClient::None),
-        ("optional", VerifyClient::Optional),
-        ("required", VerifyClient::Required),
-    ];
     let tokens = [
         ("original", ServerTokens::Original),
         ("minimal", ServerTokens::Minimal),
@@ -52,13 +47,13 @@ pub(super) fn restapi(section: &Reader<'_>) -> Option<RestConfig> {
     ];
     Some(RestConfig {
         connect_address: connect_address.unwrap_or(Some(default.connect_address))?,
-        authentication: basic_auth(&section.get("authentication")),
+        authentication: login(section),
         certfile: section.get("certfile").file(),
         keyfile: section.get("keyfile").file(),
         keyfile_password: section.get("keyfile_password").secret(),
         cafile: section.get("cafile").file(),
         ciphers: section.get("ciphers").text(),
-        verify_client: section.get("verify_client").word(&verify).unwrap_or_default(),
+        verify_client: verify_client(section),
         allowlist: section.get("allowlist").texts(),
         allowlist_include_members: section.get("allowlist_include_members").flag(),
         http_extra_headers: headers("http_extra_headers"),
@@ -81,7 +76,7 @@ pub(super) fn restapi(section: &Reader<'_>) -> Option<RestConfig> {
 
 /// Reads the section `ctl`. What it lacks is taken from `restapi`, if there is one.
 pub fn ctl(section: &Reader<'_>, restapi: Option<&RestConfig>) -> Ctl {
-    let own = basic_auth(&section.get("authentication"));
+    let own = login(section);
     let cacert = section.get("cacert").file();
     let (insecure, certfile) = (section.get("insecure").boolean(), section.get("certfile").file());
     // Patroni's daemon does not read the key either. (CFG-110, REST-349)
@@ -102,9 +97,44 @@ pub fn ctl(section: &Reader<'_>, restapi: Option<&RestConfig>) -> Ctl {
     }
 }
 
+/// Reads the login of `restapi` or `ctl`: `authentication`, else Patroni's old spelling `auth`. (CFG-099, CFG-520)
+pub(super) fn login(section: &Reader<'_>) -> Option<BasicAuth> {
+    let old_spelling = section.get("auth");
+    basic_auth(&section.get("authentication")).or_else(|| {
+        let text = old_spelling.text()?;
+        let Some((username, password)) = text.split_once(':') else {
+            old_spelling.fail("has no colon, user:password is expected");
+            return None;
+        };
+        Some(BasicAuth { username: username.to_owned(), password: super::Secret::new(password) })
+    })
+}
+
+/// Reads `verify_client`. A value that cannot take effect is an error, because the API would be open. (REST-461)
+fn verify_client(section: &Reader<'_>) -> VerifyClient {
+    let reader = section.get("verify_client");
+    let Some(text) = reader.text().filter(|_| reader.is_given()) else { return VerifyClient::None };
+    let mode = match text.to_lowercase().as_str() {
+        "none" => return VerifyClient::None,
+        "optional" => VerifyClient::Optional,
+        "required" => VerifyClient::Required,
+        _ => {
+            reader.fail(format!("is {text:?}, one of none, optional, required is expected"));
+            return VerifyClient::None;
+        }
+    };
+    if section.get("certfile").file().is_none() {
+        reader.fail(format!(
+            "is {text}, but without restapi.certfile there is no TLS and no client is checked; add a certificate, \
+             or remove the key"
+        ));
+    }
+    mode
+}
+
 /// Reads a login. One of username and password alone is a problem, because it would protect
 /// nothing. An empty value is accepted with a warning. (CFG-041, CFG-099)
-pub(super) fn basic_auth(section: &Reader<'_>) -> Option<BasicAuth> {
+fn basic_auth(section: &Reader<'_>) -> Option<BasicAuth> {
     if !section.is_present() || section.map().is_empty() {
         return None;
     }

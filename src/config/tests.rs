@@ -794,7 +794,7 @@ fn services() {
     let (local, warnings) = loaded(json!({
         "log": {"type": "json", "level": "warning", "dir": "/l", "file_size": 5, "file_num": 2,
                 "mode": 420, "loggers": {"urllib3": "ERROR"}},
-        "restapi": {"verify_client": "Required", "server_tokens": "ProductOnly",
+        "restapi": {"verify_client": "Required", "certfile": "/c", "server_tokens": "ProductOnly",
                     "request_queue_size": 10, "handshake_timeout": 0, "request_timeout": 9,
                     "allowlist": ["10.0.0.0/8"]},
         "watchdog": {"mode": false, "safety_margin": -1},
@@ -816,6 +816,48 @@ fn services() {
     let (local, warnings) = loaded(json!({"watchdog": {"mode": "nonsense"}}));
     assert_eq!(local.watchdog.mode, WatchdogMode::Off);
     assert_eq!(warnings.len(), 1);
+}
+
+/// Proves CFG-520.
+#[test]
+fn the_old_spelling_of_the_login_protects_the_api() {
+    let logins = |change: Value| {
+        let (local, warnings) = loaded(change);
+        assert!(warnings.is_empty(), "{warnings:?}");
+        [local.restapi.authentication, local.ctl.authentication].map(|login| {
+            let login = login.expect("a login");
+            format!("{} {}", login.username, login.password.expose())
+        })
+    };
+    assert_eq!(logins(json!({"restapi": {"auth": "ann:dummy:1"}})), ["ann dummy:1"; 2]);
+    let both =
+        json!({"auth": "old:dummy", "authentication": {"username": "new", "password": "dummy"}});
+    assert_eq!(
+        logins(json!({"restapi": both, "ctl": {"auth": "tool:dummy"}})),
+        ["new dummy", "tool dummy"]
+    );
+    assert_eq!(crate::masked("restapi.auth", &json!("ann:dummy")), "***");
+}
+
+/// Proves CFG-520, REST-461.
+#[test]
+fn a_protection_that_cannot_work_stops_the_start() {
+    for (section, expected) in [
+        (json!({"auth": "dummy-word"}), "user:password is expected"),
+        (json!({"auth": {"username": "u", "password": "dummy-word"}}), "text is expected"),
+        (json!({"verify_client": "require", "certfile": "/c"}), "optional, required is expected"),
+        (json!({"verify_client": true, "certfile": "/c"}), "optional, required is expected"),
+        (json!({"verify_client": "optional"}), "without restapi.certfile"),
+        (json!({"verify_client": "required", "cafile": "/ca"}), "without restapi.certfile"),
+    ] {
+        let error =
+            load_text(&with(json!({"restapi": section})).to_string()).unwrap_err().to_string();
+        assert!(error.contains(expected) && !error.contains("dummy-word"), "{error}");
+    }
+    for off in [json!("None"), json!(false), json!("")] {
+        let (local, _) = loaded(json!({"restapi": {"verify_client": off}}));
+        assert_eq!(local.restapi.verify_client, VerifyClient::None);
+    }
 }
 
 /// Proves PG-101, PG-481.
