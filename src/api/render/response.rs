@@ -33,9 +33,12 @@ pub fn json<T: Serialize + ?Sized>(status: StatusCode, value: &T) -> Response {
     json_bytes(status, Bytes::from(python_json::text(value)))
 }
 
-/// A sentence for people. Clients of this API expect `text/html`. (REST-003)
+/// A sentence for people. Clients of this API expect `text/html`. A sentence may quote a client, a
+/// member or the store, so one that a browser could take for markup is `text/plain`. (REST-003, REST-550)
 pub fn text(status: StatusCode, body: impl Into<Bytes>) -> Response {
-    with_content_type(status, HeaderValue::from_static("text/html"), body.into())
+    let body = body.into();
+    let kind = if body.contains(&b'<') { "text/plain" } else { "text/html" };
+    with_content_type(status, HeaderValue::from_static(kind), body)
 }
 
 /// Text for programs, as `text/plain`.
@@ -191,6 +194,7 @@ fn status_explanation(status: StatusCode) -> &'static str {
         409 => "Request conflict",
         411 => "Client must specify Content-Length",
         413 => "Entity is too large",
+        414 => "URI is too long",
         422 => "Unprocessable request",
         501 => "Server does not support this operation",
         502 => "Invalid responses from another server/proxy",

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use http::Method;
 use percent_encoding::percent_decode;
+use std::collections::HashSet;
 use warp::filters::BoxedFilter;
 use warp::path::FullPath;
 use warp::{Filter, Rejection};
@@ -107,10 +108,10 @@ impl Query {
 
     /// Every key once, in the order in which they first came.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+        let mut seen_keys = HashSet::new();
         self.0
             .iter()
-            .enumerate()
-            .filter(|(at, (key, _))| !self.0[..*at].iter().any(|(earlier, _)| earlier == key))
+            .filter(move |(key, _)| seen_keys.insert(key))
             .map(|(_, (key, value))| (key.as_str(), value.as_str()))
     }
 }

@@ -5,7 +5,7 @@
 use crate::command::AgentCommand;
 use crate::context::ApiContext;
 use crate::render::response;
-use crate::routes::read_request::writes;
+use crate::routes::read_request::{PAUSED_ENDPOINT, writes};
 use crate::server::access::{AccessDenied, RequestOrigin};
 use crate::server::connection_limit::ConnectionState;
 use crate::server::reloadable_config::ReloadableConfig;
@@ -50,6 +50,24 @@ pub enum BodyPolicy {
     Nothing,
 }
 
+/// Endpoints behind the access checks that only read, or that members and routers call by themselves.
+const UNAUDITED_ENDPOINTS: [&str; 6] =
+    ["settings", "failsafe", "page_lsns", "citus", "mpp", PAUSED_ENDPOINT];
+
+/// Logs a change when it is dropped, so that there is a line even if the client does not wait. (REST-552)
+struct AuditLine {
+    request: String,
+    status: Option<StatusCode>,
+}
+
+impl Drop for AuditLine {
+    fn drop(&mut self) {
+        let result =
+            self.status.map_or("the result is unknown".to_owned(), |status| status.to_string());
+        tracing::info!("REST API: {}: {result}", self.request);
+    }
+}
+
 /// Builds a route that changes something: `method` on `endpoint`, behind the access checks.
 pub fn route<H, F>(
     context: &ApiContext,
@@ -63,7 +81,7 @@ where
     F: Future<Output = Response> + Send + 'static,
 {
     let context = context.clone();
-    writes(method, endpoint)
+    writes(method.clone(), endpoint)
         .and(warp::ext::optional::<RequestOrigin>())
         .and(warp::ext::optional::<Arc<ConnectionState>>())
         .and(warp::header::headers_cloned())
@@ -73,7 +91,7 @@ where
                   state: Option<Arc<ConnectionState>>,
                   headers: HeaderMap,
                   body| {
-                let (context, handler) = (context.clone(), handler.clone());
+                let (context, handler, method) = (context.clone(), handler.clone(), method.clone());
                 async move {
                     match authorize_and_read_body(
                         &context,
@@ -89,7 +107,17 @@ where
                             if let Some(state) = state {
                                 state.begin_write();
                             }
+                            let mut audit = (!UNAUDITED_ENDPOINTS.contains(&endpoint)).then(|| {
+                                let client = context.current.borrow().access.describe_client(peer);
+                                AuditLine {
+                                    request: format!("{method} /{endpoint} from {client}"),
+                                    status: None,
+                                }
+                            });
                             let response = handler(context.clone(), document).await;
+                            if let Some(audit) = &mut audit {
+                                audit.status = Some(response.status());
+                            }
                             response::negotiate_content(&headers, response)
                         }
                         Err(refusal) => refusal,

@@ -1,4 +1,4 @@
-//! Access checks for requests that change something: address, then certificate, then password.
+//! Access checks for requests that change something: browser, then address, then certificate, then password.
 //! (section 10 of docs/spec/rest-api.md)
 
 use crate::snapshot::Snapshot;
@@ -6,8 +6,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hathi_config::{RestConfig, VerifyClient};
 use hathi_dcs::{Millis, boottime};
+use hathi_keyfile::is_news;
 use http::StatusCode;
-use http::header::{AUTHORIZATION, HeaderMap};
+use http::header::{AUTHORIZATION, HeaderMap, ORIGIN};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,9 +25,20 @@ pub struct RequestOrigin {
     pub has_certificate: bool,
 }
 
+/// Returns the client's address as the log names it.
+pub fn client_address(peer: Option<RequestOrigin>) -> String {
+    match peer.map(|peer| peer.address) {
+        Some(Some(address)) => address.to_string(),
+        Some(None) => "the socket file".to_owned(),
+        None => "an unknown address".to_owned(),
+    }
+}
+
 /// Reason for refusing a request that changes something.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccessDenied {
+    /// A web page made a browser send the request.
+    CrossSite,
     Address,
     Certificate,
     NoCredentials,
@@ -36,13 +48,14 @@ pub enum AccessDenied {
 impl AccessDenied {
     pub fn status(self) -> StatusCode {
         match self {
-            Self::Address | Self::Certificate => StatusCode::FORBIDDEN,
+            Self::CrossSite | Self::Address | Self::Certificate => StatusCode::FORBIDDEN,
             Self::NoCredentials | Self::WrongCredentials => StatusCode::UNAUTHORIZED,
         }
     }
 
     pub fn text(self) -> &'static str {
         match self {
+            Self::CrossSite => "requests of other web pages are not accepted",
             Self::Address => "Access is denied",
             Self::Certificate => "client certificate required",
             Self::NoCredentials => "no auth header received",
@@ -53,7 +66,7 @@ impl AccessDenied {
     pub fn asks_for_credentials(self) -> bool {
         match self {
             Self::NoCredentials | Self::WrongCredentials => true,
-            Self::Address | Self::Certificate => false,
+            Self::CrossSite | Self::Address | Self::Certificate => false,
         }
     }
 }
@@ -68,6 +81,7 @@ const RESOLVE_LIMIT: Duration = Duration::from_secs(1);
 pub struct Access {
     /// The base64 text that must follow `Basic `.
     expected_credentials: Option<String>,
+    username: Option<String>,
     networks: Vec<AddressRange>,
     names: Vec<String>,
     include_members: bool,
@@ -95,6 +109,7 @@ impl Access {
         };
         Self {
             expected_credentials,
+            username: config.authentication.as_ref().map(|login| login.username.clone()),
             networks,
             names,
             include_members: config.allowlist_include_members,
@@ -104,7 +119,20 @@ impl Access {
         }
     }
 
-    /// Runs all configured checks in order; the first that fails determines the answer. (REST-271)
+    /// Describes a client that has passed the checks: its address, and what it has proved.
+    pub fn describe_client(&self, peer: Option<RequestOrigin>) -> String {
+        let login =
+            self.username.as_ref().map_or("no login".to_owned(), |name| format!("user {name}"));
+        let certificate = if peer.is_some_and(|peer| peer.has_certificate) {
+            ", a client certificate"
+        } else {
+            ""
+        };
+        format!("{} ({login}{certificate})", client_address(peer))
+    }
+
+    /// Runs all configured checks in order; the first that fails determines the answer. Logs a refusal, each
+    /// once a minute. (REST-271, REST-552)
     pub async fn check(
         &self,
         endpoint: &str,
@@ -112,6 +140,25 @@ impl Access {
         headers: &HeaderMap,
         snapshot: &Snapshot,
     ) -> Result<(), AccessDenied> {
+        self.run_checks(endpoint, peer, headers, snapshot).await.inspect_err(|denial| {
+            let line =
+                format!("/{endpoint} is refused to {}: {}", client_address(peer), denial.text());
+            if is_news(&line) {
+                tracing::warn!("REST API: {line}");
+            }
+        })
+    }
+
+    async fn run_checks(
+        &self,
+        endpoint: &str,
+        peer: Option<RequestOrigin>,
+        headers: &HeaderMap,
+        snapshot: &Snapshot,
+    ) -> Result<(), AccessDenied> {
+        if is_cross_site(headers) {
+            return Err(AccessDenied::CrossSite);
+        }
         if !self.address_is_allowed(endpoint, peer, snapshot).await {
             return Err(AccessDenied::Address);
         }
@@ -201,6 +248,17 @@ impl Access {
                 cached.map(|(_, addresses)| addresses).unwrap_or_default()
             }
         }
+    }
+}
+
+/// True if a browser has sent the request for a page that is not provably ours. A browser has the address, the
+/// login and the certificate of its user, whichever page asks. Programs send neither header. (REST-551)
+fn is_cross_site(headers: &HeaderMap) -> bool {
+    match headers.get("sec-fetch-site") {
+        Some(site) => site != "same-origin" && site != "none",
+        // Over plain HTTP browsers send only `Origin`. That it agrees with `Host` proves nothing, because the
+        // owner of a page decides what its name resolves to.
+        None => headers.contains_key(ORIGIN),
     }
 }
 

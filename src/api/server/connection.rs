@@ -34,6 +34,9 @@ use warp::reply::Response;
 pub const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 /// The largest header block; more is answered with 431.
 const HEADER_LIMIT: usize = 64 * 1024;
+/// The longest query in bytes; more is answered with 414. A query needs no login, and each of its keys costs work.
+/// (REST-553)
+const QUERY_LIMIT: usize = 8 * 1024;
 
 /// Number of pipelined requests that are served at once, over all connections. They have a limit of
 /// their own, so that clients which pipeline many requests do not delay clients that send one at a
@@ -287,7 +290,12 @@ async fn serve_connection<S, IO>(
                 state.begin_read();
             }
             // A panic in a handler is answered with 500 and affects no other client. (REST-457)
-            let response_future = async { context.service.clone().call(request).await };
+            let response_future = async {
+                if request.uri().query().is_some_and(|query| query.len() > QUERY_LIMIT) {
+                    return Ok(response::error_page(StatusCode::URI_TOO_LONG));
+                }
+                context.service.clone().call(request).await
+            };
             let mut response = match AssertUnwindSafe(response_future).catch_unwind().await {
                 Ok(Ok(response)) => response,
                 Err(_) => response::error_page(StatusCode::INTERNAL_SERVER_ERROR),

@@ -3,8 +3,13 @@
 use crate::render::response::WithConfiguredHeaders;
 use hathi_config::{RestConfig, ServerTokens};
 use hathi_model::settings::EMULATED_VERSION;
-use http::header::{CONTENT_TYPE, HeaderName, HeaderValue, SERVER};
+use http::header::{
+    CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderName, HeaderValue, SERVER, X_CONTENT_TYPE_OPTIONS,
+};
 use warp::reply::Response;
+
+/// The content policy of all answers but the page `/ui`: a browser runs and loads nothing for them. (REST-550)
+const ALLOW_NOTHING: &str = "default-src 'none'; sandbox";
 
 /// The headers of one configuration.
 #[derive(Clone, Debug)]
@@ -43,13 +48,21 @@ impl ResponseHeaders {
     pub fn apply(&self, response: &mut Response) {
         let is_normal = response.extensions_mut().remove::<WithConfiguredHeaders>().is_some();
         let headers = response.headers_mut();
-        if headers.contains_key(CONTENT_TYPE) {
-            headers.insert(SERVER, self.server.clone());
+        if !headers.contains_key(CONTENT_TYPE) {
+            return;
         }
+        let policy = headers.remove(CONTENT_SECURITY_POLICY);
+        headers.insert(SERVER, self.server.clone());
         if is_normal {
             for (name, value) in &self.extra {
                 headers.insert(name.clone(), value.clone());
             }
         }
+        // A browser enforces all policies of an answer, so a configured one can only forbid more.
+        headers.append(
+            CONTENT_SECURITY_POLICY,
+            policy.unwrap_or(HeaderValue::from_static(ALLOW_NOTHING)),
+        );
+        headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     }
 }

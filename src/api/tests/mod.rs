@@ -13,6 +13,7 @@ mod restarts;
 mod settings;
 mod slow_clients;
 mod sockets;
+mod strangers;
 mod tls;
 mod traffic;
 mod transport;
