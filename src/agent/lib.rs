@@ -18,6 +18,7 @@ mod config_changes_test;
 mod dcs_failures;
 mod event_sources;
 mod instrumented_dcs;
+mod known_members_file;
 mod password_change;
 pub mod peers;
 mod problem_monitor;

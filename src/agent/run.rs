@@ -90,7 +90,11 @@ pub async fn run(
     let systemd_fence = systemd_watchdog::SystemdFence::new(fence.clone());
     let fence =
         systemd_fence.clone().map_or(fence, |systemd_fence| systemd_fence as Arc<dyn Fence>);
-    let first = first_snapshot(&local);
+    let mut first = first_snapshot(&local);
+    let data_dir = local.postgresql.data_dir.clone();
+    if hathi_dcs::is_on(dynamic.get("failsafe_mode")) {
+        first.known_members = Arc::new(crate::known_members_file::read(&data_dir));
+    }
     let (promise_guard, agent_metrics) = (first.promise_guard.clone(), first.agent_metrics.clone());
     let pausing_routers = first.pausing_routers.clone();
     let deduplicates = local.log.deduplicate_heartbeat_logs;
@@ -213,6 +217,8 @@ pub async fn run(
     let leader_task = tokio::spawn(publish_leaders(dcs.clone(), publisher));
     let reconnect_task =
         tokio::spawn(reconnect_standby(dcs.clone(), postgres.clone(), local.name.clone()));
+    let members_task =
+        tokio::spawn(crate::known_members_file::save_changes(data_dir, snapshot.clone()));
     let password_task = tokio::spawn(password_change.serve());
     let signal_task = tokio::spawn(signals.serve(events.clone(), active_config));
     let replacement = Replacement {
@@ -255,6 +261,7 @@ pub async fn run(
         trim_task,
         reconnect_task,
         problem_task,
+        members_task,
     ];
     for task in tasks.into_iter().chain(systemd_task) {
         task.abort();

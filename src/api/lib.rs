@@ -19,12 +19,14 @@
 //!   [`hathi_rest`].
 //! * `metrics`: `/metrics`, and the counters of the server and of the agent behind it.
 //! * [`snapshot`], [`command`]: the interface to the agent. What the API answers from, and what it asks for.
+//! * `known_members`: the members from which a request is believed.
 //! * `pausing_routers`: the routers for which a switchover waits.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 pub mod command;
 mod context;
+mod known_members;
 mod metrics;
 mod pausing_routers;
 mod render;
@@ -36,6 +38,7 @@ pub mod snapshot;
 mod tests;
 
 pub use crate::command::{AgentCommand, ConfigOutcome};
+pub use crate::known_members::KnownMembers;
 pub use crate::metrics::agent_metrics::AgentMetrics;
 pub use crate::pausing_routers::PausingRouters;
 pub use crate::server::error::ApiError;

@@ -5,6 +5,7 @@
 //! Between two snapshots only the clock moves, and every method that depends on the clock takes
 //! `now`.
 
+use crate::known_members::KnownMembers;
 use crate::metrics::agent_metrics::AgentMetrics;
 use crate::pausing_routers::PausingRouters;
 use hathi_dcs::{
@@ -64,6 +65,10 @@ pub struct Snapshot {
     pub view_read_began_at: Millis,
     /// The `/failsafe` record of the last successful read; it outlives the view. (REST-250)
     pub failsafe: Option<Failsafe>,
+    /// The members of the last successful read; they outlive the view, too.
+    pub known_members: Arc<KnownMembers>,
+    /// The longest `ttl` that was configured or in force since the start, in seconds. (REST-554)
+    pub longest_ttl: u32,
     /// Seconds since the epoch, wall clock, of the last successful read of the DCS; 0 before the
     /// first. (REST-093)
     pub dcs_last_seen: i64,
@@ -146,6 +151,8 @@ impl Snapshot {
             view: None,
             view_read_began_at: Millis(0),
             failsafe: None,
+            known_members: Arc::default(),
+            longest_ttl: Timing::PATRONIS_SHORTEST_TTL,
             dcs_last_seen: 0,
             postgres,
             observed_at: Millis(0),
@@ -181,6 +188,11 @@ impl Snapshot {
         self.me = settings.me.clone();
         self.conn_url.clone_from(&settings.conn_url);
         self.timing = settings.timing;
+        // The store may have shortened the lease of this member, and not that of another.
+        let configured_ttl =
+            dynamic.get("ttl").and_then(Value::as_u64).and_then(|ttl| ttl.try_into().ok());
+        self.longest_ttl =
+            self.longest_ttl.max(settings.timing.ttl).max(configured_ttl.unwrap_or(0));
         self.paused = settings.pause;
         self.maximum_lag_on_failover = settings.maximum_lag_on_failover;
         self.tags = settings.tags.clone();
@@ -261,6 +273,7 @@ impl Snapshot {
         }
         if let Some((view, _)) = &view {
             self.failsafe = view.failsafe.clone();
+            self.known_members = Arc::new(self.known_members.updated(view));
             self.update_handovers(view);
             self.last_view = Some(view.clone());
         }

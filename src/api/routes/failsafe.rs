@@ -7,7 +7,9 @@ use crate::render::response;
 use crate::render::status_document::Positions;
 use crate::routes::read_request::{ReadRequest, read_requests_under};
 use crate::routes::write_request::{BodyPolicy, JsonObject, route};
+use crate::snapshot::Snapshot;
 use hathi_dcs::{Lsn, Millis, boottime};
+use hathi_keyfile::is_news;
 use hathi_model::peers::FailsafeRequest;
 use http::header::HeaderValue;
 use http::{Method, StatusCode};
@@ -51,6 +53,15 @@ fn answer_failsafe_request(context: &ApiContext, document: &JsonObject, now: Mil
     let Some(failsafe_request) = FailsafeRequest::parse(document) else {
         return response::text(StatusCode::BAD_REQUEST, "name, conn_url and api_url are required");
     };
+    let failsafe_request = match verify_request(failsafe_request, snapshot) {
+        Ok(verified) => verified,
+        Err(why) => {
+            if is_news(&why) {
+                tracing::warn!("REST API: POST /failsafe is refused: {why}");
+            }
+            return response::text(StatusCode::INTERNAL_SERVER_ERROR, why);
+        }
+    };
     match snapshot.promise_guard.accept(failsafe_request, snapshot.timing.ttl_ms(), now) {
         Ok(()) => {
             let mut response = response::text(StatusCode::OK, "Accepted");
@@ -65,4 +76,28 @@ fn answer_failsafe_request(context: &ApiContext, document: &JsonObject, now: Mil
         }
         Err(why) => response::text(StatusCode::INTERNAL_SERVER_ERROR, why),
     }
+}
+
+/// Returns the request with the addresses that the DCS has of its sender, empty where it has none. (REST-554)
+///
+/// # Errors
+/// Why no promise is given. A `ttl` is never shortened instead, because the sender would rely on the whole of it.
+fn verify_request(
+    request: FailsafeRequest,
+    snapshot: &Snapshot,
+) -> Result<FailsafeRequest, String> {
+    let sender =
+        snapshot.known_members.0.get(&request.name).filter(|_| request.name != snapshot.me);
+    let sender = sender.ok_or("The sender is no other member that is known here")?;
+    let longest_ttl = snapshot.longest_ttl;
+    if request.ttl.is_some_and(|ttl| ttl > longest_ttl) {
+        return Err(format!(
+            "The sender's ttl is above {longest_ttl}, the longest that is known here"
+        ));
+    }
+    Ok(FailsafeRequest {
+        api_url: sender.api_url.clone().unwrap_or_default(),
+        conn_url: sender.conn_url.clone().unwrap_or_default(),
+        ..request
+    })
 }

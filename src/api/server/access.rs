@@ -87,8 +87,6 @@ pub struct Access {
     include_members: bool,
     needs_certificate: bool,
     resolved: Mutex<BTreeMap<String, (Millis, Vec<IpAddr>)>>,
-    /// Hosts of the members in the last view. They stay allowed while there is no view. (REST-460)
-    members: Mutex<BTreeSet<String>>,
 }
 
 impl Access {
@@ -115,7 +113,6 @@ impl Access {
             include_members: config.allowlist_include_members,
             needs_certificate: config.certfile.is_some() && checks_certificates,
             resolved: Mutex::new(BTreeMap::new()),
-            members: Mutex::new(BTreeSet::new()),
         }
     }
 
@@ -140,7 +137,7 @@ impl Access {
         headers: &HeaderMap,
         snapshot: &Snapshot,
     ) -> Result<(), AccessDenied> {
-        self.run_checks(endpoint, peer, headers, snapshot).await.inspect_err(|denial| {
+        self.run_checks(peer, headers, snapshot).await.inspect_err(|denial| {
             let line =
                 format!("/{endpoint} is refused to {}: {}", client_address(peer), denial.text());
             if is_news(&line) {
@@ -151,7 +148,6 @@ impl Access {
 
     async fn run_checks(
         &self,
-        endpoint: &str,
         peer: Option<RequestOrigin>,
         headers: &HeaderMap,
         snapshot: &Snapshot,
@@ -159,7 +155,7 @@ impl Access {
         if is_cross_site(headers) {
             return Err(AccessDenied::CrossSite);
         }
-        if !self.address_is_allowed(endpoint, peer, snapshot).await {
+        if !self.address_is_allowed(peer, snapshot).await {
             return Err(AccessDenied::Address);
         }
         if self.needs_certificate
@@ -178,17 +174,9 @@ impl Access {
         }
     }
 
-    async fn address_is_allowed(
-        &self,
-        endpoint: &str,
-        peer: Option<RequestOrigin>,
-        snapshot: &Snapshot,
-    ) -> bool {
+    async fn address_is_allowed(&self, peer: Option<RequestOrigin>, snapshot: &Snapshot) -> bool {
         let has_allowlist = !self.networks.is_empty() || !self.names.is_empty();
-        // A leader without a DCS must reach every member: the member list alone does not restrict
-        // this path.
-        let members_only = self.include_members && !has_allowlist;
-        if (!has_allowlist && !self.include_members) || (members_only && endpoint == "failsafe") {
+        if !has_allowlist && !self.include_members {
             return true;
         }
         let Some(RequestOrigin { address, .. }) = peer else { return false };
@@ -198,7 +186,8 @@ impl Access {
         }
         let mut hosts: BTreeSet<String> = self.names.iter().cloned().collect();
         if self.include_members {
-            hosts.extend(self.member_hosts(snapshot));
+            let members = snapshot.known_members.0.values();
+            hosts.extend(members.filter_map(|member| host_of(member.api_url.as_deref()?)));
         }
         for host in hosts {
             if self.addresses_of(&host).await.contains(&address) {
@@ -206,19 +195,6 @@ impl Access {
             }
         }
         false
-    }
-
-    fn member_hosts(&self, snapshot: &Snapshot) -> BTreeSet<String> {
-        let mut members = self.members.lock();
-        if let Some((view, _)) = &snapshot.view {
-            *members = view
-                .members
-                .iter()
-                .filter_map(|member| member.data.api_url.as_deref().and_then(host_of))
-                .collect();
-        }
-        let failsafe = snapshot.failsafe.iter().flat_map(|record| record.0.values());
-        members.iter().cloned().chain(failsafe.filter_map(|url| host_of(url))).collect()
     }
 
     async fn addresses_of(&self, host: &str) -> Vec<IpAddr> {

@@ -116,6 +116,7 @@ pub fn primary() -> Snapshot {
     let mut snapshot = Snapshot::new("a".into(), "demo", observation(Role::Primary, server));
     snapshot.timing.ttl = 20;
     snapshot.view = Some((healthy_view(), now));
+    snapshot.known_members = Arc::new(snapshot.known_members.updated(&healthy_view()));
     // Longer than a slow machine needs for any test.
     snapshot.leader_until = Some(now.plus(600_000));
     snapshot.next_cycle = now.plus(2000);

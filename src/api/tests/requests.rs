@@ -219,6 +219,7 @@ async fn failsafe_is_the_same() {
     let on = |snapshot: Snapshot| Snapshot {
         failsafe_mode: true,
         failsafe: hathi_dcs::Failsafe::parse(record),
+        known_members: snapshot.known_members.updated(&super::view(&[("failsafe", record)])).into(),
         ..snapshot
     };
     let off = Served::new(replica()).await;
@@ -270,7 +271,7 @@ async fn passwords_are_asked_for_as_by_patroni() {
 }
 
 /// Proves REST-272, REST-273, REST-274, REST-275 by every answer captured. Members that Patroni refuses on
-/// `/failsafe` are accepted here (REST-460).
+/// `/failsafe` are accepted here, and strangers that it accepts are refused (REST-460).
 #[tokio::test]
 async fn addresses_are_checked_as_by_patroni() {
     for (section, list, members, password) in [
@@ -299,6 +300,10 @@ async fn addresses_are_checked_as_by_patroni() {
             {
                 let reply = served.send("POST", "/failsafe", "{}").await;
                 assert_eq!(reply.status, 502, "let through: failsafe mode is off");
+            } else if case.starts_with("failsafe from 127.0.0.3 (let through") {
+                let mut stranger = connect(&served, request).await;
+                let reply = stranger.ask("POST", "/failsafe", "", b"").await.expect("an answer");
+                assert_eq!(reply.status, 403, "{case}");
             } else {
                 compare(&served, request).await;
             }

@@ -1,6 +1,10 @@
 //! What a stranger on the network, or a page in an operator's browser, gets from the API.
 
-use super::{Served, primary, rest_config};
+use super::{Served, primary, replica, rest_config, view};
+use crate::Snapshot;
+use hathi_dcs::boottime;
+use hathi_model::ports::Promises;
+use serde_json::json;
 
 /// Proves REST-550.
 #[tokio::test]
@@ -57,4 +61,31 @@ async fn a_query_has_a_limit() {
     let target = |length: usize| format!("/primary?x={}", "y".repeat(length - 2));
     assert_eq!(served.get(&target(8192)).await.status, 200);
     assert_eq!(served.get(&target(8193)).await.status, 414);
+}
+
+/// Proves REST-554: who gets a promise, for how long, and that its addresses are those of the DCS.
+#[tokio::test]
+async fn a_promise_goes_to_a_known_member_only() {
+    let map = r#"{"a": "http://127.0.0.1:11/patroni", "c": "http://127.0.0.1:13/patroni"}"#;
+    let stored = Some("postgres://127.0.0.1:1/postgres");
+    for (name, ttl, conn_url) in [
+        ("a", json!(20), stored),
+        ("a", json!(null), stored),
+        ("c", json!(5), Some("")),
+        ("a", json!(21), None),
+        ("b", json!(20), None),
+        ("z", json!(20), None),
+    ] {
+        // The member records have expired, and then the DCS has stopped answering.
+        let mut snapshot = Snapshot { failsafe_mode: true, ..replica() };
+        snapshot.set_view(Some((view(&[("failsafe", map)]), boottime())), boottime());
+        snapshot.set_view(None, boottime());
+        let promises = snapshot.promise_guard.clone();
+        let body = json!({"name": name, "ttl": ttl, "conn_url": "postgres://other", "api_url": "http://other"});
+        let reply = Served::new(snapshot).await.send("POST", "/failsafe", &body.to_string()).await;
+        assert_eq!(reply.body == "Accepted", conn_url.is_some(), "{body}: {reply:?}");
+        let call = promises.current_promise(boottime()).map(|promise| promise.call);
+        assert_eq!(call.as_ref().map(|call| call.conn_url.as_str()), conn_url, "{body}");
+        assert!(call.is_none_or(|call| call.api_url.starts_with("http://127.0.0.1:")), "{body}");
+    }
 }

@@ -417,14 +417,13 @@ async fn addresses_are_checked_first() {
             assert_eq!(reply.body, "Access is denied");
         }
     }
-    let nobody = Snapshot { view: None, ..primary() };
+    let nobody = Snapshot { view: None, known_members: Default::default(), ..primary() };
     assert_eq!(reload(allow(&[], true), nobody.clone(), "/sigterm").await.status, 403);
-    assert_eq!(reload(allow(&[], true), nobody.clone(), "/failsafe").await.status, 502);
+    assert_eq!(reload(allow(&[], true), nobody.clone(), "/failsafe").await.status, 403);
     assert_eq!(reload(allow(&["127.0.0.2"], true), nobody.clone(), "/failsafe").await.status, 403);
-    let recorded = Snapshot {
-        failsafe: hathi_dcs::Failsafe::parse(r#"{"x":"http://127.0.0.1:1/patroni"}"#),
-        ..nobody
-    };
+    let record = super::view(&[("failsafe", r#"{"x":"http://127.0.0.1:1/patroni"}"#)]);
+    let known_members = nobody.known_members.updated(&record).into();
+    let recorded = Snapshot { known_members, ..nobody };
     assert_eq!(
         reload(allow(&["127.0.0.2"], true), recorded, "/failsafe").await.status,
         502,

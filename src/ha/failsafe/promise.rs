@@ -41,7 +41,7 @@ pub struct PromiseGuard(Mutex<PromiseState>);
 
 impl PromiseGuard {
     /// Gives a promise, unless this member asks for the leader lock itself. `ttl_ms`: the ttl in
-    /// force here.
+    /// force here. The caller has checked the sender and its `ttl`. (REST-554)
     ///
     /// # Errors
     /// Why not; the caller has to stop its PostgreSQL.
@@ -119,8 +119,8 @@ pub fn with_promised_leader(
     if let Some(member) =
         led_view.members.iter_mut().find(|member| Some(&member.name) == name.as_ref())
     {
-        member.data.conn_url = Some(call.conn_url);
-        member.data.api_url = Some(call.api_url);
+        member.data.conn_url = Some(call.conn_url).filter(|url| !url.is_empty());
+        member.data.api_url = Some(call.api_url).filter(|url| !url.is_empty());
     }
     Arc::new(led_view)
 }

@@ -93,6 +93,41 @@ pub async fn the_primary_outlives_a_dcs_outage(store: Store) {
     check::same_rows_everywhere(&cluster).await;
 }
 
+/// The agent of a standby starts again during an outage, so it has never read the DCS. It still knows the primary,
+/// and no stranger.
+///
+/// Proves REST-554 (the file of members) and REST-552 on a real server.
+pub async fn a_restarted_agent_knows_the_primary(store: Store) {
+    let mut cluster = cluster(store).await;
+    let leader = cluster.leader().await.expect("the leader of a healthy cluster");
+    let standby = (leader + 1) % cluster.nodes.len();
+    let name = cluster.nodes[leader].name.clone();
+    let reloaded = cluster.send(standby, "POST", "/reload", &json!({})).await;
+    assert_eq!(reloaded.status, 202, "{}", reloaded.body);
+    let line = cluster.logged(standby, "POST /reload from 127.0.0.1").await;
+    assert!(line.contains("202 Accepted"), "{line}");
+    let file = cluster.nodes[standby].data().join("pgsql_tmp.hathi.members");
+    let saved = || async {
+        let text = std::fs::read_to_string(&file).map_err(|why| why.to_string())?;
+        if text.contains(&format!("\"{name}\"")) { Ok(()) } else { Err(text) }
+    };
+    cluster.wait("the members are saved", saved).await;
+
+    cluster.pause_store();
+    cluster.kill_agent(standby);
+    cluster.start_agent(standby);
+    let promised = || async {
+        let status = cluster.get(standby, "/patroni").await?.json();
+        if status["failsafe_mode_is_active"] == true { Ok(()) } else { Err(status.to_string()) }
+    };
+    cluster.wait("the new agent has given its promise", promised).await;
+    let stranger = json!({"name": "stranger", "conn_url": "postgres://x", "api_url": "http://x"});
+    let refused = cluster.send(standby, "POST", "/failsafe", &stranger).await;
+    assert!(refused.body.contains("no other member"), "{}", refused.body);
+    cluster.resume_store();
+    assert_eq!(cluster.healthy().await, leader, "{}", cluster.report());
+}
+
 fn unix_time() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     since.expect("after 1970").as_secs()

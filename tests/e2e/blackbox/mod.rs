@@ -215,6 +215,11 @@ async fn the_primary_outlives_a_dcs_outage() {
     failsafe::the_primary_outlives_a_dcs_outage(Store::Etcd { members: 1 }).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_restarted_agent_knows_the_primary() {
+    failsafe::a_restarted_agent_knows_the_primary(Store::Etcd { members: 1 }).await;
+}
+
 /// Only etcd keeps leases alive when it can write no more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_full_dcs_costs_no_primary() {

@@ -1,0 +1,41 @@
+//! Keeps the known members in the data directory while failsafe mode is on. An agent that starts while the DCS does
+//! not answer would otherwise believe no member, and the primary would have to stop. (REST-554)
+
+use hathi_api::{KnownMembers, Snapshot};
+use hathi_dcs::State;
+use hathi_postgres::data_dir::atomic_files::replace_if_changed;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// PostgreSQL's tools leave out files with this prefix, so it does not reach another cluster with a backup.
+const FILE_NAME: &str = "pgsql_tmp.hathi.members";
+
+/// Returns the members that an earlier agent has saved; none if the file is missing or damaged.
+pub fn read(data_dir: &Path) -> KnownMembers {
+    let text = std::fs::read(data_dir.join(FILE_NAME)).unwrap_or_default();
+    serde_json::from_slice(&text).unwrap_or_default()
+}
+
+/// Saves the members after each change, and after each start of PostgreSQL, because a copy or a rewind removes the
+/// file. Runs until the agent ends.
+pub async fn save_changes(data_dir: PathBuf, mut snapshots: watch::Receiver<Arc<Snapshot>>) {
+    let mut saved = None;
+    while snapshots.changed().await.is_ok() {
+        let snapshot = snapshots.borrow_and_update().clone();
+        let current = Some((snapshot.known_members.clone(), snapshot.postgres.state_since));
+        if !snapshot.failsafe_mode || snapshot.postgres.state != State::Running || current == saved
+        {
+            continue;
+        }
+        saved = current;
+        let path = data_dir.join(FILE_NAME);
+        let write = move || {
+            let text = serde_json::to_vec(&*snapshot.known_members)?;
+            replace_if_changed(&path, &text, 0o600)
+        };
+        if let Ok(Err(why)) = tokio::task::spawn_blocking(write).await {
+            tracing::warn!("{}: {why}", data_dir.join(FILE_NAME).display());
+        }
+    }
+}

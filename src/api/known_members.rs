@@ -1,0 +1,37 @@
+//! The members as the DCS last described them. A request names its sender, and only this says whether to believe it.
+//! (REST-460, REST-554)
+
+use hathi_dcs::{ClusterView, MemberName};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The addresses of one member; `None`: the DCS has not shown it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberAddresses {
+    pub api_url: Option<String>,
+    pub conn_url: Option<String>,
+}
+
+/// The members of the last view and of its `/failsafe` record. Empty before the first view.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct KnownMembers(pub BTreeMap<MemberName, MemberAddresses>);
+
+impl KnownMembers {
+    /// Returns the members of this view. A primary that is cut off from the DCS loses its member record and stays in
+    /// `/failsafe`, so such a member keeps the `conn_url` that was known before.
+    pub fn updated(&self, view: &ClusterView) -> Self {
+        let mut members = BTreeMap::new();
+        for (name, api_url) in view.failsafe.iter().flat_map(|record| &record.0) {
+            let name = MemberName::from(name.as_str());
+            let conn_url = self.0.get(&name).and_then(|before| before.conn_url.clone());
+            members.insert(name, MemberAddresses { api_url: Some(api_url.clone()), conn_url });
+        }
+        for member in &view.members {
+            let addresses: &mut MemberAddresses = members.entry(member.name.clone()).or_default();
+            addresses.api_url = member.data.api_url.clone().or(addresses.api_url.take());
+            addresses.conn_url = member.data.conn_url.clone().or(addresses.conn_url.take());
+        }
+        Self(members)
+    }
+}
