@@ -1,12 +1,12 @@
 //! The page of memory that the agent and its guard processes share, and the two lock files beside it.
 
 use hathi_dcs::Millis;
-use hathi_process::ProcessId;
+use hathi_process::{ProcessId, private_file};
 use rustix::fs::{FlockOperation, flock};
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -265,14 +265,9 @@ impl SharedState {
     }
 }
 
+/// Another user who could write to the page could stop the primary, or keep the guard from stopping it.
 fn open_private(path: &Path) -> io::Result<File> {
-    std::fs::OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(0o600)
-        .open(path)
+    private_file::open(path, File::options().read(true).write(true).create(true).truncate(false))
 }
 
 fn read_process(pid: &AtomicU64, start: &AtomicU64) -> Option<ProcessId> {

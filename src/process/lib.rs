@@ -9,6 +9,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 pub mod memory_trim;
+pub mod private_file;
 pub mod spawn;
 pub mod systemd;
 

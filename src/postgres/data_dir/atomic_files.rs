@@ -1,8 +1,9 @@
 //! Writes files atomically, with the modes of PostgreSQL's own files. (PG-355, PG-356, PG-452)
 
-use crate::data_dir::start_requirements::is_file_writable;
+use hathi_process::private_file;
 use rustix::fs::Mode;
-use std::io::{self, Write};
+use std::fs::File;
+use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -29,6 +30,45 @@ pub fn mode_for(data_dir: &Path, path: &Path) -> u32 {
 /// the old or the new content, also after a crash. If the file may be written, but not its directory, it is
 /// overwritten in place.
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+    match replace_by_rename(path, content, mode) {
+        Err(why) if why.kind() == io::ErrorKind::PermissionDenied && path.is_file() => {
+            overwrite(File::options().write(true).open(path)?, content)
+        }
+        result => result,
+    }
+}
+
+/// As [`replace_if_changed`], for a secret outside of the data directory. The secret only ever reaches a file that
+/// is private to this user; otherwise the error names the file and what is wrong with it. (PG-660)
+pub fn replace_secret(path: &Path, content: &[u8]) -> io::Result<()> {
+    let mut old = Vec::new();
+    let read = private_file::open(path, File::options().read(true))
+        .and_then(|mut file| file.read_to_end(&mut old));
+    if read.is_ok() && old == content {
+        return Ok(());
+    }
+    match replace_by_rename(path, content, 0o600) {
+        Err(why)
+            if why.kind() == io::ErrorKind::PermissionDenied && path.symlink_metadata().is_ok() =>
+        {
+            let with_path =
+                |why: io::Error| io::Error::new(why.kind(), format!("{}: {why}", path.display()));
+            overwrite(
+                private_file::open(path, File::options().write(true)).map_err(with_path)?,
+                content,
+            )
+        }
+        result => result,
+    }
+}
+
+fn overwrite(mut file: File, content: &[u8]) -> io::Result<()> {
+    file.set_len(0)?;
+    file.write_all(content)?;
+    file.sync_all()
+}
+
+fn replace_by_rename(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("."));
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let temporary = directory.join(format!(".{name}.{}.hathi", std::process::id()));
@@ -39,14 +79,7 @@ pub fn replace(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
         // A failed attempt must leave no temporary file.
         let _ = std::fs::remove_file(&temporary);
     }
-    match result {
-        Err(why) if why.kind() == io::ErrorKind::PermissionDenied && is_file_writable(path) => {
-            let mut file = std::fs::OpenOptions::new().write(true).truncate(true).open(path)?;
-            file.write_all(content)?;
-            file.sync_all()
-        }
-        result => result,
-    }
+    result
 }
 
 fn write_synced(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
@@ -199,6 +232,20 @@ mod tests {
         assert!(replace_if_changed(&file, b"y", 0o600).unwrap());
         assert_eq!(std::io::read_to_string(reader).unwrap(), "x", "it was not written in place");
         assert_eq!(std::fs::read_dir(&data).unwrap().count(), 1, "no temporary file is left");
+    }
+
+    /// Proves PG-660: a file that others can read is replaced although it has the secret already, and a link is
+    /// not followed.
+    #[test]
+    fn a_secret_ends_in_a_private_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let (readable, link) = (dir.path().join("readable"), dir.path().join("link"));
+        replace(&readable, b"dummy", 0o644).unwrap();
+        std::os::unix::fs::symlink(&readable, &link).unwrap();
+        replace_secret(&link, b"other").unwrap();
+        assert_eq!(std::fs::read(&readable).unwrap(), b"dummy");
+        replace_secret(&readable, b"dummy").unwrap();
+        assert_eq!((modes(&readable), modes(&link)), (0o600, 0o600));
     }
 
     /// Proves PG-350, PG-351.

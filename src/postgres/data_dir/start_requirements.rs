@@ -19,10 +19,10 @@ pub fn passfile_for(settings: &PostgresSettings, what: &str) -> PathBuf {
     }
 }
 
-/// True if this file may be written. If its directory is not writable, it is overwritten in place, as in
-/// Patroni.
-pub fn is_file_writable(path: &Path) -> bool {
-    path.is_file() && access(path, Access::WRITE_OK).is_ok()
+/// True if a secret may be written into this file in place, as Patroni does if the directory is not writable.
+/// (PG-660)
+pub fn is_private_file(path: &Path) -> bool {
+    hathi_process::private_file::open(path, std::fs::File::options().write(true)).is_ok()
 }
 
 /// Returns one line for each path that would keep PostgreSQL from starting, in whatever role: setting, path,
@@ -57,9 +57,9 @@ fn obstacles_in_role(settings: &PostgresSettings) -> Vec<String> {
         directory(&mut issues, "postgresql.config_dir", &settings.config_dir, advice);
     }
     let pgpass = &settings.pgpass;
-    if let Some(parent) = pgpass.parent().filter(|_| !is_file_writable(pgpass)) {
+    if let Some(parent) = pgpass.parent().filter(|_| !is_private_file(pgpass)) {
         let advice = format!(
-            "set it to a file in a directory of this user (it is {} now, by default in the home directory)",
+            "set it to a file in a directory of this user, or to a file of this user with mode 0600 (it is {} now, by default in the home directory)",
             pgpass.display()
         );
         directory(&mut issues, "postgresql.pgpass", parent, &advice);
@@ -124,11 +124,10 @@ fn obstacles_in_role(settings: &PostgresSettings) -> Vec<String> {
 /// user may create files, but only their owner may remove them.
 fn owned_by_another(file: &Path) -> Option<u32> {
     let own_user = rustix::process::geteuid();
-    let owner = std::fs::metadata(file).ok()?.uid();
+    let owner = std::fs::symlink_metadata(file).ok()?.uid();
     let directory = std::fs::metadata(file.parent()?).ok()?;
     let shared = directory.mode() & 0o1000 != 0 && directory.uid() != own_user.as_raw();
-    (shared && owner != own_user.as_raw() && !own_user.is_root() && !is_file_writable(file))
-        .then_some(owner)
+    (shared && owner != own_user.as_raw() && !own_user.is_root()).then_some(owner)
 }
 
 /// Checks that files can be created in this directory, or that it could be created. The error has the path

@@ -13,7 +13,7 @@ use crate::data_dir::atomic_files::ensure_writable;
 use crate::data_dir::control_file::ControlFile;
 use crate::data_dir::directory::DataDirectory;
 use crate::data_dir::major_version;
-use crate::data_dir::start_requirements::is_file_writable;
+use crate::data_dir::start_requirements::is_private_file;
 use crate::process::archiver::Archiver;
 use crate::process::spawn;
 use crate::process::start_attempts::FailedStart;
@@ -426,7 +426,7 @@ fn needed_directories(settings: &PostgresSettings) -> Vec<std::path::PathBuf> {
         needed.push(settings.data_dir.join(path));
     }
     if settings.krbsrvname.is_none()
-        && !is_file_writable(&settings.pgpass)
+        && !is_private_file(&settings.pgpass)
         && let Some(parent) = settings.pgpass.parent().filter(|path| !path.as_os_str().is_empty())
     {
         needed.push(parent.to_owned());

@@ -2,7 +2,7 @@
 
 use crate::blocking::try_blocking;
 use crate::config::files::ConfigFiles;
-use crate::data_dir::atomic_files::replace_if_changed;
+use crate::data_dir::atomic_files::replace_secret;
 use crate::sql::replication_protocol::ReplicationConnection;
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
@@ -30,11 +30,11 @@ impl ConfigFiles {
             if let Some(directory) = path.parent() {
                 std::fs::create_dir_all(directory)?;
             }
-            replace_if_changed(&path, text.as_bytes(), 0o600)
+            replace_secret(&path, text.as_bytes())
         });
         let written = written.await;
         self.data_dir.invalidate_cache();
-        written.map(drop)
+        written
     }
 
     /// Returns the login with the password that the server at this address accepts. Without an answer the first one
