@@ -24,8 +24,7 @@ use tokio::sync::Semaphore;
 
 /// Name of every client in its greeting. No member has this name, because members are called `host:port`.
 pub(crate) const CLIENT: &str = "client";
-/// Number of clients that a member answers at the same time. It refuses others, so that the members themselves
-/// always find a free connection.
+/// Number of clients that a member answers at the same time. It refuses others.
 pub(crate) const MAX_CLIENTS: usize = 16;
 
 /// Time limit for one frame, and for the member's work before it.

@@ -5,10 +5,13 @@
 
 use crate::config::StartError;
 use crate::reserve;
-use std::fs::{File, OpenOptions};
+use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+/// The files contain `/config`, which may contain secrets. (DCS-331)
+pub(crate) const FILE_MODE: u32 = 0o600;
 pub(crate) const HEADER_BYTES: usize = 12;
 /// Size limit of a record in bytes. Larger records are never written, so a greater length is damage.
 const MAX_RECORD_BYTES: usize = 64 << 20;
@@ -77,7 +80,12 @@ pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     let dir = path.parent().unwrap_or(Path::new("."));
     let new = path.with_extension("new");
     reserve::with_space(dir, || {
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).open(&new)?;
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(FILE_MODE)
+            .open(&new)?;
         file.write_all(content)?;
         file.sync_all()?;
         std::fs::rename(&new, path)
@@ -125,11 +133,19 @@ impl DataDir {
         let dir = path.display().to_string();
         let data_dir_error =
             |error: io::Error| StartError::DataDir { dir: dir.clone(), why: error.to_string() };
-        std::fs::create_dir_all(path).map_err(data_dir_error)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(data_dir_error)?;
+        // Earlier versions left these readable. An existing directory may serve other programs, and keeps its mode.
+        for file in
+            ["log", "snapshot"].map(|name| path.join(name)).iter().filter(|file| file.is_file())
+        {
+            std::fs::set_permissions(file, Permissions::from_mode(FILE_MODE))
+                .map_err(data_dir_error)?;
+        }
         let lock = OpenOptions::new()
             .write(true)
             .create(true)
             .truncate(false)
+            .mode(FILE_MODE)
             .open(path.join("lock"))
             .map_err(data_dir_error)?;
         rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive)

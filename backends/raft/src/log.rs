@@ -16,6 +16,7 @@ use std::fmt::Debug;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::RangeBounds;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -65,6 +66,7 @@ impl LogStore {
             .read(true)
             .append(true)
             .create(true)
+            .mode(disk::FILE_MODE)
             .open(&path)
             .map_err(data_dir_error)?;
         let mut bytes = Vec::new();

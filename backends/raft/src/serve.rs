@@ -8,15 +8,21 @@ use crate::types::{AppendReply, VoteReply};
 use crate::wire::{self, Conn, Hello, WireError};
 use crate::{client_requests, election, formation};
 use hathi_dcs::boottime;
+use hathi_keyfile::is_news;
 use openraft::LogId;
-use std::net::SocketAddr;
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
+use tokio::task::{AbortHandle, JoinSet};
 
-/// Greatest number of connections at the same time. Three per member would do.
+/// Greatest number of connections of members at the same time, and of clients. Three per member would do.
 const MAX_CONNECTIONS: usize = 64;
+/// Greatest number of connections that have not proved the password yet. They have places of their own, and a new
+/// one always gets in, so that strangers cannot keep a member out. (DCS-330)
+pub(crate) const MAX_HANDSHAKES: usize = 128;
 /// Number of requests of one connection that are answered at the same time. The next one stays unread.
 const MAX_REQUESTS: usize = 64;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -26,50 +32,102 @@ pub(crate) fn listen(addr: SocketAddr) -> Result<TcpListener, StartError> {
         let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
         socket.set_reuseaddr(true)?;
         socket.bind(addr)?;
-        socket.listen(128)
+        socket.listen(1024)
     };
     open().map_err(|error| StartError::Listen { addr, why: error.to_string() })
 }
 
 pub(crate) async fn accept(node: Arc<RaftNode>, listener: TcpListener) {
-    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    let clients = Arc::new(Semaphore::new(client_requests::MAX_CLIENTS));
-    let mut accepted_count = 0;
+    let limits = Arc::new(ConnectionLimits {
+        members: Semaphore::new(MAX_CONNECTIONS),
+        clients: Semaphore::new(MAX_CONNECTIONS),
+        served_clients: Semaphore::new(client_requests::MAX_CLIENTS),
+    });
+    let mut handshakes = JoinSet::new();
+    // The oldest comes first.
+    let mut unproved: Vec<(IpAddr, AbortHandle)> = Vec::new();
     loop {
-        let Ok(permit) = permits.clone().acquire_owned().await else {
-            return;
-        };
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!("raft: accepting a connection: {error}");
+                warn_once_a_minute(&format!("accepting a connection: {error}"));
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
         };
-        let (node, clients) = (node.clone(), clients.clone());
-        accepted_count += 1;
-        let number: u64 = accepted_count;
-        tokio::spawn(async move {
-            let _permit = permit;
+        while handshakes.try_join_next().is_some() {}
+        unproved.retain(|(_, task)| !task.is_finished());
+        if unproved.len() >= MAX_HANDSHAKES {
+            let addresses: Vec<IpAddr> = unproved.iter().map(|(address, _)| *address).collect();
+            unproved.remove(choose_eviction(&addresses)).1.abort();
+        }
+        let (node, limits) = (node.clone(), limits.clone());
+        let task = handshakes.spawn(async move {
             match handshake(&node, stream).await {
-                Ok((hello, conn)) if hello.from == client_requests::CLIENT => {
-                    let done =
-                        client_requests::serve_client(&node, &hello.cluster, conn, &clients).await;
-                    if let Err(why) = done {
-                        tracing::debug!("raft: client {from} has no answer: {why}");
-                    }
-                }
-                Ok((hello, conn)) => {
-                    let why = serve_peer(node, node_id(&hello.from), conn).await;
-                    tracing::debug!("raft: connection {number} from {from} ended: {why}");
-                }
+                Ok((hello, conn)) => drop(tokio::spawn(serve(node, limits, from, hello, conn))),
                 // Port scans and health checks end here, too.
-                Err(WireError::Io(why)) => tracing::debug!("raft: {from} left: {why}"),
-                Err(WireError::Refused(why)) => tracing::warn!("raft: refused {from}: {why}"),
-                Err(error) => tracing::warn!("raft: refused {from}: {error}"),
+                Err(why @ (WireError::Io(_) | WireError::Timeout)) => {
+                    tracing::debug!("raft: {from} left: {why}")
+                }
+                Err(WireError::Refused(why)) => {
+                    warn_once_a_minute(&format!("refused {}: {why}", from.ip()))
+                }
+                Err(why) => warn_once_a_minute(&format!("refused {}: {why}", from.ip())),
             }
         });
+        unproved.push((from.ip(), task));
+        // A burst of connections must not delay the heartbeats, nor the handshakes that have begun.
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Returns the index of the first connection from the address that has the most of them.
+fn choose_eviction(addresses: &[IpAddr]) -> usize {
+    let mut counts: HashMap<IpAddr, usize> = HashMap::new();
+    for address in addresses {
+        *counts.entry(*address).or_default() += 1;
+    }
+    let most = counts.values().max();
+    addresses.iter().position(|address| counts.get(address) == most).unwrap_or(0)
+}
+
+/// Logs a line that a stranger can cause at will, and whose text may be the stranger's.
+fn warn_once_a_minute(line: &str) {
+    let line: String = line.chars().take(400).collect();
+    if is_news(&line) {
+        tracing::warn!("raft: {line}");
+    }
+}
+
+/// The places of the connections that have proved the password.
+struct ConnectionLimits {
+    members: Semaphore,
+    clients: Semaphore,
+    /// The clients that get an answer; the other ones are told to try again.
+    served_clients: Semaphore,
+}
+
+async fn serve(
+    node: Arc<RaftNode>,
+    limits: Arc<ConnectionLimits>,
+    from: SocketAddr,
+    hello: Hello,
+    conn: Conn,
+) {
+    let is_client = hello.from == client_requests::CLIENT;
+    let places = if is_client { &limits.clients } else { &limits.members };
+    let Ok(_place) = places.try_acquire() else {
+        return warn_once_a_minute(&format!("refused {}: too many connections", from.ip()));
+    };
+    if is_client {
+        let served =
+            client_requests::serve_client(&node, &hello.cluster, conn, &limits.served_clients);
+        if let Err(why) = served.await {
+            tracing::debug!("raft: client {from} has no answer: {why}");
+        }
+    } else {
+        let why = serve_peer(node, node_id(&hello.from), conn).await;
+        tracing::debug!("raft: the connection from {from} ended: {why}");
     }
 }
 
@@ -223,5 +281,20 @@ async fn handle_request(node: &Arc<RaftNode>, from: u64, ask: PeerRequest) -> Pe
             Ok(index) => PeerResponse::ReadIndex(index),
             Err(why) => PeerResponse::No(why),
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves DCS-330 (whose connection goes).
+    #[test]
+    fn the_address_with_the_most_connections_loses_its_oldest() {
+        for (hosts, evicted) in [(&[1, 2, 3][..], 0), (&[1, 2, 2], 1), (&[1, 1, 3, 2, 2, 2], 3)] {
+            let addresses: Vec<IpAddr> =
+                hosts.iter().map(|host| [10, 0, 0, *host].into()).collect();
+            assert_eq!(choose_eviction(&addresses), evicted, "{hosts:?}");
+        }
     }
 }

@@ -190,6 +190,45 @@ async fn a_client_moves_no_leader() -> bool {
     kept && !group.node(follower).heartbeat.lock().broken
 }
 
+/// Proves DCS-330: one who knows the password gets in while silent connections hold all places of strangers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn silent_connections_keep_nobody_out() {
+    let group = Group::start(1).await;
+    let mut silent = Vec::new();
+    for _ in 0..3 * crate::serve::MAX_HANDSHAKES {
+        silent.push(tokio::net::TcpStream::connect(&group.addrs[0]).await.expect("it listens"));
+    }
+    // A place that is only given back at the end of a handshake's time would come too late.
+    rpc::connect(&group.addrs[0], &caller()).await.expect("the password");
+}
+
+/// Proves DCS-331.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_files_are_private() {
+    use std::os::unix::fs::PermissionsExt;
+    let group = Group::start(1).await;
+    let dir = group.node(0).data.path.clone();
+    for (path, mode) in [(dir.join("log"), 0o600), (dir.join("vote"), 0o600)] {
+        assert_eq!(
+            path.metadata().expect("a file").permissions().mode() & 0o777,
+            mode,
+            "{}",
+            path.display()
+        );
+    }
+    let new = dir.join("new");
+    drop(crate::disk::DataDir::open(&new, "c", "m").expect("a directory"));
+    assert_eq!(new.metadata().expect("a directory").permissions().mode() & 0o777, 0o700);
+    std::fs::write(new.join("snapshot"), "").expect("a file");
+    std::fs::set_permissions(new.join("snapshot"), PermissionsExt::from_mode(0o644))
+        .expect("our file");
+    drop(crate::disk::DataDir::open(&new, "c", "m").expect("a directory"));
+    assert_eq!(
+        new.join("snapshot").metadata().expect("a file").permissions().mode() & 0o777,
+        0o600
+    );
+}
+
 /// Proves DCS-314: each mistake of an operator is one clear line, and does not take all the time there is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_mistake_is_one_line() {
