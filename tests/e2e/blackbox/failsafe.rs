@@ -102,7 +102,7 @@ pub async fn a_restarted_agent_knows_the_primary(store: Store) {
     let leader = cluster.leader().await.expect("the leader of a healthy cluster");
     let standby = (leader + 1) % cluster.nodes.len();
     let name = cluster.nodes[leader].name.clone();
-    let reloaded = cluster.send(standby, "POST", "/reload", &json!({})).await;
+    let reloaded = cluster.send(standby, "POST", "/reload", json!({})).await.expect("an answer");
     assert_eq!(reloaded.status, 202, "{}", reloaded.body);
     let line = cluster.logged(standby, "POST /reload from 127.0.0.1").await;
     assert!(line.contains("202 Accepted"), "{line}");
@@ -122,7 +122,7 @@ pub async fn a_restarted_agent_knows_the_primary(store: Store) {
     };
     cluster.wait("the new agent has given its promise", promised).await;
     let stranger = json!({"name": "stranger", "conn_url": "postgres://x", "api_url": "http://x"});
-    let refused = cluster.send(standby, "POST", "/failsafe", &stranger).await;
+    let refused = cluster.send(standby, "POST", "/failsafe", stranger).await.expect("an answer");
     assert!(refused.body.contains("no other member"), "{}", refused.body);
     cluster.resume_store();
     assert_eq!(cluster.healthy().await, leader, "{}", cluster.report());
