@@ -20,22 +20,30 @@ pub fn read(data_dir: &Path) -> KnownMembers {
 /// Saves the members after each change, and after each start of PostgreSQL, because a copy or a rewind removes the
 /// file. Runs until the agent ends.
 pub async fn save_changes(data_dir: PathBuf, mut snapshots: watch::Receiver<Arc<Snapshot>>) {
-    let mut saved = None;
+    let (mut saved, mut has_warned) = (None, false);
     while snapshots.changed().await.is_ok() {
         let snapshot = snapshots.borrow_and_update().clone();
         let current = Some((snapshot.known_members.clone(), snapshot.postgres.state_since));
-        if !snapshot.failsafe_mode || snapshot.postgres.state != State::Running || current == saved
-        {
+        // In other states a tool may be at work that needs the directory for itself.
+        let has_server = matches!(snapshot.postgres.state, State::Starting | State::Running);
+        if !snapshot.failsafe_mode || !has_server || current == saved {
             continue;
         }
-        saved = current;
         let path = data_dir.join(FILE_NAME);
         let write = move || {
             let text = serde_json::to_vec(&*snapshot.known_members)?;
             replace_if_changed(&path, &text, 0o600)
         };
-        if let Ok(Err(why)) = tokio::task::spawn_blocking(write).await {
-            tracing::warn!("{}: {why}", data_dir.join(FILE_NAME).display());
+        match tokio::task::spawn_blocking(write).await {
+            Ok(Ok(_)) => (saved, has_warned) = (current, false),
+            Ok(Err(why)) if !has_warned => {
+                has_warned = true;
+                tracing::warn!(
+                    "{}: {why}; the write is tried again",
+                    data_dir.join(FILE_NAME).display()
+                );
+            }
+            Ok(Err(_)) | Err(_) => {}
         }
     }
 }

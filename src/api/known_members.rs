@@ -12,16 +12,17 @@ pub struct MemberAddresses {
     pub conn_url: Option<String>,
 }
 
-/// The members of the last view and of its `/failsafe` record. Empty before the first view.
+/// The members of the views and of their `/failsafe` records, since the last view with a leader. Empty before the first view.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct KnownMembers(pub BTreeMap<MemberName, MemberAddresses>);
 
 impl KnownMembers {
     /// Returns the members of this view. A primary that is cut off from the DCS loses its member record and stays in
-    /// `/failsafe`, so such a member keeps the `conn_url` that was known before.
+    /// `/failsafe`, so such a member keeps the `conn_url` that was known before. Only a view with a leader removes
+    /// members, because a DCS that has lost its content shows none while the primary still needs its promises.
     pub fn updated(&self, view: &ClusterView) -> Self {
-        let mut members = BTreeMap::new();
+        let mut members = if view.leader.is_some() { BTreeMap::new() } else { self.0.clone() };
         for (name, api_url) in view.failsafe.iter().flat_map(|record| &record.0) {
             let name = MemberName::from(name.as_str());
             let conn_url = self.0.get(&name).and_then(|before| before.conn_url.clone());

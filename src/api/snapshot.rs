@@ -188,11 +188,7 @@ impl Snapshot {
         self.me = settings.me.clone();
         self.conn_url.clone_from(&settings.conn_url);
         self.timing = settings.timing;
-        // The store may have shortened the lease of this member, and not that of another.
-        let configured_ttl =
-            dynamic.get("ttl").and_then(Value::as_u64).and_then(|ttl| ttl.try_into().ok());
-        self.longest_ttl =
-            self.longest_ttl.max(settings.timing.ttl).max(configured_ttl.unwrap_or(0));
+        self.longest_ttl = self.longest_ttl.max(settings.timing.ttl);
         self.paused = settings.pause;
         self.maximum_lag_on_failover = settings.maximum_lag_on_failover;
         self.tags = settings.tags.clone();
@@ -203,6 +199,9 @@ impl Snapshot {
 
     /// Takes over the settings that the API reads from the dynamic document itself.
     pub fn set_dynamic(&mut self, dynamic: Map<String, Value>) {
+        // The store may have shortened the lease of this member, and not that of another.
+        let ttl = dynamic.get("ttl").and_then(Value::as_u64).and_then(|ttl| ttl.try_into().ok());
+        self.longest_ttl = self.longest_ttl.max(ttl.unwrap_or(0));
         self.failsafe_mode = is_on(dynamic.get("failsafe_mode"));
         self.standby_cluster =
             dynamic.get("standby_cluster").and_then(Value::as_object).is_some_and(|section| {

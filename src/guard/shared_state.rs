@@ -6,7 +6,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -267,6 +267,14 @@ impl SharedState {
 
 /// Another user who could write to the page could stop the primary, or keep the guard from stopping it.
 fn open_private(path: &Path) -> io::Result<File> {
+    // Kubernetes gives a group access to the files of a volume, if the pod has an `fsGroup`.
+    let own_user = rustix::process::geteuid().as_raw();
+    if path
+        .symlink_metadata()
+        .is_ok_and(|file| file.is_file() && file.uid() == own_user && file.mode() & 0o070 != 0)
+    {
+        std::fs::set_permissions(path, PermissionsExt::from_mode(0o600))?;
+    }
     private_file::open(path, File::options().read(true).write(true).create(true).truncate(false))
 }
 
@@ -292,6 +300,20 @@ fn write_process(pid: &AtomicU64, start: &AtomicU64, process: Option<ProcessId>)
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Proves PG-660 (the guard's files).
+    #[test]
+    fn a_link_is_not_taken_for_the_page() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, link) = (dir.path().join("file"), dir.path().join("link"));
+        std::fs::write(&file, "rows").unwrap();
+        std::fs::set_permissions(&file, PermissionsExt::from_mode(0o660)).unwrap();
+        std::os::unix::fs::symlink(&file, &link).unwrap();
+        assert!(SharedState::at(link).unwrap_err().to_string().contains("a link"));
+        assert_eq!(std::fs::read(&file).unwrap(), b"rows");
+        SharedState::at(file.clone()).unwrap();
+        assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o600);
+    }
 
     #[test]
     fn the_shared_state_is_found_by_the_data_directory() {

@@ -50,7 +50,9 @@ pub(crate) async fn accept(node: Arc<RaftNode>, listener: TcpListener) {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                warn_once_a_minute(&format!("accepting a connection: {error}"));
+                if is_news("raft: accept") {
+                    tracing::warn!("raft: accepting a connection: {error}");
+                }
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -69,13 +71,11 @@ pub(crate) async fn accept(node: Arc<RaftNode>, listener: TcpListener) {
                 Err(why @ (WireError::Io(_) | WireError::Timeout)) => {
                     tracing::debug!("raft: {from} left: {why}")
                 }
-                Err(WireError::Refused(why)) => {
-                    warn_once_a_minute(&format!("refused {}: {why}", from.ip()))
-                }
-                Err(why) => warn_once_a_minute(&format!("refused {}: {why}", from.ip())),
+                Err(WireError::Refused(why)) => log_refusal(from, &why),
+                Err(why) => log_refusal(from, &why.to_string()),
             }
         });
-        unproved.push((from.ip(), task));
+        unproved.push((source_of(from), task));
         // A burst of connections must not delay the heartbeats, nor the handshakes that have begun.
         tokio::task::yield_now().await;
     }
@@ -91,11 +91,18 @@ fn choose_eviction(addresses: &[IpAddr]) -> usize {
     addresses.iter().position(|address| counts.get(address) == most).unwrap_or(0)
 }
 
-/// Logs a line that a stranger can cause at will, and whose text may be the stranger's.
-fn warn_once_a_minute(line: &str) {
-    let line: String = line.chars().take(400).collect();
-    if is_news(&line) {
-        tracing::warn!("raft: {line}");
+/// Logs one refusal a minute for each source. A stranger can cause them at will, and chooses a part of the text.
+fn log_refusal(from: SocketAddr, why: &str) {
+    if is_news(&format!("raft: refused {}", source_of(from))) {
+        tracing::warn!("raft: refused {from}: {why:.400}");
+    }
+}
+
+/// Returns the address, or for IPv6 its network, because one machine may have all addresses of a /64.
+fn source_of(from: SocketAddr) -> IpAddr {
+    match from.ip().to_canonical() {
+        IpAddr::V6(address) => IpAddr::V6((address.to_bits() >> 64 << 64).into()),
+        address => address,
     }
 }
 
@@ -117,7 +124,7 @@ async fn serve(
     let is_client = hello.from == client_requests::CLIENT;
     let places = if is_client { &limits.clients } else { &limits.members };
     let Ok(_place) = places.try_acquire() else {
-        return warn_once_a_minute(&format!("refused {}: too many connections", from.ip()));
+        return log_refusal(from, "too many connections");
     };
     if is_client {
         let served =
@@ -296,5 +303,8 @@ mod tests {
                 hosts.iter().map(|host| [10, 0, 0, *host].into()).collect();
             assert_eq!(choose_eviction(&addresses), evicted, "{hosts:?}");
         }
+        let source = |text: &str| source_of(text.parse().unwrap());
+        assert_eq!(source("[fd00::1]:1"), source("[fd00::2:2]:2"));
+        assert_ne!(source("[::ffff:10.0.0.1]:1"), source("[::ffff:10.0.0.2]:1"));
     }
 }

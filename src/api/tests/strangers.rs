@@ -1,7 +1,6 @@
 //! What a stranger on the network, or a page in an operator's browser, gets from the API.
 
 use super::{Served, primary, replica, rest_config, view};
-use crate::Snapshot;
 use hathi_dcs::boottime;
 use hathi_model::ports::Promises;
 use serde_json::json;
@@ -69,16 +68,20 @@ async fn a_promise_goes_to_a_known_member_only() {
     let map = r#"{"a": "http://127.0.0.1:11/patroni", "c": "http://127.0.0.1:13/patroni"}"#;
     let stored = Some("postgres://127.0.0.1:1/postgres");
     for (name, ttl, conn_url) in [
-        ("a", json!(20), stored),
+        ("a", json!(45), stored),
         ("a", json!(null), stored),
         ("c", json!(5), Some("")),
-        ("a", json!(21), None),
+        ("a", json!(46), None),
         ("b", json!(20), None),
         ("z", json!(20), None),
     ] {
-        // The member records have expired, and then the DCS has stopped answering.
-        let mut snapshot = Snapshot { failsafe_mode: true, ..replica() };
-        snapshot.set_view(Some((view(&[("failsafe", map)]), boottime())), boottime());
+        // The member records have expired, then the DCS has lost the rest, and then it has stopped answering.
+        let mut snapshot = replica();
+        snapshot.set_dynamic(super::map(r#"{"failsafe_mode": true, "ttl": 45}"#));
+        snapshot.set_dynamic(super::map(r#"{"failsafe_mode": true, "ttl": 25}"#));
+        for keys in [&[("leader", "a"), ("failsafe", map)][..], &[]] {
+            snapshot.set_view(Some((view(keys), boottime())), boottime());
+        }
         snapshot.set_view(None, boottime());
         let promises = snapshot.promise_guard.clone();
         let body = json!({"name": name, "ttl": ttl, "conn_url": "postgres://other", "api_url": "http://other"});
@@ -88,4 +91,11 @@ async fn a_promise_goes_to_a_known_member_only() {
         assert_eq!(call.as_ref().map(|call| call.conn_url.as_str()), conn_url, "{body}");
         assert!(call.is_none_or(|call| call.api_url.starts_with("http://127.0.0.1:")), "{body}");
     }
+}
+
+/// Proves REST-554 (a member that has left).
+#[test]
+fn a_view_with_a_leader_removes_members() {
+    let known = replica().known_members.updated(&view(&[("leader", "c"), ("members/c", "{}")]));
+    assert_eq!(known.0.keys().map(|name| name.as_str()).collect::<Vec<_>>(), ["c"]);
 }

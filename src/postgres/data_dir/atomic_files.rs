@@ -248,6 +248,34 @@ mod tests {
         assert_eq!((modes(&readable), modes(&link)), (0o600, 0o600));
     }
 
+    /// Proves PG-660: where a file cannot be replaced, only a private one is overwritten.
+    #[test]
+    fn a_secret_is_not_written_into_a_file_that_others_can_read() {
+        let set_mode = |path: &Path, mode| {
+            std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(mode))
+                .unwrap();
+        };
+        let as_ordinary_user = move || {
+            // Root may write everywhere. On Linux each thread has a user of its own.
+            if rustix::process::geteuid().is_root() {
+                rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(65534)).unwrap();
+            }
+            let dir = tempfile::tempdir().unwrap();
+            let file = dir.path().join("pgpass");
+            std::fs::write(&file, "earlier").unwrap();
+            set_mode(&file, 0o666);
+            set_mode(dir.path(), 0o500);
+            let error = replace_secret(&file, b"dummy").unwrap_err().to_string();
+            assert!(error.contains("pgpass: its mode is 0666"), "{error}");
+            assert_eq!(std::fs::read(&file).unwrap(), b"earlier");
+            set_mode(&file, 0o600);
+            replace_secret(&file, b"dummy").unwrap();
+            assert_eq!(std::fs::read(&file).unwrap(), b"dummy");
+            set_mode(dir.path(), 0o700);
+        };
+        std::thread::spawn(as_ordinary_user).join().unwrap();
+    }
+
     /// Proves PG-350, PG-351.
     #[test]
     fn a_data_directory_goes_with_what_is_linked_from_it() {

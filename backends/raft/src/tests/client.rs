@@ -16,7 +16,7 @@ use hathi_dcs::{
 use serde_json::{Map, Value};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 const TIMING: Timing = Timing { ttl: 15, loop_wait: 1, retry_timeout: 3 };
@@ -200,6 +200,10 @@ async fn silent_connections_keep_nobody_out() {
     }
     // A place that is only given back at the end of a handshake's time would come too late.
     rpc::connect(&group.addrs[0], &caller()).await.expect("the password");
+    // It was accepted after all of them, so the oldest have been evicted, long before their time is over.
+    let mut byte = [0];
+    let end = tokio::time::timeout(wire::HANDSHAKE_TIMEOUT / 2, silent[0].read(&mut byte)).await;
+    assert!(matches!(end, Ok(Ok(0) | Err(_))), "{end:?}");
 }
 
 /// Proves DCS-331.
