@@ -112,7 +112,7 @@ impl Query {
         self.0
             .iter()
             .filter(move |(key, _)| seen_keys.insert(key))
-            .map(|(_, (key, value))| (key.as_str(), value.as_str()))
+            .map(|(key, value)| (key.as_str(), value.as_str()))
     }
 }
 
