@@ -24,7 +24,7 @@ RUN find . ! -type d ! -name 'Cargo.*' ! -name rust-toolchain.toml ! -name lib.r
 
 FROM rust:1-slim-bookworm AS build
 RUN apt-get update \
- && apt-get install -y --no-install-recommends protobuf-compiler libprotobuf-dev \
+ && apt-get install -y --no-install-recommends protobuf-compiler libprotobuf-dev libssl-dev pkg-config \
  && rm -rf /var/lib/apt/lists/*
 ARG PROFILE=release
 # The image needs no debug information; without it the dev profile is smaller and builds faster.

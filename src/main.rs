@@ -15,11 +15,10 @@ fn main() -> ExitCode {
         Some(_) | None => {}
     }
     let is_linked = std::env::args_os().next().is_some_and(|name| hathi_ctl::is_called_by(&name));
-    let parsed = if is_linked { None } else { Some(Hathi::parse()) };
-    // One crypto provider for all TLS libraries in this process, installed before the first of them
-    // needs it. An error would mean that one is installed already.
-    let _ = hathi_keyfile::provider().install_default();
-    let Some(parsed) = parsed else { return run_ctl(hathi_ctl::LinkedProgram::parse().arguments) };
+    if is_linked {
+        return run_ctl(hathi_ctl::LinkedProgram::parse().arguments);
+    }
+    let parsed = Hathi::parse();
     let config = parsed.config.clone();
     let done = match &parsed.into_command() {
         None => cli::agent::run(config.as_deref()),
@@ -31,6 +30,7 @@ fn main() -> ExitCode {
         Some(CliCommand::GenerateConfig(args)) => cli::generate_config::run(args),
         Some(CliCommand::GenerateSampleConfig(args)) => cli::generate_sample_config::run(args),
         Some(CliCommand::Init(args)) => cli::init::run(args),
+        Some(CliCommand::RenewCertificate(args)) => cli::init::renew::run(args),
         Some(CliCommand::Demo(args)) => cli::demo::run(args),
         Some(CliCommand::Witness(args)) => cli::witness::run(args),
         Some(CliCommand::Route(args)) => cli::route::run(args),

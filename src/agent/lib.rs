@@ -32,4 +32,4 @@ pub(crate) mod systemd_watchdog;
 
 pub use active_config::document_at_start;
 pub use replacement::is_replacement;
-pub use run::{AgentError, run};
+pub use run::{AgentError, client_settings, run};

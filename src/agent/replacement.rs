@@ -48,6 +48,8 @@ pub async fn first_cycle(mut snapshot: watch::Receiver<Arc<Snapshot>>, first_due
 pub struct Replacement {
     /// The configuration; `None` if it is in the environment.
     pub file: Option<PathBuf>,
+    /// The variables with which the agent was started; the process no longer has the secret ones.
+    pub environment: hathi_config::Environment,
     pub ports: Ports,
     pub postgres: LocalPostgres,
     pub lease: Arc<Lease>,
@@ -80,7 +82,7 @@ impl Replacement {
         let mut is_checked = false;
         loop {
             match self.prepare().await {
-                Ok(()) if is_checked => return exec().to_string(),
+                Ok(()) if is_checked => return exec(&self.environment).to_string(),
                 Ok(()) => match self.check_new_program().await {
                     Ok(()) => is_checked = true,
                     Err(why) => return why,
@@ -139,7 +141,7 @@ impl Replacement {
         let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
         let mut command = tokio::process::Command::new(&program);
         command.args(["validate-config", "--ignore-listen-port", "--no-connect"]).args(&self.file);
-        command.stdin(std::process::Stdio::null()).kill_on_drop(true);
+        command.envs(&self.environment).stdin(std::process::Stdio::null()).kill_on_drop(true);
         let why = match tokio::time::timeout(CHECK_LIMIT, command.output()).await {
             Ok(Ok(output)) if output.status.success() => return Ok(()),
             Ok(Ok(output)) => {
@@ -156,13 +158,15 @@ impl Replacement {
 
 /// Runs this process's command line again in this process. After an error everything is as before, which
 /// `Command::exec` does not promise.
-fn exec() -> std::io::Error {
+fn exec(environment: &hathi_config::Environment) -> std::io::Error {
     let text = |word: OsString| CString::new(word.into_vec()).unwrap_or_default();
     let pointers = |words: &[CString]| -> Vec<*const libc::c_char> {
         words.iter().map(|word| word.as_ptr()).chain([std::ptr::null()]).collect()
     };
     let arguments: Vec<CString> = std::env::args_os().map(text).collect();
+    let removed = environment.iter().filter(|(name, _)| std::env::var_os(name).is_none());
     let variables: Vec<CString> = std::env::vars_os()
+        .chain(removed.map(|(name, value)| (name.into(), value.into())))
         .filter(|(name, _)| name != REPLACED_VARIABLE)
         .chain([(REPLACED_VARIABLE.into(), std::process::id().to_string().into())])
         .map(|(name, value)| text([name, "=".into(), value].into_iter().collect()))

@@ -123,7 +123,7 @@ pub async fn run(
     let active_config = Arc::new(ActiveConfig::new(
         StartConfig {
             path: file.clone(),
-            environment,
+            environment: environment.clone(),
             local: local.clone(),
             dynamic,
             source,
@@ -223,6 +223,7 @@ pub async fn run(
     let signal_task = tokio::spawn(signals.serve(events.clone(), active_config));
     let replacement = Replacement {
         file,
+        environment,
         postgres: postgres.clone(),
         ports: ports.clone(),
         lease: lease.clone(),
@@ -395,7 +396,8 @@ pub(super) fn empty_observation() -> Observation {
     }
 }
 
-fn client_settings(local: &Local) -> ClientSettings {
+/// Returns the settings with which this node's agent asks other members. (REST-349)
+pub fn client_settings(local: &Local) -> ClientSettings {
     ClientSettings {
         credentials: local
             .ctl

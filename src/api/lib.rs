@@ -43,5 +43,6 @@ pub use crate::metrics::agent_metrics::AgentMetrics;
 pub use crate::pausing_routers::PausingRouters;
 pub use crate::server::error::ApiError;
 pub use crate::server::listen::ListenError;
+pub use crate::server::tls::load as load_tls;
 pub use crate::server::{ApiHandle, ApiServer, inherited, serve};
 pub use snapshot::{ShownSyncMode, Snapshot};

@@ -12,6 +12,13 @@ use std::path::Path;
 /// The problems, one line each. Those that the checks find leave everything untouched.
 pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
     let environment = environment();
+    // No child inherits a secret. A reload and a replacement use the copy. (PG-661)
+    for (name, _) in
+        environment.iter().filter(|(name, value)| config::is_secret_variable(name, value))
+    {
+        // SAFETY: this is still the only thread.
+        unsafe { std::env::remove_var(name) };
+    }
     let loaded = config::load(path, &environment, hathi_stores::COMPILED_STORES);
     let (local, warnings) = loaded.inspect_err(|error| checks::print_warnings(&error.warnings))?;
     let (settings, _) = config::effective(&local, &local.first_dynamic());
@@ -27,7 +34,7 @@ pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
     if is_replacement {
         tracing::info!("hathi {} replaces the previous agent", env!("CARGO_PKG_VERSION"));
     }
-    for warning in &warnings {
+    for warning in warnings.into_iter().chain(config::open_doors(&local)) {
         tracing::warn!("{warning}");
     }
     if let Some(warning) = checks::own_login(&local, &settings) {

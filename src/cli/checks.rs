@@ -19,10 +19,32 @@ pub fn print_warnings(warnings: &[ConfigIssue]) {
 pub fn check_before_start(local: &Local, settings: &config::Settings) -> anyhow::Result<()> {
     let postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
     hathi_postgres::preflight(&postgres).map_err(anyhow::Error::msg)?;
-    match agent_port_problems(local).into_iter().next() {
+    match agent_port_problems(local).into_iter().chain(tls_problems(local, settings)).next() {
         Some(problem) => Err(anyhow::Error::msg(problem)),
         None => Ok(()),
     }
+}
+
+/// Lists the certificates, keys and revocation lists that the agent needs and cannot use. (CFG-531)
+pub fn tls_problems(local: &Local, settings: &config::Settings) -> Vec<String> {
+    let postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
+    let logins = [
+        ("superuser", &postgres.superuser),
+        ("replication", &postgres.replication),
+        ("rewind", postgres.rewind_login()),
+    ];
+    let of_logins = logins.into_iter().find_map(|(name, login)| {
+        let why = hathi_pgclient::check_revocation_lists(login).err()?;
+        Some(format!("postgresql.authentication.{name}: {why}"))
+    });
+    let client = hathi_rest::client::HttpClient::new(&hathi_agent::client_settings(local));
+    let problems = [
+        hathi_api::load_tls(&local.restapi).err().map(|why| why.to_string()),
+        client.err().map(|why| why.to_string()),
+        hathi_stores::check_files(&local.dcs).err().map(|why| why.to_string()),
+        of_logins,
+    ];
+    problems.into_iter().flatten().collect()
 }
 
 /// Detects a `postgresql.pg_hba` that locks out the agent itself. This is certain only for a new

@@ -340,6 +340,7 @@ where
             LogType::Plain => {
                 let mut message = String::new();
                 context.field_format().format_fields(Writer::new(&mut message), event)?;
+                let message = hathi_ctl::console::escape_controls(&message);
                 let record =
                     LogLine { metadata, time, age_ms, asctime: &asctime, message: &message };
                 writer.write_str(&self.template.fill(&record))?;
@@ -454,8 +455,8 @@ mod tests {
             ("hathi_postgres::server", Level::ERROR, true),
             ("hathi_api::server", Level::DEBUG, true),
             ("hyper::client", Level::DEBUG, true),
-            ("rustls::client", Level::INFO, false),
-            ("rustls::client", Level::WARN, true),
+            ("tonic::transport", Level::INFO, false),
+            ("tonic::transport", Level::WARN, true),
         ] {
             assert_eq!(targets.would_enable(target, &level), is_shown, "{target} {level}");
         }

@@ -90,6 +90,8 @@ pub enum CliCommand {
     Ctl(Box<hathi_ctl::CtlArguments>),
     /// Set up this machine as a node of a new cluster, and print the commands for the others.
     Init(Box<init::InitArgs>),
+    /// Replace the certificate that `init` made for this node, and put it in use.
+    RenewCertificate(init::renew::RenewArgs),
     /// Check a configuration without starting anything.
     ValidateConfig(validate_config::ValidateConfigArgs),
     /// Print the configuration with which an agent takes over a PostgreSQL that runs here.

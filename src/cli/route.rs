@@ -16,6 +16,9 @@ pub struct RouteArgs {
     /// Print a whole configuration for this program, made from the cluster's own answers, and end.
     #[arg(long, value_name = "BALANCER")]
     pub config: Option<Balancer>,
+    /// With --config: the authority of the members' certificates, such as the NAME.ca.crt of `hathi init`.
+    #[arg(long, value_name = "FILE", requires = "config")]
+    pub cacert: Option<PathBuf>,
 }
 
 /// Runs until SIGTERM or SIGINT, or prints the configuration.
@@ -29,8 +32,12 @@ pub fn run(args: &RouteArgs) -> anyhow::Result<()> {
         .build()
         .context("the runtime cannot be started")?;
     if let Some(balancer) = args.config {
-        let text =
-            runtime.block_on(configuration::print(balancer, &args.source, &environment()))?;
+        let text = runtime.block_on(configuration::print(
+            balancer,
+            &args.source,
+            args.cacert.as_deref(),
+            &environment(),
+        ))?;
         print!("{text}");
         return Ok(());
     }

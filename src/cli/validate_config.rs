@@ -50,6 +50,7 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
     };
     let (settings, _) = config::effective(&local, &local.first_dynamic());
     checks::print_warnings(&warnings);
+    checks::print_warnings(&config::open_doors(&local));
     for (key, address) in loopback_addresses(&local) {
         eprintln!("warning: {key}: other machines cannot use {address} to reach this one");
     }
@@ -135,6 +136,7 @@ fn find_problems(
     }
     problems.extend(data_dir_problem(&local.postgresql.data_dir, installed));
     problems.extend(checks::obstacles(local, settings));
+    problems.extend(checks::tls_problems(local, settings));
     if let Some(problem) = checks::own_login(local, settings) {
         if local.postgresql.data_dir.join("PG_VERSION").exists() {
             eprintln!("warning: {problem}");

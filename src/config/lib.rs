@@ -44,6 +44,7 @@ mod log_control;
 mod masking;
 mod numbers;
 mod odd_numbers;
+mod open_doors;
 mod options;
 mod parameters;
 mod postgresql;
@@ -76,8 +77,9 @@ pub use local::{
     ServerTokens, Tags, ToolOption, VerifyClient, WatchdogSection,
 };
 pub use log_control::LogControl;
-pub use masking::{MASK, masked};
+pub use masking::{MASK, is_secret_variable, masked};
 pub use numbers::{BaseUnit, boolean, integer, parse_size, python_text, size_text};
+pub use open_doors::open_doors;
 pub use parameters::{AGENT_PARAMETERS, RECOVERY_PARAMETERS, shared_value};
 pub use postgresql::LOGIN_OPTIONS;
 pub use reader::Reader;

@@ -13,6 +13,12 @@ fn is_secret(name: &str) -> bool {
     ends || name == "auth" || ["secret", "passphrase"].iter().any(|part| name.contains(part))
 }
 
+/// True for a variable of the agent's configuration that has a secret in it. (PG-661)
+pub fn is_secret_variable(name: &str, value: &str) -> bool {
+    let is_login = ["_AUTH", "_AUTH_DATA", "_CONFIGURATION"].iter().any(|end| name.ends_with(end));
+    name.starts_with("PATRONI_") && (is_login || is_secret(name) || masked_text(value) != value)
+}
+
 /// Returns the value of this path as it may be shown.
 pub fn masked(path: &str, value: &Value) -> Value {
     let name = path.rsplit('.').next().unwrap_or(path);
@@ -131,6 +137,24 @@ mod tests {
             ("ttl", json!(30), json!(30)),
         ] {
             assert_eq!(masked(path, &value), output, "{path}");
+        }
+    }
+
+    /// Proves PG-661 (which variables).
+    #[test]
+    fn secret_variables_are_known() {
+        for (name, value, expected) in [
+            ("PATRONI_SUPERUSER_PASSWORD", "x", true),
+            ("PATRONI_REWIND_SSLPASSWORD", "x", true),
+            ("PATRONI_CONSUL_TOKEN", "x", true),
+            ("PATRONI_ZOOKEEPER_AUTH_DATA", "x", true),
+            ("PATRONI_CONFIGURATION", "x", true),
+            ("PATRONI_ETCD3_URL", "http://u:p@h:1", true),
+            ("PATRONI_ETCD3_URL", "http://h:1", false),
+            ("PATRONI_NAME", "x", false),
+            ("AWS_SECRET_ACCESS_KEY", "for a script", false),
+        ] {
+            assert_eq!(is_secret_variable(name, value), expected, "{name}={value}");
         }
     }
 }

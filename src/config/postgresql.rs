@@ -133,6 +133,10 @@ fn credentials(reader: &Reader<'_>) -> Credentials {
         {
             reader.fail(format!("is {text:?}, one of {} is expected", words.join(", ")));
         }
+        if name == "gssencmode" && reader.text().as_deref() == Some("require") {
+            // CFG-531
+            reader.fail("is require, but the agent's own connections cannot use GSSAPI; use prefer, with sslmode");
+        }
         Some((name, reader.secret()?))
     };
     Credentials {

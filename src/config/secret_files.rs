@@ -11,8 +11,15 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// The keys whose value may stand in a file.
-const SECRETS: [&str; 6] =
-    ["password", "keyfile_password", "key_password", "sslpassword", "token", "sentinel_password"];
+const SECRETS: [&str; 7] = [
+    "password",
+    "previous_password",
+    "keyfile_password",
+    "key_password",
+    "sslpassword",
+    "token",
+    "sentinel_password",
+];
 const SUFFIX: &str = "_file";
 
 /// Returns the key whose value this one names a file for.

@@ -31,7 +31,7 @@ impl DcsSection {
     /// The files with certificates: those of the authorities, and this node's own.
     pub fn certificate_files(&self) -> (Option<&Path>, Option<&Path>) {
         let (authorities, own) = match self {
-            Self::Raft(_) => (None, None),
+            Self::Raft(raft) => (raft.cacert.as_ref(), raft.cert.as_ref()),
             Self::Etcd3(etcd) => (etcd.cacert.as_ref(), etcd.cert.as_ref()),
             Self::Consul(consul) => (consul.cacert.as_ref(), consul.cert.as_ref()),
             Self::ZooKeeper(zookeeper) => {
@@ -62,6 +62,12 @@ pub struct RaftSection {
     pub data_dir: PathBuf,
     /// The password that all nodes share, with which a peer proves that it belongs to the cluster.
     pub password: Option<Secret>,
+    /// A password that is accepted too, while the nodes change to `password`. It may be the empty one. (DCS-332)
+    pub previous_password: Option<Secret>,
+    /// This and the next two: a certificate, which proves the same. `cacert` and `cert` come together.
+    pub cacert: Option<PathBuf>,
+    pub cert: Option<PathBuf>,
+    pub key: Option<PathBuf>,
     /// This and the next three: the timing of the raft protocol in milliseconds (seconds in the file),
     /// as far as given; the backend has defaults. (CFG-423)
     pub min_timeout_ms: Option<u64>,

@@ -45,6 +45,12 @@ pub(super) fn restapi(section: &Reader<'_>) -> Option<RestConfig> {
         ("minimal", ServerTokens::Minimal),
         ("productonly", ServerTokens::ProductOnly),
     ];
+    if section.get("keyfile").file().is_some() && section.get("certfile").file().is_none() {
+        // CFG-531
+        section
+            .get("keyfile")
+            .fail("has no effect without restapi.certfile; add that, or remove the key");
+    }
     Some(RestConfig {
         connect_address: connect_address.unwrap_or(Some(default.connect_address))?,
         authentication: login(section),

@@ -68,14 +68,30 @@ pub(super) fn choose(root: &Reader<'_>, compiled_stores: &[&str]) -> Option<DcsS
     if !section.is_map() {
         return None;
     }
-    match *chosen {
+    let dcs = match *chosen {
         "consul" => consul(&section).map(DcsSection::Consul),
         "etcd3" => etcd3(&section).map(DcsSection::Etcd3),
         "kubernetes" => kubernetes::kubernetes(&section, root).map(DcsSection::Kubernetes),
         "redis" => redis::redis(&section).map(DcsSection::Redis),
         "zookeeper" => zookeeper::zookeeper(&section).map(DcsSection::ZooKeeper),
         _ => raft(&section).map(DcsSection::Raft),
+    }?;
+    let switch = match &dcs {
+        DcsSection::Etcd3(etcd) if !etcd.https && etcd.srv.is_none() => "protocol: https",
+        DcsSection::Consul(consul) if !consul.https => "scheme: https",
+        DcsSection::Redis(redis) if redis.tls.is_none() => "use_ssl: true",
+        DcsSection::ZooKeeper(zookeeper) if zookeeper.tls.is_none() => "use_ssl: true",
+        _ => return Some(dcs),
+    };
+    // The operator believes that the connection is encrypted. (CFG-531)
+    for option in ["cacert", "cert"].map(|name| section.get(name)) {
+        if option.file().is_some() {
+            option.fail(format!(
+                "has no effect, because TLS is off; add {switch}, or remove the key"
+            ));
+        }
     }
+    Some(dcs)
 }
 
 pub(super) fn raft(section: &Reader<'_>) -> Option<RaftSection> {
@@ -99,12 +115,25 @@ pub(super) fn raft(section: &Reader<'_>) -> Option<RaftSection> {
     if partner_addrs.len() == 1 {
         partners.warn("two nodes cannot outvote the loss of one; add a third, or a witness");
     }
+    let [cacert, cert, key] = ["cacert", "cert", "key"].map(|name| section.get(name).file());
+    for (name, file) in [("cacert", &cacert), ("cert", &cert)] {
+        if file.is_none() && [&cacert, &cert, &key].iter().any(|file| file.is_some()) {
+            section.get(name).fail("is not defined; a certificate needs raft.cacert and raft.cert");
+        }
+    }
+    let previous = section.get("previous_password");
     Some(RaftSection {
+        previous_password: previous
+            .secret()
+            .or_else(|| previous.is_present().then(|| Secret::new(""))),
+        cacert,
+        cert,
+        key,
         bind_addr: bind_addr?,
         self_addr,
         partner_addrs,
         data_dir: section.get("data_dir").file().unwrap_or_else(|| PathBuf::from(".")),
-        password: section.get("password").secret(),
+        password: section.get("password").secret().filter(|secret| !secret.expose().is_empty()),
         min_timeout_ms: section.get("min_timeout").milliseconds(),
         max_timeout_ms: section.get("max_timeout").milliseconds(),
         connection_timeout_ms: section.get("connection_timeout").milliseconds(),

@@ -618,7 +618,7 @@ fn consul_agents() {
         assert!(consul.verify);
     }
     let section = json!({"verify": false, "dc": "d2", "consistency": "stale", "checks": ["serfHealth"],
-        "cacert": "/ca", "cert": "/c", "key": "/k"});
+        "scheme": "https", "cacert": "/ca", "cert": "/c", "key": "/k"});
     let (local, _) = loaded(json!({"raft": null, "consul": section}));
     let DcsSection::Consul(consul) = local.dcs else { panic!("not consul") };
     assert_eq!(consul.consistency, ConsulConsistency::Stale);

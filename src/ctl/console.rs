@@ -3,6 +3,7 @@
 use crate::outcome::{CtlError, Outcome};
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use serde_json::{Map, Value, json};
+use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal, Write};
@@ -12,6 +13,18 @@ use tokio::sync::Notify;
 /// Returns whether the operator wants colours on a terminal: `NO_COLOR` is not set, or empty.
 pub fn wants_colours() -> bool {
     std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
+}
+
+/// Writes control characters out, as `\x1b`, but for tabs and ends of lines. Text from the DCS or from a member must not
+/// command the terminal. (CTL-561)
+pub fn escape_controls(text: &str) -> Cow<'_, str> {
+    let is_hidden = |c: char| c.is_control() && !matches!(c, '\n' | '\t');
+    if !text.contains(is_hidden) {
+        return text.into();
+    }
+    let show =
+        |c: char| if is_hidden(c) { format!("\\x{:02x}", u32::from(c)) } else { c.to_string() };
+    text.replace("\r\n", "\n").chars().map(show).collect()
 }
 
 /// The terminal of one command. With `--json` the lines go into one document, which is printed at the end.
@@ -54,11 +67,11 @@ impl Console {
         if self.json {
             self.lines.borrow_mut().extend(text.as_ref().lines().map(str::to_owned));
         } else {
-            self.write_stdout(&format!("{}\n", text.as_ref()));
+            self.write_stdout(&format!("{}\n", escape_controls(text.as_ref())));
         }
     }
 
-    /// Prints text without an end of line, such as escape sequences of a terminal.
+    /// Prints text as it is, such as escape sequences of a terminal. The caller has escaped what came from outside.
     pub fn print(&self, text: &str) {
         if !self.json {
             self.write_stdout(text);
@@ -276,5 +289,5 @@ pub async fn read_line(source: impl io::Read + Send + 'static) -> Option<String>
 
 /// Writes to stderr. Unlike `eprint!` it does not panic if that fails.
 pub fn write_stderr(text: &str) {
-    let _ = io::stderr().write_all(text.as_bytes());
+    let _ = io::stderr().write_all(escape_controls(text).as_bytes());
 }

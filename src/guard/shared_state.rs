@@ -4,9 +4,10 @@ use hathi_dcs::Millis;
 use hathi_process::{ProcessId, private_file};
 use rustix::fs::{FlockOperation, flock};
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
-use std::fs::File;
+use std::fs::{DirBuilder, File, Metadata};
+use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -77,7 +78,40 @@ pub fn path_for(data_dir: &Path) -> PathBuf {
     for byte in name.as_os_str().as_encoded_bytes() {
         hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     }
-    directory.join(format!("hathi-{uid}-{hash:016x}"))
+    choose_path(&directory, &format!("hathi-{uid}-{hash:016x}"))
+}
+
+/// Returns `name` in the directory, where the guards of earlier versions are too. If another user has taken that name
+/// or that of a lock, the files move to a private directory beside it, whose name cannot be guessed. It stays, so that
+/// each later agent finds it. (PG-660)
+fn choose_path(directory: &Path, name: &str) -> PathBuf {
+    let (usual, prefix) = (directory.join(name), format!("{name}.private-"));
+    let is_own = |file: &Metadata| file.uid() == rustix::process::geteuid().as_raw();
+    let find_private = || {
+        let entries = std::fs::read_dir(directory).ok()?.flatten();
+        let named = entries
+            .filter(|entry| entry.file_name().as_encoded_bytes().starts_with(prefix.as_bytes()));
+        let own = named.filter(|entry| entry.metadata().is_ok_and(|it| it.is_dir() && is_own(&it)));
+        own.map(|entry| entry.path().join(name)).min()
+    };
+    let is_taken =
+        [name.to_owned(), format!("{name}.{AGENT_SUFFIX}"), format!("{name}.{GUARD_SUFFIX}")]
+            .iter()
+            .any(|name| {
+                directory
+                    .join(name)
+                    .symlink_metadata()
+                    .is_ok_and(|it| !(it.is_file() && is_own(&it)))
+            });
+    let private = find_private().or_else(|| {
+        let random = is_taken.then(|| RandomState::new().hash_one(name))?;
+        DirBuilder::new()
+            .mode(0o700)
+            .create(directory.join(format!("{prefix}{random:016x}")))
+            .ok()?;
+        find_private()
+    });
+    private.unwrap_or(usual)
 }
 
 /// Resolves links in the part of the path that exists. The data directory may not exist yet.
@@ -195,7 +229,12 @@ impl SharedState {
         loop {
             let state = Self::open(data_dir)?;
             match state.lock(AGENT_SUFFIX)? {
-                Some(agent_lock) if state.is_current() => return Ok((state, agent_lock)),
+                Some(agent_lock) if state.is_current() => {
+                    // Another user who took this name later would send the next agent to another page.
+                    let path = state.lock_path(GUARD_SUFFIX);
+                    open_private(&path).map_err(|why| SharedStateError::File { path, why })?;
+                    return Ok((state, agent_lock));
+                }
                 Some(_) | None if tries > 0 => {
                     tries -= 1;
                     std::thread::sleep(Duration::from_millis(20));
@@ -315,6 +354,25 @@ mod tests {
         assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o600);
     }
 
+    /// Proves PG-660: a name that is taken prevents no start, and the new place is found again.
+    #[test]
+    fn a_taken_name_is_avoided() {
+        for taken in ["page", "page.agent", "page.guard"] {
+            let dir = tempfile::tempdir().unwrap();
+            assert_eq!(choose_path(dir.path(), "page"), dir.path().join("page"));
+            std::os::unix::fs::symlink("/nowhere", dir.path().join(taken)).unwrap();
+            std::os::unix::fs::symlink(dir.path(), dir.path().join("page.private-0")).unwrap();
+            let state = SharedState::at(choose_path(dir.path(), "page")).unwrap();
+            assert!(
+                state.lock(AGENT_SUFFIX).unwrap().is_some()
+                    && state.lock_guard().unwrap().is_some()
+            );
+            assert_eq!(state.path().parent().unwrap().metadata().unwrap().mode() & 0o777, 0o700);
+            std::fs::remove_file(dir.path().join(taken)).unwrap();
+            assert_eq!(choose_path(dir.path(), "page"), state.path());
+        }
+    }
+
     #[test]
     fn the_shared_state_is_found_by_the_data_directory() {
         let dir = tempfile::tempdir().unwrap();
@@ -355,7 +413,9 @@ mod tests {
         }
         let (new, _only) = SharedState::open_as_agent(dir.path()).unwrap();
         assert!(new.is_current() && !state.is_current());
-        for name in [new.path().to_path_buf(), new.lock_path(AGENT_SUFFIX)] {
+        for name in
+            [new.path().to_path_buf(), new.lock_path(AGENT_SUFFIX), new.lock_path(GUARD_SUFFIX)]
+        {
             std::fs::remove_file(name).unwrap();
         }
     }

@@ -36,16 +36,20 @@ const VARIABLES: [(&str, &str); 21] = [
 
 /// Parameters that only make a connection safer, and the values that change nothing. To ignore another value would
 /// be less safe than the operator believes.
-const NOT_SUPPORTED: [(&str, &[&str]); 5] = [
-    ("sslcrl", &[]),
-    ("sslcrldir", &[]),
-    ("channel_binding", &["disable", "prefer"]),
-    ("require_auth", &[]),
-    ("gssencmode", &["disable", "prefer"]),
-];
+const NOT_SUPPORTED: [(&str, &[&str]); 2] =
+    [("require_auth", &[]), ("gssencmode", &["disable", "prefer"])];
 
 /// Parameters that choose and verify the server's and the client's certificate.
-const TLS_PARAMETERS: [&str; 5] = ["sslmode", "sslcert", "sslkey", "sslpassword", "sslrootcert"];
+const TLS_PARAMETERS: [&str; 8] = [
+    "sslmode",
+    "sslcert",
+    "sslkey",
+    "sslpassword",
+    "sslrootcert",
+    "sslcrl",
+    "sslcrldir",
+    "channel_binding",
+];
 /// Parameters that the server itself reads at the login.
 const SESSION_PARAMETERS: [&str; 4] = ["application_name", "datestyle", "timezone", "geqo"];
 
@@ -379,8 +383,10 @@ mod tests {
     /// Proves CTL-373 (nothing that makes a connection safer is left out silently).
     #[test]
     fn a_safer_connection_is_not_promised_in_vain() {
-        assert!(parameters(&[("PGCHANNELBINDING", "require")]).is_err());
-        assert!(parameters(&[("PGSSLCRL", "/x")]).is_err());
-        assert!(parameters(&[("PGCHANNELBINDING", "prefer"), ("PGGSSENCMODE", "disable")]).is_ok());
+        assert!(parameters(&[("PGREQUIREAUTH", "scram-sha-256")]).is_err());
+        assert!(parameters(&[("PGGSSENCMODE", "require")]).is_err());
+        assert!(
+            parameters(&[("PGCHANNELBINDING", "require"), ("PGGSSENCMODE", "disable")]).is_ok()
+        );
     }
 }

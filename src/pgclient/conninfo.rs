@@ -3,7 +3,11 @@
 
 use crate::Login;
 use hathi_config::LOGIN_OPTIONS;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write;
+use std::os::fd::AsRawFd;
 
 /// The address of a server as its member record gives it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,7 +20,8 @@ pub struct ServerAddress {
 
 impl ServerAddress {
     /// Reads `postgres://host:port/database`, several hosts allowed, IPv6 in brackets. The database
-    /// is `postgres` if none is given. (PG-213)
+    /// is `postgres` if none is given. `None` also for a control character, which would begin a new line in
+    /// a passfile. (PG-213, PG-662)
     pub fn from_url(url: &str) -> Option<Self> {
         let rest = url.strip_prefix("postgres://").or_else(|| url.strip_prefix("postgresql://"))?;
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -39,7 +44,9 @@ impl ServerAddress {
             }
         }
         let dbname = if path.is_empty() { "postgres".into() } else { decode(path) };
-        (!host.is_empty()).then(|| Self { host, port: ports.join(","), dbname })
+        let port = ports.join(",");
+        let is_plain = [&host, &port, &dbname].iter().all(|part| !part.contains(char::is_control));
+        (!host.is_empty() && is_plain).then_some(Self { host, port, dbname })
     }
 }
 
@@ -133,6 +140,32 @@ impl Conninfo {
         parts.collect::<Vec<_>>().join(" ")
     }
 
+    /// Returns the text for a command line, which every user of the machine can read. The program gets the rest from
+    /// [`Self::environment`]. (PG-661)
+    pub fn to_argument(&self, major: u32) -> String {
+        self.clone().set("sslpassword", "").to_text(major)
+    }
+
+    /// Returns the variables by which libpq finds what [`Self::to_argument`] leaves out. libpq has no variable for
+    /// `sslpassword`, so they name a service file in this process's memory, which only this user can open.
+    pub fn environment(&self) -> Vec<(&'static str, String)> {
+        /// One file for each password, open as long as a child may connect.
+        static FILES: Mutex<BTreeMap<String, File>> = Mutex::new(BTreeMap::new());
+        let Some(password) = self.0.get("sslpassword") else { return Vec::new() };
+        let mut files = FILES.lock();
+        if !files.contains_key(password)
+            && let Ok(mut file) =
+                rustix::fs::memfd_create("service", rustix::fs::MemfdFlags::CLOEXEC).map(File::from)
+            && writeln!(file, "[hathi]\nsslpassword={password}").is_ok()
+        {
+            files.insert(password.clone(), file);
+        }
+        // Without the file the program says that it cannot read its key.
+        let Some(file) = files.get(password) else { return Vec::new() };
+        let path = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
+        vec![("PGSERVICEFILE", path), ("PGSERVICE", "hathi".to_owned())]
+    }
+
     /// Reads a connection string in either of libpq's forms: `key=value …`, or a URL. `None` if it is malformed.
     pub fn from_dsn(text: &str) -> Option<Self> {
         let schemes = ["postgres://", "postgresql://"];
@@ -206,7 +239,7 @@ impl Conninfo {
 fn escape(value: &str) -> String {
     let mut out = String::with_capacity(value.len());
     for c in value.chars() {
-        if matches!(c, '\'' | '\\' | ' ') {
+        if matches!(c, '\'' | '\\') || c.is_ascii_whitespace() {
             out.push('\\');
         }
         out.push(c);
@@ -264,6 +297,14 @@ mod tests {
         assert!(
             ServerAddress::from_url("http://a/").is_none() && ServerAddress::from_url("").is_none()
         );
+    }
+
+    /// Proves PG-662.
+    #[test]
+    fn an_address_has_no_control_characters() {
+        for url in ["a%0Ab:1/d", "a%09b/d", "a:1/d%0A", "a:1\n/d", "a/d?host=%0Ab"] {
+            assert_eq!(ServerAddress::from_url(&format!("postgres://{url}")), None, "{url}");
+        }
     }
 
     /// Proves PG-212 and PG-379.

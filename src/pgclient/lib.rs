@@ -14,3 +14,4 @@ mod tls;
 pub mod wire;
 
 pub use login::Login;
+pub use tls::check_revocation_lists;

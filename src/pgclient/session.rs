@@ -174,7 +174,7 @@ impl Session {
             config.password(password);
         }
         let tls = TlsOptions::new(&target.host, &target.login).map_err(SqlError::Other)?;
-        config.ssl_mode(tls.mode);
+        config.ssl_mode(tls.mode).channel_binding(tls.channel_binding);
         let timeout = by.left();
         let connect = config.connect(tls.connector.clone());
         let timed = tokio::time::timeout(timeout, connect).await;

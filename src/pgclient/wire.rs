@@ -8,19 +8,19 @@ use crate::tls::TlsOptions;
 use bytes::{Buf, BytesMut};
 use fallible_iterator::FallibleIterator;
 use hathi_dcs::Deadline;
+use hathi_tls::ByteStream;
 use postgres_protocol::authentication::md5_hash;
-use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
+use postgres_protocol::authentication::sasl::{
+    ChannelBinding, SCRAM_SHA_256, SCRAM_SHA_256_PLUS, ScramSha256,
+};
 use postgres_protocol::message::backend::{DataRowBody, ErrorFields, Message};
 use postgres_protocol::message::frontend;
 use rustix::net::sockopt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio_postgres::config::SslMode;
-
-trait WireStream: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> WireStream for T {}
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio_postgres::config::{ChannelBinding as BindingMode, SslMode};
 
 /// Silence after which the network is asked whether the server's machine is still there.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
@@ -40,7 +40,7 @@ pub(crate) enum PeerAddress {
 
 /// A connection to one server, logged in.
 pub struct WireConnection {
-    stream: Box<dyn WireStream>,
+    stream: Box<dyn ByteStream>,
     buffer: BytesMut,
     /// Maximum size of a message in bytes, so that another program on the port cannot fill the memory.
     limit: usize,
@@ -75,13 +75,16 @@ impl WireConnection {
     ) -> Result<Self, SqlError> {
         let (mut stream, peer) = connect(&target.host, target.port).await?;
         let tls = TlsOptions::new(&target.host, &target.login).map_err(SqlError::Other)?;
+        let mut end_point = None;
         if tls.mode != SslMode::Disable {
             let mut request = BytesMut::new();
             frontend::ssl_request(&mut request);
             stream.write_all(&request).await.map_err(broken)?;
             match stream.read_u8().await.map_err(broken)? {
                 b'S' => {
-                    stream = Box::new(tls.connector.handshake(stream).await.map_err(broken)?);
+                    let encrypted = tls.connector.handshake(stream).await.map_err(broken)?;
+                    end_point = hathi_tls::server_end_point(&encrypted.0);
+                    stream = Box::new(encrypted);
                 }
                 _ if tls.mode == SslMode::Require => {
                     return Err(SqlError::Other("the server does not speak TLS".into()));
@@ -91,14 +94,21 @@ impl WireConnection {
         }
         let buffer = BytesMut::new();
         let mut connection = Self { stream, buffer, limit, peer, cancel_key: None };
-        connection.log_in(target, parameters).await?;
+        let end_point = end_point.filter(|_| tls.channel_binding != BindingMode::Disable);
+        connection
+            .log_in(target, parameters, end_point, tls.channel_binding == BindingMode::Require)
+            .await?;
         Ok(connection)
     }
 
+    /// `end_point`: the channel binding that this connection offers. With `must_bind`, no password is used without
+    /// it, and no server is believed that has not proved it.
     async fn log_in(
         &mut self,
         target: &ConnectTarget,
         parameters: &[(&str, &str)],
+        end_point: Option<Vec<u8>>,
+        mut must_bind: bool,
     ) -> Result<(), SqlError> {
         let user = target.login.username.clone().unwrap_or_default();
         let password = || {
@@ -109,8 +119,18 @@ impl WireConnection {
         let all = basic.into_iter().chain(parameters.iter().copied());
         self.send(|out| frontend::startup_message(all, out)).await?;
         let mut scram: Option<ScramSha256> = None;
+        let unbound =
+            || SqlError::Other("channel_binding is require, and the server does not use it".into());
         loop {
             match self.next().await? {
+                Message::AuthenticationOk
+                | Message::AuthenticationCleartextPassword
+                | Message::AuthenticationMd5Password(_)
+                | Message::ReadyForQuery(_)
+                    if must_bind =>
+                {
+                    return Err(unbound());
+                }
                 Message::AuthenticationOk => {}
                 Message::AuthenticationCleartextPassword => {
                     let password = password()?;
@@ -121,16 +141,25 @@ impl WireConnection {
                     self.send(|out| frontend::password_message(hash.as_bytes(), out)).await?;
                 }
                 Message::AuthenticationSasl(body) => {
-                    let offers_scram = body.mechanisms().any(|name| Ok(name == SCRAM_SHA_256));
-                    if !offers_scram.map_err(broken)? {
-                        return Err(SqlError::Other("no common way to log in".into()));
-                    }
-                    let binding = ChannelBinding::unsupported();
+                    let offers =
+                        |wanted| body.mechanisms().any(|name| Ok(name == wanted)).map_err(broken);
+                    let (mechanism, binding) = match end_point.clone() {
+                        Some(hash) if offers(SCRAM_SHA_256_PLUS)? => {
+                            (SCRAM_SHA_256_PLUS, ChannelBinding::tls_server_end_point(hash))
+                        }
+                        _ if must_bind => return Err(unbound()),
+                        _ if !offers(SCRAM_SHA_256)? => {
+                            return Err(SqlError::Other("no common way to log in".into()));
+                        }
+                        // So a server that did offer it learns that its offer was removed.
+                        Some(_) => (SCRAM_SHA_256, ChannelBinding::unrequested()),
+                        None => (SCRAM_SHA_256, ChannelBinding::unsupported()),
+                    };
                     let exchange = ScramSha256::new(password()?.as_bytes(), binding);
                     let first = exchange.message().to_vec();
                     scram = Some(exchange);
                     let step = |out: &mut BytesMut| {
-                        frontend::sasl_initial_response(SCRAM_SHA_256, &first, out)
+                        frontend::sasl_initial_response(mechanism, &first, out)
                     };
                     self.send(step).await?;
                 }
@@ -143,6 +172,7 @@ impl WireConnection {
                 Message::AuthenticationSaslFinal(body) => {
                     let exchange = scram.as_mut().ok_or_else(unexpected)?;
                     exchange.finish(body.data()).map_err(broken)?;
+                    must_bind = false;
                 }
                 Message::BackendKeyData(body) => {
                     self.cancel_key = Some((body.process_id(), body.secret_key()));
@@ -219,7 +249,7 @@ impl WireConnection {
     }
 }
 
-async fn connect(host: &str, port: u16) -> Result<(Box<dyn WireStream>, PeerAddress), SqlError> {
+async fn connect(host: &str, port: u16) -> Result<(Box<dyn ByteStream>, PeerAddress), SqlError> {
     let no_response = |why: std::io::Error| SqlError::NoResponse(why.to_string());
     if host.starts_with('/') {
         let path = PathBuf::from(format!("{host}/.s.PGSQL.{port}"));

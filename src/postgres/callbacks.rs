@@ -310,7 +310,7 @@ impl CallbackRunner {
             options.by = Some(options.by.map_or(limit, |by| by.earlier(limit)));
         }
         let _running = self.scripts.register(options.what);
-        options.run_checked(command).await.map(drop).inspect_err(warn)
+        options.run_script(command).await.inspect_err(warn)
     }
 }
 

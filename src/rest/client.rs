@@ -10,14 +10,12 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hathi_config::Ctl;
 use hathi_dcs::Deadline;
-use hathi_keyfile::{ClientFile, ClientFiles, Verify, alert, is_news};
+use hathi_tls::{ClientFiles, HttpsConnector, TlsClient, TlsFile, Verify, alert, is_news};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
-use rustls::ClientConfig;
 use serde_json::Value;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -69,7 +67,7 @@ impl ClientSettings {
         }
     }
 
-    /// The same settings without anything that only TLS needs. Reading the system's authorities costs megabytes.
+    /// The same settings without anything that only TLS needs.
     pub fn without_tls(self) -> Self {
         Self {
             certfile: None,
@@ -153,7 +151,7 @@ impl HttpStream {
 /// HTTP client for requests to members, over http and https. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct HttpClient {
-    client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    client: Client<HttpsConnector, Full<Bytes>>,
     authorization: Option<HeaderValue>,
 }
 
@@ -164,14 +162,8 @@ impl HttpClient {
     /// The operator has to correct section `ctl`.
     pub fn new(settings: &ClientSettings) -> Result<Self, SettingsError> {
         let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
         tcp.set_connect_timeout(settings.connect_timeout);
-        let connector = HttpsConnectorBuilder::new()
-            .with_tls_config(tls(settings)?)
-            .https_or_http()
-            .enable_http1()
-            .wrap_connector(tcp);
+        let connector = HttpsConnector::new(tcp, tls(settings)?);
         let client = Client::builder(TokioExecutor::new())
             .pool_max_idle_per_host(0)
             .retry_canceled_requests(false)
@@ -320,7 +312,7 @@ pub fn endpoint(api_url: &str, path: &str) -> Option<String> {
 /// Builds the TLS configuration. Members' certificates are verified only with `ctl.certfile`, and
 /// then by their chain, whatever name they carry. Without it, responses over https are trusted no
 /// more than over plain http. (REST-349, REST-494)
-fn tls(settings: &ClientSettings) -> Result<ClientConfig, SettingsError> {
+fn tls(settings: &ClientSettings) -> Result<TlsClient, SettingsError> {
     let files = ClientFiles {
         verify: settings.verify.unwrap_or(match settings.certfile {
             Some(_) => Verify::Chain,
@@ -330,12 +322,13 @@ fn tls(settings: &ClientSettings) -> Result<ClientConfig, SettingsError> {
         certificate: settings.certfile.as_deref(),
         key: settings.keyfile.as_deref(),
         password: settings.keyfile_password.as_deref(),
+        ..ClientFiles::default()
     };
-    files.config().map_err(|error| {
+    files.client().map_err(|error| {
         let key = match error.which {
-            ClientFile::Authorities => "cafile",
-            ClientFile::Certificate => "certfile",
-            ClientFile::Key => "keyfile",
+            TlsFile::Authorities => "cacert",
+            TlsFile::Key => "keyfile",
+            _ => "certfile",
         };
         SettingsError::File { key, file: error.file, why: error.why }
     })

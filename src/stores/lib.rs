@@ -179,7 +179,7 @@ fn raft_config(raft: &RaftSection) -> hathi_raft::RaftConfig {
     let mut config = hathi_raft::RaftConfig::new(raft.self_addr.to_string(), &raft.data_dir);
     config.bind_addr = Some(raft.bind_addr.to_string());
     config.partner_addrs = raft.partner_addrs.iter().map(ToString::to_string).collect();
-    config.password = raft.password.as_ref().map(|secret| secret.expose().to_owned());
+    config.credentials = raft_credentials(raft);
     for (configured, value) in [
         (raft.min_timeout_ms, &mut config.min_timeout_ms),
         (raft.max_timeout_ms, &mut config.max_timeout_ms),
@@ -196,7 +196,30 @@ fn raft_client_config(raft: &RaftSection) -> hathi_raft::ClientConfig {
     let members = std::iter::once(&raft.self_addr).chain(&raft.partner_addrs);
     hathi_raft::ClientConfig {
         addrs: members.map(ToString::to_string).collect(),
-        password: raft.password.as_ref().map(|secret| secret.expose().to_owned()),
+        credentials: raft_credentials(raft),
+    }
+}
+
+#[cfg(feature = "raft")]
+fn raft_credentials(raft: &RaftSection) -> hathi_raft::Credentials {
+    let passwords = raft.password.iter().chain(&raft.previous_password);
+    let files =
+        |(cacert, cert)| hathi_raft::CertificateFiles { cacert, cert, key: raft.key.clone() };
+    hathi_raft::Credentials {
+        certificate: raft.cacert.clone().zip(raft.cert.clone()).map(files),
+        passwords: passwords.map(|secret| secret.expose().to_owned()).collect(),
+    }
+}
+
+/// Checks the files without which [`open`] fails; the other stores read theirs when they connect. Blocks on them.
+///
+/// # Errors
+/// One line that names the option and the file.
+pub fn check_files(section: &DcsSection) -> Result<(), DcsFactoryError> {
+    match section {
+        #[cfg(feature = "raft")]
+        DcsSection::Raft(raft) => Ok(raft_credentials(raft).check_files()?),
+        _ => Ok(()),
     }
 }
 
@@ -397,6 +420,10 @@ mod tests {
             partner_addrs: Vec::new(),
             data_dir: dir.path().join("agent"),
             password: None,
+            previous_password: None,
+            cacert: None,
+            cert: None,
+            key: None,
             min_timeout_ms: None,
             max_timeout_ms: None,
             connection_timeout_ms: None,

@@ -68,7 +68,8 @@ fn a_good_file_is_accepted() {
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     assert!(output.stdout.is_empty());
     let warnings = stderr(&output);
-    assert_eq!(warnings.lines().count(), 3, "{warnings}");
+    assert_eq!(warnings.lines().count(), 4, "{warnings}");
+    assert!(warnings.contains("every user may read"), "CFG-530: {warnings}");
     assert!(warnings.lines().all(|line| line.starts_with("warning: ")), "{warnings}");
     assert!(!node.dir.path().join("data").exists(), "something was touched");
     assert!(!node.dir.path().join("raft").exists(), "something was touched");

@@ -5,10 +5,10 @@ use crate::{ConsulConfig, tls};
 use bytes::Bytes;
 use hathi_dcs::kv::{RetryBackoff, hedged};
 use hathi_dcs::{DcsError, Deadline, boottime, with_causes};
+use hathi_tls::HttpsConnector;
 use http::header::{HeaderValue, USER_AGENT};
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
@@ -78,7 +78,7 @@ enum Attempt {
     NotNow(String),
 }
 
-type HyperClient = Client<HttpsConnector<HttpConnector>, Full<Bytes>>;
+type HyperClient = Client<HttpsConnector, Full<Bytes>>;
 
 pub(crate) struct Agents {
     config: ConsulConfig,
@@ -130,14 +130,8 @@ impl Agents {
     fn client(&self) -> Result<&HyperClient, DcsError> {
         let client = self.client.get_or_init(|| {
             let mut tcp = HttpConnector::new();
-            tcp.enforce_http(false);
-            tcp.set_nodelay(true);
             tcp.set_connect_timeout(Some(Duration::from_secs(2)));
-            let connector = HttpsConnectorBuilder::new()
-                .with_tls_config(tls::client(&self.config)?)
-                .https_or_http()
-                .enable_http1()
-                .wrap_connector(tcp);
+            let connector = HttpsConnector::new(tcp, tls::client(&self.config)?);
             Ok(Client::builder(TokioExecutor::new())
                 .pool_timer(TokioTimer::new())
                 .pool_idle_timeout(Duration::from_secs(10))

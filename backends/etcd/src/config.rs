@@ -1,7 +1,7 @@
 //! Connection to etcd: the configuration section `etcd3`, and the client options that result from it.
 
 use etcd_client::ConnectOptions;
-use hathi_keyfile::{ClientFiles, Verify};
+use hathi_tls::{ClientFiles, Verify};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -106,7 +106,7 @@ impl EtcdConfig {
             authorities: self.cacert.as_deref().map(Path::new),
             certificate: self.cert.as_deref().map(Path::new),
             key: self.key.as_deref().map(Path::new),
-            password: None,
+            ..ClientFiles::default()
         }
     }
 }

@@ -222,7 +222,6 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs etcd; scripts/test runs it"]
     async fn a_late_renewal_creates_nothing() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let etcd = hathi_test_support::Etcd::start(EtcdVersion::V35, 1).await;
         let (handle, other) = (member(&etcd, "a"), member(&etcd, "b"));
         let a = handle.store();

@@ -1,12 +1,18 @@
 //! Address of the API server, and credentials for it: a service account's files, or a kubeconfig. (DCS-177)
 
+use crate::servers::describe_error;
 use crate::{KubernetesAccess, KubernetesConfig};
-use kube::Config;
+use hathi_tls::{HttpsConnector, TlsClient, Verify};
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioExecutor;
+use kube::client::ConfigExt;
 use kube::config::{AuthInfo, KubeConfigOptions, Kubeconfig};
-use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject;
+use kube::{Client, Config};
+use openssl::x509::X509;
+use openssl::x509::store::X509StoreBuilder;
 use std::env;
 use std::path::Path;
+use tower::{BoxError, ServiceBuilder};
 
 /// Directory that Kubernetes mounts into every Pod with a service account.
 const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -57,11 +63,63 @@ fn account_config(url: &str, token: &Path, cacert: &Path) -> Result<Config, Stri
 }
 
 fn certificates(path: &Path) -> Result<Vec<Vec<u8>>, String> {
-    let with_path = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
-    let read = CertificateDer::pem_file_iter(path).map_err(|why| with_path(&why))?;
-    let all: Result<Vec<_>, _> = read.map(|one| one.map(|der| der.to_vec())).collect();
-    let all = all.map_err(|why| with_path(&why))?;
-    if all.is_empty() { Err(with_path(&"holds no certificate")) } else { Ok(all) }
+    let all = hathi_tls::certificates(path).map_err(|why| format!("{}: {why}", path.display()))?;
+    all.iter().map(|one| one.to_der().map_err(|why| why.to_string())).collect()
+}
+
+/// Makes the client of one API server, without retries. It trusts only the authorities of the cluster, which kube's own
+/// client does not promise, and reads their file again.
+///
+/// # Errors
+/// One line about the file or the setting that cannot be used.
+pub(crate) fn client(config: &Config) -> Result<Client, String> {
+    if let Some(proxy) = &config.proxy_url {
+        let host = proxy.host().unwrap_or_default();
+        return Err(format!("the proxy {host} is not supported; add the API server to NO_PROXY"));
+    }
+    let mut tcp = HttpConnector::new();
+    tcp.set_connect_timeout(config.connect_timeout);
+    let mut connector =
+        HttpsConnector::new(tcp, tls_client(config).map_err(|why| describe_error(&*why))?);
+    if let (Some(name), Some("https")) = (&config.tls_server_name, config.cluster_url.scheme_str())
+    {
+        connector = connector.with_server_name(name);
+    }
+    let http = hyper_util::client::legacy::Client::builder(TokioExecutor::new()).build(connector);
+    let described = |why: kube::Error| describe_error(&why);
+    let service = ServiceBuilder::new()
+        .layer(config.base_uri_layer())
+        .option_layer(config.auth_layer().map_err(described)?)
+        .layer(config.extra_headers_layer().map_err(described)?)
+        .map_err(BoxError::from)
+        .service(http);
+    Ok(Client::new(service, &config.default_namespace))
+}
+
+fn tls_client(config: &Config) -> Result<TlsClient, Box<dyn std::error::Error>> {
+    let verify = if config.accept_invalid_certs { Verify::Nothing } else { Verify::Name };
+    let AuthInfo { client_certificate, client_certificate_data, exec, .. } = &config.auth_info;
+    let has_certificate =
+        client_certificate.is_some() || client_certificate_data.is_some() || exec.is_some();
+    let renewed = config.root_cert_file.as_deref().map(certificates).transpose()?;
+    let Some(authorities) = renewed.as_ref().or(config.root_cert.as_ref()) else {
+        let of_system = config.openssl_ssl_connector_builder()?.build().into_context();
+        return Ok(TlsClient::from_context(of_system, verify));
+    };
+    let mut store = X509StoreBuilder::new()?;
+    authorities.iter().try_for_each(|der| store.add_cert(X509::from_der(der)?))?;
+    // Only kube can get a certificate from each place that a kubeconfig may name. But it first reads the system's
+    // authorities, which blocks for a tenth of a second.
+    let context = if has_certificate {
+        let mut context = config.openssl_ssl_connector_builder()?;
+        context.set_cert_store(store.build());
+        context.build().into_context()
+    } else {
+        let mut context = hathi_tls::new_context()?;
+        context.set_cert_store(store.build());
+        context.build()
+    };
+    Ok(TlsClient::from_context(context, verify))
 }
 
 async fn kubeconfig(context: Option<&str>) -> Result<Config, String> {
@@ -73,10 +131,7 @@ async fn kubeconfig(context: Option<&str>) -> Result<Config, String> {
         Err(why) => Err(why),
     };
     let file = read.map_err(|why| {
-        format!(
-            "{hint} the kubeconfig {path} cannot be read: {}",
-            crate::servers::describe_error(&why)
-        )
+        format!("{hint} the kubeconfig {path} cannot be read: {}", describe_error(&why))
     })?;
     let context_name = context.map(str::to_owned).or_else(|| {
         let has_default = file.contexts.iter().any(|known| known.name == DEFAULT_CONTEXT);
@@ -88,7 +143,7 @@ async fn kubeconfig(context: Option<&str>) -> Result<Config, String> {
         let context_name = options.context.as_deref().unwrap_or("its current one");
         format!(
             "{hint} the kubeconfig {path} cannot be used with context {context_name}: {}",
-            crate::servers::describe_error(&why)
+            describe_error(&why)
         )
     })
 }
@@ -124,6 +179,6 @@ mod tests {
         assert!(why.contains("ca.crt"), "{why}");
         std::fs::write(dir.path().join("ca.crt"), "nothing").expect("written");
         let why = resolve(&access).await.expect_err("no certificate");
-        assert!(why.contains("ca.crt: holds no certificate"), "{why}");
+        assert!(why.contains("ca.crt: there is no certificate"), "{why}");
     }
 }

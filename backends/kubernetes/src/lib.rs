@@ -29,8 +29,7 @@
 //!   clock, how long ago it last saw that record change (module `cache`).
 //! * Transactions. Every write that decides something names the version of the object that it changes.
 //!
-//! Never in here: a decision about leadership, the agent's configuration file, a global TLS
-//! provider (the program installs one, this crate only uses it).
+//! Never in here: a decision about leadership, the agent's configuration file.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 

@@ -98,7 +98,7 @@ impl KubeApiServer {
         if let Some(client) = &*cached {
             return Ok(client.clone());
         }
-        let created = Client::try_from(self.config.clone()).map_err(|why| describe_error(&why))?;
+        let created = access::client(&self.config)?;
         *cached = Some(created.clone());
         Ok(created)
     }
@@ -165,8 +165,6 @@ impl Servers {
         let read = self.first.get_or_try_init(|| async {
             let mut config = access::resolve(&self.config.access).await?;
             config.connect_timeout = Some(Duration::from_secs(2));
-            config.read_timeout = None;
-            config.default_retry = false;
             Ok::<_, String>(KubeApiServer::new(config))
         });
         let first = read.await.map_err(|why| self.not_retriable(why))?;

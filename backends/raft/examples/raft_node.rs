@@ -20,7 +20,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     let mut config = RaftConfig::new(addr.clone(), dir);
     config.partner_addrs = args.collect();
-    config.password = Some("measure".to_owned());
+    config.credentials.passwords = vec!["measure".to_owned()];
     config.append_entries_period_ms =
         number("RAFT_PERIOD_MS").unwrap_or(config.append_entries_period_ms);
     config.min_timeout_ms = number("RAFT_MIN_MS").unwrap_or(config.min_timeout_ms);

@@ -9,6 +9,7 @@
 
 use crate::client_requests::{self, CLIENT, ClientRequest, ClientResponse};
 use crate::config::StartError;
+use crate::credentials::{Credentials, Keyring};
 use crate::rpc::Caller;
 use crate::state_machine::{Command, Reply, RequestId, StateOperation};
 use crate::store::condition_of;
@@ -42,13 +43,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time limit for each read of a watch, milliseconds.
 const POLL_TIMEOUT_MS: u64 = 5_000;
 
-/// Addresses and password of an embedded store.
+/// Addresses and credentials of an embedded store.
 #[derive(Clone)]
 pub struct ClientConfig {
     /// `host:port` of members. The first one is asked first, and any one that runs is enough.
     pub addrs: Vec<String>,
-    /// The password that all members share.
-    pub password: Option<String>,
+    pub credentials: Credentials,
 }
 
 /// Creates a client of the embedded store that the agents of `scope` form. The first call connects.
@@ -58,17 +58,18 @@ pub struct ClientConfig {
 /// about a second.
 ///
 /// # Errors
-/// No address is given, or the system has no random numbers.
+/// No address is given, a certificate cannot be used, or the system has no random numbers.
 pub fn connect(config: ClientConfig, scope: Scope) -> Result<Arc<dyn Dcs>, StartError> {
     if config.addrs.is_empty() {
         return Err(StartError::Runtime("no address of a member is given".to_owned()));
     }
+    let keyring = Keyring::new(&config.credentials, &scope.prefix(), &config.addrs)?;
     Ok(KvDcs::new(Arc::new(RaftClient {
         addrs: config.addrs,
         caller: Caller {
             cluster: scope.prefix(),
             from: CLIENT.to_owned(),
-            password: config.password.unwrap_or_default(),
+            keyring,
             timeout_ms: CONNECT_TIMEOUT_MS,
         },
         preferred_index: AtomicUsize::new(0),
@@ -105,19 +106,12 @@ fn unexpected() -> DcsError {
 /// Returns the error if it is of no use to ask this member again.
 fn refusal(store: String, tried_ms: u64, error: &WireError) -> Option<DcsError> {
     match error {
-        WireError::Password => {
-            Some(DcsError::Refused { store, why: "it has another raft.password".to_owned() })
-        }
-        // A member that knows clients refuses them by a `ClientResponse` only.
-        WireError::Refused(why) => {
-            let why = format!("{why}; members with an older hathi serve no clients: update it");
-            Some(DcsError::Refused { store, why })
+        WireError::Credentials(why) | WireError::Refused(why) => {
+            Some(DcsError::Refused { store, why: why.clone() })
         }
         WireError::TooLarge(_) => Some(DcsError::NotRetriable { store, why: error.to_string() }),
-        WireError::Foreign | WireError::Version(_) => {
-            Some(DcsError::unreachable(store, tried_ms, error))
-        }
-        WireError::Io(_) | WireError::Forged | WireError::Timeout => None,
+        WireError::Foreign => Some(DcsError::unreachable(store, tried_ms, error)),
+        WireError::Io(_) | WireError::Malformed | WireError::Timeout => None,
     }
 }
 

@@ -1,11 +1,11 @@
 //! The YAML section `raft`, checked once, and the errors of a start. (DCS-191)
 
-use sha2::{Digest, Sha256};
+use crate::credentials::Credentials;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
 /// The section `raft`, with Patroni's key names. Every member names itself and all the others.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftConfig {
     /// `host:port` under which the partners reach this member, spelled as they spell it: the
     /// member's identity is derived from this text.
@@ -16,8 +16,8 @@ pub struct RaftConfig {
     pub partner_addrs: Vec<String>,
     /// Log, vote and snapshots. Created if missing; belongs to one member of one cluster.
     pub data_dir: PathBuf,
-    /// Password of all members. Without a password, any client that reaches the port can write.
-    pub password: Option<String>,
+    /// Without any, each client that reaches the port can write.
+    pub credentials: Credentials,
     /// Shortest election timeout, milliseconds: how long the leader may be silent before it is replaced.
     pub min_timeout_ms: u64,
     /// Longest election timeout, milliseconds. Each member waits for a random time between both, so that two
@@ -27,21 +27,6 @@ pub struct RaftConfig {
     pub append_entries_period_ms: u64,
     /// Time limit for connecting to a partner, and for each of its answers, milliseconds.
     pub connection_timeout_ms: u64,
-}
-
-impl std::fmt::Debug for RaftConfig {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RaftConfig")
-            .field("self_addr", &self.self_addr)
-            .field("bind_addr", &self.bind_addr)
-            .field("partner_addrs", &self.partner_addrs)
-            .field("data_dir", &self.data_dir)
-            .field("password", &self.password.as_ref().map(|_| "..."))
-            .field("timeouts_ms", &(self.min_timeout_ms, self.max_timeout_ms))
-            .field("append_entries_period_ms", &self.append_entries_period_ms)
-            .field("connection_timeout_ms", &self.connection_timeout_ms)
-            .finish()
-    }
 }
 
 /// Time after a leader's heartbeat during which a member does not help to replace that leader, milliseconds.
@@ -63,7 +48,7 @@ impl RaftConfig {
             bind_addr: None,
             partner_addrs: Vec::new(),
             data_dir: data_dir.into(),
-            password: None,
+            credentials: Credentials::default(),
             min_timeout_ms: 3_500,
             max_timeout_ms: 4_700,
             append_entries_period_ms: 2_200,
@@ -125,7 +110,7 @@ fn check_address(key: &'static str, text: &str) -> Result<(), StartError> {
 /// Derives a member's ID from its address, so that the ID is the same on every member and after every
 /// restart.
 pub(crate) fn node_id(addr: &str) -> u64 {
-    let digest = Sha256::digest(addr.as_bytes());
+    let digest = openssl::sha::sha256(addr.as_bytes());
     let mut first = [0; 8];
     first.copy_from_slice(&digest[..8]);
     u64::from_be_bytes(first) | 1
@@ -137,6 +122,8 @@ pub(crate) fn node_id(addr: &str) -> u64 {
 pub enum StartError {
     #[error("raft.{key}: cannot use {text:?}: {why}")]
     Address { key: &'static str, text: String, why: String },
+    #[error("raft.{key}: {why}")]
+    Certificate { key: &'static str, why: String },
     #[error("raft: cannot listen on {addr}: {why}; is another agent running here?")]
     Listen { addr: SocketAddr, why: String },
     #[error("raft.data_dir {dir}: {why}; it must be a directory this user can write")]

@@ -1,7 +1,8 @@
 //! Records with checksums, and small files that are replaced as a whole. (DCS-195)
 //!
 //! A record is `length, crc(length), crc(payload), payload`. Acknowledged records were synced, so a crash can
-//! only tear the last record of a log. A bad record anywhere else is damage.
+//! only tear the last record of a log. A bad record anywhere else is damage. A last record that is complete and
+//! wrong may be either.
 
 use crate::config::StartError;
 use crate::reserve;
@@ -13,6 +14,8 @@ use std::path::{Path, PathBuf};
 /// The files contain `/config`, which may contain secrets. (DCS-331)
 pub(crate) const FILE_MODE: u32 = 0o600;
 pub(crate) const HEADER_BYTES: usize = 12;
+/// Exists while the log may lack entries that this member has acknowledged. (DCS-334)
+pub(crate) const LOG_IN_DOUBT_FILE: &str = "log-in-doubt";
 /// Size limit of a record in bytes. Larger records are never written, so a greater length is damage.
 const MAX_RECORD_BYTES: usize = 64 << 20;
 
@@ -38,6 +41,8 @@ pub(crate) enum DiskRecord<'a> {
     },
     /// The file ends in the middle of this record, or in zeros that the file system left.
     Torn,
+    /// The last record has its whole length and a wrong checksum. It may have been acknowledged. (DCS-334)
+    Doubtful,
     Bad(&'static str),
     End,
 }
@@ -64,7 +69,7 @@ pub(crate) fn parse_record(bytes: &[u8]) -> DiskRecord<'_> {
     if crc32fast::hash(payload) == u32::from_be_bytes(word(8)) {
         DiskRecord::Record { payload, length: end }
     } else if end == bytes.len() {
-        DiskRecord::Torn
+        DiskRecord::Doubtful
     } else {
         DiskRecord::Bad("a record does not match its checksum")
     }
@@ -110,6 +115,15 @@ pub(crate) fn read_single_record(path: &Path) -> Result<Option<Vec<u8>>, StartEr
         }
         _ => Err(damaged(path, 0, "it does not match its checksum")),
     }
+}
+
+/// Records that the log may lack acknowledged entries. Call it before anything removes the evidence.
+pub(crate) fn mark_log_in_doubt(dir: &Path, why: &str) -> io::Result<()> {
+    tracing::error!(
+        "raft: {}: {why}; this member may have lost writes that it acknowledged",
+        dir.display()
+    );
+    replace(&dir.join(LOG_IN_DOUBT_FILE), why.as_bytes())
 }
 
 pub(crate) fn damaged(path: &Path, at: usize, why: impl ToString) -> StartError {

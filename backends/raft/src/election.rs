@@ -141,7 +141,7 @@ pub(crate) fn handle_lost_connection(node: &RaftNode, peer: u64) {
 
 /// Answers the pre-vote: whether this member would vote for a candidate whose log ends at `last`.
 pub(crate) fn would_vote(node: &RaftNode, last: Option<LogId>, now: Millis) -> bool {
-    if *node.phase.lock() != VotingPhase::Member || last < node.log.last_log_id() {
+    if !formation::may_vote_for(node, last) || last < node.log.last_log_id() {
         return false;
     }
     if node.is_leader() {

@@ -15,6 +15,9 @@
 //! * A member that the configurations of all others name, but that the cluster does not know yet, is admitted
 //!   by the leader: first as a learner, and as a voter once it has everything. No member is ever removed: a
 //!   member that is gone for good keeps counting.
+//! * A member whose log may have lost its end keeps its data, and votes again once a leader has brought it up to
+//!   date. If no leader can be elected without it, as after a power cut of all machines, it waits until every member
+//!   has told where its log ends, and then helps to elect one that has the most. (DCS-334)
 //! * Not repairable: a majority of the members lost their disks. Then the members that may vote are no
 //!   majority, and the cluster waits for the operator.
 
@@ -37,24 +40,58 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 const BEGIN_TIMEOUT_MS: u64 = 2_000;
 
 const REJOINING_FILE: &str = "rejoining";
+/// An operator renames the mark of a log in doubt to this, and so accepts the loss for one start.
+const LOG_ACCEPTED_FILE: &str = "log-accepted";
 
-/// Checks that the snapshot contains every entry that was purged from the log.
-pub(crate) fn check_snapshot_covers_log(
+/// True, once, if the operator has accepted that the log may lack entries.
+pub(crate) fn take_accepted_loss(dir: &Path) -> bool {
+    std::fs::remove_file(dir.join(LOG_ACCEPTED_FILE)).is_ok()
+}
+
+/// Checks that vote, log and snapshot can be of one moment. A log that is behind the other two is marked as in doubt.
+///
+/// # Errors
+/// The member cannot work with these files, or cannot know how it has voted.
+pub(crate) fn check_files_fit(
     dir: &Path,
     log: &LogStore,
     state: &StateStorage,
+    is_alone: bool,
+    is_loss_accepted: bool,
 ) -> Result<(), StartError> {
-    let (purged, applied) = (log.purged(), state.copy().applied);
-    if purged > applied {
-        let path = dir.join("snapshot");
-        return Err(disk::damaged(&path, 0, "it is older than the beginning of the log"));
+    let (last, applied) = (log.last_log_id(), state.copy().applied);
+    let damaged = |file: &str, why: &str| Err(disk::damaged(&dir.join(file), 0, why));
+    if log.purged() > applied {
+        return damaged("snapshot", "it is older than the beginning of the log");
     }
-    Ok(())
+    let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
+    let why = match log.vote() {
+        // The first entry of a cluster is written before the first vote.
+        None if index(last.max(applied)) > 0 => return damaged("vote", "it is missing"),
+        Some(_) if last.max(applied).is_none() && is_alone => return damaged("log", "it is empty"),
+        _ if is_loss_accepted => return Ok(()),
+        _ if last < applied => {
+            format!(
+                "the log ends before the snapshot, which has the entries up to {}",
+                index(applied)
+            )
+        }
+        Some(vote)
+            if vote.committed && last.is_none_or(|id| id.leader_id.term < vote.leader_id.term) =>
+        {
+            format!("the log ends at entry {}, and has none of the last leader's", index(last))
+        }
+        Some(_) | None => return Ok(()),
+    };
+    disk::mark_log_in_doubt(dir, &why)
+        .map_err(|why| StartError::DataDir { dir: dir.display().to_string(), why: why.to_string() })
 }
 
 pub(crate) fn initial_phase(dir: &Path, log: &LogStore) -> VotingPhase {
     if dir.join(REJOINING_FILE).exists() {
         VotingPhase::Rejoining
+    } else if log.vote().is_some() && dir.join(disk::LOG_IN_DOUBT_FILE).exists() {
+        VotingPhase::LogInDoubt { newest: None }
     } else if log.vote().is_none() && log.last_log_id().is_none() {
         VotingPhase::Unknown
     } else {
@@ -81,12 +118,21 @@ pub(crate) fn may_follow(node: &RaftNode, leader: &Vote) -> Result<(), String> {
     let phase = *node.phase.lock();
     let min_term = *node.min_leader_term.lock();
     match (phase, min_term) {
-        (VotingPhase::Member, Some(_) | None) => Ok(()),
+        (VotingPhase::Member | VotingPhase::LogInDoubt { .. }, Some(_) | None) => Ok(()),
         (VotingPhase::Rejoining, Some(min_term)) if leader.leader_id.term >= min_term => Ok(()),
         (VotingPhase::Rejoining, Some(_)) => Err("a leader of an older term".to_owned()),
         (VotingPhase::Unknown | VotingPhase::Rejoining, Some(_) | None) => {
             Err("this member lost its data and does not know yet which leader to follow".to_owned())
         }
+    }
+}
+
+/// True if this member may vote for a candidate whose log ends at `last`. Raft's own rules apply besides.
+pub(crate) fn may_vote_for(node: &RaftNode, last: Option<LogId>) -> bool {
+    match *node.phase.lock() {
+        VotingPhase::Member => true,
+        VotingPhase::LogInDoubt { newest } => newest.is_some() && last >= newest,
+        VotingPhase::Unknown | VotingPhase::Rejoining => false,
     }
 }
 
@@ -127,20 +173,62 @@ fn mark_rejoining(node: &RaftNode) -> VotingPhase {
 /// leader knows to be committed in its own term.
 pub(crate) fn finish_rejoin_if_caught_up(node: &RaftNode, leader: &Vote, commit: Option<LogId>) {
     let mut phase = node.phase.lock();
-    if *phase != VotingPhase::Rejoining {
+    if matches!(*phase, VotingPhase::Member | VotingPhase::Unknown) {
         return;
     }
     let of_this_term = commit.filter(|id| id.leader_id.term == leader.leader_id.term);
     if of_this_term.is_some() && node.log.last_log_id() >= of_this_term {
-        let unmarked = std::fs::remove_file(node.data.path.join(REJOINING_FILE))
-            .and_then(|()| disk::sync_dir(&node.data.path));
-        match unmarked {
-            Ok(()) => {
-                *phase = VotingPhase::Member;
-                tracing::info!("raft: this member has caught up and votes again");
-            }
-            Err(error) => tracing::error!("raft: {}: {error}", node.data.path.display()),
+        resume_voting(node, &mut phase, "has caught up");
+    }
+}
+
+fn resume_voting(node: &RaftNode, phase: &mut VotingPhase, why: &str) {
+    let files = [disk::LOG_IN_DOUBT_FILE, REJOINING_FILE].map(|name| node.data.path.join(name));
+    let unmarked = files.iter().filter(|file| file.exists()).try_for_each(std::fs::remove_file);
+    match unmarked.and_then(|()| disk::sync_dir(&node.data.path)) {
+        Ok(()) => {
+            *phase = VotingPhase::Member;
+            tracing::info!("raft: this member {why} and votes again");
         }
+        Err(error) => tracing::error!("raft: {}: {error}", node.data.path.display()),
+    }
+}
+
+/// Asks all other members where their logs end, until this member votes again. A log that is as new as all of them
+/// has every committed entry that still exists. (DCS-334)
+async fn resolve_log_in_doubt(node: &RaftNode) {
+    let limit = Duration::from_millis(node.config.connection_timeout_ms);
+    loop {
+        let requests = node.network.peers.values().map(|peer| async move {
+            match peer.request(PeerRequest::LastLogId, limit).await {
+                Ok(PeerResponse::LastLogId(last)) => Ok(last),
+                Ok(_) | Err(_) => Err(&peer.addr),
+            }
+        });
+        let ends = futures::future::join_all(requests).await;
+        {
+            let mut phase = node.phase.lock();
+            if *phase == VotingPhase::Member {
+                return;
+            }
+            match ends
+                .into_iter()
+                .try_fold(None, |newest: Option<LogId>, end| end.map(|end| newest.max(end)))
+            {
+                Ok(newest) if newest <= node.log.last_log_id() => {
+                    resume_voting(node, &mut phase, "has all that any member has");
+                }
+                Ok(newest) => *phase = VotingPhase::LogInDoubt { newest },
+                Err(silent) if hathi_tls::is_news(&format!("raft: in doubt {silent}")) => {
+                    tracing::warn!(
+                        "raft: this member may have lost the end of its log, and does not vote until a leader has \
+                     brought it up to date or all members answer; missing: {silent}"
+                    )
+                }
+                Err(_) => {}
+            }
+        }
+        tokio::time::sleep(ROUND_INTERVAL).await;
     }
 }
 
@@ -151,6 +239,7 @@ pub(crate) async fn form_or_wait(node: Arc<RaftNode>) {
         let phase = *node.phase.lock();
         match phase {
             VotingPhase::Member => return,
+            VotingPhase::LogInDoubt { .. } => return resolve_log_in_doubt(&node).await,
             VotingPhase::Rejoining if node.min_leader_term.lock().is_some() => return,
             VotingPhase::Unknown | VotingPhase::Rejoining => {}
         }
@@ -218,7 +307,7 @@ pub(crate) async fn form_or_wait(node: Arc<RaftNode>) {
                 // round asks what this member has to know before it may follow.
                 continue;
             }
-            VotingPhase::Unknown | VotingPhase::Member => {
+            VotingPhase::Unknown | VotingPhase::Member | VotingPhase::LogInDoubt { .. } => {
                 let text = silent.join(", ");
                 if last_message != text {
                     tracing::info!(

@@ -75,9 +75,16 @@ impl LogStore {
         loop {
             match disk::parse_record(&bytes[at..]) {
                 DiskRecord::End => break,
-                DiskRecord::Torn => {
+                tail @ (DiskRecord::Torn | DiskRecord::Doubtful) => {
                     let lost = bytes.len() - at;
-                    tracing::warn!("{}: cutting {lost} bytes torn by a crash", path.display());
+                    if matches!(tail, DiskRecord::Doubtful) {
+                        let why = format!(
+                            "the last record of the log ({lost} bytes) does not match its checksum"
+                        );
+                        disk::mark_log_in_doubt(dir, &why).map_err(data_dir_error)?;
+                    } else {
+                        tracing::warn!("{}: cutting {lost} bytes torn by a crash", path.display());
+                    }
                     file.set_len(at as u64).map_err(data_dir_error)?;
                     file.sync_all().map_err(data_dir_error)?;
                     break;
@@ -112,6 +119,16 @@ impl LogStore {
 
     pub(crate) fn vote(&self) -> Option<Vote> {
         self.inner().vote
+    }
+
+    /// Keeps openraft from leading again without an election, as it does at the start if this member led last. Call it
+    /// before the engine reads the vote.
+    pub(crate) fn resign_leadership(&self, own_id: u64) {
+        if let Some(vote) = &mut self.inner().vote
+            && vote.leader_id.voted_for() == Some(own_id)
+        {
+            vote.committed = false;
+        }
     }
 
     pub(crate) fn purged(&self) -> Option<LogId> {

@@ -109,8 +109,8 @@ impl PeerConnection {
     }
 }
 
-fn forged<E: std::error::Error>() -> Failure<E> {
-    RPCError::Unreachable(Unreachable::new(&WireError::Forged))
+fn malformed<E: std::error::Error>() -> Failure<E> {
+    RPCError::Unreachable(Unreachable::new(&WireError::Malformed))
 }
 
 impl RaftNetwork<Raft> for PeerConnection {
@@ -127,7 +127,7 @@ impl RaftNetwork<Raft> for PeerConnection {
                 }
                 Ok(reply)
             }
-            _ => Err(forged()),
+            _ => Err(malformed()),
         }
     }
 
@@ -138,7 +138,7 @@ impl RaftNetwork<Raft> for PeerConnection {
     ) -> Result<ChunkReply, Failure<RaftError<u64, InstallSnapshotError>>> {
         match self.request(PeerRequest::Chunk(rpc), &option).await? {
             PeerResponse::Chunk(reply) => Ok(reply),
-            _ => Err(forged()),
+            _ => Err(malformed()),
         }
     }
 
@@ -149,7 +149,7 @@ impl RaftNetwork<Raft> for PeerConnection {
     ) -> Result<VoteReply, Failure<RaftError<u64>>> {
         match self.request(PeerRequest::Vote(rpc), &option).await? {
             PeerResponse::Vote(reply) => Ok(reply),
-            _ => Err(forged()),
+            _ => Err(malformed()),
         }
     }
 

@@ -2,6 +2,7 @@
 //! run on one tokio runtime of their own. (DCS-197)
 
 use crate::config::RaftConfig;
+use crate::credentials::Keyring;
 use crate::disk::DataDir;
 use crate::lease_renewal;
 use crate::log::LogStore;
@@ -31,6 +32,13 @@ pub(crate) enum VotingPhase {
     /// A cluster exists, but this member has lost its data or never had any. It does not vote until it has
     /// everything again that was committed.
     Rejoining,
+    /// This member has its vote, but may have lost the end of its log. It follows a leader at once, and does not
+    /// stand for election until it has caught up. (DCS-334)
+    LogInDoubt {
+        /// The newest end of a log among all members, once each has told its own. This member then votes for a
+        /// candidate that has as much, and before that for none.
+        newest: Option<LogId>,
+    },
     Member,
 }
 
@@ -54,6 +62,7 @@ pub(crate) struct RaftNode {
     pub(crate) log: LogStore,
     pub(crate) state: StateStorage,
     pub(crate) network: Network,
+    pub(crate) keyring: Arc<Keyring>,
     pub(crate) runtime: tokio::runtime::Handle,
     pub(crate) phase: Mutex<VotingPhase>,
     /// Lowest term of a leader that this member may follow while it is rejoining; `None`: not known yet.

@@ -39,11 +39,6 @@ impl RaftThread {
     /// Starts the member and returns once it listens. Blocks for as long as its disk needs.
     pub(crate) fn start(config: RaftConfig, cluster: String) -> Result<Self, StartError> {
         let config = config.checked()?;
-        if config.password.as_deref().unwrap_or_default().is_empty()
-            && !config.partner_addrs.is_empty()
-        {
-            tracing::warn!("raft.password is not set: any client that reaches the port can write");
-        }
         if config.partner_addrs.len() == 1 {
             tracing::warn!(
                 "raft: of two members both must live; add a third, a witness without PostgreSQL \

@@ -1,11 +1,14 @@
 //! Requests to the other members: one connection to each, with many requests on it at once.
 
+use crate::credentials::Keyring;
 use crate::state_machine::{Command, Reply};
 use crate::types::{Append, AppendReply, Chunk, ChunkReply, LogId, Vote, VoteReply, VoteRequest};
-use crate::wire::{self, Conn, WireError};
+use crate::wire::{self, Conn, Hello, WireError};
 use hathi_dcs::{Deadline, boottime};
+use hathi_tls::TlsClient;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
@@ -39,6 +42,8 @@ pub(crate) enum PeerRequest {
     WouldVote(Option<LogId>),
     /// Asks whether a cluster exists already, as far as the receiver knows.
     Who,
+    /// Asks where the receiver's log ends.
+    LastLogId,
     /// Asks the leader to write a command. Only the leader answers this and `ReadIndex`.
     Write(Command),
     ReadIndex,
@@ -68,6 +73,7 @@ pub(crate) enum PeerResponse {
         /// The asking member is a voter, as far as the answering member knows.
         voter: bool,
     },
+    LastLogId(Option<LogId>),
     Written {
         index: u64,
         reply: Reply,
@@ -78,9 +84,19 @@ pub(crate) enum PeerResponse {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct RequestFrame {
+pub(crate) struct RequestFrame<Request = PeerRequest> {
     pub(crate) id: u64,
-    pub(crate) ask: PeerRequest,
+    pub(crate) ask: Request,
+}
+
+impl RequestFrame<Option<PeerRequest>> {
+    /// Reads a frame. Its request is `None` if only a later version knows it. (DCS-333)
+    pub(crate) fn parse(bytes: &[u8]) -> Result<Self, WireError> {
+        serde_json::from_slice(bytes).or_else(|_| {
+            let unknown = serde_json::from_slice::<RequestFrame<serde::de::IgnoredAny>>(bytes);
+            unknown.map(|frame| Self { id: frame.id, ask: None }).map_err(|_| WireError::Malformed)
+        })
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -107,12 +123,12 @@ pub(crate) struct Peer {
     late_ms: std::sync::Arc<std::sync::atomic::AtomicU32>,
 }
 
-/// Identity, password and time limit with which a member or a client connects to members.
+/// Identity, credentials and time limit with which a member or a client connects to members.
 #[derive(Clone)]
 pub(crate) struct Caller {
     pub(crate) cluster: String,
     pub(crate) from: String,
-    pub(crate) password: String,
+    pub(crate) keyring: Arc<Keyring>,
     pub(crate) timeout_ms: u64,
 }
 
@@ -180,15 +196,40 @@ impl Peer {
     }
 }
 
-/// Connects to a member and greets it.
+/// Connects to a member and greets it, with one credential after the other until one is accepted. (DCS-332)
 pub(crate) async fn connect(addr: &str, caller: &Caller) -> Result<Conn, WireError> {
+    let ends = caller.keyring.ends();
+    let mut reasons = Vec::new();
+    if let Some(tls) = &ends.by_certificate {
+        match connect_with(addr, caller, tls).await {
+            Err(WireError::Credentials(why)) => reasons.push(format!("raft.cert: {why}")),
+            result => return result,
+        }
+    }
+    for tls in &ends.by_password {
+        match connect_with(addr, caller, tls).await {
+            Err(WireError::Credentials(why)) => tracing::debug!("raft: {addr}: {why}"),
+            result => return result,
+        }
+    }
+    if !ends.by_password.is_empty() {
+        // The name of the cluster is part of the key.
+        reasons.push(format!(
+            "it has another raft.password, or its cluster is not {:?}",
+            caller.cluster
+        ));
+    }
+    Err(WireError::Credentials(reasons.join("; ")))
+}
+
+async fn connect_with(addr: &str, caller: &Caller, tls: &TlsClient) -> Result<Conn, WireError> {
     let limit = Duration::from_millis(caller.timeout_ms);
     let stream = tokio::time::timeout(limit, TcpStream::connect(addr))
         .await
         .map_err(|_| WireError::Timeout)??;
     stream.set_nodelay(true)?;
-    let greeting =
-        wire::client_handshake(stream, &caller.cluster, &caller.from, addr, &caller.password);
+    let hello = Hello::new(&caller.cluster, &caller.from, addr);
+    let greeting = wire::client_handshake(stream, tls, &hello);
     tokio::time::timeout(limit.min(wire::HANDSHAKE_TIMEOUT), greeting)
         .await
         .map_err(|_| WireError::Timeout)?

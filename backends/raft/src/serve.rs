@@ -2,14 +2,13 @@
 //! those of clients go to the module `client_requests`.
 
 use crate::config::{StartError, node_id};
-use crate::node::{RaftNode, VotingPhase};
+use crate::node::RaftNode;
 use crate::rpc::{PeerRequest, PeerResponse, RequestFrame, ResponseFrame};
 use crate::types::{AppendReply, VoteReply};
 use crate::wire::{self, Conn, Hello, WireError};
 use crate::{client_requests, election, formation};
 use hathi_dcs::boottime;
-use hathi_keyfile::is_news;
-use openraft::LogId;
+use hathi_tls::is_news;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -20,7 +19,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 /// Greatest number of connections of members at the same time, and of clients. Three per member would do.
 const MAX_CONNECTIONS: usize = 64;
-/// Greatest number of connections that have not proved the password yet. They have places of their own, and a new
+/// Greatest number of connections that have not proved a credential yet. They have places of their own, and a new
 /// one always gets in, so that strangers cannot keep a member out. (DCS-330)
 pub(crate) const MAX_HANDSHAKES: usize = 128;
 /// Number of requests of one connection that are answered at the same time. The next one stays unread.
@@ -106,7 +105,7 @@ fn source_of(from: SocketAddr) -> IpAddr {
     }
 }
 
-/// The places of the connections that have proved the password.
+/// The places of the connections that have proved a credential.
 struct ConnectionLimits {
     members: Semaphore,
     clients: Semaphore,
@@ -138,11 +137,11 @@ async fn serve(
     }
 }
 
-/// Returns the greeting of a member or a client, once it has proved that it knows the password.
+/// Returns the greeting of a member or a client, once it has proved a credential.
 async fn handshake(node: &RaftNode, stream: TcpStream) -> Result<(Hello, Conn), WireError> {
     stream.set_nodelay(true)?;
-    let password = node.config.password.as_deref().unwrap_or_default();
-    let greeting = wire::server_handshake(stream, password, |hello| {
+    let ends = node.keyring.ends();
+    let greeting = wire::server_handshake(stream, &ends.server, |hello| {
         // A client may know this member by another address, and learns of another cluster from the answer.
         if hello.from == client_requests::CLIENT {
             return Ok(());
@@ -172,17 +171,18 @@ async fn serve_peer(node: Arc<RaftNode>, peer: u64, mut conn: Conn) -> WireError
     let permits = Arc::new(Semaphore::new(MAX_REQUESTS));
     let why = loop {
         tokio::select! {
-            frame = conn.recv::<RequestFrame>(), if permits.available_permits() > 0 => {
-                let RequestFrame { id, ask } = match frame {
+            frame = conn.recv_bytes(), if permits.available_permits() > 0 => {
+                let RequestFrame { id, ask } = match frame.and_then(|bytes| RequestFrame::parse(&bytes)) {
                     Ok(frame) => frame,
                     Err(error) => break error,
                 };
                 // An idle cluster sends only these two, so they are answered at once, without a task.
                 let inline_response = match &ask {
-                    PeerRequest::Alive { vote, applied } => {
+                    None => Some(PeerResponse::No("this member does not know the request".to_owned())),
+                    Some(PeerRequest::Alive { vote, applied }) => {
                         Some(election::handle_heartbeat(&node, peer, vote, *applied))
                     }
-                    PeerRequest::Keep { vote, applied, lease } => {
+                    Some(PeerRequest::Keep { vote, applied, lease }) => {
                         Some(election::handle_renewal(&node, peer, vote, *applied, *lease))
                     }
                     _ => None,
@@ -195,7 +195,7 @@ async fn serve_peer(node: Arc<RaftNode>, peer: u64, mut conn: Conn) -> WireError
                         Err(_) => break WireError::Timeout,
                     }
                 }
-                let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
+                let (Some(ask), Ok(permit)) = (ask, permits.clone().try_acquire_owned()) else { continue };
                 let (node, done) = (node.clone(), done.clone());
                 tokio::spawn(async move {
                     let _permit = permit;
@@ -252,20 +252,14 @@ async fn handle_request(node: &Arc<RaftNode>, from: u64, ask: PeerRequest) -> Pe
                 }
             }
         }
-        PeerRequest::Vote(vote) => {
-            let phase = *node.phase.lock();
-            match phase {
-                VotingPhase::Unknown | VotingPhase::Rejoining => {
-                    let own_vote = node.log.vote().unwrap_or_default();
-                    let last: Option<LogId<u64>> = node.log.last_log_id();
-                    PeerResponse::Vote(VoteReply::new(own_vote, last, false))
-                }
-                VotingPhase::Member => match node.engine.vote(vote).await {
-                    Err(error) => PeerResponse::No(error.to_string()),
-                    Ok(reply) => PeerResponse::Vote(reply),
-                },
-            }
+        PeerRequest::Vote(vote) if !formation::may_vote_for(node, vote.last_log_id) => {
+            let own_vote = node.log.vote().unwrap_or_default();
+            PeerResponse::Vote(VoteReply::new(own_vote, node.log.last_log_id(), false))
         }
+        PeerRequest::Vote(vote) => match node.engine.vote(vote).await {
+            Err(error) => PeerResponse::No(error.to_string()),
+            Ok(reply) => PeerResponse::Vote(reply),
+        },
         PeerRequest::Alive { vote, applied } => {
             election::handle_heartbeat(node, from, &vote, applied)
         }
@@ -280,6 +274,7 @@ async fn handle_request(node: &Arc<RaftNode>, from: u64, ask: PeerRequest) -> Pe
             PeerResponse::WouldVote(election::would_vote(node, last, boottime()))
         }
         PeerRequest::Who => formation::describe_cluster(node, from),
+        PeerRequest::LastLogId => PeerResponse::LastLogId(node.log.last_log_id()),
         PeerRequest::Write(command) => match node.write_as_leader(command).await {
             Ok((index, reply)) => PeerResponse::Written { index, reply },
             Err(why) => PeerResponse::No(why),

@@ -1,10 +1,11 @@
 //! Starts a member: opens its storage and its port, and spawns its tasks.
 
 use crate::config::{LEADER_LEASE_MS, RaftConfig, StartError, node_id};
+use crate::credentials::Keyring;
 use crate::disk::DataDir;
 use crate::log::LogStore;
 use crate::network::Network;
-use crate::node::{LeaderHeartbeat, OwnLeaderKey, RaftNode};
+use crate::node::{LeaderHeartbeat, OwnLeaderKey, RaftNode, VotingPhase};
 use crate::rpc::{Caller, Peer};
 use crate::state_storage::{StateEvent, StateStorage};
 use crate::types::Engine;
@@ -24,16 +25,24 @@ impl RaftNode {
         own_leader_key: OwnLeaderKey,
         #[cfg(test)] faults: Arc<crate::tests::Faults>,
     ) -> Result<Arc<Self>, StartError> {
+        let keyring = Keyring::new(&config.credentials, &cluster, config.members())?;
         let data = DataDir::open(&config.data_dir, &cluster, &config.self_addr)?;
         let log = LogStore::open(&data.path)?;
         let state = StateStorage::open(&data.path, events)?;
-        formation::check_snapshot_covers_log(&data.path, &log, &state)?;
+        let is_loss_accepted = formation::take_accepted_loss(&data.path);
+        formation::check_files_fit(
+            &data.path,
+            &log,
+            &state,
+            config.partner_addrs.is_empty(),
+            is_loss_accepted,
+        )?;
         let bind = config.bind()?;
         let listener = serve::listen(bind)?;
         let caller = Caller {
             cluster: cluster.clone(),
             from: config.self_addr.clone(),
-            password: config.password.clone().unwrap_or_default(),
+            keyring: keyring.clone(),
             timeout_ms: config.connection_timeout_ms,
         };
         let peers = config
@@ -65,6 +74,10 @@ impl RaftNode {
         };
         let engine_config = engine_config.validate().map_err(|error| failed(&error))?;
         let phase = formation::initial_phase(&data.path, &log);
+        if matches!(phase, VotingPhase::LogInDoubt { .. }) || is_loss_accepted {
+            // It would write other entries in the place of those that it has lost. (DCS-334)
+            log.resign_leadership(id);
+        }
         let engine =
             Engine::new(id, Arc::new(engine_config), network.clone(), log.clone(), state.clone())
                 .await
@@ -89,6 +102,7 @@ impl RaftNode {
             log,
             state,
             network,
+            keyring,
             data,
             #[cfg(test)]
             faults,

@@ -1,30 +1,28 @@
-//! Authenticated frames over TCP, and the greeting before them.
+//! Frames inside TLS, and the greeting before them.
 //!
 //! ```text
-//! client                                   server
-//!   magic, hello{cluster, from, to, nonce} ->
-//!                                        <- magic, hello{nonce} or refusal
-//!   proof of the password                  ->
-//!                                        <- proof of the password or refusal
-//!   frames, each with the tag of its direction's key and its number
+//! client                                        server
+//!   TLS 1.3, by a certificate or a password  <->             (`credentials`)
+//!   hello{versions, cluster, from, to}        ->
+//!                                            <-  accepted, or refused and why
+//!   frames: a length, and JSON               <->
 //! ```
-//! The keys come from the password and both nonces, so nothing can be replayed or reordered. The content is
-//! authenticated, not encrypted: it holds no secrets that PostgreSQL's own replication connection does not
-//! show. If no password is configured, an empty one is used.
+//! Members of neighbouring versions work together (DCS-333). A later version may add fields, which this one ignores,
+//! and requests, which this one refuses one by one. It must understand all that this one sends, and must not write a
+//! new kind of log entry while a member has not announced a version that can apply it.
 
 use bytes::{Buf, BufMut, BytesMut};
-use hmac::{Hmac, KeyInit, Mac};
+use hathi_tls::{HandshakeError, TlsClient, TlsServer, TlsStream};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sha2::Sha256;
 use std::io;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// The last byte is the version of the protocol.
-const MAGIC: &[u8; 8] = b"HATHIRF\x02";
-const TAG_BYTES: usize = 16;
-const MAX_HELLO_BYTES: usize = 4 << 10;
+/// The versions of the protocol that this program can work with. Versions 1 and 2 had no TLS.
+const VERSIONS: RangeInclusive<u32> = 3..=3;
 /// Largest frame in bytes. A larger one ends the connection.
 pub(crate) const MAX_FRAME_BYTES: usize = 16 << 20;
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -33,227 +31,148 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) enum WireError {
     #[error("{0}")]
     Io(String),
-    #[error("it speaks another protocol than hathi's raft (another program, or pysyncobj?)")]
+    #[error("it speaks another protocol (another program, pysyncobj, or a hathi from before TLS)")]
     Foreign,
-    #[error("it speaks version {0} of hathi's raft protocol, this is version {mine}", mine = MAGIC[7])]
-    Version(u8),
-    #[error("the passwords differ")]
-    Password,
+    /// One side did not accept the password or the certificate of the other.
+    #[error("{0}")]
+    Credentials(String),
     #[error("{0}")]
     Refused(String),
     #[error("a frame of {0} bytes")]
     TooLarge(usize),
-    #[error("a frame that is not what it claims to be")]
-    Forged,
+    #[error("a frame that cannot be read")]
+    Malformed,
     #[error("no answer in time")]
     Timeout,
 }
 
 impl From<io::Error> for WireError {
     fn from(error: io::Error) -> Self {
-        match error.kind() {
-            io::ErrorKind::UnexpectedEof => Self::Io("the connection was closed".to_owned()),
-            _ => Self::Io(error.to_string()),
+        hathi_tls::alert(&error).map_or_else(|| Self::Io(error.to_string()), Self::Credentials)
+    }
+}
+
+impl From<HandshakeError> for WireError {
+    fn from(error: HandshakeError) -> Self {
+        match error {
+            HandshakeError::Connection(error) => error.into(),
+            HandshakeError::NoTls => Self::Foreign,
+            HandshakeError::Certificate(why) => Self::Credentials(why),
+            other @ HandshakeError::Other(_) => Self::Credentials(other.to_string()),
         }
     }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Hello {
+    pub(crate) versions: RangeInclusive<u32>,
     pub(crate) cluster: String,
     pub(crate) from: String,
     pub(crate) to: String,
-    nonce: [u8; 16],
+}
+
+impl Hello {
+    pub(crate) fn new(cluster: &str, from: &str, to: &str) -> Self {
+        Self {
+            versions: VERSIONS,
+            cluster: cluster.to_owned(),
+            from: from.to_owned(),
+            to: to.to_owned(),
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
 enum ServerGreeting {
-    Nonce([u8; 16]),
+    /// With the newest version that both sides have.
+    Accepted {
+        version: u32,
+    },
     Refused(String),
-    Password,
-}
-
-fn random() -> io::Result<[u8; 16]> {
-    let mut bytes = [0; 16];
-    io::Read::read_exact(&mut std::fs::File::open("/dev/urandom")?, &mut bytes)?;
-    Ok(bytes)
 }
 
 /// Returns a random number that no other process has.
 pub(crate) fn random_id() -> io::Result<u64> {
-    let bytes = random()?;
-    let mut half = [0; 8];
-    half.copy_from_slice(&bytes[..8]);
-    Ok(u64::from_be_bytes(half))
+    let mut bytes = [0; 8];
+    io::Read::read_exact(&mut std::fs::File::open("/dev/urandom")?, &mut bytes)?;
+    Ok(u64::from_be_bytes(bytes))
 }
 
-fn hmac(key: &[u8], parts: &[&[u8]]) -> Hmac<Sha256> {
-    let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("HMAC takes keys of any length");
-    for part in parts {
-        mac.update(part);
-    }
-    mac
-}
-
-/// One side of a connection after the greeting.
+/// One side of a connection after the handshake.
 pub(crate) struct Conn {
-    stream: TcpStream,
+    stream: TlsStream<TcpStream>,
     input: BytesMut,
-    send_key: [u8; 32],
-    send_count: u64,
-    recv_key: [u8; 32],
-    recv_count: u64,
 }
 
-async fn send_plain(stream: &mut TcpStream, magic: bool, value: &impl Serialize) -> io::Result<()> {
-    let json = serde_json::to_vec(value)?;
-    let mut out = BytesMut::new();
-    if magic {
-        out.put_slice(MAGIC);
-    }
-    out.put_u32(json.len() as u32);
-    out.put_slice(&json);
-    stream.write_all(&out).await
-}
-
-async fn recv_plain<T: for<'a> Deserialize<'a>>(
-    stream: &mut TcpStream,
-    magic: bool,
-) -> Result<T, WireError> {
-    if magic {
-        let mut received_magic = [0; 8];
-        stream.read_exact(&mut received_magic).await?;
-        if received_magic[..7] != MAGIC[..7] {
-            return Err(WireError::Foreign);
-        }
-        if received_magic[7] != MAGIC[7] {
-            return Err(WireError::Version(received_magic[7]));
-        }
-    }
-    let length = stream.read_u32().await? as usize;
-    if length > MAX_HELLO_BYTES {
-        return Err(WireError::TooLarge(length));
-    }
-    let mut json = vec![0; length];
-    stream.read_exact(&mut json).await?;
-    serde_json::from_slice(&json).map_err(|_| WireError::Forged)
-}
-
-struct Keys {
-    password: Vec<u8>,
-    transcript: Vec<u8>,
-}
-
-impl Keys {
-    fn new(password: &str, hello: &Hello, nonce: &[u8; 16]) -> Result<Self, WireError> {
-        let mut transcript = serde_json::to_vec(hello).map_err(|_| WireError::Forged)?;
-        transcript.extend_from_slice(nonce);
-        Ok(Self { password: password.as_bytes().to_vec(), transcript })
-    }
-
-    fn derive(&self, role: &str) -> [u8; 32] {
-        hmac(&self.password, &[role.as_bytes(), b"\0", &self.transcript])
-            .finalize()
-            .into_bytes()
-            .into()
-    }
-
-    fn proves(&self, role: &str, proof: &[u8]) -> bool {
-        hmac(&self.password, &[role.as_bytes(), b"\0", &self.transcript])
-            .verify_slice(proof)
-            .is_ok()
-    }
-}
-
-/// Performs the handshake as the client. The caller limits the time to [`HANDSHAKE_TIMEOUT`].
+/// Performs the handshake and the greeting as the client. The caller limits the time to [`HANDSHAKE_TIMEOUT`].
 pub(crate) async fn client_handshake(
-    mut stream: TcpStream,
-    cluster: &str,
-    from: &str,
-    to: &str,
-    password: &str,
+    stream: TcpStream,
+    tls: &TlsClient,
+    hello: &Hello,
 ) -> Result<Conn, WireError> {
-    let hello = Hello {
-        cluster: cluster.to_owned(),
-        from: from.to_owned(),
-        to: to.to_owned(),
-        nonce: random()?,
-    };
-    send_plain(&mut stream, true, &hello).await?;
-    let nonce = match recv_plain(&mut stream, true).await? {
-        ServerGreeting::Nonce(nonce) => nonce,
-        ServerGreeting::Refused(why) => return Err(WireError::Refused(why)),
-        ServerGreeting::Password => return Err(WireError::Password),
-    };
-    let keys = Keys::new(password, &hello, &nonce)?;
-    stream.write_all(&keys.derive("client proof")).await?;
-    match recv_plain(&mut stream, false).await? {
-        ServerGreeting::Nonce(_) => {}
-        ServerGreeting::Refused(why) => return Err(WireError::Refused(why)),
-        ServerGreeting::Password => return Err(WireError::Password),
+    let stream = tls.connect(crate::credentials::host_of(&hello.to), stream).await?;
+    let mut conn = Conn { stream, input: BytesMut::new() };
+    // A server that has refused our certificate has closed, and its reason waits to be read.
+    let sent = conn.send(hello).await;
+    match conn.recv().await? {
+        ServerGreeting::Accepted { .. } => sent.map(|()| conn),
+        ServerGreeting::Refused(why) => Err(WireError::Refused(why)),
     }
-    let mut proof = [0; 32];
-    stream.read_exact(&mut proof).await?;
-    if !keys.proves("server proof", &proof) {
-        return Err(WireError::Password);
-    }
-    Ok(Conn::new(stream, keys.derive("client frames"), keys.derive("server frames")))
 }
 
-/// Performs the handshake as the server. `check` returns the reason if this client is refused.
+/// Performs the handshake and the greeting as the server. `check` returns the reason if this client is refused.
 pub(crate) async fn server_handshake(
-    mut stream: TcpStream,
-    password: &str,
+    stream: TcpStream,
+    tls: &TlsServer,
     check: impl FnOnce(&Hello) -> Result<(), String>,
 ) -> Result<(Hello, Conn), WireError> {
-    let hello: Hello = recv_plain(&mut stream, true).await?;
-    if let Err(why) = check(&hello) {
-        send_plain(&mut stream, true, &ServerGreeting::Refused(why.clone())).await?;
+    let stream = tls.accept(stream).await.map_err(|error| match error {
+        // OpenSSL's words for an unknown key are about the certificate that it would have used instead.
+        HandshakeError::Other(why) => WireError::Credentials(format!(
+            "it has no password or certificate of this store ({why})"
+        )),
+        other => other.into(),
+    })?;
+    let mut conn = Conn { stream, input: BytesMut::new() };
+    let hello: Hello = conn.recv().await?;
+    let version = *hello.versions.end().min(VERSIONS.end());
+    let verdict = match VERSIONS.contains(&version) && hello.versions.contains(&version) {
+        true => check(&hello),
+        false => Err(format!(
+            "{:?} has the versions {:?} of the protocol, and {:?} has {VERSIONS:?}; update the older hathi",
+            hello.from, hello.versions, hello.to
+        )),
+    };
+    if let Err(why) = verdict {
+        conn.send(&ServerGreeting::Refused(why.clone())).await?;
         return Err(WireError::Refused(why));
     }
-    let nonce = random()?;
-    send_plain(&mut stream, true, &ServerGreeting::Nonce(nonce)).await?;
-    let keys = Keys::new(password, &hello, &nonce)?;
-    let mut proof = [0; 32];
-    stream.read_exact(&mut proof).await?;
-    if !keys.proves("client proof", &proof) {
-        send_plain(&mut stream, false, &ServerGreeting::Password).await?;
-        return Err(WireError::Password);
-    }
-    send_plain(&mut stream, false, &ServerGreeting::Nonce(nonce)).await?;
-    stream.write_all(&keys.derive("server proof")).await?;
-    let conn = Conn::new(stream, keys.derive("server frames"), keys.derive("client frames"));
+    conn.send(&ServerGreeting::Accepted { version }).await?;
     Ok((hello, conn))
 }
 
 impl Conn {
-    fn new(stream: TcpStream, send_key: [u8; 32], recv_key: [u8; 32]) -> Self {
-        let input = BytesMut::new();
-        Self { stream, input, send_key, send_count: 0, recv_key, recv_count: 0 }
+    /// Receives the next frame. Dropping the future loses nothing: call again.
+    pub(crate) async fn recv<T: DeserializeOwned>(&mut self) -> Result<T, WireError> {
+        serde_json::from_slice(&self.recv_bytes().await?).map_err(|_| WireError::Malformed)
     }
 
-    /// Receives the next frame. Dropping the future loses nothing: call again.
-    pub(crate) async fn recv<T: for<'a> Deserialize<'a>>(&mut self) -> Result<T, WireError> {
+    /// As [`Self::recv`], without reading the JSON.
+    pub(crate) async fn recv_bytes(&mut self) -> Result<BytesMut, WireError> {
         loop {
-            if self.input.len() >= 4 + TAG_BYTES {
-                let mut head = &self.input[..4];
+            if let Some(mut head) = self.input.get(..4) {
                 let length = head.get_u32() as usize;
                 if length > MAX_FRAME_BYTES {
                     return Err(WireError::TooLarge(length));
                 }
-                if self.input.len() >= 4 + TAG_BYTES + length {
+                if self.input.len() >= 4 + length {
                     self.input.advance(4);
-                    let tag = self.input.split_to(TAG_BYTES);
                     let body = self.input.split_to(length);
-                    self.recv_count += 1;
-                    hmac(&self.recv_key, &[&self.recv_count.to_be_bytes(), &body])
-                        .verify_truncated_left(&tag)
-                        .map_err(|_| WireError::Forged)?;
                     if self.input.is_empty() {
                         // Releases the memory of a large frame.
                         self.input = BytesMut::new();
                     }
-                    return serde_json::from_slice(&body).map_err(|_| WireError::Forged);
+                    return Ok(body);
                 }
             }
             self.input.reserve(4 << 10);
@@ -265,16 +184,12 @@ impl Conn {
 
     /// Sends a whole frame. Dropping the future leaves the connection unusable: drop the connection, too.
     pub(crate) async fn send(&mut self, value: &impl Serialize) -> Result<(), WireError> {
-        let body = serde_json::to_vec(value).map_err(|_| WireError::Forged)?;
+        let body = serde_json::to_vec(value).map_err(|_| WireError::Malformed)?;
         if body.len() > MAX_FRAME_BYTES {
             return Err(WireError::TooLarge(body.len()));
         }
-        self.send_count += 1;
-        let tag = hmac(&self.send_key, &[&self.send_count.to_be_bytes(), &body]);
-        let tag = tag.finalize().into_bytes();
-        let mut frame = Vec::with_capacity(4 + TAG_BYTES + body.len());
+        let mut frame = Vec::with_capacity(4 + body.len());
         frame.put_u32(body.len() as u32);
-        frame.put_slice(&tag[..TAG_BYTES]);
         frame.put_slice(&body);
         Ok(self.stream.write_all(&frame).await?)
     }

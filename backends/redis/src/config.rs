@@ -1,10 +1,9 @@
 //! Configuration section `redis`: how to reach Redis.
 
 use crate::transport::RedisTransport;
-use hathi_keyfile::ClientFiles;
+use hathi_tls::ClientFiles;
 use redis::{ProtocolVersion, RedisConnectionInfo};
 use std::path::PathBuf;
-use std::sync::Arc;
 
 /// The section `redis`, resolved. (CFG-410)
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -96,7 +95,7 @@ impl RedisConfig {
                     key: tls.key.as_deref(),
                     ..ClientFiles::default()
                 };
-                Some(Arc::new(files.config().map_err(|error| error.to_string())?))
+                Some(files.client().map_err(|error| error.to_string())?)
             }
         };
         Ok(RedisTransport { host, port, login, tls })

@@ -1,26 +1,18 @@
 //! Connection to one server: TCP, or TLS by the same rules as all other connections of the agent. (REST-494)
 
+use hathi_tls::{ByteStream, TlsClient};
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisResult};
-use rustls::ClientConfig;
-use rustls_pki_types::ServerName;
 use std::io::{Error, ErrorKind};
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
-
-pub(crate) trait RedisStream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> RedisStream for S {}
 
 pub(crate) struct RedisTransport {
     pub host: String,
     pub port: u16,
     pub login: RedisConnectionInfo,
-    pub tls: Option<Arc<ClientConfig>>,
+    pub tls: Option<TlsClient>,
 }
 
 impl RedisTransport {
@@ -48,12 +40,11 @@ impl RedisTransport {
         PubSub::new(&self.login, self.open_stream().await?).await
     }
 
-    async fn open_stream(&self) -> std::io::Result<Box<dyn RedisStream>> {
+    async fn open_stream(&self) -> std::io::Result<Box<dyn ByteStream>> {
         let tcp = TcpStream::connect((self.host.as_str(), self.port)).await?;
         tcp.set_nodelay(true)?;
         let Some(tls) = &self.tls else { return Ok(Box::new(tcp)) };
-        let name = ServerName::try_from(self.host.clone()).map_err(Error::other)?;
-        Ok(Box::new(TlsConnector::from(Arc::clone(tls)).connect(name, tcp).await?))
+        Ok(Box::new(tls.connect(&self.host, tcp).await?))
     }
 }
 

@@ -1,7 +1,6 @@
 //! Configuration section `zookeeper`: how to reach ZooKeeper.
 
-use hathi_keyfile::{ClientFiles, Verify};
-use rustls::ClientConfig;
+use hathi_tls::{ClientFiles, TlsClient, Verify};
 use std::path::PathBuf;
 use zookeeper_client::{Acl, AuthId, Connector, Permission};
 
@@ -100,15 +99,16 @@ impl ZooKeeperTls {
     ///
     /// # Errors
     /// One line that names the file.
-    pub(crate) fn client(&self) -> Result<ClientConfig, String> {
+    pub(crate) fn client(&self) -> Result<TlsClient, String> {
         let files = ClientFiles {
             verify: if self.verify { Verify::Chain } else { Verify::Nothing },
             authorities: self.cacert.as_deref(),
             certificate: self.cert.as_deref(),
             key: self.key.as_deref(),
             password: self.key_password.as_deref(),
+            ..ClientFiles::default()
         };
-        files.config().map_err(|error| error.to_string())
+        files.client().map_err(|error| error.to_string())
     }
 }
 

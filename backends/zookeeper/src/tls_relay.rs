@@ -5,9 +5,8 @@
 //! The ports serve only this system user, who may read the key's file anyway. The kernel shows the
 //! owner of a connection.
 
+use hathi_tls::{TlsClient, TlsStream};
 use parking_lot::Mutex;
-use rustls::ClientConfig;
-use rustls_pki_types::ServerName;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
@@ -16,8 +15,6 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
 /// Time limit for connecting to a server. Longer than the client waits.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -28,7 +25,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 struct RelayPort {
     /// `host:port`
     server: String,
-    tls: Arc<Mutex<Arc<ClientConfig>>>,
+    tls: Arc<Mutex<TlsClient>>,
     last_error: Arc<Mutex<Option<String>>>,
 }
 
@@ -44,8 +41,8 @@ impl TlsRelays {
     ///
     /// # Errors
     /// This machine has no port on its loopback interface.
-    pub async fn open(servers: &[String], tls: ClientConfig) -> io::Result<Self> {
-        let (tls, last_error) = (Arc::new(Mutex::new(Arc::new(tls))), Arc::default());
+    pub async fn open(servers: &[String], tls: TlsClient) -> io::Result<Self> {
+        let (tls, last_error) = (Arc::new(Mutex::new(tls)), Arc::default());
         let target = RelayPort { server: String::new(), tls, last_error };
         let (mut ports, mut accepting) = (Vec::new(), JoinSet::new());
         for server in servers {
@@ -63,8 +60,8 @@ impl TlsRelays {
     }
 
     /// Replaces the TLS configuration for new connections.
-    pub fn renew(&self, tls: ClientConfig) {
-        *self.target.tls.lock() = Arc::new(tls);
+    pub fn renew(&self, tls: TlsClient) {
+        *self.target.tls.lock() = tls;
     }
 
     /// The error of the last failed connection.
@@ -108,7 +105,7 @@ async fn relay(client: TcpStream, target: RelayPort) {
         result = tokio::io::copy(&mut from_server, &mut to_us) => result,
     };
     if let Err(why) = result {
-        let why = hathi_keyfile::alert(&why).unwrap_or_else(|| why.to_string());
+        let why = hathi_tls::alert(&why).unwrap_or_else(|| why.to_string());
         *target.last_error.lock() = Some(format!("{}: {why}", target.server));
     }
     let _ = timeout(CLOSE_TIMEOUT, to_server.shutdown()).await;
@@ -117,12 +114,10 @@ async fn relay(client: TcpStream, target: RelayPort) {
 impl RelayPort {
     async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
         let host = self.server.rsplit_once(':').map_or(self.server.as_str(), |(host, _)| host);
-        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        let name = ServerName::try_from(host).map_err(io::Error::other)?;
         let tcp = TcpStream::connect(&self.server).await?;
         tcp.set_nodelay(true)?;
-        let tls = Arc::clone(&self.tls.lock());
-        TlsConnector::from(tls).connect(name, tcp).await
+        let tls = self.tls.lock().clone();
+        Ok(tls.connect(host, tcp).await?)
     }
 }
 

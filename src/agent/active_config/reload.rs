@@ -17,7 +17,7 @@ impl ActiveConfig {
         let (local, warnings) =
             config::load(self.path.as_deref(), &self.environment, hathi_stores::COMPILED_STORES)
                 .map_err(|e| e.to_string())?;
-        for warning in warnings {
+        for warning in warnings.into_iter().chain(config::open_doors(&local)) {
             tracing::warn!("{warning}");
         }
         let (dynamic, source, old) = {
@@ -49,7 +49,9 @@ impl ActiveConfig {
             (self.consumers.on_reload)(&old)?;
             return Err(why);
         }
-        self.put_in_force(local, dynamic, source, &settings).await
+        self.put_in_force(local, dynamic, source, &settings).await?;
+        self.consumers.postgres.config_files.reload_certificate().await;
+        Ok(())
     }
 
     /// Gives the REST server its new settings. On an error the old listener continues.

@@ -24,9 +24,9 @@ use futures::Stream;
 use futures::stream;
 use hathi_dcs::{Millis, boottime};
 use hathi_ha::switchover::completed::CompletedHandover;
-use hathi_keyfile::is_news;
 use hathi_model::decision::DecisionEntry;
 use hathi_rest::python_json;
+use hathi_tls::is_news;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::{Method, StatusCode};
 use serde_json::json;
@@ -141,7 +141,7 @@ async fn register_router(
     }
     let snapshot = context.responses.at(boottime()).snapshot.clone();
     let access = context.current.borrow().access.clone();
-    match access.check("events", peer, headers, &snapshot).await {
+    match access.check("events", peer.as_ref(), headers, &snapshot).await {
         Ok(()) => Ok(snapshot.pausing_routers.register(name)),
         Err(denial) => Err(refuse(denial.text())),
     }

@@ -97,7 +97,7 @@ where
                         &context,
                         endpoint,
                         body_policy,
-                        peer,
+                        peer.as_ref(),
                         &headers,
                         body,
                     )
@@ -108,7 +108,8 @@ where
                                 state.begin_write();
                             }
                             let mut audit = (!UNAUDITED_ENDPOINTS.contains(&endpoint)).then(|| {
-                                let client = context.current.borrow().access.describe_client(peer);
+                                let client =
+                                    context.current.borrow().access.describe_client(peer.as_ref());
                                 AuditLine {
                                     request: format!("{method} /{endpoint} from {client}"),
                                     status: None,
@@ -132,7 +133,7 @@ async fn authorize_and_read_body<B: Buf>(
     context: &ApiContext,
     endpoint: &'static str,
     body_policy: BodyPolicy,
-    peer: Option<RequestOrigin>,
+    peer: Option<&RequestOrigin>,
     headers: &HeaderMap,
     body: impl Stream<Item = Result<B, warp::Error>>,
 ) -> Result<JsonObject, Response> {

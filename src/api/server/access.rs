@@ -6,27 +6,28 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hathi_config::{RestConfig, VerifyClient};
 use hathi_dcs::{Millis, boottime};
-use hathi_keyfile::is_news;
+use hathi_tls::is_news;
 use http::StatusCode;
 use http::header::{AUTHORIZATION, HeaderMap, ORIGIN};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The client's end of a connection.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct RequestOrigin {
     /// IPv4 even if the socket reports `::ffff:a.b.c.d`. (REST-460) `None`: the request came
     /// through the unix socket, whose file permissions replace the checks of address and
     /// certificate. (REST-315)
     pub address: Option<IpAddr>,
-    /// The client presented a certificate that the configured CA signed.
-    pub has_certificate: bool,
+    /// The subject of the client's certificate, if it presented one that the configured CA signed.
+    pub certificate: Option<Arc<str>>,
 }
 
 /// Returns the client's address as the log names it.
-pub fn client_address(peer: Option<RequestOrigin>) -> String {
+pub fn client_address(peer: Option<&RequestOrigin>) -> String {
     match peer.map(|peer| peer.address) {
         Some(Some(address)) => address.to_string(),
         Some(None) => "the socket file".to_owned(),
@@ -117,14 +118,12 @@ impl Access {
     }
 
     /// Describes a client that has passed the checks: its address, and what it has proved.
-    pub fn describe_client(&self, peer: Option<RequestOrigin>) -> String {
+    pub fn describe_client(&self, peer: Option<&RequestOrigin>) -> String {
         let login =
             self.username.as_ref().map_or("no login".to_owned(), |name| format!("user {name}"));
-        let certificate = if peer.is_some_and(|peer| peer.has_certificate) {
-            ", a client certificate"
-        } else {
-            ""
-        };
+        let subject = peer.and_then(|peer| peer.certificate.as_ref());
+        let certificate =
+            subject.map(|subject| format!(", certificate {subject}")).unwrap_or_default();
         format!("{} ({login}{certificate})", client_address(peer))
     }
 
@@ -133,7 +132,7 @@ impl Access {
     pub async fn check(
         &self,
         endpoint: &str,
-        peer: Option<RequestOrigin>,
+        peer: Option<&RequestOrigin>,
         headers: &HeaderMap,
         snapshot: &Snapshot,
     ) -> Result<(), AccessDenied> {
@@ -148,7 +147,7 @@ impl Access {
 
     async fn run_checks(
         &self,
-        peer: Option<RequestOrigin>,
+        peer: Option<&RequestOrigin>,
         headers: &HeaderMap,
         snapshot: &Snapshot,
     ) -> Result<(), AccessDenied> {
@@ -159,7 +158,7 @@ impl Access {
             return Err(AccessDenied::Address);
         }
         if self.needs_certificate
-            && !peer.is_some_and(|peer| peer.has_certificate || peer.address.is_none())
+            && !peer.is_some_and(|peer| peer.certificate.is_some() || peer.address.is_none())
         {
             return Err(AccessDenied::Certificate);
         }
@@ -174,12 +173,12 @@ impl Access {
         }
     }
 
-    async fn address_is_allowed(&self, peer: Option<RequestOrigin>, snapshot: &Snapshot) -> bool {
+    async fn address_is_allowed(&self, peer: Option<&RequestOrigin>, snapshot: &Snapshot) -> bool {
         let has_allowlist = !self.networks.is_empty() || !self.names.is_empty();
         if !has_allowlist && !self.include_members {
             return true;
         }
-        let Some(RequestOrigin { address, .. }) = peer else { return false };
+        let Some(&RequestOrigin { address, .. }) = peer else { return false };
         let Some(address) = address else { return true };
         if self.networks.iter().any(|network| network.contains(address)) {
             return true;

@@ -6,11 +6,10 @@ use crate::routes::read_request::is_readable;
 use crate::server::access::RequestOrigin;
 use crate::server::connection_limit::{ConnectionLimit, ConnectionSlot};
 use crate::server::reloadable_config::ReloadableConfig;
-use crate::server::tls;
 use crate::server::unix_socket::LocalSocket;
 use crate::server::write_timeout::{Transport, WriteTimeout};
 use futures::FutureExt;
-use hathi_keyfile::is_news;
+use hathi_tls::{HandshakeError, is_news};
 use http::{StatusCode, Uri};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -26,7 +25,6 @@ use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
 use tokio::task::JoinSet;
-use tokio_rustls::TlsAcceptor;
 use tower_service::Service;
 use warp::reply::Response;
 
@@ -140,7 +138,7 @@ pub fn spawn_unix_acceptor<S: Routes>(
                 match socket.listener.accept().await {
                     Ok((stream, _)) => {
                         context.spawn_connection(|context, slot| async move {
-                            let peer = RequestOrigin { address: None, has_certificate: false };
+                            let peer = RequestOrigin { address: None, certificate: None };
                             serve_connection(stream, PeerLabel::SocketFile, peer, context, slot)
                                 .await;
                         });
@@ -216,8 +214,7 @@ async fn accept_tls<S: Routes>(
     slot: ConnectionSlot,
 ) {
     let peer_label = PeerLabel::Tcp(address);
-    let mut peer =
-        RequestOrigin { address: Some(address.ip().to_canonical()), has_certificate: false };
+    let mut peer = RequestOrigin { address: Some(address.ip().to_canonical()), certificate: None };
     let mut closed = context.closed.clone();
     let (config, handshake_timeout) = {
         let current = context.current.borrow();
@@ -226,19 +223,21 @@ async fn accept_tls<S: Routes>(
     let Some(config) = config else {
         return serve_connection(stream, peer_label, peer, context, slot).await;
     };
-    let handshake = TlsAcceptor::from(config).accept(stream);
+    // OpenSSL writes each record by itself, and the second one must not wait for an acknowledgement.
+    let _ = stream.set_nodelay(true);
+    let handshake = config.accept(stream);
     tokio::select! {
         result = tokio::time::timeout(handshake_timeout, handshake) => match result {
             Ok(Ok(stream)) => {
-                peer.has_certificate = stream.get_ref().1.peer_certificates().is_some();
+                let certificate = stream.ssl().peer_certificate();
+                peer.certificate = certificate.map(|its| hathi_tls::subject(&its).into());
                 serve_connection(stream, peer_label, peer, context, slot).await;
             }
-            Ok(Err(why)) => match tls::certificate_refusal(&why) {
-                Some(why) if is_news(&format!("{peer_label} {why}")) => {
-                    tracing::warn!("REST API: {peer_label} is turned away: {why}");
-                }
-                _ => tracing::debug!(peer = %peer_label, %why, "REST API: no TLS handshake"),
-            },
+            // Everything else is what strangers do to an open port. (REST-494)
+            Ok(Err(HandshakeError::Certificate(why))) if is_news(&format!("REST API: TLS {peer_label}")) => {
+                tracing::warn!("REST API: {peer_label} is turned away: {why}");
+            }
+            Ok(Err(why)) => tracing::debug!(peer = %peer_label, %why, "REST API: no TLS handshake"),
             Err(_) => tracing::debug!(peer = %peer_label, "REST API: the TLS handshake took too long"),
         },
         () = slot.state.evicted() => {}
@@ -273,7 +272,7 @@ async fn serve_connection<S, IO>(
         // switchover.
         let path = request.uri().path();
         if !readable || path.starts_with("/settings") || path.starts_with("/events") {
-            request.extensions_mut().insert(peer);
+            request.extensions_mut().insert(peer.clone());
         }
         if !readable {
             request.extensions_mut().insert(Arc::clone(&state));

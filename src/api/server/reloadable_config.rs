@@ -5,7 +5,7 @@ use crate::server::error::ApiError;
 use crate::server::response_headers::ResponseHeaders;
 use crate::server::tls;
 use hathi_config::RestConfig;
-use rustls::ServerConfig;
+use hathi_tls::TlsServer;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use std::time::Duration;
 pub struct ReloadableConfig {
     pub access: Arc<Access>,
     pub response_headers: Arc<ResponseHeaders>,
-    pub tls: Option<Arc<ServerConfig>>,
+    pub tls: Option<TlsServer>,
     pub handshake_timeout: Duration,
     pub request_timeout: Duration,
 }

@@ -4,6 +4,7 @@
 //!
 //! The timer exists only while a write is blocked, so it costs other connections nothing.
 
+use hathi_tls::TlsStream;
 use rustix::net::sockopt;
 use std::future::Future;
 use std::io;
@@ -15,7 +16,6 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::Sleep;
-use tokio_rustls::server::TlsStream;
 
 /// A transport whose blocked writes time out.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ impl Transport for TcpStream {
 
 impl Transport for TlsStream<TcpStream> {
     fn forget_unsent(&self) {
-        self.get_ref().0.forget_unsent();
+        self.get_ref().forget_unsent();
     }
 }
 

@@ -5,18 +5,13 @@ use crate::ApiServer;
 use crate::tests::rest_config;
 use hathi_config::{RestConfig, Secret, VerifyClient};
 use hathi_dcs::Deadline;
-use hathi_keyfile::{ClientFiles, Verify};
 use hathi_rest::client::{ClientSettings, HttpClient};
 use hathi_test_support::certs::Certs;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
+use hathi_tls::{ClientFiles, TlsClient};
 use std::ffi::OsStr;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 fn config(certs: &Certs, verify_client: VerifyClient) -> RestConfig {
     let mut config = rest_config("127.0.0.1:0");
@@ -29,35 +24,20 @@ fn config(certs: &Certs, verify_client: VerifyClient) -> RestConfig {
 }
 
 /// A client that trusts `ca` and presents the certificate of `shows`.
-fn connector(ca: &Certs, shows: Option<&Certs>) -> TlsConnector {
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_file_iter(&ca.ca).expect("a CA") {
-        roots.add(certificate.expect("a certificate")).expect("a usable CA");
-    }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .expect("versions")
-        .with_root_certificates(roots);
-    let config = match shows {
-        None => builder.with_no_client_auth(),
-        Some(certs) => {
-            let chain: Vec<_> = CertificateDer::pem_file_iter(&certs.cert)
-                .expect("a certificate")
-                .map(|certificate| certificate.expect("a certificate"))
-                .collect();
-            let key = PrivateKeyDer::from_pem_file(&certs.key).expect("a key");
-            builder.with_client_auth_cert(chain, key).expect("they fit")
-        }
+fn connector(ca: &Certs, shows: Option<&Certs>) -> TlsClient {
+    let files = ClientFiles {
+        authorities: Some(&ca.ca),
+        certificate: shows.map(|certs| certs.cert.as_path()),
+        key: shows.map(|certs| certs.key.as_path()),
+        ..ClientFiles::default()
     };
-    TlsConnector::from(Arc::new(config))
+    files.client().expect("good files")
 }
 
 /// `None`: the handshake failed or the connection was closed.
-async fn ask(served: &Served, tls: &TlsConnector, method: &str, path: &str) -> Option<Reply> {
+async fn ask(served: &Served, tls: &TlsClient, method: &str, path: &str) -> Option<Reply> {
     let tcp = TcpStream::connect(served.address).await.expect("it listens");
-    let name = ServerName::try_from("localhost").expect("a name");
-    let stream = tls.connect(name, tcp).await.ok()?;
+    let stream = tls.connect("localhost", tcp).await.ok()?;
     KeptConnection::new(stream).ask(method, path, "", b"").await
 }
 
@@ -138,10 +118,9 @@ async fn keys_may_have_a_password() {
     let client = HttpClient::new(&settings).expect("a client");
     let answer = client.get(&url, Deadline::in_ms(10_000)).await.expect("an answer");
     assert_eq!(answer.status, 200);
-    for (password, says) in [
-        (None, "no password is given (restapi.keyfile_password)"),
-        (Some("another"), "the password does not open the key"),
-    ] {
+    for (password, says) in
+        [(None, "no password is given"), (Some("another"), "the password does not open the key")]
+    {
         let password = password.map(str::to_owned);
         let wrong =
             RestConfig { keyfile_password: password.clone().map(Secret::new), ..config.clone() };
@@ -192,8 +171,12 @@ async fn faulty_files_are_reported_at_the_start() {
     let theirs = Certs::make(elsewhere.path());
     let good = config(&certs, VerifyClient::Required);
     for (config, says) in [
+        (
+            RestConfig { ciphers: Some("nonsense".into()), ..good.clone() },
+            "restapi.ciphers: nonsense",
+        ),
         (RestConfig { cafile: None, ..good.clone() }, "restapi.cafile"),
-        (RestConfig { keyfile: Some(theirs.key.clone()), ..good.clone() }, "do not work together"),
+        (RestConfig { keyfile: Some(theirs.key.clone()), ..good.clone() }, "does not belong"),
         (RestConfig { keyfile: Some(certs.cert.clone()), ..good.clone() }, "restapi.keyfile"),
         (RestConfig { certfile: Some(certs.key.clone()), ..good }, "restapi.certfile"),
     ] {
@@ -202,12 +185,12 @@ async fn faulty_files_are_reported_at_the_start() {
     }
 }
 
-/// Proves REST-494 for an RSA key that is too short to sign with: the error names the file, the length and the
-/// limit, for a server and for a client.
+/// Proves REST-494 for an RSA key that is too short for OpenSSL: the error names the file and the
+/// reason, for a server and for a client.
 #[tokio::test]
 async fn a_key_that_is_too_short_is_said_at_the_start() {
     let dir = tempfile::tempdir().expect("a directory");
-    let certs = Certs::own_authority_with(dir.path(), "rsa:1024");
+    let certs = Certs::own_authority_with(dir.path(), "rsa:512");
     let server = ApiServer::bind(config(&certs, VerifyClient::None)).await;
     let server = server.expect_err("not servable").to_string();
     let settings = ClientSettings {
@@ -217,39 +200,25 @@ async fn a_key_that_is_too_short_is_said_at_the_start() {
         ..ClientSettings::default()
     };
     let client = HttpClient::new(&settings).expect_err("no client").to_string();
-    for (line, key) in [(server, "restapi.keyfile: "), (client, "ctl.keyfile: ")] {
-        assert!(line.starts_with(key) && line.contains("leaf.key: "), "{line}");
-        assert!(line.contains("has 1024 bits") && line.contains("2048"), "{line}");
+    for (line, key) in [(server, "restapi.certfile: "), (client, "ctl.certfile: ")] {
+        assert!(line.starts_with(key) && line.contains("leaf.crt: "), "{line}");
+        assert!(line.contains("key too small"), "{line}");
     }
 }
 
 /// Result of a handshake with a client that presents this certificate: the log line if it was refused.
-async fn is_refused(config: &RestConfig, shows: Option<&Certs>) -> Option<String> {
+async fn is_refused(config: &RestConfig, trusts: &Certs, shows: Option<&Certs>) -> Option<String> {
     let tls = crate::server::tls::load(config).expect("good files").expect("https");
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound");
-    let client = ClientFiles {
-        verify: Verify::Nothing,
-        certificate: shows.map(|certs| certs.cert.as_path()),
-        key: shows.map(|certs| certs.key.as_path()),
-        ..ClientFiles::default()
-    };
-    let connector = TlsConnector::from(Arc::new(client.config().expect("good files")));
-    let asking = tokio::spawn(async move {
-        let tcp = TcpStream::connect(address).await.expect("it listens");
-        let name = ServerName::try_from("localhost").expect("a name");
-        // In TLS 1.3 the client learns of a refusal only when it reads.
-        if let Ok(mut stream) = connector.connect(name, tcp).await {
-            let _ = stream.read_u8().await;
-        }
-    });
-    let (stream, _) = listener.accept().await.expect("a client");
-    let outcome = TlsAcceptor::from(tls).accept(stream).await;
-    let why = outcome
-        .err()
-        .map(|why| crate::server::tls::certificate_refusal(&why).expect("for the operator"));
-    asking.await.expect("the client");
-    why
+    let client = connector(trusts, shows);
+    let near = TcpStream::connect(address).await.expect("it listens");
+    let (far, _) = listener.accept().await.expect("a client");
+    let (_, accepted) = tokio::join!(client.connect("localhost", near), tls.accept(far));
+    match accepted.err()? {
+        hathi_tls::HandshakeError::Certificate(why) => Some(why),
+        other => panic!("not for the operator: {other}"),
+    }
 }
 
 /// Proves REST-494 for the REST API: curl and the members are accepted with the certificate that most users
@@ -298,10 +267,10 @@ async fn one_certificate_serves_for_everything(kind: &str) {
     let client = HttpClient::new(&stranger).expect("a client");
     let why = client.get(&url, Deadline::in_ms(10_000)).await.expect_err("no member").to_string();
     assert!(why.contains("it does not know the authority of our certificate"), "{why}");
-    let why = is_refused(&config, Some(&theirs)).await.expect("no member");
-    let says = "its certificate (CN=root) is refused: its issuer (CN=hathi test CA) is not in ";
-    assert!(why.starts_with(says) && why.ends_with("ca.crt"), "{why}");
-    let why = is_refused(&config, None).await.expect("no certificate");
+    let why = is_refused(&config, &ours, Some(&theirs)).await.expect("no member");
+    let says = "its certificate (CN=root) is refused: unable to get local issuer certificate (CN=hathi test CA)";
+    assert_eq!(why, says);
+    let why = is_refused(&config, &ours, None).await.expect("no certificate");
     assert!(why.contains("shows no certificate"), "{why}");
 }
 
@@ -331,8 +300,7 @@ async fn renewed_certificates_are_used() {
     let trusts_old = Certs { ca: old_ca, ..old.clone() };
     let mut served = Served::with(config.clone(), primary()).await;
     let tcp = TcpStream::connect(served.address).await.expect("it listens");
-    let name = ServerName::try_from("localhost").expect("a name");
-    let stream = connector(&trusts_old, None).connect(name, tcp).await.expect("a handshake");
+    let stream = connector(&trusts_old, None).connect("localhost", tcp).await.expect("a handshake");
     let mut kept = KeptConnection::new(stream);
     assert_eq!(kept.ask("GET", "/primary", "", b"").await.expect("an answer").status, 200);
 

@@ -1,15 +1,18 @@
 //! `hathi init`: writes the configuration of one node of a new cluster, and prints the commands for the other nodes.
-//! (PKG-040 … PKG-046)
+//! (PKG-040 … PKG-047)
 
+mod certificates;
 mod plan;
 mod questions;
+pub mod renew;
 mod secret;
 
 use super::configuration_file;
 use super::demo::program::{self, RunAs};
 use anyhow::{Context, bail, ensure};
+use certificates::Authority;
 use hathi_ctl::console::Console;
-use plan::NodePlan;
+use plan::{NodePlan, TlsFiles};
 use secret::ClusterSecret;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -41,6 +44,9 @@ pub struct InitArgs {
     /// Servers of a store that is not built in
     #[arg(long, value_name = "HOST:PORT,...")]
     store_hosts: Option<String>,
+    /// Encrypt the REST API and PostgreSQL's connections, with certificates of the cluster's own authority [default: yes]
+    #[arg(long, value_name = "yes|no")]
+    tls: Option<String>,
     /// Networks from which clients may log in, besides the nodes
     #[arg(long, value_name = "IP/BITS,...", value_delimiter = ',')]
     clients: Vec<String>,
@@ -120,7 +126,10 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
         (None, None) => plan.path(".yml"),
     };
     // New passwords would not fit old data, and an old file may have the only copy of its passwords. (PKG-045)
-    for path in [&file, &plan.path(""), &plan.path(".raft")] {
+    let data = [plan.path(""), plan.path(".raft")];
+    let tls = plan.has_tls.then(|| TlsFiles::beside(&file));
+    let certificates = tls.iter().flat_map(|tls| [&tls.node, &tls.authority]);
+    for path in [&file, &data[0], &data[1]].into_iter().chain(certificates.clone()) {
         ensure!(
             path.symlink_metadata().is_err(),
             "{}: exists already; choose another name with --cluster, or move it away",
@@ -136,10 +145,18 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     let shares_machine = plan.address.is_loopback() && !plan.others.is_empty();
     let sockets = Some(Path::new(SYSTEM_SOCKETS))
         .filter(|sockets| user.is_some() && !shares_machine && sockets.is_dir());
-    let text = plan.configuration(&secret, sockets.unwrap_or(&plan.directory));
-    validate(&text, user.as_ref())?;
+    let text = |tls| plan.configuration(&secret, sockets.unwrap_or(&plan.directory), tls);
+    // Without the certificates, which do not exist yet.
+    validate(&text(None), user.as_ref())?;
     check_reachable(&file, user.as_ref())?;
-    configuration_file::write(&file, &text, false, user.as_ref().map(|user| (user.uid, user.gid)))?;
+    let owner = user.as_ref().map(|user| (user.uid, user.gid));
+    configuration_file::write(&file, &text(tls.as_ref()), false, owner)?;
+    if let Some(tls) = &tls
+        && let Err(why) = write_certificates(&plan, &secret, tls, owner)
+    {
+        certificates.chain([&file]).for_each(|path| drop(std::fs::remove_file(path)));
+        return Err(why.context("nothing was written"));
+    }
     show_next_steps(&plan, &secret, &file, user.as_ref());
     if plan.starts_service {
         // The agent is not ready before the other members of the embedded store run.
@@ -149,6 +166,22 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
             })?;
     }
     Ok(())
+}
+
+fn write_certificates(
+    plan: &NodePlan<'_>,
+    secret: &ClusterSecret,
+    files: &TlsFiles,
+    owner: Option<(u32, u32)>,
+) -> anyhow::Result<()> {
+    let authority = Authority::derive(secret, &plan.cluster)?;
+    authority.write_certificate(&files.authority)?;
+    authority.write_node_file(
+        &files.node,
+        &[plan.address.to_string()],
+        certificates::DEFAULT_DAYS,
+        owner,
+    )
 }
 
 /// Returns the parent of the data directory.
@@ -224,12 +257,26 @@ fn ensure_success(output: &Output) -> anyhow::Result<()> {
 
 fn show_next_steps(plan: &NodePlan<'_>, secret: &ClusterSecret, file: &Path, user: Option<&RunAs>) {
     let console = Console::default();
+    let authority = TlsFiles::beside(file).authority;
     let file = file.to_string_lossy();
     let file = shell_words::quote(&file);
     console.print_line(format!(
         "Wrote {file}, with the passwords. PostgreSQL: {}",
         plan.bin_dir.display()
     ));
+    if plan.has_tls {
+        console.print_line(format!(
+            "Clients and balancers verify each node with {}. The certificate is valid for five years; \
+             `hathi renew-certificate {file}` replaces it.",
+            authority.display()
+        ));
+    }
+    if plan.store != plan::EMBEDDED {
+        console.print_notice(format!(
+            "warning: add a login and TLS for {} to the file of each node",
+            plan.store
+        ));
+    }
     if plan.store == plan::EMBEDDED && plan.others.len() == 1 {
         console.print_notice(
             "warning: with two nodes the built-in store stops when either one fails; use three",

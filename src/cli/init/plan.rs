@@ -26,7 +26,22 @@ pub struct NodePlan<'a> {
     pub bin_dir: PathBuf,
     /// The parent of the data directory.
     pub directory: PathBuf,
+    pub has_tls: bool,
     pub starts_service: bool,
+}
+
+/// The files of a node with TLS.
+pub struct TlsFiles {
+    /// The node's certificate and its key.
+    pub node: PathBuf,
+    pub authority: PathBuf,
+}
+
+impl TlsFiles {
+    /// Returns the names beside the node's configuration file.
+    pub fn beside(file: &Path) -> Self {
+        Self { node: file.with_extension("node.pem"), authority: file.with_extension("ca.crt") }
+    }
 }
 
 impl NodePlan<'_> {
@@ -36,9 +51,20 @@ impl NodePlan<'_> {
     }
 
     /// Returns the commented configuration. Values are written as JSON, which YAML reads unchanged. (PKG-041)
-    pub fn configuration(&self, secret: &ClusterSecret, sockets: &Path) -> String {
+    pub fn configuration(
+        &self,
+        secret: &ClusterSecret,
+        sockets: &Path,
+        tls: Option<&TlsFiles>,
+    ) -> String {
         let by_address = || format!("node-{}", self.address).replace(['.', ':'], "-");
         let path = |path: &Path| json!(path.to_string_lossy());
+        let (node, authority) =
+            tls.map(|tls| (path(&tls.node), path(&tls.authority))).unwrap_or_default();
+        let with_tls = |lines: String| if tls.is_some() { lines } else { String::new() };
+        let store_tls = with_tls(format!(
+            "\n  # The members prove themselves by their certificates, or else by the password.\n  cacert: {authority}\n  cert: {node}"
+        ));
         format!(
             include_str!("node.yml.in"),
             secret = secret.text(&self.cluster),
@@ -46,7 +72,16 @@ impl NodePlan<'_> {
             name = json!(self.args.name.clone().unwrap_or_else(by_address)),
             api = SocketAddr::new(self.address, self.args.api_port),
             postgres = SocketAddr::new(self.address, self.args.postgres_port),
-            store = self.store_section(secret),
+            store = self.store_section(secret, &store_tls),
+            api_tls = with_tls(format!(
+                "\n  # The certificate with its key; `hathi renew-certificate THIS_FILE` replaces it.\n  certfile: {node}\n  cafile: {authority}\n\n\
+                 # With a certificate of its own, this node verifies those of the others.\nctl:\n  certfile: {node}"
+            )),
+            login_tls =
+                with_tls(format!("\n      sslmode: verify-ca\n      sslrootcert: {authority}")),
+            server_tls = with_tls(format!(
+                "\n    ssl: \"on\"\n    ssl_cert_file: {node}\n    ssl_key_file: {node}"
+            )),
             data_dir = path(&self.path("")),
             pgpass = path(&self.path(".pgpass")),
             bin_dir = path(&self.bin_dir),
@@ -55,17 +90,17 @@ impl NodePlan<'_> {
             superuser_password = secret.password("superuser"),
             replication_password = secret.password("replication"),
             rewind_password = secret.password("rewind"),
-            pg_hba = self.pg_hba().join("\n  - "),
+            pg_hba = self.pg_hba(if tls.is_some() { "hostssl" } else { "host" }).join("\n  - "),
         )
     }
 
-    fn store_section(&self, secret: &ClusterSecret) -> String {
+    fn store_section(&self, secret: &ClusterSecret, tls: &str) -> String {
         if self.store != EMBEDDED {
             return format!("{}:\n  hosts: {}", self.store, json!(self.store_hosts));
         }
         let member = |address: &IpAddr| SocketAddr::new(*address, self.args.raft_port).to_string();
         format!(
-            "raft:\n  self_addr: {}\n  partner_addrs: {}\n  data_dir: {}\n  password: {}",
+            "raft:\n  self_addr: {}\n  partner_addrs: {}\n  data_dir: {}\n  password: {}{tls}",
             json!(member(&self.address)),
             json!(self.others.iter().map(member).collect::<Vec<_>>()),
             json!(self.path(".raft").to_string_lossy()),
@@ -73,7 +108,7 @@ impl NodePlan<'_> {
         )
     }
 
-    fn pg_hba(&self) -> Vec<String> {
+    fn pg_hba(&self, host: &str) -> Vec<String> {
         let mut lines = vec!["local all all peer".to_owned()];
         for node in self.nodes() {
             // Connections to any address of 127/8 come from 127.0.0.1.
@@ -82,11 +117,11 @@ impl NodePlan<'_> {
                 IpAddr::V4(_) => 32,
                 IpAddr::V6(_) => 128,
             };
-            lines.push(format!("host replication replicator {node}/{bits} scram-sha-256"));
-            lines.push(format!("host all all {node}/{bits} scram-sha-256"));
+            lines.push(format!("{host} replication replicator {node}/{bits} scram-sha-256"));
+            lines.push(format!("{host} all all {node}/{bits} scram-sha-256"));
         }
         let clients = self.args.clients.iter();
-        lines.extend(clients.map(|network| format!("host all all {network} scram-sha-256")));
+        lines.extend(clients.map(|network| format!("{host} all all {network} scram-sha-256")));
         lines
     }
 
@@ -106,6 +141,7 @@ impl NodePlan<'_> {
             ("--others", list(&others)),
             ("--store", (self.store != EMBEDDED).then(|| self.store.clone())),
             ("--store-hosts", list(&self.store_hosts)),
+            ("--tls", (!self.has_tls).then(|| "no".to_owned())),
             ("--clients", list(&self.args.clients)),
             // All nodes need the same major version, whatever else is installed.
             ("--bin-dir", Some(self.bin_dir.display().to_string())),

@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use hathi_ctl::console::Console;
 use std::io::IsTerminal;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The sections of the stores that need nothing but addresses.
 const STORES: [&str; 5] = [EMBEDDED, "etcd3", "consul", "zookeeper", "redis"];
@@ -49,6 +49,10 @@ pub async fn plan(args: &InitArgs, directory: PathBuf) -> anyhow::Result<NodePla
             .await?
     };
 
+    let tls = |text: &str| parse_tls(text, &bin_dir);
+    let has_tls =
+        option_or_prompt(args, &args.tls, "Encrypt the connections with TLS", "yes", tls).await?;
+
     let console = Console::default();
     let may_ask = !args.yes && can_start(args);
     let starts_service =
@@ -62,6 +66,7 @@ pub async fn plan(args: &InitArgs, directory: PathBuf) -> anyhow::Result<NodePla
         store_hosts,
         bin_dir,
         directory,
+        has_tls,
         starts_service,
     })
 }
@@ -118,6 +123,27 @@ fn parse_others(list: &str, own: IpAddr) -> anyhow::Result<Vec<IpAddr>> {
         others.push(other);
     }
     Ok(others)
+}
+
+fn parse_tls(answer: &str, bin_dir: &Path) -> anyhow::Result<bool> {
+    let answer = answer.to_ascii_lowercase();
+    ensure!(
+        ["yes", "y", "no", "n"].contains(&answer.as_str()),
+        "--tls: {answer:?} is neither yes nor no"
+    );
+    if answer.starts_with('n') {
+        return Ok(false);
+    }
+    let parameters =
+        std::process::Command::new(bin_dir.join("postgres")).arg("--describe-config").output();
+    let parameters = parameters.map(|output| output.stdout).unwrap_or_default();
+    let lacks_tls = |line: &str| line.starts_with("ssl_ciphers\t") && line.contains("\tnone\t");
+    ensure!(
+        !String::from_utf8_lossy(&parameters).lines().any(lacks_tls),
+        "--tls: the PostgreSQL in {} is built without TLS; install another one, or answer no",
+        bin_dir.display()
+    );
+    Ok(true)
 }
 
 fn parse_store(name: &str) -> anyhow::Result<String> {

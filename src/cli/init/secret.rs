@@ -34,9 +34,13 @@ impl ClusterSecret {
 
     /// Derives one password, which reveals neither the secret nor another password.
     pub fn password(&self, purpose: &str) -> String {
+        self.derive(purpose).iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    /// As [`Self::password`], with all 256 bits.
+    pub fn derive(&self, purpose: &str) -> [u8; 32] {
         let mac = Hmac::<Sha256>::new_from_slice(self.0.as_bytes())
             .expect("HMAC takes keys of any length");
-        let bytes = mac.chain_update(purpose).finalize().into_bytes();
-        bytes.iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+        mac.chain_update(purpose).finalize().into_bytes().into()
     }
 }

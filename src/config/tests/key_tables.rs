@@ -53,7 +53,7 @@ fn keys_of_log_restapi_and_ctl() {
         ),
         // CFG-101
         (
-            "restapi: {keyfile: /tls/key, keyfile_password: dummy, cafile: /tls/ca, ciphers: HIGH}",
+            "restapi: {certfile: /tls/cert, keyfile: /tls/key, keyfile_password: dummy, cafile: /tls/ca, ciphers: HIGH}",
             |it| {
                 let rest = &it.restapi;
                 let password = rest.keyfile_password.as_ref().map(Secret::expose);
@@ -229,7 +229,7 @@ fn keys_of_etcd() {
     assert_eq!((plain.username, plain.password), (None, None));
     assert_eq!((plain.cacert, plain.cert, plain.key), (None, None, None));
     let full = found(
-        "{raft: ~, etcd3: {host: e, username: u, password: dummy, cacert: /ca, cert: /cert, key: /key}}",
+        "{raft: ~, etcd3: {host: e, protocol: https, username: u, password: dummy, cacert: /ca, cert: /cert, key: /key}}",
     );
     // CFG-306
     assert_eq!(full.username.as_deref(), Some("u"));

@@ -205,7 +205,10 @@ fn in_place(text: &str) -> String {
     const HOME: &str = "\x1b[H";
     const CLEAR_LINE_END: &str = "\x1b[K";
     const CLEAR_BELOW: &str = "\x1b[J";
-    let lines: String = text.lines().map(|line| format!("{line}{CLEAR_LINE_END}\n")).collect();
+    let lines: String = crate::console::escape_controls(text)
+        .lines()
+        .map(|line| format!("{line}{CLEAR_LINE_END}\n"))
+        .collect();
     format!("{HOME}{lines}{CLEAR_BELOW}")
 }
 

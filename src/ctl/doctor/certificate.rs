@@ -10,6 +10,9 @@ use std::path::{Path, PathBuf};
 /// How long before its end a certificate is a finding.
 const EXPIRY_WARNING: TimeDelta = TimeDelta::days(30);
 
+const RENEWAL: &str =
+    "replace it; `hathi renew-certificate FILE` does that for one of `hathi init`";
+
 /// A file with certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateFile {
@@ -65,9 +68,9 @@ pub fn check(files: &[CertificateFile], now: DateTime<Utc>) -> Vec<Finding> {
 /// Returns the time in which the file is of use, in seconds since 1970. Of a chain every certificate is needed, of
 /// authorities the one that lasts longest.
 fn read_validity(path: &Path, is_authority: bool) -> Result<RangeInclusive<u64>, String> {
-    let certificates = hathi_keyfile::certificates(path)?;
+    let certificates = hathi_tls::certificates(path)?;
     let times: Vec<_> =
-        certificates.iter().map(hathi_keyfile::validity).collect::<Result<_, _>>()?;
+        certificates.iter().map(|one| hathi_tls::validity(one)).collect::<Result<_, _>>()?;
     let validity = match is_authority {
         true => times.into_iter().max_by_key(|time| *time.end()),
         false => times.into_iter().min_by_key(|time| *time.end()),
@@ -109,11 +112,16 @@ fn check_validity(
     }
     if now > end {
         let what = format!("ended on {day}");
-        return Finding::error(Check::Certificate, subject, what, "replace it: connections fail");
+        return Finding::error(
+            Check::Certificate,
+            subject,
+            what,
+            format!("connections fail: {RENEWAL}"),
+        );
     }
     if end - now < EXPIRY_WARNING {
         let what = format!("ends on {day}, in {} days", (end - now).num_days());
-        return Finding::warning(Check::Certificate, subject, what, "replace it before that day");
+        return Finding::warning(Check::Certificate, subject, what, RENEWAL);
     }
     Finding::good(Check::Certificate, subject, format!("is valid until {day}"))
 }

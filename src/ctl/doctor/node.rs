@@ -25,7 +25,8 @@ pub fn load(context: &Context<'_>, view: Option<&ClusterView>) -> (Option<Local>
         return (None, vec![Finding::skipped(Check::Configuration, "this node", what)]);
     }
     match config::load(path, &context.environment, hathi_stores::COMPILED_STORES) {
-        Ok((local, warnings)) => {
+        Ok((local, mut warnings)) => {
+            warnings.extend(config::open_doors(&local));
             let has_config = view.is_some_and(|view| view.config.is_some());
             let findings = check_warnings(&subject, &warnings, has_config);
             (Some(local), findings)

@@ -41,7 +41,7 @@ impl StatusLine {
     fn draw(&self, text: &str) {
         if self.is_visible {
             // A terminal that is gone has no reader.
-            let _ = write!(stderr(), "\r\x1b[K{text}");
+            let _ = write!(stderr(), "\r\x1b[K{}", crate::console::escape_controls(text));
         }
     }
 }

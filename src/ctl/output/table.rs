@@ -1,7 +1,7 @@
 //! Rows and columns, and the formats in which they are printed. (CTL-030 … CTL-033)
 
 use super::{Format, python_json};
-use crate::console::Console;
+use crate::console::{Console, escape_controls};
 use hathi_config::{python_text, to_sorted_yaml};
 use serde_json::{Map, Value};
 use std::fmt::Write;
@@ -53,8 +53,11 @@ pub struct Table {
 impl Table {
     /// Prints the table. With `--json` it prints nothing: the command puts [`Table::records`] into the document.
     pub fn print(&self, console: &Console, format: Format) {
-        if !console.is_json() {
-            console.print_line(self.text(format));
+        match format {
+            _ if console.is_json() => {}
+            // The delimiter may be a control character.
+            Format::Tsv => console.print(&(self.tsv() + "\n")),
+            _ => console.print_line(self.text(format)),
         }
     }
 
@@ -84,7 +87,11 @@ impl Table {
     /// Writes a line for each row. What would end a line or a column early is replaced. (CTL-031, CTL-356)
     fn tsv(&self) -> String {
         let delimiter = self.delimiter.as_deref().unwrap_or("\t");
-        let titles = self.columns.iter().map(|column| column.title.clone()).collect::<Vec<_>>();
+        let titles = self
+            .columns
+            .iter()
+            .map(|column| escape_controls(&column.title).into_owned())
+            .collect::<Vec<_>>();
         let one_line = |value: &Value| {
             cell(value)
                 .trim_end_matches('\n')
@@ -160,7 +167,7 @@ fn cell(value: &Value) -> String {
         | Value::Number(_)
         | Value::String(_)
         | Value::Array(_)
-        | Value::Object(_) => python_text(value),
+        | Value::Object(_) => escape_controls(&python_text(value)).into_owned(),
     }
 }
 
@@ -209,6 +216,16 @@ mod tests {
             columns: vec![Column::right("TL"), Column::left("LSN"), Column::left("Reason")],
             rows,
             delimiter: None,
+        }
+    }
+
+    /// Proves CTL-561.
+    #[test]
+    fn control_characters_are_shown() {
+        let table = table(None, vec![vec![json!(1), json!("a\x1b[31m"), json!("b\r\u{9b}")]]);
+        for format in [Format::Pretty, Format::Tsv] {
+            let text = table.text(format);
+            assert!(text.contains(r"a\x1b[31m") && text.contains(r"b\x0d\x9b"), "{text}");
         }
     }
 

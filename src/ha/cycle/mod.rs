@@ -132,11 +132,16 @@ async fn run_with_view(
     let now = ports.clock.now();
     loop_state.failsafe.on_view(&view, settings.failsafe_mode, now);
     slots::record_wanted_slots(&settings, &view, &mut loop_state.slots, now);
+    let promise =
+        view.leader.is_none().then(|| crate::failsafe::promise::describe_promise(ports)).flatten();
     let view = apply_failsafe_promise(ports, view, &settings.me);
     let lock = Lock::Free;
     let wake = None;
     let mut cycle =
         Cycle { ports, lease, loop_state, settings, view, pg, lock, reasons, wake, observed_at };
+    if let Some(promise) = promise {
+        cycle.add_reason("HA-103", promise);
+    }
     cycle.loop_state.gate.is_admitted &= lease.until(cycle.now()).is_some();
     cycle.lock = cycle.resolve_lock().await;
     gate::judge_own_data(&mut cycle);

@@ -6,7 +6,7 @@
 
 use hathi_dcs::{ClusterView, Leader, Member, MemberData, MemberName, Millis, Timing, Version};
 use hathi_model::peers::{FailsafeRequest, Promise};
-use hathi_model::ports::Promises;
+use hathi_model::ports::{Ports, Promises};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::sync::Arc;
 
@@ -93,6 +93,18 @@ impl Promises for PromiseGuard {
     fn forget_promise(&self) {
         self.0.lock().promise = None;
     }
+}
+
+/// Returns the promise that binds this member, and its end, for an operator who waits for a new leader. (REST-554)
+pub fn describe_promise(ports: &Ports) -> Option<String> {
+    let now = ports.clock.now();
+    let Promise { call, until, .. } = ports.promises.current_promise(now)?;
+    Some(format!(
+        "{} goes on as the primary in failsafe mode: I promised not to run for leader for another {} s, and it may \
+         ask again",
+        call.name,
+        until.since(now).div_ceil(1000)
+    ))
 }
 
 /// Returns the view with the primary that has this member's promise as the leader, while the

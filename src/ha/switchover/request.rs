@@ -1,6 +1,7 @@
 //! The operator's request for another leader: the checks before it is written, the choice of a
 //! candidate, and the reply. (REST-190, HA-070, HA-076)
 
+use crate::failsafe::promise::describe_promise;
 use crate::rules::eligibility;
 use crate::switchover::{completed, failover_slots};
 use crate::{peers, sync};
@@ -379,7 +380,9 @@ pub async fn await_outcome(
             times_empty = if is_dropped { times_empty + 1 } else { 0 };
             if times_empty >= 2 {
                 let why = failure_reasons(ports, &view, &request.failover).await;
-                return OperatorReply::new(503, format!("{noun} failed")).with_reasons(why);
+                return OperatorReply::new(503, format!("{noun} failed"))
+                    .with_reasons(why)
+                    .with_reasons(describe_promise(ports));
             }
             waits_for = old_leader.as_ref().and_then(|leader| {
                 let what = view.member(leader)?.data.waits_for.as_ref()?;
@@ -396,6 +399,7 @@ pub async fn await_outcome(
         format!("not known after {waited} seconds; the operation may still be in progress");
     OperatorReply::new(503, format!("{noun} status unknown"))
         .with_reasons(waits_for)
+        .with_reasons(describe_promise(ports))
         .with_reasons([explanation])
 }
 

@@ -269,6 +269,8 @@ fn a_member_that_promised_does_not_race() {
         let came = promised().later(ms).cycle();
         assert!(!came.did("acquire") && came.task.is_none(), "{ms}: {came:?}");
         assert!(came.line.contains("following a leader (b)"), "{ms}: {came:?}");
+        let left = format!("for another {} s", (31_500_u64 - ms).div_ceil(1000));
+        assert!(came.reasons.concat().contains(&left), "REST-554, {ms}: {came:?}");
     }
     let mut scene = promised();
     scene.cycle();

@@ -140,6 +140,8 @@ pub struct CycleOutcome {
     pub exit: bool,
     pub again_at: Option<Millis>,
     pub rules: Vec<&'static str>,
+    /// The words of each of the rules.
+    pub reasons: Vec<String>,
     pub done: Vec<String>,
 }
 
@@ -605,6 +607,7 @@ impl Scenario {
             exit: result.decision.exit.is_some(),
             again_at: result.decision.again_at,
             rules: result.reasons.iter().map(|reason| reason.rule).collect(),
+            reasons: result.reasons.iter().map(|reason| reason.why.clone()).collect(),
             done: self.test_ports.with(|script| script.done.clone()),
         };
         (came, result.command_reply)

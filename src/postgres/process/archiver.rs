@@ -131,7 +131,7 @@ impl Archiver {
         let mut shell = Command::new("sh");
         shell.arg("-c").arg(expand_placeholders(command, name)).current_dir(&data_dir);
         let by = Deadline::in_ms(COMMAND_LIMIT_MS);
-        let run = SubprocessOptions::new("archive_command").by(by).quiet().run_checked(shell).await;
+        let run = SubprocessOptions::new("archive_command").by(by).quiet().run_script(shell).await;
         run.map_err(|why| why.to_string())?;
         let status = data_dir.join("pg_wal/archive_status");
         let (ready, done) =
@@ -164,10 +164,10 @@ impl Archiver {
                 .current_dir(&settings.data_dir);
             let run = SubprocessOptions::new("archive_command")
                 .cancel(&self.server.cancel)
-                .run_checked(command)
+                .run_script(command)
                 .await;
             match run {
-                Ok(_) => {
+                Ok(()) => {
                     let status = wal.join("archive_status");
                     let (from, to) = (
                         status.join(format!("{segment}.ready")),
@@ -209,9 +209,8 @@ impl Archiver {
         SubprocessOptions::new("archive_command")
             .cancel(&self.server.cancel)
             .by(by)
-            .run_checked(command)
+            .run_script(command)
             .await
-            .map(|_| ())
     }
 }
 

@@ -212,7 +212,24 @@ impl<'a> SubprocessOptions<'a> {
         Ok(ProcessOutput { status, stdout, last_lines })
     }
 
-    /// Runs the command. Any exit code but 0 is an error, which contains the last lines.
+    /// Runs a command that the operator wrote. Any exit code but 0 is an error. The output may contain a secret, and
+    /// errors are shown without a login, so only the log has it. (PG-661)
+    pub async fn run_script(self, command: Command) -> Result<(), PgError> {
+        let (what, is_logged) = (self.what, self.log_output);
+        let ended = self.run(command).await?;
+        if ended.status.success() {
+            return Ok(());
+        }
+        if !is_logged && !ended.last_lines.is_empty() {
+            tracing::warn!(target: "hathi::postgres", "{what}: {}", ended.last_lines);
+        }
+        Err(PgError::Failed {
+            what,
+            why: format!("{}; the agent's log has its output", ended.status),
+        })
+    }
+
+    /// Runs a program of PostgreSQL. Any exit code but 0 is an error, which contains the last lines.
     pub async fn run_checked(self, command: Command) -> Result<ProcessOutput, PgError> {
         let what = self.what;
         let ended = self.run(command).await?;
@@ -345,14 +362,22 @@ impl Drop for GroupReaper {
     }
 }
 
-/// Splits a command line as a POSIX shell does, without running one.
+/// Splits a command line as a POSIX shell does, without running one. Files that the command makes are private, as
+/// under Patroni. (PG-661)
 pub fn command_line(what: &'static str, text: &str) -> Result<Command, PgError> {
     let failed = |why: String| PgError::Failed { what, why };
-    let words = shell_words::split(text).map_err(|why| failed(format!("{text:?}: {why}")))?;
+    let words = shell_words::split(text)
+        .map_err(|why| failed(format!("the command cannot be read: {why}")))?;
     let (program, arguments) =
         words.split_first().ok_or_else(|| failed("the command is empty".into()))?;
     let mut command = Command::new(program);
     command.args(arguments);
+    let set_umask = || {
+        rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+        Ok(())
+    };
+    // SAFETY: umask is async-signal-safe.
+    unsafe { command.pre_exec(set_umask) };
     Ok(command)
 }
 
@@ -370,6 +395,19 @@ mod tests {
         let text =
             SubprocessOptions::new("script").run_checked(missing).await.unwrap_err().to_string();
         assert!(text.contains("/no/such/program"), "{text}");
+    }
+
+    /// Proves PG-661 (scripts).
+    #[tokio::test]
+    async fn a_script_keeps_its_output_and_its_files_private() {
+        let command = command_line("script", "sh -c 'echo dummy-secret >&2; exit 3'").unwrap();
+        let text =
+            SubprocessOptions::new("script").run_script(command).await.unwrap_err().to_string();
+        assert!(text.contains("status: 3") && !text.contains("dummy"), "{text}");
+        let umask = SubprocessOptions::new("script")
+            .quiet()
+            .run(command_line("script", "sh -c umask").unwrap());
+        assert_eq!(umask.await.unwrap().stdout.trim(), "0077");
     }
 
     /// Proves PG-091, PG-094: a cancelled child and its children are gone.

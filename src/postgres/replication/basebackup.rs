@@ -29,7 +29,9 @@ pub(crate) fn basebackup_command(settings: &PostgresSettings, source: &Conninfo)
     const KEEPALIVES: &str = "keepalives_idle=30 keepalives_interval=10 keepalives_count=6";
     let major = 18; // An older client rejects unknown keys; only configured ones are set.
     let mut command = Command::new(settings.binary("pg_basebackup"));
-    command.arg(format!("--dbname={} {KEEPALIVES}", source.to_text(major)));
+    command.arg(format!("--dbname={} {KEEPALIVES}", source.to_argument(major)));
+    // Nobody would answer a prompt.
+    command.arg("--no-password").envs(source.environment());
     command.envs(settings.kerberos_service());
     if settings.replication.password.is_some() {
         command.env("PGPASSFILE", &settings.pgpass);

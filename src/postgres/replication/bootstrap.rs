@@ -230,14 +230,15 @@ impl Bootstrapper {
         self.config_files.write_passfile(&passfile, &address, &settings.superuser).await?;
         let info = Conninfo::new(&address, &settings.superuser);
         command
-            .arg(info.to_text(major_version(&settings.data_dir)))
+            .arg(info.to_argument(major_version(&settings.data_dir)))
+            .envs(info.environment())
             .env("PGPASSFILE", &passfile)
             .env("PGOPTIONS", "-c synchronous_commit=local -c statement_timeout=0")
             .envs(settings.kerberos_service());
         let result =
-            SubprocessOptions::new(what).cancel(&self.server.cancel).run_checked(command).await;
+            SubprocessOptions::new(what).cancel(&self.server.cancel).run_script(command).await;
         run_blocking(move || remove(&passfile)).await;
-        result.map(|_| ())
+        result
     }
 
     /// Renames the data directory of a failed bootstrap. What may have taken hours stays, a restored backup

@@ -298,18 +298,19 @@ impl Cloner {
             command.arg(option_word(name, Some(value)));
         }
         if !method.no_params {
-            let info = address.map(|at| Conninfo::new(at, &settings.replication).to_text(18));
+            let info =
+                address.map(|at| Conninfo::new(at, &settings.replication)).unwrap_or_default();
             command.arg(format!("--scope={}", settings.scope));
             command.arg("--role=replica");
             command.arg(format!("--datadir={}", settings.data_dir.display()));
-            command.arg(format!("--connstring={}", info.unwrap_or_default()));
+            command.arg(format!("--connstring={}", info.to_argument(18))).envs(info.environment());
         }
         command.env("PGPASSFILE", &settings.pgpass).envs(settings.kerberos_service());
         let progress = LastProgress::now();
         let copy = SubprocessOptions::new(OPERATION)
             .cancel(&self.server.cancel)
             .idle_limit(&progress, idle_limit(settings))
-            .run_checked(command);
+            .run_script(command);
         self.copy_status.run_and_measure(address, None, &progress, copy).await?;
         check_copy(&self.data_dir, &self.server.cancel, settings, address).await
     }

@@ -110,7 +110,7 @@ impl Bootstrapper {
         for (name, value) in &custom.arguments {
             command.arg(format!("--{name}={value}"));
         }
-        SubprocessOptions::new(OPERATION).cancel(&self.server.cancel).run_checked(command).await?;
+        SubprocessOptions::new(OPERATION).cancel(&self.server.cancel).run_script(command).await?;
         if major_version(&settings.data_dir) == 0 {
             let why = format!("no PG_VERSION in {}", settings.data_dir.display());
             return Err(PgError::failed(OPERATION, why));

@@ -152,7 +152,8 @@ impl Rewinder {
                 .arg("-D")
                 .arg(&settings.data_dir)
                 .arg(SOURCE_OPTION)
-                .arg(info.to_text(major))
+                .arg(info.to_argument(major))
+                .envs(info.environment())
                 .env("LANG", "C")
                 .env("LC_ALL", "C")
                 .env("PGOPTIONS", &options)
@@ -168,14 +169,14 @@ impl Rewinder {
                 .await;
             let Err(why) = result else { return Ok(()) };
             if !wrote_nothing(&why.to_string()) {
-                return Err(why);
+                return Err(without_foreign_lines(why));
             }
             *is_half_written = before;
             // Without a restore command pg_rewind stops at the first segment that is only in the archive.
             // (PG-157)
             let missing = missing_segment(&why.to_string())
                 .filter(|segment| !by_itself && !restore.is_empty() && !fetched.contains(segment));
-            let Some(segment) = missing else { return Err(why) };
+            let Some(segment) = missing else { return Err(without_foreign_lines(why)) };
             self.restore_segment(settings, &restore, &segment).await?;
             fetched.push(segment);
         }
@@ -200,9 +201,8 @@ impl Rewinder {
         command.current_dir(&settings.data_dir);
         SubprocessOptions::new("restore_command")
             .cancel(&self.server.cancel)
-            .run_checked(command)
+            .run_script(command)
             .await
-            .map(|_| ())
     }
 
     /// Runs pg_rewind, and keeps the user's own files and the slots of this node. (PG-542, PG-573)
@@ -242,6 +242,20 @@ fn missing_segment(output: &str) -> Option<String> {
 fn wrote_nothing(output: &str) -> bool {
     let said_why = ["error: ", "fatal: ", "cannot start "].iter().any(|word| output.contains(word));
     said_why && !output.contains("need to copy") && !output.contains("%) copied")
+}
+
+/// Leaves out of an error what `restore_command` printed below pg_rewind. It may contain a secret. (PG-661)
+fn without_foreign_lines(error: PgError) -> PgError {
+    let PgError::Failed { what, why } = error else { return error };
+    let Some((status, output)) = why.split_once(": ").and_then(|(kind, rest)| {
+        let (code, output) =
+            rest.split_once(": ").filter(|_| ["exit status", "signal"].contains(&kind))?;
+        Some((format!("{kind}: {code}"), output))
+    }) else {
+        return PgError::Failed { what, why };
+    };
+    let own: Vec<&str> = output.lines().filter(|line| line.starts_with("pg_rewind: ")).collect();
+    PgError::Failed { what, why: format!("{status}: {}", own.join("\n")) }
 }
 
 /// Splits and expands a restore command for one segment. (PG-157)
@@ -302,5 +316,18 @@ mod tests {
         assert_eq!(missing_segment(text).as_deref(), Some("000000010000000000000003"));
         assert_eq!(missing_segment("could not open file \"/d/base/1\": x"), None);
         assert_eq!(missing_segment(""), None);
+    }
+
+    /// Proves PG-661 (pg_rewind).
+    #[test]
+    fn only_the_own_lines_are_in_the_error() {
+        let error = PgError::failed(
+            "rewind",
+            "exit status: 1: login with dummy\npg_rewind: error: no WAL\ndummy",
+        );
+        assert_eq!(
+            without_foreign_lines(error),
+            PgError::failed("rewind", "exit status: 1: pg_rewind: error: no WAL")
+        );
     }
 }

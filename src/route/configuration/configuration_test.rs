@@ -19,7 +19,8 @@ fn cluster(members: &[(&str, &str, &str)], settings: Option<&str>) -> Cluster {
         std::fs::write(file.path(), yaml).unwrap();
         settings::load(file.path(), &Environment::new()).unwrap().0
     });
-    Cluster { scope, members, settings }
+    let ctl = settings.as_ref().map(|settings| settings.ctl.clone()).unwrap_or_default();
+    Cluster { scope, members, settings, ctl }
 }
 
 fn members_of(body: &str) -> Result<(String, Vec<Member>), String> {
@@ -106,7 +107,8 @@ fn only_addresses_are_taken_over() {
         serde_json::json!({"scope": scope, "members": [member]}).to_string()
     };
     let (_, members) = members_of(&body("main", "h")).unwrap();
-    let cluster = Cluster { scope: "main".to_owned(), members, settings: None };
+    let cluster =
+        Cluster { scope: "main".to_owned(), members, settings: None, ctl: Ctl::default() };
     assert!(haproxy::configuration(&cluster).contains("    server a_b h:5432 "));
     assert_eq!(
         members_of(&body("main", "h\nglobal")).unwrap_err(),

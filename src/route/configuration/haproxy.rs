@@ -139,13 +139,12 @@ fn check_options(cluster: &Cluster, member: &Member) -> String {
     if !member.api.is_https() {
         return format!("check port {port}");
     }
-    let ctl = cluster.settings.as_ref().map(|settings| &settings.ctl);
-    let trust = match ctl.and_then(|ctl| ctl.cacert.as_ref()) {
+    let trust = match &cluster.ctl.cacert {
         Some(file) => format!("verify required ca-file {}", file.display()),
         None => "verify none".to_owned(),
     };
     // HAProxy wants the certificate and its key in one file.
-    let certificate = ctl.and_then(|ctl| ctl.certfile.as_ref());
+    let certificate = cluster.ctl.certfile.as_ref();
     let certificate =
         certificate.map_or_else(String::new, |file| format!(" crt {}", file.display()));
     format!("check port {port} check-ssl {trust}{certificate}")

@@ -8,7 +8,7 @@ use super::api_url::ApiUrl;
 use super::cluster_status::Server;
 use super::report::{listed_members, server_of};
 use super::settings::{self, RouterSettings};
-use hathi_config::{ConfigError, Environment, to_flow_yaml};
+use hathi_config::{ConfigError, Ctl, Environment, to_flow_yaml};
 use hathi_dcs::Deadline;
 use hathi_rest::client::{ClientSettings, HttpClient, SettingsError};
 use hathi_rest::cluster::ClusterDocument;
@@ -49,6 +49,8 @@ struct Cluster {
     members: Vec<Member>,
     /// The router's settings, if the operator named its file.
     settings: Option<RouterSettings>,
+    /// How the members were asked: as that file says, and with the authorities of `--cacert`.
+    ctl: Ctl,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,13 +59,15 @@ struct Member {
     api: ApiUrl,
 }
 
-/// Returns the configuration. `source`: the router's file, or the address of a member's REST API.
+/// Returns the configuration. `source`: the router's file, or the address of a member's REST API. `cacert`: the
+/// authorities of the members' certificates; with them, an address without a scheme is https.
 ///
 /// # Errors
 /// See [`PrintError`].
 pub async fn print(
     balancer: Balancer,
     source: &str,
+    cacert: Option<&Path>,
     environment: &Environment,
 ) -> Result<String, PrintError> {
     let file = Path::new(source);
@@ -74,11 +78,16 @@ pub async fn print(
             (Some(settings), members)
         }
         false => {
-            let url = ApiUrl::parse(source).filter(|_| !source.starts_with('/'));
+            let scheme = if cacert.is_some() && !source.contains("://") { "https://" } else { "" };
+            let url =
+                ApiUrl::parse(&format!("{scheme}{source}")).filter(|_| !source.starts_with('/'));
             (None, vec![url.ok_or_else(|| PrintError::Source(source.to_owned()))?])
         }
     };
-    let cluster = fetch_cluster(settings, &members).await?;
+    let mut ctl = settings.as_ref().map(|settings| settings.ctl.clone()).unwrap_or_default();
+    // The balancer has another working directory.
+    ctl.cacert = cacert.and_then(|file| std::path::absolute(file).ok()).or(ctl.cacert);
+    let cluster = fetch_cluster(settings, ctl, &members).await?;
     Ok(match balancer {
         Balancer::Haproxy => haproxy::configuration(&cluster),
         Balancer::Pgbouncer => pgbouncer::configuration(&cluster),
@@ -88,9 +97,9 @@ pub async fn print(
 /// Asks one member after the other what the cluster consists of.
 async fn fetch_cluster(
     settings: Option<RouterSettings>,
+    ctl: Ctl,
     urls: &[ApiUrl],
 ) -> Result<Cluster, PrintError> {
-    let ctl = settings.as_ref().map(|settings| settings.ctl.clone()).unwrap_or_default();
     let client = HttpClient::new(&ClientSettings::for_tool(&ctl, false, CONNECT_TIMEOUT))?;
     let mut reasons = Vec::new();
     for url in urls {
@@ -98,13 +107,16 @@ async fn fetch_cluster(
         match client.get(&url, Deadline::in_ms(RESPONSE_TIMEOUT_MS)).await {
             Ok(response) if response.status == StatusCode::OK => {
                 match parse_members(&response.body) {
-                    Ok((scope, members)) => return Ok(Cluster { scope, members, settings }),
+                    Ok((scope, members)) => return Ok(Cluster { scope, members, settings, ctl }),
                     Err(why) => reasons.push(format!("{url}: {why}")),
                 }
             }
             Ok(response) => reasons.push(format!("{url}: {}", response.status)),
             Err(why) => reasons.push(why.to_string()),
         }
+    }
+    if ctl.cacert.is_none() {
+        reasons.push("if the members use TLS, name their authority with --cacert".to_owned());
     }
     Err(PrintError::NoAnswer(reasons.join("; ")))
 }
@@ -138,11 +150,18 @@ impl Cluster {
         let urls = urls.map(|url| url.strip_prefix("http://").unwrap_or(&url).to_owned());
         let (scope, urls) =
             (to_flow_yaml(&self.scope.as_str().into()), to_flow_yaml(&urls.collect()));
+        let authorities = self.ctl.cacert.as_ref().map_or_else(String::new, |file| {
+            format!(
+                "{comment}   ctl: {{cacert: {}}}\n",
+                to_flow_yaml(&file.to_string_lossy().into())
+            )
+        });
         format!(
             "{comment} The file of `hathi route`:\n\
              {comment}\n\
              {comment}   scope: {scope}\n\
              {comment}   members: {urls}\n\
+             {authorities}\
              {comment}   {balancer}: {{}}\n"
         )
     }

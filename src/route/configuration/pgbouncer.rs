@@ -32,6 +32,9 @@ auth_file = /etc/pgbouncer/userlist.txt
 ;; `hathi route` works as this user. On the Unix socket it needs no password if it runs as the same OS user.
 admin_users = {user}
 
+;; TLS to the servers that offer it. To verify them: verify-ca, with server_tls_ca_file.
+server_tls_sslmode = prefer
+
 ;; A pause waits for the end of each transaction. With `session` it would wait for clients to disconnect, and a
 ;; switchover would break their connections.
 pool_mode = transaction

@@ -1,13 +1,14 @@
 //! Measures hathi beside real Patroni, on this machine, in one run, and prints a table of medians.
 //! Nothing here is a test: a slow machine gives slow numbers, and the ratio is what counts.
 //!
-//! `scripts/bench [--rounds N] [--baseline PROGRAM] [--only hathi-raft|hathi-etcd|patroni-etcd]... [--part idle|failover|switchover|http|crowd|ctl|restart|balancers|drivers|delta|lease|stalls]...`
+//! `scripts/bench [--rounds N] [--baseline PROGRAM] [--only hathi-raft|hathi-etcd|patroni-etcd]... [--part idle|failover|switchover|http|crowd|ctl|restart|balancers|drivers|delta|lease|stalls|exposure]...`
 
 mod balancers;
 mod crowd;
 mod ctl;
 mod delta_copy;
 mod drivers;
+mod exposure;
 mod http;
 mod http_results;
 mod lease;
@@ -71,6 +72,9 @@ async fn main() {
     }
     if wanted("http") || wanted("crowd") {
         http::compare(rounds, &only, wanted("http")).await;
+    }
+    if wanted("exposure") {
+        exposure::compare(rounds, &hathi, baseline.as_deref()).await;
     }
     if wanted("ctl") {
         ctl::compare(rounds).await;

@@ -1,7 +1,7 @@
 //! `hathi init` as an ordinary user, with a home directory and a loopback address for each machine.
 
 use hathi_test_support::process::{Process, tail};
-use hathi_test_support::{Etcd, EtcdVersion, leftovers, osuser, ports, program, rest, wait, yaml};
+use hathi_test_support::{Etcd, EtcdVersion, leftovers, osuser, ports, program, wait, yaml};
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -61,8 +61,8 @@ impl Machines {
     }
 
     /// Answers the questions on the first machine, and from then on runs only what was printed.
-    async fn make_cluster(&self, store_answers: &str) {
-        let answers = format!("orders\n127.0.0.1\n127.0.0.2, 127.0.0.3\n{store_answers}\n");
+    async fn make_cluster(&self, last_answers: &str) -> Vec<Process> {
+        let answers = format!("orders\n127.0.0.1\n127.0.0.2, 127.0.0.3\n{last_answers}\n");
         let first = self.run(0, &self.init, &answers).unwrap();
         let secret = self.run(0, line_after(&first, "reads a secret"), "").unwrap();
         let second = self.run(1, line_after(&first, "On 127.0.0.2"), &secret).unwrap();
@@ -83,15 +83,14 @@ impl Machines {
             agents.push(Process::start(start, &self.home(n).join("log")));
         }
         let streaming = wait::until("two standbys stream", || async {
-            let body = rest::get(self.api_port, "/cluster").await?.body;
-            let list = || self.run(2, line_after(&third, "When all nodes run"), "");
-            let shown = if body.matches("streaming").count() >= 2 { list()? } else { body };
+            let shown = self.run(2, line_after(&third, "When all nodes run"), "")?;
             if shown.matches("| streaming").count() == 2 { Ok(()) } else { Err(shown) }
         });
         if let Err(why) = streaming.await {
             let logs: Vec<_> = agents.iter().map(|agent| tail(agent.log(), 30)).collect();
             panic!("{why}\n{}", logs.join("\n\n"));
         }
+        agents
     }
 }
 
@@ -106,17 +105,55 @@ fn line_after<'a>(said: &'a str, heading: &str) -> &'a str {
     line.unwrap_or_else(|| panic!("no {heading:?} in\n{said}")).trim()
 }
 
-/// Proves PKG-040, PKG-041, PKG-042, PKG-043.
+/// Proves PKG-040, PKG-041, PKG-042, PKG-043, PKG-047, PKG-048, with curl, psql and openssl as the clients.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_commands_make_a_cluster() {
-    Machines::new().make_cluster("").await;
+    let machines = Machines::new();
+    let _agents = machines.make_cluster("\n").await;
+    let (api, postgres) = (machines.api_port, machines.postgres_port);
+    let run = |n, line: &str| machines.run(n, line, "");
+    // The authority that the first machine made is good for the certificate that the second one made.
+    let curl = format!("curl -sS --cacert hathi-orders.ca.crt https://127.0.0.2:{api}/patroni");
+    assert!(run(0, &curl).unwrap().contains("running"));
+    let psql = |mode: &str| {
+        let options =
+            format!("host=127.0.0.2 port={postgres} user=postgres sslrootcert=hathi-orders.ca.crt");
+        run(0, &format!("psql -w '{options} sslmode={mode}' -c ''")).unwrap_err()
+    };
+    assert!(psql("verify-full").contains("no password supplied"), "{}", psql("verify-full"));
+    assert!(psql("disable").contains("no encryption"), "{}", psql("disable"));
+    let haproxy = run(
+        0,
+        &format!("hathi route --config haproxy --cacert hathi-orders.ca.crt 127.0.0.2:{api}"),
+    );
+    let haproxy = haproxy.unwrap();
+    assert!(
+        haproxy.contains("verify required ca-file /") && !haproxy.contains("verify none"),
+        "{haproxy}"
+    );
+    let why = run(0, &format!("hathi route --config haproxy 127.0.0.2:{api}")).unwrap_err();
+    assert!(why.contains("--cacert"), "{why}");
+
+    let said = run(1, "hathi renew-certificate hathi-orders.yml --days 20 --hosts db.example.org")
+        .unwrap();
+    assert!(said.contains("reloading"), "{said}");
+    for server in [format!("{api}"), format!("{postgres} -starttls postgres")] {
+        let ask = format!(
+            "openssl s_client -CAfile hathi-orders.ca.crt -verify_return_error -verify_hostname db.example.org \
+             -connect 127.0.0.2:{server}"
+        );
+        wait::until("the new certificate is in use", || async { run(0, &ask) }).await.unwrap();
+    }
+    let doctor = run(1, "sh -c 'hathi ctl -c hathi-orders.yml doctor; true'").unwrap();
+    assert!(doctor.contains("in 19 days") && doctor.contains("renew-certificate"), "{doctor}");
+    assert!(run(1, "hathi renew-certificate hathi-orders.yml").unwrap().contains("db.example.org"));
 }
 
-/// Proves PKG-043 for a store with servers of its own.
+/// Proves PKG-043 for a store with servers of its own, and without TLS.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_commands_make_a_cluster_on_etcd() {
     let etcd = Etcd::start(EtcdVersion::V35, 1).await;
-    Machines::new().make_cluster(&format!("etcd\n{}", etcd.hosts())).await;
+    Machines::new().make_cluster(&format!("etcd\n{}\nno", etcd.hosts())).await;
 }
 
 /// Proves PKG-044, PKG-045.
@@ -145,6 +182,7 @@ fn a_mistake_is_one_line_and_writes_nothing() {
         ("-y --name ''", "", "written: name"),
         ("-y --file /usr/hathi.yml", "", "may not write to /usr;"),
         ("-y --clients 10.0.0.0/33", "", "no network"),
+        ("-y --tls perhaps", "", "neither yes nor no"),
         ("-y --store files", "", "none of"),
         ("-y --store consul", "", "--store-hosts"),
         ("-y --bin-dir /nowhere", "", "no postgres"),
@@ -187,7 +225,7 @@ fn the_socket_of_another_server_is_found() {
 fn a_person_is_asked_again() {
     let machines = Machines::new();
     let at_a_terminal = format!("script -qec '{}' /dev/null", machines.init);
-    let answers = "my shop\nshop\n127.0.0.1\n\nfiles\nraft\n";
+    let answers = "my shop\nshop\n127.0.0.1\n\nfiles\nraft\n\n";
     let said = machines.run(0, &at_a_terminal, answers).unwrap();
     assert!(said.contains("cannot be used") && said.contains("is none of"), "{said}");
     assert!(machines.home(0).join("hathi-shop.yml").exists(), "{said}");

@@ -37,6 +37,7 @@ mod reload;
 mod replacement;
 mod routers;
 mod runbooks;
+mod security;
 mod slots;
 mod standby;
 mod sync;

@@ -5,6 +5,7 @@ use super::records;
 use bytes::Bytes;
 use hathi_test_support::Cluster;
 use hathi_test_support::certs::Certs;
+use hathi_tls::{ClientCheck, ServerFiles, TlsServer};
 use http::header::AUTHORIZATION;
 use http::{Response, StatusCode};
 use http_body_util::{BodyExt, Full};
@@ -12,8 +13,6 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use rustls::server::WebPkiClientVerifier;
-use rustls::{RootCertStore, ServerConfig};
 use serde_json::{Value, json};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -21,7 +20,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio_rustls::TlsAcceptor;
 
 /// A member, its request, and the status and the body of the answer: `("a", "POST /reload", 503, "no")`.
 pub type Reply = (&'static str, &'static str, u16, &'static str);
@@ -155,30 +153,22 @@ fn record(number: usize, api_url: &str) -> Value {
     record
 }
 
-fn acceptor(certs: &Certs, scheme: Scheme) -> TlsAcceptor {
-    let provider = Arc::new(hathi_keyfile::provider());
-    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
-        .with_safe_default_protocol_versions()
-        .expect("the versions of TLS");
-    let builder = if scheme == Scheme::HttpsForKnownClients {
-        let mut authorities = RootCertStore::empty();
-        let own = hathi_keyfile::certificates(&certs.ca).expect("the certificate of an authority");
-        authorities.add_parsable_certificates(own);
-        let authorities = Arc::new(authorities);
-        let verifier = WebPkiClientVerifier::builder_with_provider(authorities, provider).build();
-        builder.with_client_cert_verifier(verifier.expect("an authority"))
-    } else {
-        builder.with_no_client_auth()
+fn acceptor(certs: &Certs, scheme: Scheme) -> TlsServer {
+    let files = ServerFiles {
+        certificate: &certs.cert,
+        key: Some(&certs.key),
+        password: None,
+        authorities: Some(&certs.ca),
+        ciphers: None,
     };
-    let chain = hathi_keyfile::certificates(&certs.cert).expect("a certificate");
-    let key = hathi_keyfile::read(&certs.key, None).expect("a key");
-    let config = builder.with_single_cert(chain, key).expect("a certificate with its key");
-    TlsAcceptor::from(Arc::new(config))
+    let checks = scheme == Scheme::HttpsForKnownClients;
+    let clients = if checks { ClientCheck::Required } else { ClientCheck::Nothing };
+    TlsServer::new(files.context().expect("a certificate with its key"), clients)
 }
 
 async fn serve(
     listener: TcpListener,
-    tls: Option<TlsAcceptor>,
+    tls: Option<TlsServer>,
     member: &'static str,
     script: Arc<watch::Sender<Script>>,
 ) {

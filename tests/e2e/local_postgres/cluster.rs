@@ -405,6 +405,30 @@ async fn tls_follows_the_configuration() {
     assert!(asked("verify-full", "127.0.0.1").await.is_err(), "the name is another");
     assert!(asked("verify-ca", "127.0.0.1").await.is_ok());
     assert!(asked("disable", "localhost").await.is_err(), "the server insists on TLS");
+
+    // REST-555: both of the agent's clients bind the login to the channel, and give no password without that.
+    use hathi_pgclient::session::{ConnectTarget, Session};
+    let address =
+        hathi_pgclient::conninfo::ServerAddress::from_url(&alpha.upstream().conn_url).unwrap();
+    let mut login = alpha.pg.settings().superuser.clone();
+    login.options = [("channel_binding".to_owned(), "require".to_owned())].into();
+    let target = ConnectTarget::remote(&address, &login, 0).remove(0);
+    let errors = async || {
+        let wire = hathi_pgclient::wire::WireConnection::open(&target, &[], 1 << 20).await.err();
+        [wire, Session::open(&target, soon()).await.err()]
+    };
+    assert_eq!(errors().await, [None, None]);
+    for method in ["password", "trust"] {
+        alpha.change(|settings| {
+            settings.pg_hba = vec![format!("hostssl all all 127.0.0.1/32 {method}")]
+        });
+        alpha.pg.config_files.apply_configuration().await.unwrap();
+        stop(&alpha, StopMode::Fast, false, None).await;
+        alpha.pg.start(StartMode::AsPrimary, soon()).await.unwrap();
+        for error in errors().await {
+            assert!(error.expect(method).to_string().contains("binding"), "{method}");
+        }
+    }
 }
 
 /// Proves PG-321: the socket directory is used where it is configured.

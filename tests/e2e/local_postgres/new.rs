@@ -176,7 +176,10 @@ async fn custom_replica_methods_are_tried_in_order() {
     node.change(|settings| settings.create_replica_methods = vec!["first".into()]);
     let error =
         node.pg.clone_from(&node.upstream(), CloneMethod::ConfiguredMethods).await.unwrap_err();
-    assert!(error.to_string().contains("no luck"), "PG-461: {error}");
+    assert!(
+        error.to_string().ends_with("status: 1; the agent's log has its output"),
+        "PG-461, PG-661: {error}"
+    );
     assert!(!node.data().exists(), "nothing is left of a failed copy");
     node.change(|settings| {
         for method in settings.replica_methods.values_mut() {
@@ -187,7 +190,10 @@ async fn custom_replica_methods_are_tried_in_order() {
     assert!(node.data().join("base").exists());
     let seen = node.observe().await;
     assert_eq!(seen.data_dir, DataDirContent::Empty, "PG-601: the next cycle copies again");
-    assert!(seen.copy_failure.is_some_and(|why| why.contains("no luck")));
+    assert!(
+        seen.copy_failure
+            .is_some_and(|why| why.contains("exit status: 1") && !why.contains("no luck"))
+    );
 }
 
 /// Returns the commands that make a directory look like a finished copy. (PG-600)
@@ -233,7 +239,7 @@ async fn failed_and_unwanted_directories() {
     });
     node.pg.bootstrap().await.unwrap();
     let error = node.pg.post_bootstrap().await.unwrap_err();
-    assert!(error.to_string().contains("hopeless"), "{error}");
+    assert!(error.to_string().contains("exit status: 7"), "{error}");
     assert!(node.pg.set_data_dir_aside().await.is_err(), "not while it runs");
     assert!(node.pg.remove_data_dir().await.is_err(), "not while it runs");
     stop(&node, StopMode::Immediate, false, None).await;

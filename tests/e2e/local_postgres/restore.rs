@@ -223,7 +223,7 @@ async fn a_restored_backup_outlives_its_agent() {
     let (restored, ()) = tokio::join!(node.pg.bootstrap(), resumed);
     restored.unwrap();
     let error = node.pg.post_bootstrap().await.unwrap_err();
-    assert!(error.to_string().contains("not yet"), "{error}");
+    assert!(error.to_string().contains("exit status: 3"), "{error}");
     stop(&node, StopMode::Immediate, false, None).await;
     node.pg.set_data_dir_aside().await.unwrap();
     assert!(

@@ -263,8 +263,7 @@ impl Cluster {
                 let node =
                     Node { name, dir: at, host, pg_port, rest_port, agent, machine, process };
                 let text = serde_json::to_string_pretty(&whole).expect("JSON");
-                std::fs::write(node.yaml(), text).expect("a node's file");
-                osuser::give(&node.yaml());
+                write_private(&node.yaml(), &text);
                 node
             })
             .collect();
@@ -610,8 +609,7 @@ impl Cluster {
         let mut whole = serde_json::from_str(&text).expect("JSON");
         change(&mut whole);
         let new = file.with_extension("new");
-        std::fs::write(&new, whole.to_string()).expect("the node's file");
-        osuser::give(&new);
+        write_private(&new, &whole.to_string());
         std::fs::rename(&new, &file).expect("the node's file");
         if self.nodes[i].agent_pid().is_some() {
             self.signal_agent(i, Signal::HUP);
@@ -749,4 +747,12 @@ fn copy_logs(dir: &Path, nodes: &[Node]) -> std::io::Result<()> {
         std::fs::copy(node.log(), kept.join(format!("{run}-{}.log", node.name)))?;
     }
     Ok(())
+}
+
+/// Writes the file of a node, which has passwords, for the user of the servers alone.
+fn write_private(file: &Path, text: &str) {
+    std::fs::write(file, text).expect("a node's file");
+    std::fs::set_permissions(file, std::os::unix::fs::PermissionsExt::from_mode(0o600))
+        .expect("our file");
+    osuser::give(file);
 }

@@ -7,14 +7,12 @@
 use super::names::random;
 use crate::EtcdConfig;
 use hathi_dcs::{Deadline, with_causes};
-use hathi_keyfile::{ClientFiles, Verify};
+use hathi_tls::{ClientFiles, HttpsConnector, TlsClient, Verify};
 use http::Uri;
 use http_body_util::{BodyExt, Empty, Limited};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
-use rustls::ClientConfig;
 use serde::Deserialize;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -34,7 +32,7 @@ struct EtcdMember {
     is_learner: bool,
 }
 
-type HyperClient = Client<HttpsConnector<HttpConnector>, Empty<&'static [u8]>>;
+type HyperClient = Client<HttpsConnector, Empty<&'static [u8]>>;
 
 /// Returns the client URLs of all members, from the first of these members that answers. The first URL is
 /// chosen at random, because the members have no order of preference.
@@ -101,22 +99,16 @@ async fn query(client: &HyperClient, base_url: &str) -> Result<Vec<u8>, String> 
 }
 
 fn client(config: &EtcdConfig) -> Result<HyperClient, String> {
-    let mut tcp = HttpConnector::new();
-    tcp.enforce_http(false);
-    let connector = HttpsConnectorBuilder::new()
-        .with_tls_config(tls(config)?)
-        .https_or_http()
-        .enable_http1()
-        .wrap_connector(tcp);
+    let connector = HttpsConnector::new(HttpConnector::new(), tls(config)?);
     // Each server is asked once, so no connection is kept for a second request.
     Ok(Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(connector))
 }
 
-fn tls(config: &EtcdConfig) -> Result<ClientConfig, String> {
-    let configured = config.files(Verify::Nothing).config();
+fn tls(config: &EtcdConfig) -> Result<TlsClient, String> {
+    let configured = config.files(Verify::Nothing).client();
     // An unreadable file is reported by the connections that need it.
     let no_servers = ClientFiles { verify: Verify::Nothing, ..ClientFiles::default() };
-    configured.or_else(|_| no_servers.config()).map_err(|error| error.to_string())
+    configured.or_else(|_| no_servers.client()).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

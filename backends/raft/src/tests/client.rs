@@ -23,17 +23,12 @@ const TIMING: Timing = Timing { ttl: 15, loop_wait: 1, retry_timeout: 3 };
 
 fn tool(addrs: &[&String], password: &str) -> Arc<dyn Dcs> {
     let addrs = addrs.iter().map(|addr| (*addr).clone()).collect();
-    let config = ClientConfig { addrs, password: Some(password.to_owned()) };
+    let config = ClientConfig { addrs, credentials: super::passwords(&[password]) };
     connect(config, scope()).expect("an address")
 }
 
 fn caller() -> Caller {
-    Caller {
-        cluster: scope().prefix(),
-        from: CLIENT.to_owned(),
-        password: "geheim".to_owned(),
-        timeout_ms: 2_000,
-    }
+    super::caller_with(&scope().prefix(), CLIENT, &super::passwords(&["geheim"]))
 }
 
 fn config(ttl: u64) -> Map<String, Value> {
@@ -244,10 +239,11 @@ async fn each_mistake_is_one_line() {
     let line = refused(tool(&[dead, own], "falsch").load(Freshness::Latest, long()).await);
     assert!(line.contains(own.as_str()) && line.contains("another raft.password"), "{line}");
 
-    let addrs = ClientConfig { addrs: vec![own.clone()], password: Some("geheim".to_owned()) };
+    let addrs =
+        ClientConfig { addrs: vec![own.clone()], credentials: super::passwords(&["geheim"]) };
     let other = connect(addrs, Scope::new("service", "x")).expect("an address");
     let line = refused(other.delete_cluster(long()).await);
-    assert!(line.contains("\"/c/\"") && line.contains("\"/service/x/\""), "{line}");
+    assert!(line.contains("its cluster is not \"/service/x/\""), "{line}");
 
     let foreign = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let addr = foreign.local_addr().expect("bound").to_string();
@@ -277,28 +273,6 @@ async fn without_a_leader_that_is_said() {
     unreachable(tool.write_config(&config(20), Expect::Anything, Deadline::in_ms(1_000)).await);
     let taken = boottime().since(began);
     assert!((2_000..20_000).contains(&taken), "{taken} ms");
-}
-
-/// Proves DCS-314: a member from before there were clients is named, and another one answers instead.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_older_member_is_named() {
-    let group = Group::start(1).await;
-    let older = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let addr = older.local_addr().expect("bound").to_string();
-    let running = tokio::spawn(async move {
-        while let Ok((stream, _)) = older.accept().await {
-            // As such a member checks a greeting.
-            let greeting = wire::server_handshake(stream, "geheim", |hello| {
-                Err(format!("{:?} is not in raft.partner_addrs of {:?}", hello.from, hello.to))
-            });
-            assert!(greeting.await.is_err());
-        }
-    });
-    let line = refused(tool(&[&addr], "geheim").load(Freshness::Latest, soon()).await);
-    assert!(line.contains(&addr) && line.contains("older hathi"), "{line}");
-    let both = tool(&[&addr, &group.addrs[0]], "geheim");
-    both.load(Freshness::Latest, soon()).await.expect("the newer one answers");
-    running.abort();
 }
 
 async fn next(wakes: &mut BoxStream<'static, Change>) -> Option<Change> {

@@ -90,7 +90,7 @@ impl Store for Running {
             return member;
         }
         let addrs = self.group.addrs.clone();
-        let config = ClientConfig { addrs, password: Some("geheim".to_owned()) };
+        let config = ClientConfig { addrs, credentials: super::passwords(&["geheim"]) };
         let tool = connect(config, scope()).expect("an address");
         Arc::new(MemberAndTool { member, tool })
     }

@@ -67,10 +67,98 @@ async fn a_torn_tail_is_cut() {
         let store = LogStore::open(&dir).expect("a torn tail is no damage");
         assert!(store.last_log_id().is_some());
         assert_eq!(std::fs::read(&log).expect("a log"), whole, "cut where it was whole");
+        assert_eq!(dir.join(disk::LOG_IN_DOUBT_FILE).exists(), torn == wrong, "DCS-334");
     }
     group.revive(0);
     group.leader().await;
     assert_eq!(status(&group).await, Lsn(20));
+}
+
+/// Changes a bit in the last record of a member's log.
+fn damage_last_record(log: &Path) {
+    let mut bytes = std::fs::read(log).expect("a log");
+    *bytes.last_mut().expect("bytes") ^= 1;
+    std::fs::write(log, bytes).expect("written");
+}
+
+/// Returns three stopped members, of which 0 and 1 have acknowledged the status 2, and member 2 has the status 1.
+async fn two_of_three_have_the_last_write() -> Group {
+    let group = Group::start(3).await;
+    let store = group.store(0, "a", Timing::default());
+    let write = async |n| {
+        let status = Status { optime: Lsn(n), ..Status::default() };
+        store.write_status(&status, soon()).await.expect("a majority");
+    };
+    write(1).await;
+    group.store(2, "c", Timing::default()).load(Freshness::Latest, soon()).await.expect("up");
+    group.kill(2).await;
+    write(2).await;
+    group.kill(0).await;
+    group.kill(1).await;
+    group
+}
+
+/// Proves DCS-334: a member that may have lost a write does not complete a majority that lacks it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_log_in_doubt_loses_no_acknowledged_write() {
+    let damages: [fn(&Path); 2] =
+        [damage_last_record, |log| std::fs::write(log, "").expect("written")];
+    // One of the two was the leader.
+    for (damage, (damaged, whole)) in
+        damages.into_iter().flat_map(|it| [(it, (0, 1)), (it, (1, 0))])
+    {
+        let group = two_of_three_have_the_last_write().await;
+        damage(&group.dir.path().join(format!("n{damaged}/log")));
+        group.revive(damaged);
+        group.revive(2);
+        // Longer than an election takes.
+        let by = hathi_dcs::Deadline::in_ms(5_000);
+        let view = group.store(2, "c", Timing::default()).load(Freshness::Latest, by).await;
+        assert!(view.is_err(), "{view:?}");
+        group.revive(whole);
+        assert_eq!(status(&group).await, Lsn(2));
+        let mark = group.dir.path().join(format!("n{damaged}")).join(disk::LOG_IN_DOUBT_FILE);
+        super::until("the member votes again", || (!mark.exists()).then_some(())).await;
+    }
+}
+
+/// Proves DCS-334: a power cut that tears the last record of a majority, or of all, ends in a working store.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_in_doubt_elect_the_one_with_the_most() {
+    for (damaged, least) in [(&[0, 2][..], 2), (&[1, 2], 2), (&[0, 1, 2], 1)] {
+        let group = two_of_three_have_the_last_write().await;
+        for n in damaged {
+            damage_last_record(&group.dir.path().join(format!("n{n}/log")));
+        }
+        (0..3).for_each(|n| group.revive(n));
+        assert!(status(&group).await >= Lsn(least), "{damaged:?}");
+    }
+}
+
+/// Proves DCS-334 (the operator's way out, as docs/embedded-store.md has it).
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_operator_may_accept_the_loss() {
+    let group = two_of_three_have_the_last_write().await;
+    let dir = group.dir.path().join("n0");
+    std::fs::write(dir.join("log"), "").expect("written");
+    group.revive(0);
+    group.kill(0).await;
+    std::fs::rename(dir.join("log-in-doubt"), dir.join("log-accepted")).expect("the mark");
+    group.revive(0);
+    group.revive(2);
+    assert!(status(&group).await >= Lsn(1));
+}
+
+/// Proves DCS-334 (files with which a member cannot go on).
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_file_is_refused() {
+    let (group, dir) = written().await;
+    for file in ["vote", "log"] {
+        std::fs::rename(dir.join(file), dir.join("away")).expect("a file");
+        let line = refused(super::config(&group.addrs, 0, group.dir.path()), "/c/").to_string();
+        assert!(line.contains(&format!("{file} is damaged")), "{line}");
+        std::fs::rename(dir.join("away"), dir.join(file)).expect("a file");
+    }
 }
 
 /// Proves DCS-195 (corruption = refuse to vote), with the line the operator gets.

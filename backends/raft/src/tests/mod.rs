@@ -3,11 +3,13 @@
 mod client;
 mod cluster;
 mod conformance;
+mod credentials;
 mod damage;
 mod keeping;
 mod processes;
 
 use crate::config::RaftConfig;
+use crate::credentials::{Credentials, Keyring};
 use crate::node::RaftNode;
 use crate::raft_thread::RaftThread;
 use crate::rpc::PeerResponse;
@@ -67,12 +69,31 @@ pub(crate) fn free_addrs(n: usize) -> Vec<String> {
 pub(crate) fn config(addrs: &[String], n: usize, dir: &std::path::Path) -> RaftConfig {
     let mut config = RaftConfig::new(addrs[n].clone(), dir.join(format!("n{n}")));
     config.partner_addrs = addrs.iter().filter(|addr| **addr != addrs[n]).cloned().collect();
-    config.password = Some("geheim".to_owned());
+    config.credentials = passwords(&["geheim"]);
     config.append_entries_period_ms = 150;
     config.min_timeout_ms = 1_500;
     config.max_timeout_ms = 2_000;
     config.connection_timeout_ms = 1_000;
     config
+}
+
+pub(crate) fn passwords(all: &[&str]) -> Credentials {
+    Credentials { certificate: None, passwords: all.iter().map(|one| (*one).to_owned()).collect() }
+}
+
+/// Returns one who greets for `cluster`, with keys for `/c/`.
+pub(crate) fn caller_with(
+    cluster: &str,
+    from: &str,
+    credentials: &Credentials,
+) -> crate::rpc::Caller {
+    let keyring = Keyring::new(credentials, "/c/", []).expect("good files");
+    crate::rpc::Caller {
+        cluster: cluster.to_owned(),
+        from: from.to_owned(),
+        keyring,
+        timeout_ms: 10_000,
+    }
 }
 
 /// Place of every group's cluster: `/c/`.

@@ -32,7 +32,7 @@ pub async fn print_difference(
     let is_long = lines.len() >= usize::from(rows);
     // A pager is a convenience: without one the terminal scrolls.
     if !is_long || run_pager(console, &text).await.is_err() {
-        console.print_line(text);
+        console.print(&(text + "\n"));
     }
 }
 

@@ -96,6 +96,20 @@ impl ConfigFiles {
         self.write_and_reload().await.inspect_err(|_| self.server.mark_settings_due())
     }
 
+    /// Makes a running server whose settings switch TLS on read its certificate again. A renewal changes no setting,
+    /// so [`Self::apply_configuration`] would not reload. (CFG-073)
+    pub async fn reload_certificate(&self) {
+        let settings = self.server.settings();
+        let has_tls =
+            ["ssl", "ssl_cert_file"].iter().any(|name| settings.parameters.contains_key(*name));
+        if has_tls
+            && self.server.state() == State::Running
+            && let Err(why) = self.supervisor.signal_reload().await
+        {
+            tracing::warn!(target: "hathi::postgres", "PostgreSQL keeps its old certificate: {why}");
+        }
+    }
+
     /// Writes the files, asks the running server about those that control logins, and reloads. (PG-545)
     async fn write_and_reload(&self) -> Result<(), PgError> {
         let settings = self.server.settings();

@@ -16,7 +16,6 @@ use tokio::time::timeout;
 /// Installs the TLS provider, once per test binary. The library leaves this to the program.
 pub fn install_tls() {
     // Every later call fails because there is a provider already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
 }
 
 pub fn config(etcd: &Etcd) -> EtcdConfig {

@@ -14,7 +14,6 @@ pub const TIMING: Timing = Timing { ttl: 20, loop_wait: 1, retry_timeout: 3 };
 
 pub fn config(kubernetes: &Kubernetes) -> KubernetesConfig {
     // The program installs the TLS provider. Every later call fails because there is a provider already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
     KubernetesConfig {
         access: KubernetesAccess::Account {
             url: kubernetes.urls()[0].clone(),

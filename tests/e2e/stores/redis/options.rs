@@ -29,7 +29,6 @@ async fn a_password_is_sent_and_a_wrong_one_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_sides_show_certificates() {
     // Fails if there is a provider already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let redis = Redis::start(RedisOptions { tls: true, ..RedisOptions::default() }).await;
     let certs = redis.certs.as_ref().expect("made with it");
     both_sides_verify_certificates(certs, |ClientCertificates { cacert, cert, key }| {

@@ -16,7 +16,6 @@ fn short() -> Deadline {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_sides_show_certificates() {
     // Fails if there is a provider already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let zookeeper =
         ZooKeeper::start(ZooKeeperOptions { tls: true, ..ZooKeeperOptions::new(1) }).await;
     let certs = zookeeper.certs.as_ref().expect("made with it");

@@ -1,11 +1,17 @@
-//! Compares the verdict of this crate with that of OpenSSL, for the certificates that ten years of
-//! guides taught: both must accept the same ones, and refuse the same ones.
+//! Compares the verdict of a handshake with that of `openssl verify`, for the certificates that ten years of guides
+//! taught, and for each property at each place of a chain: both must accept the same ones, and refuse the same ones.
 
-use crate::trust::{Authorities, Purpose};
-use crate::{certificates, provider};
-use rustls_pki_types::UnixTime;
+use crate::{ClientCheck, ClientFiles, ServerFiles, TlsServer, Verify};
 use std::path::Path;
 use std::process::Command;
+use tokio::net::{TcpListener, TcpStream};
+
+/// The side that presents the certificate.
+#[derive(Clone, Copy, Debug)]
+enum Purpose {
+    Server,
+    Client,
+}
 
 /// Shell functions for the commands of those guides: `own` makes a certificate that is its own
 /// authority, `old` makes one that expired on 2021-01-01, `ask` makes a request, `sign` signs it, and
@@ -39,27 +45,62 @@ pub fn shell(dir: &Path, script: &str) -> bool {
     out.status.success()
 }
 
-/// Runs the script, and returns the verdicts of OpenSSL and of this crate on `shown.pem`, with the
-/// authorities in `ca.pem`.
-fn judged(script: &str, purpose: Purpose) -> (bool, Result<(), String>) {
+/// Connects a client to a server, and returns the verdict of each, the client's first.
+pub fn handshake(
+    client: &ClientFiles<'_>,
+    host: &str,
+    server: &TlsServer,
+) -> [Result<(), String>; 2] {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.expect("a runtime").block_on(async {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let near = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("open");
+        let (far, _) = listener.accept().await.expect("a client");
+        let client = client.client().expect("good files");
+        let (near, far) = tokio::join!(client.connect(host, near), server.accept(far));
+        [near.map(drop), far.map(drop)].map(|verdict| verdict.map_err(|why| why.to_string()))
+    })
+}
+
+/// Returns the files of a server with this certificate and key.
+pub fn server_files<'a>(certificate: &'a Path, key: &'a Path) -> ServerFiles<'a> {
+    ServerFiles { certificate, key: Some(key), password: None, authorities: None, ciphers: None }
+}
+
+pub fn server(files: ServerFiles<'_>, clients: ClientCheck) -> TlsServer {
+    TlsServer::new(files.context().expect("good files"), clients)
+}
+
+/// Runs the script, and returns the verdicts of `openssl verify` and of a handshake on `shown.pem`, whose key is
+/// `a.key`, with the authorities in `ca.pem`. Those for a server come first.
+fn judged(script: &str) -> [(Purpose, bool, Result<(), String>); 2] {
     let dir = tempfile::tempdir().expect("a directory");
     let dir = dir.path();
-    shell(dir, &script.replace("AUTHORITY", AUTHORITY));
-    let word = match purpose {
-        Purpose::Server => "sslserver",
-        Purpose::Client => "sslclient",
-    };
-    let theirs = format!(
-        "openssl verify -auth_level 1 -no-CApath -no-CAstore -purpose {word} -CAfile ca.pem \
-         -untrusted shown.pem shown.pem"
+    shell(
+        dir,
+        &format!("{}; curve=prime256v1; own peer /CN=peer", script.replace("AUTHORITY", AUTHORITY)),
     );
-    let theirs = shell(dir, &theirs);
-    let shown = certificates(&dir.join("shown.pem")).expect("certificates");
-    let authorities = Authorities::read(&dir.join("ca.pem")).expect("authorities");
-    let algorithms = provider().signature_verification_algorithms.all;
-    let (shown, intermediates) = shown.split_first().expect("never none");
-    let ours = authorities.verify(shown, intermediates, purpose, UnixTime::now(), algorithms);
-    (theirs, ours.map_err(|refusal| refusal.why))
+    let [shown, key, ca, peer, peer_key] =
+        ["shown.pem", "a.key", "ca.pem", "peer.crt", "peer.key"].map(|name| dir.join(name));
+    let presented = ClientFiles {
+        verify: Verify::Nothing,
+        certificate: Some(&shown),
+        key: Some(&key),
+        ..ClientFiles::default()
+    };
+    let checking = ServerFiles { authorities: Some(&ca), ..server_files(&peer, &peer_key) };
+    let [_, of_client] = handshake(&presented, "db", &server(checking, ClientCheck::Required));
+    let checking =
+        ClientFiles { verify: Verify::Chain, authorities: Some(&ca), ..ClientFiles::default() };
+    let [of_server, _] =
+        handshake(&checking, "db", &server(server_files(&shown, &key), ClientCheck::Nothing));
+    [(Purpose::Server, "sslserver", of_server), (Purpose::Client, "sslclient", of_client)].map(|(purpose, word, ours)| {
+        let theirs = format!(
+            "openssl verify -auth_level 1 -no-CApath -no-CAstore -purpose {word} -CAfile ca.pem \
+             -untrusted shown.pem shown.pem"
+        );
+        (purpose, shell(dir, &theirs), ours)
+    })
 }
 
 /// Proves REST-494 for certificates that must be accepted.
@@ -151,8 +192,7 @@ fn what_openssl_accepts_is_accepted() {
              -out shown.pem; sed 's/ CERT/ X509 CERT/' a.crt > ca.pem",
         ),
     ] {
-        for purpose in [Purpose::Server, Purpose::Client] {
-            let (theirs, ours) = judged(script, purpose);
+        for (purpose, theirs, ours) in judged(script) {
             assert!(theirs, "{what}, {purpose:?}: OpenSSL does not accept it");
             assert_eq!(ours, Ok(()), "{what}, {purpose:?}");
         }
@@ -160,88 +200,192 @@ fn what_openssl_accepts_is_accepted() {
 }
 
 /// Proves REST-494 for certificates that must be refused, each with its reason.
-///
-/// A certificate below an intermediate authority is accepted with that authority alone. OpenSSL
-/// does the same if it is configured so (curl and Python 3.13 do).
 #[test]
 fn what_is_wrong_is_refused() {
     for (what, script, says) in [
         (
             "expired, though it is in the file",
             "old a /CN=demo; cp a.crt shown.pem; cp a.crt ca.pem",
-            "it expired on 2021-01-01",
+            "certificate has expired (Jan  1 00:00:00 2021 GMT)",
         ),
         (
             "of an authority in the file that has expired",
             "old ca /CN=root; ask a /CN=db; sign a ca ''; cp a.crt shown.pem; cp ca.crt ca.pem",
-            "the authority above it (CN=root), in ",
+            "the authority above it (CN=root): certificate has expired",
         ),
         (
             "of version 1 and of such an authority, with a good authority of the same name beside it",
             "old ca /CN=root; own b /CN=root; ask a /CN=db; sign1 a ca; cp a.crt shown.pem; cat ca.crt b.crt > ca.pem",
-            "ca.pem: it expired on 2021-01-01",
+            "is refused: ",
         ),
         (
             "of an authority between whose own authority has expired",
             "old ca /CN=root; ask m /CN=middle; sign m ca 'AUTHORITY'; ask a /CN=db; sign a m ''; \
              cat a.crt m.crt ca.crt > shown.pem; cp ca.crt ca.pem",
-            "(CN=root), in ",
+            "(CN=root): certificate has expired",
         ),
         (
             "another authority's",
             "own ca /CN=root; own b /CN=other; ask a /CN=db; sign1 a b; cp a.crt shown.pem; cp ca.crt ca.pem",
-            "its issuer (CN=other) is not in",
+            "unable to get local issuer certificate (CN=other)",
         ),
         (
             "an authority of the same name with another key",
             "own ca /CN=root; own b /CN=root; ask a /CN=db; sign1 a b; cp a.crt shown.pem; cp ca.crt ca.pem",
-            "its signature is not that of the authority it names",
+            "signature failure",
         ),
         (
             "signed by one that is no authority, though it is in the file",
             "own b /CN=member -addext basicConstraints=critical,CA:FALSE; ask a /CN=db; sign1 a b; \
              cp a.crt shown.pem; cp b.crt ca.pem",
-            "its issuer (CN=member) is not in",
+            "(CN=member): invalid CA",
         ),
         (
             "signed by a member whose certificate says nothing of authority and is in the file",
             "own ca /CN=root; ask m /CN=member; sign m ca 'subjectAltName=DNS:member\n'; ask a /CN=db; sign1 a m; \
              cp a.crt shown.pem; cat ca.crt m.crt > ca.pem",
-            "its issuer (CN=member) is not in",
+            "(CN=member): invalid CA",
         ),
         (
             "signed by a member whose certificate is of version 1 and in the file",
             "own ca /CN=root; ask m /CN=member; sign1 m ca; ask a /CN=db; sign1 a m; cp a.crt shown.pem; \
              cat ca.crt m.crt > ca.pem",
-            "its issuer (CN=member) is not in",
+            "(CN=member): invalid CA",
         ),
         (
             "signed by one that is no authority and came with it",
             "own ca /CN=root; ask m /CN=middle; sign m ca 'basicConstraints=CA:FALSE\n'; ask a /CN=db; \
              sign1 a m; cat a.crt m.crt > shown.pem; cp ca.crt ca.pem",
-            "(CN=middle): it may not sign",
+            "(CN=middle): invalid CA",
         ),
         (
             "below more authorities than the first one allows",
             "own ca /CN=root; ask m /CN=m; sign m ca 'basicConstraints=CA:TRUE,pathlen:0\n'; ask n /CN=n; \
              sign n m 'AUTHORITY'; ask a /CN=db; sign1 a n; cat a.crt n.crt m.crt > shown.pem; cp ca.crt ca.pem",
-            "(CN=m): it may not sign",
+            "(CN=m): path length",
         ),
         (
             "made for mail",
             "own ca /CN=root; ask a /CN=db; sign a ca 'extendedKeyUsage=emailProtection\n'; cp a.crt shown.pem; \
              cp ca.crt ca.pem",
-            "it is not made for",
+            "certificate purpose",
+        ),
+        (
+            "of an authority in the file whose root is missing",
+            "own ca /CN=root; ask m /CN=middle; sign m ca 'AUTHORITY'; ask a /CN=db; sign1 a m; \
+             cp a.crt shown.pem; cp m.crt ca.pem",
+            "unable to get issuer certificate (CN=root)",
+        ),
+        (
+            "of an authority in the file whose root is there too, and has expired",
+            "old ca /CN=root; ask m /CN=middle; sign m ca 'AUTHORITY'; ask a /CN=db; sign a m ''; \
+             cp a.crt shown.pem; cat m.crt ca.crt > ca.pem",
+            "(CN=root): certificate has expired",
+        ),
+        (
+            "of an authority that is marked as rejected",
+            "own ca /CN=root; ask a /CN=db; sign a ca ''; cp a.crt shown.pem; \
+             openssl x509 -in ca.crt -addreject serverAuth -addreject clientAuth -out ca.pem",
+            "certificate rejected",
         ),
     ] {
-        for purpose in [Purpose::Server, Purpose::Client] {
-            let (theirs, ours) = judged(script, purpose);
+        for (purpose, theirs, ours) in judged(script) {
             assert!(!theirs, "{what}, {purpose:?}: OpenSSL accepts it");
             let why = ours.expect_err(what);
             assert!(why.contains(says), "{what}, {purpose:?}: {why}");
         }
     }
-    let middle = "own ca /CN=root; ask m /CN=middle; sign m ca 'AUTHORITY'; ask a /CN=db; sign1 a m; \
-                  cp a.crt shown.pem; cp m.crt ca.pem";
-    assert_eq!(judged(middle, Purpose::Client), (false, Ok(())));
+}
+
+/// Proves REST-494 for each restriction at each place of a chain, sent along or in the file.
+#[test]
+fn a_restriction_counts_at_each_place() {
+    let mut refused = 0;
+    for restriction in [
+        "basicConstraints=critical,CA:TRUE,pathlen:0\\n",
+        "AUTHORITYextendedKeyUsage=serverAuth\\n",
+        "AUTHORITYkeyUsage=digitalSignature\\n",
+        "AUTHORITYnameConstraints=permitted;DNS:team.test\\n",
+    ] {
+        for [root, middle] in [[restriction, "AUTHORITY"], ["AUTHORITY", restriction]] {
+            for (sent, in_file) in [("m.crt", ""), ("", "m.crt")] {
+                let script = format!(
+                    "ask ca /CN=root; printf '%b' '{root}' > ca.ext; \
+                     openssl x509 -req -days 9 -in ca.csr -signkey ca.key -extfile ca.ext -out ca.crt; \
+                     ask m /CN=middle; sign m ca '{middle}'; ask a /CN=db.other.test; sign a m ''; \
+                     cat a.crt {sent} > shown.pem; cat ca.crt {in_file} > ca.pem"
+                );
+                for (purpose, theirs, ours) in judged(&script) {
+                    assert_eq!(ours.is_ok(), theirs, "{script}, {purpose:?}: {ours:?}");
+                    refused += usize::from(!theirs);
+                }
+            }
+        }
+    }
+    // All but a length of 0 at the lowest authority, and servers below `serverAuth`.
+    assert_eq!(refused, 32 - 4 - 4);
+}
+
+/// Proves REST-494 for host names, with the verdicts of libpq.
+#[test]
+fn names_are_compared_as_by_libpq() {
+    for (subject, names, accepted, refused) in [
+        ("/CN=db", "", &["db", "DB"][..], &["other", "10.0.0.1"][..]),
+        ("/CN=first/CN=second", "", &["first"], &["second"]),
+        ("/CN=db", "subjectAltName=DNS:*.team.test", &["a.team.test"], &["db", "team.test"]),
+        ("/CN=10.0.0.1", "subjectAltName=DNS:10.0.0.2", &["10.0.0.1", "10.0.0.2"], &["10.0.0.3"]),
+        ("/CN=10.0.0.1", "subjectAltName=IP:::1", &["::1", "[::1]"], &["10.0.0.1"]),
+    ] {
+        let dir = tempfile::tempdir().expect("a directory");
+        shell(dir.path(), &format!("own ca /CN=root; ask a {subject}; sign a ca '{names}'"));
+        let [certificate, key, ca] = ["a.crt", "a.key", "ca.crt"].map(|name| dir.path().join(name));
+        let server = server(server_files(&certificate, &key), ClientCheck::Nothing);
+        let client = ClientFiles { authorities: Some(&ca), ..ClientFiles::default() };
+        for host in accepted {
+            assert_eq!(
+                handshake(&client, host, &server),
+                [Ok(()), Ok(())],
+                "{subject} {names} {host}"
+            );
+        }
+        for host in refused {
+            let [verdict, _] = handshake(&client, host, &server);
+            assert!(
+                verdict.expect_err(host).ends_with(&format!("not for {host}")),
+                "{subject} {names}"
+            );
+        }
+    }
+}
+
+/// Proves REST-555 (the lists).
+#[test]
+fn a_revoked_certificate_is_refused() {
+    let dir = tempfile::tempdir().expect("a directory");
+    shell(
+        dir.path(),
+        "own ca /CN=root; ask a /CN=db; sign a ca ''; : > index; mkdir none hashed; \
+         printf '[ca]\\ndefault_ca=c\\n[c]\\ndatabase=index\\ndefault_md=sha256\\ndefault_crl_days=9\\n' > config; \
+         ca() { openssl ca -config config -cert ca.crt -keyfile ca.key \"$@\"; }; \
+         ca -gencrl -out before.crl; ca -revoke a.crt; ca -gencrl -out after.crl; \
+         cp after.crl hashed; openssl rehash hashed",
+    );
+    let [certificate, key, ca] = ["a.crt", "a.key", "ca.crt"].map(|name| dir.path().join(name));
+    let server = server(server_files(&certificate, &key), ClientCheck::Nothing);
+    for (list, says) in [
+        ("before.crl", ""),
+        ("after.crl", "certificate revoked"),
+        ("hashed", "certificate revoked"),
+        ("none", "unable to get certificate CRL"),
+        ("missing", "No such file"),
+        ("a.key", "no revocation list"),
+    ] {
+        let list = dir.path().join(list);
+        let client =
+            ClientFiles { authorities: Some(&ca), revocations: &[&list], ..ClientFiles::default() };
+        let verdict = client.client().map_err(|why| why.to_string());
+        let verdict = verdict.and_then(|_| handshake(&client, "db", &server)[0].clone());
+        let why = verdict.err().unwrap_or_default();
+        assert!(why.contains(says) && why.is_empty() == says.is_empty(), "{list:?}: {why}");
+    }
 }

@@ -1,4 +1,5 @@
-use super::{KeyError, parse, read, to_pem};
+use crate::certificate_table::{server_files, shell};
+use crate::files::private_key;
 use std::path::Path;
 use std::process::Command;
 
@@ -34,8 +35,6 @@ fn encrypted_keys_are_read() {
             "-scrypt",
             "-v1 PBE-SHA1-3DES",
             "-v1 PBE-SHA1-2DES",
-            "-v1 PBE-MD5-DES -provider legacy -provider default",
-            "-v1 PBE-SHA1-DES -provider legacy -provider default",
         ]
         .iter()
         .enumerate()
@@ -59,18 +58,12 @@ fn encrypted_keys_are_read() {
 
 fn same(dir: &Path, locked: &str, plain: &str, how: &str) {
     let (locked, plain) = (dir.join(locked), dir.join(plain));
-    let expected = read(&plain, Some("not needed")).expect("it has no password");
-    let found = read(&locked, Some(PASSWORD)).unwrap_or_else(|why| panic!("{how}: {why}"));
-    assert_eq!(found.secret_der(), expected.secret_der(), "{how}");
-    let again = parse(to_pem(&found).as_bytes(), None).expect("it is open now");
-    assert_eq!(again.secret_der(), expected.secret_der(), "{how}");
-    assert!(matches!(read(&locked, None), Err(KeyError::Locked)), "{how}");
-    // Some wrong passwords give a valid padding by chance. Few attempts for the newer formats,
-    // whose derivation is slow on purpose.
-    let tries = if how.starts_with("-v") || how == "-scrypt" { 1 } else { 600 };
-    for wrong in 0..tries {
-        let answer = read(&locked, Some(&format!("wrong {wrong}")));
-        assert!(matches!(answer, Err(KeyError::WrongPassword)), "{how}: {answer:?}");
+    let expected = private_key(&plain, Some("not needed")).expect("it has no password");
+    let found = private_key(&locked, Some(PASSWORD)).unwrap_or_else(|why| panic!("{how}: {why}"));
+    assert!(found.public_eq(&expected), "{how}");
+    for (password, says) in [(None, "no password is given"), (Some("wrong"), "does not open")] {
+        let why = private_key(&locked, password).expect_err(how);
+        assert!(why.contains(says), "{how}: {why}");
     }
 }
 
@@ -86,37 +79,31 @@ fn the_key_is_found_among_other_blocks() {
     let parameters =
         text("ec.pem").split_inclusive("PARAMETERS-----\n").take(2).collect::<String>();
     let all = format!("subject: x\n{certificate}{parameters}{}", text("old.pem"));
-    let key = parse(all.replace('\n', "\r\n").as_bytes(), Some(PASSWORD)).expect("a key");
-    let plain = read(&dir.path().join("ec.pem"), None).expect("a key");
-    assert_eq!(key.secret_der(), plain.secret_der());
+    std::fs::write(dir.path().join("all.pem"), all.replace('\n', "\r\n")).expect("a file");
+    let key = private_key(&dir.path().join("all.pem"), Some(PASSWORD)).expect("a key");
+    assert!(key.public_eq(&private_key(&dir.path().join("ec.pem"), None).expect("a key")));
 }
 
+/// Proves REST-494 for own files that cannot be used.
 #[test]
-fn a_file_without_a_key_is_reported() {
-    for (content, says) in [
-        ("", "no private key"),
-        ("-----BEGIN CERTIFICATE-----\nMAA=\n-----END CERTIFICATE-----\n", "no private key"),
+fn a_faulty_file_is_named_with_the_reason() {
+    for (script, says) in [
+        ("own a /CN=a; rm a.key", "a.key: No such file"),
+        ("own a /CN=a; : > a.key", "a.key: there is no private key"),
+        ("own a /CN=a; cp a.crt a.key", "a.key: there is no private key"),
+        ("own a /CN=a; cp a.key a.crt", "a.crt: there is no certificate"),
+        ("own a /CN=a; ec a", "a.key: the key does not belong"),
         (
-            "-----BEGIN ENCRYPTED PRIVATE KEY-----\nMAA=\n-----END ENCRYPTED PRIVATE KEY-----\n",
-            "not supported",
-        ),
-        (
-            "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: RC2-CBC,0011223344556677\n\nMAA=\n-----END RSA PRIVATE KEY-----\n",
-            "RC2-CBC",
-        ),
-        (
-            "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\nMAA=\n-----END RSA PRIVATE KEY-----\n",
-            "not supported",
-        ),
-        (
-            "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,0011223344556677\n\nMAA=\n-----END RSA PRIVATE KEY-----\n",
-            "another length",
+            "openssl genrsa -out a.key 512; own a /CN=a",
+            "a.crt: OpenSSL refuses it: ee key too small",
         ),
     ] {
-        let why = parse(content.as_bytes(), Some("x")).expect_err("no key").to_string();
-        assert!(why.contains(says), "{content}: {why}");
+        let dir = tempfile::tempdir().expect("a directory");
+        shell(dir.path(), script);
+        let (certificate, key) = (dir.path().join("a.crt"), dir.path().join("a.key"));
+        let why = server_files(&certificate, &key).context().err().expect(script).to_string();
+        assert!(why.contains(says), "{script}: {why}");
     }
-    assert!(matches!(read(Path::new("/nowhere/key"), None), Err(KeyError::Unreadable(_))));
 }
 
 /// Proves CTL-387 (the time of a certificate).
@@ -128,6 +115,6 @@ fn the_validity_of_a_certificate_is_read() {
     let certificates = super::certificates(&dir.path().join("a.crt")).expect("a certificate");
     let time = super::validity(&certificates[0]).expect("its time");
     assert_eq!(time.end() - time.start(), 9 * 86_400);
-    let now = rustls_pki_types::UnixTime::now().as_secs();
+    let now = std::time::UNIX_EPOCH.elapsed().expect("after 1970").as_secs();
     assert!(time.contains(&now), "{time:?}");
 }

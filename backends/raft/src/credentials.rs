@@ -1,0 +1,238 @@
+//! What members and clients prove to each other in the TLS handshake: a certificate, or a password. (DCS-332)
+//!
+//! Each credential is enough by itself. A client tries its own in order, and a member accepts all of its own. So one
+//! can be replaced by another node by node. A password becomes the pre-shared key of TLS 1.3; a recorded handshake
+//! lets a guess be tested, which is why the key is stretched.
+
+use crate::config::StartError;
+use hathi_dcs::{Deadline, boottime};
+use hathi_tls::{
+    ClientCheck, ClientFiles, FileError, ServerFiles, TlsClient, TlsFile, TlsServer, Verify,
+    is_news,
+};
+use openssl::error::ErrorStack;
+use openssl::hash::MessageDigest;
+use openssl::ssl::SslVersion;
+use parking_lot::Mutex;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// Rounds of PBKDF2, as many as Patroni's Raft library has. Each start of `hathi ctl` pays for them.
+const STRETCH_ROUNDS: usize = 100_000;
+/// Time after which the files of a certificate are read again for a new connection, milliseconds.
+const REREAD_MS: u64 = 10_000;
+
+/// The credentials of a member or a client. Without any, the password is the empty one.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Credentials {
+    pub certificate: Option<CertificateFiles>,
+    /// `raft.password`, and during a change `raft.previous_password`.
+    pub passwords: Vec<String>,
+}
+
+impl std::fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut fields = f.debug_struct("Credentials");
+        fields
+            .field("certificate", &self.certificate)
+            .field("passwords", &self.passwords.len())
+            .finish()
+    }
+}
+
+/// PEM files. A certificate counts if one of these authorities signed it for the host of a member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateFiles {
+    pub cacert: PathBuf,
+    pub cert: PathBuf,
+    /// `None`: the key is in `cert`.
+    pub key: Option<PathBuf>,
+}
+
+impl Credentials {
+    /// Checks that the files can be used. Blocks on them.
+    ///
+    /// # Errors
+    /// One line that names the option and the file.
+    pub fn check_files(&self) -> Result<(), StartError> {
+        self.certificate.iter().try_for_each(|files| files.client().map(drop))
+    }
+}
+
+impl CertificateFiles {
+    fn client(&self) -> Result<TlsClient, StartError> {
+        let files = ClientFiles {
+            authorities: Some(&self.cacert),
+            certificate: Some(&self.cert),
+            key: self.key.as_deref(),
+            ..ClientFiles::default()
+        };
+        Ok(files.client()?)
+    }
+
+    fn server_files(&self) -> ServerFiles<'_> {
+        let (key, authorities) = (self.key.as_deref(), Some(self.cacert.as_path()));
+        ServerFiles { certificate: &self.cert, key, password: None, authorities, ciphers: None }
+    }
+}
+
+impl From<FileError> for StartError {
+    fn from(error: FileError) -> Self {
+        let key = match error.which {
+            TlsFile::Authorities => "cacert",
+            TlsFile::Key => "key",
+            _ => "cert",
+        };
+        Self::Certificate { key, why: error.to_string() }
+    }
+}
+
+impl From<ErrorStack> for StartError {
+    fn from(errors: ErrorStack) -> Self {
+        Self::Runtime(format!("OpenSSL: {errors}"))
+    }
+}
+
+/// A stretched password, and the public name under which a client offers it.
+#[derive(Clone)]
+struct SharedKey {
+    key: [u8; 32],
+    identity: String,
+}
+
+impl SharedKey {
+    fn stretch(password: &str, cluster: &str) -> Result<Self, ErrorStack> {
+        // The empty password is no secret. Without the salt, a client of another cluster is told so.
+        let mut key = openssl::sha::sha256(b"hathi raft without a password");
+        if !password.is_empty() {
+            let salt = format!("hathi raft password of {cluster}");
+            let hash = MessageDigest::sha256();
+            openssl::pkcs5::pbkdf2_hmac(
+                password.as_bytes(),
+                salt.as_bytes(),
+                STRETCH_ROUNDS,
+                hash,
+                &mut key,
+            )?;
+        }
+        let identity = openssl::base64::encode_block(&openssl::sha::sha256(&key)[..12]);
+        Ok(Self { key, identity })
+    }
+
+    /// Returns a client that trusts no authority, so that only a server with this key gets through.
+    fn client(self) -> Result<TlsClient, ErrorStack> {
+        let mut context = hathi_tls::new_context()?;
+        context.set_min_proto_version(Some(SslVersion::TLS1_3))?;
+        context.set_psk_client_callback(move |_, _, identity, key| {
+            fill(identity, format!("{}\0", self.identity).as_bytes());
+            Ok(fill(key, &self.key))
+        });
+        Ok(TlsClient::from_context(context.build(), Verify::Chain))
+    }
+}
+
+/// Copies bytes into a buffer of OpenSSL's, and returns their number; 0, which means "no key", if they do not fit.
+fn fill(buffer: &mut [u8], bytes: &[u8]) -> usize {
+    buffer
+        .get_mut(..bytes.len())
+        .map(|start| start.copy_from_slice(bytes))
+        .map_or(0, |()| bytes.len())
+}
+
+/// The two ends of TLS for one set of credentials.
+pub(crate) struct TlsEnds {
+    /// The client with the certificate, if there is one; it is tried first.
+    pub(crate) by_certificate: Option<TlsClient>,
+    pub(crate) by_password: Vec<TlsClient>,
+    pub(crate) server: TlsServer,
+}
+
+/// The credentials, ready for handshakes.
+pub(crate) struct Keyring {
+    certificate: Option<CertificateFiles>,
+    keys: Vec<SharedKey>,
+    /// The hosts for which the certificate of a client may be.
+    member_hosts: Vec<String>,
+    /// With the time after which the files are read again; `None` while that happens.
+    ends: Mutex<(Option<Deadline>, Arc<TlsEnds>)>,
+}
+
+/// Returns the host of `host:port`.
+pub(crate) fn host_of(addr: &str) -> &str {
+    addr.rsplit_once(':')
+        .map_or(addr, |(host, _)| host)
+        .trim_start_matches('[')
+        .trim_end_matches(']')
+}
+
+impl Keyring {
+    /// Stretches the passwords, which blocks for some 30 ms each, and reads the files. `members`: their `host:port`.
+    pub(crate) fn new<'a>(
+        credentials: &Credentials,
+        cluster: &str,
+        members: impl IntoIterator<Item = &'a String>,
+    ) -> Result<Arc<Self>, StartError> {
+        let Credentials { certificate, mut passwords } = credentials.clone();
+        if certificate.is_none() && passwords.is_empty() {
+            passwords.push(String::new());
+        }
+        let keys = passwords.iter().map(|password| SharedKey::stretch(password, cluster));
+        let keys: Vec<_> = keys.collect::<Result<_, _>>()?;
+        let member_hosts: Vec<_> =
+            members.into_iter().map(|addr| host_of(addr).to_owned()).collect();
+        let ends = build_ends(certificate.as_ref(), &keys, &member_hosts)?;
+        let ends = Mutex::new((Some(Deadline::in_ms(REREAD_MS)), ends));
+        Ok(Arc::new(Self { certificate, keys, member_hosts, ends }))
+    }
+
+    /// Returns the ends for a new connection. If the files were read long ago, a thread reads them again for the next
+    /// one, so that a renewed certificate needs no restart, and a disk that hangs delays no heartbeat.
+    pub(crate) fn ends(self: &Arc<Self>) -> Arc<TlsEnds> {
+        let mut ends = self.ends.lock();
+        if self.certificate.is_some() && ends.0.is_some_and(|due| due.0 < boottime()) {
+            let keyring = self.clone();
+            if std::thread::Builder::new().spawn(move || keyring.read_files_again()).is_ok() {
+                ends.0 = None;
+            }
+        }
+        ends.1.clone()
+    }
+
+    /// Files that cannot be used change nothing.
+    pub(crate) fn read_files_again(&self) {
+        match build_ends(self.certificate.as_ref(), &self.keys, &self.member_hosts) {
+            Ok(new) => self.ends.lock().1 = new,
+            Err(why) if is_news(&why.to_string()) => {
+                tracing::warn!("{why}; the old certificate stays in use")
+            }
+            Err(_) => {}
+        }
+        self.ends.lock().0 = Some(Deadline::in_ms(REREAD_MS));
+    }
+}
+
+fn build_ends(
+    certificate: Option<&CertificateFiles>,
+    keys: &[SharedKey],
+    member_hosts: &[String],
+) -> Result<Arc<TlsEnds>, StartError> {
+    let mut server = match certificate {
+        Some(files) => files.server_files().context()?,
+        None => hathi_tls::new_context()?,
+    };
+    server.set_min_proto_version(Some(SslVersion::TLS1_3))?;
+    // The only suites for such a key. The system's list may prefer another one, and the key would be passed over.
+    server.set_ciphersuites("TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256")?;
+    server.set_num_tickets(0)?;
+    let accepted = keys.to_vec();
+    server.set_psk_server_callback(move |_, identity, key| {
+        let offered = accepted.iter().find(|one| Some(one.identity.as_bytes()) == identity);
+        Ok(offered.map_or(0, |one| fill(key, &one.key)))
+    });
+    Ok(Arc::new(TlsEnds {
+        by_certificate: certificate.map(CertificateFiles::client).transpose()?,
+        by_password: keys.iter().cloned().map(SharedKey::client).collect::<Result<_, _>>()?,
+        // A handshake with a shared key asks for no certificate.
+        server: TlsServer::new(server, ClientCheck::RequiredFor(member_hosts.to_vec())),
+    }))
+}

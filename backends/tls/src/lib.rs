@@ -1,0 +1,46 @@
+//! TLS by OpenSSL, for the REST API and its clients, PostgreSQL and every DCS. (REST-494)
+//!
+//! ```text
+//! ClientFiles ──> TlsClient ──connect──┐             HttpsConnector: a TlsClient for hyper and tonic
+//!                                      ├─> TlsStream
+//! ServerFiles ──> TlsServer ──accept───┘
+//! ```
+//! ```
+//! use hathi_tls::{ClientFiles, FileError, TlsClient};
+//! use std::path::Path;
+//!
+//! /// A client that accepts only servers whose certificate this authority signed for their name.
+//! fn client(authority: &Path) -> Result<TlsClient, FileError> {
+//!     ClientFiles { authorities: Some(authority), ..ClientFiles::default() }.client()
+//! }
+//! ```
+//!
+//! OpenSSL reads the keys and verifies the chains, under the policy of the system's `openssl.cnf`. Host names are
+//! compared as libpq does it. Never in here: the name of an option of the configuration; the caller reports it.
+
+#![cfg_attr(not(test), warn(clippy::unwrap_used))]
+
+#[cfg(test)]
+mod certificate_table;
+mod client;
+mod context;
+mod files;
+mod handshake;
+mod https;
+mod log_limit;
+mod names;
+#[cfg(test)]
+mod openssl_handshakes;
+mod server;
+#[cfg(test)]
+mod tests;
+
+pub use client::{ClientFiles, TlsClient, Verify};
+pub use context::new_context;
+pub use files::{FileError, TlsFile, certificates, validity};
+pub use handshake::{HandshakeError, alert, server_end_point};
+pub use https::{ByteStream, HttpsConnector};
+pub use log_limit::is_news;
+pub use names::{hosts, subject};
+pub use server::{ClientCheck, ServerFiles, TlsServer};
+pub use tokio_openssl::SslStream as TlsStream;

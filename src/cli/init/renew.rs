@@ -1,0 +1,102 @@
+//! `hathi renew-certificate`: replaces the certificate that `hathi init` made for this node. (PKG-048)
+
+use super::certificates::{Authority, DEFAULT_DAYS};
+use super::secret::ClusterSecret;
+use crate::cli::environment;
+use anyhow::{Context, ensure};
+use hathi_config::DcsSection;
+use hathi_dcs::Deadline;
+use hathi_rest::client::HttpClient;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+const RELOAD_TIMEOUT_MS: u64 = 10_000;
+
+#[derive(Debug, clap::Args)]
+pub struct RenewArgs {
+    /// The file that `hathi init` wrote on this node
+    #[arg(value_name = "FILE")]
+    config: PathBuf,
+    /// Further names or addresses under which clients reach this node, such as a balancer's [default: those of the old
+    /// certificate]
+    #[arg(long, value_name = "HOST,...", value_delimiter = ',', value_parser = parse_host)]
+    hosts: Option<Vec<String>>,
+    /// Days for which the certificate is valid
+    #[arg(long, default_value_t = DEFAULT_DAYS, value_parser = clap::value_parser!(u32).range(1..=36_500))]
+    days: u32,
+}
+
+fn parse_host(text: &str) -> Result<String, &'static str> {
+    let is_name =
+        !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.*".contains(c));
+    let is_host = is_name || text.parse::<std::net::IpAddr>().is_ok();
+    is_host.then(|| text.to_owned()).ok_or("a host name or an IP address is expected")
+}
+
+/// Writes a new key and certificate, and asks the agent to reload. Missing files are made.
+///
+/// # Errors
+/// One line for the operator. The old certificate is as it was.
+pub fn run(args: &RenewArgs) -> anyhow::Result<()> {
+    let shown = args.config.display();
+    let (local, _) =
+        hathi_config::load(Some(&args.config), &environment(), hathi_stores::COMPILED_STORES)?;
+    let text = std::fs::read_to_string(&args.config).with_context(|| shown.to_string())?;
+    let secret = text.lines().find_map(|line| line.strip_prefix("# secret: ")).with_context(|| {
+        format!("{shown} has no line `# secret:` from `hathi init`; get a certificate from the authority that made the old one")
+    })?;
+    let cluster = local.scope.scope();
+    let authority = Authority::derive(&ClusterSecret::parse(secret, cluster)?, cluster)?;
+    let api = &local.restapi;
+    let (file, cafile) = (api
+        .certfile
+        .as_ref()
+        .filter(|_| api.keyfile.is_none())
+        .zip(api.cafile.as_ref()))
+    .with_context(|| {
+        format!("{shown}: restapi.certfile and restapi.cafile are expected, and no restapi.keyfile")
+    })?;
+    let old = hathi_tls::certificates(file).unwrap_or_default().into_iter().next();
+    ensure!(
+        old.as_ref().is_none_or(|old| authority.has_signed(old)),
+        "{}: another authority made it, and it is left alone; get a new one from there",
+        file.display()
+    );
+
+    let mut hosts =
+        vec![local.postgresql.connect_address.host.clone(), api.connect_address.host.clone()];
+    if let DcsSection::Raft(raft) = &local.dcs {
+        hosts.push(raft.self_addr.host.clone());
+    }
+    hosts.extend(
+        args.hosts.clone().or_else(|| old.as_deref().map(hathi_tls::hosts)).unwrap_or_default(),
+    );
+    let mut seen = std::collections::HashSet::new();
+    hosts.retain(|host| seen.insert(host.clone()));
+    // PostgreSQL takes a key of its own user only.
+    let owner = file.metadata().or_else(|_| args.config.metadata())?;
+    if !cafile.exists() {
+        authority.write_certificate(cafile)?;
+    }
+    authority.write_node_file(file, &hosts, args.days, Some((owner.uid(), owner.gid())))?;
+    println!("Wrote {}, for {}, valid for {} days.", file.display(), hosts.join(", "), args.days);
+    match request_reload(&local) {
+        Ok(()) => println!("The agent and PostgreSQL are reloading."),
+        Err(why) => println!(
+            "The agent was not told ({why}). If it runs, send it SIGHUP: systemctl reload hathi@{cluster}"
+        ),
+    }
+    Ok(())
+}
+
+fn request_reload(local: &hathi_config::Local) -> anyhow::Result<()> {
+    let settings = hathi_agent::client_settings(local);
+    let url =
+        hathi_rest::client::endpoint(&local.api_url(), "reload").context("it has no address")?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let (client, body) = (HttpClient::new(&settings)?, serde_json::json!({}));
+    let by = Deadline::in_ms(RELOAD_TIMEOUT_MS);
+    let answer = runtime.block_on(client.post(&url, &body, by))?;
+    ensure!(answer.status.is_success(), "{url}: {}", answer.status);
+    Ok(())
+}

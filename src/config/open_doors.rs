@@ -1,0 +1,256 @@
+//! Finds what lets a stranger or another user of the machine in. `validate-config`, the log and `doctor` show the same
+//! list. (CFG-530)
+
+use super::document::{Origins, join};
+use super::masking::masked;
+use super::{Address, ConfigIssue, DcsSection, Local, Origin, RaftSection, VerifyClient};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt;
+
+/// The path of a key, and the warning about it.
+type Door = (String, String);
+
+const CONSEQUENCE: &str = "can run commands on every node";
+
+/// Returns a warning for each open door of this node. Blocks while it looks at the modes of files.
+pub fn open_doors(local: &Local) -> Vec<ConfigIssue> {
+    let (api, document) = (&local.restapi, &local.document);
+    let mut doors = Vec::from_iter(open_store(&local.dcs));
+    let is_protected = api.authentication.is_some()
+        || api.verify_client != VerifyClient::None
+        || api.allowlist_include_members
+        || !api.allowlist.is_empty()
+            && !api.allowlist.iter().any(|network| network.ends_with("/0"));
+    if !is_protected && !api.listen.hosts.iter().all(|host| is_this_machine(host)) {
+        let text = format!(
+            "has no login, and each client that reaches it {CONSEQUENCE}; add restapi.authentication"
+        );
+        doors.push(("restapi.listen".to_owned(), text));
+    }
+    let has_network = !local.postgresql.listen.hosts.iter().all(|host| is_this_machine(host));
+    doors.extend(trusting_rules(&document.values).filter(|_| has_network));
+    warnings(doors, &document.values, &document.origins)
+}
+
+/// As [`open_doors`], for a witness.
+pub(super) fn of_witness(
+    raft: &RaftSection,
+    values: &Value,
+    origins: &Origins,
+) -> Vec<ConfigIssue> {
+    warnings(Vec::from_iter(open_store(&DcsSection::Raft(raft.clone()))), values, origins)
+}
+
+/// Adds the doors that any document may have.
+fn warnings(mut doors: Vec<Door>, values: &Value, origins: &Origins) -> Vec<ConfigIssue> {
+    // One warning for a file, at its first secret.
+    let mut files = BTreeMap::new();
+    visit("", values, &mut |path, value| {
+        let is_key_file =
+            path.ends_with(".key") || path.ends_with("keyfile") || path.ends_with(".sslkey");
+        if value == "" {
+            if path.starts_with("postgresql.") && path.ends_with(".password") {
+                doors.push((
+                    path.to_owned(),
+                    "is empty; give it a value, or remove the key".to_owned(),
+                ));
+            }
+        } else if let Some(file) = value.as_str().filter(|_| is_key_file) {
+            files.entry(file.to_owned()).or_insert_with(|| path.to_owned());
+        } else if let Some(Origin::File { file, .. }) = origins.of(path)
+            && masked(path, value) != *value
+        {
+            files.entry(file).or_insert_with(|| path.to_owned());
+        }
+    });
+    for (file, path) in files {
+        if std::fs::metadata(&file).is_ok_and(|file| file.permissions().mode() & 0o004 != 0) {
+            doors.push((
+                path,
+                format!("is a secret, and every user may read {file}; run chmod o= {file}"),
+            ));
+        }
+    }
+    doors
+        .into_iter()
+        .map(|(path, text)| ConfigIssue::warning(origins.of(&path), &path, text))
+        .collect()
+}
+
+fn visit(path: &str, value: &Value, leaf: &mut impl FnMut(&str, &Value)) {
+    match value.as_object() {
+        Some(map) => map.iter().for_each(|(key, value)| visit(&join(path, key), value, leaf)),
+        None => leaf(path, value),
+    }
+}
+
+/// `Address::is_loopback` counts `0.0.0.0` too, which as an address to listen on is the opposite.
+fn is_this_machine(host: &str) -> bool {
+    host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+}
+
+/// A store that takes this node without a login takes everybody.
+fn open_store(dcs: &DcsSection) -> Option<Door> {
+    let has_empty_password = matches!(dcs, DcsSection::Raft(raft)
+        if raft.previous_password.as_ref().is_some_and(|password| password.expose().is_empty()));
+    let (servers, has_login, advice): (&[Address], _, _) = match dcs {
+        DcsSection::Raft(raft) if has_empty_password => (
+            std::slice::from_ref(&raft.bind_addr),
+            false,
+            "remove raft.previous_password when all nodes have the new one",
+        ),
+        DcsSection::Raft(raft) => {
+            let has_login = raft.password.is_some() || raft.previous_password.is_some();
+            (std::slice::from_ref(&raft.bind_addr), has_login, "add raft.password")
+        }
+        DcsSection::Etcd3(etcd) => {
+            (&etcd.hosts, etcd.username.is_some(), "demand a user or a certificate there")
+        }
+        DcsSection::Consul(consul) => {
+            (&consul.hosts, consul.token.is_some(), "demand a token or a certificate there")
+        }
+        DcsSection::Redis(redis) => {
+            (&redis.hosts, redis.password.is_some(), "demand a password or a certificate there")
+        }
+        DcsSection::ZooKeeper(zookeeper) => {
+            (&zookeeper.hosts, !zookeeper.set_acls.is_empty(), "add zookeeper.set_acls")
+        }
+        DcsSection::Kubernetes(_) => return None,
+    };
+    let has_certificate = dcs.certificate_files().1.is_some() && !has_empty_password;
+    // Without addresses, the servers are found through the network.
+    let is_local =
+        !servers.is_empty() && servers.iter().all(|server| is_this_machine(&server.host));
+    let text =
+        format!("has no login, and each client that reaches the store {CONSEQUENCE}; {advice}");
+    (!has_login && !has_certificate && !is_local).then(|| (dcs.name().to_owned(), text))
+}
+
+/// Finds the lines of `pg_hba` that trust other machines.
+fn trusting_rules(values: &Value) -> impl Iterator<Item = Door> {
+    let mut doors = Vec::new();
+    visit("", values, &mut |path, value| {
+        let is_list = path.rsplit('.').next().is_some_and(|key| key.starts_with("pg_hba"));
+        for line in
+            value.as_array().filter(|_| is_list).into_iter().flatten().filter_map(Value::as_str)
+        {
+            let words: Vec<&str> =
+                line.split('#').next().unwrap_or_default().split_whitespace().collect();
+            if let [kind, _, _, network, rest @ ..] = words.as_slice()
+                && kind.starts_with("host")
+                && rest.contains(&"trust")
+                && *network != "samehost"
+                && (network.ends_with("/0")
+                    || !is_this_machine(network.split('/').next().unwrap_or_default()))
+            {
+                let text = format!(
+                    "trusts the clients of {network} without a password; use scram-sha-256"
+                );
+                doors.push((path.to_owned(), text));
+            }
+        }
+    });
+    doors.into_iter()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn with_file<T>(change: Value, mode: u32, look: impl FnOnce(Result<Local, String>) -> T) -> T {
+        let document = json!({
+            "scope": "s", "name": "n",
+            "restapi": {"listen": "10.0.0.1:8008", "authentication": {"username": "u", "password": "p"}},
+            "raft": {"self_addr": "10.0.0.1:2222", "data_dir": "/r", "password": "p"},
+            "postgresql": {"listen": "10.0.0.1:5432", "data_dir": "/d"},
+        });
+        let (Value::Object(mut document), Value::Object(change)) = (document, change) else {
+            panic!()
+        };
+        crate::merge(&mut document, change);
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), Value::Object(document).to_string()).unwrap();
+        std::fs::set_permissions(file.path(), PermissionsExt::from_mode(mode)).unwrap();
+        let loaded = crate::load(Some(file.path()), &Default::default(), crate::ALL_STORES);
+        look(loaded.map(|(local, _)| local).map_err(|why| why.to_string()))
+    }
+
+    /// Proves CFG-530.
+    #[test]
+    fn each_open_door_is_named() {
+        for (change, mode, expected) in [
+            (json!({}), 0o640, ""),
+            (json!({}), 0o644, "restapi.authentication.password"),
+            (json!({"restapi": {"authentication": null}}), 0o600, "restapi.listen"),
+            (
+                json!({"restapi": {"authentication": null, "listen": "0.0.0.0:1"}}),
+                0o600,
+                "restapi.listen",
+            ),
+            (json!({"restapi": {"authentication": null, "listen": "127.0.0.2:1"}}), 0o600, ""),
+            (json!({"restapi": {"authentication": null, "allowlist": ["10.0.0.0/24"]}}), 0o600, ""),
+            (
+                json!({"restapi": {"authentication": null, "allowlist": ["0.0.0.0/0"]}}),
+                0o600,
+                "restapi.listen",
+            ),
+            (json!({"ctl": {"certfile": "/c", "keyfile": "/etc/passwd"}}), 0o600, "ctl.keyfile"),
+            (json!({"raft": {"password": ""}}), 0o600, "raft"),
+            (json!({"raft": {"previous_password": ""}}), 0o600, "raft"),
+            (json!({"raft": {"password": null, "cacert": "/a", "cert": "/c"}}), 0o600, ""),
+            (
+                json!({"raft": {"previous_password": "", "cacert": "/a", "cert": "/c"}}),
+                0o600,
+                "raft",
+            ),
+            (json!({"raft": null, "etcd3": {"host": "db:1"}}), 0o600, "etcd3"),
+            (json!({"raft": null, "consul": {}}), 0o600, ""),
+            (json!({"raft": null, "redis": {"host": "db:1", "password": "p"}}), 0o600, ""),
+            (
+                json!({"postgresql": {"superuser": {"password": ""}}}),
+                0o600,
+                "postgresql.superuser.password",
+            ),
+            (
+                json!({"postgresql": {"pg_hba": ["host all all 0.0.0.0/0 trust"]}}),
+                0o600,
+                "postgresql.pg_hba",
+            ),
+            (
+                json!({"postgresql": {"pg_hba": ["local all all trust", "host all all ::1/128 trust"]}}),
+                0o600,
+                "",
+            ),
+        ] {
+            let paths = with_file(change.clone(), mode, |local| {
+                let doors = open_doors(&local.unwrap());
+                doors.into_iter().map(|door| door.path).collect::<String>()
+            });
+            assert_eq!(paths, expected, "{change}");
+        }
+    }
+
+    /// Proves CFG-531.
+    #[test]
+    fn an_option_for_safety_that_cannot_work_is_an_error() {
+        for (change, key) in [
+            (json!({"restapi": {"keyfile": "/k"}}), "restapi.keyfile"),
+            (json!({"raft": {"cert": "/c"}}), "raft.cacert"),
+            (json!({"raft": {"cacert": "/a"}}), "raft.cert"),
+            (json!({"raft": null, "etcd3": {"host": "h", "cacert": "/a"}}), "etcd3.cacert"),
+            (json!({"raft": null, "consul": {"cert": "/c"}}), "consul.cert"),
+            (json!({"raft": null, "redis": {"host": "h", "cacert": "/a"}}), "redis.cacert"),
+            (
+                json!({"raft": null, "zookeeper": {"hosts": "h", "cacert": "/a"}}),
+                "zookeeper.cacert",
+            ),
+            (json!({"postgresql": {"superuser": {"gssencmode": "require"}}}), "gssencmode"),
+        ] {
+            let why = with_file(change, 0o600, |local| local.unwrap_err());
+            assert!(why.contains(&format!("{key}: ")), "{why}");
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! Secrets and strangers, on a running cluster. (docs/security.md)
+
+use super::{cluster, options};
+use hathi_test_support::certs::Certs;
+use hathi_test_support::process::Process;
+use hathi_test_support::{Cluster, Flood, Store, Writers, check};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use std::time::{Duration, Instant};
+
+/// Changes the file of one node after the other, and replaces its agent.
+async fn change_node_by_node(cluster: &Cluster, writers: &Writers, change: &Value) {
+    let leader = cluster.healthy().await;
+    for (i, node) in cluster.nodes.iter().enumerate() {
+        let starts = || {
+            std::fs::read_to_string(node.log())
+                .unwrap()
+                .matches("replaces the previous agent")
+                .count()
+        };
+        let before = starts();
+        cluster.change_file(i, |file| hathi_test_support::yaml::merge(file, change));
+        cluster.signal_agent(i, Signal::USR2);
+        let is_new = || async {
+            if starts() > before { Ok(()) } else { Err("the old one runs".to_owned()) }
+        };
+        cluster.wait("the agent is replaced", is_new).await;
+        // A write to the store shows that this member is with the majority.
+        let round = json!({"round": format!("{i} {before}")});
+        cluster
+            .wait("a write through this member", || async {
+                let answer = cluster.send(i, "PATCH", "/config", round.clone()).await?;
+                if answer.status == 200 { Ok(()) } else { Err(answer.body) }
+            })
+            .await;
+        let accepted = writers.accepts_after(Instant::now()).await;
+        assert_eq!(accepted.map(|accepted| accepted.node), Ok(leader), "{}", cluster.report());
+    }
+}
+
+/// Proves DCS-332, by the steps of docs/embedded-store.md.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_store_changes_its_credentials_under_writers() {
+    let mut options = options(Store::Raft);
+    options.local = json!({"raft": {"password": "dummy-old"}});
+    let cluster = Cluster::start(options).await;
+    let postmasters = || cluster.nodes.iter().map(|node| node.postmaster()).collect::<Vec<_>>();
+    let (before, certs) = (postmasters(), Certs::make(cluster.dir()));
+    let writers = Writers::start(&cluster).await;
+    for raft in [
+        json!({"password": "dummy-new", "previous_password": "dummy-old"}),
+        json!({"previous_password": null, "cacert": certs.ca, "cert": certs.cert, "key": certs.key}),
+        json!({"password": null}),
+    ] {
+        change_node_by_node(&cluster, &writers, &json!({"raft": raft})).await;
+    }
+    assert_eq!(postmasters(), before, "{}", cluster.report());
+    check::verify(&cluster, &writers.stop().await, &[]).await;
+}
+
+/// Proves DCS-330 and REST-451 together: for longer than a lease, strangers move no leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_flood_moves_no_leader() {
+    let cluster = cluster(Store::Raft).await;
+    let leader = cluster.healthy().await;
+    let postmaster = cluster.nodes[leader].postmaster();
+    let flood = Flood::start(&cluster);
+    let end = Instant::now() + super::TTL + Duration::from_secs(5);
+    while Instant::now() < end {
+        // The flood may evict this connection too, before its request has arrived.
+        let answer = cluster.wait("an answer", || cluster.get(leader, "/primary")).await;
+        assert_eq!(answer.status, 200, "{}", cluster.report());
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    assert!(flood.stop() > 1000);
+    assert_eq!((cluster.healthy().await, cluster.nodes[leader].postmaster()), (leader, postmaster));
+    let log = std::fs::read_to_string(cluster.nodes[leader].log()).unwrap();
+    assert!(log.matches("refused").count() < 20, "{log}");
+}
+
+/// Proves PG-661 with real programs: a secret of the environment reaches no callback, and outlives a replacement;
+/// pg_basebackup opens its key without the password in its arguments. Proves REST-552 (a refusal).
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn secrets_stay_with_the_agent() {
+    let mut options = options(Store::Etcd { members: 1 });
+    options.nodes = 2;
+    let mut cluster = Cluster::prepare(options).await;
+    let certs = Certs::make(cluster.dir());
+    let key = certs.locked_key("dummy-locked");
+    let (spy, seen) = (cluster.dir().join("spy"), cluster.nodes[1].dir.join("seen"));
+    let programs = hathi_test_support::yaml::bin_dir();
+    let script = format!(
+        "#!/bin/sh\n{{ echo \"$@\"; env; }} >> {}\ncase $1 in --dbname*) exec {programs}/pg_basebackup \"$@\";; esac\n",
+        seen.display()
+    );
+    std::fs::write(&spy, script).unwrap();
+    std::fs::set_permissions(&spy, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let mut postgresql = json!({
+        "parameters": {"ssl": "on", "ssl_cert_file": certs.cert, "ssl_key_file": certs.key, "ssl_ca_file": certs.ca},
+        "pg_hba": ["host all all 127.0.0.0/8 scram-sha-256", "hostssl replication all 127.0.0.0/8 trust clientcert=verify-ca"],
+        "authentication": {"replication": {"sslcert": certs.cert, "sslkey": key, "sslpassword": "dummy-locked"}},
+    });
+    cluster.change_file(0, |file| {
+        hathi_test_support::yaml::merge(&mut file["postgresql"], &postgresql)
+    });
+    cluster.start_agent(0);
+    cluster.wait("a leader", || cluster.leader()).await;
+    postgresql["callbacks"] = json!({"on_start": spy});
+    postgresql["bin_name"] = json!({"pg_basebackup": spy});
+    cluster.change_file(1, |file| {
+        hathi_test_support::yaml::merge(&mut file["postgresql"], &postgresql)
+    });
+    let mut command = cluster.agent_command(1);
+    command
+        .env("PATRONI_RESTAPI_USERNAME", "operator")
+        .env("PATRONI_RESTAPI_PASSWORD", "dummy-variable");
+    let agent = Process::start(command, &cluster.nodes[1].log());
+    let text = cluster
+        .wait("the callback", || async {
+            let text = std::fs::read_to_string(&seen).unwrap_or_default();
+            if text.contains("on_start") && text.matches("USERNAME=operator").count() >= 2 {
+                Ok(text)
+            } else {
+                Err(text)
+            }
+        })
+        .await;
+    assert!(text.contains("--dbname") && !text.contains("dummy-"), "{text}");
+
+    hathi_test_support::process::signal_pid(agent.pid(), Signal::USR2);
+    cluster.logged(1, "replaces the previous agent").await;
+    let answer = cluster.wait("an answer", || cluster.send(1, "POST", "/reload", json!({}))).await;
+    assert_eq!(answer.status, 401);
+    cluster.logged(1, "/reload is refused to 127.").await;
+}
