@@ -5,6 +5,7 @@
 # experimental if that is one of them, everything else only if no other suite has it.
 #
 # Calls with the same folder in $HATHI_LISTS fetch the list of each suite once, also when they run at the same time.
+# $HATHI_ARCHITECTURE chooses the packages of another architecture, which needs a folder of lists of its own.
 set -euo pipefail
 suite=$1 dest=$(realpath -m "$2"); shift 2
 st=$dest/.apt
@@ -23,6 +24,7 @@ source_line() { # SUITE
 printf '#clear APT::Update;\n#clear Acquire::IndexTargets::deb::DEP-11;\n#clear Acquire::IndexTargets::deb::CNF;\n' >"$st/apt.conf"
 private=(-q -c "$st/apt.conf" -o Dir::Etc::sourceparts=- -o Dir::State::status=/dev/null -o Dir::Cache="$st/cache"
     -o Acquire::Languages=none -o Acquire::PDiffs=false -o Acquire::Retries=3 -o APT::Sandbox::User=root)
+[ -z "${HATHI_ARCHITECTURE:-}" ] || private+=(-o APT::Architecture="$HATHI_ARCHITECTURE" -o APT::Architectures="$HATHI_ARCHITECTURE")
 fetch_list() { # SUITE
     local to=$lists/$1
     [ ! -e "$to.list" ] || return 0
