@@ -91,7 +91,7 @@ fn is_this_machine(host: &str) -> bool {
     host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }
 
-/// A store that takes this node without a login takes everybody.
+/// Returns a warning if this node needs no login for its store, because then no client does.
 fn open_store(dcs: &DcsSection) -> Option<Door> {
     let has_empty_password = matches!(dcs, DcsSection::Raft(raft)
         if raft.previous_password.as_ref().is_some_and(|password| password.expose().is_empty()));

@@ -65,7 +65,7 @@ impl TlsOptions {
             other => return Err(format!("unknown sslmode {other:?}")),
         };
         let channel_binding = match option("channel_binding").unwrap_or("prefer") {
-            // No machine stands in the middle of a socket.
+            // A Unix socket has no TLS, and no other machine can intercept it.
             _ if is_socket => BindingMode::Disable,
             "disable" => BindingMode::Disable,
             "prefer" => BindingMode::Prefer,

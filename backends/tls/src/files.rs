@@ -14,7 +14,7 @@ pub enum TlsFile {
     Certificate,
     Key,
     Revocations,
-    /// The list of ciphers, which stands in the place of the file's name.
+    /// The list of ciphers, which the error shows instead of a file's name.
     Ciphers,
 }
 

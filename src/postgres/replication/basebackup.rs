@@ -30,7 +30,7 @@ pub(crate) fn basebackup_command(settings: &PostgresSettings, source: &Conninfo)
     let major = 18; // An older client rejects unknown keys; only configured ones are set.
     let mut command = Command::new(settings.binary("pg_basebackup"));
     command.arg(format!("--dbname={} {KEEPALIVES}", source.to_argument(major)));
-    // Nobody would answer a prompt.
+    // The agent cannot answer a prompt for a password.
     command.arg("--no-password").envs(source.environment());
     command.envs(settings.kerberos_service());
     if settings.replication.password.is_some() {
