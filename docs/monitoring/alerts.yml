@@ -30,6 +30,13 @@ groups:
     annotations:
       summary: "The agent at {{ $labels.instance }} does not answer"
       runbook_url: https://github.com/hathi-ha/hathi/blob/main/docs/runbooks/index.md
+  - alert: HathiStoreAtRisk
+    expr: max by (scope) (hathi_dcs_voters_answering < hathi_dcs_voters and 2 * (hathi_dcs_voters_answering - 1) <= hathi_dcs_voters)
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: "Only {{ $value }} voters of the store of {{ $labels.scope }} answer: the next failure stops writes"
+      runbook_url: https://github.com/hathi-ha/hathi/blob/main/docs/nodes.md
   - alert: HathiProblem
     expr: hathi_problem == 1
     for: 1m

@@ -80,6 +80,7 @@ async fn scene() -> Scene {
         dynamic,
         source: ConfigSource::Read,
         settings,
+        member_addresses: Default::default(),
     };
     let configuration = ActiveConfig::new(start, consumers);
     Scene { configuration, documents, levels, api, dir }

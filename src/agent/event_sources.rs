@@ -6,6 +6,7 @@ use futures::StreamExt;
 use hathi_dcs::{Change, Dcs, MemberName};
 use hathi_ha::events::Events;
 use hathi_model::event::Event;
+use hathi_model::ports::Configuration;
 use hathi_postgres::LocalPostgres;
 use hathi_process::systemd::notify;
 use sd_notify::NotifyState;
@@ -20,11 +21,20 @@ pub async fn watch_dcs(dcs: Arc<dyn Dcs>, events: Events) {
     }
 }
 
-/// Shows each new leader as soon as the DCS reports it. (REST-475)
-pub async fn publish_leaders(dcs: Arc<dyn Dcs>, publisher: Arc<Publisher>) {
-    let mut changes = dcs.watch();
+/// Shows each new leader as soon as the DCS reports it (REST-475), and a new URL of this member, whose own record
+/// starts no cycle.
+pub async fn publish_leaders(
+    dcs: Arc<dyn Dcs>,
+    publisher: Arc<Publisher>,
+    configuration: Arc<ActiveConfig>,
+) {
+    let (mut changes, mut shown) = (dcs.watch(), configuration.settings());
     while let Some(change) = changes.next().await {
-        if matches!(change, Change::Leader | Change::Everything) {
+        let has_moved = matches!(&change, Change::Member(name) if *name == shown.me) && {
+            let before = std::mem::replace(&mut shown, configuration.settings());
+            before.api_url != shown.api_url
+        };
+        if has_moved || matches!(change, Change::Leader | Change::Everything) {
             publisher.publish_cluster(&*dcs).await;
         }
     }

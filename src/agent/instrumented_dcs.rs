@@ -9,7 +9,8 @@ use hathi_dcs::{Dcs, DcsError, Deadline};
 use parking_lot::Mutex;
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 /// Middleware that measures each call of a DCS client.
 pub struct InstrumentedDcs {
@@ -17,6 +18,7 @@ pub struct InstrumentedDcs {
     store: &'static str,
     agent_metrics: Arc<AgentMetrics>,
     failures: Arc<DcsFailures>,
+    has_answered: AtomicBool,
     /// The last call about the leader lock, and its outcome.
     logged: Mutex<Option<(&'static str, &'static str)>>,
 }
@@ -29,7 +31,13 @@ impl InstrumentedDcs {
         failures: Arc<DcsFailures>,
     ) -> Arc<dyn Dcs> {
         middleware::with(
-            Self { store: store.kind(), agent_metrics, failures, logged: Mutex::default() },
+            Self {
+                store: store.kind(),
+                agent_metrics,
+                failures,
+                has_answered: AtomicBool::new(false),
+                logged: Mutex::default(),
+            },
             store,
         )
     }
@@ -44,11 +52,10 @@ impl DcsMiddleware for InstrumentedDcs {
     ) -> Result<T, DcsError> {
         let began = Instant::now();
         let outcome = work.await;
-        self.agent_metrics.record_dcs_request(
-            operation,
-            outcome.as_ref().err().map(kind),
-            began.elapsed(),
-        );
+        // The wait for a DCS that is still being formed says nothing about its speed.
+        let had_answered = self.has_answered.fetch_or(outcome.is_ok(), Ordering::Relaxed);
+        let took = if had_answered { began.elapsed() } else { Duration::ZERO };
+        self.agent_metrics.record_dcs_request(operation, outcome.as_ref().err().map(kind), took);
         self.failures.record_outcome(operation, outcome.as_ref().err(), hathi_dcs::boottime());
         outcome
     }
@@ -64,8 +71,8 @@ impl DcsMiddleware for InstrumentedDcs {
         let outcome = self.call(operation, by, work).await;
         let took_ms = began.elapsed().as_millis();
         let (verdict, why) = match &outcome {
-            Ok(()) => ("done", String::new()),
-            Err(error) => (kind(error), error.to_string()),
+            Ok(()) => ("done", None),
+            Err(error) => (kind(error), Some(tracing::field::display(error))),
         };
         let store = self.store;
         let now = Some((operation, verdict));
@@ -74,9 +81,9 @@ impl DcsMiddleware for InstrumentedDcs {
             std::mem::replace(&mut *logged, now)
         };
         if before == now {
-            tracing::debug!(store, operation, verdict, took_ms, %why, "the lock");
+            tracing::debug!(store, operation, verdict, took_ms, why, "request for the leader lock");
         } else {
-            tracing::info!(store, operation, verdict, took_ms, %why, "the lock");
+            tracing::info!(store, operation, verdict, took_ms, why, "request for the leader lock");
         }
         outcome
     }

@@ -4,6 +4,7 @@
 //! for the monitor.
 
 use crate::dcs_failures::DcsFailures;
+use crate::gone_members::GoneMembers;
 use crate::publisher::Publisher;
 use hathi_api::Snapshot;
 use hathi_model::problem::{Problem, ProblemKind};
@@ -30,6 +31,7 @@ pub async fn run(
     let (mut of_disk, mut next_read) = (Vec::new(), Instant::now());
     // The last search for a reason: the kind of the wait, when the search ended, and its result.
     let mut searched: Option<(ProblemKind, Instant, Option<String>)> = None;
+    let mut gone_members = GoneMembers::default();
     loop {
         if reading.is_empty() && Instant::now() >= next_read {
             let postgres = postgres.clone();
@@ -46,6 +48,9 @@ pub async fn run(
         let mut problems = postgres.known_problems(&latest.postgres);
         problems.extend_from_slice(&of_disk);
         problems.extend(dcs.problem(hathi_dcs::boottime(), latest.timing.ttl_ms()));
+        if let Some(view) = latest.valid_view(hathi_dcs::boottime()) {
+            problems.extend(gone_members.problems(view, chrono::Utc::now().timestamp()));
+        }
         let lacks_tablespace = latest.postgres.storage.missing_tablespace.is_some();
         let ineligible =
             |why: &String| Problem::ineligible(why, lacks_tablespace, latest.is_diverged);

@@ -99,6 +99,10 @@ impl Replacement {
     /// Finds a quiet moment that leaves the new program most of a lease for its start. The error says what to wait for. (PKG-022)
     async fn prepare(&self) -> Result<(), String> {
         self.check_idle()?;
+        // No lease protects a paused primary, and during a move the old store may have lost its majority. (CTL-576)
+        if self.ports.configuration.settings().pause {
+            return Ok(());
+        }
         let by = Deadline::in_ms(self.ports.configuration.settings().timing.retry_timeout_ms());
         let no_answer = |_| "the DCS does not answer".to_owned();
         let view = self.ports.dcs.load(Freshness::Latest, by).await.map_err(no_answer)?;

@@ -100,12 +100,15 @@ pub async fn run(
     let deduplicates = local.log.deduplicate_heartbeat_logs;
     let (publisher, snapshot) = Publisher::new(first, deduplicates, log.clone(), events.clone());
     let publisher = Arc::new(publisher);
+    let member_addresses =
+        postgres::admitted_members(&postgres::PostgresSettings::from_config(&local, &settings));
     let postgres = LocalPostgres::new(
-        Arc::new(postgres::PostgresSettings::from_config(&local, &settings)),
+        Arc::new(postgres::PostgresSettings::with_members(&local, &settings, &member_addresses)),
         postmaster_hooks(guard, systemd_fence.clone(), publisher.clone(), events.clone()),
     );
     let dcs = hathi_stores::open(
         &local.dcs,
+        file.as_deref(),
         Scope::clone(&local.scope),
         local.name.clone(),
         settings.timing,
@@ -128,6 +131,7 @@ pub async fn run(
             dynamic,
             source,
             settings,
+            member_addresses,
         },
         ConfigConsumers {
             dcs: dcs.clone(),
@@ -198,6 +202,7 @@ pub async fn run(
 
     let view = tokio::select! {
         view = startup_checks::wait_for_dcs(&dcs) => view,
+        why = dcs.wait_for_removal() => return Err(leave_cluster(&ports, why).await),
         () = signals.end() => return Ok(()),
     };
     if let Some(line) =
@@ -214,12 +219,14 @@ pub async fn run(
     let lease = Arc::new(Lease::default());
     let keeper = start_lease_keeper(ports.clone(), lease.clone(), events.clone())?;
     let watch_task = tokio::spawn(watch_dcs(dcs.clone(), events.clone()));
-    let leader_task = tokio::spawn(publish_leaders(dcs.clone(), publisher));
+    let leader_task = tokio::spawn(publish_leaders(dcs.clone(), publisher, active_config.clone()));
     let reconnect_task =
         tokio::spawn(reconnect_standby(dcs.clone(), postgres.clone(), local.name.clone()));
     let members_task =
         tokio::spawn(crate::known_members_file::save_changes(data_dir, snapshot.clone()));
     let password_task = tokio::spawn(password_change.serve());
+    let addresses_task =
+        tokio::spawn(crate::member_addresses::follow(dcs.clone(), active_config.clone()));
     let signal_task = tokio::spawn(signals.serve(events.clone(), active_config));
     let replacement = Replacement {
         file,
@@ -243,7 +250,20 @@ pub async fn run(
     });
     tracing::info!("{} of cluster {} begins", local.name, local.scope.scope());
 
-    let exit = hathi_ha::ha_loop::run_loop(ports, lease.clone(), events, queue).await;
+    let mut ha_loop = std::pin::pin!(hathi_ha::ha_loop::run_loop(
+        ports.clone(),
+        lease.clone(),
+        events.clone(),
+        queue
+    ));
+    let exit = tokio::select! {
+        exit = &mut ha_loop => exit,
+        why = dcs.wait_for_removal() => {
+            events.post(Event::Shutdown);
+            ha_loop.await;
+            LoopExit::Fatal(leave_cluster(&ports, why).await.to_string())
+        }
+    };
 
     replacement_task.abort();
     notify(&[sd_notify::NotifyState::Stopping]);
@@ -263,6 +283,7 @@ pub async fn run(
         reconnect_task,
         problem_task,
         members_task,
+        addresses_task,
     ];
     for task in tasks.into_iter().chain(systemd_task) {
         task.abort();
@@ -272,6 +293,27 @@ pub async fn run(
         LoopExit::Stopped => Ok(()),
         LoopExit::Fatal(why) | LoopExit::Left(why) => Err(AgentError::Fatal(why)),
     }
+}
+
+/// Stops the PostgreSQL of a member that was removed from the store, also in a pause: the cluster has gone on without
+/// it. (DCS-344)
+async fn leave_cluster(ports: &Ports, why: String) -> AgentError {
+    use hathi_model::effects::{StopMode, StopProgress, StopRequest, WalReceivers};
+    if ports.postgres.observe(Deadline::in_ms(2_000)).await.alive {
+        let immediate_at = Some(hathi_dcs::boottime().plus(10_000));
+        let request = StopRequest {
+            mode: StopMode::Fast,
+            checkpoint: false,
+            prepared: false,
+            immediate_at,
+            wait_for: WalReceivers::None,
+        };
+        let steps: Vec<_> = futures::StreamExt::collect(ports.postgres.stop(request)).await;
+        if let Some(StopProgress::Failed(failure)) = steps.last() {
+            return AgentError::Fatal(format!("{why}; PostgreSQL could not be stopped: {failure}"));
+        }
+    }
+    AgentError::Fatal(why)
 }
 
 /// The guard's two interfaces: the port that sets its deadline, and the client that shows it which

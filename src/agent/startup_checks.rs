@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Time between two attempts to reach the DCS.
-const RETRY_PAUSE: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const ATTEMPT_LIMIT_MS: u64 = 10_000;
 
 /// Waits until the DCS answers. A running PostgreSQL is not touched meanwhile; its guard enforces

@@ -24,11 +24,11 @@ const COMMENTS: [(&str, &str); 6] = [
     ("name", "The name of this node, another one on each node."),
     (
         "raft",
-        "The store in which the agents agree; they form it themselves. List the other nodes as partners.",
+        "The store in which the agents agree; they form it themselves. A new store begins with exactly these partners.",
     ),
     (
         "bootstrap",
-        "Only read while the store does not know the cluster. Later, change what stands in dcs with hathi ctl edit-config.",
+        "Only read while the store does not know the cluster. Later, change the settings below dcs with hathi ctl edit-config.",
     ),
     ("postgresql", "PostgreSQL on this node."),
     ("tags", "What this node may become."),

@@ -88,7 +88,7 @@ impl Hathi {
 pub enum CliCommand {
     /// Show and control a cluster: patronictl's commands, and more.
     Ctl(Box<hathi_ctl::CtlArguments>),
-    /// Set up this machine as a node of a new cluster, and print the commands for the others.
+    /// Set up this machine as a node of a new cluster, or add it to a running one.
     Init(Box<init::InitArgs>),
     /// Replace the certificate that `init` made for this node, and put it in use.
     RenewCertificate(init::renew::RenewArgs),

@@ -40,6 +40,15 @@ pub struct ValidateConfigArgs {
 pub fn run(args: &ValidateConfigArgs) -> ExitCode {
     let path = args.config.as_deref();
     let environment = environment();
+    let is_witness = |document: serde_json::Map<_, _>| {
+        document.contains_key("raft")
+            && !["postgresql", "restapi"].iter().any(|key| document.contains_key(*key))
+    };
+    if config::merged(path, &environment).is_ok_and(is_witness) {
+        let problem = check_witness(path, &environment, args).err();
+        problem.iter().for_each(|problem| eprintln!("{problem:#}"));
+        return if problem.is_some() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
+    }
     let (local, warnings) = match config::load(path, &environment, hathi_stores::COMPILED_STORES) {
         Ok(loaded) => loaded,
         Err(error) => {
@@ -87,6 +96,30 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
         }
     }
     ExitCode::SUCCESS
+}
+
+/// Checks a file that has neither PostgreSQL nor a REST API. (PKG-051)
+fn check_witness(
+    path: Option<&Path>,
+    environment: &config::Environment,
+    args: &ValidateConfigArgs,
+) -> anyhow::Result<()> {
+    use anyhow::Context;
+    let (witness, warnings) = config::load_witness(path, environment)?;
+    checks::print_warnings(&warnings);
+    let bind = &witness.raft.bind_addr;
+    if !args.ignore_listen_port {
+        let listener = std::net::TcpListener::bind((bind.host.as_str(), bind.port));
+        listener.with_context(|| format!("raft: cannot listen on {bind}"))?;
+    }
+    hathi_stores::check_files(&DcsSection::Raft(witness.raft))?;
+    if args.print {
+        print!("{}", config::to_yaml(&config::merged(path, environment)?));
+    }
+    eprintln!(
+        "warning: without the sections postgresql and restapi, only `hathi witness` can use this file"
+    );
+    Ok(())
 }
 
 /// Lists the parameters that PostgreSQL rejects, if it is installed here. (CFG-463, PG-192)

@@ -4,6 +4,7 @@
 use super::{environment, logging};
 use anyhow::Context;
 use hathi_config as config;
+use hathi_dcs::{Deadline, Freshness, Timing};
 use std::path::PathBuf;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -11,6 +12,9 @@ use tokio::signal::unix::{SignalKind, signal};
 pub struct WitnessArgs {
     /// YAML with `scope` and the section `raft`.
     pub config: Option<PathBuf>,
+    /// Start nothing; tell by the exit code whether the running witness is in touch with the store's leader.
+    #[arg(long)]
+    pub check: bool,
 }
 
 /// Runs until SIGTERM or SIGINT.
@@ -19,14 +23,17 @@ pub struct WitnessArgs {
 /// One line for the operator.
 pub fn run(args: &WitnessArgs) -> anyhow::Result<()> {
     let (witness, warnings) = config::load_witness(args.config.as_deref(), &environment())?;
-    let _log = logging::start(&witness.log).context("log.dir")?;
-    for warning in warnings {
-        tracing::warn!("{warning}");
-    }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("the runtime cannot be started")?;
+    if args.check {
+        return runtime.block_on(check(witness));
+    }
+    let _log = logging::start(&witness.log).context("log.dir")?;
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate()).context("SIGTERM")?;
         let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT")?;
@@ -37,6 +44,23 @@ pub fn run(args: &WitnessArgs) -> anyhow::Result<()> {
             }
         };
         tracing::info!("a witness of {}, at {}", witness.scope.prefix(), witness.raft.self_addr);
-        Ok(hathi_stores::witness(&witness.raft, witness.scope, end).await?)
+        Ok(hathi_stores::witness(&witness, end).await?)
     })
+}
+
+/// Reads the store through the witness alone, which succeeds only if it has what the leader has. (PKG-051)
+async fn check(witness: config::WitnessConfig) -> anyhow::Result<()> {
+    let address = witness.raft.self_addr.to_string();
+    let section =
+        config::DcsSection::Raft(config::RaftSection { partner_addrs: Vec::new(), ..witness.raft });
+    let client = hathi_stores::client(&section, witness.scope, Timing::default())?;
+    let store =
+        client.load(Freshness::Latest, Deadline::in_ms(5_000)).await?.store.unwrap_or_default();
+    anyhow::ensure!(
+        store.server(&address).is_some_and(|own| own.is_voter),
+        "{} is no voter yet",
+        witness.name
+    );
+    println!("{} votes; {}", witness.name, store.voters());
+    Ok(())
 }

@@ -60,7 +60,7 @@ const POSTGRESQL_KEYS: &str = "
 postgresql.bin_name.** postgresql.database postgresql.use_unix_socket
 postgresql.use_unix_socket_repl postgresql.krbsrvname postgresql.parameters.** postgresql.pg_hba
 postgresql.parameters_primary.** postgresql.parameters_replica.** postgresql.parameters_standby_leader.**
-postgresql.pg_hba_primary postgresql.pg_hba_replica postgresql.pg_hba_standby_leader
+postgresql.pg_hba_members postgresql.pg_hba_primary postgresql.pg_hba_replica postgresql.pg_hba_standby_leader
 postgresql.pg_ident_primary postgresql.pg_ident_replica postgresql.pg_ident_standby_leader
 postgresql.pg_ident postgresql.custom_conf postgresql.recovery_conf.** postgresql.pg_ctl_timeout
 postgresql.script_timeout postgresql.callback_timeout postgresql.replica_method_timeout postgresql.reinitialize_without_wal

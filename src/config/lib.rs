@@ -43,7 +43,6 @@ mod local;
 mod log_control;
 mod masking;
 mod numbers;
-mod odd_numbers;
 mod open_doors;
 mod options;
 mod parameters;
@@ -58,6 +57,7 @@ mod stores;
 #[cfg(test)]
 mod tests;
 mod yaml;
+mod yaml_traps;
 
 pub use address::{Address, Listen};
 pub use ctl::{CtlConfig, load_ctl};
@@ -83,7 +83,7 @@ pub use open_doors::open_doors;
 pub use parameters::{AGENT_PARAMETERS, RECOVERY_PARAMETERS, shared_value};
 pub use postgresql::LOGIN_OPTIONS;
 pub use reader::Reader;
-pub use secret::Secret;
+pub use secret::{Secret, cluster_secret};
 pub use sections::{
     ConsulConsistency, ConsulSection, ConsulService, DcsSection, Etcd3Section, EtcdSrv,
     KubernetesPort, KubernetesSection, RaftSection, RedisSection, RedisSentinels, RedisTlsSection,

@@ -3,9 +3,9 @@
 use super::document::{Document, value_of};
 use super::environment::{CONFIGURATION_VARIABLE, apply as apply_environment};
 use super::local::LocalDocument;
-use super::odd_numbers::odd_numbers;
 use super::reader::{IssueCollector, Reader};
 use super::yaml::{self, YamlValue};
+use super::yaml_traps::find_yaml_traps;
 use super::{
     ConfigError, ConfigIssue, Environment, Local, LogSection, Origin, RaftSection, effective, keys,
     postgresql, secret_files, services, stores,
@@ -221,7 +221,7 @@ fn files(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
 }
 
 /// Merges one document over the present values. The document must be a mapping.
-/// Returns the warnings about its numbers.
+/// Returns the warnings about its numbers and repeated keys.
 fn add(document: &mut Document, file: &str, text: &str) -> Result<Vec<ConfigIssue>, ConfigError> {
     let at = |line: usize, text: String| {
         let origin = Some(Origin::File { file: file.to_owned(), line });
@@ -236,7 +236,7 @@ fn add(document: &mut Document, file: &str, text: &str) -> Result<Vec<ConfigIssu
             return Err(at(root.line, format!("is {actual}, a mapping is expected")));
         }
     }
-    Ok(odd_numbers(file, &root))
+    Ok(find_yaml_traps(file, &root))
 }
 
 fn file_error(path: &Path, text: String) -> ConfigError {

@@ -194,6 +194,7 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
         parameters: all,
         recovery_conf,
         pg_hba: pick("pg_hba").lines(),
+        pg_hba_members: pick("pg_hba_members").lines(),
         pg_ident: pick("pg_ident").lines(),
         by_role: ServerRole::ALL.into_iter().filter_map(of_role).collect(),
         custom_conf: pick("custom_conf").text(),

@@ -70,6 +70,8 @@ pub struct Postgresql {
     pub parameters: Parameters,
     /// The lines of `pg_hba.conf`. Empty: hathi does not write that file. (CFG-175, PG-174)
     pub pg_hba: Vec<String>,
+    /// Lines before those of `pg_hba`, in which `{address}` stands for each member. (PG-670)
+    pub pg_hba_members: Vec<String>,
     pub pg_ident: Vec<String>,
     /// The roles with settings of their own. (CFG-421)
     pub by_role: BTreeMap<ServerRole, RoleSettings>,

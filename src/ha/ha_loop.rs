@@ -309,7 +309,7 @@ fn urgency_of(event: &Event, me: &MemberName) -> Urgency {
             }
             Change::Config | Change::Sync => Urgency::Now,
             Change::Member(name) if name == me => Urgency::None,
-            Change::Member(_) => Urgency::Soon,
+            Change::Member(_) | Change::Store => Urgency::Soon,
             Change::Status | Change::History | Change::Failsafe => Urgency::None,
         },
         Event::PostmasterExited | Event::Lease | Event::Poke(_) | Event::Shutdown => Urgency::Now,

@@ -34,6 +34,10 @@ pub enum ProblemKind {
     Replication,
     /// The DCS does not answer, or refuses writes.
     Dcs,
+    /// A member of the embedded store does not answer.
+    DcsVoters,
+    /// Another member has lost its record.
+    MemberGone,
 }
 
 impl ProblemKind {
@@ -54,7 +58,14 @@ impl ProblemKind {
             Self::Promotion => "promotion",
             Self::Replication => "replication",
             Self::Dcs => "dcs",
+            Self::DcsVoters => "dcs_voters",
+            Self::MemberGone => "member_gone",
         }
+    }
+
+    /// True if the problem of this name is one of the cluster, so that every member reports it.
+    pub fn is_of_cluster(name: &str) -> bool {
+        [Self::DcsVoters, Self::MemberGone].map(Self::as_str).contains(&name)
     }
 
     /// Returns what the operator should do.
@@ -90,6 +101,12 @@ impl ProblemKind {
             }
             Self::Replication => {
                 "remove the cause, the agent tries again; `hathi ctl reinit` replaces these data by a copy of the leader"
+            }
+            Self::DcsVoters => {
+                "start it, or if it is gone for good, run `hathi ctl dcs remove NAME`"
+            }
+            Self::MemberGone => {
+                "start its agent; if it is gone for good, its slot is dropped after member_slots_ttl"
             }
             Self::Dcs => {
                 "repair the DCS, and restart no agent until then: a leader that cannot get a new lease stops PostgreSQL"

@@ -126,7 +126,7 @@ impl Task {
             }
             Self::StartAsPrimary { .. } => "starting primary after failure",
             Self::Follow { restart: true, .. } => "changing primary_conninfo and restarting",
-            Self::Follow { restart: false, .. } => "restarting after failure",
+            Self::Follow { restart: false, .. } => "starting as a standby",
             Self::Promote => "promote",
             Self::Demote(Demotion::Graceful) => PLANNED_DEMOTION,
             Self::Demote(Demotion::Cluster) => "demoting to a standby cluster",

@@ -46,3 +46,4 @@ pub use crate::process::supervisor::PostmasterHooks;
 pub use crate::replication::delta::page_lsns::PageLsnClient;
 pub use crate::running_server::RunningServer;
 pub use crate::server::LocalPostgres;
+pub use config::member_lines::admitted_members;

@@ -3,8 +3,9 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
-use hathi_config::{Address, DcsSection, RaftSection};
-use hathi_dcs::{Dcs, MemberName, Scope, Timing};
+use hathi_config::{Address, DcsSection, RaftSection, WitnessConfig};
+use hathi_dcs::{Dcs, EmbeddedStore, Invitation, MemberName, Scope, Timing};
+use std::path::Path;
 use std::sync::Arc;
 
 /// The Cargo features of the stores that this program has, for [`hathi_config::load`].
@@ -41,20 +42,28 @@ pub enum DcsFactoryError {
 const TOOL: &str = "hathi-ctl";
 
 /// Creates the DCS client of an agent. With the embedded store, this starts the agent's member of the
-/// store. (CFG-006, design 1)
+/// store, which invites new nodes if the agent's `file` has the cluster's secret. (CFG-006, DCS-346)
 ///
 /// # Errors
 /// The operator has to correct something; trying again does not help.
 pub async fn open(
     section: &DcsSection,
+    file: Option<&Path>,
     scope: Scope,
     me: MemberName,
     timing: Timing,
 ) -> Result<Arc<dyn Dcs>, DcsFactoryError> {
     #[cfg(feature = "raft")]
     if let DcsSection::Raft(raft) = section {
-        return Ok(hathi_raft::RaftStore::start(raft_config(raft), scope, me, timing).await?);
+        let invitation = file.and_then(|file| {
+            let secret =
+                hathi_config::cluster_secret(&std::fs::read_to_string(file).ok()?)?.to_owned();
+            Some(hathi_raft::InvitationSource { secret, file: file.to_owned() })
+        });
+        let config = hathi_raft::RaftConfig { invitation, ..raft_config(raft) };
+        return Ok(hathi_raft::RaftStore::start(config, scope, me, timing).await?);
     }
+    let _ = file;
     connect(section, scope, me, timing)
 }
 
@@ -161,17 +170,59 @@ pub async fn servers(section: &DcsSection) -> Vec<Address> {
 /// # Errors
 /// As for [`open`].
 pub async fn witness(
-    raft: &RaftSection,
-    scope: Scope,
+    config: &WitnessConfig,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), DcsFactoryError> {
     #[cfg(feature = "raft")]
-    return Ok(hathi_raft::run_witness(raft_config(raft), scope, shutdown).await?);
-    #[cfg(not(feature = "raft"))]
     {
-        let _ = (raft, scope, shutdown);
-        Err(DcsFactoryError::NotCompiledIn { section: "raft", feature: "raft" })
+        let raft =
+            hathi_raft::RaftConfig { name: config.name.to_string(), ..raft_config(&config.raft) };
+        Ok(hathi_raft::run_witness(raft, config.scope.clone(), shutdown).await?)
     }
+    #[cfg(not(feature = "raft"))]
+    without_raft((config, shutdown))
+}
+
+/// Creates a client that changes the members of the embedded store.
+///
+/// # Errors
+/// As for [`open`].
+pub fn administer(
+    raft: &RaftSection,
+    scope: Scope,
+) -> Result<Arc<dyn EmbeddedStore>, DcsFactoryError> {
+    #[cfg(feature = "raft")]
+    return Ok(hathi_raft::administer(raft_client_config(raft), scope)?);
+    #[cfg(not(feature = "raft"))]
+    without_raft((raft, scope))
+}
+
+/// Asks the member of the embedded store at `host:port` for what a new node needs, with the cluster's secret or a
+/// token. (DCS-346)
+///
+/// # Errors
+/// One line for the operator.
+pub async fn fetch_invitation(address: &str, credential: &str) -> Result<Invitation, String> {
+    #[cfg(feature = "raft")]
+    return hathi_raft::fetch_invitation(address, credential).await;
+    #[cfg(not(feature = "raft"))]
+    without_raft((address, credential)).map_err(|why| why.to_string())
+}
+
+/// Returns a token for [`fetch_invitation`] that ends at `end`, in seconds since 1970.
+///
+/// # Errors
+/// One line for the operator.
+pub fn make_token(secret: &str, end: i64) -> Result<String, String> {
+    #[cfg(feature = "raft")]
+    return hathi_raft::make_token(secret, end);
+    #[cfg(not(feature = "raft"))]
+    without_raft((secret, end)).map_err(|why| why.to_string())
+}
+
+#[cfg(not(feature = "raft"))]
+fn without_raft<T>(_arguments: impl Sized) -> Result<T, DcsFactoryError> {
+    Err(DcsFactoryError::NotCompiledIn { section: "raft", feature: "raft" })
 }
 
 #[cfg(feature = "raft")]
@@ -432,7 +483,8 @@ mod tests {
         let (scope, timing) = (Scope::new("service", "batman"), Timing::default());
         let by = Deadline::in_ms(20_000);
         let section = DcsSection::Raft(raft.clone());
-        let agent = open(&section, scope.clone(), MemberName::from("a"), timing).await.unwrap();
+        let agent =
+            open(&section, None, scope.clone(), MemberName::from("a"), timing).await.unwrap();
         agent.write_config(&Default::default(), Expect::Absent, by).await.unwrap();
         raft.data_dir = dir.path().join("tool");
         let tool = client(&DcsSection::Raft(raft), scope, timing).unwrap();

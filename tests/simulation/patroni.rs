@@ -729,7 +729,7 @@ impl PatroniMember {
                 if timeline_history::is_stale(&view.history, timeline) {
                     let by = Deadline(self.now().plus(1_000));
                     let local = self.it.local_history(timeline, by).await.unwrap_or_default();
-                    let new = timeline_history::merge(&view.history, &local, &self.name(), 0);
+                    let new = timeline_history::merge(&view.history, &local, &self.name(), None, 0);
                     let _ = self.it.write_history(&new, self.by()).await;
                 }
             }

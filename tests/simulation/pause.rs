@@ -261,7 +261,8 @@ impl World {
             "promote" => asked || self.watched.pause.elected == Some(node),
             // PostgreSQL was stopped for the failover and returns as a replica, after a rewind if it needs
             // one.
-            "restarting after failure"
+            "starting as a standby"
+            | "restarting after failure"
             | "running pg_rewind"
             | "doing crash recovery in a single user mode"
             | "reinitializing due to diverged timelines" => self.watched.pause.owed.contains(&node),

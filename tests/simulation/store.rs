@@ -61,6 +61,7 @@ impl Store {
             return view.clone();
         }
         let view = Arc::new(ClusterView {
+            store: None,
             initialize: self.initialize.as_ref().map(|(value, _)| value.clone()),
             initialize_version: self.initialize.as_ref().map(|(_, version)| Version(*version)),
             config: self.config.as_ref().map(|(value, version)| stored(value.clone(), *version)),

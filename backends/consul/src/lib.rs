@@ -32,6 +32,7 @@ mod config;
 mod http;
 mod lock;
 mod records;
+mod servers;
 mod service;
 mod session;
 mod store;

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use hathi_dcs::kv::watch_cache;
 use hathi_dcs::kv::watch_cache::view_of;
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchEnd, WatchNotifier};
-use hathi_dcs::{ClusterView, DcsError, Deadline, MemberName, Scope, Timing};
+use hathi_dcs::{ClusterView, DcsError, Deadline, MemberName, Scope, ServerStatus, Timing};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -153,5 +153,9 @@ impl KvStore for ConsulStore {
 
     async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
         self.run_watch(notifier).await
+    }
+
+    async fn servers(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
+        crate::servers::list(&self.agents, by).await
     }
 }

@@ -20,7 +20,7 @@ pub use crate::kv::retry_backoff::RetryBackoff;
 pub use crate::kv::store_lease::StoreLease;
 pub use crate::kv::watch_task::{WatchEnd, WatchNotifier};
 
-use crate::{ClusterView, DcsError, Deadline, Expect, Status, Timing, Version};
+use crate::{ClusterView, DcsError, Deadline, Expect, ServerStatus, Status, Timing, Version};
 use async_trait::async_trait;
 
 /// The leader key. Each method behaves as the corresponding method of [`Dcs`](crate::Dcs).
@@ -104,4 +104,9 @@ pub trait KvStore: LeaderKey + Records {
     /// the first error. It need not report what it missed: the caller then discards the copy and
     /// starts a new watch.
     async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd;
+
+    /// See [`Dcs::servers`](crate::Dcs::servers).
+    async fn servers(&self, _by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
+        Ok(Vec::new())
+    }
 }

@@ -44,6 +44,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 #![warn(missing_docs)]
 
+mod admin;
 #[cfg(feature = "timer")]
 mod boottime_timer;
 mod error;
@@ -65,11 +66,13 @@ pub mod conformance;
 
 #[cfg(feature = "timer")]
 pub use crate::boottime_timer::{BoottimeTimer, TimerHandle};
+pub use admin::{EmbeddedStore, Invitation, ServerStatus};
 pub use error::{DcsError, with_causes};
 pub use names::{Lsn, MemberName, Scope, SystemId, Timeline, Version};
 pub use records::{
     CopyProgress, CopyStep, Failover, Failsafe, HandoverAnnouncement, HandoverPart, History,
-    HistoryEntry, MemberData, PendingChange, Role, State, Status, SyncState,
+    HistoryEntry, MemberData, PendingChange, Role, State, Status, StoreRecord, StoreServer,
+    SyncState, Voters,
 };
 pub use store::{Change, Dcs, Expect, Freshness};
 pub use switch::{is_on, is_truthy};

@@ -3,7 +3,7 @@
 
 use crate::{
     Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History,
-    MemberData, Status, SyncState, Timing, Version,
+    MemberData, ServerStatus, Status, SyncState, Timing, Version,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -152,5 +152,13 @@ impl<A: DcsMiddleware> Dcs for WithMiddleware<A> {
 
     fn watch(&self) -> BoxStream<'static, Change> {
         self.store.watch()
+    }
+
+    async fn servers(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
+        self.middleware.call("list servers", by, self.store.servers(by)).await
+    }
+
+    async fn wait_for_removal(&self) -> String {
+        self.store.wait_for_removal().await
     }
 }

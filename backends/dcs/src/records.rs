@@ -11,6 +11,7 @@ mod history;
 mod member;
 mod state;
 mod status;
+mod store;
 mod sync;
 
 pub use failover::Failover;
@@ -21,4 +22,5 @@ pub use member::{
 };
 pub use state::{Role, State};
 pub use status::Status;
+pub use store::{StoreRecord, StoreServer, Voters};
 pub use sync::SyncState;

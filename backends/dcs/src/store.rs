@@ -1,8 +1,8 @@
 //! The contract between hathi and the DCS.
 
 use crate::{
-    ClusterView, DcsError, Deadline, Failover, Failsafe, History, MemberData, MemberName, Status,
-    SyncState, Timing, Version,
+    ClusterView, DcsError, Deadline, Failover, Failsafe, History, MemberData, MemberName,
+    ServerStatus, Status, StoreRecord, SyncState, Timing, Version,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -55,6 +55,8 @@ pub enum Change {
     History,
     /// `failsafe`: the members that failsafe mode must ask.
     Failsafe,
+    /// `store`: the members of the embedded store.
+    Store,
     /// The watch was interrupted; anything may have changed since.
     Everything,
 }
@@ -73,6 +75,7 @@ impl Change {
             "failover" => Some(Self::Failover),
             "history" => Some(Self::History),
             "failsafe" => Some(Self::Failsafe),
+            StoreRecord::KEY => Some(Self::Store),
             other => {
                 let member = other.strip_prefix("members/")?;
                 let direct = !member.is_empty() && !member.contains('/');
@@ -229,4 +232,16 @@ pub trait Dcs: Send + std::marker::Sync {
     /// slow reader gets `Everything` instead of a backlog. In a healthy DCS each change arrives
     /// within 100 ms (DCS-T9).
     fn watch(&self) -> BoxStream<'static, Change>;
+
+    /// Asks each server of the DCS for its state, which needs no majority. The list is empty if this DCS does not
+    /// tell. For operators' tools. (DCS-341)
+    async fn servers(&self, _by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
+        Ok(Vec::new())
+    }
+
+    /// Completes when this member learns that it was removed from the embedded store, with one line for the
+    /// operator. From then on every call fails. (DCS-344)
+    async fn wait_for_removal(&self) -> String {
+        std::future::pending().await
+    }
 }

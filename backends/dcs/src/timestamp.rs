@@ -107,6 +107,11 @@ fn read_zone(text: &str) -> Option<FixedOffset> {
     FixedOffset::east_opt(sign * (part(0) * 3600 + part(2) * 60 + part(4)))
 }
 
+/// Writes seconds since 1970 for a person: `2026-12-27 04:15:19 UTC`.
+pub fn utc(seconds: i64) -> String {
+    DateTime::from_timestamp(seconds, 0).unwrap_or_default().to_string()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,7 +1,8 @@
 //! The cluster as one read of the DCS returned it.
 
 use crate::{
-    Failover, Failsafe, History, Lsn, MemberData, MemberName, Status, SyncState, SystemId, Version,
+    Failover, Failsafe, History, Lsn, MemberData, MemberName, Status, StoreRecord, SyncState,
+    SystemId, Version,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -64,6 +65,9 @@ pub struct ClusterView {
     pub history: History,
     /// `None` when absent or unreadable. (DCS-058)
     pub failsafe: Option<Failsafe>,
+    /// The members of the embedded store; `None` with any other DCS. (DCS-340)
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store: Option<StoreRecord>,
 }
 
 impl ClusterView {
@@ -143,6 +147,7 @@ impl ViewBuilder {
             "sync" => view.sync = Some(Stored { value: SyncState::parse(value), version }),
             "history" => view.history = History::parse(value),
             "failsafe" => view.failsafe = Failsafe::parse(value),
+            StoreRecord::KEY => view.store = StoreRecord::parse(value),
             other => {
                 if let Some(name) = other.strip_prefix("members/")
                     && !name.is_empty()

@@ -9,7 +9,7 @@ use etcd_client::{GetOptions, GetResponse, KeyValue, ResponseHeader, Txn, TxnRes
 use hathi_dcs::kv::watch_cache;
 use hathi_dcs::kv::watch_cache::view_of;
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, StoreLease, WatchEnd, WatchNotifier};
-use hathi_dcs::{ClusterView, DcsError, Deadline, MemberName, Scope, Timing};
+use hathi_dcs::{ClusterView, DcsError, Deadline, MemberName, Scope, ServerStatus, Timing};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -169,5 +169,9 @@ impl KvStore for EtcdStore {
 
     async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
         self.run_watch(notifier).await
+    }
+
+    async fn servers(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
+        self.endpoints.servers(by).await
     }
 }

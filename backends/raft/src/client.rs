@@ -7,7 +7,7 @@
 //! ```
 //! What never enters: a data directory, a port to listen on, a lease, a vote.
 
-use crate::client_requests::{self, CLIENT, ClientRequest, ClientResponse};
+use crate::client_requests::{self, CLIENT, ClientRequest, ClientResponse, MemberReport};
 use crate::config::StartError;
 use crate::credentials::{Credentials, Keyring};
 use crate::rpc::Caller;
@@ -20,8 +20,8 @@ use futures::stream::FuturesUnordered;
 use hathi_dcs::kv::watch_cache::{KeyValue, differences, view_of};
 use hathi_dcs::kv::{KvDcs, KvStore, LeaderKey, OwnWrites, Records, WatchEnd, WatchNotifier};
 use hathi_dcs::{
-    Change, ClusterView, Dcs, DcsError, Deadline, Expect, MemberName, Scope, Status, Timing,
-    Version, boottime,
+    Change, ClusterView, Dcs, DcsError, Deadline, EmbeddedStore, Expect, MemberName, Scope,
+    ServerStatus, Status, StoreServer, Timing, Version, boottime,
 };
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -60,11 +60,26 @@ pub struct ClientConfig {
 /// # Errors
 /// No address is given, a certificate cannot be used, or the system has no random numbers.
 pub fn connect(config: ClientConfig, scope: Scope) -> Result<Arc<dyn Dcs>, StartError> {
+    Ok(KvDcs::new(new_client(config, &scope)?))
+}
+
+/// Creates a client that changes the members of the store.
+///
+/// # Errors
+/// As for [`connect`].
+pub fn administer(
+    config: ClientConfig,
+    scope: Scope,
+) -> Result<Arc<dyn EmbeddedStore>, StartError> {
+    Ok(new_client(config, &scope)?)
+}
+
+fn new_client(config: ClientConfig, scope: &Scope) -> Result<Arc<RaftClient>, StartError> {
     if config.addrs.is_empty() {
         return Err(StartError::Runtime("no address of a member is given".to_owned()));
     }
-    let keyring = Keyring::new(&config.credentials, &scope.prefix(), &config.addrs)?;
-    Ok(KvDcs::new(Arc::new(RaftClient {
+    let keyring = Keyring::new(&config.credentials, &scope.prefix(), &config.addrs, None)?;
+    Ok(Arc::new(RaftClient {
         addrs: config.addrs,
         caller: Caller {
             cluster: scope.prefix(),
@@ -76,7 +91,7 @@ pub fn connect(config: ClientConfig, scope: Scope) -> Result<Arc<dyn Dcs>, Start
         id: wire::random_id().map_err(|error| StartError::Runtime(error.to_string()))?,
         commands: AtomicU64::new(0),
         own_writes: OwnWrites::new(&MemberName::from(CLIENT)),
-    })))
+    }))
 }
 
 struct RaftClient {
@@ -128,9 +143,11 @@ impl RaftClient {
         by: Deadline,
     ) -> Result<ClientResponse, DcsError> {
         let started_at = boottime();
-        let count = self.addrs.len();
+        // No other member may answer these.
+        let is_for_first = matches!(request, ClientRequest::ReadOwnCopy | ClientRequest::Recover);
+        let count = if is_for_first { 1 } else { self.addrs.len() };
         let failures = Mutex::new(vec![WireError::Timeout.to_string(); count]);
-        let members = self.addrs.iter().enumerate().cycle();
+        let members = self.addrs.iter().take(count).enumerate().cycle();
         let members = members.skip(self.preferred_index.load(Ordering::Relaxed)).take(count);
         let mut attempts: FuturesUnordered<_> = (0_u32..)
             .zip(members)
@@ -194,9 +211,40 @@ impl RaftClient {
         }
     }
 
-    /// Reads all keys of the cluster, as of this call.
-    async fn keys(&self, by: Deadline) -> Result<BTreeMap<String, KeyValue<()>>, DcsError> {
-        let keys = match self.request(&ClientRequest::Read, by).await? {
+    /// Asks each of these members once, for at most half of the time that is left.
+    async fn reports(
+        &self,
+        addrs: Vec<String>,
+        by: Deadline,
+    ) -> BTreeMap<String, Result<MemberReport, String>> {
+        let limit = (by.left() / 2).min(Duration::from_millis(2 * CONNECT_TIMEOUT_MS));
+        let requests = addrs.into_iter().map(|addr| async move {
+            let response = timeout(
+                limit,
+                client_requests::request(&addr, &self.caller, &ClientRequest::Report),
+            )
+            .await;
+            let report = match response.unwrap_or(Err(WireError::Timeout)) {
+                Ok(ClientResponse::Report(report)) => Ok(report),
+                Ok(ClientResponse::No(why) | ClientResponse::Never(why)) => Err(why),
+                Ok(ClientResponse::OtherCluster(cluster)) => {
+                    Err(format!("it belongs to {cluster:?}"))
+                }
+                Ok(_) => Err("an unexpected answer".to_owned()),
+                Err(why) => Err(why.to_string()),
+            };
+            (addr, report)
+        });
+        futures::future::join_all(requests).await.into_iter().collect()
+    }
+
+    /// Reads all keys of the cluster, by `Read` or `ReadOwnCopy`.
+    async fn keys(
+        &self,
+        read: ClientRequest,
+        by: Deadline,
+    ) -> Result<BTreeMap<String, KeyValue<()>>, DcsError> {
+        let keys = match self.request(&read, by).await? {
             ClientResponse::Keys { keys, more: _ } => keys,
             _ => return Err(unexpected()),
         };
@@ -295,14 +343,72 @@ impl KvStore for RaftClient {
     fn apply_timing(&self, _timing: Timing) {}
 
     async fn read(&self, by: Deadline) -> Result<ClusterView, DcsError> {
-        Ok(view_of(&self.keys(by).await?))
+        Ok(view_of(&self.keys(ClientRequest::Read, by).await?))
+    }
+
+    /// Lists the members as the leader knows them, or else the member with the newest log; before the store has
+    /// begun, the configured ones.
+    async fn servers(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
+        let mut reports = self.reports(self.addrs.clone(), by).await;
+        let listed = |reports: &BTreeMap<String, Result<MemberReport, String>>| {
+            let best = reports
+                .values()
+                .flatten()
+                .max_by_key(|it| (it.is_leader, it.obstacle.is_none(), it.last_entry));
+            best.map(|report| report.store.servers.clone())
+        };
+        let Some(known) = listed(&reports) else {
+            let each = reports
+                .iter()
+                .filter_map(|(addr, report)| Some(format!("{addr}: {}", report.as_ref().err()?)));
+            return Err(DcsError::unreachable("raft", 0, each.collect::<Vec<_>>().join("; ")));
+        };
+        let others = known
+            .into_iter()
+            .map(|server| server.address)
+            .filter(|addr| !reports.contains_key(addr));
+        reports.append(&mut self.reports(others.collect(), by).await);
+        let mut servers = listed(&reports).unwrap_or_default();
+        if servers.is_empty() {
+            let configured = |addr: &String| StoreServer {
+                name: addr.clone(),
+                address: addr.clone(),
+                is_voter: true,
+                ..StoreServer::default()
+            };
+            servers.extend(self.addrs.iter().map(configured));
+        }
+        let status = |server: StoreServer| match reports.get(&server.address).cloned() {
+            Some(Ok(report)) if report.name == server.name || server.name == server.address => {
+                ServerStatus {
+                    server: StoreServer { name: report.name, ..server },
+                    error: None,
+                    is_leader: report.is_leader,
+                    log_index: report.last_entry.map(|(_, index)| index),
+                    obstacle: report.obstacle,
+                }
+            }
+            Some(Ok(other)) => ServerStatus {
+                server,
+                error: Some(format!("{} has its address", other.name)),
+                ..ServerStatus::default()
+            },
+            Some(Err(why)) => ServerStatus { server, error: Some(why), ..ServerStatus::default() },
+            None => ServerStatus {
+                server,
+                error: Some("it was not asked".to_owned()),
+                ..ServerStatus::default()
+            },
+        };
+        Ok(servers.into_iter().map(status).collect())
     }
 
     /// Reads all keys again and again, and reports what differs.
     async fn watch_once(&self, notifier: &WatchNotifier) -> WatchEnd {
         let mut previous = None;
         loop {
-            let keys = match self.keys(Deadline::in_ms(POLL_TIMEOUT_MS)).await {
+            let keys = match self.keys(ClientRequest::Read, Deadline::in_ms(POLL_TIMEOUT_MS)).await
+            {
                 Ok(keys) => keys,
                 Err(error) => {
                     return WatchEnd {
@@ -319,5 +425,20 @@ impl KvStore for RaftClient {
             previous = Some(keys);
             sleep(POLL_INTERVAL).await;
         }
+    }
+}
+
+#[async_trait]
+impl EmbeddedStore for RaftClient {
+    async fn remove_member(&self, name: &str, by: Deadline) -> Result<(), DcsError> {
+        self.request(&ClientRequest::Remove(name.to_owned()), by).await.map(drop)
+    }
+
+    async fn load_own_copy(&self, by: Deadline) -> Result<ClusterView, DcsError> {
+        Ok(view_of(&self.keys(ClientRequest::ReadOwnCopy, by).await?))
+    }
+
+    async fn recover(&self, by: Deadline) -> Result<(), DcsError> {
+        self.request(&ClientRequest::Recover, by).await.map(drop)
     }
 }

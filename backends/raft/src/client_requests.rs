@@ -14,10 +14,13 @@
 //! is sent after the greeting, which the member's process itself must answer. Otherwise a member that was
 //! frozen for long could repeat a command that the store no longer remembers.
 
-use crate::node::RaftNode;
+use crate::node::{RaftNode, VotingPhase};
+use crate::recovery;
 use crate::rpc::{self, Caller, PeerRequest, PeerResponse};
 use crate::state_machine::{Command, Reply, StateOperation};
+use crate::state_storage::StateCopy;
 use crate::wire::{Conn, WireError};
+use hathi_dcs::StoreRecord;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -43,6 +46,16 @@ pub(crate) enum ClientRequest {
     Read,
     /// Writes a command. The client repeats it under the same identity until it has an answer.
     Write(Command),
+    /// As `Read`, from this member's whole log, without a majority.
+    ReadOwnCopy,
+    /// Asks for a [`MemberReport`].
+    Report,
+    /// Removes the member with this name or address.
+    Remove(String),
+    /// Makes this member a store of one.
+    Recover,
+    /// Asks for this member's configuration, with the cluster's secret or a token.
+    Invite,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -53,12 +66,31 @@ pub(crate) enum ClientResponse {
         more: bool,
     },
     Written(Reply),
+    Report(MemberReport),
+    Invitation {
+        configuration: String,
+        store: StoreRecord,
+    },
+    /// The answer to `Remove` and `Recover`.
+    Accepted,
     /// Not possible at the moment. After a `Write` the outcome may be unknown.
     No(String),
     /// The member belongs to the cluster of this name.
     OtherCluster(String),
     /// This request never succeeds.
     Never(String),
+}
+
+/// What a member tells about itself. (DCS-341)
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct MemberReport {
+    pub(crate) name: String,
+    /// It leads, and a majority follows it.
+    pub(crate) is_leader: bool,
+    /// Term and index of its last entry.
+    pub(crate) last_entry: Option<(u64, u64)>,
+    pub(crate) obstacle: Option<String>,
+    pub(crate) store: StoreRecord,
 }
 
 /// A key without the cluster's prefix, its value, and the index of its last write.
@@ -109,6 +141,8 @@ pub(crate) async fn serve_client(
     let permit = permits.try_acquire();
     let response = if permit.is_err() {
         ClientResponse::No("it answers too many other clients at the moment".to_owned())
+    } else if conn.is_joining() {
+        invite(node).await.unwrap_or_else(ClientResponse::No)
     } else if cluster != node.cluster {
         ClientResponse::OtherCluster(node.cluster.clone())
     } else {
@@ -128,7 +162,13 @@ pub(crate) async fn serve_client(
             }
             Ok(())
         }
-        response => with_frame_timeout(conn.send(&response)).await,
+        response => {
+            let sent = with_frame_timeout(conn.send(&response)).await;
+            if recovery::is_requested(&node.data.path) {
+                node.restart.notify_one();
+            }
+            sent
+        }
     }
 }
 
@@ -151,8 +191,31 @@ fn frames(keys: Vec<StoredKey>) -> Vec<Vec<StoredKey>> {
 async fn respond(node: &RaftNode, request: ClientRequest) -> ClientResponse {
     let response = match request {
         ClientRequest::Read => {
-            read(node).await.map(|keys| ClientResponse::Keys { keys, more: false })
+            catch_up(node).await.map(|()| keys_of(&node.state.copy(), &node.cluster))
         }
+        ClientRequest::ReadOwnCopy => {
+            Ok(keys_of(&recovery::state_with_whole_log(&node.state, &node.log), &node.cluster))
+        }
+        ClientRequest::Report => Ok(ClientResponse::Report(report(node))),
+        ClientRequest::Remove(name) => {
+            node.send_to_leader(PeerRequest::Remove(name)).await.map(|response| match response {
+                PeerResponse::Verdict(verdict) => {
+                    verdict.map_or_else(ClientResponse::Never, |()| ClientResponse::Accepted)
+                }
+                _ => ClientResponse::No("an unexpected answer of the leader".to_owned()),
+            })
+        }
+        // The request is repeated if its answer was lost.
+        ClientRequest::Recover if node.is_leader() && node.other_voters().is_empty() => {
+            Ok(ClientResponse::Accepted)
+        }
+        ClientRequest::Recover if catch_up(node).await.is_ok() => Ok(ClientResponse::Never(
+            "the store has a majority; `hathi ctl dcs remove` removes a member".to_owned(),
+        )),
+        ClientRequest::Recover => recovery::request(node).map(|()| ClientResponse::Accepted),
+        ClientRequest::Invite => Ok(ClientResponse::Never(
+            "an invitation needs the cluster's secret or a token".to_owned(),
+        )),
         ClientRequest::Write(command) => match refusal_reason(&command.op, &node.cluster) {
             Some(why) => return ClientResponse::Never(why),
             None => write(node, command).await.map(ClientResponse::Written),
@@ -161,21 +224,54 @@ async fn respond(node: &RaftNode, request: ClientRequest) -> ClientResponse {
     response.unwrap_or_else(ClientResponse::No)
 }
 
-/// Reads the keys from this member's state, once that state has everything that the leader had acknowledged.
-async fn read(node: &RaftNode) -> Result<Vec<StoredKey>, String> {
+fn report(node: &RaftNode) -> MemberReport {
+    let is_member = *node.phase.lock() == VotingPhase::Member;
+    MemberReport {
+        name: node.config.name.clone(),
+        is_leader: node.is_leader() && node.has_recent_quorum(),
+        last_entry: node.log.last_log_id().map(|id| (id.leader_id.term, id.index)),
+        obstacle: (!is_member)
+            .then(|| node.obstacle.lock().clone().unwrap_or_else(|| "it is starting".to_owned())),
+        store: recovery::state_with_whole_log(&node.state, &node.log).store_record(),
+    }
+}
+
+/// The only thing that a joining node gets, whatever it asks for.
+async fn invite(node: &RaftNode) -> Result<ClientResponse, String> {
+    let file = node.config.invitation.as_ref().ok_or("this member invites no node")?.file.clone();
+    catch_up(node).await?;
+    let read =
+        move || std::fs::read_to_string(&file).map_err(|why| format!("{}: {why}", file.display()));
+    let read = tokio::time::timeout(CATCH_UP_TIMEOUT, tokio::task::spawn_blocking(read)).await;
+    let configuration =
+        read.ok().and_then(Result::ok).ok_or("its configuration cannot be read in time")??;
+    tracing::info!(
+        "raft: a node that has the cluster's secret or a token gets this node's configuration"
+    );
+    Ok(ClientResponse::Invitation { configuration, store: node.state.copy().store_record() })
+}
+
+/// Returns once this member's state has everything that the leader had acknowledged.
+async fn catch_up(node: &RaftNode) -> Result<(), String> {
     let PeerResponse::ReadIndex(index) = node.send_to_leader(PeerRequest::ReadIndex).await? else {
         return Err("an unexpected answer of the leader".to_owned());
     };
     let applied =
         tokio::time::timeout(CATCH_UP_TIMEOUT, node.state.wait_until_applied(index)).await;
-    applied.map_err(|_| "this member does not receive what the leader writes".to_owned())?;
-    let copy = node.state.copy();
-    let from_prefix = copy.machine.keys.range(node.cluster.clone()..);
-    let keys = from_prefix.map_while(|(key, entry)| {
-        let name = key.strip_prefix(&node.cluster)?.to_owned();
+    applied.map_err(|_| "this member does not receive what the leader writes".to_owned())
+}
+
+fn keys_of(copy: &StateCopy, cluster: &str) -> ClientResponse {
+    let keys = copy.machine.keys.range(cluster.to_owned()..).map_while(|(key, entry)| {
+        let name = key.strip_prefix(cluster)?.to_owned();
         Some(StoredKey { name, value: entry.value.clone(), mod_index: entry.mod_index })
     });
-    Ok(keys.collect())
+    let store = StoredKey {
+        name: StoreRecord::KEY.to_owned(),
+        value: copy.store_record().to_wire(),
+        mod_index: 0,
+    };
+    ClientResponse::Keys { keys: keys.chain([store]).collect(), more: false }
 }
 
 async fn write(node: &RaftNode, command: Command) -> Result<Reply, String> {

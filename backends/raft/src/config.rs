@@ -1,23 +1,30 @@
 //! The YAML section `raft`, checked once, and the errors of a start. (DCS-191)
 
 use crate::credentials::Credentials;
+use crate::joining::InvitationSource;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
-/// The section `raft`, with Patroni's key names. Every member names itself and all the others.
+/// The section `raft`, with Patroni's key names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftConfig {
-    /// `host:port` under which the partners reach this member, spelled as they spell it: the
-    /// member's identity is derived from this text.
+    /// The node's name; if empty, `self_addr` serves as one.
+    pub name: String,
+    /// This member runs without PostgreSQL.
+    pub is_witness: bool,
+    /// `host:port` under which the partners reach this member, spelled as they spell it.
     pub self_addr: String,
     /// Address to listen on; `self_addr` if absent.
     pub bind_addr: Option<String>,
-    /// All the other members, each spelled as its own `self_addr`.
+    /// Other members, each spelled as its own `self_addr`. A new store begins with exactly these. Later the store
+    /// knows its members, and these addresses only help to find it.
     pub partner_addrs: Vec<String>,
     /// Log, vote and snapshots. Created if missing; belongs to one member of one cluster.
     pub data_dir: PathBuf,
     /// Without any, each client that reaches the port can write.
     pub credentials: Credentials,
+    /// Without it, this member invites no node.
+    pub invitation: Option<InvitationSource>,
     /// Shortest election timeout, milliseconds: how long the leader may be silent before it is replaced.
     pub min_timeout_ms: u64,
     /// Longest election timeout, milliseconds. Each member waits for a random time between both, so that two
@@ -44,6 +51,9 @@ impl RaftConfig {
     /// idle agent costs: see the README.
     pub fn new(self_addr: impl Into<String>, data_dir: impl Into<PathBuf>) -> Self {
         Self {
+            name: String::new(),
+            is_witness: false,
+            invitation: None,
             self_addr: self_addr.into(),
             bind_addr: None,
             partner_addrs: Vec::new(),
@@ -64,6 +74,9 @@ impl RaftConfig {
         }
         if let Some(bind) = &self.bind_addr {
             check_address("bind_addr", bind)?;
+        }
+        if self.name.is_empty() {
+            self.name = self.self_addr.clone();
         }
         let own = self.self_addr.clone();
         self.partner_addrs.retain(|partner| *partner != own);
@@ -107,8 +120,7 @@ fn check_address(key: &'static str, text: &str) -> Result<(), StartError> {
     })
 }
 
-/// Derives a member's ID from its address, so that the ID is the same on every member and after every
-/// restart.
+/// Derives the ID of a member that begins a store from its address, which is all that its partners know of it.
 pub(crate) fn node_id(addr: &str) -> u64 {
     let digest = openssl::sha::sha256(addr.as_bytes());
     let mut first = [0; 8];
@@ -140,6 +152,11 @@ pub enum StartError {
          a majority of the others is healthy, empty {dir} and start it again"
     )]
     Corrupt { file: String, at: u64, why: String, dir: String },
+    #[error(
+        "{why}; to make this node a member again, empty {dir}, name a present member in raft.partner_addrs, and \
+         start it"
+    )]
+    Removed { why: String, dir: String },
     #[error("raft: {0}")]
     Runtime(String),
 }

@@ -11,16 +11,26 @@ use hathi_tls::{
     is_news,
 };
 use openssl::error::ErrorStack;
+use openssl::ex_data::Index;
 use openssl::hash::MessageDigest;
-use openssl::ssl::SslVersion;
+use openssl::ssl::{Ssl, SslRef, SslVersion};
 use parking_lot::Mutex;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 /// Rounds of PBKDF2, as many as Patroni's Raft library has. Each start of `hathi ctl` pays for them.
 const STRETCH_ROUNDS: usize = 100_000;
 /// Time after which the files of a certificate are read again for a new connection, milliseconds.
 const REREAD_MS: u64 = 10_000;
+
+/// Notes in a connection whether the last key that was looked up is that of a joining node.
+static IS_JOIN_KEY: LazyLock<Option<Index<Ssl, bool>>> = LazyLock::new(|| Ssl::new_ex_index().ok());
+
+/// True if the client has proved the cluster's secret or a token. A key that was only offered makes no session.
+pub(crate) fn is_joining(connection: &SslRef) -> bool {
+    connection.session_reused()
+        && IS_JOIN_KEY.and_then(|index| connection.ex_data(index)) == Some(&true)
+}
 
 /// The credentials of a member or a client. Without any, the password is the empty one.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -95,9 +105,9 @@ impl From<ErrorStack> for StartError {
 
 /// A stretched password, and the public name under which a client offers it.
 #[derive(Clone)]
-struct SharedKey {
-    key: [u8; 32],
-    identity: String,
+pub(crate) struct SharedKey {
+    pub(crate) key: [u8; 32],
+    pub(crate) identity: String,
 }
 
 impl SharedKey {
@@ -151,7 +161,9 @@ pub(crate) struct TlsEnds {
 pub(crate) struct Keyring {
     certificate: Option<CertificateFiles>,
     keys: Vec<SharedKey>,
-    /// The hosts for which the certificate of a client may be.
+    /// The cluster's secret, if this member invites nodes.
+    join_secret: Option<String>,
+    /// The hosts of the configuration, for which the certificate of a client may be.
     member_hosts: Vec<String>,
     /// With the time after which the files are read again; `None` while that happens.
     ends: Mutex<(Option<Deadline>, Arc<TlsEnds>)>,
@@ -171,6 +183,7 @@ impl Keyring {
         credentials: &Credentials,
         cluster: &str,
         members: impl IntoIterator<Item = &'a String>,
+        join_secret: Option<String>,
     ) -> Result<Arc<Self>, StartError> {
         let Credentials { certificate, mut passwords } = credentials.clone();
         if certificate.is_none() && passwords.is_empty() {
@@ -180,9 +193,32 @@ impl Keyring {
         let keys: Vec<_> = keys.collect::<Result<_, _>>()?;
         let member_hosts: Vec<_> =
             members.into_iter().map(|addr| host_of(addr).to_owned()).collect();
-        let ends = build_ends(certificate.as_ref(), &keys, &member_hosts)?;
+        Self::with_keys(certificate, keys, join_secret, member_hosts)
+    }
+
+    pub(crate) fn with_keys(
+        certificate: Option<CertificateFiles>,
+        keys: Vec<SharedKey>,
+        join_secret: Option<String>,
+        member_hosts: Vec<String>,
+    ) -> Result<Arc<Self>, StartError> {
+        let ends = build_ends(certificate.as_ref(), &keys, join_secret.clone(), &member_hosts)?;
         let ends = Mutex::new((Some(Deadline::in_ms(REREAD_MS)), ends));
-        Ok(Arc::new(Self { certificate, keys, member_hosts, ends }))
+        Ok(Arc::new(Self { certificate, keys, join_secret, member_hosts, ends }))
+    }
+
+    /// Returns a server that also accepts certificates for the hosts of these addresses.
+    pub(crate) fn server<'a>(
+        self: &Arc<Self>,
+        members: impl Iterator<Item = &'a String>,
+    ) -> TlsServer {
+        let mut hosts = self.member_hosts.clone();
+        hosts.extend(
+            members
+                .map(|addr| host_of(addr).to_owned())
+                .filter(|host| !self.member_hosts.contains(host)),
+        );
+        self.ends().server.with_check(ClientCheck::RequiredFor(hosts))
     }
 
     /// Returns the ends for a new connection. If the files were read long ago, a thread reads them again for the next
@@ -200,7 +236,12 @@ impl Keyring {
 
     /// Files that cannot be used change nothing.
     pub(crate) fn read_files_again(&self) {
-        match build_ends(self.certificate.as_ref(), &self.keys, &self.member_hosts) {
+        match build_ends(
+            self.certificate.as_ref(),
+            &self.keys,
+            self.join_secret.clone(),
+            &self.member_hosts,
+        ) {
             Ok(new) => self.ends.lock().1 = new,
             Err(why) if is_news(&why.to_string()) => {
                 tracing::warn!("{why}; the old certificate stays in use")
@@ -214,6 +255,7 @@ impl Keyring {
 fn build_ends(
     certificate: Option<&CertificateFiles>,
     keys: &[SharedKey],
+    join_secret: Option<String>,
     member_hosts: &[String],
 ) -> Result<Arc<TlsEnds>, StartError> {
     let mut server = match certificate {
@@ -225,8 +267,17 @@ fn build_ends(
     server.set_ciphersuites("TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256")?;
     server.set_num_tickets(0)?;
     let accepted = keys.to_vec();
-    server.set_psk_server_callback(move |_, identity, key| {
-        let offered = accepted.iter().find(|one| Some(one.identity.as_bytes()) == identity);
+    server.set_psk_server_callback(move |connection, identity, key| {
+        let join_key = join_secret
+            .as_deref()
+            .zip(identity)
+            .and_then(|(secret, name)| crate::joining::find_key(secret, name));
+        if let Some(index) = *IS_JOIN_KEY {
+            connection.set_ex_data(index, join_key.is_some());
+        }
+        let offered = join_key
+            .as_ref()
+            .or_else(|| accepted.iter().find(|one| Some(one.identity.as_bytes()) == identity));
         Ok(offered.map_or(0, |one| fill(key, &one.key)))
     });
     Ok(Arc::new(TlsEnds {

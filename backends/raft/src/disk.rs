@@ -142,8 +142,8 @@ pub(crate) struct DataDir {
 }
 
 impl DataDir {
-    /// Creates the directory if it is missing, locks it, and checks that it belongs to this member.
-    pub(crate) fn open(path: &Path, cluster: &str, member: &str) -> Result<Self, StartError> {
+    /// Creates the directory if it is missing, and locks it.
+    pub(crate) fn open(path: &Path) -> Result<Self, StartError> {
         let dir = path.display().to_string();
         let data_dir_error =
             |error: io::Error| StartError::DataDir { dir: dir.clone(), why: error.to_string() };
@@ -164,25 +164,6 @@ impl DataDir {
             .map_err(data_dir_error)?;
         rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive)
             .map_err(|_| StartError::InUse { dir: dir.clone() })?;
-        let owner = path.join("owner");
-        let expected = format!("cluster {cluster} member {member}");
-        match read_single_record(&owner)? {
-            Some(actual) if actual == expected.as_bytes() => {}
-            Some(actual) => {
-                let actual = String::from_utf8_lossy(&actual).into_owned();
-                return Err(StartError::OtherOwner { dir, actual, expected });
-            }
-            None => {
-                let stray = path.join("log").exists() || path.join("vote").exists();
-                if stray {
-                    let actual = "an unknown owner".to_owned();
-                    return Err(StartError::OtherOwner { dir, actual, expected });
-                }
-                record(expected.as_bytes())
-                    .and_then(|bytes| replace(&owner, &bytes))
-                    .map_err(data_dir_error)?;
-            }
-        }
         Ok(Self { path: path.to_owned(), _lock: lock })
     }
 }

@@ -72,40 +72,39 @@ pub(crate) fn handle_renewal(
     response
 }
 
-/// Sends a heartbeat to every member. If a member does not follow this leader or lacks entries, openraft's
-/// own heartbeat is sent, too, which repairs that.
-async fn send_heartbeats(node: &Arc<RaftNode>) {
-    let Some(vote) = node.log.vote() else { return };
+/// Sends a heartbeat to every member, and returns those that follow this leader. If one does not, or lacks entries,
+/// openraft's own heartbeat is sent, too, which repairs that.
+pub(crate) async fn send_heartbeats(node: &RaftNode, limit: Duration) -> Vec<u64> {
+    let Some(vote) = node.log.vote() else { return Vec::new() };
     let applied = node.state.copy().applied.map_or(0, |id| id.index);
-    let limit = Duration::from_millis(node.config.connection_timeout_ms);
     let sent_at = boottime();
-    let requests = node.network.peers.iter().map(|(id, peer)| async move {
+    let requests = node.other_members().into_iter().map(|(id, peer)| async move {
         let response = peer.request(PeerRequest::Alive { vote, applied }, limit).await;
-        if let Ok(PeerResponse::Alive { follows: true, .. }) = response {
-            node.network.record_ack(*id, sent_at);
-        }
-        matches!(response, Ok(PeerResponse::Alive { follows: true, complete: true }))
+        let Ok(PeerResponse::Alive { follows: true, complete }) = response else { return None };
+        node.network.record_ack(id, sent_at);
+        Some((id, complete))
     });
-    let in_sync = futures::future::join_all(requests).await;
-    if in_sync.contains(&false) {
+    let followers = futures::future::join_all(requests).await;
+    if !followers.iter().all(|follower| matches!(follower, Some((_, true)))) {
         // Fails only if the engine has ended.
         let _ = node.engine.trigger().heartbeat().await;
     }
+    followers.into_iter().flatten().map(|(id, _)| id).collect()
 }
 
 /// Hands the leadership to another member, if one can lead. This needs no election timeout, because this
 /// member's own vote completes the new leader's majority.
 ///
-/// Called before a planned stop, and by a leader whose machine also runs the primary. The loss of that
+/// Called before a planned stop, by a leader that is to be removed, and by a leader whose machine also runs the primary. The loss of that
 /// machine then costs one failover, without an election of the store before it.
-pub(crate) async fn hand_over(node: &Arc<RaftNode>) {
-    if !node.is_leader() || node.network.peers.is_empty() {
+pub(crate) async fn hand_over(node: &RaftNode) {
+    if !node.is_leader() {
         return;
     }
     let Some(vote) = node.log.vote() else { return };
     let applied = node.state.copy().applied.map_or(0, |id| id.index);
     let limit = Duration::from_millis(300);
-    for peer in node.network.peers.values() {
+    for (_, peer) in node.other_members() {
         let alive = peer.request(PeerRequest::Alive { vote, applied }, limit).await;
         if !matches!(alive, Ok(PeerResponse::Alive { follows: true, complete: true })) {
             continue;
@@ -114,17 +113,18 @@ pub(crate) async fn hand_over(node: &Arc<RaftNode>) {
             let mut metrics = node.engine.server_metrics();
             let other = metrics.wait_for(|m| m.current_leader.is_some_and(|id| id != node.id));
             if tokio::time::timeout(limit, other).await.is_ok() {
-                tracing::info!("raft: {} leads the store from now on", peer.addr);
+                tracing::info!("raft: {} leads the store from now on", peer.addr());
                 return;
             }
         }
     }
 }
 
-/// Stands for election at the request of the leader. `Err`: this member may not lead, or should not because
-/// it runs beside the primary.
-pub(crate) async fn take_over(node: &RaftNode) -> Result<(), String> {
-    if !may_stand(node) || node.hosts_primary() {
+/// Stands for election at the request of the leader. `Err`: this member may not lead, or should not, because it is to
+/// be removed or runs beside the primary. The latter does not count if the leader is to be removed.
+pub(crate) async fn take_over(node: &RaftNode, leader: u64) -> Result<(), String> {
+    let is_leaving = |id| node.state.copy().roster.removed.contains_key(&id);
+    if !may_stand(node) || is_leaving(node.id) || (node.hosts_primary() && !is_leaving(leader)) {
         return Err("this member may not lead, or runs beside the primary".to_owned());
     }
     node.engine.trigger().elect().await.map_err(|error| error.to_string())
@@ -156,7 +156,6 @@ pub(crate) fn would_vote(node: &RaftNode, last: Option<LogId>, now: Millis) -> b
 /// Stands for election when the leader has been silent for too long.
 pub(crate) async fn watch_leader(node: Arc<RaftNode>, mut timer: BoottimeTimer) {
     let config = &node.config;
-    let alone = config.partner_addrs.is_empty();
     let election_timeout = || random_between(config.min_timeout_ms, config.max_timeout_ms);
     let started_at = boottime();
     let (first, mut round) = (random_between(300, 1_200), (boottime(), election_timeout()));
@@ -178,7 +177,7 @@ pub(crate) async fn watch_leader(node: Arc<RaftNode>, mut timer: BoottimeTimer) 
             round = (heartbeat.at, election_timeout());
         }
         let due = match (heartbeat.leader, heartbeat.broken) {
-            (_, _) if alone => started_at,
+            (_, _) if node.other_voters().is_empty() => started_at,
             (None, _) => started_at.plus(first),
             (Some(_), true) => heartbeat.at.plus(LEADER_LEASE_MS + 20 + round.1 % 300),
             (Some(_), false) => heartbeat.at.plus(round.1),
@@ -204,9 +203,7 @@ pub(crate) async fn watch_leader(node: Arc<RaftNode>, mut timer: BoottimeTimer) 
 
 fn may_stand(node: &RaftNode) -> bool {
     let member = *node.phase.lock() == VotingPhase::Member;
-    let metrics = node.engine.server_metrics();
-    let metrics = metrics.borrow();
-    member && metrics.membership_config.membership().voter_ids().any(|id| id == node.id)
+    member && node.membership().voter_ids().any(|id| id == node.id)
 }
 
 async fn majority_would_vote(node: &Arc<RaftNode>) -> bool {
@@ -214,8 +211,9 @@ async fn majority_would_vote(node: &Arc<RaftNode>) -> bool {
     let limit = Duration::from_millis(node.config.connection_timeout_ms.min(1_000));
     let others = node.other_voters();
     let needed = others.len().div_ceil(2);
-    let peers = others.iter().filter_map(|id| node.network.peers.get(id));
-    let requests = peers.map(|peer| peer.request(PeerRequest::WouldVote(last), limit));
+    let peers = node.other_members().into_iter().filter(|(id, _)| others.contains(id));
+    let requests = peers
+        .map(|(_, peer)| async move { peer.request(PeerRequest::WouldVote(last), limit).await });
     let mut requests: futures::stream::FuturesUnordered<_> = requests.collect();
     let mut granted = 0;
     while granted < needed {
@@ -241,16 +239,15 @@ pub(crate) async fn send_heartbeats_while_leading(node: Arc<RaftNode>, mut timer
         tracing::info!("raft: this member leads the store");
         let since = boottime();
         let mut heartbeat = since;
-        let alone = node.network.peers.is_empty();
+        node.maintenance_due.notify_one();
         let (mut sending, mut last_handover_at, mut was_skipped) = (None, boottime(), false);
         while node.is_leader() {
             let next = next_expiry(&node, since);
+            let alone = node.membership().nodes().count() <= 1;
             tokio::select! {
                 () = finish_sending(&mut sending) => {
                     sending = None;
-                    if let Err(why) = formation::admit_next_member(&node).await {
-                        tracing::debug!("raft: admitting a member: {why}");
-                    }
+                    node.maintenance_due.notify_one();
                     let is_handover_due = boottime().since(last_handover_at) > HANDOVER_DELAY_MS;
                     if is_handover_due && node.hosts_primary() {
                         last_handover_at = boottime();
@@ -259,12 +256,12 @@ pub(crate) async fn send_heartbeats_while_leading(node: Arc<RaftNode>, mut timer
                 }
                 () = timer.at(heartbeat), if !alone && sending.is_none() => {
                     let period = node.config.append_entries_period_ms;
-                    let acked_at = node.network.all_acked_at().filter(|_| !was_skipped);
+                    let acked_at = node.network.all_acked_at(&node.other_members()).filter(|_| !was_skipped);
                     let next = next_if_skipped(acked_at, boottime(), period);
                     was_skipped = next.is_some();
                     heartbeat = next.unwrap_or_else(|| boottime().plus(period));
                     if next.is_none() {
-                        sending = Some(Box::pin(send_heartbeats(&node)));
+                        sending = Some(Box::pin(send_heartbeats(&node, node.connection_timeout())));
                     }
                 }
                 () = sleep_until(next.map(|(at, _, _)| at)) => {
@@ -310,10 +307,10 @@ fn next_expiry(node: &RaftNode, since: Millis) -> Option<(Millis, u64, u64)> {
     leases.min()
 }
 
-async fn finish_sending<F: Future<Output = ()>>(sending: &mut Option<Pin<Box<F>>>) {
+async fn finish_sending<F: Future>(sending: &mut Option<Pin<Box<F>>>) {
     match sending {
         None => std::future::pending().await,
-        Some(sending) => sending.await,
+        Some(sending) => drop(sending.await),
     }
 }
 

@@ -1,7 +1,8 @@
 //! Decides whether a member without data begins a new cluster or rejoins an existing one. (DCS-199)
 //!
-//! * A cluster begins only when every configured member has answered that it knows of no cluster. A member
-//!   whose disk was lost can therefore not begin a second cluster beside its partners'.
+//! * A cluster begins only when every configured member has answered that it knows of no cluster, and no
+//!   other member has called for a while. A member whose disk was lost can therefore not begin a second cluster beside
+//!   its partners', also if they joined after its file was written.
 //! * A member without data whose partners have a cluster writes the file `rejoining` before it accepts
 //!   anything from a leader. While that file exists, the member neither votes nor stands for election. It
 //!   deletes the file once it has everything that was committed up to a moment after its return.
@@ -12,16 +13,14 @@
 //! * A member that comes late to the very beginning of a cluster has forgotten nothing: since its own start
 //!   every other member has shown that it had no data either. It follows the leader at once, so that the new
 //!   cluster can lose any other member from its first moment on.
-//! * A member that the configurations of all others name, but that the cluster does not know yet, is admitted
-//!   by the leader: first as a learner, and as a voter once it has everything. No member is ever removed: a
-//!   member that is gone for good keeps counting.
+//! * A member that the cluster does not list, by its address and its name, takes a new ID and has forgotten nothing. The
+//!   module `membership` admits it.
 //! * A member whose log may have lost its end keeps its data, and votes again once a leader has brought it up to
 //!   date. If no leader can be elected without it, as after a power cut of all machines, it waits until every member
 //!   has told where its log ends, and then helps to elect one that has the most. (DCS-334)
-//! * Not repairable: a majority of the members lost their disks. Then the members that may vote are no
-//!   majority, and the cluster waits for the operator.
+//! * If a majority of the members lost their disks, the cluster waits for the operator: see the module `recovery`.
 
-use crate::config::StartError;
+use crate::config::{StartError, node_id};
 use crate::disk;
 use crate::log::LogStore;
 use crate::node::{RaftNode, VotingPhase};
@@ -30,18 +29,76 @@ use crate::state_storage::StateStorage;
 use crate::types::{LogId, Vote};
 use hathi_dcs::boottime;
 use openraft::BasicNode;
-use std::collections::BTreeMap;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which the other members wait for the first one to begin the cluster, milliseconds.
 const BEGIN_TIMEOUT_MS: u64 = 2_000;
+/// Time within which the members of an existing store call one that they miss, milliseconds.
+const CALL_TIMEOUT_MS: u64 = 700;
 
-const REJOINING_FILE: &str = "rejoining";
+pub(crate) const REJOINING_FILE: &str = "rejoining";
 /// An operator renames the mark of a log in doubt to this, and so accepts the loss for one start.
 const LOG_ACCEPTED_FILE: &str = "log-accepted";
+
+/// What a member has learned about the others since its start, by their addresses.
+#[derive(Default)]
+pub(crate) struct Sightings {
+    /// Those that had no data at a moment at which this member had none.
+    pub(crate) without_data: BTreeSet<String>,
+    /// Those that may know the store: the partners, callers, and members that others have listed.
+    pub(crate) contacts: BTreeSet<String>,
+}
+
+/// The members, as one of them knows them.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Listing {
+    /// The entry that made this membership.
+    since: Option<LogId>,
+    /// The address and the name of each member.
+    members: BTreeMap<u64, (String, Option<String>)>,
+    /// One set, or two during a change.
+    voters: Vec<BTreeSet<u64>>,
+    /// The ID of the member that tells this.
+    author: u64,
+}
+
+impl Listing {
+    fn of(node: &RaftNode) -> Self {
+        let (membership, copy) =
+            (node.membership(), crate::recovery::state_with_whole_log(&node.state, &node.log));
+        let members = membership
+            .nodes()
+            .map(|(id, it)| (*id, (it.addr.clone(), copy.roster.name(*id).map(str::to_owned))));
+        let voters = membership.membership().get_joint_config().clone();
+        Self { since: *membership.log_id(), members: members.collect(), voters, author: node.id }
+    }
+
+    /// Returns the members of a store of the version before, which are those of the configuration.
+    fn configured(node: &RaftNode, author: &str) -> Self {
+        let members: BTreeMap<_, _> =
+            node.config.members().map(|addr| (node_id(addr), (addr.clone(), None))).collect();
+        Self {
+            since: None,
+            voters: vec![members.keys().copied().collect()],
+            members,
+            author: node_id(author),
+        }
+    }
+
+    /// Returns the ID under which this node is listed. Another name at its address is another node, which may be
+    /// on its way to a new address.
+    fn own_id(&self, node: &RaftNode) -> Option<u64> {
+        let is_own = |addr: &String, name: &Option<String>| {
+            *addr == node.config.self_addr
+                && name.as_ref().is_none_or(|name| *name == node.config.name)
+        };
+        self.members.iter().find(|(_, (addr, name))| is_own(addr, name)).map(|(id, _)| *id)
+    }
+}
 
 /// True, once, if the operator has accepted that the log may lack entries.
 pub(crate) fn take_accepted_loss(dir: &Path) -> bool {
@@ -100,16 +157,24 @@ pub(crate) fn initial_phase(dir: &Path, log: &LogStore) -> VotingPhase {
 }
 
 /// Tells a member without data what this member knows about the cluster. No other member asks this.
-pub(crate) fn describe_cluster(node: &RaftNode, sender: u64) -> PeerResponse {
+pub(crate) fn describe_cluster(node: &RaftNode, sender: u64, addr: &str) -> PeerResponse {
     let phase = *node.phase.lock();
     if phase == VotingPhase::Unknown {
-        node.without_data.lock().insert(sender);
+        // The sender would begin a cluster with this member.
+        if !node.config.members().any(|partner| partner == addr) {
+            return PeerResponse::No(format!(
+                "{addr:?} is not in raft.partner_addrs of {:?}",
+                node.config.self_addr
+            ));
+        }
+        node.sightings.lock().without_data.insert(addr.to_owned());
     }
     PeerResponse::Who {
         history: log_has_history(&node.log) || phase == VotingPhase::Rejoining,
         settled: phase == VotingPhase::Member,
         term: node.log.vote().map_or(0, |vote| vote.leader_id.term),
         voter: node.other_voters().contains(&sender),
+        listing: Some(Listing::of(node)),
     }
 }
 
@@ -141,32 +206,26 @@ fn log_has_history(log: &LogStore) -> bool {
         || log.last_log_id().is_some_and(|id| id.index > 0)
 }
 
-/// Notes that a leader writes to this member, so a cluster exists.
-pub(crate) fn handle_existing_cluster(node: &RaftNode) {
-    let mut phase = node.phase.lock();
-    if *phase == VotingPhase::Unknown {
-        *phase =
-            if has_forgotten_nothing(node) { VotingPhase::Member } else { mark_rejoining(node) };
-    }
-}
-
 /// True if every other member had no data at some moment since this member started without any. Then there
 /// was no earlier cluster that this member can have been part of.
-pub(crate) fn has_forgotten_nothing(node: &RaftNode) -> bool {
-    let without_data = node.without_data.lock();
-    node.network.peers.keys().all(|peer| without_data.contains(peer))
+fn has_forgotten_nothing(node: &RaftNode, listing: &Listing) -> bool {
+    let sightings = node.sightings.lock();
+    let mut others = listing.members.iter().filter(|(id, _)| **id != node.id);
+    listing.members.contains_key(&node.id)
+        && others.all(|(_, (addr, _))| sightings.without_data.contains(addr))
 }
 
-fn mark_rejoining(node: &RaftNode) -> VotingPhase {
-    let marked = std::fs::write(node.data.path.join(REJOINING_FILE), b"")
-        .and_then(|()| disk::sync_dir(&node.data.path));
-    match marked {
-        Ok(()) => VotingPhase::Rejoining,
-        Err(error) => {
-            tracing::error!("raft: {}: {error}", node.data.path.display());
-            VotingPhase::Unknown
-        }
-    }
+/// Takes a place in a cluster that exists: that with the ID `listed`, or a new one.
+fn begin_rejoining(node: &RaftNode, listed: Option<u64>) -> Result<(), String> {
+    // The ID comes first, because the mark keeps whichever ID it finds.
+    node.change_identity(|identity| {
+        identity.renew().map(|()| identity.id = listed.unwrap_or(identity.id))
+    })?;
+    let dir = &node.data.path;
+    let marked = std::fs::write(dir.join(REJOINING_FILE), b"").and_then(|()| disk::sync_dir(dir));
+    marked.map_err(|why| format!("{}: {why}", dir.display()))?;
+    *node.phase.lock() = VotingPhase::Rejoining;
+    Ok(())
 }
 
 /// Ends the rejoining once this member's log agrees with the leader's, at least up to the last entry that the
@@ -188,7 +247,8 @@ fn resume_voting(node: &RaftNode, phase: &mut VotingPhase, why: &str) {
     match unmarked.and_then(|()| disk::sync_dir(&node.data.path)) {
         Ok(()) => {
             *phase = VotingPhase::Member;
-            tracing::info!("raft: this member {why} and votes again");
+            node.set_obstacle(None);
+            tracing::info!("raft: this member {why}, and may vote");
         }
         Err(error) => tracing::error!("raft: {}: {error}", node.data.path.display()),
     }
@@ -196,13 +256,18 @@ fn resume_voting(node: &RaftNode, phase: &mut VotingPhase, why: &str) {
 
 /// Asks all other members where their logs end, until this member votes again. A log that is as new as all of them
 /// has every committed entry that still exists. (DCS-334)
-async fn resolve_log_in_doubt(node: &RaftNode) {
-    let limit = Duration::from_millis(node.config.connection_timeout_ms);
-    loop {
-        let requests = node.network.peers.values().map(|peer| async move {
-            match peer.request(PeerRequest::LastLogId, limit).await {
+pub(crate) async fn resolve_log_in_doubt(node: &RaftNode) {
+    while matches!(*node.phase.lock(), VotingPhase::LogInDoubt { .. }) {
+        let mut peers: Vec<_> = node.other_members().into_iter().map(|(_, peer)| peer).collect();
+        if peers.is_empty() && node.membership().log_id().is_none_or(|id| id.index == 0) {
+            peers.extend(
+                node.config.partner_addrs.iter().map(|addr| node.network.link_to_address(addr)),
+            );
+        }
+        let requests = peers.iter().map(|peer| async move {
+            match peer.request(PeerRequest::LastLogId, node.connection_timeout()).await {
                 Ok(PeerResponse::LastLogId(last)) => Ok(last),
-                Ok(_) | Err(_) => Err(&peer.addr),
+                Ok(_) | Err(_) => Err(peer.addr()),
             }
         });
         let ends = futures::future::join_all(requests).await;
@@ -219,166 +284,178 @@ async fn resolve_log_in_doubt(node: &RaftNode) {
                     resume_voting(node, &mut phase, "has all that any member has");
                 }
                 Ok(newest) => *phase = VotingPhase::LogInDoubt { newest },
-                Err(silent) if hathi_tls::is_news(&format!("raft: in doubt {silent}")) => {
-                    tracing::warn!(
-                        "raft: this member may have lost the end of its log, and does not vote until a leader has \
-                     brought it up to date or all members answer; missing: {silent}"
-                    )
-                }
-                Err(_) => {}
+                Err(silent) => report_wait(
+                    node,
+                    &format!(
+                        "this member may have lost the end of its log, and does not vote until a leader has brought \
+                         it up to date or all members answer; missing: {silent}"
+                    ),
+                ),
             }
         }
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
 }
 
-/// Runs until this member knows whether it begins a cluster, or which leaders it may follow.
-pub(crate) async fn form_or_wait(node: Arc<RaftNode>) {
-    let mut last_message = String::new();
+fn report_wait(node: &RaftNode, what: &str) {
+    if node.set_obstacle(Some(what)) {
+        tracing::warn!("raft: {what}");
+    }
+}
+
+/// The answers of all contacts to one question.
+#[derive(Default)]
+struct Round {
+    /// Those that have not answered, with the reason if they refuse.
+    silent: Vec<String>,
+    /// Those that have answered, and have lost data themselves.
+    unsettled: Vec<String>,
+    has_history: bool,
+    /// The highest term and the listings of the members that have all their data.
+    term: u64,
+    listings: Vec<Listing>,
+    /// Further contacts were found meanwhile, which have not been asked.
+    is_incomplete: bool,
+}
+
+async fn ask_contacts(node: &RaftNode) -> Round {
+    let contacts = node.sightings.lock().contacts.clone();
+    let requests = contacts.iter().map(|addr| async move {
+        node.network
+            .link_to_address(addr)
+            .request(PeerRequest::Who, node.connection_timeout())
+            .await
+    });
+    let responses = futures::future::join_all(requests).await;
+    let (mut round, mut sightings) = (Round::default(), node.sightings.lock());
+    for (addr, response) in contacts.iter().zip(responses) {
+        match response {
+            Ok(PeerResponse::Who { history: false, .. }) => {
+                sightings.without_data.insert(addr.clone());
+                round.unsettled.push(addr.clone());
+            }
+            Ok(PeerResponse::Who { history: true, settled, term, voter: _, listing }) => {
+                round.has_history = true;
+                let listing = listing.unwrap_or_else(|| Listing::configured(node, addr));
+                let listed = listing.members.values().map(|(addr, _)| addr.clone());
+                sightings.contacts.extend(listed.filter(|addr| *addr != node.config.self_addr));
+                if settled {
+                    round.term = round.term.max(term);
+                    round.listings.push(listing);
+                } else {
+                    round.unsettled.push(addr.clone());
+                }
+            }
+            Ok(PeerResponse::No(why)) => round.silent.push(format!("{addr} ({why})")),
+            Ok(_) | Err(_) => round.silent.push(addr.clone()),
+        }
+    }
+    round.is_incomplete = sightings.contacts.len() > contacts.len();
+    round
+}
+
+impl Round {
+    fn newest_listing(&self) -> Option<&Listing> {
+        self.listings.iter().max_by_key(|listing| listing.since)
+    }
+
+    /// True if every majority that this member was part of included one of the members that have answered. A member
+    /// that is not listed has forgotten no vote.
+    fn is_enough_for(&self, id: u64) -> bool {
+        let has_answered =
+            |voter: &&u64| self.listings.iter().any(|listing| listing.author == **voter);
+        let is_enough = |voters: &BTreeSet<u64>| {
+            voters.iter().filter(has_answered).count() >= voters.len().div_ceil(2)
+        };
+        self.newest_listing().is_some_and(|newest| {
+            !newest.members.contains_key(&id) || newest.voters.iter().all(is_enough)
+        })
+    }
+
+    fn describe_wait(&self) -> String {
+        let missing = [&self.silent[..], &self.unsettled[..]].concat().join(", ");
+        format!(
+            "this member has no data although the store has, and needs more members with data to come back safely \
+             (if they are lost for good, see `hathi ctl dcs recover`); missing: {missing}"
+        )
+    }
+}
+
+/// Runs until this member knows whether it begins a cluster, or which leaders it may follow. Never returns if the
+/// member has to start again under another ID.
+pub(crate) async fn form_or_wait(node: &RaftNode) {
+    // A member without partners has only the calls to go by, so it waits for a heartbeat, too.
+    let heartbeat_ms =
+        if node.config.partner_addrs.is_empty() { node.config.append_entries_period_ms } else { 0 };
+    let may_begin_at = boottime().plus(CALL_TIMEOUT_MS + heartbeat_ms);
     loop {
         let phase = *node.phase.lock();
         match phase {
-            VotingPhase::Member => return,
-            VotingPhase::LogInDoubt { .. } => return resolve_log_in_doubt(&node).await,
-            VotingPhase::Rejoining if node.min_leader_term.lock().is_some() => return,
+            VotingPhase::Member | VotingPhase::LogInDoubt { .. } => return,
             VotingPhase::Unknown | VotingPhase::Rejoining => {}
         }
-        let (mut silent, mut unsettled) = (Vec::new(), Vec::new());
-        let (mut history, mut voter) = (false, false);
-        let (mut settled, mut term) = (0, 0);
-        let limit = Duration::from_millis(node.config.connection_timeout_ms);
-        let requests = node.network.peers.values().map(|peer| async move {
-            (peer.addr.clone(), peer.request(PeerRequest::Who, limit).await)
-        });
-        for (addr, response) in futures::future::join_all(requests).await {
-            let Ok(PeerResponse::Who {
-                history: has_history,
-                settled: is_settled,
-                term: peer_term,
-                voter: is_voter,
-            }) = response
-            else {
-                silent.push(addr);
-                continue;
-            };
-            history |= has_history;
-            if !has_history {
-                node.without_data.lock().insert(crate::config::node_id(&addr));
+        let round = ask_contacts(node).await;
+        match (phase, round.newest_listing()) {
+            _ if round.is_incomplete => continue,
+            (VotingPhase::Rejoining, _) if round.is_enough_for(node.id) => {
+                *node.min_leader_term.lock() = Some(round.term);
+                node.set_obstacle(Some("this member is not up to date yet"));
+                return;
             }
-            if is_settled {
-                settled += 1;
-                term = term.max(peer_term);
-                voter |= is_voter;
-            } else {
-                unsettled.push(addr);
+            (VotingPhase::Unknown, Some(listing)) if has_forgotten_nothing(node, listing) => {
+                *node.phase.lock() = VotingPhase::Member;
+                node.set_obstacle(None);
             }
-        }
-        match phase {
-            VotingPhase::Rejoining => {
-                let members = node.network.peers.len() + 1;
-                // With so many answers, every majority that this member was part of included one of these
-                // members.
-                let enough = members.div_ceil(2);
-                // A member that was never a voter has forgotten no vote.
-                if settled >= enough || (settled > 0 && !voter) {
-                    *node.min_leader_term.lock() = Some(term);
-                    return;
-                }
-                silent.append(&mut unsettled);
-                let text = silent.join(", ");
-                if last_message != text {
-                    tracing::warn!(
-                        "raft: this member has no data although the cluster has; it needs {enough} \
-                         of the others to come back safely, missing: {text}"
-                    );
-                    last_message = text;
-                }
-            }
-            VotingPhase::Unknown if history => {
+            (VotingPhase::Unknown, Some(listing)) => {
                 tracing::info!("raft: the partners have a cluster already");
-                handle_existing_cluster(&node);
-                continue;
-            }
-            VotingPhase::Unknown if silent.is_empty() => {
-                if begin_cluster(&node).await {
-                    return;
-                }
-                // A leader wrote to this member meanwhile, so the others have begun without it. The next
-                // round asks what this member has to know before it may follow.
-                continue;
-            }
-            VotingPhase::Unknown | VotingPhase::Member | VotingPhase::LogInDoubt { .. } => {
-                let text = silent.join(", ");
-                if last_message != text {
-                    tracing::info!(
-                        "raft: a new cluster begins when every member is there; missing: {text}"
-                    );
-                    last_message = text;
+                let listed = listing.own_id(node);
+                match begin_rejoining(node, listed) {
+                    Ok(()) if listed == Some(node.id) => continue,
+                    Ok(()) => {
+                        node.restart.notify_one();
+                        std::future::pending().await
+                    }
+                    Err(why) => report_wait(node, &why),
                 }
             }
+            (VotingPhase::Unknown, None) if !round.has_history && round.silent.is_empty() => {
+                if boottime() >= may_begin_at {
+                    return begin_cluster(node).await;
+                }
+            }
+            (VotingPhase::Unknown, None) if !round.has_history => {
+                let what = format!(
+                    "a new cluster begins when every member is there; missing: {}",
+                    round.silent.join(", ")
+                );
+                if node.set_obstacle(Some(&what)) {
+                    tracing::info!("raft: {what}");
+                }
+            }
+            _ => report_wait(node, &round.describe_wait()),
         }
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
 }
 
 /// Begins a new cluster, because every member is new. The member with the lowest ID begins. If it does not,
-/// any other member does the same with the same list of members, which is harmless. Returns `false` if this
-/// member has learned meanwhile that a cluster exists.
-pub(crate) async fn begin_cluster(node: &Arc<RaftNode>) -> bool {
-    {
-        let mut phase = node.phase.lock();
-        if *phase != VotingPhase::Unknown {
-            return false;
-        }
-        *phase = VotingPhase::Member;
-    }
-    let first = node.network.peers.keys().all(|peer| node.id < *peer);
+/// any other member does the same with the same list of members, which is harmless.
+async fn begin_cluster(node: &RaftNode) {
+    *node.phase.lock() = VotingPhase::Member;
+    node.set_obstacle(None);
+    let members: BTreeMap<u64, BasicNode> =
+        node.config.members().map(|addr| (node_id(addr), BasicNode::new(addr))).collect();
+    let first = members.keys().all(|id| node.id <= *id);
     let started_at = boottime();
     while !first && boottime().since(started_at) < BEGIN_TIMEOUT_MS {
         if node.log.last_log_id().is_some() {
-            return true;
+            return;
         }
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
-    let members: BTreeMap<u64, BasicNode> = node
-        .config
-        .members()
-        .map(|addr| (crate::config::node_id(addr), BasicNode::new(addr)))
-        .collect();
     match node.engine.initialize(members).await {
         Ok(()) => tracing::info!("raft: a new cluster begins"),
         // Another member was faster.
         Err(error) => tracing::debug!("raft: {error}"),
     }
-    true
-}
-
-/// Takes the next step towards the membership that the configuration names, one member at a time. Only the
-/// leader calls this.
-pub(crate) async fn admit_next_member(node: &RaftNode) -> Result<(), String> {
-    let voters = node.other_voters();
-    let new = node.network.peers.iter().find(|(id, _)| !voters.contains(id));
-    let Some((id, addr)) = new.map(|(id, peer)| (*id, &peer.addr)) else {
-        return Ok(());
-    };
-    let metrics = node.engine.metrics().borrow().clone();
-    let members = metrics.membership_config.membership();
-    let limit = Duration::from_millis(500);
-    let timed_out = |_| "not within half a second".to_owned();
-    if members.get_node(&id).is_none() {
-        tracing::info!("raft: {addr} joins, it learns first");
-        let add_learner = node.engine.add_learner(id, BasicNode::new(addr), false);
-        let response = tokio::time::timeout(limit, add_learner).await.map_err(timed_out)?;
-        return response.map(drop).map_err(|error| error.to_string());
-    }
-    let matched = metrics.replication.and_then(|all| all.get(&id).copied().flatten());
-    let has_all = matched.map(|id| id.index) >= metrics.last_log_index.map(|last| last.max(1) - 1);
-    if !has_all || matched.is_none() {
-        return Ok(());
-    }
-    tracing::info!("raft: {addr} has everything, it votes from now on");
-    let voters = openraft::ChangeMembers::AddVoterIds([id].into());
-    let add_voter = node.engine.change_membership(voters, true);
-    let response = tokio::time::timeout(2 * limit, add_voter).await.map_err(timed_out)?;
-    response.map(drop).map_err(|error| error.to_string())
 }

@@ -38,16 +38,22 @@ pub(crate) async fn renew_without_log_entry(
     let vote = node.log.vote().filter(|vote| leads(node, vote))?;
     let now = boottime();
     let silent = |acked_at| now.since(acked_at) >= node.max_silence_ms();
-    if !node.network.peers.is_empty() && node.network.all_acked_at().is_none_or(silent) {
+    // A learner may be the next leader, too.
+    let others = node.other_members();
+    if !others.is_empty() && node.network.all_acked_at(&others).is_none_or(silent) {
         return None;
     }
     let (applied, reply) = {
         let mut copy = node.state.copy();
+        // openraft publishes a new membership a moment after it has written it.
+        if copy.membership.log_id() != node.membership().log_id() {
+            return None;
+        }
         let outcome = reply_if_only_renewal(&copy, node.log.last_log_id(), op)?;
         copy.record_renewal(request.id, now);
         outcome
     };
-    let requests = node.network.peers.iter().map(|(id, peer)| async move {
+    let requests = others.iter().map(|(id, peer)| async move {
         let response = peer
             .request(PeerRequest::Keep { vote, applied, lease: request.id }, RENEWAL_TIMEOUT)
             .await;
@@ -59,8 +65,7 @@ pub(crate) async fn renew_without_log_entry(
         is_acked
     });
     let acks = futures::future::join_all(requests).await;
-    let is_peer = |id: &u64| node.network.peers.contains_key(id);
-    (!acks.contains(&false) && node.other_voters().iter().all(is_peer)).then_some((applied, reply))
+    (!acks.contains(&false)).then_some((applied, reply))
 }
 
 fn leads(node: &RaftNode, vote: &Vote) -> bool {

@@ -138,6 +138,23 @@ impl LogStore {
     pub(crate) fn last_log_id(&self) -> Option<LogId> {
         self.inner().last()
     }
+
+    pub(crate) fn entries_after(&self, applied: Option<LogId>) -> Vec<LogEntry> {
+        let first = applied.map_or(0, |id| id.index + 1);
+        self.inner().entries.range(first..).map(|(_, entry)| entry.clone()).collect()
+    }
+
+    /// Appends entries in one record. Outside of openraft's trait, call it only before the engine starts.
+    pub(crate) fn append_entries(&self, entries: Vec<LogEntry>) -> io::Result<()> {
+        let (record, mut inner) = (LogRecord::Entries(entries), self.inner());
+        let before = inner.length;
+        inner.write(&record)?;
+        inner.live += inner.length - before;
+        if let LogRecord::Entries(entries) = record {
+            inner.entries.extend(entries.into_iter().map(|e| (e.log_id.index, e)));
+        }
+        Ok(())
+    }
 }
 
 impl Inner {
@@ -231,26 +248,9 @@ impl RaftLogStorage<Raft> for LogStore {
         I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let record = LogRecord::Entries(entries.into_iter().collect());
-        let result = {
-            let mut inner = self.inner();
-            let before = inner.length;
-            let result = inner.write(&record);
-            if let LogRecord::Entries(entries) = record
-                && result.is_ok()
-            {
-                inner.live += inner.length - before;
-                inner.entries.extend(entries.into_iter().map(|e| (e.log_id.index, e)));
-            }
-            result
-        };
-        match result {
-            Ok(()) => {
-                callback.log_io_completed(Ok(()));
-                Ok(())
-            }
-            Err(error) => Err(write_error(error)),
-        }
+        self.append_entries(entries.into_iter().collect()).map_err(write_error)?;
+        callback.log_io_completed(Ok(()));
+        Ok(())
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), Failure> {

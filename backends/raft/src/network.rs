@@ -1,6 +1,6 @@
 //! openraft's network traits, implemented over this crate's connections.
 
-use crate::rpc::{Peer, PeerRequest, PeerResponse};
+use crate::rpc::{Caller, Envelope, Peer, PeerRequest, PeerResponse};
 use crate::types::{Append, AppendReply, Chunk, ChunkReply, Raft, VoteReply, VoteRequest};
 use crate::wire::WireError;
 use hathi_dcs::{Millis, boottime};
@@ -8,54 +8,152 @@ use openraft::BasicNode;
 use openraft::error::{InstallSnapshotError, RPCError, RaftError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 
-/// Every other member, and when it last accepted a message from this member.
+/// Number of addresses after which all connections are forgotten, because some belong to members that are long gone.
+const MAX_PEERS: usize = 256;
+
+/// The connections to other members, and when each last accepted a message from this member.
 #[derive(Clone)]
-pub(crate) struct Network {
-    pub(crate) peers: Arc<BTreeMap<u64, Peer>>,
-    acks: Arc<Mutex<HashMap<u64, Millis>>>,
+pub(crate) struct Network(Arc<Shared>);
+
+struct Shared {
+    caller: Caller,
+    own_id: u64,
+    store_id: Mutex<Option<u64>>,
+    peers: Mutex<HashMap<String, Peer>>,
+    /// The address from which each member last sent a request. It may be newer than the one in the membership.
+    addresses: Mutex<HashMap<u64, String>>,
+    acks: Mutex<HashMap<u64, Millis>>,
+    /// Set when another member answers that this one was removed.
+    removal: watch::Sender<Option<String>>,
+}
+
+/// The way to one member.
+pub(crate) struct Link {
+    peer: Peer,
+    to: Option<u64>,
+    network: Network,
+}
+
+impl Link {
+    pub(crate) fn addr(&self) -> &str {
+        &self.peer.addr
+    }
+
+    pub(crate) async fn request(
+        &self,
+        ask: PeerRequest,
+        limit: Duration,
+    ) -> Result<PeerResponse, WireError> {
+        let envelope = Envelope {
+            from: self.network.0.own_id,
+            to: self.to,
+            store_id: self.network.store_id(),
+        };
+        match self.peer.request(ask, Some(envelope), limit).await? {
+            PeerResponse::Removed(why) => {
+                self.network.0.removal.send_replace(Some(why.clone()));
+                Err(WireError::Refused(why))
+            }
+            response => Ok(response),
+        }
+    }
 }
 
 #[cfg(test)]
 impl Network {
     /// Drops everything that this member sends to the others, or ends that.
     pub(crate) fn cut(&self, cut: bool) {
-        for peer in self.peers.values() {
+        for peer in self.0.peers.lock().values() {
             peer.cut(cut);
         }
     }
 
     pub(crate) fn late_from(&self, addr: &str, ms: u32) {
-        for peer in self.peers.values().filter(|peer| peer.addr == addr) {
+        for peer in self.0.peers.lock().values().filter(|peer| peer.addr == addr) {
             peer.delay(ms);
         }
     }
 
     pub(crate) fn cut_to(&self, addr: &str, cut: bool) {
-        for peer in self.peers.values().filter(|peer| peer.addr == addr) {
+        for peer in self.0.peers.lock().values().filter(|peer| peer.addr == addr) {
             peer.cut(cut);
         }
     }
 }
 
 impl Network {
-    pub(crate) fn new(peers: BTreeMap<u64, Peer>) -> Self {
-        Self { peers: Arc::new(peers), acks: Arc::default() }
+    pub(crate) fn new(caller: Caller, own_id: u64, store_id: Option<u64>) -> Self {
+        Self(Arc::new(Shared {
+            caller,
+            own_id,
+            store_id: Mutex::new(store_id),
+            peers: Mutex::default(),
+            addresses: Mutex::default(),
+            acks: Mutex::default(),
+            removal: watch::Sender::new(None),
+        }))
+    }
+
+    /// Returns the way to whoever has this address. Must be called on the raft runtime.
+    pub(crate) fn link_to_address(&self, addr: &str) -> Link {
+        let mut peers = self.0.peers.lock();
+        if peers.len() > MAX_PEERS {
+            peers.clear();
+        }
+        let start = || Peer::start(addr.to_owned(), self.0.caller.clone());
+        Link {
+            peer: peers.entry(addr.to_owned()).or_insert_with(start).clone(),
+            to: None,
+            network: self.clone(),
+        }
+    }
+
+    /// Returns the way to a member, for which the membership has the address `listed`.
+    pub(crate) fn link(&self, id: u64, listed: &str) -> Link {
+        let latest = self.0.addresses.lock().get(&id).cloned();
+        Link { to: Some(id), ..self.link_to_address(latest.as_deref().unwrap_or(listed)) }
+    }
+
+    pub(crate) fn record_address(&self, id: u64, addr: &str) {
+        let mut addresses = self.0.addresses.lock();
+        if addresses.get(&id).is_none_or(|known| known != addr) {
+            addresses.insert(id, addr.to_owned());
+        }
+    }
+
+    pub(crate) fn store_id(&self) -> Option<u64> {
+        *self.0.store_id.lock()
+    }
+
+    pub(crate) fn set_store_id(&self, store_id: u64) {
+        *self.0.store_id.lock() = Some(store_id);
+    }
+
+    /// Completes when another member has answered that this one was removed, with the reason.
+    pub(crate) async fn wait_for_removal(&self) -> String {
+        let mut removal = self.0.removal.subscribe();
+        // Cannot fail, because `self` holds the sender.
+        removal.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()).unwrap_or_default()
     }
 
     /// Notes that member `from` accepted a message that was sent at `at`.
     pub(crate) fn record_ack(&self, from: u64, at: Millis) {
-        self.acks.lock().insert(from, at);
+        self.0.acks.lock().insert(from, at);
     }
 
-    /// Returns the latest moment since which every partner is known to have accepted a message from this
-    /// member; `None` if one partner never did.
-    pub(crate) fn all_acked_at(&self) -> Option<Millis> {
-        let acks = self.acks.lock();
-        self.peers.keys().map(|id| acks.get(id).copied()).min().flatten()
+    pub(crate) fn acked_at(&self, id: u64) -> Option<Millis> {
+        self.0.acks.lock().get(&id).copied()
+    }
+
+    /// Returns the latest moment since which each of these members is known to have accepted a message from this
+    /// member; `None` if one never did.
+    pub(crate) fn all_acked_at(&self, others: &[(u64, Link)]) -> Option<Millis> {
+        others.iter().map(|(id, _)| self.acked_at(*id)).min().flatten()
     }
 
     /// Returns when a majority of this member and `others` was last known to follow this member; `None`:
@@ -65,7 +163,7 @@ impl Network {
         if needed == 0 {
             return Some(boottime());
         }
-        let acks = self.acks.lock();
+        let acks = self.0.acks.lock();
         let mut acked_at: Vec<_> = others.iter().filter_map(|id| acks.get(id).copied()).collect();
         acked_at.sort_unstable();
         acked_at.iter().rev().nth(needed - 1).copied()
@@ -75,15 +173,15 @@ impl Network {
 impl RaftNetworkFactory<Raft> for Network {
     type Network = PeerConnection;
 
-    async fn new_client(&mut self, target: u64, _node: &BasicNode) -> PeerConnection {
-        PeerConnection { target, peer: self.peers.get(&target).cloned(), network: self.clone() }
+    async fn new_client(&mut self, target: u64, node: &BasicNode) -> PeerConnection {
+        PeerConnection { target, addr: node.addr.clone(), network: self.clone() }
     }
 }
 
 /// Connection to one member, as openraft uses it.
 pub(crate) struct PeerConnection {
     target: u64,
-    peer: Option<Peer>,
+    addr: String,
     network: Network,
 }
 
@@ -95,11 +193,7 @@ impl PeerConnection {
         request: PeerRequest,
         option: &RPCOption,
     ) -> Result<PeerResponse, Failure<E>> {
-        let Some(peer) = &self.peer else {
-            let error = WireError::Refused("the configuration does not name it".to_owned());
-            return Err(RPCError::Unreachable(Unreachable::new(&error)));
-        };
-        match peer.request(request, option.hard_ttl()).await {
+        match self.network.link(self.target, &self.addr).request(request, option.hard_ttl()).await {
             Ok(PeerResponse::No(why)) => {
                 Err(RPCError::Unreachable(Unreachable::new(&WireError::Refused(why))))
             }

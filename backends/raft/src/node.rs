@@ -4,17 +4,19 @@
 use crate::config::RaftConfig;
 use crate::credentials::Keyring;
 use crate::disk::DataDir;
-use crate::lease_renewal;
+use crate::formation::Sightings;
+use crate::identity::Identity;
 use crate::log::LogStore;
-use crate::network::Network;
+use crate::network::{Link, Network};
 use crate::rpc::{PeerRequest, PeerResponse};
 use crate::state_machine::{Command, Reply, RequestId, StateOperation};
 use crate::state_storage::StateStorage;
-use crate::types::{Engine, LogId};
+use crate::types::{Engine, LogId, Membership};
+use crate::{lease_renewal, membership};
 use hathi_dcs::{Deadline, Millis, TimerHandle, boottime};
 use openraft::ServerState;
+use openraft::error::{CheckIsLeaderError, RaftError};
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -23,6 +25,9 @@ use tokio::sync::Notify;
 /// Time limit for one request to the leader, before the request is sent again.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// The way out of a lost majority, for the end of an error.
+const RECOVERY_HINT: &str = "if most machines are lost for good, see `hathi ctl dcs recover`";
 
 /// Phase of this member, which determines whether it may vote. (DCS-199)
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,8 +72,16 @@ pub(crate) struct RaftNode {
     pub(crate) phase: Mutex<VotingPhase>,
     /// Lowest term of a leader that this member may follow while it is rejoining; `None`: not known yet.
     pub(crate) min_leader_term: Mutex<Option<u64>>,
-    /// The members that had no data at some moment since this member started without any. (DCS-199)
-    pub(crate) without_data: Mutex<BTreeSet<u64>>,
+    pub(crate) sightings: Mutex<Sightings>,
+    /// What this member waits for before it can take part, for the operator.
+    pub(crate) obstacle: Mutex<Option<String>>,
+    pub(crate) identity: Mutex<Identity>,
+    /// Makes the thread start this member again from its files.
+    pub(crate) restart: Notify,
+    /// Wakes `membership::maintain`.
+    pub(crate) maintenance_due: Notify,
+    /// Held by the leader while it changes the members or the roster.
+    pub(crate) membership_change: tokio::sync::Mutex<()>,
     pub(crate) heartbeat: Mutex<LeaderHeartbeat>,
     /// Wakes `election::watch_leader` at once, because the leader's connection broke.
     pub(crate) leader_lost: Notify,
@@ -107,12 +120,55 @@ impl RaftNode {
         self.engine.server_metrics().borrow().current_leader
     }
 
-    /// The other voters, as this member knows the membership.
+    /// The newest membership in this member's log, committed or not.
+    pub(crate) fn membership(&self) -> Arc<Membership> {
+        self.engine.server_metrics().borrow().membership_config.clone()
+    }
+
     pub(crate) fn other_voters(&self) -> Vec<u64> {
-        let metrics = self.engine.server_metrics();
-        let metrics = metrics.borrow();
-        let voters = metrics.membership_config.membership().voter_ids();
-        voters.filter(|id| *id != self.id).collect()
+        self.membership().voter_ids().filter(|id| *id != self.id).collect()
+    }
+
+    /// The other voters and learners. Must be called on the raft runtime.
+    pub(crate) fn other_members(&self) -> Vec<(u64, Link)> {
+        let membership = self.membership();
+        let others = membership.nodes().filter(|(id, _)| **id != self.id);
+        others.map(|(id, node)| (*id, self.network.link(*id, &node.addr))).collect()
+    }
+
+    pub(crate) fn connection_timeout(&self) -> Duration {
+        Duration::from_millis(self.config.connection_timeout_ms)
+    }
+
+    /// Changes the file `owner`.
+    pub(crate) fn change_identity(
+        &self,
+        change: impl FnOnce(&mut Identity) -> std::io::Result<()>,
+    ) -> Result<(), String> {
+        let mut identity = self.identity.lock();
+        let mut new = identity.clone();
+        let saved = change(&mut new).and_then(|()| new.save(&self.data.path));
+        saved
+            .map(|()| *identity = new)
+            .map_err(|why| format!("{}: {why}", self.data.path.display()))
+    }
+
+    /// Keeps the ID of the store, once a leader has it. It is committed then, so there is no other.
+    pub(crate) fn adopt_store_id(&self, store_id: Option<u64>) {
+        let Some(store_id) = store_id.filter(|_| self.network.store_id().is_none()) else { return };
+        let saved = self.change_identity(|identity| {
+            identity.store_id = Some(store_id);
+            Ok(())
+        });
+        if saved.is_ok() {
+            self.network.set_store_id(store_id);
+        }
+    }
+
+    /// Notes what this member waits for, and returns whether that is news.
+    pub(crate) fn set_obstacle(&self, obstacle: Option<&str>) -> bool {
+        let mut known = self.obstacle.lock();
+        std::mem::replace(&mut *known, obstacle.map(str::to_owned)).as_deref() != obstacle
     }
 
     pub(crate) fn quorum_acked_at(&self) -> Option<Millis> {
@@ -143,7 +199,7 @@ impl RaftNode {
             return Ok(renewed);
         }
         match tokio::time::timeout(ATTEMPT_TIMEOUT, self.engine.client_write(command)).await {
-            Err(_) => Err("no majority of the members answers".to_owned()),
+            Err(_) => Err(no_majority()),
             Ok(Err(error)) => Err(error.to_string()),
             Ok(Ok(written)) => match written.data {
                 Some(reply) => Ok((written.log_id.index, reply)),
@@ -156,19 +212,26 @@ impl RaftNode {
     /// acknowledged before this call.
     pub(crate) async fn read_index_as_leader(&self) -> Result<u64, String> {
         match tokio::time::timeout(ATTEMPT_TIMEOUT, self.engine.ensure_linearizable()).await {
-            Err(_) => Err("no majority of the members answers".to_owned()),
+            Err(_) => Err(no_majority()),
+            Ok(Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))) => {
+                Err(no_majority())
+            }
             Ok(Err(error)) => Err(error.to_string()),
             Ok(Ok(at)) => Ok(at.map_or(0, |id: LogId| id.index)),
         }
     }
 
-    /// Sends a `Write` or a `ReadIndex` to the leader, once.
+    /// Sends a `Write`, a `Remove` or a `ReadIndex` to the leader, once.
     pub(crate) async fn send_to_leader(
         &self,
         request: PeerRequest,
     ) -> Result<PeerResponse, String> {
-        let Some(leader) = self.leader() else {
-            return Err("the members have no leader at the moment".to_owned());
+        let membership = self.membership();
+        let leader =
+            self.leader().and_then(|id| Some((id, membership.membership().get_node(&id)?)));
+        let Some((leader, listed)) = leader else {
+            let no_leader = || format!("the store has no leader at the moment ({RECOVERY_HINT})");
+            return Err(self.obstacle.lock().clone().unwrap_or_else(no_leader));
         };
         if leader == self.id {
             return match request {
@@ -176,17 +239,20 @@ impl RaftNode {
                     let (index, reply) = self.write_as_leader(command).await?;
                     Ok(PeerResponse::Written { index, reply })
                 }
+                PeerRequest::Remove(name) => {
+                    membership::remove(self, &name).await.map(PeerResponse::Verdict)
+                }
                 _ => self.read_index_as_leader().await.map(PeerResponse::ReadIndex),
             };
         }
-        let Some(peer) = self.network.peers.get(&leader) else {
-            return Err("the leader is a member the configuration does not name".to_owned());
-        };
+        let peer = self.network.link(leader, &listed.addr);
         let limit = ATTEMPT_TIMEOUT + Duration::from_millis(300);
         match peer.request(request, limit).await {
             Ok(PeerResponse::No(why)) => Err(why),
             Ok(response) => Ok(response),
-            Err(error) => Err(format!("the leader {}: {error}", peer.addr)),
+            Err(error) => {
+                Err(format!("the store's leader {}: {error} ({RECOVERY_HINT})", peer.addr()))
+            }
         }
     }
 
@@ -240,4 +306,8 @@ impl RaftNode {
     async fn pause(&self, by: Deadline) {
         tokio::time::sleep(RETRY_PAUSE.min(by.left())).await;
     }
+}
+
+fn no_majority() -> String {
+    format!("no majority of the members answers ({RECOVERY_HINT})")
 }

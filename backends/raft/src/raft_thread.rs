@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use tokio::sync::{Notify, broadcast};
+use tokio::sync::{Notify, broadcast, watch};
 
 /// Number of events kept for one slow reader.
 const EVENT_BACKLOG: usize = 128;
@@ -22,6 +22,16 @@ enum ThreadState {
     Down(String),
 }
 
+/// The reason why a member has stopped.
+enum Ending {
+    /// It was told to stop, or its engine has failed.
+    Stopped(String),
+    /// Its files have changed, and it starts again at once.
+    Restart,
+    /// With the line for the operator.
+    Removed(String),
+}
+
 /// The thread of one member. Starts the member again after a failure.
 pub(crate) struct RaftThread {
     config: RaftConfig,
@@ -29,6 +39,8 @@ pub(crate) struct RaftThread {
     slot: Arc<RwLock<ThreadState>>,
     pub(crate) events: broadcast::Sender<StateEvent>,
     pub(crate) own_leader_key: OwnLeaderKey,
+    /// Set when the member has stopped for good, with the line for the operator.
+    pub(crate) removal: watch::Sender<Option<String>>,
     stop: Arc<(AtomicBool, Notify)>,
     thread: Mutex<Option<JoinHandle<()>>>,
     #[cfg(test)]
@@ -39,7 +51,7 @@ impl RaftThread {
     /// Starts the member and returns once it listens. Blocks for as long as its disk needs.
     pub(crate) fn start(config: RaftConfig, cluster: String) -> Result<Self, StartError> {
         let config = config.checked()?;
-        if config.partner_addrs.len() == 1 {
+        if config.partner_addrs.len() == 1 && !config.data_dir.join("vote").exists() {
             tracing::warn!(
                 "raft: of two members both must live; add a third, a witness without PostgreSQL \
                  is enough, or there is no automatic failover"
@@ -52,6 +64,7 @@ impl RaftThread {
             slot: Arc::new(RwLock::new(ThreadState::Down("it is starting".to_owned()))),
             events,
             own_leader_key: OwnLeaderKey::default(),
+            removal: watch::Sender::new(None),
             stop: Arc::default(),
             thread: Mutex::new(None),
             #[cfg(test)]
@@ -69,6 +82,7 @@ impl RaftThread {
             (self.config.clone(), self.cluster.clone(), self.events.clone());
         let (slot, stop, own_leader_key) =
             (self.slot.clone(), self.stop.clone(), self.own_leader_key.clone());
+        let removal = self.removal.clone();
         #[cfg(test)]
         let faults = self.faults.clone();
         let thread = std::thread::Builder::new().name("hathi-raft".to_owned()).spawn(move || {
@@ -86,7 +100,9 @@ impl RaftThread {
                     &faults,
                 );
                 let why = match outcome {
-                    Ok(why) => why,
+                    Ok(Ending::Stopped(why)) => why,
+                    Ok(Ending::Restart) => continue,
+                    Ok(Ending::Removed(why)) => return drop(removal.send_replace(Some(why))),
                     Err(error) => match start_result.take() {
                         // This was the first start: its caller gets the error, and there is nothing to keep
                         // alive.
@@ -180,7 +196,7 @@ impl Drop for RaftThread {
     }
 }
 
-/// Runs the member until it is stopped or its engine fails, and returns the reason.
+/// Runs the member until it is stopped or has to stop.
 #[allow(clippy::too_many_arguments)]
 fn run_member(
     config: &RaftConfig,
@@ -191,7 +207,7 @@ fn run_member(
     stop: &(AtomicBool, Notify),
     start_result: &mut Option<std::sync::mpsc::Sender<Result<(), StartError>>>,
     #[cfg(test)] faults: &Arc<crate::tests::Faults>,
-) -> Result<String, StartError> {
+) -> Result<Ending, StartError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(2)
@@ -227,21 +243,45 @@ fn run_member(
                 if planned {
                     crate::election::hand_over(&node).await;
                 }
-                Ok("it was stopped".to_owned())
+                Ok(Ending::Stopped("it was stopped".to_owned()))
             }
-            failed = &mut failed => Ok(match failed {
+            () = node.restart.notified() => Ok(Ending::Restart),
+            why = node.network.wait_for_removal() => Ok(accept_removal(&node, why)),
+            failed = &mut failed => Ok(Ending::Stopped(match failed {
                 Ok(metrics) => match &metrics.running_state {
                     Err(error) => error.to_string(),
                     Ok(()) => "its engine ended".to_owned(),
                 },
                 Err(_) => "its engine ended".to_owned(),
-            }),
+            })),
         }
     });
-    if let Ok(why) = &why {
-        set(ThreadState::Down(why.clone()));
+    match &why {
+        Ok(Ending::Stopped(why) | Ending::Removed(why)) => set(ThreadState::Down(why.clone())),
+        Ok(Ending::Restart) => set(ThreadState::Down("it is starting".to_owned())),
+        Err(_) => {}
     }
     // Ends every task at once. The files on disk are consistent at any moment.
     runtime.shutdown_timeout(Duration::from_secs(2));
     why
+}
+
+/// Notes the removal on disk, so that old members cannot form a store while those that know better are out of reach.
+/// A member that never got any data was only mistaken about its ID. (DCS-344)
+fn accept_removal(node: &RaftNode, why: String) -> Ending {
+    if node.log.vote().is_none() {
+        return node
+            .change_identity(|identity| identity.renew())
+            .map_or_else(Ending::Stopped, |()| Ending::Restart);
+    }
+    let saved = node.change_identity(|identity| {
+        identity.removal = Some(why.clone());
+        Ok(())
+    });
+    if let Err(error) = saved {
+        tracing::error!("raft: {error}");
+    }
+    Ending::Removed(
+        StartError::Removed { why, dir: node.data.path.display().to_string() }.to_string(),
+    )
 }

@@ -1,6 +1,8 @@
 //! Requests to the other members: one connection to each, with many requests on it at once.
 
 use crate::credentials::Keyring;
+use crate::formation::Listing;
+use crate::membership::Applicant;
 use crate::state_machine::{Command, Reply};
 use crate::types::{Append, AppendReply, Chunk, ChunkReply, LogId, Vote, VoteReply, VoteRequest};
 use crate::wire::{self, Conn, Hello, WireError};
@@ -47,6 +49,10 @@ pub(crate) enum PeerRequest {
     /// Asks the leader to write a command. Only the leader answers this and `ReadIndex`.
     Write(Command),
     ReadIndex,
+    /// Asks the leader to list the sender, or to correct what it lists.
+    Join(Applicant),
+    /// Asks the leader to remove the member with this name or address.
+    Remove(String),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -70,8 +76,11 @@ pub(crate) enum PeerResponse {
         settled: bool,
         /// The highest term that the answering member knows.
         term: u64,
-        /// The asking member is a voter, as far as the answering member knows.
+        /// The asking member is a voter, as far as the answering member knows. Only the version before reads this.
         voter: bool,
+        /// `None` from the version before.
+        #[serde(default)]
+        listing: Option<Listing>,
     },
     LastLogId(Option<LogId>),
     Written {
@@ -79,14 +88,30 @@ pub(crate) enum PeerResponse {
         reply: Reply,
     },
     ReadIndex(u64),
+    /// The answer to `Join` and `Remove`: accepted, or refused with the reason.
+    Verdict(Result<(), String>),
+    /// The answer to any request of a member that was removed, with the reason.
+    Removed(String),
     /// Refused or failed. After a `Write` the outcome may be unknown: repeat it under the same identity.
     No(String),
+}
+
+/// Sender and receiver of a request. An address proves neither, because it may have passed to another member.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Envelope {
+    pub(crate) from: u64,
+    /// `None`: whoever has the address.
+    pub(crate) to: Option<u64>,
+    pub(crate) store_id: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RequestFrame<Request = PeerRequest> {
     pub(crate) id: u64,
     pub(crate) ask: Request,
+    /// `None` from the version before.
+    #[serde(default)]
+    pub(crate) envelope: Option<Envelope>,
 }
 
 impl RequestFrame<Option<PeerRequest>> {
@@ -94,7 +119,9 @@ impl RequestFrame<Option<PeerRequest>> {
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, WireError> {
         serde_json::from_slice(bytes).or_else(|_| {
             let unknown = serde_json::from_slice::<RequestFrame<serde::de::IgnoredAny>>(bytes);
-            unknown.map(|frame| Self { id: frame.id, ask: None }).map_err(|_| WireError::Malformed)
+            unknown
+                .map(|frame| Self { id: frame.id, ask: None, envelope: frame.envelope })
+                .map_err(|_| WireError::Malformed)
         })
     }
 }
@@ -109,6 +136,7 @@ type Waiter = oneshot::Sender<Result<PeerResponse, WireError>>;
 
 struct Pending {
     ask: PeerRequest,
+    envelope: Option<Envelope>,
     waiter: Waiter,
 }
 
@@ -168,6 +196,7 @@ impl Peer {
     pub(crate) async fn request(
         &self,
         ask: PeerRequest,
+        envelope: Option<Envelope>,
         limit: Duration,
     ) -> Result<PeerResponse, WireError> {
         #[cfg(test)]
@@ -186,7 +215,7 @@ impl Peer {
             }
         };
         self.requests
-            .try_send(Pending { ask, waiter })
+            .try_send(Pending { ask, envelope, waiter })
             .map_err(|_| WireError::Io("too many questions are waiting".to_owned()))?;
         match tokio::time::timeout(limit, answer).await {
             Err(_) => Err(WireError::Timeout),
@@ -277,7 +306,7 @@ async fn serve(
     // After this time without an answer the connection is dead, even if TCP reported no error.
     let dead_after_ms = 2 * caller.timeout_ms + 1_000;
     loop {
-        if let Some(Pending { ask, waiter }) = next.take() {
+        if let Some(Pending { ask, envelope, waiter }) = next.take() {
             waiting.retain(|_, (waiter, by)| !waiter.is_closed() || boottime() < by.0);
             count += 1;
             waiting.insert(count, (waiter, Deadline::in_ms(dead_after_ms)));
@@ -286,7 +315,8 @@ async fn serve(
             }
             let limit = Duration::from_millis(dead_after_ms);
             let sent =
-                tokio::time::timeout(limit, conn.send(&RequestFrame { id: count, ask })).await;
+                tokio::time::timeout(limit, conn.send(&RequestFrame { id: count, ask, envelope }))
+                    .await;
             match sent {
                 Err(_) => return WireError::Timeout,
                 Ok(Err(error)) => return error,

@@ -3,10 +3,10 @@
 
 use crate::config::{StartError, node_id};
 use crate::node::RaftNode;
-use crate::rpc::{PeerRequest, PeerResponse, RequestFrame, ResponseFrame};
+use crate::rpc::{Envelope, PeerRequest, PeerResponse, RequestFrame, ResponseFrame};
 use crate::types::{AppendReply, VoteReply};
 use crate::wire::{self, Conn, Hello, WireError};
-use crate::{client_requests, election, formation};
+use crate::{client_requests, election, formation, membership};
 use hathi_dcs::boottime;
 use hathi_tls::is_news;
 use std::collections::HashMap;
@@ -132,7 +132,7 @@ async fn serve(
             tracing::debug!("raft: client {from} has no answer: {why}");
         }
     } else {
-        let why = serve_peer(node, node_id(&hello.from), conn).await;
+        let why = serve_peer(node, hello.from.into(), conn).await;
         tracing::debug!("raft: the connection from {from} ended: {why}");
     }
 }
@@ -140,8 +140,8 @@ async fn serve(
 /// Returns the greeting of a member or a client, once it has proved a credential.
 async fn handshake(node: &RaftNode, stream: TcpStream) -> Result<(Hello, Conn), WireError> {
     stream.set_nodelay(true)?;
-    let ends = node.keyring.ends();
-    let greeting = wire::server_handshake(stream, &ends.server, |hello| {
+    let server = node.keyring.server(node.membership().nodes().map(|(_, member)| &member.addr));
+    let greeting = wire::server_handshake(stream, &server, |hello| {
         // A client may know this member by another address, and learns of another cluster from the answer.
         if hello.from == client_requests::CLIENT {
             return Ok(());
@@ -155,37 +155,30 @@ async fn handshake(node: &RaftNode, stream: TcpStream) -> Result<(Hello, Conn), 
         if hello.to != node.config.self_addr {
             return Err(format!("{:?} was asked for {:?}", node.config.self_addr, hello.to));
         }
-        if !node.config.partner_addrs.contains(&hello.from) {
-            return Err(format!(
-                "{:?} is not in raft.partner_addrs of {:?}",
-                hello.from, node.config.self_addr
-            ));
-        }
         Ok(())
     });
     tokio::time::timeout(wire::HANDSHAKE_TIMEOUT, greeting).await.map_err(|_| WireError::Timeout)?
 }
 
-async fn serve_peer(node: Arc<RaftNode>, peer: u64, mut conn: Conn) -> WireError {
+async fn serve_peer(node: Arc<RaftNode>, addr: Arc<str>, mut conn: Conn) -> WireError {
+    let mut peer = node_id(&addr);
     let (done, mut responses) = mpsc::channel::<ResponseFrame>(MAX_REQUESTS);
     let permits = Arc::new(Semaphore::new(MAX_REQUESTS));
     let why = loop {
         tokio::select! {
             frame = conn.recv_bytes(), if permits.available_permits() > 0 => {
-                let RequestFrame { id, ask } = match frame.and_then(|bytes| RequestFrame::parse(&bytes)) {
+                let RequestFrame { id, ask, envelope } = match frame.and_then(|bytes| RequestFrame::parse(&bytes)) {
                     Ok(frame) => frame,
                     Err(error) => break error,
                 };
-                // An idle cluster sends only these two, so they are answered at once, without a task.
+                let envelope = envelope.unwrap_or(Envelope { from: peer, to: None, store_id: None });
+                peer = envelope.from;
                 let inline_response = match &ask {
                     None => Some(PeerResponse::No("this member does not know the request".to_owned())),
-                    Some(PeerRequest::Alive { vote, applied }) => {
-                        Some(election::handle_heartbeat(&node, peer, vote, *applied))
-                    }
-                    Some(PeerRequest::Keep { vote, applied, lease }) => {
-                        Some(election::handle_renewal(&node, peer, vote, *applied, *lease))
-                    }
-                    _ => None,
+                    // Its sender does not know yet who it is.
+                    Some(PeerRequest::Who) => Some(formation::describe_cluster(&node, peer, &addr)),
+                    Some(ask) => membership::refuse_request(&node, envelope, &addr)
+                        .or_else(|| handle_heartbeat(&node, envelope, ask)),
                 };
                 if let Some(answer) = inline_response {
                     let limit = Duration::from_secs(5);
@@ -199,7 +192,7 @@ async fn serve_peer(node: Arc<RaftNode>, peer: u64, mut conn: Conn) -> WireError
                 let (node, done) = (node.clone(), done.clone());
                 tokio::spawn(async move {
                     let _permit = permit;
-                    let answer = handle_request(&node, peer, ask).await;
+                    let answer = handle_request(&node, envelope, ask).await;
                     // Fails if the connection is gone. Then nothing waits for the answer.
                     let _ = done.send(ResponseFrame { id, answer }).await;
                 });
@@ -218,10 +211,35 @@ async fn serve_peer(node: Arc<RaftNode>, peer: u64, mut conn: Conn) -> WireError
     why
 }
 
-async fn handle_request(node: &Arc<RaftNode>, from: u64, ask: PeerRequest) -> PeerResponse {
+/// An idle cluster sends only these two, so they are answered at once, without a task.
+fn handle_heartbeat(
+    node: &RaftNode,
+    envelope: Envelope,
+    ask: &PeerRequest,
+) -> Option<PeerResponse> {
+    let response = match ask {
+        PeerRequest::Alive { vote, applied } => {
+            election::handle_heartbeat(node, envelope.from, vote, *applied)
+        }
+        PeerRequest::Keep { vote, applied, lease } => {
+            election::handle_renewal(node, envelope.from, vote, *applied, *lease)
+        }
+        _ => return None,
+    };
+    if let PeerResponse::Alive { follows: true, .. } = response {
+        node.adopt_store_id(envelope.store_id);
+    }
+    Some(response)
+}
+
+async fn handle_request(
+    node: &Arc<RaftNode>,
+    envelope: Envelope,
+    ask: PeerRequest,
+) -> PeerResponse {
+    let from = envelope.from;
     match ask {
         PeerRequest::Append(append) => {
-            formation::handle_existing_cluster(node);
             if let Err(why) = formation::may_follow(node, &append.vote) {
                 return PeerResponse::No(why);
             }
@@ -231,6 +249,7 @@ async fn handle_request(node: &Arc<RaftNode>, from: u64, ask: PeerRequest) -> Pe
                 Ok(reply) => {
                     if !matches!(reply, AppendReply::HigherVote(_)) {
                         election::record_leader_message(node, from);
+                        node.adopt_store_id(envelope.store_id);
                     }
                     if matches!(reply, AppendReply::Success | AppendReply::PartialSuccess(_)) {
                         formation::finish_rejoin_if_caught_up(node, &vote, commit);
@@ -240,7 +259,6 @@ async fn handle_request(node: &Arc<RaftNode>, from: u64, ask: PeerRequest) -> Pe
             }
         }
         PeerRequest::Chunk(chunk) => {
-            formation::handle_existing_cluster(node);
             if let Err(why) = formation::may_follow(node, &chunk.vote) {
                 return PeerResponse::No(why);
             }
@@ -260,20 +278,22 @@ async fn handle_request(node: &Arc<RaftNode>, from: u64, ask: PeerRequest) -> Pe
             Err(error) => PeerResponse::No(error.to_string()),
             Ok(reply) => PeerResponse::Vote(reply),
         },
-        PeerRequest::Alive { vote, applied } => {
-            election::handle_heartbeat(node, from, &vote, applied)
+        PeerRequest::Alive { .. } | PeerRequest::Keep { .. } | PeerRequest::Who => {
+            PeerResponse::No("the connection itself answers this request".to_owned())
         }
-        PeerRequest::Keep { vote, applied, lease } => {
-            election::handle_renewal(node, from, &vote, applied, lease)
-        }
-        PeerRequest::TakeOver => match election::take_over(node).await {
+        PeerRequest::Join(applicant) => membership::admit(node, from, &applicant)
+            .await
+            .map_or_else(PeerResponse::No, PeerResponse::Verdict),
+        PeerRequest::Remove(name) => membership::remove(node, &name)
+            .await
+            .map_or_else(PeerResponse::No, PeerResponse::Verdict),
+        PeerRequest::TakeOver => match election::take_over(node, from).await {
             Ok(()) => PeerResponse::TakeOver,
             Err(why) => PeerResponse::No(why),
         },
         PeerRequest::WouldVote(last) => {
             PeerResponse::WouldVote(election::would_vote(node, last, boottime()))
         }
-        PeerRequest::Who => formation::describe_cluster(node, from),
         PeerRequest::LastLogId => PeerResponse::LastLogId(node.log.last_log_id()),
         PeerRequest::Write(command) => match node.write_as_leader(command).await {
             Ok((index, reply)) => PeerResponse::Written { index, reply },

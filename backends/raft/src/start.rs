@@ -1,15 +1,17 @@
 //! Starts a member: opens its storage and its port, and spawns its tasks.
 
-use crate::config::{LEADER_LEASE_MS, RaftConfig, StartError, node_id};
+use crate::config::{LEADER_LEASE_MS, RaftConfig, StartError};
 use crate::credentials::Keyring;
 use crate::disk::DataDir;
+use crate::formation::Sightings;
+use crate::identity::Identity;
 use crate::log::LogStore;
 use crate::network::Network;
 use crate::node::{LeaderHeartbeat, OwnLeaderKey, RaftNode, VotingPhase};
-use crate::rpc::{Caller, Peer};
+use crate::rpc::Caller;
 use crate::state_storage::{StateEvent, StateStorage};
 use crate::types::Engine;
-use crate::{election, formation, serve, wire};
+use crate::{election, formation, membership, recovery, serve, wire};
 use hathi_dcs::{BoottimeTimer, boottime};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -25,10 +27,17 @@ impl RaftNode {
         own_leader_key: OwnLeaderKey,
         #[cfg(test)] faults: Arc<crate::tests::Faults>,
     ) -> Result<Arc<Self>, StartError> {
-        let keyring = Keyring::new(&config.credentials, &cluster, config.members())?;
-        let data = DataDir::open(&config.data_dir, &cluster, &config.self_addr)?;
-        let log = LogStore::open(&data.path)?;
+        let join_secret = config.invitation.as_ref().map(|source| source.secret.clone());
+        let keyring = Keyring::new(&config.credentials, &cluster, config.members(), join_secret)?;
+        let data = DataDir::open(&config.data_dir)?;
+        let mut identity = Identity::open(&config, &cluster)?;
+        let mut log = LogStore::open(&data.path)?;
         let state = StateStorage::open(&data.path, events)?;
+        let recovered = recovery::finish(&config, &mut identity, &state, &mut log).await;
+        recovered.map_err(|why| StartError::DataDir {
+            dir: data.path.display().to_string(),
+            why: why.to_string(),
+        })?;
         let is_loss_accepted = formation::take_accepted_loss(&data.path);
         formation::check_files_fit(
             &data.path,
@@ -45,12 +54,10 @@ impl RaftNode {
             keyring: keyring.clone(),
             timeout_ms: config.connection_timeout_ms,
         };
-        let peers = config
-            .partner_addrs
-            .iter()
-            .map(|addr| (node_id(addr), Peer::start(addr.clone(), caller.clone())));
-        let network = Network::new(peers.collect());
-        let id = node_id(&config.self_addr);
+        let id = identity.id;
+        let network = Network::new(caller, id, identity.store_id);
+        #[cfg(test)]
+        config.partner_addrs.iter().for_each(|addr| drop(network.link_to_address(addr)));
         let failed = |error: &dyn std::fmt::Display| StartError::Runtime(error.to_string());
         let engine_config = openraft::Config {
             cluster_name: cluster.clone(),
@@ -67,8 +74,8 @@ impl RaftNode {
             // The module `election` sends heartbeats and starts elections.
             enable_heartbeat: false,
             enable_elect: false,
-            // So openraft's clock has nothing to do. (A removed leader would step down by it, but members are
-            // never removed.) `runtime::RuntimeWithoutTicks` keeps the clock from running at all.
+            // So openraft's clock has nothing to do. (A removed leader would step down by it, but a leader hands over
+            // before it is removed.) `runtime::RuntimeWithoutTicks` keeps the clock from running at all.
             enable_tick: false,
             ..openraft::Config::default()
         };
@@ -82,6 +89,8 @@ impl RaftNode {
             Engine::new(id, Arc::new(engine_config), network.clone(), log.clone(), state.clone())
                 .await
                 .map_err(|error| failed(&error))?;
+        // The engine publishes the membership of its log from its own task, and an empty one means "alone".
+        engine.with_raft_state(|_| ()).await.map_err(|error| failed(&error))?;
         let new_timer = || BoottimeTimer::new().map_err(|error| failed(&error));
         let (election_timer, heartbeat_timer) = (new_timer()?, new_timer()?);
         let node = Arc::new(Self {
@@ -91,7 +100,15 @@ impl RaftNode {
             runtime: tokio::runtime::Handle::current(),
             phase: Mutex::new(phase),
             min_leader_term: Mutex::new(None),
-            without_data: Mutex::default(),
+            sightings: Mutex::new(Sightings {
+                contacts: config.partner_addrs.iter().cloned().collect(),
+                ..Sightings::default()
+            }),
+            obstacle: Mutex::default(),
+            identity: Mutex::new(identity),
+            restart: Notify::new(),
+            maintenance_due: Notify::new(),
+            membership_change: tokio::sync::Mutex::default(),
             heartbeat: Mutex::new(LeaderHeartbeat { at: boottime(), leader: None, broken: false }),
             leader_lost: Notify::new(),
             own_leader_key,
@@ -108,7 +125,15 @@ impl RaftNode {
             faults,
         });
         tokio::spawn(serve::accept(node.clone(), listener));
-        tokio::spawn(formation::form_or_wait(node.clone()));
+        let member = node.clone();
+        tokio::spawn(async move {
+            formation::form_or_wait(&member).await;
+            tokio::join!(
+                formation::resolve_log_in_doubt(&member),
+                membership::apply_for_seat(&member)
+            );
+        });
+        tokio::spawn(membership::maintain(node.clone()));
         tokio::spawn(election::watch_leader(node.clone(), election_timer));
         tokio::spawn(election::send_heartbeats_while_leading(node.clone(), heartbeat_timer));
         Ok(node)

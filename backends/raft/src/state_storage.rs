@@ -2,8 +2,10 @@
 
 use crate::config::StartError;
 use crate::disk;
+use crate::roster::{ROSTER_KEY, Roster};
 use crate::state_machine::{Effects, StateMachine};
-use crate::types::{Applied, LogEntry, LogId, Raft};
+use crate::types::{Applied, LogEntry, LogId, Membership, Raft};
+use hathi_dcs::StoreRecord;
 use hathi_dcs::{Millis, boottime};
 use openraft::storage::{RaftStateMachine, Snapshot, SnapshotMeta};
 use openraft::{
@@ -34,11 +36,13 @@ struct SavedState {
     machine: StateMachine,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct StateCopy {
     pub(crate) machine: StateMachine,
     pub(crate) applied: Option<LogId>,
-    membership: StoredMembership<u64, BasicNode>,
+    pub(crate) membership: Membership,
+    /// The parsed value of its key.
+    pub(crate) roster: Roster,
     snapshot: Option<Meta>,
     /// Time at which this member saw each lease renewed, by its own clock. That is later than the moment from
     /// which the owner counts, whichever member leads. So any leader may end the lease one ttl after it.
@@ -46,8 +50,8 @@ pub(crate) struct StateCopy {
     /// Leases that this member has proposed to end, with the index of the entry that last renewed them.
     proposed_ends: HashSet<(u64, u64)>,
 }
-/// Time at which this member last saw a lease renewed, and the ttl that the lease had then.
 
+/// Time at which this member last saw a lease renewed, and the ttl that the lease had then.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LastRenewal {
     pub(crate) at: Millis,
@@ -107,6 +111,29 @@ impl StateStorage {
 }
 
 impl StateCopy {
+    pub(crate) fn apply(&mut self, entry: LogEntry, effects: &mut Effects) -> Applied {
+        self.applied = Some(entry.log_id);
+        match entry.payload {
+            EntryPayload::Blank => None,
+            EntryPayload::Membership(membership) => {
+                self.membership = StoredMembership::new(Some(entry.log_id), membership);
+                effects.keys.push(ROSTER_KEY.to_owned());
+                None
+            }
+            EntryPayload::Normal(command) => {
+                let reply = self.machine.apply(entry.log_id.index, &command, effects);
+                if effects.keys.last().is_some_and(|key| key == ROSTER_KEY) {
+                    self.roster = Roster::of(&self.machine);
+                }
+                Some(reply)
+            }
+        }
+    }
+
+    pub(crate) fn store_record(&self) -> StoreRecord {
+        self.roster.record(&self.membership)
+    }
+
     /// Notes that the lease was renewed at that moment; `false` if there is no such lease.
     pub(crate) fn record_renewal(&mut self, lease: u64, at: Millis) -> bool {
         let Some(ttl_ms) = self.machine.leases.get(&lease).map(|lease| lease.ttl_ms) else {
@@ -144,6 +171,7 @@ impl StateCopy {
             .map(|(id, lease)| (*id, LastRenewal { at: now, ttl_ms: lease.ttl_ms }))
             .collect();
         self.machine = saved.machine;
+        self.roster = Roster::of(&self.machine);
         self.applied = saved.meta.last_log_id;
         self.membership = saved.meta.last_membership.clone();
         self.snapshot = Some(saved.meta);
@@ -169,19 +197,7 @@ impl RaftStateMachine<Raft> for StateStorage {
         let mut effects = Effects::default();
         let (last, sooner) = {
             let mut copy = self.copy();
-            for entry in entries {
-                copy.applied = Some(entry.log_id);
-                replies.push(match entry.payload {
-                    EntryPayload::Blank => None,
-                    EntryPayload::Membership(membership) => {
-                        copy.membership = StoredMembership::new(Some(entry.log_id), membership);
-                        None
-                    }
-                    EntryPayload::Normal(command) => {
-                        Some(copy.machine.apply(entry.log_id.index, &command, &mut effects))
-                    }
-                });
-            }
+            replies.extend(entries.into_iter().map(|entry| copy.apply(entry, &mut effects)));
             let now = boottime();
             let mut sooner = false;
             for id in &effects.leases {

@@ -2,6 +2,7 @@
 
 use crate::config::{RaftConfig, StartError};
 use crate::raft_thread::RaftThread;
+use crate::roster::ROSTER_KEY;
 use crate::state_machine::{Condition, LeaseRequest, Reply, StateOperation};
 use crate::state_storage::{StateCopy, StateEvent};
 use crate::wire;
@@ -46,7 +47,7 @@ impl RaftStore {
         timing: Timing,
     ) -> Result<Arc<Self>, StartError> {
         let prefix = scope.prefix();
-        let cluster = prefix.clone();
+        let (cluster, config) = (prefix.clone(), RaftConfig { name: me.0.clone(), ..config });
         let thread = tokio::task::spawn_blocking(move || RaftThread::start(config, cluster))
             .await
             .map_err(|error| StartError::Runtime(error.to_string()))??;
@@ -181,7 +182,7 @@ fn view(copy: &StateCopy, prefix: &str) -> ClusterView {
         let Some(key) = key.strip_prefix(prefix) else { break };
         builder.put(key, &entry.value, Version(entry.mod_index));
     }
-    builder.build()
+    ClusterView { store: Some(copy.store_record()), ..builder.build() }
 }
 
 #[async_trait]
@@ -338,6 +339,7 @@ impl Dcs for RaftStore {
         stream::unfold(state, |(mut events, thread, prefix)| async move {
             loop {
                 let change = match events.recv().await {
+                    Ok(StateEvent::Key(key)) if key == ROSTER_KEY => Some(Change::Store),
                     // A renewal sends no event, so each event of the leader key is a change.
                     Ok(StateEvent::Key(key)) => {
                         key.strip_prefix(&prefix).and_then(|key| Change::of(key, None, Some("")))
@@ -355,20 +357,31 @@ impl Dcs for RaftStore {
         })
         .boxed()
     }
+
+    async fn wait_for_removal(&self) -> String {
+        let mut removal = self.thread.removal.subscribe();
+        // Cannot fail, because `self` holds the sender.
+        removal.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()).unwrap_or_default()
+    }
 }
 
 /// Runs a member without PostgreSQL until `shutdown` is done. It votes and stores data, and never owns a key.
 ///
 /// # Errors
-/// Those of [`RaftStore::start`]. After the start there are none.
+/// Those of [`RaftStore::start`]. After the start, only the removal of this member.
 pub async fn run_witness(
     config: RaftConfig,
     scope: Scope,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), StartError> {
-    let me = MemberName::from("witness");
-    let store = RaftStore::start(config, scope, me, Timing::default()).await?;
-    shutdown.await;
+    let me = MemberName(config.name.clone());
+    let store =
+        RaftStore::start(RaftConfig { is_witness: true, ..config }, scope, me, Timing::default())
+            .await?;
+    let result = tokio::select! {
+        () = shutdown => Ok(()),
+        why = store.wait_for_removal() => Err(StartError::Runtime(why)),
+    };
     store.shutdown().await;
-    Ok(())
+    result
 }

@@ -28,3 +28,4 @@ pub(crate) type VoteRequest = openraft::raft::VoteRequest<u64>;
 pub(crate) type VoteReply = openraft::raft::VoteResponse<u64>;
 pub(crate) type Chunk = openraft::raft::InstallSnapshotRequest<Raft>;
 pub(crate) type ChunkReply = openraft::raft::InstallSnapshotResponse<u64>;
+pub(crate) type Membership = openraft::StoredMembership<u64, openraft::BasicNode>;

@@ -152,6 +152,11 @@ pub(crate) async fn server_handshake(
 }
 
 impl Conn {
+    /// True if the client is a node that wants an invitation.
+    pub(crate) fn is_joining(&self) -> bool {
+        crate::credentials::is_joining(self.stream.ssl())
+    }
+
     /// Receives the next frame. Dropping the future loses nothing: call again.
     pub(crate) async fn recv<T: DeserializeOwned>(&mut self) -> Result<T, WireError> {
         serde_json::from_slice(&self.recv_bytes().await?).map_err(|_| WireError::Malformed)

@@ -76,6 +76,11 @@ impl TlsServer {
         Self { context: context.build(), clients }
     }
 
+    /// Returns the same server with other checks.
+    pub fn with_check(&self, clients: ClientCheck) -> Self {
+        Self { context: self.context.clone(), clients }
+    }
+
     /// Performs the handshake. The caller limits the time, and logs a refusal with the client's address.
     ///
     /// # Errors

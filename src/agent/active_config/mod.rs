@@ -23,6 +23,8 @@ use hathi_postgres::{LocalPostgres, PostgresSettings};
 use hathi_watchdog::KernelWatchdog;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -44,6 +46,8 @@ pub struct StartConfig {
     pub source: ConfigSource,
     /// The result of `local` and `dynamic`.
     pub settings: config::Settings,
+    /// The addresses that pg_hba.conf admits as members'.
+    pub member_addresses: BTreeSet<IpAddr>,
 }
 
 /// The parts of the agent that get each change of the configuration.
@@ -73,6 +77,7 @@ struct ActiveState {
 /// The agent's implementation of the port [`Configuration`].
 pub struct ActiveConfig {
     state: Mutex<ActiveState>,
+    member_addresses: Mutex<BTreeSet<IpAddr>>,
     path: Option<PathBuf>,
     environment: config::Environment,
     consumers: ConfigConsumers,
@@ -105,7 +110,15 @@ fn with_previous_standby_cluster(
 impl ActiveConfig {
     /// Starts with a configuration that the consumers have already.
     pub fn new(start: StartConfig, consumers: ConfigConsumers) -> Self {
-        let StartConfig { path, environment, local, dynamic, source, settings: configured } = start;
+        let StartConfig {
+            path,
+            environment,
+            local,
+            dynamic,
+            source,
+            settings: configured,
+            member_addresses,
+        } = start;
         for error in &configured.slot_errors {
             tracing::warn!("{error}");
         }
@@ -113,7 +126,36 @@ impl ActiveConfig {
         let settings = Arc::new(ha_settings(&local, &configured, leases, source));
         let state =
             ActiveState { local, dynamic, source, leases, configured, settings, cached: None };
-        Self { state: Mutex::new(state), path, environment, consumers }
+        Self {
+            state: Mutex::new(state),
+            member_addresses: Mutex::new(member_addresses),
+            path,
+            environment,
+            consumers,
+        }
+    }
+
+    /// True if `postgresql.pg_hba_members` has lines.
+    pub fn admits_members(&self) -> bool {
+        !self.state.lock().configured.postgresql.pg_hba_members.is_empty()
+    }
+
+    pub fn member_addresses(&self) -> BTreeSet<IpAddr> {
+        self.member_addresses.lock().clone()
+    }
+
+    /// Admits these members in pg_hba.conf from now on. (PG-670)
+    pub async fn set_member_addresses(&self, addresses: BTreeSet<IpAddr>) {
+        if std::mem::replace(&mut *self.member_addresses.lock(), addresses.clone()) == addresses {
+            return;
+        }
+        let of_postgres = {
+            let state = self.state.lock();
+            PostgresSettings::with_members(&state.local, &state.configured, &addresses)
+        };
+        self.consumers.postgres.set_settings(Arc::new(of_postgres));
+        // A failure is a problem of the member, and the next observation tries again.
+        let _ = self.consumers.postgres.config_files.apply_configuration().await;
     }
 
     /// Hands a configuration to all consumers but the REST server.
@@ -134,7 +176,8 @@ impl ActiveConfig {
             leases.longest = None;
         }
         let for_loop = Arc::new(ha_settings(&local, settings, leases, source));
-        let of_postgres = PostgresSettings::from_config(&local, settings);
+        let of_postgres =
+            PostgresSettings::with_members(&local, settings, &self.member_addresses());
         self.consumers.watchdog.configure(watchdog_settings(&local, for_loop.timing));
         let timing_changed = {
             let mut state = self.state.lock();

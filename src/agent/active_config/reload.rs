@@ -49,8 +49,14 @@ impl ActiveConfig {
             (self.consumers.on_reload)(&old)?;
             return Err(why);
         }
+        let login_options =
+            |local: &Local| local.postgresql.authentication.superuser.options.clone();
+        let has_new_login = login_options(&local) != login_options(&old);
         self.put_in_force(local, dynamic, source, &settings).await?;
         self.consumers.postgres.config_files.reload_certificate().await;
+        if has_new_login {
+            self.consumers.postgres.monitor.renew_session(hathi_dcs::Deadline::in_ms(2_000)).await;
+        }
         Ok(())
     }
 

@@ -29,6 +29,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
             let labels = labels(&rendered);
             let mut body = render(&rendered, now);
             render_lease(&rendered, now, &labels, &mut body);
+            render_voters(&rendered, now, &labels, &mut body);
             rendered.snapshot.agent_metrics.render(&labels, &mut body);
             render_problems(&rendered.snapshot.problems, &labels, &mut body);
             config_hash::render(rendered.snapshot.config_hash, &labels, &mut body);
@@ -298,4 +299,20 @@ fn render_lease(rendered: &RenderedResponses, now: Millis, labels: &str, out: &m
     let ttl = rendered.snapshot.timing.ttl;
     let _ = writeln!(out, "# HELP {name} The ttl in force, at most what the DCS supports.");
     let _ = writeln!(out, "# TYPE {name} gauge\n{name}{{{labels}}} {ttl}");
+}
+
+/// Counts the voters of the embedded store, as long as this member is in touch with it. (REST-560)
+fn render_voters(rendered: &RenderedResponses, now: Millis, labels: &str, out: &mut String) {
+    let Some(store) = rendered.snapshot.valid_view(now).and_then(|view| view.store.as_ref()) else {
+        return;
+    };
+    let mut page = MetricsPage { labels: labels.to_owned(), text: String::new() };
+    let voters = store.voters();
+    page.gauge("hathi_dcs_voters", "Voters of the embedded store.", voters.total);
+    page.gauge(
+        "hathi_dcs_voters_answering",
+        "Voters of the embedded store that answer its leader.",
+        voters.answering,
+    );
+    out.push_str(&page.text);
 }

@@ -253,6 +253,7 @@ fn status_summary(rendered: &RenderedResponses, now: Millis) -> serde_json::Valu
         "failsafe_mode_is_active": snapshot.failsafe_active(now),
         "store_answers": snapshot.valid_view(now).is_some(),
         "task": snapshot.task,
+        "problems": snapshot.problems,
         "pending_restart": !snapshot.postgres.pending_restart.is_empty(),
     })
 }

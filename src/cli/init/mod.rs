@@ -1,7 +1,8 @@
-//! `hathi init`: writes the configuration of one node of a new cluster, and prints the commands for the other nodes.
-//! (PKG-040 … PKG-047)
+//! `hathi init`: writes the configuration of one node of a new cluster, and prints the commands for the other nodes; or
+//! that of a node that joins a running cluster. (PKG-040 … PKG-051)
 
 mod certificates;
+mod join;
 mod plan;
 mod questions;
 pub mod renew;
@@ -27,16 +28,16 @@ const SYSTEM_SOCKETS: &str = "/var/run/postgresql";
 const READ_ONLY_FOR_THE_SERVICE: [&str; 6] =
     ["/usr", "/boot", "/etc", "/home", "/root", "/run/user"];
 
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 pub struct InitArgs {
     /// Name of the cluster [default: main]
     #[arg(long, value_name = "NAME")]
     cluster: Option<String>,
     /// Address at which the other nodes reach this one [default: that of the host name]
-    #[arg(long, value_name = "IP")]
+    #[arg(long, value_name = "HOST")]
     address: Option<String>,
     /// Addresses of the other nodes
-    #[arg(long, value_name = "IP,...")]
+    #[arg(long, value_name = "HOST,...")]
     others: Option<String>,
     /// raft (built in), etcd3, consul, zookeeper or redis [default: raft]
     #[arg(long)]
@@ -48,9 +49,9 @@ pub struct InitArgs {
     #[arg(long, value_name = "yes|no")]
     tls: Option<String>,
     /// Networks from which clients may log in, besides the nodes
-    #[arg(long, value_name = "IP/BITS,...", value_delimiter = ',')]
-    clients: Vec<String>,
-    /// Name of this node [default: made of its address]
+    #[arg(long, value_name = "IP/BITS,...")]
+    clients: Option<String>,
+    /// Name of this node [default: its host name, or made of its address]
     #[arg(long)]
     name: Option<String>,
     /// Directory of PostgreSQL's programs [default: the newest version]
@@ -71,9 +72,14 @@ pub struct InitArgs {
     /// Port of the built-in store on each node
     #[arg(long, value_name = "PORT", default_value_t = plan::RAFT_PORT, value_parser = port())]
     raft_port: u16,
-    /// Read the first node's secret from the terminal or the standard input, instead of making one
+    /// Join a running cluster through this member, with the cluster's secret or a token from `hathi ctl dcs token`.
+    /// Without a member: take part in the first start, with the first node's secret. Either is read from the terminal
+    /// or the standard input
+    #[arg(long, value_name = "MEMBER[:PORT]")]
+    join: Option<Option<String>>,
+    /// Join as a witness, which votes in the built-in store and needs no PostgreSQL
     #[arg(long)]
-    join: bool,
+    witness: bool,
     /// Enable and start the service hathi@NAME
     #[arg(long)]
     start: bool,
@@ -113,13 +119,28 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
         !args.start || can_start(args),
         "--start needs root, systemd, the package's hathi@.service, no --file, and a --directory outside of /home, /usr and /etc; leave it out, and start the agent yourself"
     );
+    let invitation = match &args.join {
+        Some(Some(member)) => Some(join::Invitation::fetch(member, args).await?),
+        Some(None) | None => None,
+    };
+    let args =
+        &invitation.as_ref().map_or_else(|| args.clone(), |invitation| invitation.complete(args));
+    if args.witness {
+        let invitation = invitation
+            .context("--witness: start the other nodes first, and name one of them with --join")?;
+        return invitation.write_witness(args).await;
+    }
     let InitArgs { postgres_port, api_port, raft_port, .. } = args;
     ensure!(
         postgres_port != api_port && api_port != raft_port && raft_port != postgres_port,
         "--postgres-port, --api-port and --raft-port must differ"
     );
     let user = program::run_as()?;
-    let plan = questions::plan(args, directory(args, user.as_ref())?).await?;
+    let directory = directory(args, user.as_ref())?;
+    let plan = match &invitation {
+        Some(invitation) => invitation.plan(args, directory).await?,
+        None => questions::plan(args, directory).await?,
+    };
     let file = match (&args.file, &user) {
         (Some(file), _) => std::path::absolute(file).context("--file")?,
         (None, Some(_)) => Path::new(SYSTEM_FILES).join(format!("{}.yml", plan.cluster)),
@@ -129,43 +150,52 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     let data = [plan.path(""), plan.path(".raft")];
     let tls = plan.has_tls.then(|| TlsFiles::beside(&file));
     let certificates = tls.iter().flat_map(|tls| [&tls.node, &tls.authority]);
-    for path in [&file, &data[0], &data[1]].into_iter().chain(certificates.clone()) {
-        ensure!(
-            path.symlink_metadata().is_err(),
-            "{}: exists already; choose another name with --cluster, or move it away",
-            path.display()
-        );
-    }
-    let secret = if args.join {
-        questions::secret(&plan.cluster).await?
-    } else {
-        ClusterSecret::generate()?
+    check_absent([&file, &data[0], &data[1]].into_iter().chain(certificates.clone()))?;
+    let secret = match (&invitation, &args.join) {
+        (Some(invitation), _) => invitation.secret.clone(),
+        (None, Some(_)) => {
+            ClusterSecret::parse(&questions::secret("Secret of the cluster").await?, &plan.cluster)?
+        }
+        (None, None) => ClusterSecret::generate()?,
     };
     // Nodes with loopback addresses are on one machine, and their sockets would have one name.
-    let shares_machine = plan.address.is_loopback() && !plan.others.is_empty();
+    let shares_machine =
+        questions::resolve("--address", &plan.address)?.is_loopback() && !plan.others.is_empty();
     let sockets = Some(Path::new(SYSTEM_SOCKETS))
         .filter(|sockets| user.is_some() && !shares_machine && sockets.is_dir());
-    let text = |tls| plan.configuration(&secret, sockets.unwrap_or(&plan.directory), tls);
-    // Without the certificates, which do not exist yet.
-    validate(&text(None), user.as_ref())?;
+    let mut text = plan.configuration(&secret, sockets.unwrap_or(&plan.directory), tls.as_ref());
+    if let Some(invitation) = &invitation {
+        text = invitation.configuration(&text, tls.as_ref())?;
+    }
     check_reachable(&file, user.as_ref())?;
     let owner = user.as_ref().map(|user| (user.uid, user.gid));
-    configuration_file::write(&file, &text(tls.as_ref()), false, owner)?;
-    if let Some(tls) = &tls
-        && let Err(why) = write_certificates(&plan, &secret, tls, owner)
-    {
-        certificates.chain([&file]).for_each(|path| drop(std::fs::remove_file(path)));
-        return Err(why.context("nothing was written"));
-    }
+    // The check of the configuration reads the certificates.
+    let written = (tls.iter().try_for_each(|tls| write_certificates(&plan, &secret, tls, owner)))
+        .context("nothing was written")
+        .and_then(|()| validate(&text, user.as_ref()))
+        .and_then(|()| configuration_file::write(&file, &text, false, owner));
+    written.inspect_err(|_| certificates.for_each(|path| drop(std::fs::remove_file(path))))?;
     show_next_steps(&plan, &secret, &file, user.as_ref());
     if plan.starts_service {
-        // The agent is not ready before the other members of the embedded store run.
-        systemctl(&["enable", "--now", "--no-block", &format!("hathi@{}", plan.cluster)])
-            .with_context(|| {
-                format!("{} is written, but its service is not started", file.display())
-            })?;
+        start_service(&format!("hathi@{}", plan.cluster), &file)?;
     }
     Ok(())
+}
+
+fn check_absent<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> anyhow::Result<()> {
+    match paths.into_iter().find(|path| path.symlink_metadata().is_ok()) {
+        Some(path) => bail!(
+            "{}: exists already; move it away, or for another cluster choose another name",
+            path.display()
+        ),
+        None => Ok(()),
+    }
+}
+
+fn start_service(unit: &str, file: &Path) -> anyhow::Result<()> {
+    // The agent is not ready before the other members of the embedded store run.
+    systemctl(&["enable", "--now", "--no-block", unit])
+        .with_context(|| format!("{} is written, but its service is not started", file.display()))
 }
 
 fn write_certificates(
@@ -178,7 +208,7 @@ fn write_certificates(
     authority.write_certificate(&files.authority)?;
     authority.write_node_file(
         &files.node,
-        &[plan.address.to_string()],
+        std::slice::from_ref(&plan.address),
         certificates::DEFAULT_DAYS,
         owner,
     )
@@ -201,10 +231,15 @@ fn can_start(args: &InitArgs) -> bool {
     let directory = args.directory.as_ref().and_then(|path| path.canonicalize().ok());
     let is_below = |prefix: &&str| directory.as_ref().is_some_and(|path| path.starts_with(prefix));
     args.file.is_none()
+        && !(args.witness && args.directory.is_some())
         && !READ_ONLY_FOR_THE_SERVICE.iter().any(is_below)
         && rustix::process::geteuid().is_root()
         && Path::new("/run/systemd/system").is_dir()
-        && systemctl(&["cat", "hathi@.service"]).is_ok()
+        && systemctl(&[
+            "cat",
+            if args.witness { "hathi-witness@.service" } else { "hathi@.service" },
+        ])
+        .is_ok()
 }
 
 fn systemctl(words: &[&str]) -> anyhow::Result<()> {
@@ -257,7 +292,8 @@ fn ensure_success(output: &Output) -> anyhow::Result<()> {
 
 fn show_next_steps(plan: &NodePlan<'_>, secret: &ClusterSecret, file: &Path, user: Option<&RunAs>) {
     let console = Console::default();
-    let authority = TlsFiles::beside(file).authority;
+    let tls = TlsFiles::beside(file);
+    let authority = &tls.authority;
     let file = file.to_string_lossy();
     let file = shell_words::quote(&file);
     console.print_line(format!(
@@ -278,9 +314,11 @@ fn show_next_steps(plan: &NodePlan<'_>, secret: &ClusterSecret, file: &Path, use
         ));
     }
     if plan.store == plan::EMBEDDED && plan.others.len() == 1 {
-        console.print_notice(
-            "warning: with two nodes the built-in store stops when either one fails; use three",
-        );
+        console.print_notice(format!(
+            "warning: with two voters the built-in store stops when either one fails; when both run, add a third \
+             machine, with or without --witness: hathi init --join {}",
+            plan::with_port(&plan.address, plan.args.raft_port)
+        ));
     }
     if !plan.starts_service {
         let start = match user {
@@ -292,10 +330,10 @@ fn show_next_steps(plan: &NodePlan<'_>, secret: &ClusterSecret, file: &Path, use
         };
         console.print_line(format!("\nStart this node:\n  {start}"));
     }
-    if !plan.args.join && !plan.others.is_empty() {
+    if plan.args.join.is_none() && !plan.others.is_empty() {
         let as_root = if user.is_some() { ", as root" } else { "" };
         for other in &plan.others {
-            console.print_line(format!("\nOn {other}{as_root}:\n  {}", plan.command_for(*other)));
+            console.print_line(format!("\nOn {other}{as_root}:\n  {}", plan.command_for(other)));
         }
         // Other output may end in a log. (PKG-042)
         console.print_line(if std::io::stdout().is_terminal() {
@@ -305,4 +343,14 @@ fn show_next_steps(plan: &NodePlan<'_>, secret: &ClusterSecret, file: &Path, use
         });
     }
     console.print_line(format!("\nWhen all nodes run:\n  hathi ctl -c {file} list"));
+    let uri = plan.connection_string(plan.args.postgres_port, plan.has_tls.then_some(&tls));
+    console.print_line(format!(
+        "\nThis connects to the primary; the password is that of the superuser in {file}:\n  psql {}",
+        shell_words::quote(&uri)
+    ));
+    if plan.clients.is_empty() && plan.args.join.is_none() {
+        console.print_line(format!(
+            "\nOnly the nodes may log in so far. To admit applications, add their network to postgresql.pg_hba:\n  hathi ctl -c {file} edit-config"
+        ));
+    }
 }

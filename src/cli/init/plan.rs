@@ -3,8 +3,8 @@
 
 use super::InitArgs;
 use super::secret::ClusterSecret;
+use hathi_config::Address;
 use serde_json::json;
-use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 /// The section of the embedded store.
@@ -13,13 +13,17 @@ pub const POSTGRES_PORT: u16 = 5432;
 pub const API_PORT: u16 = 8008;
 pub const RAFT_PORT: u16 = 2222;
 
-/// One node of a new cluster.
+/// One node.
 pub struct NodePlan<'a> {
     /// The options for which there is no question.
     pub args: &'a InitArgs,
     pub cluster: String,
-    pub address: IpAddr,
-    pub others: Vec<IpAddr>,
+    pub name: String,
+    /// An IP address or a host name, as are `others`.
+    pub address: String,
+    pub others: Vec<String>,
+    /// Networks.
+    pub clients: Vec<String>,
     /// The name of the store's section.
     pub store: String,
     pub store_hosts: Vec<String>,
@@ -44,6 +48,10 @@ impl TlsFiles {
     }
 }
 
+pub fn with_port(host: &str, port: u16) -> String {
+    Address { host: host.to_owned(), port }.to_string()
+}
+
 impl NodePlan<'_> {
     /// Returns the data directory, or with a suffix a path beside it.
     pub fn path(&self, suffix: &str) -> PathBuf {
@@ -57,7 +65,7 @@ impl NodePlan<'_> {
         sockets: &Path,
         tls: Option<&TlsFiles>,
     ) -> String {
-        let by_address = || format!("node-{}", self.address).replace(['.', ':'], "-");
+        let host = if tls.is_some() { "hostssl" } else { "host" };
         let path = |path: &Path| json!(path.to_string_lossy());
         let (node, authority) =
             tls.map(|tls| (path(&tls.node), path(&tls.authority))).unwrap_or_default();
@@ -69,9 +77,9 @@ impl NodePlan<'_> {
             include_str!("node.yml.in"),
             secret = secret.text(&self.cluster),
             scope = json!(self.cluster),
-            name = json!(self.args.name.clone().unwrap_or_else(by_address)),
-            api = SocketAddr::new(self.address, self.args.api_port),
-            postgres = SocketAddr::new(self.address, self.args.postgres_port),
+            name = json!(self.name),
+            api = with_port(&self.address, self.args.api_port),
+            postgres = with_port(&self.address, self.args.postgres_port),
             store = self.store_section(secret, &store_tls),
             api_tls = with_tls(format!(
                 "\n  # The certificate with its key; `hathi renew-certificate THIS_FILE` replaces it.\n  certfile: {node}\n  cafile: {authority}\n\n\
@@ -90,7 +98,8 @@ impl NodePlan<'_> {
             superuser_password = secret.password("superuser"),
             replication_password = secret.password("replication"),
             rewind_password = secret.password("rewind"),
-            pg_hba = self.pg_hba(if tls.is_some() { "hostssl" } else { "host" }).join("\n  - "),
+            pg_hba = self.pg_hba(host).join("\n      - "),
+            host = host,
         )
     }
 
@@ -98,7 +107,7 @@ impl NodePlan<'_> {
         if self.store != EMBEDDED {
             return format!("{}:\n  hosts: {}", self.store, json!(self.store_hosts));
         }
-        let member = |address: &IpAddr| SocketAddr::new(*address, self.args.raft_port).to_string();
+        let member = |address: &String| with_port(address, self.args.raft_port);
         format!(
             "raft:\n  self_addr: {}\n  partner_addrs: {}\n  data_dir: {}\n  password: {}{tls}",
             json!(member(&self.address)),
@@ -109,30 +118,30 @@ impl NodePlan<'_> {
     }
 
     fn pg_hba(&self, host: &str) -> Vec<String> {
-        let mut lines = vec!["local all all peer".to_owned()];
-        for node in self.nodes() {
-            // Connections to any address of 127/8 come from 127.0.0.1.
-            let bits = match node {
-                IpAddr::V4(node) if node.is_loopback() => 8,
-                IpAddr::V4(_) => 32,
-                IpAddr::V6(_) => 128,
-            };
-            lines.push(format!("{host} replication replicator {node}/{bits} scram-sha-256"));
-            lines.push(format!("{host} all all {node}/{bits} scram-sha-256"));
-        }
-        let clients = self.args.clients.iter();
-        lines.extend(clients.map(|network| format!("{host} all all {network} scram-sha-256")));
-        lines
+        let clients =
+            self.clients.iter().map(|network| format!("{host} all all {network} scram-sha-256"));
+        std::iter::once("local all all peer".to_owned()).chain(clients).collect()
     }
 
-    pub fn nodes(&self) -> impl Iterator<Item = IpAddr> {
-        std::iter::once(self.address).chain(self.others.iter().copied())
+    fn nodes(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.address).chain(&self.others)
+    }
+
+    /// Returns a URI for libpq that finds the primary. (PKG-050)
+    pub fn connection_string(&self, port: u16, tls: Option<&TlsFiles>) -> String {
+        let hosts: Vec<_> = self.nodes().map(|host| with_port(host, port)).collect();
+        let tls = tls
+            .map(|files| format!("&sslmode=verify-full&sslrootcert={}", files.authority.display()));
+        format!(
+            "postgresql://postgres@{}/postgres?target_session_attrs=read-write{}",
+            hosts.join(","),
+            tls.unwrap_or_default()
+        )
     }
 
     /// Returns the command that makes `node` a member of the same cluster. It contains no secret. (PKG-043)
-    pub fn command_for(&self, node: IpAddr) -> String {
-        let others: Vec<String> =
-            self.nodes().filter(|other| *other != node).map(|other| other.to_string()).collect();
+    pub fn command_for(&self, node: &str) -> String {
+        let others: Vec<String> = self.nodes().filter(|other| *other != node).cloned().collect();
         let port = |port: u16, default: u16| (port != default).then(|| port.to_string());
         let list = |items: &[String]| (!items.is_empty()).then(|| items.join(","));
         let options = [
@@ -142,7 +151,7 @@ impl NodePlan<'_> {
             ("--store", (self.store != EMBEDDED).then(|| self.store.clone())),
             ("--store-hosts", list(&self.store_hosts)),
             ("--tls", (!self.has_tls).then(|| "no".to_owned())),
-            ("--clients", list(&self.args.clients)),
+            ("--clients", list(&self.clients)),
             // All nodes need the same major version, whatever else is installed.
             ("--bin-dir", Some(self.bin_dir.display().to_string())),
             (

@@ -1,14 +1,13 @@
 //! Completes the options of `hathi init` by questions, and checks the answers. (PKG-040)
 
 use super::plan::{EMBEDDED, NodePlan};
-use super::secret::ClusterSecret;
 use super::{InitArgs, can_start};
 use crate::cli::configuration_file::LocalHost;
 use crate::cli::demo::program;
 use anyhow::{Context, ensure};
 use hathi_ctl::console::Console;
 use std::io::IsTerminal;
-use std::net::IpAddr;
+use std::net::{IpAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 
 /// The sections of the stores that need nothing but addresses.
@@ -19,21 +18,12 @@ const NONE: &str = "none";
 /// Returns the plan of this node, whose data will be below `directory`.
 pub async fn plan(args: &InitArgs, directory: PathBuf) -> anyhow::Result<NodePlan<'_>> {
     let bin_dir = program::postgres_bin_dir(args.bin_dir.as_deref())?;
-    for network in &args.clients {
-        ensure!(is_network(network), "--clients: {network:?} is no network such as 10.0.0.0/24");
-    }
     let cluster =
         option_or_prompt(args, &args.cluster, "Name of the cluster", "main", parse_cluster).await?;
-    let detected_address =
-        if args.address.is_none() { LocalHost::detect().address } else { String::new() };
-    let own = |text: &str| parse_address("--address", text);
-    let address =
-        option_or_prompt(args, &args.address, "IP address of this node", &detected_address, own)
-            .await?;
-    let others = |text: &str| parse_others(text, address);
+    let address = own_address(args).await?;
+    let others = |text: &str| parse_others(text, &address);
     let others =
-        option_or_prompt(args, &args.others, "IP addresses of the other nodes", NONE, others)
-            .await?;
+        option_or_prompt(args, &args.others, "Addresses of the other nodes", NONE, others).await?;
 
     let question = format!("Store ({}; raft is built in)", STORES.join(", "));
     let store = option_or_prompt(args, &args.store, &question, EMBEDDED, parse_store).await?;
@@ -53,15 +43,16 @@ pub async fn plan(args: &InitArgs, directory: PathBuf) -> anyhow::Result<NodePla
     let has_tls =
         option_or_prompt(args, &args.tls, "Encrypt the connections with TLS", "yes", tls).await?;
 
-    let console = Console::default();
-    let may_ask = !args.yes && can_start(args);
-    let starts_service =
-        args.start || may_ask && console.confirm("Start the agent now, and at each boot?").await?;
+    let question = "Networks from which applications connect (IP/BITS, ...)";
+    let clients = option_or_prompt(args, &args.clients, question, NONE, parse_clients).await?;
+    let starts_service = starts_service(args).await?;
     Ok(NodePlan {
         args,
         cluster,
+        name: node_name(args, &address),
         address,
         others,
+        clients,
         store,
         store_hosts,
         bin_dir,
@@ -69,6 +60,38 @@ pub async fn plan(args: &InitArgs, directory: PathBuf) -> anyhow::Result<NodePla
         has_tls,
         starts_service,
     })
+}
+
+pub async fn own_address(args: &InitArgs) -> anyhow::Result<String> {
+    let detected = if args.address.is_none() { LocalHost::detect().address } else { String::new() };
+    let own = |text: &str| resolve("--address", text).map(|_| text.to_owned());
+    option_or_prompt(
+        args,
+        &args.address,
+        "Address of this node (IP address or host name)",
+        &detected,
+        own,
+    )
+    .await
+}
+
+/// Prefers a host name, which stays true when the address changes. That of the machine counts only if it has this
+/// address, because copies of one image often share theirs.
+pub fn node_name(args: &InitArgs, address: &str) -> String {
+    let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let host = match address.parse::<IpAddr>() {
+        Err(_) => Some(address),
+        Ok(ip) => (!ip.is_loopback() && resolve("", &machine).is_ok_and(|own| own == ip))
+            .then_some(machine.as_str()),
+    };
+    let by_address = || format!("node-{address}").replace(['.', ':'], "-");
+    args.name.clone().or(host.map(str::to_owned)).unwrap_or_else(by_address)
+}
+
+pub async fn starts_service(args: &InitArgs) -> anyhow::Result<bool> {
+    let may_ask = !args.yes && can_start(args);
+    Ok(args.start
+        || may_ask && Console::default().confirm("Start it now, and at each boot?").await?)
 }
 
 /// Returns the value of an option, or else the answer to a question. A person at a terminal is asked again after a
@@ -95,7 +118,7 @@ async fn option_or_prompt<T>(
 }
 
 /// Accepts plain names only, because the name becomes part of paths, and of a unit's name.
-fn parse_cluster(name: &str) -> anyhow::Result<String> {
+pub fn parse_cluster(name: &str) -> anyhow::Result<String> {
     let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
     ensure!(
         is_plain && name.len() <= 63 && name.starts_with(|c: char| c.is_ascii_alphanumeric()),
@@ -104,25 +127,39 @@ fn parse_cluster(name: &str) -> anyhow::Result<String> {
     Ok(name.to_owned())
 }
 
-fn parse_others(list: &str, own: IpAddr) -> anyhow::Result<Vec<IpAddr>> {
-    let mut others = Vec::new();
+fn parse_others(list: &str, own: &str) -> anyhow::Result<Vec<String>> {
+    let mut seen = vec![resolve("--address", own)?];
     for other in split_list(list) {
-        let other = parse_address("--others", &other)?;
+        let address = resolve("--others", &other)?;
         ensure!(
-            other != own && !others.contains(&other),
+            !seen.contains(&address),
             "--others: {other} is named twice; each node needs its own address"
         );
-        ensure!(
-            other.is_loopback() == own.is_loopback(),
-            "--others: {other} and {own} cannot reach each other, because one is a loopback address"
-        );
-        ensure!(
-            other.is_ipv4() == own.is_ipv4(),
-            "--others: {other} and {own} cannot reach each other; take IPv4 for all nodes, or IPv6"
-        );
-        others.push(other);
+        check_same_network("--others", &other, own)?;
+        seen.push(address);
     }
-    Ok(others)
+    Ok(split_list(list))
+}
+
+pub fn check_same_network(option: &str, other: &str, own: &str) -> anyhow::Result<()> {
+    let (theirs, ours) = (resolve(option, other)?, resolve("--address", own)?);
+    ensure!(
+        theirs.is_loopback() == ours.is_loopback(),
+        "{option}: {other} and {own} cannot reach each other, because one is a loopback address"
+    );
+    ensure!(
+        theirs.is_ipv4() == ours.is_ipv4(),
+        "{option}: {other} and {own} cannot reach each other; take IPv4 for all nodes, or IPv6"
+    );
+    Ok(())
+}
+
+fn parse_clients(list: &str) -> anyhow::Result<Vec<String>> {
+    let networks = split_list(list);
+    for network in &networks {
+        ensure!(is_network(network), "--clients: {network:?} is no network such as 10.0.0.0/24");
+    }
+    Ok(networks)
 }
 
 fn parse_tls(answer: &str, bin_dir: &Path) -> anyhow::Result<bool> {
@@ -152,28 +189,35 @@ fn parse_store(name: &str) -> anyhow::Result<String> {
     Ok(name.to_owned())
 }
 
-/// Reads the first node's secret from the terminal, which does not show it, or from a pipe. (PKG-043)
-pub async fn secret(cluster: &str) -> anyhow::Result<ClusterSecret> {
-    let text = if std::io::stdin().is_terminal() {
-        Console::default().ask_hidden("Secret of the cluster").await?
+/// Reads the secret from the terminal, which does not show it, or from a pipe. (PKG-043)
+pub async fn secret(question: &str) -> anyhow::Result<String> {
+    Ok(if std::io::stdin().is_terminal() {
+        Console::default().ask_hidden(question).await?
     } else {
         hathi_ctl::console::read_line(std::io::stdin()).await.unwrap_or_default()
-    };
-    ClusterSecret::parse(&text, cluster)
+    })
 }
 
 fn split_list(list: &str) -> Vec<String> {
     list.split([',', ' ']).filter(|item| !["", NONE].contains(item)).map(str::to_owned).collect()
 }
 
-/// Accepts no host names: pg_hba.conf would need reverse DNS, and Debian gives a machine's own name a loopback address.
-fn parse_address(option: &str, text: &str) -> anyhow::Result<IpAddr> {
-    let address = text
-        .parse::<IpAddr>()
-        .ok()
-        .filter(|address| !address.is_unspecified() && !address.is_multicast());
-    address
-        .with_context(|| format!("{option}: {text:?} is no IP address of a node, such as 10.0.0.1"))
+/// Returns the address of a node, which is given as one or as a host name.
+pub fn resolve(option: &str, text: &str) -> anyhow::Result<IpAddr> {
+    // The resolver would read `10.1` as an address.
+    let is_name = text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.contains(|c: char| c.is_ascii_alphabetic())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    let by_name = || (text, 0).to_socket_addrs().ok()?.next().map(|found| found.ip());
+    let address = text.parse::<IpAddr>().ok().or_else(|| is_name.then(by_name)?);
+    let address = address.filter(|address| !address.is_unspecified() && !address.is_multicast());
+    let address = address.with_context(|| format!("{option}: {text:?} is no IP address of a node, such as 10.0.0.1, and no name that has one"))?;
+    // Debian's installer writes this line for the machine's own name.
+    ensure!(
+        !is_name || address != IpAddr::from([127, 0, 1, 1]),
+        "{option}: {text} is {address} here, which no other machine can reach; correct /etc/hosts, or give the IP address"
+    );
+    Ok(address)
 }
 
 fn is_network(text: &str) -> bool {

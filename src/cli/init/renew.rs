@@ -42,7 +42,7 @@ pub fn run(args: &RenewArgs) -> anyhow::Result<()> {
     let (local, _) =
         hathi_config::load(Some(&args.config), &environment(), hathi_stores::COMPILED_STORES)?;
     let text = std::fs::read_to_string(&args.config).with_context(|| shown.to_string())?;
-    let secret = text.lines().find_map(|line| line.strip_prefix("# secret: ")).with_context(|| {
+    let secret = hathi_config::cluster_secret(&text).with_context(|| {
         format!("{shown} has no line `# secret:` from `hathi init`; get a certificate from the authority that made the old one")
     })?;
     let cluster = local.scope.scope();
@@ -83,7 +83,7 @@ pub fn run(args: &RenewArgs) -> anyhow::Result<()> {
     match request_reload(&local) {
         Ok(()) => println!("The agent and PostgreSQL are reloading."),
         Err(why) => println!(
-            "The agent was not told ({why}). If it runs, send it SIGHUP: systemctl reload hathi@{cluster}"
+            "The agent was not told ({why}). It uses the certificate after its next reload: systemctl reload hathi@{cluster}"
         ),
     }
     Ok(())

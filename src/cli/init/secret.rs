@@ -6,6 +6,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
 /// 128 random bits, in hexadecimal digits.
+#[derive(Clone)]
 pub struct ClusterSecret(String);
 
 impl ClusterSecret {
@@ -22,7 +23,7 @@ impl ClusterSecret {
         let secret = Self(text.split('-').next().unwrap_or_default().to_owned());
         ensure!(
             secret.text(cluster) == text,
-            "that is not the secret of the cluster {cluster}; it stands behind `# secret:` in the first node's file"
+            "that is not the secret of the cluster {cluster}; it is written after `# secret:` in the first node's file"
         );
         Ok(secret)
     }

@@ -170,7 +170,9 @@ impl TreeBuilder {
             Some(OpenKind::Map { own, merged, key }) => match key.take() {
                 None if is_merge_key => *key = Some(OpenKey::Merge),
                 None => *key = Some(OpenKey::Name(key_text(node, line)?, line)),
-                Some(OpenKey::Name(key, line)) => own.push(MapEntry { key, line, value: node }),
+                Some(OpenKey::Name(key, line)) => {
+                    own.push(MapEntry { key, line, value: node, is_repeated: false })
+                }
                 Some(OpenKey::Merge) => merged.extend(merge_source(node)?),
             },
         }
@@ -204,7 +206,9 @@ fn size(node: &YamlNode) -> usize {
 
 /// Merges entries. Duplicate keys keep their first position and their last value; own keys take
 /// precedence over merged ones.
-fn last_wins(merged: Vec<MapEntry>, own: Vec<MapEntry>) -> Vec<MapEntry> {
+fn last_wins(merged: Vec<MapEntry>, mut own: Vec<MapEntry>) -> Vec<MapEntry> {
+    let mut seen = std::collections::HashSet::new();
+    own.iter_mut().for_each(|entry| entry.is_repeated = !seen.insert(entry.key.clone()));
     let mut map: Vec<MapEntry> = Vec::with_capacity(merged.len() + own.len());
     let mut places: HashMap<String, usize> = HashMap::new();
     for entry in merged.into_iter().chain(own) {

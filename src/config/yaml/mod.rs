@@ -41,6 +41,8 @@ pub(super) struct MapEntry {
     pub key: String,
     pub line: usize,
     pub value: YamlNode,
+    /// The mapping has this key more than once, and this is the last one. (CFG-540)
+    pub is_repeated: bool,
 }
 
 /// The reason why a text cannot be read as YAML.

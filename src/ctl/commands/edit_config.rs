@@ -8,7 +8,7 @@
 
 mod changes;
 mod check;
-mod difference;
+pub(super) mod difference;
 mod editor;
 mod programs;
 

@@ -62,7 +62,12 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
     let (health, findings) = match read.await {
         Ok((name, view)) => {
             let (mut health, mut findings) = assess_health(&view);
-            findings.extend(reported_problem::of_cluster(context, &view).await);
+            let reported = reported_problem::of_cluster(context, &view).await;
+            if reported.iter().any(|line| reported_problem::is_about_gone_members(line)) {
+                let said_better = vanished_members(&view);
+                findings.retain(|finding| !said_better.contains(finding));
+            }
+            findings.extend(reported);
             if health == Health::Healthy && !findings.is_empty() {
                 health = Health::Degraded;
             }

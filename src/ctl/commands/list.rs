@@ -100,7 +100,10 @@ pub async fn print_clusters(
     let mut names = names.to_vec();
     if names.is_empty() {
         let Ok(name) = context.cluster_name(None) else {
-            console.warn("Listing members: No cluster names were provided");
+            console.warn(format!(
+                "Listing members: No cluster names were provided{}",
+                crate::connection::node_files_hint()
+            ));
             return Ok(Outcome::Done);
         };
         names.push(name);

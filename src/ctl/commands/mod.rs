@@ -1,6 +1,7 @@
 //! The commands, one file each.
 
 mod completions;
+mod dcs;
 mod doctor;
 mod dsn;
 mod edit_config;
@@ -73,6 +74,9 @@ pub enum CtlCommand {
     Health(health::HealthArguments),
     /// Check configuration, DCS, certificates, PostgreSQL, clocks, slots and more
     Doctor(doctor::DoctorArguments),
+    /// Show, change, save or move the DCS
+    #[command(subcommand)]
+    Dcs(dcs::DcsCommand),
     /// Tell why a member is the leader, or is not
     Explain(explain::ExplainArguments),
     /// Watch the cluster live in the terminal
@@ -112,6 +116,7 @@ impl CtlCommand {
             Self::Wait(arguments) => wait::run(context, arguments).await,
             Self::Health(arguments) => health::run(context, arguments).await,
             Self::Doctor(arguments) => doctor::run(context, arguments).await,
+            Self::Dcs(command) => command.run(context).await,
             Self::Explain(arguments) => explain::run(context, arguments).await,
             Self::Top(arguments) => top::run(context, arguments).await,
             Self::Completions(arguments) => completions::run(context, arguments),

@@ -13,8 +13,8 @@ use crate::console::Console;
 use crate::options::GlobalOptions;
 use crate::outcome::CtlError;
 use hathi_config::{self as config, CtlConfig, DcsSection, DcsUrl, Environment};
-use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Freshness, Scope, Timing};
-use std::path::PathBuf;
+use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Freshness, Scope, ServerStatus, Timing};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -22,6 +22,9 @@ use tokio::time::Instant;
 
 /// The stores that a configuration may name, as `patronictl` lists them. (CTL-015)
 const STORES: &str = "consul, etcd3, kubernetes, raft, redis, zookeeper";
+
+/// The directory in which `hathi init` writes the file of a node.
+const NODE_FILES: &str = "/etc/hathi";
 
 /// What to do if the DCS does not answer.
 const CHECK_DCS: &str = "check that the DCS runs and that its address is right";
@@ -144,7 +147,6 @@ impl<'a> Context<'a> {
         name: &str,
         end: Instant,
     ) -> Result<Cluster, CtlError> {
-        let timing = Timing::default();
         if let Some(url) = &self.api_url {
             let store =
                 rest_store::RestStore::connect(self.members.clone(), url, self.limit, end).await?;
@@ -159,17 +161,30 @@ impl<'a> Context<'a> {
         let Some(section) = &self.config.dcs else {
             return Err(CtlError::refused(format!(
                 "Can not find suitable configuration of distributed configuration store\n\
-                 Available implementations: {STORES}"
+                 Available implementations: {STORES}{}",
+                node_files_hint()
             )));
         };
-        let scope = Scope::new(&self.config.namespace, name);
-        let dcs = hathi_stores::client(section, scope, timing);
+        self.connect_to(section, &self.config.namespace, name)
+    }
+
+    /// Connects to a cluster in this DCS, whatever the configuration names.
+    ///
+    /// # Errors
+    /// The client cannot be made.
+    pub fn connect_to(
+        &self,
+        section: &DcsSection,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Cluster, CtlError> {
+        let dcs = hathi_stores::client(section, Scope::new(namespace, name), Timing::default());
         let dcs = dcs.map_err(|error| CtlError::refused(error.to_string()))?;
         Ok(Cluster::new(name.to_owned(), dcs, Some(section.clone()), self.limit))
     }
 }
 
-/// Returns the file to read: the named one, or the user's own if it exists. (CTL-010, CTL-011)
+/// Returns the file to read: the named one, the user's own, or the only one of a node. (CTL-010, CTL-011, CTL-578)
 fn find_config_file(options: &GlobalOptions) -> Result<Option<PathBuf>, CtlError> {
     if let Some(file) = options.config_file.as_ref().filter(|file| !file.as_os_str().is_empty()) {
         return match std::fs::metadata(file).and_then(|meta| {
@@ -187,7 +202,36 @@ fn find_config_file(options: &GlobalOptions) -> Result<Option<PathBuf>, CtlError
         std::env::var_os("XDG_CONFIG_HOME").filter(|home| !home.is_empty()).map(PathBuf::from);
     let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".config")));
     let file = home.map(|home| home.join("patroni").join("patronictl.yaml"));
-    Ok(file.filter(|file| file.exists()))
+    let names_cluster = options.dcs_url.iter().chain(&options.api_url).any(|url| !url.is_empty());
+    let of_node = || match node_files(Path::new(NODE_FILES)).as_slice() {
+        [only] if !names_cluster && std::fs::File::open(only).is_ok() => Some(only.clone()),
+        _ => None,
+    };
+    Ok(file.filter(|file| file.exists()).or_else(of_node))
+}
+
+/// Lists the files of nodes in a directory. The package's example and the router's file are none.
+fn node_files(directory: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let is_of_node =
+        |name: &str| name.ends_with(".yml") && !["example.yml", "route.yml"].contains(&name);
+    let mut files: Vec<_> = entries
+        .filter(|entry| is_of_node(&entry.file_name().to_string_lossy()))
+        .map(|entry| entry.path())
+        .collect();
+    files.sort();
+    files
+}
+
+/// Returns the end of a message about a missing configuration: why no file of this machine was taken.
+pub fn node_files_hint() -> String {
+    match node_files(Path::new(NODE_FILES)).as_slice() {
+        [] => String::new(),
+        [only] => format!("; run this command as a user who can read {}", only.display()),
+        [first, ..] => {
+            format!("; name one of the files in {NODE_FILES}, as in -c {}", first.display())
+        }
+    }
 }
 
 /// One cluster, and the way to its records.
@@ -210,6 +254,14 @@ impl Cluster {
     /// Returns the moment by which a request to the DCS must be answered. (CTL-351)
     pub fn deadline(&self) -> Deadline {
         Deadline::in_ms(u64::try_from(self.limit.as_millis()).unwrap_or(u64::MAX))
+    }
+
+    /// Tells which configured servers accept a connection, for a DCS that says no more about them.
+    pub async fn probe_servers(&self) -> Vec<ServerStatus> {
+        match &self.section {
+            Some(section) => server_probe::describe_servers(section).await,
+            None => Vec::new(),
+        }
     }
 
     /// Reads the whole cluster now.
@@ -270,5 +322,16 @@ mod tests {
             let error = DcsError::unreachable(store, tried_ms, "closed");
             assert_eq!(dcs_error(error), CtlError::refused(expected));
         }
+    }
+
+    /// Proves CTL-578.
+    #[test]
+    fn only_files_of_nodes_count() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["main.yml", "main.ca.crt", "main.yml.bak", "example.yml", "route.yml"] {
+            std::fs::write(dir.path().join(name), "").unwrap();
+        }
+        assert_eq!(node_files(dir.path()), [dir.path().join("main.yml")]);
+        assert!(node_files(&dir.path().join("missing")).is_empty());
     }
 }

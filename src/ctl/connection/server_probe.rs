@@ -5,7 +5,7 @@
 
 use futures::future::join_all;
 use hathi_config::{Address, DcsSection};
-use hathi_dcs::{DcsError, boottime};
+use hathi_dcs::{DcsError, ServerStatus, StoreServer, boottime};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -33,6 +33,26 @@ pub async fn wait_until_all_refuse(section: &DcsSection) -> DcsError {
         }
         sleep(PROBE_INTERVAL).await;
     }
+}
+
+/// Tries each server of the configuration once.
+pub async fn describe_servers(section: &DcsSection) -> Vec<ServerStatus> {
+    let describe = async |address: Address| {
+        let connection =
+            timeout(CONNECT_TIMEOUT, TcpStream::connect((address.host.as_str(), address.port)))
+                .await;
+        let error = connection
+            .unwrap_or_else(|elapsed| Err(elapsed.into()))
+            .err()
+            .map(|why| why.to_string());
+        let server = StoreServer {
+            address: address.to_string(),
+            name: address.host,
+            ..StoreServer::default()
+        };
+        ServerStatus { server, error, ..ServerStatus::default() }
+    };
+    join_all(hathi_stores::servers(section).await.into_iter().map(describe)).await
 }
 
 /// Returns the refusals of all servers; `None` if one of them accepts connections or is slow, or if there is none.

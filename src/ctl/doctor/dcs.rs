@@ -4,8 +4,8 @@ use super::finding::{Check, Finding};
 use crate::connection::Context;
 use crate::model::dynamic_settings;
 use crate::outcome::CtlError;
-use hathi_config::check_dynamic;
-use hathi_dcs::ClusterView;
+use hathi_config::{Address, DcsSection, check_dynamic};
+use hathi_dcs::{ClusterView, ServerStatus, StoreRecord};
 use std::time::{Duration, Instant};
 
 /// Reads the cluster twice: the second time tells what a request costs on an open connection. Returns the name of the
@@ -21,11 +21,27 @@ pub async fn load_and_check(
         cluster.load_view().await?;
         let began = Instant::now();
         let view = cluster.load_view().await?;
-        Ok::<_, CtlError>((cluster.name, view, began.elapsed()))
+        let latency = began.elapsed();
+        // The record of the embedded store says enough, and a token may not be allowed to ask another DCS.
+        let servers = match view.store {
+            Some(_) => Vec::new(),
+            None => cluster.dcs.servers(cluster.deadline()).await.unwrap_or_default(),
+        };
+        Ok::<_, CtlError>((cluster.name, view, latency, servers))
     };
     match read.await {
-        Ok((name, view, latency)) => {
+        Ok((name, view, latency, servers)) => {
             let mut findings = vec![check_latency(subject, latency, &view)];
+            findings.extend(check_servers(subject, &servers));
+            if let (Some(store), Some(DcsSection::Raft(raft))) = (&view.store, &context.config.dcs)
+            {
+                findings.extend(check_voters(store));
+                let is_of_node = context.config.own_api.is_some();
+                findings.extend(
+                    check_partners(store, &raft.self_addr, &raft.partner_addrs)
+                        .filter(|_| is_of_node),
+                );
+            }
             findings.extend(check_configuration(&view));
             (name, Some(view), findings)
         }
@@ -50,6 +66,55 @@ fn check_latency(subject: &str, latency: Duration, view: &ClusterView) -> Findin
         true => {
             let advice = "look at its disks and at the network, or raise retry_timeout and ttl";
             Finding::warning(Check::Dcs, subject, what, advice)
+        }
+    }
+}
+
+/// Reports a server of another DCS that does not take part. (CTL-577)
+fn check_servers(subject: &str, servers: &[ServerStatus]) -> Option<Finding> {
+    let absent = servers.iter().find(|status| !status.takes_part())?;
+    let what = format!(
+        "{} ({} does not)",
+        crate::model::store_health::count_voters(servers),
+        absent.server.name
+    );
+    Some(Finding::warning(Check::Dcs, subject, what, "see hathi ctl dcs status"))
+}
+
+/// Judges the number of voters. Those that are gone are reported with the members. (CTL-577)
+fn check_voters(store: &StoreRecord) -> Option<Finding> {
+    let voters = store.voters();
+    match voters.total {
+        _ if store.problem().is_some() => None,
+        2 => Some(Finding::warning(
+            Check::Dcs,
+            "raft",
+            voters.to_string(),
+            "add a third node, or a witness",
+        )),
+        _ => Some(Finding::good(Check::Dcs, "raft", voters.to_string())),
+    }
+}
+
+/// Compares this node's file with the members. A difference does no harm while the file names one of them. (CTL-577)
+fn check_partners(store: &StoreRecord, own: &Address, partners: &[Address]) -> Option<Finding> {
+    let sorted = |addresses: &mut dyn Iterator<Item = String>| -> std::collections::BTreeSet<_> {
+        addresses.filter(|address| *address != own.to_string()).collect()
+    };
+    let members = sorted(&mut store.servers.iter().map(|server| server.address.clone()));
+    let named = sorted(&mut partners.iter().map(Address::to_string));
+    let what = format!("differs from the other members of the store, which are {members:?}");
+    match (named == members, named.is_disjoint(&members) && !members.is_empty()) {
+        (true, _) => None,
+        (false, false) => Some(Finding::good(
+            Check::Dcs,
+            "raft.partner_addrs",
+            format!("{what}; the store's list counts"),
+        )),
+        (false, true) => {
+            let advice =
+                "name one of them, so that this node finds the store after the loss of its disk";
+            Some(Finding::warning(Check::Dcs, "raft.partner_addrs", what, advice))
         }
     }
 }
@@ -101,5 +166,39 @@ mod tests {
         assert_findings(&check_configuration(&typo), &[(Severity::Warning, "ttll")]);
         let garbage = cluster(&[("config", Some("ttl: 30".into()))]);
         assert_findings(&check_configuration(&garbage), &[(Severity::Error, "no JSON object")]);
+    }
+
+    /// Proves CTL-577.
+    #[test]
+    fn a_file_may_differ_from_the_store() {
+        let address = |n: &u8| Address { host: format!("db{n}"), port: 1 };
+        let server = |n: u8| hathi_dcs::StoreServer {
+            address: address(&n).to_string(),
+            is_voter: true,
+            ..Default::default()
+        };
+        let store = |members: &[u8]| StoreRecord {
+            servers: members.iter().copied().map(server).collect(),
+            removed: Vec::new(),
+        };
+        for (partners, severity) in [
+            (&[2, 3][..], None),
+            (&[1, 2, 3], None),
+            (&[2], Some(Severity::Good)),
+            (&[2, 3, 4], Some(Severity::Good)),
+            (&[4], Some(Severity::Warning)),
+            (&[], Some(Severity::Warning)),
+        ] {
+            let finding = check_partners(
+                &store(&[1, 2, 3]),
+                &address(&1),
+                &partners.iter().map(address).collect::<Vec<_>>(),
+            );
+            assert_eq!(finding.map(|finding| finding.severity), severity, "{partners:?}");
+        }
+        assert_findings(
+            &Vec::from_iter(check_voters(&store(&[1, 2]))),
+            &[(Severity::Warning, "the next failure")],
+        );
     }
 }

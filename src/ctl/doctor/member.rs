@@ -8,6 +8,7 @@ use crate::model::dynamic_settings;
 pub use crate::reports::member_metrics::Metrics;
 use futures::future::join3;
 use hathi_dcs::{ClusterView, Member, MemberName};
+use hathi_model::problem::ProblemKind;
 use hathi_rest::status::StatusDocument;
 use http::{Method, StatusCode};
 use std::time::Duration;
@@ -70,7 +71,9 @@ fn check_member(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
             return vec![Finding::error(Check::Member, name, what, advice)];
         }
     };
-    let problems = status.problems.iter();
+    // `replication` reports those of the cluster.
+    let problems =
+        status.problems.iter().filter(|problem| !ProblemKind::is_of_cluster(&problem.kind));
     let mut findings: Vec<Finding> = problems
         .map(|problem| Finding::error(Check::Member, name, &problem.what, &problem.advice))
         .collect();

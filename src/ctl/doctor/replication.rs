@@ -8,6 +8,7 @@ use crate::model::dynamic_settings;
 use crate::plan;
 use hathi_config::size_text;
 use hathi_dcs::ClusterView;
+use hathi_model::problem::ProblemKind;
 
 /// Bytes of WAL that a slot may lack. More than that fills a disk sooner or later.
 const SLOT_LAG: u64 = 1 << 30;
@@ -42,7 +43,9 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
             }
         }
     }
-    let advice = "start its agent; if the member is gone for good, wait for member_slots_ttl";
+    let advice =
+        if view.store.is_some() { ProblemKind::DcsVoters } else { ProblemKind::MemberGone }
+            .advice();
     findings.extend(vanished_members(view).into_iter().map(|what| warning(what, advice)));
     if dynamic_settings::is_paused(view) {
         let what = "it is paused: no replica takes over if the leader fails".to_owned();

@@ -5,7 +5,7 @@
 
 use crate::model::copy_progress;
 use crate::model::dynamic_settings::{self, is_standby_cluster, is_synchronous};
-use hathi_dcs::{ClusterView, Member, MemberName, Role, State};
+use hathi_dcs::{ClusterView, Member, MemberName, Role, State, StoreRecord};
 
 /// Returns the leader if its PostgreSQL does its work: it accepts writes, or leads a standby cluster.
 ///
@@ -102,11 +102,16 @@ pub fn synchronous_standbys(view: &ClusterView) -> Result<Vec<&MemberName>, Stri
 }
 
 /// Returns a sentence for each member that vanished lately. The leader keeps the slots of such members for
-/// `member_slots_ttl`, 30 minutes by default.
+/// `member_slots_ttl`, 30 minutes by default. The embedded store knows their names and times, also of a witness.
 pub fn vanished_members(view: &ClusterView) -> Vec<String> {
+    if let Some(problem) = view.store.as_ref().and_then(StoreRecord::problem) {
+        return vec![problem];
+    }
+    let removed = view.store.iter().flat_map(|store| &store.removed);
     let is_gone = |slot: &&String| {
         let has_slot = |member: &Member| member.name.slot_name() == **slot;
         !view.members.iter().any(has_slot)
+            && !removed.clone().any(|name| name.slot_name() == **slot)
     };
     let sentence = |slot| {
         format!("the member with slot {slot} has no record any more: its agent does not run")

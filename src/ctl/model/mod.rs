@@ -4,3 +4,4 @@ pub mod cluster_health;
 pub mod copy_progress;
 pub mod dynamic_settings;
 pub mod schedule;
+pub mod store_health;

@@ -3,10 +3,13 @@
 use crate::connection::Context;
 use futures::future::join_all;
 use hathi_dcs::{ClusterView, Member};
+use hathi_model::problem::ProblemKind;
 use hathi_rest::status::{ProblemDocument, StatusDocument};
 use http::Method;
 use std::time::Duration;
 
+/// The subject of a problem that is no single member's.
+const CLUSTER: &str = "the cluster";
 /// Time for which a command that shows the cluster waits for the problems of a member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -25,11 +28,23 @@ pub async fn of_cluster(context: &Context<'_>, view: &ClusterView) -> Vec<String
             && is_own(status.database_system_identifier, view.initialize.as_deref());
         let problems = status.problems.into_iter().filter(|_| is_member);
         let line = |it: ProblemDocument| {
-            let line =
-                format!("{} has a problem ({}): {}; {}", member.name, it.kind, it.what, it.advice);
-            line.replace(char::is_control, " ")
+            let is_of_cluster = ProblemKind::is_of_cluster(&it.kind);
+            let subject = if is_of_cluster { CLUSTER } else { member.name.as_str() };
+            let line = format!("{subject} has a problem ({}): {}; {}", it.kind, it.what, it.advice);
+            (is_of_cluster.then_some(it.kind), line.replace(char::is_control, " "))
         };
         Some(problems.map(line).collect::<Vec<_>>())
     };
-    join_all(view.members.iter().map(ask)).await.into_iter().flatten().flatten().collect()
+    let lines = join_all(view.members.iter().map(ask)).await.into_iter().flatten().flatten();
+    // Every member reports the problems of the cluster.
+    let mut kinds = std::collections::HashSet::new();
+    lines
+        .filter(|(kind, _)| kind.is_none() || kinds.insert(kind.clone()))
+        .map(|(_, line)| line)
+        .collect()
+}
+
+/// True if this line of [`of_cluster`] names the members that are gone.
+pub fn is_about_gone_members(line: &str) -> bool {
+    line.strip_prefix(CLUSTER).is_some_and(|rest| rest.starts_with(" has a problem"))
 }

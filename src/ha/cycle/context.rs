@@ -180,7 +180,7 @@ impl Cycle<'_> {
         self.loop_state.needs_latest_view = true;
         match renewal {
             Ok(()) => {
-                self.add_reason("HA-305", "my lease differed from the DCS, which confirms my lock");
+                self.add_reason("HA-305", "the DCS confirms that the leader lock is mine");
                 let is_reloaded = self.reload_view().await;
                 if before.is_some() || self.runs_as_primary_of(&previous_view) {
                     return self.confirmed_lock();

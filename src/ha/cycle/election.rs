@@ -63,6 +63,9 @@ pub async fn acquire_lock(cycle: &mut Cycle<'_>) -> Decision {
         Ok(()) => {
             let is_standby = standby_cluster::is_in_force(cycle);
             cycle.loop_state.switchover.on_lock_acquired((!is_standby).then_some(takeover_start));
+            let cause = crate::rules::timeline_history::election_cause(&cycle.view);
+            cycle.loop_state.leader.election_cause =
+                (!is_standby && !cycle.pg.is_primary).then(|| cause.to_owned());
             on_lock_acquired(cycle).await
         }
         Err(_) if is_mutated(Mutation::PromoteWithoutLock) => {

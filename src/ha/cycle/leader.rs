@@ -392,7 +392,8 @@ async fn write_history(cycle: &mut Cycle<'_>, timeline: Timeline) {
         }
     };
     let max = cycle.settings.max_timelines_history;
-    let new = timeline_history::merge(&stored, &local, &cycle.settings.me, max);
+    let cause = cycle.loop_state.leader.election_cause.as_deref();
+    let new = timeline_history::merge(&stored, &local, &cycle.settings.me, cause, max);
     if new == cycle.view.history {
         return;
     }

@@ -117,7 +117,7 @@ async fn clear_primary_records(cycle: &mut Cycle<'_>) {
     let by = Deadline(cycle.now().plus(1_000));
     let Some(local) = cycle.ports.postgres.local_history(timeline, by).await else { return };
     let max = cycle.settings.max_timelines_history;
-    let new = timeline_history::merge(&cycle.view.history, &local, &cycle.settings.me, max);
+    let new = timeline_history::merge(&cycle.view.history, &local, &cycle.settings.me, None, max);
     cycle.add_reason("HA-117", format!("history ends before timeline {timeline} again"));
     let by = cycle.dcs_deadline();
     // The next cycle repeats it.

@@ -71,6 +71,7 @@ fn describe_event(event: &Event) -> String {
             Change::Failover => "DCS: failover".to_owned(),
             Change::History => "DCS: history".to_owned(),
             Change::Failsafe => "DCS: failsafe".to_owned(),
+            Change::Store => "DCS: members of the store".to_owned(),
             Change::Everything => "DCS: everything".to_owned(),
         },
         Event::PostmasterExited => "the postmaster ended".to_owned(),

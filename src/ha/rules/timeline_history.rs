@@ -1,7 +1,26 @@
 //! The content of `/history`: how each timeline ended. The leader writes it. (HA-120)
 
-use hathi_dcs::{History, HistoryEntry, MemberName, Timeline};
+use hathi_dcs::{ClusterView, History, HistoryEntry, MemberName, Timeline};
 use hathi_model::upstream::TimelineEnd;
+
+/// What PostgreSQL writes for every ordinary promotion.
+const NO_TARGET: &str = "no recovery target specified";
+
+/// Returns why there was no leader, from the view in which this member acquired the lock. (HA-390)
+pub fn election_cause(view: &ClusterView) -> &'static str {
+    let handovers = view.members.iter().filter_map(|member| member.data.handover.as_ref());
+    let mut announced = handovers
+        .filter(|part| part.optime == Some(view.status.optime))
+        .filter_map(|part| part.announced.as_ref());
+    match view.pending_failover().filter(|request| {
+        request.value.scheduled_at.is_none() || announced.clone().next().is_some()
+    }) {
+        Some(request) if request.value.leader.is_some() => "switchover",
+        Some(_) => "failover by an operator",
+        None if announced.any(|it| it.reason == "shutdown") => "the leader's agent was stopped",
+        None => "failover after the loss of the leader",
+    }
+}
 
 /// True if `/history` does not end with the promotion to this primary's timeline.
 pub fn is_stale(stored: &History, mine: Timeline) -> bool {
@@ -15,9 +34,15 @@ pub fn is_stale(stored: &History, mine: Timeline) -> bool {
     })
 }
 
-/// Builds the rows from the local history file. Only the newest row gets a new time and leader;
-/// older rows keep those that the DCS has. `max`: how many rows are kept, 0 for all.
-pub fn merge(stored: &History, local: &[TimelineEnd], me: &MemberName, max: u32) -> History {
+/// Builds the rows from the local history file. Only the newest row gets a new time and leader, and the `cause` of
+/// the election if it is known; older rows keep what the DCS has. `max`: how many rows are kept, 0 for all.
+pub fn merge(
+    stored: &History,
+    local: &[TimelineEnd],
+    me: &MemberName,
+    cause: Option<&str>,
+    max: u32,
+) -> History {
     let newest = local.len().saturating_sub(1);
     let mut entries: Vec<HistoryEntry> = local
         .iter()
@@ -34,11 +59,15 @@ pub fn merge(stored: &History, local: &[TimelineEnd], me: &MemberName, max: u32)
                 None if at == newest => end.at.clone().map(|at| (at, me.clone())),
                 None => None,
             };
+            let cause =
+                stored_entry.map(|entry| entry.reason.as_str()).or(cause.filter(|_| at == newest));
+            let reason =
+                cause.filter(|_| end.reason == NO_TARGET).unwrap_or(&end.reason).to_owned();
             let (at, new_leader) = stamp.unzip();
             HistoryEntry {
                 timeline: end.timeline,
                 switch_lsn: end.switch_lsn,
-                reason: end.reason.clone(),
+                reason,
                 at,
                 new_leader,
             }
@@ -72,7 +101,7 @@ mod tests {
         }
     }
 
-    /// Proves HA-120.
+    /// Proves HA-120, HA-390.
     #[test]
     fn the_newest_row_is_stamped_and_older_ones_keep_theirs() {
         let stored = History::parse(r#"[[1,100,"r","2025-01-01T00:00:00+00:00","a"]]"#);
@@ -80,12 +109,19 @@ mod tests {
         assert!(!is_stale(&stored, Timeline(2)));
         assert!(is_stale(&stored, Timeline(1)));
         assert!(!is_stale(&History::parse("[]"), Timeline(1)));
-        let new = merge(&stored, &[end(1, 100), end(2, 200)], &"b".into(), 0);
+        let new = merge(&stored, &[end(1, 100), end(2, 200)], &"b".into(), Some("switchover"), 0);
         assert_eq!(new.entries[0].new_leader, Some("a".into()));
         assert_eq!(new.entries[1].new_leader, Some("b".into()));
         assert_eq!(new.cluster_timeline(), Timeline(3));
-        let other_branch = merge(&stored, &[end(1, 101), end(2, 200)], &"b".into(), 0);
+        assert_eq!([&new.entries[0].reason, &new.entries[1].reason], ["r", "switchover"]);
+        let other_branch =
+            merge(&stored, &[end(1, 101), end(2, 200)], &"b".into(), Some("switchover"), 0);
         assert_eq!(other_branch.entries[0].new_leader, None);
-        assert_eq!(merge(&stored, &[end(1, 100), end(2, 200)], &"b".into(), 1).entries.len(), 1);
+        assert_eq!(
+            merge(&stored, &[end(1, 100), end(2, 200)], &"b".into(), Some("switchover"), 1)
+                .entries
+                .len(),
+            1
+        );
     }
 }

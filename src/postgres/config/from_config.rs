@@ -5,21 +5,36 @@ use crate::config::files::synchronized_standby_slots;
 use hathi_config as config;
 use hathi_model::settings::PermanentSlotKind;
 use hathi_pgclient::Login;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 /// The default of this parameter depends on the major version. (PG-189)
 const MAX_LOCKS: &str = "max_locks_per_transaction";
 
 impl PostgresSettings {
-    /// Returns this node's settings under the active configuration.
+    /// Returns this node's settings under the active configuration, before any other member is known.
     pub fn from_config(local: &config::Local, settings: &config::Settings) -> Self {
+        Self::with_members(local, settings, &BTreeSet::new())
+    }
+
+    /// As [`Self::from_config`], with the addresses that `pg_hba_members` admits.
+    pub fn with_members(
+        local: &config::Local,
+        settings: &config::Settings,
+        members: &BTreeSet<IpAddr>,
+    ) -> Self {
         let own = &local.postgresql;
         let superuser = login(&own.authentication.superuser);
         let rewind = login(&own.authentication.rewind);
         let mut section = settings.postgresql.clone();
         adapt_recovery(settings, &mut section.recovery_conf);
         adapt_parameters(local, settings, &mut section.parameters);
+        let member_lines = super::member_lines::expand(&section.pg_hba_members, members);
+        section.pg_hba.splice(..0, member_lines.clone());
         for of_role in section.by_role.values_mut() {
+            if !of_role.pg_hba.is_empty() {
+                of_role.pg_hba.splice(..0, member_lines.clone());
+            }
             adapt_recovery(settings, &mut of_role.recovery_conf);
             adapt_parameters(local, settings, &mut of_role.parameters);
         }

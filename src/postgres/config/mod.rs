@@ -11,6 +11,7 @@ pub mod hba;
 pub mod included_files;
 pub mod known_passwords;
 pub mod last_start;
+pub mod member_lines;
 mod missing_resources;
 pub mod overridden_values;
 pub mod parameter_check;

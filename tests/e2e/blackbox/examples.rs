@@ -119,6 +119,25 @@ async fn raft_yml() {
     example.leads().await;
 }
 
+/// Proves PKG-051 (the example, and `validate-config`).
+#[test]
+fn witness_yml() {
+    let file = crate::checkout().join("config-examples/witness.yml");
+    let validate = |options: &[&str]| {
+        let output = std::process::Command::new(crate::hathi())
+            .arg("validate-config")
+            .args(options)
+            .arg(&file)
+            .output()
+            .unwrap();
+        (output.status.success(), String::from_utf8(output.stderr).unwrap())
+    };
+    let (is_valid, said) = validate(&["-i"]);
+    assert!(is_valid && said.contains("only `hathi witness`"), "{said}");
+    let (is_valid, said) = validate(&[]);
+    assert!(!is_valid && said.contains("cannot listen on 10.0.0.3:2222"), "{said}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn etcd_yml() {
     let etcd = Etcd::start(EtcdVersion::V35, 1).await;

@@ -1,11 +1,15 @@
 //! `hathi init` as an ordinary user, with a home directory and a loopback address for each machine.
 
-use hathi_test_support::process::{Process, tail};
-use hathi_test_support::{Etcd, EtcdVersion, leftovers, osuser, ports, program, wait, yaml};
+use super::runbooks::Runbook;
+use hathi_test_support::process::{Process, signal_pid, tail};
+use hathi_test_support::{Etcd, EtcdVersion, leftovers, osuser, ports, program, stall, wait, yaml};
+use rustix::process::Signal;
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Instant;
 
 struct Machines {
     dir: tempfile::TempDir,
@@ -14,6 +18,7 @@ struct Machines {
     bin: PathBuf,
     postgres_port: u16,
     api_port: u16,
+    raft_port: u16,
     /// `hathi init` with free ports.
     init: String,
 }
@@ -29,8 +34,16 @@ impl Machines {
         let init = format!(
             "hathi init --postgres-port {postgres} --api-port {api_port} --raft-port {raft}"
         );
-        let machines = Self { dir, _owner: owner, bin, postgres_port: postgres, api_port, init };
-        for n in 0..3 {
+        let machines = Self {
+            dir,
+            _owner: owner,
+            bin,
+            postgres_port: postgres,
+            api_port,
+            raft_port: raft,
+            init,
+        };
+        for n in 0..6 {
             std::fs::create_dir(machines.home(n)).unwrap();
             osuser::give(&machines.home(n));
         }
@@ -61,9 +74,11 @@ impl Machines {
     }
 
     /// Answers the questions on the first machine, and from then on runs only what was printed.
-    async fn make_cluster(&self, last_answers: &str) -> Vec<Process> {
-        let answers = format!("orders\n127.0.0.1\n127.0.0.2, 127.0.0.3\n{last_answers}\n");
+    async fn make_cluster(&self, store_and_tls: &str) -> Vec<Process> {
+        let answers =
+            format!("orders\n127.0.0.1\n127.0.0.2, 127.0.0.3\n{store_and_tls}\n192.0.2.0/24\n");
         let first = self.run(0, &self.init, &answers).unwrap();
+        std::fs::write(self.home(0).join("said"), &first).unwrap();
         let secret = self.run(0, line_after(&first, "reads a secret"), "").unwrap();
         let second = self.run(1, line_after(&first, "On 127.0.0.2"), &secret).unwrap();
         let third = self.run(2, line_after(&first, "On 127.0.0.3"), &secret).unwrap();
@@ -149,6 +164,196 @@ async fn three_commands_make_a_cluster() {
     assert!(run(1, "hathi renew-certificate hathi-orders.yml").unwrap().contains("db.example.org"));
 }
 
+/// A cluster from `hathi init`, on which the commands of docs/nodes.md are run. Machine `n` has 127.0.0.`n + 1`.
+struct Nodes {
+    agents: BTreeMap<usize, Process>,
+    book: Runbook,
+    /// The machine of the primary, which stays, and gives the commands.
+    primary: usize,
+    machines: Machines,
+}
+
+impl Nodes {
+    /// Runs a section on machine `on`, about machine `about`. There is no root and no systemd.
+    fn run(
+        &mut self,
+        heading: &str,
+        on: usize,
+        about: usize,
+        input: &str,
+    ) -> Result<String, String> {
+        let variables = format!(
+            "MEMBER=127.0.0.{}:{} ADDRESS=127.0.0.{host} NAME=node-127-0-0-{host} PATRONICTL_CONFIG_FILE=hathi-orders.yml",
+            self.primary + 1,
+            self.machines.raft_port,
+            host = about + 1,
+        );
+        let lines =
+            self.book.commands(heading).join(" && ").replace("sudo ", "").replace(" --start", "");
+        self.machines.run(on, &format!("env {variables} sh -c '{lines}'"), input)
+    }
+
+    fn join(&mut self, heading: &str, n: usize, credential: &str) -> String {
+        let said = self.run(heading, n, n, credential).unwrap();
+        let start = self.machines.shell(n, line_after(&said, "Start this node"));
+        self.agents.insert(n, Process::start(start, &self.machines.home(n).join("log")));
+        said
+    }
+
+    /// Repeats a command on the primary's machine until it prints these words, whatever its exit code.
+    async fn shows(&self, line: &str, words: &str) -> String {
+        let probe = || async {
+            let said =
+                self.machines.run(self.primary, &format!("sh -c \"{line} 2>&1; true\""), "")?;
+            if said.contains(words) { Ok(said) } else { Err(said) }
+        };
+        wait::until(words, probe).await.unwrap_or_else(|why| {
+            let logs: Vec<_> = self.agents.values().map(|agent| tail(agent.log(), 30)).collect();
+            panic!("{why}\n{}", logs.join("\n\n"))
+        })
+    }
+
+    fn postmaster(&self, n: usize) -> Option<u32> {
+        let file =
+            std::fs::read_to_string(self.machines.home(n).join("hathi-orders/postmaster.pid"))
+                .ok()?;
+        file.lines().next()?.parse().ok()
+    }
+}
+
+/// Proves PKG-049, PKG-050, PKG-051, CTL-572, PG-670, PG-671: three nodes become five, one of them is replaced by a
+/// witness, and two leave. One session of psql writes all the time, through the printed connection string.
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_come_and_go_under_a_writer() {
+    const CTL: &str = "hathi ctl -c hathi-orders.yml";
+    let machines = Machines::new();
+    let agents = machines.make_cluster("\n").await.into_iter().enumerate().collect();
+    let leader = machines.run(0, &format!("{CTL} dsn"), "").unwrap();
+    let primary = (0..3).find(|n| leader.contains(&format!("127.0.0.{} ", n + 1))).unwrap();
+    let mut nodes = Nodes { agents, book: Runbook::open("nodes.md"), primary, machines };
+    let [stays, lost] = [(primary + 1) % 3, (primary + 2) % 3];
+    let file = nodes.machines.home(primary).join("hathi-orders.yml");
+    let text = std::fs::read_to_string(&file).unwrap();
+    let password =
+        text.lines().skip_while(|line| !line.contains("username: postgres")).nth(1).unwrap();
+    let password = password.trim().trim_start_matches("password: ").trim_matches('"');
+    let said = std::fs::read_to_string(nodes.machines.home(0).join("said")).unwrap();
+    let psql = format!(
+        "env PGPASSWORD={password} {} -qAt -v ON_ERROR_STOP=1",
+        line_after(&said, "connects to the primary")
+    );
+    let script =
+        "CREATE TABLE beats (at timestamptz);\nINSERT INTO beats VALUES (now()) \\watch 0.05\n";
+    std::fs::write(nodes.machines.home(0).join("writer.sql"), script).unwrap();
+    let mut writer = Process::start(
+        nodes.machines.shell(0, &format!("{psql} -f writer.sql")),
+        &nodes.machines.home(0).join("writer"),
+    );
+    let (began, postmasters) = (Instant::now(), [primary, stays].map(|n| nodes.postmaster(n)));
+
+    // A new node gets the file as it is today.
+    std::fs::write(
+        &file,
+        format!("{text}log: {{level: INFO, max_queue_size: 777}}\ntags: {{clonefrom: true}}\n"),
+    )
+    .unwrap();
+    let secret = text.lines().find_map(|line| line.strip_prefix("# secret: ")).unwrap();
+    let token = nodes.run("Make a token", primary, 0, "").unwrap();
+    assert!(nodes.run("Add a node", 3, 3, "wrong").unwrap_err().contains("does not accept"));
+    assert!(
+        nodes
+            .run("Add a node", 3, stays, secret)
+            .unwrap_err()
+            .contains("needs another --name and --address")
+    );
+    nodes.join("Add a node", 3, secret);
+    nodes.join("Add a node", 4, &token);
+    let joined = std::fs::read_to_string(nodes.machines.home(4).join("hathi-orders.yml")).unwrap();
+    assert!(
+        joined.contains("777") && !joined.contains("clonefrom") && joined.contains(secret),
+        "{joined}"
+    );
+    nodes.shows(&format!("{CTL} health"), "4 replicas stream").await;
+    nodes.shows(&format!("{CTL} dcs status"), "5 of 5 voters answer").await;
+    nodes.run("See the members", 4, 0, "").unwrap();
+    let hba = nodes.shows("cat hathi-orders/pg_hba.conf", "127.0.0.5/32").await;
+    assert!(hba.contains("hostssl all all 192.0.2.0/24"), "{hba}");
+
+    nodes.agents.remove(&lost).unwrap().kill();
+    signal_pid(nodes.postmaster(lost).unwrap(), Signal::QUIT);
+    nodes
+        .shows(&format!("{CTL} health"), &format!("node-127-0-0-{} is gone since", lost + 1))
+        .await;
+    nodes.run("Remove a node", primary, lost, "").unwrap();
+    let said = nodes.join("Add a witness", 5, &token);
+    let witness = std::fs::read_to_string(nodes.machines.home(5).join("hathi-orders.yml")).unwrap();
+    assert!(!witness.contains(secret) && !witness.contains(password), "{witness}");
+    nodes.shows(&format!("{CTL} dcs status"), "(witness)").await;
+    let check = line_after(&said, "Its health check");
+    wait::until("the witness votes", || async { nodes.machines.run(5, check, "") }).await.unwrap();
+
+    for n in [3, 4] {
+        nodes.run("Remove a node", primary, n, "").unwrap();
+        let mut agent = nodes.agents.remove(&n).unwrap();
+        assert!(
+            agent.ended().is_some() && tail(agent.log(), 5).contains("was removed"),
+            "{}",
+            tail(agent.log(), 30)
+        );
+        assert_eq!(nodes.postmaster(n), None);
+    }
+    nodes.shows(&format!("{CTL} health"), "is healthy").await;
+    nodes.shows(&format!("{CTL} dcs status"), "3 of 3 voters answer").await;
+    nodes.shows("grep -c -e 127.0.0.4/ -e 127.0.0.5/ hathi-orders/pg_hba.conf", "0").await;
+    let slots =
+        format!("{psql} -c \"SELECT string_agg(slot_name, ' ') FROM pg_replication_slots\"");
+    let only_slot = || async {
+        nodes
+            .machines
+            .run(0, &slots, "")
+            .and_then(|all| if all.contains(' ') { Err(all) } else { Ok(()) })
+    };
+    wait::until("one slot is left", only_slot).await.unwrap();
+
+    nodes.agents.remove(&5).unwrap().kill();
+    assert!(nodes.machines.run(5, check, "").is_err());
+    nodes
+        .shows(&format!("{CTL} health"), "2 of 3 voters answer: the next failure stops writes")
+        .await;
+
+    assert!(writer.running(), "{}", tail(writer.log(), 5));
+    let gap = "SELECT max(gap) FROM (SELECT extract(epoch FROM at - lag(at) OVER (ORDER BY at)) gap FROM beats) gaps";
+    let gap: f64 =
+        nodes.machines.run(0, &format!("{psql} -c '{gap}'"), "").unwrap().trim().parse().unwrap();
+    assert!(
+        gap < 2.0 + stall::allowance(began, Instant::now()).as_secs_f64(),
+        "no write for {gap} s"
+    );
+    assert_eq!([primary, stays].map(|n| nodes.postmaster(n)), postmasters);
+}
+
+/// Proves PKG-040 (host names).
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_name_is_an_address() {
+    let machines = Machines::new();
+    let said = machines.run(0, &format!("{} -y --address localhost", machines.init), "").unwrap();
+    let agent = Process::start(
+        machines.shell(0, line_after(&said, "Start this node")),
+        &machines.home(0).join("log"),
+    );
+    let probe = || async { machines.run(0, "hathi ctl -c hathi-main.yml health", "") };
+    let health = wait::until("a leader", probe)
+        .await
+        .unwrap_or_else(|why| panic!("{why}\n{}", tail(agent.log(), 30)));
+    assert!(health.contains("localhost leads"), "{health}");
+    let said = machines.run(
+        0,
+        "hathi ctl -c hathi-main.yml edit-config --force -s postgresql.pg_hba_members=[x] 2>&1",
+        "",
+    );
+    assert!(said.unwrap().contains("pg_hba_members: has no effect on this node"));
+}
+
 /// Proves PKG-043 for a store with servers of its own, and without TLS.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_commands_make_a_cluster_on_etcd() {
@@ -186,8 +391,12 @@ fn a_mistake_is_one_line_and_writes_nothing() {
         ("-y --store files", "", "none of"),
         ("-y --store consul", "", "--store-hosts"),
         ("-y --bin-dir /nowhere", "", "no postgres"),
-        ("-y --directory /usr", "", "cannot be written"),
+        ("-y --directory /usr", "", "may not write to /usr;"),
+        ("-y --tls no --directory /usr", "", "cannot be written"),
         ("-y --start", "", "needs root"),
+        ("-y --witness", "", "--join"),
+        ("-y --join 127.0.0.1", &secret, "a member that runs"),
+        ("-y --join 127.0.0.1 --tls no", &secret, "leave out"),
         ("-y --join", "", "not the secret"),
         ("-y --join", &secret[1..], "not the secret"),
         ("-y --join --cluster other", &secret, "not the secret"),
@@ -225,7 +434,7 @@ fn the_socket_of_another_server_is_found() {
 fn a_person_is_asked_again() {
     let machines = Machines::new();
     let at_a_terminal = format!("script -qec '{}' /dev/null", machines.init);
-    let answers = "my shop\nshop\n127.0.0.1\n\nfiles\nraft\n\n";
+    let answers = "my shop\nshop\n127.0.0.1\n\nfiles\nraft\n\n\n";
     let said = machines.run(0, &at_a_terminal, answers).unwrap();
     assert!(said.contains("cannot be used") && said.contains("is none of"), "{said}");
     assert!(machines.home(0).join("hathi-shop.yml").exists(), "{said}");

@@ -40,6 +40,7 @@ mod runbooks;
 mod security;
 mod slots;
 mod standby;
+mod store_changes;
 mod sync;
 mod systemd;
 mod tags;

@@ -108,6 +108,19 @@ async fn the_book_describes_the_metrics_that_members_serve() {
     cluster.kill_store();
     let pages = problem + &scrape(&cluster, leader, "hathi_dcs_errors_total{").await + &pages;
 
+    let mut embedded = Cluster::start(super::options(Store::Raft)).await;
+    let leader = embedded.healthy().await;
+    let at_risk = "ALERTS{alertname='HathiStoreAtRisk'}";
+    has_results(
+        &embedded,
+        &scrape(&embedded, leader, "hathi_dcs_voters{").await,
+        &[format!("absent({at_risk})")],
+    );
+    embedded.kill_node((leader + 1) % 3);
+    let degraded = scrape(&embedded, leader, "kind=\"dcs_voters\"").await;
+    has_results(&embedded, &degraded, &[at_risk.to_owned()]);
+    let pages = degraded + &pages;
+
     let (file, page) = (document("reference/metrics.md"), reference(&pages));
     if std::env::var_os("UPDATE_BOOK").is_some() {
         fs::write(&file, &page).expect("the page can be written");

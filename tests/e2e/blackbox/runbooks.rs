@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 const SLOT: &str = "forgotten";
 const NEW_MAJOR: u32 = 17;
 
-struct Runbook {
+pub(super) struct Runbook {
     text: String,
     /// The commands below each heading.
     sections: BTreeMap<String, Vec<String>>,
@@ -19,7 +19,7 @@ struct Runbook {
 }
 
 impl Runbook {
-    fn open(page: &str) -> Self {
+    pub(super) fn open(page: &str) -> Self {
         let file = crate::checkout().join("docs").join(page);
         let text = std::fs::read_to_string(file).expect(page).replace("\\\n", "");
         let mut sections: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -36,7 +36,7 @@ impl Runbook {
         Self { unused: sections.keys().cloned().collect(), sections, text }
     }
 
-    fn commands(&mut self, heading: &str) -> Vec<String> {
+    pub(super) fn commands(&mut self, heading: &str) -> Vec<String> {
         self.unused.remove(heading);
         self.sections.get(heading).unwrap_or_else(|| panic!("no commands in {heading:?}")).clone()
     }
@@ -269,6 +269,40 @@ async fn a_lost_dcs() {
     start(&mut cluster).await;
     book.run(&mut cluster, 2, "If files of the embedded store are damaged").await;
     whole(&cluster).await;
+}
+
+/// Proves CTL-573, DCS-345. The survivor is a standby, and the former primary returns with its old store.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_majority() {
+    let mut book = Runbook::open("runbooks/lost-majority.md");
+    let mut cluster = Cluster::prepare(options(Store::Raft)).await;
+    start(&mut cluster).await;
+    cluster.kill_node(0);
+    cluster.kill_node(1);
+    let (_, said) = cluster.run_ctl(2, "list --time-limit 3").await;
+    assert!(said.contains("hathi ctl dcs recover"), "{said}");
+    book.observe(&cluster, 2, "See who is left", "1 of 3 voters answer").await;
+    let (code, said) = cluster.run_ctl(2, "dcs recover").await;
+    assert!(code == 1 && said.contains("This may be lost") && said.contains("| node1"), "{said}");
+    // A command that dies has done all or nothing.
+    cluster.start_ctl(2, "dcs recover --force").kill();
+    book.run(&mut cluster, 2, "Go on with one node").await;
+    assert!(cluster.run_ctl(2, "dcs recover").await.1.contains("a store of one already"));
+    shows(&cluster, 2, "SELECT pg_is_in_recovery()", "f").await;
+    write(&cluster, 2, "CREATE TABLE later AS SELECT 8").await;
+
+    // Together they are a majority of the old store.
+    (0..2).for_each(|i| cluster.start_agent(i));
+    for i in 0..2 {
+        assert!(!cluster.await_end(i).await.success());
+        cluster.logged(i, "by `hathi ctl dcs recover` on node3").await;
+        assert_eq!(cluster.nodes[i].postmaster(), None);
+    }
+    for i in 0..2 {
+        book.run(&mut cluster, i, "Bring an old node back").await;
+        shows(&cluster, i, "TABLE later", "8").await;
+    }
+    assert_eq!(whole(&cluster).await, 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,22 +2,25 @@
 //! the same faults on every day. `CHAOS_SEED` and `CHAOS_MINUTES` choose other runs.
 
 use super::{ETCD, on_machines};
-use hathi_test_support::chaos::{Mode, Options, Verdict, run};
+use hathi_test_support::chaos::{Fault, Mode, Options, Verdict, run};
 use hathi_test_support::{Agent, Store};
 use std::time::Duration;
 
-fn ends_clean(usual_seed: u64, store: Store, mode: Mode) {
+fn ends_clean(usual_seed: u64, store: Store, mode: Mode, only: &[Fault]) {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect(name));
     let options = Options {
         seed: number("CHAOS_SEED").unwrap_or(usual_seed),
-        lasts: Duration::from_secs(number("CHAOS_MINUTES").map_or(24, |minutes| minutes * 60)),
+        lasts: Duration::from_secs(
+            number("CHAOS_MINUTES")
+                .map_or(if only.is_empty() { 24 } else { 60 }, |minutes| minutes * 60),
+        ),
         store,
         mode,
         ttl: 20,
         agent: Agent::Hathi,
         hathi: crate::hathi().to_owned(),
         guard: true,
-        only: Vec::new(),
+        only: only.to_vec(),
         min_hold: Duration::ZERO,
         wall_clocks: true,
     };
@@ -37,7 +40,7 @@ macro_rules! runs {
     ($($name:ident: $seed:literal, $store:expr, $mode:ident;)*) => {
         $(#[test]
         fn $name() {
-            $crate::network::chaos::ends_clean($seed, $store, Mode::$mode);
+            $crate::network::chaos::ends_clean($seed, $store, Mode::$mode, &[]);
         })*
     };
 }
@@ -50,6 +53,18 @@ runs! {
     zookeeper_quorum: 5, Store::ZooKeeper { members: 3 }, Quorum;
     redis_quorum: 6, Store::Redis, Quorum;
     kubernetes_quorum: 7, Store::Kubernetes { endpoints: true }, Quorum;
+}
+
+/// Proves DCS-343 among other faults.
+#[test]
+fn raft_members() {
+    let faults = [
+        Fault::ReplicaRemoved,
+        Fault::ReplicaReplaced,
+        Fault::Switchover,
+        Fault::PrimaryPostmasterKilled,
+    ];
+    ends_clean(15, Store::Raft, Mode::Quorum, &faults);
 }
 
 /// Only for `scripts/test --long`.

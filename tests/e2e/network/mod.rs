@@ -87,3 +87,22 @@ fn faults_in_pause() {
 fn a_router_cut_from_the_cluster() {
     on_machines(5, |network| router::a_router_cut_from_the_cluster(network, Store::Raft));
 }
+
+/// Proves PG-670 where each node has an address of its own: no other line admits replication.
+#[test]
+fn members_admit_each_other() {
+    use hathi_test_support::{Cluster, network::SUBNET};
+    on_machines(3, |network| async move {
+        let mut options = network_test::options(&network, ETCD);
+        options.local = serde_json::json!({"postgresql": {
+            "pg_hba": [format!("host all all {SUBNET} scram-sha-256")],
+            "pg_hba_members": ["host replication replicator {address} scram-sha-256"],
+        }});
+        let cluster = Cluster::start(options).await;
+        let next = (cluster.healthy().await + 1) % 3;
+        let (code, said) = cluster
+            .run_ctl(0, &format!("switchover --force --candidate {}", cluster.nodes[next].name))
+            .await;
+        assert_eq!((code, cluster.healthy().await), (0, next), "{said}");
+    });
+}

@@ -350,6 +350,25 @@ impl Cluster {
         self.nodes[i].process = Some(process);
     }
 
+    /// Starts `hathi ctl` with the file of node `i`, on its machine. The process has a log of its own.
+    pub fn start_ctl(&self, i: usize, words: &str) -> Process {
+        let (node, mut command) = (&self.nodes[i], Command::new(&self.hathi));
+        command.args(["ctl", "--time-limit", "60", "-c"]).arg(node.yaml()).args(words.split(' '));
+        self.plain_environment(&mut command);
+        let log = node.dir.join(format!("ctl-{}.out", self.started.elapsed().as_micros()));
+        Process::start_on(node.machine.as_deref(), command, &log)
+    }
+
+    /// Runs such a command to its end, and returns its exit code and all that it printed.
+    pub async fn run_ctl(&self, i: usize, words: &str) -> (i32, String) {
+        let mut process = self.start_ctl(i, words);
+        let wait = move || {
+            let code = process.ended().and_then(|status| status.code());
+            (code.unwrap_or(-1), std::fs::read_to_string(process.log()).expect("its output"))
+        };
+        tokio::task::spawn_blocking(wait).await.expect("the waiting thread")
+    }
+
     pub fn agent_running(&mut self, i: usize) -> bool {
         self.nodes[i].process.as_mut().is_some_and(Process::running)
     }

@@ -47,9 +47,9 @@ pub(super) async fn write_all(dcs: &dyn Dcs) {
 pub async fn an_empty_store_is_the_empty_view(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let a = case.member("a").await;
-    assert_eq!(latest(&*a).await, ClusterView::default());
+    assert_is_empty(latest(&*a).await);
     let watched = a.load(Freshness::Watched, soon()).await.expect("a healthy store");
-    assert_eq!(watched, ClusterView::default());
+    assert_is_empty(watched);
     Ok(())
 }
 
@@ -354,7 +354,7 @@ pub async fn delete_cluster_leaves_nothing(harness: &dyn Harness) -> Outcome {
     let (a, b) = (case.member("pg2").await, case.member("b").await);
     write_all(&*a).await;
     b.delete_cluster(soon()).await.expect("a healthy store");
-    assert_eq!(latest(&*a).await, ClusterView::default());
+    assert_is_empty(latest(&*a).await);
     b.delete_cluster(soon()).await.expect("deleting nothing is no error");
     write_all(&*a).await;
     assert_eq!(latest(&*b).await.leader_name(), Some(&"pg2".into()), "it can begin again");
@@ -389,4 +389,10 @@ pub async fn a_member_record_lives_on_the_lease(harness: &dyn Harness) -> Outcom
     }
     until("a silent member's record is gone", || async { (!there().await).then_some(()) }).await;
     lost
+}
+
+/// The members of the embedded store are no record of the cluster.
+#[track_caller]
+fn assert_is_empty(view: ClusterView) {
+    assert_eq!(ClusterView { store: None, ..view }, ClusterView::default());
 }

@@ -43,7 +43,7 @@ pub(super) async fn touch(dcs: &dyn Dcs, what: &Change, n: u64) {
             let failover = Failover { candidate, ..Failover::default() };
             dcs.write_failover(&failover, Expect::Anything, soon()).await.map(drop)
         }
-        Change::History | Change::Everything => {
+        Change::History | Change::Store | Change::Everything => {
             let entry = HistoryEntry {
                 timeline: Timeline(1),
                 switch_lsn: Lsn(n),

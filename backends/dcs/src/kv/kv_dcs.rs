@@ -4,7 +4,7 @@ use crate::kv::watch_task::WatchTask;
 use crate::kv::{KvStore, UNKNOWN_REVISION};
 use crate::{
     Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History,
-    MemberData, Status, SyncState, Timing, Version, json,
+    MemberData, ServerStatus, Status, SyncState, Timing, Version, json,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -191,5 +191,9 @@ impl<S: KvStore> Dcs for KvDcs<S> {
 
     fn watch(&self) -> BoxStream<'static, Change> {
         WatchTask::stream(self.watch_task())
+    }
+
+    async fn servers(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
+        self.store.servers(by).await
     }
 }

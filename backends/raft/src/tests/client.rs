@@ -82,7 +82,7 @@ async fn one_follower_suffices() -> bool {
 
     tool.delete_cluster(soon()).await.expect("a healthy store");
     let copy = || group.node(leader).state.copy().machine.clone();
-    assert!(copy().keys.is_empty(), "{:?}", copy().keys);
+    assert_eq!(Vec::from_iter(copy().keys.into_keys()), ["roster"]);
     assert_eq!(copy().leases.len(), 1, "only that of the member a");
     assert_eq!(group.node(leader).other_voters(), voters);
     (group.leader_now(), group.term(leader)) == (Some(leader), term)
@@ -177,7 +177,9 @@ async fn a_client_moves_no_leader() -> bool {
     let (leader, follower) = (group.leader().await, group.follower().await);
     let term = group.term(leader);
     let mut conn = rpc::connect(&group.addrs[follower], &caller()).await.expect("the password");
-    conn.send(&RequestFrame { id: 1, ask: PeerRequest::TakeOver }).await.expect("open");
+    conn.send(&RequestFrame { id: 1, ask: PeerRequest::TakeOver, envelope: None })
+        .await
+        .expect("open");
     let answer = conn.recv::<ClientResponse>().await.expect("an answer");
     assert!(matches!(&answer, ClientResponse::Never(why) if why.contains("update")), "{answer:?}");
     assert!(conn.recv::<ClientResponse>().await.is_err(), "one request for each connection");
@@ -216,12 +218,12 @@ async fn the_files_are_private() {
         );
     }
     let new = dir.join("new");
-    drop(crate::disk::DataDir::open(&new, "c", "m").expect("a directory"));
+    drop(crate::disk::DataDir::open(&new).expect("a directory"));
     assert_eq!(new.metadata().expect("a directory").permissions().mode() & 0o777, 0o700);
     std::fs::write(new.join("snapshot"), "").expect("a file");
     std::fs::set_permissions(new.join("snapshot"), PermissionsExt::from_mode(0o644))
         .expect("our file");
-    drop(crate::disk::DataDir::open(&new, "c", "m").expect("a directory"));
+    drop(crate::disk::DataDir::open(&new).expect("a directory"));
     assert_eq!(
         new.join("snapshot").metadata().expect("a file").permissions().mode() & 0o777,
         0o600
@@ -269,7 +271,7 @@ async fn without_a_leader_that_is_said() {
     let tool = tool(&[&group.addrs[0]], "geheim");
     let began = boottime();
     let line = unreachable(tool.load(Freshness::Latest, Deadline::in_ms(1_000)).await);
-    assert!(line.contains("no leader at the moment"), "{line}");
+    assert!(line.contains("begins when every member is there; missing: 127"), "{line}");
     unreachable(tool.write_config(&config(20), Expect::Anything, Deadline::in_ms(1_000)).await);
     let taken = boottime().since(began);
     assert!((2_000..20_000).contains(&taken), "{taken} ms");

@@ -16,7 +16,7 @@ fn with_certificate(own: &Certs, trusted: &Certs, with: &[&str]) -> Credentials 
 }
 
 fn keyring(credentials: &Credentials, member: &str) -> Arc<Keyring> {
-    Keyring::new(credentials, "/c/", &[member.to_owned()]).expect("good files")
+    Keyring::new(credentials, "/c/", &[member.to_owned()], None).expect("good files")
 }
 
 /// Returns the error of a client with these credentials at a server with this keyring.

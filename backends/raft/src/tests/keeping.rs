@@ -120,12 +120,16 @@ async fn a_missing_member_makes_it_an_entry() {
     for _ in 0..3 {
         let before = last(&group, leader);
         store.renew_leader(soon()).await.expect("two of three are enough");
-        assert_eq!(last(&group, leader), before + 1, "one of three does not know of it");
+        assert!(the_lease(&group, leader).1 > before, "one of three does not know of it");
     }
     node.network.cut_to(&group.addrs[away], false);
     settled(&group).await;
+    until("no entry any more", || {
+        (node.has_recent_quorum() && node.state.copy().store_record().problem().is_none())
+            .then_some(())
+    })
+    .await;
     let before = last(&group, leader);
-    until("no entry any more", || node.has_recent_quorum().then_some(())).await;
     store.renew_leader(soon()).await.expect("three of three");
     assert!(last(&group, leader) <= before + 1);
     renews_without_an_entry(&group, leader, &*store).await;

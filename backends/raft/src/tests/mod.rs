@@ -6,6 +6,7 @@ mod conformance;
 mod credentials;
 mod damage;
 mod keeping;
+mod membership;
 mod processes;
 
 use crate::config::RaftConfig;
@@ -87,7 +88,7 @@ pub(crate) fn caller_with(
     from: &str,
     credentials: &Credentials,
 ) -> crate::rpc::Caller {
-    let keyring = Keyring::new(credentials, "/c/", []).expect("good files");
+    let keyring = Keyring::new(credentials, "/c/", [], None).expect("good files");
     crate::rpc::Caller {
         cluster: cluster.to_owned(),
         from: from.to_owned(),
@@ -136,6 +137,20 @@ impl Group {
     pub(crate) async fn start(n: usize) -> Self {
         let group = Self::of(n, n).await;
         group.leader().await;
+        // From here on the members write nothing by themselves.
+        let has_all_names = |at| {
+            group
+                .node(at)
+                .state
+                .copy()
+                .roster
+                .seats
+                .values()
+                .filter(|seat| seat.name.is_some())
+                .count()
+                == n
+        };
+        until("all are listed", || (0..n).all(has_all_names).then_some(())).await;
         group
     }
 

@@ -55,6 +55,7 @@ impl ConfigCheck {
         new.mistakes.retain(|text| !old.mistakes.contains(text));
         new.remarks.retain(|text| !old.remarks.contains(text));
         new.remarks.extend(self.ineffective_parameters(before, after));
+        new.remarks.extend(self.overridden_keys(before, after));
         if self.warns_if_unchecked
             && self.local.is_none()
             && before.get("postgresql") != after.get("postgresql")
@@ -62,6 +63,28 @@ impl ConfigCheck {
             new.remarks.push("PostgreSQL has not checked its parameters: that needs -c with a node's file, or --api-url".into());
         }
         new
+    }
+
+    /// Names the changed keys of `postgresql` that this node's file replaces as a whole. (CFG-034)
+    fn overridden_keys(
+        &self,
+        before: &Map<String, Value>,
+        after: &Map<String, Value>,
+    ) -> Vec<String> {
+        let Some(local) = &self.local else { return Vec::new() };
+        let in_force = config::effective_values(local, after, &|_| None);
+        let keys = after.get("postgresql").and_then(Value::as_object).into_iter().flatten();
+        let changed = keys.filter(|(key, value)| {
+            before.get("postgresql").and_then(|section| section.get(key)) != Some(value)
+        });
+        let remark = |key: &String| {
+            let path = format!("postgresql.{key}");
+            let origin = in_force.iter().find(|value| value.path == path)?.origin.as_ref()?;
+            Some(format!(
+                "{path}: has no effect on this node, where {origin} sets it; remove it from the file of each node"
+            ))
+        };
+        changed.filter_map(|(key, _)| remark(key)).collect()
     }
 
     /// Names the changed parameters that the agent sets itself, and those that this node's file overrides.

@@ -17,6 +17,9 @@ pub enum PromotionCheckpoint {
 pub struct LeaderState {
     /// A cycle requests the checkpoint, and the HA loop runs it.
     pub checkpoint: PromotionCheckpoint,
+    /// The reason for the next row of `/history`; `None` unless this member acquired the lock as a standby. (HA-390)
+    #[serde(default)]
+    pub(in crate::cycle) election_cause: Option<String>,
     /// The timeline for which it was checked whether this primary has made that checkpoint.
     pub(in crate::cycle) checked_timeline: Timeline,
     /// This member owned the lock as a standby leader, and no guard is armed for it. (HA-110)

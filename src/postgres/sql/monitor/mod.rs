@@ -103,6 +103,21 @@ impl Monitor {
         }
     }
 
+    /// Replaces an open long-lived connection, so that changed options of the login, such as `sslmode`, apply to it.
+    /// If the new login fails, the old connection stays. (CFG-073)
+    pub async fn renew_session(&self, by: Deadline) {
+        if self.server.state() != hathi_dcs::State::Running {
+            return;
+        }
+        match (self.open_session(by).await, self.supervisor.session.lock(by).await) {
+            (Ok(new), Ok(mut session)) => *session = Some(new),
+            (Err(why), _) => {
+                tracing::warn!(target: "hathi::postgres", "the agent cannot log in with its new options: {why}")
+            }
+            (Ok(_), Err(_)) => {}
+        }
+    }
+
     /// Opens the long-lived connection.
     pub(crate) async fn open_session(&self, by: Deadline) -> Result<Session, SqlError> {
         let session =

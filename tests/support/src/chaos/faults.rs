@@ -15,6 +15,8 @@ pub enum Remedy {
     Thaw(usize),
     /// Starts the etcd members that do not run, and the agent of this node.
     Start(usize),
+    /// Starts a removed node with an empty store, so that it joins as a new member.
+    Join(usize),
     Clock(usize, i64),
 }
 
@@ -127,6 +129,23 @@ pub async fn inject(
         }
         Fault::PrimaryClockJumps => Ok(clock(cluster, primary, step.clock_ahead_secs)),
         Fault::ReplicaClockJumps => Ok(clock(cluster, replica, step.clock_ahead_secs)),
+        Fault::ReplicaRemoved | Fault::ReplicaReplaced => {
+            let is_lost = step.fault == Fault::ReplicaReplaced;
+            if is_lost {
+                cluster.kill_node(replica);
+            }
+            let (code, said) = cluster
+                .run_ctl(primary, &format!("dcs remove --force {}", cluster.nodes[replica].name))
+                .await;
+            if code != 0 {
+                // The run starts an agent that has ended.
+                return Err(said);
+            }
+            if is_lost {
+                std::fs::remove_dir_all(cluster.nodes[replica].data()).ok();
+            }
+            Ok(vec![Remedy::Join(replica)])
+        }
         Fault::Switchover => {
             let (leader, candidate) = (&cluster.nodes[primary].name, &cluster.nodes[replica].name);
             let order = json!({"leader": leader, "candidate": candidate});
@@ -161,6 +180,12 @@ pub fn heal(cluster: &mut Cluster, network: &Network, remedy: &Remedy) {
             if !cluster.agent_running(*node) {
                 cluster.start_agent(*node);
             }
+        }
+        Remedy::Join(node) => {
+            cluster.kill_node(*node);
+            std::fs::remove_dir_all(cluster.nodes[*node].dir.join("raft"))
+                .expect("the node's store");
+            cluster.start_agent(*node);
         }
         Remedy::Clock(node, ahead_secs) => cluster.machine(*node).set_wall_clock(*ahead_secs),
     }

@@ -47,7 +47,10 @@ impl Options {
     pub fn schedule(&self) -> impl Iterator<Item = Step> + use<> {
         let guarded = self.guard && self.agent == Agent::Hathi;
         let wall_clocks = self.wall_clocks;
-        let deck = if self.only.is_empty() { Fault::ALL.to_vec() } else { self.only.clone() };
+        let mut deck = if self.only.is_empty() { Fault::ALL.to_vec() } else { self.only.clone() };
+        deck.retain(|fault| {
+            !fault.needs_embedded_store() || (self.store, self.agent) == (Store::Raft, Agent::Hathi)
+        });
         let (min_hold, scale) = (self.min_hold, f64::from(self.ttl) / TTL as f64);
         let possible = move |f: Fault| {
             (guarded || !f.needs_guard()) && (wall_clocks || !f.needs_wall_clocks())

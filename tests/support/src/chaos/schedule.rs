@@ -34,10 +34,12 @@ pub enum Fault {
     PrimaryClockJumps,
     ReplicaClockJumps,
     Switchover,
+    ReplicaRemoved,
+    ReplicaReplaced,
 }
 
 impl Fault {
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 27] = [
         Self::PrimaryCut,
         Self::PrimaryCutFromStore,
         Self::PrimaryMute,
@@ -63,6 +65,8 @@ impl Fault {
         Self::PrimaryClockJumps,
         Self::ReplicaClockJumps,
         Self::Switchover,
+        Self::ReplicaRemoved,
+        Self::ReplicaReplaced,
     ];
 
     /// Name on the command line (`--only`) and in the table.
@@ -93,6 +97,8 @@ impl Fault {
             Self::PrimaryClockJumps => "primary-clock-jumps",
             Self::ReplicaClockJumps => "replica-clock-jumps",
             Self::Switchover => "switchover",
+            Self::ReplicaRemoved => "replica-removed",
+            Self::ReplicaReplaced => "replica-replaced",
         }
     }
 
@@ -124,6 +130,8 @@ impl Fault {
             | Self::ReplicaKilled
             | Self::PrimaryClockJumps
             | Self::ReplicaClockJumps
+            | Self::ReplicaRemoved
+            | Self::ReplicaReplaced
             | Self::Switchover => false,
         }
     }
@@ -134,6 +142,10 @@ impl Fault {
             self,
             Self::PrimaryGuardFrozen | Self::PrimaryGuardKilled | Self::PrimaryAgentAndGuardKilled
         )
+    }
+
+    pub fn needs_embedded_store(self) -> bool {
+        matches!(self, Self::ReplicaRemoved | Self::ReplicaReplaced)
     }
 
     pub fn needs_wall_clocks(self) -> bool {
@@ -148,7 +160,10 @@ impl Fault {
             | Self::PrimaryPostmasterKilled
             | Self::PrimaryGuardKilled
             | Self::PrimaryAgentAndGuardKilled => 1,
-            Self::PrimaryClockJumps | Self::ReplicaClockJumps => 3 + chance.below(8),
+            Self::PrimaryClockJumps
+            | Self::ReplicaClockJumps
+            | Self::ReplicaRemoved
+            | Self::ReplicaReplaced => 3 + chance.below(8),
             Self::PrimaryCut
             | Self::PrimaryCutFromStore
             | Self::PrimaryMute
@@ -263,7 +278,8 @@ mod tests {
 
     #[test]
     fn every_deck_holds_every_fault_once() {
-        let mut dealt: Vec<Fault> = first(3, 50).into_iter().map(|s| s.fault).collect();
+        let mut dealt: Vec<Fault> =
+            first(3, 2 * Fault::ALL.len()).into_iter().map(|s| s.fault).collect();
         dealt.sort_unstable();
         let expected: Vec<Fault> = Fault::ALL.into_iter().flat_map(|f| [f, f]).collect();
         assert_eq!(dealt, expected);

@@ -1,12 +1,12 @@
 //! Finds plain scalars that YAML 1.1 reads as another number than people do: `0123` is octal, `12:30` has base
-//! 60. (CFG-462)
+//! 60. Also finds keys that are written twice. (CFG-462, CFG-540)
 
 use super::document::join;
 use super::yaml::{YamlNode, YamlValue};
 use super::{ConfigIssue, Origin};
 
 /// Lists them, each with its line. The value itself is not shown: it may be a password.
-pub(super) fn odd_numbers(file: &str, root: &YamlNode) -> Vec<ConfigIssue> {
+pub(super) fn find_yaml_traps(file: &str, root: &YamlNode) -> Vec<ConfigIssue> {
     let mut warnings = Vec::new();
     collect(file, "", root, &mut warnings);
     warnings
@@ -16,6 +16,13 @@ fn collect(file: &str, path: &str, node: &YamlNode, warnings: &mut Vec<ConfigIss
     match &node.kind {
         YamlValue::Map(map) => {
             for entry in map {
+                if entry.is_repeated {
+                    let origin = Some(Origin::File { file: file.to_owned(), line: entry.line });
+                    let text =
+                        "is written twice, and the first one is ignored; make one of the two"
+                            .to_owned();
+                    warnings.push(ConfigIssue::warning(origin, &join(path, &entry.key), text));
+                }
                 collect(file, &join(path, &entry.key), &entry.value, warnings);
             }
         }
@@ -33,5 +40,22 @@ fn collect(file: &str, path: &str, node: &YamlNode, warnings: &mut Vec<ConfigIss
             let origin = Some(Origin::File { file: file.to_owned(), line: node.line });
             warnings.push(ConfigIssue::warning(origin, path, text));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    /// Proves CFG-540. A key that replaces a merged one is meant to.
+    #[test]
+    fn a_repeated_key_is_named() {
+        let root =
+            crate::yaml::parse("a: &a {x: 1}\nb: {<<: *a, x: 2}\nctl: {y: 1}\nctl: {z: 1}\n")
+                .unwrap();
+        let warnings: Vec<_> =
+            super::find_yaml_traps("f", &root).iter().map(ToString::to_string).collect();
+        assert!(
+            warnings.len() == 1 && warnings[0].starts_with("f:4: ctl: is written twice"),
+            "{warnings:?}"
+        );
     }
 }

@@ -1,0 +1,70 @@
+//! The servers of etcd and their state, for operators. (DCS-341)
+
+use crate::endpoints::{Endpoint, Endpoints};
+use futures::future::{join_all, select_ok};
+use hathi_dcs::{DcsError, Deadline, ServerStatus, StoreServer};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Time limit for the state of one server.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Endpoints {
+    /// Gets the list from the first server that answers, and then asks each one at its own address.
+    pub async fn servers(self: &Arc<Self>, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
+        let unreachable = |why: String| DcsError::unreachable("etcd3", 0, why);
+        self.resolve_servers_if_due(by).await.map_err(unreachable)?;
+        let lists = self.in_order(self.current().map_or(0, |(_, count)| count)).into_iter().map(
+            |endpoint| {
+                Box::pin(async move {
+                    let list = self.connect(&endpoint).await?.member_list().await;
+                    list.map_err(|why| format!("{}: {why}", endpoint.url))
+                })
+            },
+        );
+        let lists: Vec<_> = lists.collect();
+        if lists.is_empty() {
+            return Err(unreachable("no server is known".to_owned()));
+        }
+        let list = timeout(by.left() / 2, select_ok(lists)).await;
+        let (list, _) =
+            list.unwrap_or_else(|_| Err("no answer in time".to_owned())).map_err(unreachable)?;
+        let statuses = list.members().iter().map(|member| async move {
+            let address = member.client_urls().first().cloned().unwrap_or_default();
+            let endpoint = Endpoint::new(address.clone());
+            let ask = async {
+                self.connect(&endpoint).await?.status().await.map_err(|why| why.to_string())
+            };
+            let answer = timeout(by.left().min(STATUS_TIMEOUT), ask).await;
+            let name = member.name().to_owned();
+            let server = StoreServer {
+                name,
+                address,
+                is_voter: !member.is_learner(),
+                ..StoreServer::default()
+            };
+            match answer.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
+                Ok(status) => ServerStatus {
+                    server,
+                    error: None,
+                    is_leader: status.leader() == member.id(),
+                    log_index: Some(status.raft_index()),
+                    obstacle: status.errors().first().cloned(),
+                },
+                Err(why) => ServerStatus { server, error: Some(why), ..ServerStatus::default() },
+            }
+        });
+        Ok(join_all(statuses).await)
+    }
+
+    async fn connect(&self, endpoint: &Arc<Endpoint>) -> Result<etcd_client::Client, String> {
+        match self.client_of(endpoint).await {
+            Ok(connection) => Ok(connection.client),
+            Err(crate::endpoints::ConnectError::Etcd(why)) => {
+                Err(format!("{}: {why}", endpoint.url))
+            }
+            Err(crate::endpoints::ConnectError::Config(why)) => Err(why),
+        }
+    }
+}

@@ -1,0 +1,410 @@
+//! Members that come, move and go. (DCS-342 … DCS-344)
+//!
+//! ```text
+//! new member ── Join ──> leader: learner ── has all entries ──> voter
+//! operator ── Remove ──> leader: an entry in `Roster::removed` ──> any leader takes the member out
+//! ```
+//! Each request makes one small change. [`maintain`] then compares the membership with the roster and takes the next
+//! step, so that a leader may die at any moment. A member that is to leave votes until it is out, because the change
+//! needs a majority of the old voters, too. Its lease is never revoked: its agent may count on it for the leader lock.
+
+use crate::election;
+use crate::node::{RaftNode, VotingPhase};
+use crate::roster::{ROSTER_KEY, Removal, Roster, unix_seconds};
+use crate::rpc::{Envelope, PeerRequest, PeerResponse};
+use crate::state_machine::{Condition, Reply, StateOperation};
+use hathi_dcs::{Millis, Voters, boottime, json};
+use hathi_tls::is_news;
+use openraft::{BasicNode, ChangeMembers};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Time limit for one change of the membership. The change may still be made after it.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time in which a member must answer to count for the majority that a removal leaves.
+const ROLL_CALL_TIMEOUT: Duration = Duration::from_millis(700);
+/// Pause before a step is tried again, and between two looks at a learner that is catching up.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// What a member wants the store to list about it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Applicant {
+    addr: String,
+    name: String,
+    is_witness: bool,
+}
+
+/// Returns the answer to a request that must not be carried out. `addr` is the sender's.
+pub(crate) fn refuse_request(
+    node: &RaftNode,
+    envelope: Envelope,
+    addr: &str,
+) -> Option<PeerResponse> {
+    let Envelope { from, to, store_id } = envelope;
+    {
+        let copy = node.state.copy();
+        if let Some(removal) = copy.roster.removed.get(&from)
+            && copy.membership.membership().get_node(&from).is_none()
+        {
+            if is_news(&format!("raft: removed {addr}")) {
+                tracing::warn!("raft: {addr} is told to stop: {}", removal.why);
+            }
+            return Some(PeerResponse::Removed(removal.why.clone()));
+        }
+    }
+    if store_id.zip(node.network.store_id()).is_some_and(|(theirs, ours)| theirs != ours) {
+        let why = format!(
+            "{addr} and {} belong to two stores of the same name, and each may have a primary; stop the nodes of \
+             one, empty their raft.data_dir, and let them join the other",
+            node.config.self_addr
+        );
+        if is_news(&why) {
+            tracing::error!("raft: {why}");
+        }
+        return Some(PeerResponse::No(why));
+    }
+    if *node.phase.lock() == VotingPhase::Unknown {
+        node.sightings.lock().contacts.insert(addr.to_owned());
+    }
+    if to.is_some_and(|to| to != node.id) {
+        return Some(PeerResponse::No("another member has this address now".to_owned()));
+    }
+    if node.is_leader() && answers(node, from) {
+        let known = node
+            .membership()
+            .membership()
+            .get_node(&from)
+            .map(|it| node.network.link(from, &it.addr));
+        if let Some(known) = known.filter(|known| known.addr() != addr) {
+            return Some(PeerResponse::No(format!(
+                "this member still answers at {}",
+                known.addr()
+            )));
+        }
+    }
+    node.network.record_address(from, addr);
+    None
+}
+
+fn answers(node: &RaftNode, id: u64) -> bool {
+    id == node.id
+        || node.network.acked_at(id).is_some_and(|at| boottime().since(at) < node.max_silence_ms())
+}
+
+/// Asks to be listed, until this member is a voter under its present name and address. A voter that is removed later
+/// learns it when it stands for election.
+pub(crate) async fn apply_for_seat(node: &RaftNode) {
+    let config = &node.config;
+    let own = Applicant {
+        addr: config.self_addr.clone(),
+        name: config.name.clone(),
+        is_witness: config.is_witness,
+    };
+    loop {
+        let listed = {
+            let copy = node.state.copy();
+            copy.roster
+                .name(node.id)
+                .and_then(|_| copy.roster.servers(&copy.membership).remove(&node.id))
+        };
+        if listed.is_some_and(|it| {
+            it.is_voter
+                && (&it.name, &it.address, it.is_witness) == (&own.name, &own.addr, own.is_witness)
+        }) {
+            return;
+        }
+        if node.is_leader() {
+            let _ = admit(node, node.id, &own).await;
+        } else {
+            // Only the leader acts. The others learn the address, without which there may be no election.
+            let mut contacts = node.sightings.lock().contacts.clone();
+            contacts.extend(node.other_members().iter().map(|(_, peer)| peer.addr().to_owned()));
+            let requests = contacts.iter().map(|addr| async {
+                node.network
+                    .link_to_address(addr)
+                    .request(PeerRequest::Join(own.clone()), node.connection_timeout())
+                    .await
+            });
+            for response in futures::future::join_all(requests).await {
+                if let Ok(PeerResponse::Verdict(Err(why))) = response
+                    && node.set_obstacle(Some(&why))
+                {
+                    tracing::error!("raft: {why}");
+                }
+            }
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Lists a member as it asks; a new one as a learner. The inner error is a refusal; after the outer one, try again.
+pub(crate) async fn admit(
+    node: &RaftNode,
+    id: u64,
+    applicant: &Applicant,
+) -> Result<Result<(), String>, String> {
+    let Applicant { addr, name, is_witness } = applicant;
+    let _change = begin_change(node).await?;
+    let (membership, roster) = (node.membership(), node.state.copy().roster.clone());
+    if roster.removed.contains_key(&id) {
+        return Err("this member is being removed".to_owned());
+    }
+    let listed = membership.membership().get_node(&id);
+    let namesake =
+        membership.nodes().find(|(other, _)| **other != id && roster.name(**other) == Some(name));
+    if let (None, Some((_, other))) = (listed, namesake) {
+        return Ok(Err(format!(
+            "the store has a member {name} already, at {}; if this node replaces it, run `hathi ctl dcs remove {name}`, \
+             and otherwise choose another name",
+            other.addr
+        )));
+    }
+    if listed.is_none_or(|listed| listed.addr != *addr) {
+        match listed {
+            None => tracing::info!("raft: {name} joins at {addr}, as a learner"),
+            Some(old) => tracing::info!("raft: {name} has moved from {} to {addr}", old.addr),
+        }
+        node.network.record_ack(id, boottime());
+        change_members(node, ChangeMembers::SetNodes([(id, BasicNode::new(addr))].into())).await?;
+        node.maintenance_due.notify_one();
+    }
+    let seat_applicant = |roster: &mut Roster| {
+        let seat = roster.seats.entry(id).or_default();
+        (seat.name, seat.is_witness) = (Some(name.clone()), *is_witness);
+    };
+    change_roster(node, seat_applicant).await.map(Ok)
+}
+
+/// Decides that a member leaves. The inner error is a refusal; after the outer one, try again.
+pub(crate) async fn remove(node: &RaftNode, name: &str) -> Result<Result<(), String>, String> {
+    let _change = begin_change(node).await?;
+    let roster = node.state.copy().roster.clone();
+    let servers = roster.servers(&node.membership());
+    let mut matches: Vec<_> =
+        servers.iter().filter(|(_, it)| it.name == name || it.address == name).collect();
+    // Of two members with one address, the one that is gone is meant.
+    matches.sort_by_key(|(id, _)| answers(node, **id));
+    let Some((&id, server)) = matches.first().copied() else {
+        let was_removed = roster.removed.values().any(|removal| removal.name == name);
+        return Ok(was_removed
+            .then_some(())
+            .ok_or_else(|| format!("the store has no member {name}")));
+    };
+    if roster.removed.contains_key(&id) {
+        return Ok(Ok(()));
+    }
+    let name = &server.name;
+    let leader_key = format!("{}leader", node.cluster);
+    if node.state.copy().machine.keys.get(&leader_key).is_some_and(|lock| lock.value == *name) {
+        return Ok(Err(format!(
+            "{name} has the leader lock; run `hathi ctl switchover` first, or if it is dead, wait for the failover"
+        )));
+    }
+    let followers = election::send_heartbeats(node, ROLL_CALL_TIMEOUT).await;
+    let rest = servers
+        .iter()
+        .filter(|(other, it)| it.is_voter && **other != id && !roster.removed.contains_key(other));
+    let rest = Voters::count(rest.map(|(other, _)| *other == node.id || followers.contains(other)));
+    if rest.failures_survived().is_none() {
+        return Ok(Err(format!(
+            "without {name}, {rest}; first start or remove the members that do not answer"
+        )));
+    }
+    let removal = Removal::now(name, "`hathi ctl dcs remove`");
+    change_roster(node, |roster| drop(roster.removed.insert(id, removal))).await?;
+    node.maintenance_due.notify_one();
+    Ok(Ok(()))
+}
+
+/// Returns once this member is known to lead, and has applied all that was committed.
+async fn begin_change(node: &RaftNode) -> Result<tokio::sync::MutexGuard<'_, ()>, String> {
+    if !node.is_leader() {
+        return Err("this member does not lead the store".to_owned());
+    }
+    let change = tokio::time::timeout(CHANGE_TIMEOUT, node.membership_change.lock()).await;
+    let change = change.map_err(|_| "another change of the members is under way".to_owned())?;
+    node.read_index_as_leader().await.map(|_| change)
+}
+
+async fn change_members(
+    node: &RaftNode,
+    change: ChangeMembers<u64, BasicNode>,
+) -> Result<(), String> {
+    match tokio::time::timeout(CHANGE_TIMEOUT, node.engine.change_membership(change, false)).await {
+        Ok(result) => result.map(drop).map_err(|error| error.to_string()),
+        Err(_) => Err("the change of the members is not committed yet".to_owned()),
+    }
+}
+
+/// Writes the roster, if `change` makes a difference and no other leader has written it meanwhile.
+async fn change_roster(node: &RaftNode, change: impl FnOnce(&mut Roster)) -> Result<(), String> {
+    let (old, cond) = {
+        let copy = node.state.copy();
+        let stored = copy.machine.keys.get(ROSTER_KEY);
+        (
+            copy.roster.clone(),
+            stored.map_or(Condition::Absent, |entry| Condition::Index(entry.mod_index)),
+        )
+    };
+    let mut new = old.clone();
+    change(&mut new);
+    if new == old {
+        return Ok(());
+    }
+    let put = StateOperation::Put {
+        key: ROSTER_KEY.to_owned(),
+        value: json::compact(&new),
+        cond,
+        lease: None,
+    };
+    match node.write_as_leader(node.command(put)).await? {
+        (_, Reply::Done(_)) => Ok(()),
+        (_, Reply::Held(_) | Reply::Refused) => {
+            Err("the roster was changed in the meantime".to_owned())
+        }
+    }
+}
+
+/// One thing that the leader has to do.
+#[derive(Debug, PartialEq)]
+enum Step {
+    HandOver,
+    SetVoters(BTreeSet<u64>),
+    DropLearner(u64),
+    /// Deletes the member record and the seat of a member that is out.
+    ClearSeat(u64),
+    NameStore,
+    /// With the time since its last answer, in milliseconds; `None` if it is back.
+    SetAbsence(u64, Option<u64>),
+    AwaitLearner,
+}
+
+/// Takes one step after the other while this member leads. Runs until the member stops.
+pub(crate) async fn maintain(node: Arc<RaftNode>) {
+    let mut leads_since = (None, boottime());
+    loop {
+        node.maintenance_due.notified().await;
+        if leads_since.0 != node.log.vote() {
+            leads_since = (node.log.vote(), boottime());
+        }
+        // Looking costs nothing. Only a step needs the word of a majority.
+        while node.is_leader() && next_step(&node, leads_since.1).is_some() {
+            if let Err(why) = take_step(&node, leads_since.1).await {
+                tracing::debug!("raft: changing the members: {why}");
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+}
+
+fn next_step(node: &RaftNode, leads_since: Millis) -> Option<Step> {
+    let (membership, copy) = (node.membership(), node.state.copy());
+    let (membership, roster) = (membership.membership(), &copy.roster);
+    let is_leaving = |id: &u64| roster.removed.contains_key(id);
+    let mut voters = membership.get_joint_config().last()?.clone();
+    if roster.store_id.is_none() || node.network.store_id().is_none() {
+        return Some(Step::NameStore);
+    }
+    for (&id, _) in membership.nodes() {
+        let silence_ms =
+            boottime().since(node.network.acked_at(id).unwrap_or(leads_since).max(leads_since));
+        match (roster.seats.get(&id).and_then(|seat| seat.gone_since), answers(node, id)) {
+            (Some(_), true) => return Some(Step::SetAbsence(id, None)),
+            (None, false) if silence_ms >= node.max_silence_ms() => {
+                return Some(Step::SetAbsence(id, Some(silence_ms)));
+            }
+            _ => {}
+        }
+    }
+    if is_leaving(&node.id) {
+        return Some(Step::HandOver);
+    }
+    // A leader has died between the two halves of a change.
+    if membership.get_joint_config().len() > 1 {
+        return Some(Step::SetVoters(voters));
+    }
+    if let Some(id) = membership.nodes().map(|(id, _)| *id).find(is_leaving) {
+        return Some(if voters.remove(&id) {
+            Step::SetVoters(voters)
+        } else {
+            Step::DropLearner(id)
+        });
+    }
+    if let Some(id) = roster.seats.keys().find(|id| is_leaving(id)) {
+        return Some(Step::ClearSeat(*id));
+    }
+    let learner = membership.learner_ids().find(|id| answers(node, *id))?;
+    let metrics = node.engine.metrics();
+    let matched = metrics.borrow().replication.as_ref().and_then(|all| *all.get(&learner)?);
+    voters.insert(learner);
+    // The last entry may be on its way.
+    let has_all = matched.is_some_and(|id| id.index + 1 >= copy.applied.map_or(0, |id| id.index));
+    Some(if has_all { Step::SetVoters(voters) } else { Step::AwaitLearner })
+}
+
+async fn take_step(node: &RaftNode, leads_since: Millis) -> Result<(), String> {
+    let _change = begin_change(node).await?;
+    let roster = node.state.copy().roster.clone();
+    let servers = roster.servers(&node.membership());
+    let name = |id: &u64| servers.get(id).map_or("", |server| &server.name);
+    match next_step(node, leads_since) {
+        None => Ok(()),
+        Some(Step::AwaitLearner) => Err("a learner is catching up".to_owned()),
+        Some(Step::HandOver) => {
+            election::hand_over(node).await;
+            Err("this member is to leave".to_owned())
+        }
+        Some(Step::SetVoters(voters)) => {
+            let names = voters
+                .iter()
+                .map(name)
+                .collect::<BTreeSet<_>>()
+                .into_iter()
+                .collect::<Vec<_>>()
+                .join(", ");
+            change_members(node, ChangeMembers::ReplaceAllVoters(voters)).await?;
+            tracing::info!("raft: the voters are now {names}");
+            Ok(())
+        }
+        Some(Step::DropLearner(id)) => {
+            change_members(node, ChangeMembers::RemoveNodes([id].into())).await
+        }
+        Some(Step::ClearSeat(id)) => {
+            if let Some(old) =
+                roster.name(id).filter(|old| servers.values().all(|server| server.name != *old))
+            {
+                let delete = StateOperation::Delete {
+                    key: format!("{}members/{old}", node.cluster),
+                    cond: Condition::Any,
+                };
+                node.write_as_leader(node.command(delete)).await?;
+            }
+            change_roster(node, |roster| drop(roster.seats.remove(&id))).await
+        }
+        Some(Step::NameStore) => {
+            let new = crate::wire::random_id().map_err(|why| why.to_string())?;
+            change_roster(node, |roster| roster.store_id = roster.store_id.or(Some(new))).await?;
+            let store_id = node.state.copy().roster.store_id;
+            node.adopt_store_id(store_id);
+            node.network
+                .store_id()
+                .map(drop)
+                .ok_or_else(|| "the ID of the store cannot be saved".to_owned())
+        }
+        Some(Step::SetAbsence(id, silence_ms)) => {
+            let gone_since = silence_ms.map(|ms| unix_seconds() - (ms / 1_000).cast_signed());
+            change_roster(node, |roster| {
+                roster.seats.entry(id).or_default().gone_since = gone_since
+            })
+            .await?;
+            let problem = node.state.copy().store_record().problem();
+            match problem {
+                Some(problem) => tracing::warn!("raft: {problem}"),
+                None => tracing::info!("raft: {} is back, and all members answer", name(&id)),
+            }
+            Ok(())
+        }
+    }
+}

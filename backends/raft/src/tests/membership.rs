@@ -1,0 +1,362 @@
+//! Members that join, move, leave and come back, and the way out of a lost majority.
+
+use super::{Group, config, free_addrs, passwords, scope, soon, until};
+use crate::client_requests::{self, CLIENT, ClientRequest, ClientResponse};
+use crate::node::VotingPhase;
+use crate::raft_thread::RaftThread;
+use crate::{ClientConfig, InvitationSource, RaftConfig, StartError};
+use hathi_dcs::{
+    Dcs, DcsError, EmbeddedStore, Freshness, Lsn, MemberData, Status, StoreRecord, Timing,
+};
+use std::sync::Arc;
+
+impl Group {
+    /// Starts `n` members that have the names m0, m1, ...
+    async fn named(n: usize) -> Self {
+        let mut group = Self::of(n, 0).await;
+        for n in 0..n {
+            group.start_member(n, |_| {});
+        }
+        group.await_voters(0, &(0..n).collect::<Vec<_>>()).await;
+        group
+    }
+
+    /// Starts a member for the first time, or again with another configuration.
+    fn start_member(&mut self, n: usize, change: impl FnOnce(&mut RaftConfig)) {
+        let mut config =
+            RaftConfig { name: format!("m{n}"), ..config(&self.addrs, n, self.dir.path()) };
+        change(&mut config);
+        let thread = Arc::new(RaftThread::start(config, "/c/".into()).expect("it starts"));
+        self.threads.splice(n..self.threads.len().min(n + 1), [thread]);
+    }
+
+    /// Starts a new member that knows only the address of member `seed`.
+    fn join(&mut self, seed: usize, change: impl FnOnce(&mut RaftConfig)) {
+        self.addrs.extend(free_addrs(1));
+        let partner_addrs = vec![self.addrs[seed].clone()];
+        self.start_member(self.addrs.len() - 1, |config| {
+            config.partner_addrs = partner_addrs;
+            change(config);
+        });
+    }
+
+    fn wipe(&self, n: usize) {
+        std::fs::remove_dir_all(self.dir.path().join(format!("n{n}"))).expect("a lost disk");
+    }
+
+    async fn await_record(
+        &self,
+        n: usize,
+        what: &str,
+        is_right: impl Fn(&StoreRecord) -> bool,
+    ) -> StoreRecord {
+        until(what, || {
+            Some(self.threads[n].node().ok()?.state.copy().store_record()).filter(&is_right)
+        })
+        .await
+    }
+
+    /// Waits until member `n` lists exactly these members, as voters that answer at their present addresses.
+    async fn await_voters(&self, n: usize, voters: &[usize]) {
+        let expected: Vec<_> =
+            voters.iter().map(|n| (format!("m{n}"), self.addrs[*n].clone(), true, None)).collect();
+        let is_right = |record: &StoreRecord| {
+            record
+                .servers
+                .iter()
+                .cloned()
+                .map(|it| (it.name, it.address, it.is_voter, it.gone_since))
+                .eq(expected.clone())
+        };
+        self.await_record(n, &format!("the voters {voters:?}"), is_right).await;
+        let votes = |n: &usize| {
+            self.threads[*n].node().is_ok_and(|node| *node.phase.lock() == VotingPhase::Member)
+        };
+        until("all may vote", || voters.iter().all(votes).then_some(())).await;
+    }
+
+    async fn await_removal(&self, n: usize) -> String {
+        until("it is told", || self.threads[n].removal.borrow().clone()).await
+    }
+
+    fn client_config(&self, n: usize) -> ClientConfig {
+        ClientConfig { addrs: vec![self.addrs[n].clone()], credentials: passwords(&["geheim"]) }
+    }
+
+    fn admin(&self, n: usize) -> Arc<dyn EmbeddedStore> {
+        crate::administer(self.client_config(n), scope()).expect("an address")
+    }
+
+    async fn write(&self, n: usize, optime: u64) {
+        let status = Status { optime: Lsn(optime), ..Status::default() };
+        self.store(n, "writer", Timing::default())
+            .write_status(&status, soon())
+            .await
+            .expect("a majority");
+    }
+
+    async fn read(&self, n: usize) -> u64 {
+        let view = self.store(n, "reader", Timing::default()).load(Freshness::Latest, soon()).await;
+        view.expect("a majority").status.optime.0
+    }
+}
+
+fn refusal(result: Result<(), DcsError>) -> String {
+    match result {
+        Err(DcsError::NotRetriable { why, .. }) => why,
+        other => panic!("not refused: {other:?}"),
+    }
+}
+
+/// Proves DCS-342, DCS-343, DCS-344: no old member is started again, and in the end none of them is left.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_grows_from_one_and_shrinks_to_another() {
+    let mut group = Group::named(1).await;
+    group.write(0, 1).await;
+    (0..4).for_each(|_| group.join(0, |_| {}));
+    group.await_voters(0, &[0, 1, 2, 3, 4]).await;
+    let mut voters = vec![0, 1, 2, 3, 4];
+    while voters.len() > 1 {
+        // The leader has the hardest part.
+        let leaving = group.leader().await;
+        voters.retain(|n| *n != leaving);
+        let name = format!("m{leaving}");
+        let record = group
+            .store(leaving, &name, Timing::default())
+            .write_member(&MemberData::default(), soon())
+            .await;
+        record.expect("a majority");
+        for _again in 0..2 {
+            group.admin(voters[0]).remove_member(&name, soon()).await.expect("accepted");
+        }
+        group.await_voters(voters[0], &voters).await;
+        assert!(group.await_removal(leaving).await.starts_with(&format!("{name} was removed")));
+        let has_record = || {
+            group
+                .node(voters[0])
+                .state
+                .copy()
+                .machine
+                .keys
+                .contains_key(&format!("/c/members/{name}"))
+        };
+        until("its record is gone", || (!has_record()).then_some(())).await;
+        assert_eq!(group.read(voters[0]).await, 1);
+    }
+    let last = group.admin(voters[0]).remove_member(&format!("m{}", voters[0]), soon()).await;
+    assert!(refusal(last).contains("0 of 0 voters"));
+}
+
+/// Proves DCS-340, DCS-341, DCS-343, DCS-344.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_member_is_shown_and_replaced() {
+    let mut group = Group::named(3).await;
+    group
+        .store(0, "m0", Timing { ttl: 600, ..Timing::default() })
+        .acquire_leader(soon())
+        .await
+        .expect("free");
+    group.kill(2).await;
+    let record = group.await_record(0, "it is gone", |record| record.problem().is_some()).await;
+    assert!(
+        record
+            .problem()
+            .unwrap()
+            .contains("2 of 3 voters answer: the next failure stops writes (m2 is gone since 2")
+    );
+    let servers = crate::connect(group.client_config(0), scope())
+        .unwrap()
+        .servers(soon())
+        .await
+        .expect("an answer");
+    assert_eq!(servers.iter().map(|it| it.takes_part()).collect::<Vec<_>>(), [true, true, false]);
+    assert_eq!(servers.iter().filter(|it| it.is_leader).count(), 1);
+    for (name, why) in
+        [("m0", "leader lock"), ("m1", "1 of 2 voters answer"), ("m9", "no member m9")]
+    {
+        assert!(refusal(group.admin(0).remove_member(name, soon()).await).contains(why), "{name}");
+    }
+
+    // Its successor has its name and another address.
+    group.join(1, |config| config.name = "m2".to_owned());
+    let is_refused = || {
+        group.threads[3]
+            .node()
+            .ok()?
+            .obstacle
+            .lock()
+            .clone()
+            .filter(|why| why.contains("dcs remove m2"))
+    };
+    until("the name is taken", is_refused).await;
+    group.admin(1).remove_member(&group.addrs[2], soon()).await.expect("accepted");
+    let has_successor =
+        |record: &StoreRecord| record.server(&group.addrs[3]).is_some_and(|it| it.is_voter);
+    let record = group.await_record(3, "it votes", has_successor).await;
+    assert_eq!((record.servers.len(), record.removed.len()), (3, 0));
+
+    group.revive(2);
+    group.await_removal(2).await;
+    group.kill(2).await;
+    assert!(matches!(group.threads[2].run(), Err(StartError::Removed { .. })), "it remembers");
+    group.kill(1).await;
+    group.write(0, 1).await;
+
+    // With an empty directory it is a new member, although its address once gave an ID that is removed.
+    group.revive(1);
+    group.wipe(2);
+    group.start_member(2, |config| config.name = "again".to_owned());
+    group.await_record(2, "four voters", |record| record.voters().total == 4).await;
+}
+
+/// Proves DCS-343: the next leader finishes a removal.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removal_outlives_the_leader() {
+    let group = Group::named(5).await;
+    let leader = group.leader().await;
+    let (leaving, other) = ((leader + 1) % 5, (leader + 2) % 5);
+    group.admin(other).remove_member(&format!("m{leaving}"), soon()).await.expect("accepted");
+    group.kill(leader).await;
+    group.await_record(other, "four voters", |record| record.voters().total == 4).await;
+    group.await_removal(leaving).await;
+}
+
+/// Proves DCS-342: one address changes, and then all at once.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn addresses_change() {
+    let mut group = Group::named(3).await;
+    group.write(0, 1).await;
+    group.kill(2).await;
+    group.addrs[2] = free_addrs(1).remove(0);
+    group.start_member(2, |_| {});
+    group.await_voters(0, &[0, 1, 2]).await;
+    for n in 0..3 {
+        group.kill(n).await;
+    }
+    // Each gets the address of another one.
+    group.addrs.rotate_left(1);
+    (0..3).for_each(|n| group.start_member(n, |_| {}));
+    group.await_voters(0, &[0, 1, 2]).await;
+    assert_eq!(group.read(2).await, 1);
+}
+
+/// Proves DCS-199: the file of the first member names no partner, and it begins no second store.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_member_loses_its_disk() {
+    let mut group = Group::named(1).await;
+    (0..2).for_each(|_| group.join(0, |_| {}));
+    group.await_voters(0, &[0, 1, 2]).await;
+    group.write(0, 7).await;
+    group.kill(0).await;
+    group.write(1, 8).await;
+    group.wipe(0);
+    group.revive(0);
+    assert_eq!(group.read(0).await, 8);
+    group.await_voters(0, &[0, 1, 2]).await;
+}
+
+/// Proves DCS-344: if it could not know better and has begun a store, the two stores do not mix.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_stores_of_one_name_refuse_each_other() {
+    let mut group = Group::named(1).await;
+    (0..2).for_each(|_| group.join(0, |_| {}));
+    group.await_voters(0, &[0, 1, 2]).await;
+    group.write(0, 7).await;
+    until("all know their store", || {
+        (1..3).all(|n| group.node(n).network.store_id().is_some()).then_some(())
+    })
+    .await;
+    for n in 0..3 {
+        group.kill(n).await;
+    }
+    group.wipe(0);
+    group.revive(0);
+    group.write(0, 100).await;
+    group.await_voters(0, &[0]).await;
+    (1..3).for_each(|n| group.revive(n));
+    group.await_record(1, "m0 is gone", |record| record.problem().is_some()).await;
+    assert_eq!((group.read(0).await, group.read(1).await), (100, 7));
+}
+
+/// Proves DCS-345: one lost member comes back empty before the recovery, and one with its data after it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_survivor_becomes_a_store_of_one() {
+    let group = Group::named(3).await;
+    group.write(0, 7).await;
+    assert!(refusal(group.admin(0).recover(soon()).await).contains("has a majority"));
+    for n in 0..3 {
+        group.kill(n).await;
+    }
+    group.wipe(1);
+    (0..2).for_each(|n| group.revive(n));
+    until("it waits", || {
+        (*group.threads[1].node().ok()?.phase.lock() == VotingPhase::Rejoining).then_some(())
+    })
+    .await;
+    assert_eq!(
+        group.admin(0).load_own_copy(soon()).await.expect("no majority needed").status.optime,
+        Lsn(7)
+    );
+    group.admin(0).recover(soon()).await.expect("accepted");
+    group.await_record(0, "m2 is removed", |record| record.removed.contains(&"m2".into())).await;
+    group.await_voters(0, &[0, 1]).await;
+    assert_eq!(group.read(0).await, 7);
+    group.revive(2);
+    assert!(group.await_removal(2).await.contains("dcs recover` on m0"));
+    group.write(1, 8).await;
+}
+
+/// Proves DCS-345: a recovery that a crash has interrupted is done again, and old members that are a majority stop.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_members_form_no_second_store() {
+    let group = Group::named(3).await;
+    group.write(0, 7).await;
+    for n in 1..3 {
+        group.kill(n).await;
+    }
+    for _ in 0..2 {
+        group.kill(0).await;
+        std::fs::write(group.dir.path().join("n0/recovering"), "").expect("a file");
+        group.revive(0);
+        assert_eq!(group.read(0).await, 7);
+    }
+    (1..3).for_each(|n| group.revive(n));
+    for n in 1..3 {
+        group.await_removal(n).await;
+    }
+    group.await_voters(0, &[0]).await;
+}
+
+/// Proves DCS-346.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_invitation_needs_the_secret_or_a_token() {
+    let mut group = Group::of(1, 0).await;
+    let file = group.dir.path().join("node.yml");
+    group.start_member(0, |config| {
+        config.invitation = Some(InvitationSource { secret: "s3".to_owned(), file: file.clone() })
+    });
+    group.await_voters(0, &[0]).await;
+    std::fs::write(&file, "as of today").expect("a file");
+    let now = crate::roster::unix_seconds();
+    let token = |secret, end| crate::make_token(secret, end).expect("a token");
+    for (credential, expected) in [
+        ("s3\n".to_owned(), "as of today"),
+        (token("s3", now + 600), "as of today"),
+        (token("s3", now - 1), "has ended"),
+        (
+            token("s3", now - 1).replace(&(now - 1).to_string(), &(now + 600).to_string()),
+            "does not accept",
+        ),
+        (token("other", now + 600), "does not accept"),
+        ("geheim".to_owned(), "does not accept"),
+        ("token:1".to_owned(), "incomplete"),
+    ] {
+        let answer = crate::fetch_invitation(&group.addrs[0], &credential).await;
+        let answer = answer.map_or_else(|why| why, |invitation| invitation.configuration);
+        assert!(answer.contains(expected), "{credential}: {answer}");
+    }
+    assert!(crate::joining::find_key("s3", format!("join until {}", now - 1).as_bytes()).is_none());
+    let witness = super::caller_with("/c/", CLIENT, &passwords(&["geheim"]));
+    let answer = client_requests::request(&group.addrs[0], &witness, &ClientRequest::Invite).await;
+    assert!(matches!(answer, Ok(ClientResponse::Never(_))), "{answer:?}");
+}

@@ -1,0 +1,118 @@
+//! Follows the addresses of the members, for `postgresql.pg_hba_members`. (PG-670, PG-671)
+//!
+//! Host names are resolved here, because in pg_hba.conf they would need reverse DNS. So only IP addresses reach that
+//! file, whatever the DCS contains.
+
+use crate::active_config::ActiveConfig;
+use futures::StreamExt;
+use futures::future::join_all;
+use hathi_config::Address;
+use hathi_dcs::{Change, ClusterView, Dcs, Deadline, Freshness, MemberName, Millis, boottime};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout, timeout_at};
+
+/// Time for which an address stays after it was last seen, in milliseconds. A standby whose agent is down may still
+/// have to connect again, and DNS may fail for a while.
+const RETENTION_MS: u64 = 30 * 60 * 1_000;
+/// Interval at which names are resolved again, and old addresses are dropped.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Each admitted address, with its member if that is known, and when it was last seen.
+struct Admitted(BTreeMap<IpAddr, (Option<MemberName>, Millis)>);
+
+impl Admitted {
+    fn update(
+        &mut self,
+        seen: Vec<(MemberName, IpAddr)>,
+        removed: &[MemberName],
+        now: Millis,
+    ) -> BTreeSet<IpAddr> {
+        self.0.retain(|_, (name, at)| {
+            now.since(*at) < RETENTION_MS
+                && name.as_ref().is_none_or(|name| !removed.contains(name))
+        });
+        self.0.extend(seen.into_iter().map(|(name, address)| (address, (Some(name), now))));
+        self.0.keys().copied().collect()
+    }
+}
+
+/// Lists the hosts of the members. The embedded store knows a new one before it has a record.
+fn hosts_of(view: &ClusterView) -> BTreeSet<(MemberName, String)> {
+    let of_records = view.members.iter().filter_map(|member| {
+        Some((
+            member.name.clone(),
+            hathi_rest::cluster::host_and_port(member.data.conn_url.as_deref()?)?.0,
+        ))
+    });
+    let servers = view.store.iter().flat_map(|store| &store.servers);
+    // Until a server has told its name, it may be a witness.
+    let servers = servers.filter(|server| !server.is_witness && server.name != server.address);
+    let of_store = servers.filter_map(|server| {
+        Some((server.name.as_str().into(), Address::parse(&server.address, None)?.host))
+    });
+    of_records.chain(of_store).collect()
+}
+
+async fn resolve(hosts: &BTreeSet<(MemberName, String)>) -> Vec<(MemberName, IpAddr)> {
+    let lookups = hosts.iter().map(|(name, host)| async move {
+        let found = timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((host.as_str(), 0))).await;
+        let found = found.ok().and_then(Result::ok).into_iter().flatten();
+        found.map(|address| (name.clone(), address.ip().to_canonical())).collect::<Vec<_>>()
+    });
+    join_all(lookups).await.concat()
+}
+
+/// Runs until the task is aborted.
+pub async fn follow(dcs: Arc<dyn Dcs>, configuration: Arc<ActiveConfig>) {
+    let at_start = configuration.member_addresses().into_iter();
+    let mut admitted = Admitted(at_start.map(|address| (address, (None, boottime()))).collect());
+    let (mut changes, mut hosts, mut refresh_at) = (dcs.watch(), BTreeSet::new(), Instant::now());
+    loop {
+        let is_due = match timeout_at(refresh_at, changes.next()).await {
+            Ok(Some(Change::Member(_) | Change::Store | Change::Everything)) => false,
+            Ok(Some(_)) => continue,
+            Ok(None) => return,
+            Err(_) => true,
+        };
+        if is_due {
+            refresh_at = Instant::now() + REFRESH_INTERVAL;
+        }
+        if !configuration.admits_members() {
+            continue;
+        }
+        // While the DCS does not answer, no address is dropped.
+        let Ok(view) = dcs.load(Freshness::Watched, Deadline::in_ms(2_000)).await else { continue };
+        let before = std::mem::replace(&mut hosts, hosts_of(&view));
+        if is_due || hosts != before {
+            let removed = view.store.map(|store| store.removed).unwrap_or_default();
+            let seen =
+                resolve(&hosts).await.into_iter().filter(|(name, _)| !removed.contains(name));
+            configuration
+                .set_member_addresses(admitted.update(seen.collect(), &removed, boottime()))
+                .await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves PG-671.
+    #[test]
+    fn an_address_stays_for_a_while_unless_its_member_is_removed() {
+        let address = |n: u8| IpAddr::from([10, 0, 0, n]);
+        let mut admitted = Admitted([(address(9), (None, Millis(0)))].into());
+        let seen = vec![("a".into(), address(1)), ("b".into(), address(2))];
+        assert_eq!(admitted.update(seen, &[], Millis(5)), [1, 2, 9].map(address).into());
+        assert_eq!(
+            admitted.update(Vec::new(), &["b".into()], Millis(6)),
+            [1, 9].map(address).into()
+        );
+        assert_eq!(admitted.update(Vec::new(), &[], Millis(RETENTION_MS)), [address(1)].into());
+    }
+}

@@ -1,0 +1,267 @@
+//! `hathi init --join ADDRESS`: makes the file of a new node from that of a running member. (PKG-049, PKG-051)
+
+use super::plan::{self, EMBEDDED, NodePlan, TlsFiles, with_port};
+use super::secret::ClusterSecret;
+use super::{InitArgs, SYSTEM_FILES, questions};
+use crate::cli::configuration_file;
+use crate::cli::demo::program;
+use anyhow::{Context, bail, ensure};
+use hathi_config::Address;
+use hathi_ctl::console::Console;
+use hathi_dcs::StoreRecord;
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
+
+/// The directory that `hathi-witness@.service` makes for each cluster.
+const WITNESS_DATA: &str = "/var/lib/hathi-witness";
+
+/// The settings that belong to one machine. They have the values of a new file, and all others those of the member.
+const OWN_SETTINGS: [&str; 11] = [
+    "/name",
+    "/restapi/listen",
+    "/restapi/connect_address",
+    "/raft/self_addr",
+    "/raft/data_dir",
+    "/postgresql/listen",
+    "/postgresql/connect_address",
+    "/postgresql/data_dir",
+    "/postgresql/bin_dir",
+    "/postgresql/pgpass",
+    "/postgresql/parameters/unix_socket_directories",
+];
+/// The settings that describe the member's machine, and that a new file does not have.
+const FOREIGN_SETTINGS: [(&str, &str); 4] = [
+    ("", "tags"),
+    ("/raft", "bind_addr"),
+    ("/postgresql", "proxy_address"),
+    ("/postgresql", "config_dir"),
+];
+
+/// What a running member has told.
+pub struct Invitation {
+    document: Value,
+    store: StoreRecord,
+    pub secret: ClusterSecret,
+    cluster: String,
+    /// Its host, as the operator named it.
+    host: String,
+}
+
+impl Invitation {
+    /// Asks for the secret or a token, and then asks the member.
+    pub async fn fetch(member: &str, args: &InitArgs) -> anyhow::Result<Self> {
+        let address = Address::parse(member, Some(args.raft_port)).with_context(|| {
+            format!("--join: {member:?} is no address of a member, such as 10.0.0.1 or db1:2222")
+        })?;
+        let options =
+            [&args.cluster, &args.others, &args.store, &args.store_hosts, &args.tls, &args.clients];
+        ensure!(
+            options.iter().all(|option| option.is_none()),
+            "--join {member}: that member tells the cluster, its nodes, its store, TLS and the clients; leave out those options"
+        );
+        let credential = questions::secret("Secret of the cluster, or a token").await?;
+        let answer = hathi_stores::fetch_invitation(&address.to_string(), &credential)
+            .await
+            .map_err(anyhow::Error::msg)?;
+        let document = hathi_config::parse_yaml(member, &answer.configuration)
+            .map_err(|why| anyhow::Error::msg(why.to_string()))?;
+        let cluster = questions::parse_cluster(&hathi_config::python_text(&document["scope"]))?;
+        let secret = ClusterSecret::parse(
+            hathi_config::cluster_secret(&answer.configuration).unwrap_or_default(),
+            &cluster,
+        )?;
+        Ok(Self { document, store: answer.store, secret, cluster, host: address.host })
+    }
+
+    fn text(&self, pointer: &str) -> Option<&str> {
+        self.document.pointer(pointer)?.as_str()
+    }
+
+    /// Returns the port of an option if it was given, and otherwise the member's.
+    fn port(&self, pointer: &str, option: u16, default: u16) -> u16 {
+        let of_member =
+            self.text(pointer).and_then(|address| address.rsplit_once(':')?.1.parse().ok());
+        of_member.filter(|_| option == default).unwrap_or(option)
+    }
+
+    /// Returns the options with the member's ports, and with its programs, so that the major version is the same.
+    pub fn complete(&self, args: &InitArgs) -> InitArgs {
+        InitArgs {
+            postgres_port: self.port("/postgresql/listen", args.postgres_port, plan::POSTGRES_PORT),
+            api_port: self.port("/restapi/listen", args.api_port, plan::API_PORT),
+            raft_port: self.port("/raft/self_addr", args.raft_port, plan::RAFT_PORT),
+            bin_dir: args
+                .bin_dir
+                .clone()
+                .or_else(|| self.text("/postgresql/bin_dir").map(PathBuf::from)),
+            ..args.clone()
+        }
+    }
+
+    /// Asks for this node's address, and returns it with the node's name. A machine that was set up again has both
+    /// from before, and takes its old place.
+    async fn identify(&self, args: &InitArgs) -> anyhow::Result<(String, String)> {
+        let address = questions::own_address(args).await?;
+        questions::check_same_network("--join", &self.host, &address)?;
+        let own = with_port(&address, args.raft_port);
+        let at_address = self.store.servers.iter().find(|server| server.address == own);
+        let name = at_address.filter(|_| args.name.is_none()).map(|server| server.name.clone());
+        let name = name.unwrap_or_else(|| questions::node_name(args, &address));
+        for server in &self.store.servers {
+            match (server.name == name, server.address == own, server.gone_since) {
+                (false, false, _) | (true, true, Some(_)) => {}
+                (_, _, None) => bail!(
+                    "the member {} runs at {}; this node needs another --name and --address",
+                    server.name,
+                    server.address
+                ),
+                (_, _, Some(_)) => bail!(
+                    "the store has a member {} at {}, which is gone; if this node replaces it, first run on another node: \
+                     hathi ctl dcs remove {0}",
+                    server.name,
+                    server.address
+                ),
+            }
+        }
+        Ok((address, name))
+    }
+
+    pub async fn plan<'a>(
+        &self,
+        args: &'a InitArgs,
+        directory: PathBuf,
+    ) -> anyhow::Result<NodePlan<'a>> {
+        let bin_dir = program::postgres_bin_dir(args.bin_dir.as_deref())
+            .context("this node needs the major version of PostgreSQL that the members have")?;
+        let (address, name) = self.identify(args).await?;
+        let databases =
+            self.store.servers.iter().filter(|server| !server.is_witness && server.name != name);
+        Ok(NodePlan {
+            args,
+            cluster: self.cluster.clone(),
+            others: databases
+                .filter_map(|server| Some(Address::parse(&server.address, None)?.host))
+                .collect(),
+            name,
+            address,
+            clients: Vec::new(),
+            store: EMBEDDED.to_owned(),
+            store_hosts: Vec::new(),
+            bin_dir,
+            directory,
+            // With certificates from another authority the member's paths stay, and the operator provides the files.
+            has_tls: self.text("/restapi/certfile").is_some_and(|file| file.ends_with(".node.pem")),
+            starts_service: questions::starts_service(args).await?,
+        })
+    }
+
+    fn partners(&self, own: &Value) -> Value {
+        self.store
+            .servers
+            .iter()
+            .map(|server| json!(server.address))
+            .filter(|address| address != own)
+            .collect()
+    }
+
+    /// Returns the member's configuration with this machine's settings. `new_file` is that of a new cluster.
+    pub fn configuration(&self, new_file: &str, tls: Option<&TlsFiles>) -> anyhow::Result<String> {
+        let own = hathi_config::parse_yaml("", new_file)
+            .map_err(|why| anyhow::Error::msg(why.to_string()))?;
+        let mut document = self.document.clone();
+        for pointer in OWN_SETTINGS {
+            let (parent, key) = pointer.rsplit_once('/').unwrap_or_default();
+            if let (Some(Value::Object(section)), Some(value)) =
+                (document.pointer_mut(parent), own.pointer(pointer))
+            {
+                section.insert(key.to_owned(), value.clone());
+            }
+        }
+        for (parent, key) in FOREIGN_SETTINGS {
+            document
+                .pointer_mut(parent)
+                .and_then(Value::as_object_mut)
+                .and_then(|section| section.shift_remove(key));
+        }
+        if let Some(tls) = tls {
+            for (pointer, file) in
+                [("/restapi/certfile", &tls.node), ("/restapi/cafile", &tls.authority)]
+            {
+                self.text(pointer)
+                    .inspect(|old| replace_value(&mut document, old, &file.to_string_lossy()));
+            }
+        }
+        let Value::Object(mut document) = document else {
+            bail!("the member's configuration is no mapping")
+        };
+        if let Some(Value::Object(raft)) = document.get_mut("raft") {
+            raft.insert("partner_addrs".to_owned(), self.partners(&own["raft"]["self_addr"]));
+        }
+        let heading = new_file.split_once("\n\n").unwrap_or_default().0;
+        Ok(format!("{heading}\n\n{}", configuration_file::text(&document)))
+    }
+
+    /// Writes the file of a witness, which gets the store's password and no other.
+    pub async fn write_witness(&self, args: &InitArgs) -> anyhow::Result<()> {
+        let (address, name) = self.identify(args).await?;
+        let password = self
+            .text("/raft/password")
+            .context("the member's file has no raft.password, which a witness needs")?;
+        let is_system = rustix::process::geteuid().is_root() && args.directory.is_none();
+        let (data_dir, default_file) = if is_system {
+            (
+                Path::new(WITNESS_DATA).join(&self.cluster),
+                Path::new(SYSTEM_FILES).join(format!("{}.yml", self.cluster)),
+            )
+        } else {
+            let directory = super::directory(args, None)?;
+            (
+                directory.join(format!("hathi-{}.raft", self.cluster)),
+                directory.join(format!("hathi-{}.yml", self.cluster)),
+            )
+        };
+        let file =
+            std::path::absolute(args.file.as_ref().unwrap_or(&default_file)).context("--file")?;
+        super::check_absent([&file, &data_dir])?;
+        let own = json!(with_port(&address, args.raft_port));
+        let namespace = self.text("/namespace").unwrap_or("service");
+        let text = format!(
+            "# A witness, written by `hathi init`. It votes in the store, and has no PostgreSQL.\n\
+             scope: {}\nnamespace: {}\nname: {}\nraft:\n  self_addr: {own}\n  partner_addrs: {}\n  data_dir: {}\n  password: {}\n",
+            json!(self.cluster),
+            json!(namespace),
+            json!(name),
+            self.partners(&own),
+            json!(data_dir.to_string_lossy()),
+            json!(password),
+        );
+        let starts_service = questions::starts_service(args).await?;
+        super::validate(&text, None)?;
+        configuration_file::write(&file, &text, false, None)?;
+        let (console, unit) = (Console::default(), format!("hathi-witness@{}", self.cluster));
+        let shown = shell_words::quote(&file.to_string_lossy()).into_owned();
+        console.print_line(format!("Wrote {shown}."));
+        if starts_service {
+            super::start_service(&unit, &file)?;
+        } else {
+            let start = if super::can_start(args) {
+                format!("systemctl enable --now {unit}")
+            } else {
+                format!("hathi witness {shown}")
+            };
+            console.print_line(format!("\nStart this node:\n  {start}"));
+        }
+        console.print_line(format!("\nIts health check:\n  hathi witness --check {shown}"));
+        Ok(())
+    }
+}
+
+fn replace_value(value: &mut Value, old: &str, new: &str) {
+    match value {
+        Value::String(text) if text == old => new.clone_into(text),
+        Value::Object(section) => {
+            section.values_mut().for_each(|value| replace_value(value, old, new))
+        }
+        _ => {}
+    }
+}

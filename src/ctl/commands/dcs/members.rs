@@ -1,0 +1,295 @@
+//! Changes the members of the embedded store. (CTL-571 … CTL-573)
+
+use super::{confirm, status};
+use crate::connection::{Cluster, Context, dcs_error};
+use crate::model::store_health::count_voters;
+use crate::outcome::{CtlError, Outcome};
+use crate::output::{Format, cluster_table};
+use hathi_config::{DcsSection, RaftSection};
+use hathi_dcs::{
+    ClusterView, DcsError, Deadline, EmbeddedStore, MemberName, Scope, ServerStatus, Voters,
+    timestamp,
+};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Time limit for the store to finish a change, in milliseconds. It may have to elect a leader twice.
+const CHANGE_LIMIT_MS: u64 = 30_000;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// `dcs token`
+#[derive(Clone, Debug, clap::Args)]
+pub struct TokenArguments {
+    /// Minutes for which the token is valid
+    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u32).range(1..=10_080))]
+    minutes: u32,
+}
+
+/// `dcs remove`
+#[derive(Clone, Debug, clap::Args)]
+pub struct RemoveArguments {
+    /// Name or address of the node, as `dcs status` shows it
+    name: String,
+    /// Do not ask
+    #[arg(long)]
+    force: bool,
+}
+
+/// `dcs recover`
+#[derive(Clone, Debug, clap::Args)]
+pub struct RecoverArguments {
+    /// Do not ask
+    #[arg(long)]
+    force: bool,
+}
+
+fn raft_section<'a>(context: &'a Context<'_>) -> Result<&'a RaftSection, CtlError> {
+    match &context.config.dcs {
+        Some(DcsSection::Raft(raft)) => Ok(raft),
+        _ => Err(CtlError::refused(
+            "this command is for the embedded store; with another DCS, a node joins when its agent starts and leaves \
+             when it stops, and the DCS has its own tools",
+        )),
+    }
+}
+
+fn administer(
+    context: &Context<'_>,
+    cluster: &Cluster,
+) -> Result<Arc<dyn EmbeddedStore>, CtlError> {
+    let scope = Scope::new(&context.config.namespace, &cluster.name);
+    hathi_stores::administer(raft_section(context)?, scope)
+        .map_err(|why| CtlError::refused(why.to_string()))
+}
+
+fn admin_error(error: DcsError) -> CtlError {
+    match error {
+        DcsError::NotRetriable { why, .. } => CtlError::refused(why),
+        other => dcs_error(other),
+    }
+}
+
+/// Reads the cluster until it is as wanted; `None` if it is not in time.
+async fn wait_for_view(
+    cluster: &Cluster,
+    is_wanted: impl Fn(&ClusterView) -> bool,
+) -> Option<ClusterView> {
+    let end = Deadline::in_ms(CHANGE_LIMIT_MS);
+    while !end.left().is_zero() {
+        if let Some(view) = cluster.load_view().await.ok().filter(&is_wanted) {
+            return Some(view);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    None
+}
+
+/// Prints only the token on stdout, so that it can be piped.
+pub fn print_token(context: &Context<'_>, arguments: &TokenArguments) -> Result<Outcome, CtlError> {
+    let address = &raft_section(context)?.self_addr;
+    let text = context
+        .config_file
+        .as_ref()
+        .and_then(|file| std::fs::read_to_string(file).ok())
+        .unwrap_or_default();
+    let secret = hathi_config::cluster_secret(&text).ok_or_else(|| {
+        CtlError::refused(
+            "the file has no line `# secret:` from `hathi init`; to add a node, copy this file, change name and \
+             addresses, and name this node in raft.partner_addrs",
+        )
+    })?;
+    let end = chrono::Utc::now().timestamp() + 60 * i64::from(arguments.minutes);
+    let token = hathi_stores::make_token(secret, end).map_err(CtlError::refused)?;
+    context.console.print_notice(format!(
+        "Until {}, this token gives all passwords of the cluster. On the new node, run: hathi init --join {address}",
+        timestamp::utc(end)
+    ));
+    context.console.print_line(&token);
+    context.console.set_json_field("token", token);
+    Ok(Outcome::Done)
+}
+
+pub async fn remove(
+    context: &Context<'_>,
+    cluster: &Cluster,
+    arguments: &RemoveArguments,
+) -> Result<Outcome, CtlError> {
+    let (console, admin) = (context.console, administer(context, cluster)?);
+    let store = cluster.load_view().await?.store.unwrap_or_default();
+    let Some(server) = store.server(&arguments.name) else {
+        if store.removed.contains(&arguments.name.as_str().into()) {
+            console.print_line(format!("{} is removed already", arguments.name));
+            return Ok(Outcome::Done);
+        }
+        let names: Vec<_> = store.servers.iter().map(|server| server.name.as_str()).collect();
+        return Err(CtlError::refused(format!(
+            "the store has no member {}; it has {}",
+            arguments.name,
+            names.join(", ")
+        )));
+    };
+    let name = &server.name;
+    // This command may be the leaving node's own, whose file need not name any other.
+    let others = store.servers.iter().filter(|other| *other != server);
+    let partner_addrs = others
+        .clone()
+        .filter_map(|other| hathi_config::Address::parse(&other.address, None))
+        .collect();
+    let section = DcsSection::Raft(RaftSection { partner_addrs, ..raft_section(context)?.clone() });
+    let remaining = context.connect_to(&section, &context.config.namespace, &cluster.name)?;
+    let rest = Voters::count(
+        others.filter(|other| other.is_voter).map(|other| other.gone_since.is_none()),
+    );
+    if rest.failures_survived().is_some() {
+        let effect = if server.gone_since.is_some() {
+            "If it comes back, it will stop"
+        } else {
+            "It will stop, with its PostgreSQL"
+        };
+        let question = format!("{effect}; its data stay. Without it, {rest}. Remove {name}?");
+        confirm(context, arguments.force, &question).await?;
+    }
+    admin.remove_member(name, cluster.deadline()).await.map_err(admin_error)?;
+    let is_removed = |view: &ClusterView| {
+        let is_listed = view
+            .store
+            .iter()
+            .flat_map(|store| &store.servers)
+            .any(|it| (&it.name, &it.address) == (name, &server.address));
+        !is_listed
+            && (view.member(&MemberName::from(name.as_str())).is_none()
+                || view.store.iter().any(|store| store.server(name).is_some()))
+    };
+    let Some(view) = wait_for_view(&remaining, is_removed).await else {
+        console.print_notice(format!("Error: the store has accepted the removal of {name}, and has not finished it yet; see `hathi ctl dcs status`"));
+        return Ok(Outcome::Unknown);
+    };
+    console.print_line(format!("{name} is removed. {}", view.store.unwrap_or_default().voters()));
+    console.set_json_field("removed", name.as_str());
+    Ok(Outcome::Done)
+}
+
+pub async fn recover(
+    context: &Context<'_>,
+    cluster: &Cluster,
+    arguments: &RecoverArguments,
+) -> Result<Outcome, CtlError> {
+    let (console, admin) = (context.console, administer(context, cluster)?);
+    let address = raft_section(context)?.self_addr.to_string();
+    let servers = cluster.dcs.servers(cluster.deadline()).await.map_err(dcs_error)?;
+    let own = check_survivor(&servers, &address).map_err(CtlError::refused)?;
+    let name = &own.server.name;
+    if servers.len() == 1 && own.is_leader {
+        console.print_line(format!("{name} is a store of one already"));
+        return Ok(Outcome::Done);
+    }
+    let copy = admin.load_own_copy(cluster.deadline()).await.map_err(admin_error)?;
+    let local = hathi_config::load(
+        context.config_file.as_deref(),
+        &context.environment,
+        hathi_stores::COMPILED_STORES,
+    );
+    if copy.initialize.is_none()
+        && !local.is_ok_and(|(local, _)| local.postgresql.data_dir.join("PG_VERSION").exists())
+    {
+        return Err(CtlError::refused(format!(
+            "{name} has neither the store's data nor a database, and would begin an empty one; run this command on a \
+             node that has the database, with its file"
+        )));
+    }
+    status::table(cluster, &servers, true).print(console, Format::Pretty);
+    console.print_line(format!("This is what {name} last knew of the cluster:"));
+    cluster_table::print(console, &cluster.name, &copy, Format::Pretty, false);
+    console.print_line(format!(
+        "{name} will be the only member of the store, and all others are removed. This may be lost:\n\
+         - changes of the dynamic configuration that did not reach {name};\n\
+         - commits that did not reach the PostgreSQL that leads next.\n\
+         If the other machines still run where {name} cannot reach them, there will be two primaries. Switch them off first."
+    ));
+    confirm(context, arguments.force, &format!("Make {name} a store of one?")).await?;
+    admin.recover(cluster.deadline()).await.map_err(admin_error)?;
+    if wait_for_view(cluster, |view| {
+        view.store.as_ref().is_some_and(|store| store.problem().is_none())
+    })
+    .await
+    .is_none()
+    {
+        console.print_notice(format!(
+            "Error: {name} has accepted the recovery, and does not answer yet; its log says why"
+        ));
+        return Ok(Outcome::Unknown);
+    }
+    console.print_line(format!(
+        "{name} is a store of one. When the old leader lock has ended, there is an election; `hathi ctl explain` tells \
+         if no member may lead. Add nodes with: hathi init --join {address}"
+    ));
+    Ok(Outcome::Done)
+}
+
+/// Returns the member at this address if it is the right one to go on alone.
+fn check_survivor<'a>(
+    servers: &'a [ServerStatus],
+    address: &str,
+) -> Result<&'a ServerStatus, String> {
+    let own =
+        servers.iter().find(|status| status.server.address == address && status.error.is_none());
+    let own = own.ok_or_else(|| format!("no member answers at {address}; start the agent of this node, and run the command again"))?;
+    let voters = count_voters(servers);
+    if servers.len() > 1
+        && (voters.failures_survived().is_some() || servers.iter().any(|status| status.is_leader))
+    {
+        return Err(format!(
+            "the store needs no recovery ({voters}); `hathi ctl dcs remove` removes a member"
+        ));
+    }
+    match servers
+        .iter()
+        .find(|other| other.takes_part() && other.log_index.is_some() && !own.takes_part())
+    {
+        Some(better) => Err(format!(
+            "{} has lost data of the store, and {} has not; run the command there",
+            own.server.name, better.server.name
+        )),
+        None => Ok(own),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hathi_dcs::StoreServer;
+
+    /// Proves CTL-573.
+    #[test]
+    fn only_a_survivor_without_a_majority_recovers() {
+        // The first server is this node's. `D` has data, `E` is empty, and `-` does not answer.
+        for (kinds, refusal) in [
+            ("D--", None),
+            ("DE-", None),
+            ("DD---", None),
+            ("EEE", None),
+            ("DD-", Some("needs no recovery")),
+            ("ED-", Some("run the command there")),
+            ("-D-", Some("no member answers")),
+        ] {
+            let status = |(n, kind): (usize, char)| ServerStatus {
+                server: StoreServer {
+                    address: n.to_string(),
+                    is_voter: true,
+                    ..StoreServer::default()
+                },
+                error: (kind == '-').then(String::new),
+                obstacle: (kind == 'E').then(String::new),
+                log_index: (kind == 'D').then_some(5),
+                is_leader: false,
+            };
+            let servers: Vec<_> = kinds.chars().enumerate().map(status).collect();
+            let why = check_survivor(&servers, "0").err();
+            assert!(
+                why.is_some() == refusal.is_some()
+                    && why.iter().zip(refusal).all(|(why, part)| why.contains(part)),
+                "{kinds}: {why:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! `hathi ctl dcs`: the store itself. (CTL-570 … CTL-577)
+
+mod members;
+mod relocate;
+mod snapshot;
+mod status;
+
+use crate::connection::{Cluster, Context};
+use crate::outcome::{CtlError, Outcome};
+
+/// The commands below `dcs`.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum DcsCommand {
+    /// Show the servers of the DCS, and how many of them may still fail
+    Status(status::StatusArguments),
+    /// Print a token with which `hathi init --join` adds a node
+    Token(members::TokenArguments),
+    /// Remove a node from the embedded store, with its record and its slot
+    Remove(members::RemoveArguments),
+    /// Make this node a store of one, after most machines were lost for good
+    Recover(members::RecoverArguments),
+    /// Write the dynamic configuration and the history to a file
+    Save(snapshot::SaveArguments),
+    /// Put the dynamic configuration and the history of such a file back
+    Restore(snapshot::RestoreArguments),
+    /// Move the running cluster to another DCS
+    Move(relocate::MoveArguments),
+}
+
+impl DcsCommand {
+    /// Runs the command on the cluster of the configuration.
+    pub async fn run(&self, context: &Context<'_>) -> Result<Outcome, CtlError> {
+        context.refuse_citus_group(None)?;
+        if context.api_url.is_some() {
+            return Err(CtlError::refused(
+                "the REST API does not reach the DCS itself: name it with -c or -d, in place of --api-url",
+            ));
+        }
+        let Some(name) = &context.config.scope else {
+            return Err(CtlError::Usage(
+                "name the file of a node with -c, or the cluster with PATRONI_SCOPE".to_owned(),
+            ));
+        };
+        let cluster: Cluster = context.connect(name).await?;
+        match self {
+            Self::Status(arguments) => status::run(context, &cluster, arguments).await,
+            Self::Token(arguments) => members::print_token(context, arguments),
+            Self::Remove(arguments) => members::remove(context, &cluster, arguments).await,
+            Self::Recover(arguments) => members::recover(context, &cluster, arguments).await,
+            Self::Save(arguments) => snapshot::save(context, &cluster, arguments).await,
+            Self::Restore(arguments) => snapshot::restore(context, &cluster, arguments).await,
+            Self::Move(arguments) => relocate::run(context, &cluster, arguments).await,
+        }
+    }
+}
+
+/// Asks the question unless `force` is set.
+async fn confirm(context: &Context<'_>, force: bool, question: &str) -> Result<(), CtlError> {
+    match force || context.console.confirm(question).await? {
+        true => Ok(()),
+        false => Err(CtlError::refused("nothing was changed")),
+    }
+}

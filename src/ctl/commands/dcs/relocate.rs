@@ -1,0 +1,267 @@
+//! Moves a running cluster to another DCS. (CTL-576)
+//!
+//! ```text
+//! pause ─► save the records ─► copy them ─► the operator switches each agent ─► all are there ─► resume
+//! ```
+//! In a pause no agent stops or promotes a server, so it does no harm that the members are in two stores for a while.
+//! The old store stays paused for ever, in case an agent returns to it. A file has the progress, because the old store
+//! may lose its majority on the way, and an embedded new one exists only when all agents have arrived.
+
+use super::confirm;
+use super::snapshot::{Snapshot, read_file, write_file};
+use crate::connection::{Cluster, Context, dcs_error};
+use crate::model::cluster_health::{streaming_problems, vanished_members, working_leader};
+use crate::model::dynamic_settings::is_paused;
+use crate::outcome::{CtlError, Outcome};
+use hathi_config::{CtlConfig, DcsSection, DcsUrl, Environment};
+use hathi_dcs::{ClusterView, Expect, Freshness, MemberName, Status};
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+/// `dcs move`
+#[derive(Clone, Debug, clap::Args)]
+pub struct MoveArguments {
+    /// The new DCS: a URL such as etcd3://host:2379, or a file with its section
+    #[arg(long, value_name = "URL|FILE")]
+    to: String,
+    /// File for the progress, with which the command goes on after an interruption [default: hathi-CLUSTER.move]
+    #[arg(long, value_name = "FILE")]
+    progress_file: Option<PathBuf>,
+    /// Do not ask
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Progress {
+    /// The kind and the servers of the new DCS.
+    target: String,
+    was_paused: bool,
+    members: Vec<MemberName>,
+    /// The records in the pause; `None` until all members are paused.
+    saved: Option<(Snapshot, Status)>,
+    is_copied: bool,
+}
+
+pub async fn run(
+    context: &Context<'_>,
+    source: &Cluster,
+    arguments: &MoveArguments,
+) -> Result<Outcome, CtlError> {
+    let console = context.console;
+    let (section, namespace) = read_target(context, &arguments.to)?;
+    let target = context.connect_to(&section, &namespace, &source.name)?;
+    let servers: Vec<_> =
+        hathi_stores::servers(&section).await.iter().map(ToString::to_string).collect();
+    let target_name =
+        format!("{} at {} in /{}", section.name(), servers.join(", "), namespace.trim_matches('/'));
+    let is_embedded = matches!(section, DcsSection::Raft(_));
+    let file = arguments
+        .progress_file
+        .clone()
+        .unwrap_or_else(|| format!("hathi-{}.move", source.name).into());
+
+    let mut progress: Progress = if file.exists() {
+        read_file(&file, "dcs move")?
+    } else {
+        let view = source.load_view().await?;
+        check_source(&view)?;
+        check_target(&Snapshot::of(source, &view)?, &target, is_embedded).await?;
+        let question = format!(
+            "There is no automatic failover until you have switched each of the {} agents. Move {} to {target_name}?",
+            view.members.len(),
+            source.name
+        );
+        confirm(context, arguments.force, &question).await?;
+        let members = view.members.iter().map(|member| member.name.clone()).collect();
+        let progress = Progress {
+            target: target_name.clone(),
+            was_paused: is_paused(&view),
+            members,
+            saved: None,
+            is_copied: false,
+        };
+        write_file(&file, &progress)?;
+        progress
+    };
+    if progress.target != target_name {
+        return Err(CtlError::refused(format!(
+            "{}: a move to {} is under way; name that DCS, or delete the file",
+            file.display(),
+            progress.target
+        )));
+    }
+    console.print_line(format!(
+        "If this command is interrupted, run it again; its progress is in {}.",
+        file.display()
+    ));
+
+    let (snapshot, status) = match progress.saved.clone() {
+        Some(saved) => saved,
+        None => {
+            set_pause(source, true).await?;
+            let is_unpaused = |view: &ClusterView, name: &MemberName| {
+                view.member(name).is_none_or(|it| !it.data.pause)
+            };
+            let view =
+                wait_for_members(context, source, &progress.members, "to pause", is_unpaused).await;
+            check_source(&view)?;
+            (Snapshot::of(source, &view)?, view.status)
+        }
+    };
+    progress.saved = Some((snapshot.clone(), status.clone()));
+    write_file(&file, &progress)?;
+
+    if !progress.is_copied && !is_embedded {
+        let view = target.load_view().await?;
+        snapshot.check_fits(&target, &view)?;
+        if view.members.is_empty() {
+            // An earlier stay of this cluster may have left `sync` or `failover`.
+            target.dcs.delete_cluster(target.deadline()).await.map_err(dcs_error)?;
+            snapshot.write_to(&target, &ClusterView::default()).await?;
+            // It names the slots that the leader keeps for members that have not arrived yet.
+            target.dcs.write_status(&status, target.deadline()).await.map_err(dcs_error)?;
+        }
+        progress.is_copied = true;
+        write_file(&file, &progress)?;
+    }
+    console.print_line(instructions(&section, &source.name));
+    let is_missing =
+        |view: &ClusterView, name: &MemberName| view.member(name).is_none() || view.is_unlocked();
+    let view = wait_for_members(
+        context,
+        &target,
+        &progress.members,
+        "to arrive, and for the leader",
+        is_missing,
+    )
+    .await;
+    if !progress.is_copied {
+        snapshot.write_to(&target, &view).await?;
+        progress.is_copied = true;
+        write_file(&file, &progress)?;
+    }
+    set_pause(&target, progress.was_paused).await?;
+    std::fs::remove_file(&file)
+        .map_err(|why| CtlError::refused(format!("{}: {why}", file.display())))?;
+    let state = if progress.was_paused { "is still paused" } else { "is resumed" };
+    console.print_line(format!("{} has moved to {target_name}, and {state}.", source.name));
+    Ok(Outcome::Done)
+}
+
+/// The variables of the environment describe the old DCS, and are not read.
+fn read_target(context: &Context<'_>, to: &str) -> Result<(DcsSection, String), CtlError> {
+    let url =
+        to.contains("://").then(|| DcsUrl::parse(to)).transpose().map_err(CtlError::refused)?;
+    let file = url.is_none().then_some(Path::new(to));
+    let loaded = hathi_config::load_ctl(
+        file,
+        &Environment::new(),
+        url.as_ref(),
+        hathi_stores::COMPILED_STORES,
+    );
+    let CtlConfig { dcs, namespace, .. } =
+        loaded.map_err(|why| CtlError::refused(format!("--to: {why}")))?;
+    let section =
+        dcs.ok_or_else(|| CtlError::refused(format!("--to: {to} has no section of a DCS")))?;
+    // The default stands for "as before".
+    Ok((section, if namespace == "service" { context.config.namespace.clone() } else { namespace }))
+}
+
+/// An agent knows of the pause from a file in its data directory, so each member must have one, and be there.
+fn check_source(view: &ClusterView) -> Result<(), CtlError> {
+    let mut problems = Vec::from_iter(working_leader(view).err());
+    problems.extend(streaming_problems(view).into_iter().chain(vanished_members(view)));
+    match problems.first() {
+        Some(problem) => {
+            Err(CtlError::refused(format!("{problem}; a move needs a healthy cluster")))
+        }
+        None => Ok(()),
+    }
+}
+
+async fn check_target(
+    snapshot: &Snapshot,
+    target: &Cluster,
+    is_embedded: bool,
+) -> Result<(), CtlError> {
+    let view = match target.load_view().await {
+        // It begins when the agents arrive.
+        Err(_) if is_embedded => return Ok(()),
+        other => other?,
+    };
+    snapshot.check_fits(target, &view)?;
+    match view.members.first() {
+        Some(member) => {
+            Err(CtlError::refused(format!("--to: {} runs in that DCS already", member.name)))
+        }
+        None => Ok(()),
+    }
+}
+
+async fn set_pause(cluster: &Cluster, pause: bool) -> Result<(), CtlError> {
+    let view = cluster.load_view().await?;
+    let Some(mut config) = view.config.clone().filter(|_| is_paused(&view) != pause) else {
+        return Ok(());
+    };
+    match pause {
+        true => config.value.insert("pause".to_owned(), true.into()),
+        false => config.value.shift_remove("pause"),
+    };
+    cluster
+        .dcs
+        .write_config(&config.value, Expect::Version(config.version), cluster.deadline())
+        .await
+        .map(drop)
+        .map_err(dcs_error)
+}
+
+/// Waits as long as it takes, because a person is at work, and tells each change.
+async fn wait_for_members(
+    context: &Context<'_>,
+    cluster: &Cluster,
+    members: &[MemberName],
+    what: &str,
+    is_awaited: impl Fn(&ClusterView, &MemberName) -> bool,
+) -> ClusterView {
+    let mut told = String::new();
+    loop {
+        let view =
+            cluster.dcs.load(Freshness::Latest, cluster.deadline()).await.unwrap_or_default();
+        let awaited: Vec<_> =
+            members.iter().filter(|name| is_awaited(&view, name)).map(MemberName::as_str).collect();
+        if awaited.is_empty() {
+            return view;
+        }
+        let absent: Vec<_> =
+            awaited.iter().copied().filter(|name| view.member(&(*name).into()).is_none()).collect();
+        let line = format!(
+            "Waiting for {} {what}",
+            if absent.is_empty() { awaited } else { absent }.join(", ")
+        );
+        if line != told {
+            context.console.print_line(&line);
+            told = line;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn instructions(section: &DcsSection, cluster: &str) -> String {
+    let particulars = match section {
+        DcsSection::Raft(_) => {
+            ", with its own self_addr, all others in partner_addrs, and an empty data_dir"
+        }
+        _ => "",
+    };
+    format!(
+        "The cluster is paused. Now, on each node, the standbys first:\n\
+         1. In its file, replace the section of the DCS by `{}`{particulars}.\n\
+         2. Replace its agent; PostgreSQL goes on: systemctl kill --kill-who=main -s USR2 hathi@{cluster}\n\
+         Stop a witness of the old store at the end. Change nothing else meanwhile.",
+        section.name()
+    )
+}

@@ -1,0 +1,190 @@
+//! Saves the lasting records of a cluster to a file, and puts them back. (CTL-574, CTL-575)
+
+use super::confirm;
+use crate::connection::{Cluster, Context, dcs_error};
+use crate::outcome::{CtlError, Outcome};
+use hathi_dcs::{ClusterView, Expect, History, timestamp};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+/// Keys of `/config` that tell the state of the cluster, and are no settings. An old value must not come back.
+const MOMENTARY_KEYS: [&str; 3] = ["pause", "restore", "restored"];
+
+/// `dcs save`
+#[derive(Clone, Debug, clap::Args)]
+pub struct SaveArguments {
+    /// File to write; only its owner can read it
+    file: PathBuf,
+}
+
+/// `dcs restore`
+#[derive(Clone, Debug, clap::Args)]
+pub struct RestoreArguments {
+    /// File from `dcs save`
+    file: PathBuf,
+    /// Do not ask
+    #[arg(long)]
+    force: bool,
+}
+
+/// The records that the members cannot make again. The others describe a moment, and would mislead an election.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Snapshot {
+    pub cluster: String,
+    saved_at: String,
+    pub initialize: String,
+    pub config: Map<String, Value>,
+    /// As the DCS has it.
+    history: String,
+}
+
+impl Snapshot {
+    pub fn of(cluster: &Cluster, view: &ClusterView) -> Result<Self, CtlError> {
+        let Some((_, config)) = view.system_id().zip(view.config.as_ref()) else {
+            return Err(CtlError::refused(format!(
+                "the DCS has no initialized cluster {}",
+                cluster.name
+            )));
+        };
+        Ok(Self {
+            cluster: cluster.name.clone(),
+            saved_at: timestamp::utc(chrono::Utc::now().timestamp()),
+            initialize: view.initialize.clone().unwrap_or_default(),
+            config: config.value.clone(),
+            history: view.history.to_wire(),
+        })
+    }
+
+    /// Refuses a DCS that has another database under this name.
+    pub fn check_fits(&self, cluster: &Cluster, view: &ClusterView) -> Result<(), CtlError> {
+        match &view.initialize {
+            Some(other) if *other != self.initialize => Err(CtlError::refused(format!(
+                "{} has a cluster {} with the system identifier {other:?}, and {} is expected; if that cluster is not \
+                 wanted, stop its agents and run `hathi ctl remove {1}` there",
+                cluster.dcs.kind(),
+                cluster.name,
+                self.initialize
+            ))),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Writes the records over those of `view`. `initialize` comes first, so that no empty node begins a database.
+    pub async fn write_to(&self, cluster: &Cluster, view: &ClusterView) -> Result<(), CtlError> {
+        self.check_fits(cluster, view)?;
+        let dcs = &cluster.dcs;
+        if view.initialize.is_none() {
+            dcs.write_initialize(&self.initialize, Expect::Absent, cluster.deadline())
+                .await
+                .map_err(dcs_error)?;
+        }
+        dcs.write_config(&self.config, Expect::Anything, cluster.deadline())
+            .await
+            .map_err(dcs_error)?;
+        // Rows that the DCS has got since stay. An election compares timelines with the last one.
+        let mut history = History::parse(&self.history);
+        let saved_end = history.entries.last().map(|row| row.timeline);
+        history.entries.extend(
+            view.history.entries.iter().filter(|row| Some(row.timeline) > saved_end).cloned(),
+        );
+        if !history.entries.is_empty() {
+            dcs.write_history(&history, cluster.deadline()).await.map_err(dcs_error)?;
+        }
+        Ok(())
+    }
+}
+
+/// Replaces a file as a whole. Its mode is 0600, because `/config` may contain secrets.
+pub(super) fn write_file(file: &Path, content: &impl Serialize) -> Result<(), CtlError> {
+    let write = || -> std::io::Result<()> {
+        let file = std::path::absolute(file)?;
+        let mut new = tempfile::NamedTempFile::new_in(file.parent().unwrap_or(&file))?;
+        writeln!(new, "{}", serde_json::to_string_pretty(content)?)?;
+        new.as_file().sync_all()?;
+        Ok(new.persist(file).map(drop)?)
+    };
+    write().map_err(|why| {
+        CtlError::refused(format!("{}: cannot be written: {}", file.display(), why.kind()))
+    })
+}
+
+pub(super) fn read_file<T: DeserializeOwned>(file: &Path, command: &str) -> Result<T, CtlError> {
+    let bytes = std::fs::read(file)
+        .map_err(|why| CtlError::refused(format!("{}: {why}", file.display())))?;
+    serde_json::from_slice(&bytes).map_err(|why| {
+        CtlError::refused(format!("{}: is no file from `{command}`: {why}", file.display()))
+    })
+}
+
+pub async fn save(
+    context: &Context<'_>,
+    cluster: &Cluster,
+    arguments: &SaveArguments,
+) -> Result<Outcome, CtlError> {
+    let file = &arguments.file;
+    if file.exists() {
+        // A slip must not cost a node's configuration.
+        read_file::<Snapshot>(file, "dcs save")
+            .map_err(|why| CtlError::refused(format!("{why}; it is left alone")))?;
+    }
+    write_file(file, &Snapshot::of(cluster, &cluster.load_view().await?)?)?;
+    context.console.print_line(format!(
+        "Saved the configuration and the history of {} to {}",
+        cluster.name,
+        file.display()
+    ));
+    Ok(Outcome::Done)
+}
+
+pub async fn restore(
+    context: &Context<'_>,
+    cluster: &Cluster,
+    arguments: &RestoreArguments,
+) -> Result<Outcome, CtlError> {
+    let mut snapshot: Snapshot = read_file(&arguments.file, "dcs save")?;
+    if snapshot.cluster != cluster.name {
+        return Err(CtlError::refused(format!(
+            "{}: is of the cluster {}, not of {}",
+            arguments.file.display(),
+            snapshot.cluster,
+            cluster.name
+        )));
+    }
+    let view = cluster.load_view().await?;
+    snapshot.check_fits(cluster, &view)?;
+    let present = view.config.map(|config| config.value).unwrap_or_default();
+    keep_momentary_keys(&mut snapshot.config, &present);
+    crate::commands::edit_config::difference::print_difference(
+        context.console,
+        &present,
+        &snapshot.config,
+    )
+    .await;
+    confirm(
+        context,
+        arguments.force,
+        &format!("Restore the configuration and the history of {}?", snapshot.saved_at),
+    )
+    .await?;
+    // The answer took time.
+    let view = cluster.load_view().await?;
+    keep_momentary_keys(
+        &mut snapshot.config,
+        &view.config.clone().map(|config| config.value).unwrap_or_default(),
+    );
+    snapshot.write_to(cluster, &view).await?;
+    context.console.print_line("Restored");
+    Ok(Outcome::Done)
+}
+
+fn keep_momentary_keys(saved: &mut Map<String, Value>, present: &Map<String, Value>) {
+    for key in MOMENTARY_KEYS {
+        match present.get(key) {
+            Some(value) => saved.insert(key.to_owned(), value.clone()),
+            None => saved.shift_remove(key),
+        };
+    }
+}
