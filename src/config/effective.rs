@@ -13,6 +13,7 @@ use super::{
 };
 use hathi_dcs::Timing;
 use hathi_model::cluster_settings::ClusterSettings;
+use hathi_model::restore::Restore;
 use hathi_model::settings::{IgnoredSlot, PermanentSlot, SynchronousSettings};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -146,6 +147,7 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         slots,
         slot_names,
         slot_errors,
+        last_restore: root.get("restored").raw().and_then(Restore::parse).map(|last| last.id),
         ignore_slots,
         standby_cluster,
         postgresql: read_merged_section(&postgresql, local),

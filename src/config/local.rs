@@ -185,6 +185,8 @@ pub struct BootstrapSection {
     /// The first dynamic document. (CFG-131)
     pub dcs: Map<String, Value>,
     pub method: BootstrapMethod,
+    /// All sections with a command, for `hathi ctl restore`. (CFG-545)
+    pub methods: Vec<CustomBootstrap>,
     /// The options of `initdb`, in the order given. (CFG-133, PG-102)
     pub initdb: Vec<ToolOption>,
     /// A command line. (CFG-135, PG-082)

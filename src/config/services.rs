@@ -176,8 +176,15 @@ pub(super) fn bootstrap(section: &Reader<'_>) -> Option<BootstrapSection> {
             None => BootstrapMethod::Initdb,
         },
     };
+    let methods = section.map().into_iter().filter(|(_, value)| value.get("command").is_some());
+    let methods = methods.filter_map(|(name, _)| match &method {
+        // Its issues are reported already.
+        BootstrapMethod::Custom(custom) if custom.name == name => Some(custom.clone()),
+        _ => custom_bootstrap(&name, &section.get(&name)),
+    });
     Some(BootstrapSection {
         dcs: section.get("dcs").map(),
+        methods: methods.collect(),
         method,
         initdb,
         post_bootstrap: section.first(&["post_bootstrap", "post_init"]).command(),

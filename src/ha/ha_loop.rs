@@ -509,7 +509,8 @@ fn publish_status(
         unknown_slots: loop_state.slots.unknown_names(),
         abandoned_timeline,
         ineligible: loop_state.gate.ineligible.clone(),
-        is_diverged: loop_state.gate.is_diverged(),
+        // The timeline of old data says nothing about the restored cluster. (HA-399)
+        is_diverged: loop_state.gate.is_diverged() || loop_state.restore.has_part,
         overdue: loop_state.progress.problem(),
     });
 }

@@ -20,7 +20,8 @@
 //! this order, and the first one that applies decides:
 //!
 //! ```text
-//!  cycle ─┬─ pause            the operator controls PostgreSQL, the agent does not
+//!  cycle ─┬─ restore          the whole cluster is restored from a backup
+//!         ├─ pause            the operator controls PostgreSQL, the agent does not
 //!         ├─ leader           a task runs: it goes on, or is cancelled because the lock was lost
 //!         ├─ dcs_outage       the DCS does not answer (failsafe: go on if all members agree)
 //!         ├─ startup          PostgreSQL is starting; the data directory is empty or foreign

@@ -9,7 +9,7 @@ use crate::cycle::state::gate::GateState;
 use crate::cycle::state::leader::LeaderState;
 use crate::cycle::state::recovery::RecoveryState;
 use crate::cycle::state::rewind::{RewindAttempts, RewindState};
-use crate::cycle::state::{LastSeen, PauseState, SlotMaintenance};
+use crate::cycle::state::{LastSeen, PauseState, RestoreState, SlotMaintenance};
 use crate::failsafe::state::FailsafeState;
 use crate::rules::progress::ProgressMonitor;
 use crate::rules::slots::SlotState;
@@ -64,6 +64,7 @@ pub struct LoopState {
 
     pub last_seen: LastSeen,
     pub pause: PauseState,
+    pub restore: RestoreState,
     pub recovery: RecoveryState,
     pub rewind: RewindState,
     pub rewind_attempts: RewindAttempts,
@@ -101,7 +102,8 @@ impl LoopState {
         );
         let releases_lock = match task {
             // A demotion to a standby cluster releases the lock or keeps it.
-            Task::Demote(Demotion::Graceful | Demotion::Immediate | Demotion::Cluster) => true,
+            Task::Demote(Demotion::Graceful | Demotion::Immediate | Demotion::Cluster)
+            | Task::StopForRestore => true,
             Task::Demote(Demotion::LostLock | Demotion::Offline { .. })
             | Task::Bootstrap
             | Task::BootstrapStandbyLeader { .. }
@@ -115,6 +117,7 @@ impl LoopState {
             | Task::Rewind { .. }
             | Task::SingleUser
             | Task::CopySlots { .. }
+            | Task::Restore(_)
             | Task::Restart { .. } => false,
         };
         let (name, kind) = (task.name(), task.kind());
@@ -139,6 +142,10 @@ impl LoopState {
         match report.kind {
             TaskKind::Bootstrap => {
                 self.has_joined = has_succeeded;
+                self.gate.on_bootstrap_ended(has_succeeded);
+            }
+            TaskKind::Restore => {
+                self.restore.failure = failure.map(str::to_owned);
                 self.gate.on_bootstrap_ended(has_succeeded);
             }
             TaskKind::Clone if matches!(report.outcome, TaskOutcome::DataKept(_)) => {}

@@ -16,6 +16,7 @@ pub mod observation;
 pub mod peers;
 pub mod ports;
 pub mod problem;
+pub mod restore;
 pub mod serde_help;
 pub mod settings;
 pub mod slots;

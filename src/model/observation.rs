@@ -1,6 +1,7 @@
 //! The result of one observation of the local PostgreSQL. It contains no decisions.
 
 use crate::delta_copy::PendingStep;
+use crate::restore::RestoreMarks;
 use crate::slots::Slot;
 use crate::testing::mutation::{Mutation, is_mutated};
 use hathi_dcs::{
@@ -114,6 +115,7 @@ pub struct StorageStatus {
     pub target_timeline: Option<Timeline>,
     /// A `restore_command` is configured.
     pub has_archive: bool,
+    pub restore: RestoreMarks,
 }
 
 /// Values that REST responses show.

@@ -9,6 +9,7 @@ use crate::effects::{CloneMethod, PgError, StartMode, StartOutcome, StopProgress
 use crate::handover::AnnouncedHandover;
 use crate::observation::{ControlData, DivergedData, Observation};
 use crate::peers::{FailsafeReply, FailsafeRequest, Probe, Promise};
+use crate::restore::{RestoreCheck, RestoreTarget, RestoreWork};
 use crate::settings::HaSettings;
 use crate::slots::{SlotFiles, SlotPlan};
 use crate::status::LoopStatus;
@@ -290,6 +291,17 @@ pub trait Postgres: Send + Sync {
     /// handles any more. Servers that follow through the archive need it to continue. (HA-116)
     async fn archive_shutdown_checkpoint(&self, by: Deadline) -> Result<(), PgError>;
 
+    /// Checks that the data can be set aside for a restore of the cluster, and with a `target` that this member has its
+    /// method. Changes nothing. (PG-680)
+    async fn check_restore(
+        &self,
+        _id: &str,
+        _target: Option<&RestoreTarget>,
+        _by: Deadline,
+    ) -> RestoreCheck {
+        RestoreCheck::Refused("not supported".into())
+    }
+
     /// Ends the running long operation, and every later one until [`Postgres::clear_cancel`].
     /// (PG-091, PG-094)
     fn cancel(&self);
@@ -324,6 +336,11 @@ pub trait Postgres: Send + Sync {
 
     /// Moves a failed bootstrap out of the way. (PG-113)
     async fn set_data_dir_aside(&self) -> Result<(), PgError>;
+
+    /// Does one part of a restore of the cluster. PostgreSQL is down before and after it. (PG-681 … PG-684)
+    async fn restore(&self, _work: &RestoreWork) -> Result<(), PgError> {
+        Err(PgError::failed("restore", "not supported"))
+    }
 
     /// Makes the data directory a copy of `source`, after it removed the remains of a failed
     /// attempt. Does not start it. (PG-120 … PG-128)

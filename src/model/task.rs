@@ -1,6 +1,7 @@
 //! Long work that runs beside the cycles, as data: what to do, and how it ended.
 
 use crate::effects::StartMode;
+use crate::restore::RestoreWork;
 use crate::upstream::Upstream;
 use hathi_dcs::Millis;
 use serde::{Deserialize, Serialize};
@@ -18,6 +19,7 @@ pub enum TaskKind {
     SingleUser,
     CopySlots,
     Restart { primary: bool },
+    Restore,
 }
 
 impl TaskKind {
@@ -25,6 +27,7 @@ impl TaskKind {
     pub fn concerns_a_primary(self) -> bool {
         match self {
             Self::Bootstrap
+            | Self::Restore
             | Self::StartAsPrimary
             | Self::Promote
             | Self::Demote
@@ -91,6 +94,10 @@ pub enum Task {
     CopySlots { source: Upstream, names: Vec<String> },
     /// Restarts the server for an operator, and waits at most `timeout_ms` for the start. (PG-060)
     Restart { how: StartMode, timeout_ms: u64 },
+    /// Stops the server for a restore of the cluster, and releases the leader lock. (HA-396)
+    StopForRestore,
+    /// Does this member's work in a restore of the cluster. (HA-396 … HA-399)
+    Restore(RestoreWork),
 }
 
 /// The reason to replace a data directory by a new copy.
@@ -135,6 +142,8 @@ impl Task {
             Self::CopySlots { .. } => "copy_logical_slots",
             Self::SingleUser => "doing crash recovery in a single user mode",
             Self::Restart { .. } => "restart",
+            Self::StopForRestore => "stopping for the restore",
+            Self::Restore(_) => "restore",
         }
     }
 
@@ -160,6 +169,8 @@ impl Task {
             | Self::Demote(_)
             | Self::Rewind { .. }
             | Self::CopySlots { .. }
+            | Self::StopForRestore
+            | Self::Restore(_)
             | Self::SingleUser => false,
         }
     }
@@ -174,7 +185,8 @@ impl Task {
             Self::StartAsPrimary { .. } => TaskKind::StartAsPrimary,
             Self::Follow { .. } => TaskKind::Follow,
             Self::Promote => TaskKind::Promote,
-            Self::Demote(_) => TaskKind::Demote,
+            Self::Demote(_) | Self::StopForRestore => TaskKind::Demote,
+            Self::Restore(_) => TaskKind::Restore,
             Self::Rewind { .. } => TaskKind::Rewind,
             Self::SingleUser => TaskKind::SingleUser,
             Self::CopySlots { .. } => TaskKind::CopySlots,

@@ -11,6 +11,7 @@ use hathi_model::effects::{
 };
 use hathi_model::observation::{ControlData, DivergedData, Observation};
 use hathi_model::ports::Postgres;
+use hathi_model::restore::{RestoreCheck, RestoreTarget, RestoreWork};
 use hathi_model::slots::{SlotFiles, SlotPlan};
 use hathi_model::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
 
@@ -146,6 +147,19 @@ impl Postgres for LocalPostgres {
 
     async fn set_data_dir_aside(&self) -> Result<(), PgError> {
         self.bootstrapper.rename_data_dir().await
+    }
+
+    async fn check_restore(
+        &self,
+        id: &str,
+        target: Option<&RestoreTarget>,
+        by: Deadline,
+    ) -> RestoreCheck {
+        self.bootstrapper.check_restore(id, target, by).await
+    }
+
+    async fn restore(&self, work: &RestoreWork) -> Result<(), PgError> {
+        self.bootstrapper.do_restore_work(work).await
     }
 
     async fn check_delta_copy(&self, request: &DeltaRequest) -> Result<(), DeltaRefusal> {

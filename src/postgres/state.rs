@@ -53,7 +53,7 @@ pub struct ServerState {
 impl ServerState {
     /// Begins with a stopped server in the role that its files show. Blocks on the disk.
     pub(crate) fn new(settings: Arc<PostgresSettings>) -> Self {
-        let role = role_on_disk(&settings);
+        let role = role_on_disk(&settings.data_dir);
         Self {
             active_settings: Arc::new(ActiveSettings::load(settings, role)),
             cancel: CancelSwitch::default(),
@@ -160,8 +160,8 @@ impl ServerState {
 }
 
 /// Returns the role according to the files on disk; a stopped primary is `demoted`. (PG-003)
-fn role_on_disk(settings: &PostgresSettings) -> Role {
-    let has = |name: &str| settings.data_dir.join(name).exists();
+pub(crate) fn role_on_disk(data_dir: &std::path::Path) -> Role {
+    let has = |name: &str| data_dir.join(name).exists();
     if !has("global/pg_control") {
         Role::Uninitialized
     } else if has("standby.signal") || has("recovery.signal") {

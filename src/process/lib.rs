@@ -302,13 +302,13 @@ pub fn title(pid: i32) -> String {
     text.trim_end_matches('\0').replace('\0', " ")
 }
 
-/// Other processes whose command line contains all of these words.
-pub fn find_by_arguments(words: &[&OsStr]) -> Vec<ProcessId> {
+/// Other processes with all of these words in `list`, which is `cmdline` or `environ`.
+pub fn find_by_words(list: &str, words: &[&OsStr]) -> Vec<ProcessId> {
     let own = std::process::id().cast_signed();
     // The same path in a container is another directory.
     let namespace = |pid: i32| std::fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
     let has_arguments = |pid: i32| {
-        let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        let line = std::fs::read(format!("/proc/{pid}/{list}")).unwrap_or_default();
         let arguments: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
         words.iter().all(|word| arguments.contains(&word.as_bytes()))
     };

@@ -15,6 +15,7 @@ mod reinit;
 mod reload;
 mod remove;
 mod restart;
+mod restore;
 mod show_config;
 mod standby_cluster;
 mod switchover;
@@ -63,6 +64,8 @@ pub enum CtlCommand {
     Resume(pause::PauseArguments),
     /// Remove a cluster from the DCS
     Remove(remove::RemoveArguments),
+    /// Restore the whole cluster to a point in time
+    Restore(restore::RestoreArguments),
     /// Make the cluster a standby of another one
     DemoteCluster(standby_cluster::DemoteClusterArguments),
     /// Make a standby cluster independent
@@ -107,6 +110,7 @@ impl CtlCommand {
             Self::Pause(arguments) => pause::run(context, arguments, true).await,
             Self::Resume(arguments) => pause::run(context, arguments, false).await,
             Self::Remove(arguments) => remove::run(context, arguments).await,
+            Self::Restore(arguments) => restore::run(context, arguments).await,
             Self::DemoteCluster(arguments) => standby_cluster::demote(context, arguments).await,
             Self::PromoteCluster(arguments) => standby_cluster::promote(context, arguments).await,
             Self::Wait(arguments) => wait::run(context, arguments).await,

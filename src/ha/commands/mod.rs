@@ -65,6 +65,12 @@ pub fn refuse_without_dcs(cycle: &mut Cycle<'_>) -> Option<CommandReply> {
     }
 }
 
+/// Refuses a command while a restore of the cluster keeps PostgreSQL down. (HA-396)
+pub fn refuse_during_restore(cycle: &mut Cycle<'_>) -> Option<CommandReply> {
+    cycle.loop_state.command.take()?;
+    reply_now(503, "this member waits for the restore of the cluster: see `hathi ctl restore`")
+}
+
 /// Schedules a restart, or refuses to. (REST-220, rows 2, 4 and 5)
 fn schedule_restart(
     cycle: &mut Cycle<'_>,

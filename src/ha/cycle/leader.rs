@@ -461,6 +461,7 @@ pub(super) fn effect_of_lock_loss(kind: TaskKind) -> OnLockLoss {
         | TaskKind::Rewind
         | TaskKind::SingleUser
         | TaskKind::CopySlots
+        | TaskKind::Restore
         | TaskKind::Restart { primary: false } => OnLockLoss::Continue,
     }
 }
@@ -518,7 +519,7 @@ async fn supervise_crash_recovery(
     Decision::line("terminated crash recovery because of startup timeout")
 }
 
-fn cancel_task(cycle: &mut Cycle<'_>, task: RunningTask) {
+pub(super) fn cancel_task(cycle: &mut Cycle<'_>, task: RunningTask) {
     cycle.loop_state.task = Some(RunningTask { is_cancelled: true, ..task });
     cycle.ports.postgres.cancel();
 }

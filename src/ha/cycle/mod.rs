@@ -15,6 +15,7 @@ pub mod leader;
 pub mod pause;
 pub mod recovery;
 pub mod replication_slots;
+pub mod restore;
 pub mod rewind;
 pub mod standby_cluster;
 pub mod startup;
@@ -146,7 +147,10 @@ async fn run_with_view(
     cycle.lock = cycle.resolve_lock().await;
     gate::judge_own_data(&mut cycle);
     target_timeline::update(&mut cycle);
-    let (decision, reply) = commands::decide_with_command(&mut cycle).await;
+    let (decision, reply) = match restore::decide(&mut cycle).await {
+        Some(decision) => (decision, commands::refuse_during_restore(&mut cycle)),
+        None => commands::decide_with_command(&mut cycle).await,
+    };
     progress::update(&mut cycle, &decision);
     let decision = cycle.finish(decision).await;
     cycle.update_race_claim(&decision);

@@ -18,6 +18,7 @@ use hathi_model::handover::AnnouncedHandover;
 use hathi_model::observation::{ControlData, DivergedData, Observation};
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Probe, Promise};
 use hathi_model::ports::*;
+use hathi_model::restore::{RestoreCheck, RestoreTarget, RestoreWork};
 use hathi_model::settings::HaSettings;
 use hathi_model::slots::{SlotFiles, SlotPlan};
 use hathi_model::status::LoopStatus;
@@ -301,6 +302,8 @@ recorded_port! {
         source_history(source: &Upstream, by: Deadline) -> Result<SourceHistory, PgError>;
         bootstrap() -> Result<(), PgError>;
         post_bootstrap() -> Result<(), PgError>;
+        check_restore(id: &str, target: Option<&RestoreTarget>, by: Deadline) -> RestoreCheck;
+        restore(work: &RestoreWork) -> Result<(), PgError>;
         set_data_dir_aside() -> Result<(), PgError>;
         check_delta_copy(request: &DeltaRequest) -> Result<(), DeltaRefusal>;
         delta_copy(request: &DeltaRequest) -> Result<(), DeltaRefusal>;

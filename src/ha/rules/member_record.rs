@@ -65,7 +65,9 @@ pub fn build_record(
 
 /// Returns what prevents PostgreSQL from starting or from streaming. (HA-350, HA-351, HA-377)
 fn waits_for(pg: &Observation, loop_state: &LoopState) -> Option<&'static str> {
-    if pg.unfinished_rewind.is_some() {
+    if loop_state.restore.has_part && !pg.alive {
+        Some(hathi_model::restore::WAITS_FOR_RESTORE)
+    } else if pg.unfinished_rewind.is_some() {
         Some("a rewind or a new copy: pg_rewind did not finish here")
     } else if pg.is_start_stuck() {
         Some("the start of PostgreSQL, which makes no progress")

@@ -9,6 +9,7 @@ pub mod context;
 mod delta_copy;
 pub mod demotion;
 mod reinitialize;
+mod restore;
 mod rewind;
 pub mod stop;
 
@@ -70,6 +71,8 @@ pub async fn run(task: Task, context: TaskContext) -> TaskReport {
         }
         Task::CopySlots { source, names } => copy_slots(&context, &source, &names).await,
         Task::Restart { how, timeout_ms } => restart::run(&context, how, timeout_ms).await,
+        Task::StopForRestore => restore::stop(&context).await,
+        Task::Restore(work) => restore::run(&context, &work).await,
     };
     TaskReport { kind, outcome }
 }

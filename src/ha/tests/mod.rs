@@ -19,6 +19,7 @@ mod life_of_a_server;
 mod pause;
 mod recordings;
 mod requests;
+mod restore;
 mod rules;
 mod slots;
 mod slots_of_standbys;

@@ -50,6 +50,7 @@ impl PostgresSettings {
             synchronous: settings.synchronous.mode != config::SynchronousMode::Off,
             bootstrap: local.bootstrap.clone().unwrap_or_default(),
             server_output: None,
+            last_restore: settings.last_restore.clone(),
         }
     }
 }

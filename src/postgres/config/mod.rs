@@ -66,6 +66,8 @@ pub struct PostgresSettings {
     /// File for the output of the postmaster before its logging collector starts; `None`: the agent's own
     /// standard output and error, as in Patroni. (PG-023)
     pub server_output: Option<PathBuf>,
+    /// The id of the last restore of the whole cluster. (PG-681)
+    pub last_restore: Option<String>,
 }
 
 impl Deref for PostgresSettings {
@@ -145,6 +147,7 @@ impl PostgresSettings {
             synchronous: false,
             bootstrap: BootstrapSection::default(),
             server_output: None,
+            last_restore: None,
         }
     }
 

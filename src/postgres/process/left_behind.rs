@@ -14,11 +14,24 @@ const END_LIMIT_MS: u64 = 10_000;
 /// # Errors
 /// A line that names the `tool` and the process that still runs. The data directory must not be used then.
 pub async fn end(tool: &str, words: Vec<OsString>) -> Result<(), String> {
+    end_all(tool, "cmdline", words).await
+}
+
+/// As [`end`], for the processes that have this `NAME=value` in their environment.
+///
+/// # Errors
+/// As for [`end`].
+pub async fn end_by_variable(tool: &str, variable: OsString) -> Result<(), String> {
+    end_all(tool, "environ", vec![variable]).await
+}
+
+async fn end_all(tool: &str, list: &'static str, words: Vec<OsString>) -> Result<(), String> {
     let by = Deadline::in_ms(END_LIMIT_MS);
     loop {
         let words = words.clone();
         let running = run_blocking(move || {
-            let processes = hathi_process::find_by_arguments(
+            let processes = hathi_process::find_by_words(
+                list,
                 &words.iter().map(OsString::as_os_str).collect::<Vec<_>>(),
             );
             processes.iter().for_each(|left| hathi_process::kill(*left, Signal::KILL));

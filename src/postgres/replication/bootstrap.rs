@@ -18,7 +18,7 @@ use crate::process::supervisor::Supervisor;
 use crate::replication::basebackup::option_word;
 use crate::replication::copy_target::{CopyTarget, PreservedBootstrap};
 use crate::sql::monitor::Monitor;
-use crate::sql::users::{create_other_users, create_superuser};
+use crate::sql::users::{AgentUsers, create_other_users, create_superuser};
 use crate::state::ServerState;
 use hathi_dcs::{Deadline, Role, State, boottime};
 use hathi_model::effects::{PgError, StartOutcome};
@@ -89,7 +89,7 @@ impl Bootstrapper {
             }
             BootstrapMethod::Custom(custom) => {
                 self.server.set_state(State::CustomBootstrap);
-                let restored = self.restore(&settings, custom).await;
+                let restored = self.restore(&settings, custom, AgentUsers::Superuser).await;
                 restored.inspect_err(|_| self.server.set_state(State::CustomBootstrapFailed))?;
                 State::BootstrapStarting
             }

@@ -4,7 +4,7 @@ use crate::blocking::{run_blocking, try_blocking};
 use crate::config::files::ConfigFiles;
 use crate::config::{PostgresSettings, ReplicaMethod};
 use crate::data_dir::directory::DataDirectory;
-use crate::data_dir::wal_dir;
+use crate::data_dir::{old_data, wal_dir};
 use crate::process::left_behind;
 use crate::process::subprocess::{LastProgress, SubprocessOptions, command_line};
 use crate::process::supervisor::Supervisor;
@@ -138,6 +138,12 @@ impl Cloner {
             match result {
                 Ok(()) => {
                     self.copy_status.set_failure(None);
+                    // An older backup lacks the mark, and is good all the same. (PG-681)
+                    if let Some(id) = settings.last_restore.clone() {
+                        let data_dir = settings.data_dir.clone();
+                        try_blocking(OPERATION, move || old_data::mark_origin(&data_dir, &id))
+                            .await?;
+                    }
                     self.copy_target.complete_copy(settings).await?;
                     // A remote primary may permit streaming only.
                     if let Some(address) = address

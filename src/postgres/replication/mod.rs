@@ -3,6 +3,7 @@
 pub mod basebackup;
 pub mod bootstrap;
 pub mod clone;
+pub mod cluster_restore;
 pub mod copy_check;
 pub mod copy_progress;
 pub mod copy_slot;

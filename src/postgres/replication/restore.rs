@@ -27,7 +27,7 @@ use crate::process::subprocess::{SubprocessOptions, command_line};
 use crate::process::supervisor::wait_for_exit;
 use crate::replication::bootstrap::Bootstrapper;
 use crate::replication::copy_target::PreservedBootstrap;
-use crate::sql::users;
+use crate::sql::users::{self, AgentUsers};
 use hathi_dcs::{Deadline, State};
 use hathi_model::effects::PgError;
 use hathi_model::observation::ControlState;
@@ -50,6 +50,7 @@ impl Bootstrapper {
         &self,
         settings: &Arc<PostgresSettings>,
         custom: &CustomBootstrap,
+        logins: AgentUsers,
     ) -> Result<(), PgError> {
         // An earlier agent may have left the recovering server behind.
         if let Some(left) = self.supervisor.find_postmaster().await {
@@ -76,7 +77,7 @@ impl Bootstrapper {
         };
         if step < RestoreStep::Recovered {
             self.server.set_state(State::BootstrapStarting);
-            self.recover_restored(settings, custom, step).await?;
+            self.recover_restored(settings, custom, step, logins).await?;
             self.record_step(settings, RestoreStep::Recovered).await?;
         }
         let reached = if step == RestoreStep::Finished { step } else { RestoreStep::Recovered };
@@ -97,7 +98,7 @@ impl Bootstrapper {
     }
 
     /// Runs the configured command, and prepares the restored data for a start. (PG-103, PG-104)
-    async fn run_custom(
+    pub(super) async fn run_custom(
         &self,
         settings: &Arc<PostgresSettings>,
         custom: &CustomBootstrap,
@@ -133,6 +134,7 @@ impl Bootstrapper {
         settings: &Arc<PostgresSettings>,
         custom: &CustomBootstrap,
         step: RestoreStep,
+        logins: AgentUsers,
     ) -> Result<(), PgError> {
         let by = Deadline::in_ms(u64::from(settings.pg_ctl_timeout) * 1000);
         let signalled = ["recovery.signal", "standby.signal"];
@@ -176,7 +178,7 @@ impl Bootstrapper {
             match recovered {
                 Ok((server, Some(session))) => {
                     let by = Deadline::in_ms(60_000);
-                    let set = users::set_superuser(&session, settings, by).await;
+                    let set = users::set_users(&session, settings, logins, by).await;
                     drop(session);
                     set.map_err(|why| PgError::failed("setting the superuser's password", why))?;
                     return self.stop_recovered_server(server).await;
@@ -305,7 +307,7 @@ impl Bootstrapper {
 
     /// Stops the server, which has no other users. An archiver that hangs costs a crash recovery, but no
     /// data.
-    async fn stop_recovered_server(&self, server: &Postmaster) -> Result<(), PgError> {
+    pub(super) async fn stop_recovered_server(&self, server: &Postmaster) -> Result<(), PgError> {
         let failed = |why: String| PgError::failed("stopping the recovered server", why);
         self.supervisor.session.close();
         for signal in [Signal::INT, Signal::QUIT, Signal::KILL] {

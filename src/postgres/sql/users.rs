@@ -59,13 +59,28 @@ pub(crate) async fn create_other_users(
     work.await.map_err(|why: SqlError| PgError::failed(OPERATION, why))
 }
 
-/// Sets up the superuser in a restored backup, which may have other passwords and other names. (PG-106)
-pub(crate) async fn set_superuser(
+/// The users that are set up at the end of a recovery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AgentUsers {
+    /// A bootstrap creates the others after its script.
+    Superuser,
+    All,
+}
+
+/// Sets up the users in a restored backup, which may have other passwords and other names. (PG-106, PG-682)
+pub(crate) async fn set_users(
     session: &Session,
     settings: &PostgresSettings,
+    users: AgentUsers,
     by: Deadline,
 ) -> Result<(), SqlError> {
     session.run(QUIET_SESSION, by).await?;
+    if users == AgentUsers::All {
+        create_or_alter(session, &settings.replication, "REPLICATION", by).await?;
+        if let Some(rewind) = &settings.rewind {
+            create_or_alter(session, rewind, "", by).await?;
+        }
+    }
     create_or_alter(session, &settings.superuser, "SUPERUSER", by).await
 }
 

@@ -46,3 +46,12 @@ pub struct SlotMaintenance {
     /// The start time of the postmaster whose unknown slots were judged last. (PG-267)
     pub(super) judged_postmaster: Option<String>,
 }
+
+/// The part of this member in a restore of the cluster. (HA-395)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreState {
+    /// The restore decided the last cycle, and keeps PostgreSQL down.
+    pub has_part: bool,
+    /// Why the backup was not recovered, until `/config` has that.
+    pub failure: Option<String>,
+}

@@ -8,7 +8,7 @@ use crate::config::PostgresSettings;
 use crate::data_dir::control_file::{ControlFile, ControlFileError};
 use crate::data_dir::disk_health::DiskHealth;
 use crate::data_dir::{
-    backup_label, control_file, major_version, restore_progress, unfinished_rewind,
+    backup_label, control_file, major_version, old_data, restore_progress, unfinished_rewind,
 };
 use crate::process::listen_addresses::ListenAddresses;
 use crate::process::subprocess::SubprocessOptions;
@@ -21,6 +21,7 @@ use hathi_model::delta_copy::PendingStep;
 use hathi_model::observation::{
     ControlData, ControlState, DataDirContent, DivergedData, UnfinishedRewind,
 };
+use hathi_model::restore::RestoreMarks;
 use hathi_process::ProcessId;
 use parking_lot::Mutex;
 use std::path::Path;
@@ -58,6 +59,7 @@ pub(crate) struct DataDirState {
     pub unfinished_rewind: Option<UnfinishedRewind>,
     pub has_tablespaces: bool,
     pub kept_data: Option<DivergedData>,
+    pub restore: RestoreMarks,
     /// The time of this observation; `None` if the agent has changed files since.
     pub read_at: Option<Instant>,
 }
@@ -80,6 +82,7 @@ impl DataDirState {
             unfinished_rewind: None,
             has_tablespaces: false,
             kept_data: None,
+            restore: RestoreMarks::default(),
             read_at: None,
         }
     }
@@ -320,6 +323,7 @@ fn read_disk(data_dir: &Path, passfile: &Path) -> (DataDirState, Option<ControlF
         major: major_version(data_dir),
         has_tablespaces: storage::has_tablespaces(data_dir),
         kept_data: storage::read_diverged_data_note(data_dir),
+        restore: old_data::read_marks(data_dir),
         has_standby_signal: is_standby_mode || has("recovery.signal"),
         is_standby_mode,
         has_backup_label,

@@ -68,6 +68,7 @@ impl DataDirectory {
             is_unread: missing.is_none(),
             missing_tablespace: missing.flatten().map(|path| path.display().to_string()),
             kept_data: disk.kept_data.clone(),
+            restore: disk.restore.clone(),
             target_timeline,
             has_archive: settings.recovery_conf.contains_key(RESTORE_COMMAND),
             ..StorageStatus::default()

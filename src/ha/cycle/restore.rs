@@ -1,0 +1,270 @@
+//! The part of a member in the restore of the whole cluster. It comes before every other situation, a pause included.
+//! (HA-395 … HA-399)
+//!
+//! ```text
+//!  step       the member that restores                         the other members
+//!  checking   checks its method and its directories            check their directories
+//!  running    stops, sets its data aside, recovers the backup  stop, the standbys after the leader
+//!  starting   resets the records of the DCS, leads             wait
+//!  done                                                        set their data aside, and copy the leader's
+//! ```
+//! The progress is in `/config` and on the disk, so an agent that was killed goes on where it was.
+
+use crate::cycle::context::Cycle;
+use crate::cycle::{dcs_outage, freshness, leader};
+use crate::loop_state::LoopState;
+use hathi_dcs::{MemberName, State, Timeline};
+use hathi_model::decision::{Decision, Lock};
+use hathi_model::observation::{DataDirContent, Observation};
+use hathi_model::restore::{
+    AbandonedTimeline, Restore, RestoreCheck, RestoreStep, RestoreWork, WAITS_FOR_RESTORE,
+};
+use hathi_model::task::{Demotion, Task, TaskKind};
+
+/// Time limit in milliseconds for the check of the directories.
+const CHECK_LIMIT_MS: u64 = 2_000;
+
+/// The part of this member. PostgreSQL must be down for each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Part<'a> {
+    /// It restores the backup.
+    Recover(&'a Restore),
+    /// Its backup has become the cluster's data.
+    Finish,
+    /// It has begun this restore, which failed or was cancelled.
+    Undo(&'a str),
+    /// Another member restores the backup, or starts the restored server.
+    Wait(&'a Restore),
+    /// Its data are from before this restore.
+    Replace(&'a Restore),
+}
+
+fn part_of<'a>(
+    me: &MemberName,
+    pg: &'a Observation,
+    running: Option<&'a Restore>,
+    last: Option<&'a Restore>,
+) -> Option<Part<'a>> {
+    let marks = &pg.storage.restore;
+    if let Some(id) = &marks.begun
+        && running.is_none_or(|running| running.id != *id)
+    {
+        let is_kept = last.is_some_and(|last| last.id == *id);
+        return Some(if is_kept { Part::Finish } else { Part::Undo(id) });
+    }
+    if let Some(running) = running {
+        return Some(if running.member == *me {
+            Part::Recover(running)
+        } else {
+            Part::Wait(running)
+        });
+    }
+    let last = last?;
+    if last.step == RestoreStep::Starting && last.member != *me {
+        return Some(Part::Wait(last));
+    }
+    // Data with another identifier come from a later major upgrade, or are not the cluster's at all.
+    let is_old = pg.data_dir == DataDirContent::Present
+        && pg.system_id.as_ref().is_some_and(|id| id.as_str() == last.system_id)
+        && marks.origin.as_ref() != Some(&last.id)
+        && !marks.is_unread;
+    is_old.then_some(Part::Replace(last))
+}
+
+/// Decides for a member that has a part in a restore. `None`: it has none, and the cycle goes on as usual.
+pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
+    let (pending, last) = (Restore::pending(&cycle.view), Restore::last(&cycle.view));
+    let has_restore_task = cycle.loop_state.task.is_some_and(|task| task.kind == TaskKind::Restore);
+    cycle.loop_state.restore.has_part = false;
+    let has_begun = has_restore_task || cycle.pg.storage.restore.begun.is_some();
+    if pending.is_none() && last.is_none() && !has_begun {
+        return None;
+    }
+    let (me, pg) = (cycle.my_name().clone(), cycle.pg.clone());
+    let running = pending.as_ref().filter(|pending| pending.step == RestoreStep::Running);
+    let part = part_of(&me, &pg, running, last.as_ref());
+    let recovers = matches!(part, Some(Part::Recover(_)));
+    if !recovers {
+        cycle.loop_state.restore.failure = None;
+    }
+    // A member answers only when it has undone an earlier attempt.
+    if let Some(pending) = pending.as_ref().filter(|_| !has_begun) {
+        answer_check(cycle, pending).await;
+    }
+    if let Some(task) = cycle.loop_state.task {
+        let is_useless = match task.kind {
+            TaskKind::Restore => !recovers,
+            kind => kind == TaskKind::Clone && running.is_some(),
+        };
+        if is_useless && !task.is_cancelled {
+            leader::cancel_task(cycle, task);
+        }
+    }
+    let Some(part) = part else {
+        if let Some(last) = last.filter(|last| last.step == RestoreStep::Starting)
+            && cycle.holds_lock()
+            && pg.is_primary
+        {
+            write(cycle, &Restore { step: RestoreStep::Done, ..last }).await;
+        }
+        return None;
+    };
+    let decision = play_part(cycle, part).await;
+    cycle.loop_state.restore.has_part = true;
+    // The gate has compared data and records of different histories.
+    cycle.loop_state.gate.ineligible = None;
+    Some(decision)
+}
+
+/// Adds the result of this member's check to a restore that waits for it. (HA-395)
+async fn answer_check(cycle: &mut Cycle<'_>, restore: &Restore) {
+    let me = cycle.my_name().clone();
+    if restore.step != RestoreStep::Checking || restore.checks.contains_key(&me) {
+        return;
+    }
+    let restores = restore.member == me;
+    let check = if restores && cycle.settings.nofailover {
+        RestoreCheck::Refused("its tags forbid it to lead: name another one with --member".into())
+    } else {
+        let target = restores.then_some(&restore.target);
+        cycle
+            .ports
+            .postgres
+            .check_restore(&restore.id, target, cycle.deadline(CHECK_LIMIT_MS))
+            .await
+    };
+    let mut restore = restore.clone();
+    restore.checks.insert(me, check);
+    write(cycle, &restore).await;
+}
+
+/// Writes the record. The next cycle repeats a write that failed; after a conflict the other write starts that cycle.
+async fn write(cycle: &mut Cycle<'_>, restore: &Restore) {
+    cycle.loop_state.needs_latest_view = true;
+    match restore.write(&*cycle.ports.dcs, &cycle.view, cycle.dcs_deadline()).await {
+        Ok(()) => cycle.wake_at(cycle.now()),
+        Err(error) => cycle.add_reason("HA-395", format!("/config was not written: {error}")),
+    }
+}
+
+async fn play_part(cycle: &mut Cycle<'_>, part: Part<'_>) -> Decision {
+    if cycle.loop_state.task.is_some() {
+        return cycle.supervise_task().await;
+    }
+    if let Lock::Unseen { .. } = cycle.lock {
+        return dcs_outage::on_dcs_unreachable(cycle).await;
+    }
+    if let Some(decision) = freshness::ensure_fresh(cycle).await {
+        return decision;
+    }
+    if cycle.pg.alive {
+        return stop_server(cycle, part);
+    }
+    if cycle.pg.state != State::Stopped {
+        cycle.ports.postgres.set_state(State::Stopped);
+        cycle.pg.state = State::Stopped;
+    }
+    cycle.ports.postgres.report_demotion(); // PG-089
+    if cycle.holds_lock() {
+        cycle.release_lock().await;
+        return Decision::line("released leader key for the restore").again_at(cycle.now());
+    }
+    forget_old_cluster(cycle.loop_state);
+    cycle.ports.postgres.set_target_timeline(None);
+    let start = |line: &str, work| Decision::task(line, Task::Restore(work));
+    match part {
+        Part::Recover(restore) => recover(cycle, restore).await,
+        Part::Finish => {
+            cycle.add_reason("HA-397", "the restored data are the cluster's");
+            start("taking over with the restored data", RestoreWork::Finish)
+        }
+        Part::Undo(id) => {
+            cycle.add_reason("HA-398", format!("the restore {id} failed or was cancelled"));
+            start("putting the old data back", RestoreWork::Undo { id: id.to_owned() })
+        }
+        Part::Wait(restore) => {
+            Decision::line(format!("waiting for {} to restore the cluster", restore.member))
+        }
+        Part::Replace(restore) => {
+            cycle.add_reason(
+                "HA-399",
+                format!("my data are from before the restore {}", restore.id),
+            );
+            match cycle.lock {
+                Lock::Other { .. } => start(
+                    "setting the old data aside",
+                    RestoreWork::SetAside { id: restore.id.clone() },
+                ),
+                // Without a leader these may be the last data of the cluster.
+                Lock::Free | Lock::Mine { .. } | Lock::Lost { .. } | Lock::Unseen { .. } => {
+                    Decision::line("my data are from before the restore: waiting for a leader")
+                }
+            }
+        }
+    }
+}
+
+/// Stops PostgreSQL. A standby first receives all WAL of the leader, so that a restore that is undone loses no commit.
+/// (HA-396)
+fn stop_server(cycle: &mut Cycle<'_>, part: Part<'_>) -> Decision {
+    cycle.add_reason("HA-396", "PostgreSQL must not run here during the restore");
+    let line = "stopping PostgreSQL for the restore";
+    if cycle.pg.may_become_primary() && !cycle.holds_lock() {
+        return Decision::task(line, Task::Demote(Demotion::LostLock));
+    }
+    if let (Part::Recover(restore) | Part::Wait(restore), Lock::Other { holder }) =
+        (part, &cycle.lock)
+        && restore.step == RestoreStep::Running
+    {
+        return Decision::line(format!("waiting for {holder} to stop for the restore"));
+    }
+    Decision::task(line, Task::StopForRestore)
+}
+
+/// Forgets all positions, timelines and verdicts, as a new agent process would: they are those of other data.
+fn forget_old_cluster(loop_state: &mut LoopState) {
+    let LoopState {
+        view, needs_latest_view, published_record, last_seen, command, restore, ..
+    } = std::mem::take(loop_state);
+    let rest = LoopState::default();
+    *loop_state = LoopState {
+        view,
+        needs_latest_view,
+        published_record,
+        last_seen,
+        command,
+        restore,
+        ..rest
+    };
+}
+
+/// Recovers the backup once every server is down, and writes the result to `/config`. (HA-396 … HA-398)
+async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
+    let mut next = restore.clone();
+    if let Some(why) = cycle.loop_state.restore.failure.clone() {
+        let line = format!("the restore failed: {why}");
+        next.step = RestoreStep::Failed(why);
+        write(cycle, &next).await;
+        return Decision::line(line);
+    }
+    // The view also has a primary that goes on in failsafe mode, without a lock or a record. (HA-103)
+    let others = cycle.view.members.iter().filter(|member| member.name != *cycle.my_name());
+    let mut awake = others.filter(|it| it.data.waits_for.as_deref() != Some(WAITS_FOR_RESTORE));
+    if let Some(name) = cycle.view.leader_name().or(awake.next().map(|member| &member.name)) {
+        return Decision::line(format!("waiting for {name} to stop for the restore"));
+    }
+    let is_recovered = cycle.pg.data_dir == DataDirContent::Present
+        && cycle.pg.storage.restore.origin.as_ref() == Some(&restore.id);
+    if !is_recovered {
+        cycle.add_reason("HA-396", "all servers are down");
+        let work = RestoreWork::Recover { id: next.id, target: next.target };
+        return Decision::task("restoring the cluster from a backup", Task::Restore(work));
+    }
+    next.step = RestoreStep::Starting;
+    next.abandoned.push(AbandonedTimeline {
+        timeline: cycle.view.history.cluster_timeline().max(Timeline(1)),
+        until: cycle.ports.clock.wall(),
+    });
+    write(cycle, &next).await;
+    Decision::line("the backup is recovered")
+}

@@ -1,0 +1,203 @@
+//! The restore of the whole cluster to a point in time: its record in `/config`, and the work of a member. (HA-395)
+//!
+//! ```text
+//!  /config.restore    checking ──► running ──► failed        until here, removing the key undoes everything
+//!                                     │ the backup is recovered: one write moves the record
+//!  /config.restored                   └──► starting ──► done
+//! ```
+//! `restored` stays, because a member that was down may return with its old data at any time.
+
+use chrono::{DateTime, Utc};
+use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Expect, MemberName, Timeline};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+
+/// The key of a restore that has not replaced the cluster's data.
+const PENDING_KEY: &str = "restore";
+/// The key of the last restore that has.
+const LAST_KEY: &str = "restored";
+
+/// `waits_for` in the record of a member that keeps its PostgreSQL down for a restore.
+pub const WAITS_FOR_RESTORE: &str = "the restore of the cluster";
+
+/// One restore.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restore {
+    /// Part of the names of the directories with the old data.
+    pub id: String,
+    pub step: RestoreStep,
+    /// The member that restores the backup, and leads afterwards.
+    pub member: MemberName,
+    /// The system identifier of the data that are replaced.
+    pub system_id: String,
+    #[serde(flatten)]
+    pub target: RestoreTarget,
+    /// The results of the members' checks.
+    #[serde(default)]
+    pub checks: BTreeMap<MemberName, RestoreCheck>,
+    /// The timelines that restores have ended, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub abandoned: Vec<AbandonedTimeline>,
+}
+
+/// The progress of a restore.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RestoreStep {
+    /// The members check whether they can take part. The cluster runs as usual.
+    Checking,
+    /// All servers stop, and one member restores the backup.
+    Running,
+    /// The backup was not recovered, and why. The cluster goes on with its old data.
+    Failed(String),
+    /// The restored server starts; the other members wait.
+    Starting,
+    /// The restored server has become the primary.
+    Done,
+}
+
+/// The request of the operator.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreTarget {
+    /// The name of a section of `bootstrap`; `None`: the only one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub method: Option<String>,
+    /// `None`: the method's own target, or else the end of the archive.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time: Option<DateTime<Utc>>,
+    /// A value of `recovery_target_timeline`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timeline: Option<String>,
+    /// The name of a backup, for the method's command.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup: Option<String>,
+}
+
+impl RestoreTarget {
+    /// The time as PostgreSQL and the backup tools read it.
+    pub fn time_text(&self) -> Option<String> {
+        self.time.map(|time| time.format("%Y-%m-%d %H:%M:%S%.f+00").to_string())
+    }
+}
+
+/// The result of one member's check. (PG-680)
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RestoreCheck {
+    Ready {
+        /// The directories that will have the old data.
+        old_data: Vec<String>,
+        /// The method, on the member that restores.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        method: Option<String>,
+    },
+    /// The obstacle, and what to do about it.
+    Refused(String),
+}
+
+/// The timeline on which the cluster was when a restore replaced its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AbandonedTimeline {
+    pub timeline: Timeline,
+    pub until: DateTime<Utc>,
+}
+
+/// True for a text that is safe in a path and in a command line.
+pub fn is_plain_word(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.:".contains(c))
+}
+
+impl Restore {
+    /// The restore that has not replaced the cluster's data.
+    pub fn pending(view: &ClusterView) -> Option<Self> {
+        Self::parse(view.config_value(PENDING_KEY)?)
+    }
+
+    /// The last restore that has replaced the cluster's data.
+    pub fn last(view: &ClusterView) -> Option<Self> {
+        Self::parse(view.config_value(LAST_KEY)?)
+    }
+
+    /// Reads a record; `None` if it is damaged.
+    pub fn parse(value: &Value) -> Option<Self> {
+        Self::deserialize(value).ok().filter(|restore| {
+            let words = [&restore.target.timeline, &restore.target.backup];
+            words.into_iter().flatten().chain([&restore.id]).all(|word| is_plain_word(word))
+        })
+    }
+
+    /// Writes the record under the key of its step, if `/config` is still that of `view`.
+    ///
+    /// # Errors
+    /// Those of [`Dcs::write_config`].
+    pub async fn write(
+        &self,
+        dcs: &dyn Dcs,
+        view: &ClusterView,
+        by: Deadline,
+    ) -> Result<(), DcsError> {
+        let record = serde_json::to_value(self).unwrap_or_default();
+        change_config(dcs, view, by, |config| {
+            let key = match self.step {
+                RestoreStep::Checking | RestoreStep::Running | RestoreStep::Failed(_) => {
+                    PENDING_KEY
+                }
+                RestoreStep::Starting => {
+                    config.remove(PENDING_KEY);
+                    LAST_KEY
+                }
+                RestoreStep::Done => LAST_KEY,
+            };
+            config.insert(key.to_owned(), record);
+        })
+        .await
+    }
+
+    /// Removes the pending restore, if `/config` is still that of `view`. The members undo their parts.
+    ///
+    /// # Errors
+    /// Those of [`Dcs::write_config`].
+    pub async fn withdraw(dcs: &dyn Dcs, view: &ClusterView, by: Deadline) -> Result<(), DcsError> {
+        change_config(dcs, view, by, |config| drop(config.remove(PENDING_KEY))).await
+    }
+}
+
+async fn change_config(
+    dcs: &dyn Dcs,
+    view: &ClusterView,
+    by: Deadline,
+    change: impl FnOnce(&mut Map<String, Value>),
+) -> Result<(), DcsError> {
+    let (mut config, expect) = match &view.config {
+        Some(stored) => (stored.value.clone(), Expect::Version(stored.version)),
+        None => (Map::new(), Expect::Absent),
+    };
+    change(&mut config);
+    dcs.write_config(&config, expect, by).await.map(drop)
+}
+
+/// What the disk of a member says about restores. (PG-681)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreMarks {
+    /// The restore that this member has begun, and has neither finished nor undone.
+    pub begun: Option<String>,
+    /// The restore from which the data descend.
+    pub origin: Option<String>,
+    /// The file with `origin` could not be read.
+    pub is_unread: bool,
+}
+
+/// The work on the data directory, while PostgreSQL is down. Each can be repeated after an interruption.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RestoreWork {
+    /// Sets the data aside, runs the method, and recovers the backup without clients. (PG-682)
+    Recover { id: String, target: RestoreTarget },
+    /// Removes what `Recover` made, and puts the old data back. (PG-683)
+    Undo { id: String },
+    /// Keeps what `Recover` made.
+    Finish,
+    /// Sets the data of a standby aside, so that it copies the restored ones.
+    SetAside { id: String },
+}

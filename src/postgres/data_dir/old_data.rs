@@ -1,0 +1,225 @@
+//! Sets the data aside for a restore of the cluster, and puts them back. All of it blocks on the disk. (PG-680 … PG-683)
+//!
+//! ```text
+//!  DATA.before-ID        the old data; a linked WAL directory and the tablespaces get the same suffix
+//!  DATA.restoring        the id of a restore that this member has begun
+//!  DATA/hathi.restored   the id of the restore from which these data descend
+//! ```
+//! The data directory is renamed last in both directions. So `DATA` is the old data if `DATA.before-ID` does not exist,
+//! and is never the old data if it does.
+
+use crate::data_dir::atomic_files::{
+    ensure_writable, linked_directories, mode_for, remove, remove_tree, replace,
+};
+use hathi_model::restore::{RestoreMarks, is_plain_word};
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::path::{Path, PathBuf};
+
+const ORIGIN_FILE: &str = "hathi.restored";
+
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    // Without a slash at the end.
+    let mut name = path.components().as_path().as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
+}
+
+/// Returns the place of a directory's old data.
+pub(crate) fn place(directory: &Path, id: &str) -> PathBuf {
+    with_suffix(directory, &format!(".before-{id}"))
+}
+
+fn begun_file(data_dir: &Path) -> PathBuf {
+    with_suffix(data_dir, ".restoring")
+}
+
+pub(crate) fn read_marks(data_dir: &Path) -> RestoreMarks {
+    let origin = fs::read_to_string(data_dir.join(ORIGIN_FILE));
+    RestoreMarks {
+        begun: fs::read_to_string(begun_file(data_dir)).ok().filter(|id| is_plain_word(id)),
+        is_unread: origin.as_ref().is_err_and(|why| why.kind() != ErrorKind::NotFound),
+        origin: origin.ok(),
+    }
+}
+
+/// Notes that this member has begun a restore; `None`: that it has finished or undone it.
+pub(crate) fn mark_begun(data_dir: &Path, id: Option<&str>) -> io::Result<()> {
+    let file = begun_file(data_dir);
+    match id {
+        Some(id) => replace(&file, id.as_bytes(), 0o600),
+        None => remove(&file).and_then(|()| sync_parent(&file)),
+    }
+}
+
+pub(crate) fn mark_origin(data_dir: &Path, id: &str) -> io::Result<()> {
+    let file = data_dir.join(ORIGIN_FILE);
+    replace(&file, id.as_bytes(), mode_for(data_dir, &file))
+}
+
+/// Returns the links to directories elsewhere, each with the usual place of its directory, wherever that is now.
+fn links(data_dir: &Path, id: &str) -> Vec<(PathBuf, PathBuf)> {
+    let suffix = format!(".before-{id}");
+    let inside = fs::canonicalize(data_dir).unwrap_or_else(|_| data_dir.to_owned());
+    let usual = |(link, target): (PathBuf, PathBuf)| {
+        let name = target.file_name()?.to_str()?;
+        let parent = fs::canonicalize(target.parent()?).ok()?;
+        Some((link, parent.join(name.strip_suffix(&suffix).unwrap_or(name))))
+    };
+    let links = linked_directories(data_dir).into_iter().filter_map(usual);
+    links.filter(|(_, target)| !target.starts_with(&inside)).collect()
+}
+
+/// Checks that every directory can be renamed, and returns the places of the old data. (PG-680)
+pub(crate) fn check(data_dir: &Path, id: &str) -> Result<Vec<PathBuf>, String> {
+    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let mounts = mounts.lines().filter_map(|line| line.split(' ').nth(4));
+    let mounts: Vec<PathBuf> = mounts.map(|path| path.replace("\\040", " ").into()).collect();
+    let linked = links(data_dir, id).into_iter().map(|(_, target)| target);
+    let check_one = |directory: PathBuf| {
+        let refuse = |why: String| Err(format!("{} cannot be renamed: {why}", directory.display()));
+        let real = fs::canonicalize(&directory).unwrap_or_else(|_| directory.clone());
+        let old = place(&directory, id);
+        if directory.is_symlink() {
+            return refuse(format!("it is a symbolic link; use {} in its place", real.display()));
+        }
+        if let Some(mount) = mounts.iter().find(|mount| mount.starts_with(&real)) {
+            let mount = mount.display();
+            return refuse(format!(
+                "{mount} is a mount point; keep the data in a directory below it"
+            ));
+        }
+        if old.exists() {
+            return refuse(format!("{} exists; run the command again", old.display()));
+        }
+        match ensure_writable(directory.parent().unwrap_or(&directory)) {
+            Ok(()) => Ok(old),
+            Err(why) => refuse(format!("{why}; let the agent's user write there")),
+        }
+    };
+    [data_dir.to_owned()].into_iter().chain(linked).map(check_one).collect()
+}
+
+/// Renames the data directory and the directories linked from it, unless that was done. The old data stay usable.
+pub(crate) fn set_aside(data_dir: &Path, id: &str) -> io::Result<()> {
+    let old = place(data_dir, id);
+    if old.try_exists()? {
+        return Ok(());
+    }
+    for (link, usual) in links(data_dir, id) {
+        let moved = place(&usual, id);
+        if !moved.try_exists()? && usual.try_exists()? {
+            rename(&usual, &moved)?;
+        }
+        if moved.try_exists()? {
+            relink(&link, &moved)?;
+        }
+    }
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir)?;
+    rename(data_dir, &old)
+}
+
+/// Undoes [`set_aside`], however far it came, and removes what is in the place of the old data. (PG-683)
+pub(crate) fn put_back(data_dir: &Path, id: &str) -> io::Result<()> {
+    let old = place(data_dir, id);
+    let is_aside = old.try_exists()?;
+    if is_aside {
+        remove_tree(data_dir)?;
+    }
+    for (link, usual) in links(if is_aside { &old } else { data_dir }, id) {
+        let moved = place(&usual, id);
+        if moved.try_exists()? {
+            if usual.try_exists()? {
+                fs::remove_dir_all(&usual)?;
+            }
+            rename(&moved, &usual)?;
+        }
+        relink(&link, &usual)?;
+    }
+    if is_aside { rename(&old, data_dir) } else { Ok(()) }
+}
+
+fn relink(link: &Path, target: &Path) -> io::Result<()> {
+    let new = with_suffix(link, ".new");
+    remove(&new)?;
+    symlink(target, &new)?;
+    rename(&new, link)
+}
+
+/// Renames durably: the order of the steps must survive a power failure.
+fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    let with_path = |why: io::Error| io::Error::other(format!("{}: {why}", from.display()));
+    fs::rename(from, to).and_then(|()| sync_parent(to)).map_err(with_path)
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
+    fs::File::open(path.parent().unwrap_or(path))?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Makes a data directory with a linked WAL directory and a tablespace, each with a file that has this text.
+    fn make(root: &Path, text: &str) {
+        for directory in ["data/pg_tblspc", "wal", "space"] {
+            fs::create_dir_all(root.join(directory)).unwrap();
+        }
+        symlink("../wal", root.join("data/pg_wal")).unwrap();
+        symlink(root.join("space"), root.join("data/pg_tblspc/1")).unwrap();
+        for directory in ["data", "wal", "space"] {
+            fs::write(root.join(directory).join("file"), text).unwrap();
+        }
+    }
+
+    fn texts(data_dir: &Path) -> [String; 3] {
+        let read = |file| fs::read_to_string(data_dir.join(file)).unwrap();
+        ["file", "pg_wal/file", "pg_tblspc/1/file"].map(read)
+    }
+
+    /// Proves PG-681 and PG-683: after an interruption at any step, both directions come to their end.
+    #[test]
+    fn old_data_are_set_aside_and_put_back_from_any_step() {
+        for (steps, goes_on) in (0..=4).flat_map(|steps| [(steps, true), (steps, false)]) {
+            let root = tempfile::tempdir().unwrap();
+            let (root, data) = (root.path(), root.path().join("data"));
+            make(root, "old");
+            let moves = [("pg_wal", "wal"), ("pg_tblspc/1", "space")];
+            for (at, (link, name)) in moves.into_iter().enumerate() {
+                let moved = place(&root.join(name), "x");
+                if steps > 2 * at {
+                    fs::rename(root.join(name), &moved).unwrap();
+                }
+                if steps > 2 * at + 1 {
+                    relink(&data.join(link), &moved).unwrap();
+                }
+            }
+            if goes_on {
+                set_aside(&data, "x").unwrap();
+                make(root, "new");
+                set_aside(&data, "x").unwrap();
+                assert_eq!(texts(&data), ["new"; 3]);
+                assert_eq!(texts(&place(&data, "x")), ["old"; 3]);
+            }
+            for _ in 0..2 {
+                put_back(&data, "x").unwrap();
+                assert_eq!(texts(&data), ["old"; 3]);
+                assert_eq!(fs::read_dir(root).unwrap().count(), 3);
+            }
+        }
+    }
+
+    /// Proves PG-680 (the directories).
+    #[test]
+    fn what_cannot_be_renamed_is_refused() {
+        let root = tempfile::tempdir().unwrap();
+        let (root, data) = (root.path(), root.path().join("data"));
+        make(root, "old");
+        assert_eq!(check(&data, "x").unwrap().len(), 3);
+        symlink(&data, root.join("link")).unwrap();
+        assert!(check(&root.join("link"), "x").unwrap_err().contains("symbolic link"));
+        symlink("/proc", data.join("pg_tblspc/2")).unwrap();
+        assert!(check(&data, "x").unwrap_err().contains("is a mount point"));
+    }
+}
