@@ -4,6 +4,7 @@
 //! The backup host of Barman is this machine. So a small script stands for ssh: it runs its command here.
 
 use super::options;
+use super::restore::{command, now};
 use hathi_test_support::process::alive;
 use hathi_test_support::{Cluster, Store, osuser, sql, yaml};
 use serde_json::{Value, json};
@@ -13,7 +14,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The time of the page's examples.
-const MOMENT: &str = "2026-08-01 12:00:00+00";
+const MOMENT: &str = "2026-08-01T12:00:00+00:00";
+/// The section with the command.
+const RESTORE: &str = "Restore the cluster to a point in time";
 /// The data directory of the page's examples.
 const DATA_DIR: &str = "/var/lib/postgresql/hathi-main";
 
@@ -39,7 +42,7 @@ fn add_to_file(cluster: &Cluster, i: usize, text: &str) {
 }
 
 /// Makes an empty directory of the cluster's that belongs to the servers' user.
-fn make_directory(cluster: &Cluster, name: &str) -> PathBuf {
+pub(super) fn make_directory(cluster: &Cluster, name: &str) -> PathBuf {
     let path = cluster.dir().join(name);
     std::fs::create_dir(&path).expect("a directory");
     osuser::give(&path);
@@ -47,20 +50,24 @@ fn make_directory(cluster: &Cluster, name: &str) -> PathBuf {
 }
 
 /// Writes a file that the servers' user may run.
-fn write_program(path: &Path, text: &str) {
+pub(super) fn write_program(path: &Path, text: &str) {
     std::fs::write(path, text).expect("a script");
     std::fs::set_permissions(path, Permissions::from_mode(0o755)).expect("its mode");
     osuser::give(path);
 }
 
 /// Runs a program as the servers' user, with these answers on its standard input, and returns what it prints.
-async fn run(cluster: &Cluster, words: &[String], answers: &str) -> String {
+pub(super) async fn run(cluster: &Cluster, words: &[String], answers: &str) -> String {
     let done = attempt(cluster, words, answers).await;
     done.unwrap_or_else(|why| panic!("{why}\n{}", cluster.report()))
 }
 
 /// The same, for a program that may fail.
-async fn attempt(cluster: &Cluster, words: &[String], answers: &str) -> Result<String, String> {
+pub(super) async fn attempt(
+    cluster: &Cluster,
+    words: &[String],
+    answers: &str,
+) -> Result<String, String> {
     let input = cluster.dir().join("answers");
     std::fs::write(&input, answers).expect("the answers");
     let mut command = Command::new(&words[0]);
@@ -77,21 +84,21 @@ async fn attempt(cluster: &Cluster, words: &[String], answers: &str) -> Result<S
     if output.status.success() { Ok(printed) } else { Err(format!("{words:?}: {printed}{errors}")) }
 }
 
-fn words(text: &str) -> Vec<String> {
+pub(super) fn words(text: &str) -> Vec<String> {
     text.split(' ').map(str::to_owned).collect()
 }
 
-async fn execute(cluster: &Cluster, i: usize, text: &str) -> String {
+pub(super) async fn execute(cluster: &Cluster, i: usize, text: &str) -> String {
     let done = sql::value(cluster.nodes[i].pg(), text).await;
     done.unwrap_or_else(|why| panic!("{text}: {why}\n{}", cluster.report()))
 }
 
-async fn insert(cluster: &Cluster, i: usize, row: u32) {
+pub(super) async fn insert(cluster: &Cluster, i: usize, row: u32) {
     let text = format!("INSERT INTO rows VALUES ({row}) RETURNING n");
     assert_eq!(execute(cluster, i, &text).await, row.to_string());
 }
 
-async fn has_rows(cluster: &Cluster, i: usize, rows: &str) {
+pub(super) async fn has_rows(cluster: &Cluster, i: usize, rows: &str) {
     cluster
         .wait(&format!("the rows {rows}"), || async {
             let all = "SELECT string_agg(n::text, ' ' ORDER BY n) FROM rows";
@@ -101,7 +108,7 @@ async fn has_rows(cluster: &Cluster, i: usize, rows: &str) {
         .await;
 }
 
-/// Starts the first node of two, and makes a table with one row.
+/// Starts the first node, and makes a table with one row.
 async fn start_first(cluster: &mut Cluster) {
     cluster.start_agent(0);
     cluster.wait("a leader", || cluster.leader()).await;
@@ -120,46 +127,28 @@ async fn label_of_copy(cluster: &Cluster, i: usize) -> String {
         .await
 }
 
-/// Follows the first steps of the page: stops all agents, removes the cluster from the DCS, and moves the data away.
-async fn clear_away(cluster: &mut Cluster) {
-    for i in [1, 0] {
-        let status = cluster.stop_agent(i).await;
-        assert!(status.success(), "{status}\n{}", cluster.report());
-        let data = cluster.nodes[i].data();
-        std::fs::rename(&data, data.with_extension("old")).expect("the data move");
-    }
-    let (program, file) = (cluster.hathi().display(), cluster.nodes[0].yaml());
-    let remove = format!("{program} ctl -c {} remove {}", file.display(), yaml::SCOPE);
-    run(cluster, &words(&remove), &format!("{}\nYes I am aware\n", yaml::SCOPE)).await;
-}
-
-/// Starts the nodes of the restored cluster, and checks that they have the rows from before the moment.
-async fn start_restored(cluster: &mut Cluster, rows: &str) {
-    cluster.start_agent(0);
-    cluster.wait("the restored leader", || cluster.leader()).await;
-    has_rows(cluster, 0, rows).await;
-    cluster.start_agent(1);
+/// Runs the command of the page, and checks that the nodes have the rows from before the moment, and go on.
+async fn restore_to(cluster: &Cluster, moment: &str) {
+    let line = example(RESTORE, "sh", &[(MOMENT, moment.to_owned())]);
+    let arguments = line.trim().strip_prefix("hathi ctl -c /etc/hathi/main.yml restore ");
+    run(cluster, &command(cluster, arguments.expect("the command")), "y\n").await;
     assert_eq!(cluster.healthy().await, 0, "{}", cluster.report());
-    has_rows(cluster, 1, rows).await;
     insert(cluster, 0, 9).await;
-    has_rows(cluster, 1, &format!("{rows} 9")).await;
+    has_rows(cluster, 1, "1 2 9").await;
 }
 
-/// Proves PG-103, PG-104 and PG-123 with the real pgBackRest.
+/// Proves PG-123, PG-684 and CFG-545 with the real pgBackRest, on the embedded store.
 /// Proves PG-600: the newest backup is of the history that the cluster left, so the standby is made by the next method.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn pgbackrest_makes_a_standby_and_restores_a_point_in_time() {
     const SECTION: &str = "pgBackRest";
-    const RESTORE: &str = "pgBackRest: restore to a point in time";
-    let mut options = options(Store::Etcd { members: 1 });
-    options.nodes = 2;
-    let mut cluster = Cluster::prepare(options).await;
+    let mut cluster = Cluster::prepare(options(Store::Raft)).await;
     let repository = make_directory(&cluster, "repository").display().to_string();
     let program = |cluster: &Cluster, i: usize| {
         let file = cluster.nodes[i].dir.join("pgbackrest.conf");
         format!("pgbackrest --config={} --stanza", file.display())
     };
-    for i in 0..2 {
+    for i in 0..3 {
         let node = &cluster.nodes[i];
         let home = node.dir.display().to_string();
         let global = format!("[global]\nlock-path={home}/lock\nlog-level-file=off\n");
@@ -179,34 +168,41 @@ async fn pgbackrest_makes_a_standby_and_restores_a_point_in_time() {
         let program = program(&cluster, i);
         add_to_file(&cluster, i, &example(SECTION, "yaml", &[("pgbackrest --stanza", program)]));
     }
+    // The embedded store begins with all of its members. The other two get no data before there is a backup.
+    let gate = cluster.dir().join("backup-is-made");
+    let waits = format!("sh -c 'until test -e {}; do sleep 0.1; done; false'", gate.display());
+    for i in [1, 2] {
+        let change = json!({
+            "bootstrap": {"method": "none"},
+            "postgresql": {"create_replica_methods": ["waits", "pgbackrest", "basebackup"], "waits": {"command": waits}}
+        });
+        cluster.change_file(i, |file| yaml::merge(file, &change));
+        cluster.start_agent(i);
+    }
     start_first(&mut cluster).await;
     let stanza = format!("{}=main", program(&cluster, 0));
     run(&cluster, &words(&format!("{stanza} stanza-create")), "").await;
     run(&cluster, &words(&format!("{stanza} backup")), "").await;
     insert(&cluster, 0, 2).await;
-    cluster.start_agent(1);
+    std::fs::write(&gate, "").expect("a file");
     cluster.healthy().await;
     has_rows(&cluster, 1, "1 2").await;
     let label = label_of_copy(&cluster, 1).await;
     assert!(label.contains("pgBackRest"), "{label}");
 
-    let moment = execute(&cluster, 0, "SELECT now()").await;
+    let moment = now(&cluster, 0).await;
     insert(&cluster, 0, 3).await;
     run(&cluster, &words(&format!("{stanza} --type=full backup")), "").await;
-    clear_away(&mut cluster).await;
-    let values = [("pgbackrest --stanza", program(&cluster, 0)), (MOMENT, moment)];
-    add_to_file(&cluster, 0, &example(RESTORE, "yaml", &values));
-    start_restored(&mut cluster, "1 2").await;
+    restore_to(&cluster, &moment).await;
     cluster.logged(1, "pgbackrest made no usable copy").await;
     let label = label_of_copy(&cluster, 1).await;
     assert!(label.contains("pg_basebackup"), "{label}");
 }
 
-/// Proves PG-103, PG-104 and PG-123 with the real Barman.
+/// Proves PG-123 and PG-682 with the real Barman.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn barman_makes_a_standby_and_restores_a_point_in_time() {
     const SECTION: &str = "Barman";
-    const RESTORE: &str = "Barman: restore to a point in time";
     let mut options = options(Store::Etcd { members: 1 });
     options.nodes = 2;
     let mut cluster = Cluster::prepare(options).await;
@@ -270,13 +266,10 @@ async fn barman_makes_a_standby_and_restores_a_point_in_time() {
     has_rows(&cluster, 1, "1 2").await;
     assert!(cluster.nodes[1].data().join(".barman-recover.info").exists(), "Barman made it");
 
-    let moment = execute(&cluster, 0, "SELECT now()").await;
+    let moment = now(&cluster, 0).await;
     insert(&cluster, 0, 3).await;
     // PostgreSQL archives the last segment when it stops.
-    clear_away(&mut cluster).await;
-    let [wal, ssh, data] = here(&cluster, 0);
-    add_to_file(&cluster, 0, &example(RESTORE, "yaml", &[wal, ssh, data, (MOMENT, moment)]));
-    start_restored(&mut cluster, "1 2").await;
+    restore_to(&cluster, &moment).await;
 }
 
 /// Proves PG-461, PG-602, CFG-510 and REST-520: of three methods one fails half-way and one hangs; the third is used, and

@@ -35,6 +35,7 @@ mod records;
 mod releases;
 mod reload;
 mod replacement;
+mod restore;
 mod routers;
 mod runbooks;
 mod security;

@@ -1,0 +1,304 @@
+//! `hathi ctl restore` with a method of the user's own: a base backup and an archive in two directories.
+
+use super::backup_tools::{
+    attempt, execute, has_rows, insert, make_directory, run, words, write_program,
+};
+use super::options;
+use hathi_test_support::process::alive;
+use hathi_test_support::{Cluster, Store, osuser, sql, yaml};
+use serde_json::{Value, json};
+use std::path::PathBuf;
+use std::process::{Child, Command};
+
+/// Returns the words of `hathi ctl restore`.
+pub(super) fn command(cluster: &Cluster, arguments: &str) -> Vec<String> {
+    let (program, file) = (cluster.hathi().display(), cluster.nodes[0].yaml());
+    words(format!("{program} ctl -c {} restore {arguments}", file.display()).trim())
+}
+
+/// Returns the time of a server in ISO 8601.
+pub(super) async fn now(cluster: &Cluster, i: usize) -> String {
+    execute(cluster, i, "SELECT to_json(now()) #>> '{}'").await
+}
+
+async fn restore(cluster: &Cluster, arguments: &str) -> String {
+    run(cluster, &command(cluster, arguments), "").await
+}
+
+async fn is_refused(cluster: &Cluster, arguments: &str, expected: &str) {
+    let printed = attempt(cluster, &command(cluster, arguments), "n\n").await;
+    assert!(
+        printed.as_ref().is_err_and(|why| why.contains(expected)),
+        "{printed:?}\n{}",
+        cluster.report()
+    );
+}
+
+fn start_command(cluster: &Cluster, arguments: &str) -> Child {
+    let words = command(cluster, arguments);
+    let mut command = Command::new(&words[0]);
+    osuser::as_server(command.args(&words[1..]).current_dir(cluster.dir()));
+    command.spawn().expect("hathi ctl")
+}
+
+fn kill(mut command: Child) {
+    command.kill().and_then(|()| command.wait()).expect("the end of hathi ctl");
+}
+
+/// Switches a behaviour of the method: `fails`, `holds-copy` or `holds-wal`.
+fn switch(cluster: &Cluster, name: &str, is_on: bool) {
+    let file = cluster.dir().join(name);
+    if is_on { std::fs::write(file, "") } else { std::fs::remove_file(file) }.expect("a switch");
+}
+
+/// Waits until the method has copied the backup so many times, and returns the process of each time.
+async fn runs_of_method(cluster: &Cluster, count: usize) -> Vec<u32> {
+    let probe = || async {
+        let text = std::fs::read_to_string(cluster.dir().join("notes/runs")).unwrap_or_default();
+        let runs: Vec<u32> = text.lines().filter_map(|pid| pid.parse().ok()).collect();
+        if runs.len() == count { Ok(runs) } else { Err(text) }
+    };
+    cluster.wait(&format!("{count} runs of the method"), probe).await
+}
+
+/// Returns what restores have left beside the data directory of a node.
+fn beside_data(cluster: &Cluster, i: usize) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(&cluster.nodes[i].dir).expect("the node's directory").flatten();
+    let left = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("data."));
+    left.map(|entry| entry.path()).collect()
+}
+
+async fn all_have_rows(cluster: &Cluster, rows: &str) -> usize {
+    let leader = cluster.healthy().await;
+    for i in 0..cluster.nodes.len() {
+        has_rows(cluster, i, rows).await;
+    }
+    leader
+}
+
+async fn patch_config(cluster: &Cluster, change: Value) {
+    let answer = cluster.send(0, "PATCH", "/config", change).await.expect("an answer");
+    assert_eq!(answer.status, 200, "{}", answer.body);
+}
+
+/// Starts a cluster with a backup and the rows 1 to 3. Returns it, its leader, and the times after the rows 1 and 2.
+async fn cluster_with_backup(store: Store) -> (Cluster, usize, [String; 2]) {
+    let mut cluster = Cluster::prepare(options(store)).await;
+    let dir = cluster.dir().display().to_string();
+    for name in ["archive", "backups", "notes"] {
+        make_directory(&cluster, name);
+    }
+    let hold = |switch: &str| format!("while test -e {dir}/{switch}; do sleep 0.1; done");
+    let script = format!(
+        "#!/bin/sh -e\ncp -a {dir}/backups/base $HATHI_RESTORE_DIRECTORY\necho $$ >> {dir}/notes/runs\n{}\n\
+         test ! -e {dir}/fails\n",
+        hold("holds-copy")
+    );
+    write_program(&cluster.dir().join("method"), &script);
+    let fetch = format!("touch {dir}/notes/replays; {}; cp {dir}/archive/%f %p", hold("holds-wal"));
+    let change = json!({
+        "bootstrap": {"mine": {"command": format!("{dir}/method"), "recovery_conf": {"restore_command": fetch}}},
+        "postgresql": {"parameters": {"archive_mode": "on", "archive_command": format!("cp %p {dir}/archive/%f")}}
+    });
+    for i in 0..cluster.nodes.len() {
+        cluster.change_file(i, |file| yaml::merge(file, &change));
+        cluster.start_agent(i);
+    }
+    let leader = cluster.healthy().await;
+    let source = cluster.nodes[leader].pg();
+    sql::query(source, "CREATE TABLE rows (n int)").await.expect("a table");
+    let backup = format!(
+        "{}/pg_basebackup -c fast -N -D {dir}/backups/base -d postgres://replicator:dummy-repl@{source}",
+        yaml::bin_dir()
+    );
+    run(&cluster, &words(&backup), "").await;
+    let mut times = [String::new(), String::new()];
+    for (row, time) in (1..).zip(&mut times) {
+        insert(&cluster, leader, row).await;
+        *time = now(&cluster, leader).await;
+    }
+    insert(&cluster, leader, 3).await;
+    (cluster, leader, times)
+}
+
+/// Proves CTL-580, CTL-582, CTL-583, HA-396, HA-397 and HA-399: the cluster is restored while its former leader is down,
+/// keeps its configuration and its old data, and is then restored to a time that the first restore has discarded.
+async fn back_and_forth(store: Store) {
+    let (mut cluster, absent, [first, second]) = cluster_with_backup(store).await;
+    cluster.stop_agent(absent).await;
+    let leader = cluster.another_leader(absent).await;
+    let change = json!({"synchronous_mode": true, "failsafe_mode": true, "postgresql": {"parameters": {"work_mem": "7MB"}}});
+    cluster.send(leader, "PATCH", "/config", change).await.expect("an answer");
+    let is_synchronous = || async {
+        let count = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'";
+        let count = sql::value(cluster.nodes[cluster.leader().await?].pg(), count).await?;
+        if count == "1" { Ok(()) } else { Err(count) }
+    };
+    cluster.wait("a synchronous standby", is_synchronous).await;
+
+    let printed = restore(&cluster, &format!("--time {first} --force")).await;
+    has_rows(&cluster, leader, "1").await;
+    assert_eq!(execute(&cluster, leader, "SHOW work_mem").await, "7MB");
+    cluster.wait("a synchronous standby again", is_synchronous).await;
+    insert(&cluster, leader, 8).await;
+    let old = beside_data(&cluster, leader);
+    assert!(printed.contains(&format!("rm -r {}", old[0].display())), "{printed}");
+    cluster.start_agent(absent);
+    assert_eq!(all_have_rows(&cluster, "1 8").await, leader, "{}", cluster.report());
+    for i in 0..3 {
+        let old = beside_data(&cluster, i);
+        assert!(old.len() == 1 && old[0].join("global/pg_control").exists(), "{old:?}");
+    }
+
+    restore(&cluster, &format!("--time {first} --force")).await;
+    runs_of_method(&cluster, 1).await;
+    let name = &cluster.nodes[absent].name;
+    restore(&cluster, &format!("--time {second} --member {name} --force")).await;
+    assert_eq!(all_have_rows(&cluster, "1 2").await, absent, "{}", cluster.report());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_cluster_goes_back_in_time_and_forth_again() {
+    back_and_forth(Store::Raft).await;
+}
+
+macro_rules! on_stores {
+    ($($name:ident: $store:expr,)*) => {
+        $(#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+        async fn $name() {
+            back_and_forth($store).await;
+        })*
+    };
+}
+
+on_stores! {
+    on_etcd: Store::Etcd { members: 1 },
+    on_consul: Store::Consul { members: 1 },
+    on_zookeeper: Store::ZooKeeper { members: 1 },
+    on_redis: Store::Redis,
+    on_kubernetes: Store::Kubernetes { endpoints: true },
+}
+
+/// Proves PG-682 and CTL-582: the command and the agents are killed at each step, and the restore is finished.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_restore_that_is_killed_at_each_step_is_finished() {
+    let (mut cluster, leader, [first, _]) = cluster_with_backup(Store::Raft).await;
+    // A leader that is killed archives nothing more.
+    let last = execute(&cluster, leader, "SELECT pg_walfile_name(pg_switch_wal())").await;
+    let is_archived =
+        format!("SELECT 1 / (last_archived_wal >= '{last}')::int FROM pg_stat_archiver");
+    cluster.wait("the archive", || sql::value(cluster.nodes[leader].pg(), &is_archived)).await;
+    let arguments = format!("--time {first} --force");
+    let restart = |cluster: &mut Cluster, nodes: &[usize]| {
+        nodes.iter().for_each(|i| cluster.kill_agent(*i));
+        nodes.iter().for_each(|i| cluster.start_agent(*i));
+    };
+    switch(&cluster, "holds-copy", true);
+    switch(&cluster, "holds-wal", true);
+
+    // A frozen member keeps the check from ending.
+    let standby = (leader + 1) % 3;
+    cluster.freeze_node(standby);
+    let checking = start_command(&cluster, &arguments);
+    let has_record = || async {
+        let config = cluster.get(leader, "/config").await?.json();
+        if config["restore"]["step"] == "checking" { Ok(()) } else { Err(config.to_string()) }
+    };
+    cluster.wait("the check", has_record).await;
+    kill(checking);
+    cluster.thaw_node(standby);
+    assert_eq!(all_have_rows(&cluster, "1 2 3").await, leader);
+
+    let stopping = start_command(&cluster, &arguments);
+    cluster.logged(leader, "stopping PostgreSQL for the restore").await;
+    kill(stopping);
+    restart(&mut cluster, &[leader]);
+
+    // The data directory now looks like a whole backup, and has no target.
+    let copying = runs_of_method(&cluster, 1).await[0];
+    restart(&mut cluster, &[0, 1, 2]);
+    runs_of_method(&cluster, 2).await;
+    assert!(!alive(copying), "the first command still runs");
+    is_refused(&cluster, "--method mine", "is under way").await;
+
+    switch(&cluster, "holds-copy", false);
+    let replays = cluster.dir().join("notes/replays");
+    cluster
+        .wait("the replay", || async { replays.metadata().map_err(|why| why.to_string()) })
+        .await;
+    restart(&mut cluster, &[leader]);
+    cluster.logged(leader, "the bootstrap goes on from there").await;
+    assert!(cluster.leader().await.is_err(), "{}", cluster.report());
+    switch(&cluster, "holds-wal", false);
+
+    for (node, line) in [
+        (leader, "the backup is recovered"),
+        (leader, "taking over with the restored data"),
+        (standby, "setting the old data aside"),
+    ] {
+        cluster.logged(node, line).await;
+        restart(&mut cluster, &[node]);
+    }
+    restore(&cluster, &arguments).await;
+    all_have_rows(&cluster, "1").await;
+    runs_of_method(&cluster, 2).await;
+    assert_eq!([0, 1, 2].map(|i| beside_data(&cluster, i).len()), [1; 3]);
+}
+
+/// Proves CTL-581, CTL-584, HA-395, HA-398 and PG-683.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_restore_that_is_refused_fails_or_is_cancelled_changes_nothing() {
+    let (mut cluster, leader, [first, _]) = cluster_with_backup(Store::Raft).await;
+    let time = format!("--time {first}");
+    let (standby, postmaster) = ((leader + 1) % 3, cluster.nodes[leader].postmaster());
+    cluster.tag(standby, &json!({"nofailover": true})).await;
+    for (arguments, expected) in [
+        (String::new(), "no restore is under way"),
+        ("--time 2999-01-01".to_owned(), "is not in the past"),
+        ("--method other".to_owned(), "no section bootstrap.other"),
+        (format!("{time} --member {}", cluster.nodes[standby].name), "forbid it to lead"),
+        (time.clone(), "Aborted restore"),
+    ] {
+        is_refused(&cluster, &arguments, expected).await;
+    }
+    assert_eq!(cluster.nodes[leader].postmaster(), postmaster);
+
+    switch(&cluster, "fails", true);
+    is_refused(&cluster, &format!("{time} --force"), "goes on with its old data: bootstrap failed")
+        .await;
+    switch(&cluster, "fails", false);
+    let leader = all_have_rows(&cluster, "1 2 3").await;
+    patch_config(&cluster, json!({"pause": true})).await;
+    is_refused(&cluster, &format!("{time} --force"), "the cluster is paused").await;
+    patch_config(&cluster, json!({"pause": null})).await;
+
+    // No transaction ends after this time, so the recovery does not find it.
+    insert(&cluster, leader, 4).await;
+    is_refused(
+        &cluster,
+        &format!("--time {} --force", now(&cluster, leader).await),
+        "the restore failed",
+    )
+    .await;
+    let leader = all_have_rows(&cluster, "1 2 3 4").await;
+
+    // The other members go on without the one that restored, and that one undoes its work when it returns.
+    insert(&cluster, leader, 5).await;
+    switch(&cluster, "holds-copy", true);
+    let watching = start_command(&cluster, &format!("{time} --force"));
+    let copying = runs_of_method(&cluster, 3).await[2];
+    cluster.kill_agent(leader);
+    restore(&cluster, "--cancel").await;
+    kill(watching);
+    cluster.another_leader(leader).await;
+    cluster.start_agent(leader);
+    all_have_rows(&cluster, "1 2 3 4 5").await;
+    assert!(!alive(copying), "the command still runs");
+
+    let watching = start_command(&cluster, &format!("{time} --force"));
+    runs_of_method(&cluster, 4).await;
+    restore(&cluster, "--cancel").await;
+    kill(watching);
+    all_have_rows(&cluster, "1 2 3 4 5").await;
+    assert_eq!([0, 1, 2].map(|i| beside_data(&cluster, i).len()), [0; 3]);
+}
