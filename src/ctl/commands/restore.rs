@@ -228,7 +228,7 @@ fn ready_restore(view: &ClusterView, id: &str) -> Result<Restore, CtlError> {
             Some(RestoreCheck::Ready { .. }) => continue,
             Some(RestoreCheck::Refused(why)) => why,
             None => {
-                "it does not answer; stop or update a Patroni or an older hathi there, and run the command again"
+                "it does not answer; stop or update a Patroni or an older hathi there, or delete the Pod of a lost member"
             }
         };
         return Err(CtlError::refused(format!("{name} cannot take part in the restore: {why}")));

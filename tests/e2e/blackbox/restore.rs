@@ -76,9 +76,13 @@ async fn all_have_rows(cluster: &Cluster, rows: &str) -> usize {
     leader
 }
 
-async fn patch_config(cluster: &Cluster, change: Value) {
-    let answer = cluster.send(0, "PATCH", "/config", change).await.expect("an answer");
-    assert_eq!(answer.status, 200, "{}", answer.body);
+/// Changes `/config`, again after a conflict with a member's write.
+async fn patch_config(cluster: &Cluster, i: usize, change: Value) {
+    let patch = || async {
+        let answer = cluster.send(i, "PATCH", "/config", change.clone()).await?;
+        if answer.status == 200 { Ok(()) } else { Err(answer.body) }
+    };
+    cluster.wait("a change of /config", patch).await;
 }
 
 /// Starts a cluster with a backup and the rows 1 to 3. Returns it, its leader, and the times after the rows 1 and 2.
@@ -126,9 +130,14 @@ async fn cluster_with_backup(store: Store) -> (Cluster, usize, [String; 2]) {
 async fn back_and_forth(store: Store) {
     let (mut cluster, absent, [first, second]) = cluster_with_backup(store).await;
     cluster.stop_agent(absent).await;
+    if let Some(pods) = &cluster.kubernetes {
+        // A record lives as long as its Pod, and a new Pod has none.
+        let path = format!("/api/v1/namespaces/default/pods/{}", cluster.nodes[absent].name);
+        pods.api("PATCH", &path, Some(&json!({"metadata": {"annotations": null}}))).expect("a Pod");
+    }
     let leader = cluster.another_leader(absent).await;
     let change = json!({"synchronous_mode": true, "failsafe_mode": true, "postgresql": {"parameters": {"work_mem": "7MB"}}});
-    cluster.send(leader, "PATCH", "/config", change).await.expect("an answer");
+    patch_config(&cluster, leader, change).await;
     let is_synchronous = || async {
         let count = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'";
         let count = sql::value(cluster.nodes[cluster.leader().await?].pg(), count).await?;
@@ -227,7 +236,7 @@ async fn a_restore_that_is_killed_at_each_step_is_finished() {
         .wait("the replay", || async { replays.metadata().map_err(|why| why.to_string()) })
         .await;
     restart(&mut cluster, &[leader]);
-    cluster.logged(leader, "the bootstrap goes on from there").await;
+    cluster.logged(leader, "is recovering: the bootstrap goes on").await;
     assert!(cluster.leader().await.is_err(), "{}", cluster.report());
     switch(&cluster, "holds-wal", false);
 
@@ -268,9 +277,9 @@ async fn a_restore_that_is_refused_fails_or_is_cancelled_changes_nothing() {
         .await;
     switch(&cluster, "fails", false);
     let leader = all_have_rows(&cluster, "1 2 3").await;
-    patch_config(&cluster, json!({"pause": true})).await;
+    patch_config(&cluster, leader, json!({"pause": true})).await;
     is_refused(&cluster, &format!("{time} --force"), "the cluster is paused").await;
-    patch_config(&cluster, json!({"pause": null})).await;
+    patch_config(&cluster, leader, json!({"pause": null})).await;
 
     // No transaction ends after this time, so the recovery does not find it.
     insert(&cluster, leader, 4).await;
@@ -301,4 +310,21 @@ async fn a_restore_that_is_refused_fails_or_is_cancelled_changes_nothing() {
     kill(watching);
     all_have_rows(&cluster, "1 2 3 4 5").await;
     assert_eq!([0, 1, 2].map(|i| beside_data(&cluster, i).len()), [0; 3]);
+}
+
+/// Proves PG-682 and PG-684 for a cluster that has lost all its data: without a time, the whole archive is replayed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_cluster_without_any_data_is_restored() {
+    let (mut cluster, leader, _) = cluster_with_backup(Store::Etcd { members: 1 }).await;
+    for i in [(leader + 1) % 3, (leader + 2) % 3, leader] {
+        cluster.stop_agent(i).await;
+        std::fs::remove_dir_all(cluster.nodes[i].data()).expect("the data go");
+    }
+    for i in 0..3 {
+        cluster.start_agent(i);
+        let answers = || cluster.get(i, "/patroni");
+        cluster.wait("the agent", answers).await;
+    }
+    restore(&cluster, "--method mine --force").await;
+    all_have_rows(&cluster, "1 2 3").await;
 }
