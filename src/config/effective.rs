@@ -99,6 +99,8 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
             }
         }
     }
+    // Only checked: the HA loop reads it from its view, with the version for a compare-and-set.
+    restore(&root.get("restore"));
     let default = ClusterSettings::default();
     let cluster = ClusterSettings {
         maximum_lag_on_failover: root
@@ -147,7 +149,7 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         slots,
         slot_names,
         slot_errors,
-        last_restore: root.get("restored").raw().and_then(Restore::parse).map(|last| last.id),
+        last_restore: restore(&root.get("restored")).map(|last| last.id),
         ignore_slots,
         standby_cluster,
         postgresql: read_merged_section(&postgresql, local),
@@ -158,6 +160,15 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         settings.postgresql.replica_methods = custom;
     }
     settings
+}
+
+/// Reads the record of a restore of the cluster. (CFG-546)
+fn restore(reader: &Reader<'_>) -> Option<Restore> {
+    let restore = Restore::parse(reader.raw()?);
+    if restore.is_none() {
+        reader.warn("is no record of `hathi ctl restore`, and is ignored: remove it");
+    }
+    restore
 }
 
 /// The greatest `router_pause_timeout` in milliseconds. An operator's request waits twice as long for its outcome.
