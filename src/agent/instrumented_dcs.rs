@@ -124,7 +124,10 @@ mod tests {
         /// Returns the lines about the lock since the last call.
         fn taken(&self) -> Vec<String> {
             let text = String::from_utf8(std::mem::take(&mut *self.0.lock())).unwrap();
-            text.lines().filter(|line| line.contains("the lock ")).map(str::to_owned).collect()
+            text.lines()
+                .filter(|line| line.contains("request for the leader lock "))
+                .map(str::to_owned)
+                .collect()
         }
     }
 

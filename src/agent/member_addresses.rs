@@ -72,7 +72,13 @@ pub async fn follow(dcs: Arc<dyn Dcs>, configuration: Arc<ActiveConfig>) {
     let mut admitted = Admitted(at_start.map(|address| (address, (None, boottime()))).collect());
     let (mut changes, mut hosts, mut refresh_at) = (dcs.watch(), BTreeSet::new(), Instant::now());
     loop {
-        let is_due = match timeout_at(refresh_at, changes.next()).await {
+        let next = async {
+            tokio::select! {
+                change = changes.next() => change,
+                () = configuration.member_lines_changed.notified() => Some(Change::Everything),
+            }
+        };
+        let is_due = match timeout_at(refresh_at, next).await {
             Ok(Some(Change::Member(_) | Change::Store | Change::Everything)) => false,
             Ok(Some(_)) => continue,
             Ok(None) => return,
@@ -82,6 +88,7 @@ pub async fn follow(dcs: Arc<dyn Dcs>, configuration: Arc<ActiveConfig>) {
             refresh_at = Instant::now() + REFRESH_INTERVAL;
         }
         if !configuration.admits_members() {
+            hosts.clear();
             continue;
         }
         // While the DCS does not answer, no address is dropped.

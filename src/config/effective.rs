@@ -149,7 +149,7 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         slots,
         slot_names,
         slot_errors,
-        last_restore: restore(&root.get("restored")).map(|last| last.id),
+        last_restore: restore(&root.get("restored")),
         ignore_slots,
         standby_cluster,
         postgresql: read_merged_section(&postgresql, local),

@@ -36,7 +36,7 @@ etcd3.host etcd3.hosts etcd3.port etcd3.url etcd3.proxy etcd3.srv etcd3.srv_suff
 etcd3.discovery_srv etcd3.srv_domain
 etcd3.use_proxies etcd3.protocol etcd3.username etcd3.password etcd3.cacert etcd3.cert etcd3.key
 raft.self_addr raft.bind_addr raft.partner_addrs raft.data_dir raft.password
-raft.previous_password raft.cacert raft.cert raft.key
+raft.initial_cluster_state raft.previous_password raft.cacert raft.cert raft.key
 raft.min_timeout raft.max_timeout raft.connection_timeout raft.append_entries_period
 consul.host consul.hosts consul.port consul.url consul.scheme consul.token consul.dc
 consul.consistency consul.checks consul.verify consul.cacert consul.cert consul.key

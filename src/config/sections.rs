@@ -64,6 +64,8 @@ pub struct RaftSection {
     pub password: Option<Secret>,
     /// A password that is accepted too, while the nodes change to `password`. It may be the empty one. (DCS-332)
     pub previous_password: Option<Secret>,
+    /// `initial_cluster_state` is `existing`. (DCS-347)
+    pub is_existing_store: bool,
     /// This and the next two: a certificate, which proves the same. `cacert` and `cert` come together.
     pub cacert: Option<PathBuf>,
     pub cert: Option<PathBuf>,

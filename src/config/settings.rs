@@ -33,8 +33,8 @@ pub struct Settings {
     pub slot_names: Vec<String>,
     /// What is wrong with the invalid entries of `slots`; one line each. (PG-269)
     pub slot_errors: Vec<String>,
-    /// The id of the last restore of the whole cluster. (CFG-546)
-    pub last_restore: Option<String>,
+    /// The last restore of the whole cluster. (CFG-546)
+    pub last_restore: Option<hathi_model::restore::Restore>,
     /// Slots that hathi must not touch: those of `ignore_slots`, and those whose declaration cannot be read, because
     /// it is unknown whether the existing slot matches the declaration. (CFG-276, CFG-494)
     pub ignore_slots: Vec<IgnoredSlot>,

@@ -112,7 +112,14 @@ pub(super) fn raft(section: &Reader<'_>) -> Option<RaftSection> {
     if !section.get("data_dir").is_present() {
         section.get("data_dir").warn("is not defined; the current directory is used");
     }
-    if partner_addrs.len() == 1 {
+    let state = section.get("initial_cluster_state");
+    let is_existing_store = state.text().is_some_and(|text| {
+        if !["new", "existing"].contains(&text.as_str()) {
+            state.fail(format!("is {text:?}, new or existing is expected"));
+        }
+        text == "existing"
+    });
+    if partner_addrs.len() == 1 && !is_existing_store {
         partners.warn("two nodes cannot outvote the loss of one; add a third, or a witness");
     }
     let [cacert, cert, key] = ["cacert", "cert", "key"].map(|name| section.get(name).file());
@@ -123,6 +130,7 @@ pub(super) fn raft(section: &Reader<'_>) -> Option<RaftSection> {
     }
     let previous = section.get("previous_password");
     Some(RaftSection {
+        is_existing_store,
         previous_password: previous
             .secret()
             .or_else(|| previous.is_present().then(|| Secret::new(""))),

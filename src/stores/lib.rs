@@ -209,6 +209,17 @@ pub async fn fetch_invitation(address: &str, credential: &str) -> Result<Invitat
     without_raft((address, credential)).map_err(|why| why.to_string())
 }
 
+/// Makes the data directory of the embedded store's first and only member, for this user and group. (DCS-347)
+///
+/// # Errors
+/// The directory exists, or cannot be made.
+pub fn prepare_first_member(dir: &Path, owner: Option<(u32, u32)>) -> std::io::Result<()> {
+    #[cfg(feature = "raft")]
+    return hathi_raft::prepare_first_member(dir, owner);
+    #[cfg(not(feature = "raft"))]
+    without_raft((dir, owner)).map_err(std::io::Error::other)
+}
+
 /// Returns a token for [`fetch_invitation`] that ends at `end`, in seconds since 1970.
 ///
 /// # Errors
@@ -231,6 +242,7 @@ fn raft_config(raft: &RaftSection) -> hathi_raft::RaftConfig {
     config.bind_addr = Some(raft.bind_addr.to_string());
     config.partner_addrs = raft.partner_addrs.iter().map(ToString::to_string).collect();
     config.credentials = raft_credentials(raft);
+    config.is_existing_store = raft.is_existing_store;
     for (configured, value) in [
         (raft.min_timeout_ms, &mut config.min_timeout_ms),
         (raft.max_timeout_ms, &mut config.max_timeout_ms),
@@ -472,6 +484,7 @@ mod tests {
             data_dir: dir.path().join("agent"),
             password: None,
             previous_password: None,
+            is_existing_store: false,
             cacert: None,
             cert: None,
             key: None,

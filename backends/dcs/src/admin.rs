@@ -39,12 +39,12 @@ pub struct Invitation {
 /// Changes of the embedded store's members. Each call returns by `by`, and can be repeated after any error.
 #[async_trait]
 pub trait EmbeddedStore: Send + Sync {
-    /// Begins to remove the member with this name or address. The store finishes that by itself; then
+    /// Begins to remove the member with this name and address, if there is one. The store finishes that by itself; then
     /// [`ClusterView::store`] no longer lists it. (DCS-343)
     ///
     /// # Errors
     /// `NotRetriable`: the store refuses, and has changed nothing.
-    async fn remove_member(&self, name: &str, by: Deadline) -> Result<(), DcsError>;
+    async fn remove_member(&self, server: &StoreServer, by: Deadline) -> Result<(), DcsError>;
 
     /// Reads what the first configured member has in its log, committed or not. That needs no majority.
     async fn load_own_copy(&self, by: Deadline) -> Result<ClusterView, DcsError>;

@@ -350,6 +350,20 @@ impl KvStore for RaftClient {
     /// begun, the configured ones.
     async fn servers(&self, by: Deadline) -> Result<Vec<ServerStatus>, DcsError> {
         let mut reports = self.reports(self.addrs.clone(), by).await;
+        let store_id =
+            self.addrs.iter().find_map(|addr| reports.get(addr)?.as_ref().ok()?.store_id);
+        let reject_other_stores = |reports: &mut BTreeMap<String, Result<MemberReport, String>>| {
+            let is_other = |report: &MemberReport| {
+                report.store_id.is_some() && store_id.is_some() && report.store_id != store_id
+            };
+            for report in reports.values_mut().filter(|report| report.as_ref().is_ok_and(is_other))
+            {
+                *report =
+                    Err("it belongs to another store of this name, and may have a second primary"
+                        .to_owned());
+            }
+        };
+        reject_other_stores(&mut reports);
         let listed = |reports: &BTreeMap<String, Result<MemberReport, String>>| {
             let best = reports
                 .values()
@@ -368,6 +382,7 @@ impl KvStore for RaftClient {
             .map(|server| server.address)
             .filter(|addr| !reports.contains_key(addr));
         reports.append(&mut self.reports(others.collect(), by).await);
+        reject_other_stores(&mut reports);
         let mut servers = listed(&reports).unwrap_or_default();
         if servers.is_empty() {
             let configured = |addr: &String| StoreServer {
@@ -430,8 +445,8 @@ impl KvStore for RaftClient {
 
 #[async_trait]
 impl EmbeddedStore for RaftClient {
-    async fn remove_member(&self, name: &str, by: Deadline) -> Result<(), DcsError> {
-        self.request(&ClientRequest::Remove(name.to_owned()), by).await.map(drop)
+    async fn remove_member(&self, server: &StoreServer, by: Deadline) -> Result<(), DcsError> {
+        self.request(&ClientRequest::Remove(server.clone()), by).await.map(drop)
     }
 
     async fn load_own_copy(&self, by: Deadline) -> Result<ClusterView, DcsError> {

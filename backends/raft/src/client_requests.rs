@@ -50,8 +50,8 @@ pub(crate) enum ClientRequest {
     ReadOwnCopy,
     /// Asks for a [`MemberReport`].
     Report,
-    /// Removes the member with this name or address.
-    Remove(String),
+    /// Removes this member.
+    Remove(hathi_dcs::StoreServer),
     /// Makes this member a store of one.
     Recover,
     /// Asks for this member's configuration, with the cluster's secret or a token.
@@ -91,6 +91,7 @@ pub(crate) struct MemberReport {
     pub(crate) last_entry: Option<(u64, u64)>,
     pub(crate) obstacle: Option<String>,
     pub(crate) store: StoreRecord,
+    pub(crate) store_id: Option<u64>,
 }
 
 /// A key without the cluster's prefix, its value, and the index of its last write.
@@ -197,8 +198,8 @@ async fn respond(node: &RaftNode, request: ClientRequest) -> ClientResponse {
             Ok(keys_of(&recovery::state_with_whole_log(&node.state, &node.log), &node.cluster))
         }
         ClientRequest::Report => Ok(ClientResponse::Report(report(node))),
-        ClientRequest::Remove(name) => {
-            node.send_to_leader(PeerRequest::Remove(name)).await.map(|response| match response {
+        ClientRequest::Remove(server) => {
+            node.send_to_leader(PeerRequest::Remove(server)).await.map(|response| match response {
                 PeerResponse::Verdict(verdict) => {
                     verdict.map_or_else(ClientResponse::Never, |()| ClientResponse::Accepted)
                 }
@@ -228,6 +229,7 @@ fn report(node: &RaftNode) -> MemberReport {
     let is_member = *node.phase.lock() == VotingPhase::Member;
     MemberReport {
         name: node.config.name.clone(),
+        store_id: node.network.store_id(),
         is_leader: node.is_leader() && node.has_recent_quorum(),
         last_entry: node.log.last_log_id().map(|id| (id.leader_id.term, id.index)),
         obstacle: (!is_member)

@@ -19,6 +19,8 @@ pub struct RaftConfig {
     /// Other members, each spelled as its own `self_addr`. A new store begins with exactly these. Later the store
     /// knows its members, and these addresses only help to find it.
     pub partner_addrs: Vec<String>,
+    /// The store exists. Without data this member waits for it, and never begins a new one. (DCS-347)
+    pub is_existing_store: bool,
     /// Log, vote and snapshots. Created if missing; belongs to one member of one cluster.
     pub data_dir: PathBuf,
     /// Without any, each client that reaches the port can write.
@@ -57,6 +59,7 @@ impl RaftConfig {
             self_addr: self_addr.into(),
             bind_addr: None,
             partner_addrs: Vec::new(),
+            is_existing_store: false,
             data_dir: data_dir.into(),
             credentials: Credentials::default(),
             min_timeout_ms: 3_500,
@@ -143,8 +146,8 @@ pub enum StartError {
     #[error("raft.data_dir {dir} is in use by another process")]
     InUse { dir: String },
     #[error(
-        "raft.data_dir {dir} belongs to {actual}, not to {expected}; configure another directory, or \
-         empty this one if what is in it is not wanted any more"
+        "raft.data_dir {dir} belongs to {actual}, not to {expected}; change name and address one at a \
+         time, or configure another directory, or empty this one if what is in it is not wanted any more"
     )]
     OtherOwner { dir: String, actual: String, expected: String },
     #[error(

@@ -159,18 +159,19 @@ pub(crate) fn initial_phase(dir: &Path, log: &LogStore) -> VotingPhase {
 /// Tells a member without data what this member knows about the cluster. No other member asks this.
 pub(crate) fn describe_cluster(node: &RaftNode, sender: u64, addr: &str) -> PeerResponse {
     let phase = *node.phase.lock();
+    let history = log_has_history(&node.log) || phase == VotingPhase::Rejoining;
+    // The sender would begin a cluster with this member, beside the one that this member is about to begin.
+    if !history && !node.config.members().any(|partner| partner == addr) {
+        return PeerResponse::No(format!(
+            "{addr:?} is not in raft.partner_addrs of {:?}",
+            node.config.self_addr
+        ));
+    }
     if phase == VotingPhase::Unknown {
-        // The sender would begin a cluster with this member.
-        if !node.config.members().any(|partner| partner == addr) {
-            return PeerResponse::No(format!(
-                "{addr:?} is not in raft.partner_addrs of {:?}",
-                node.config.self_addr
-            ));
-        }
         node.sightings.lock().without_data.insert(addr.to_owned());
     }
     PeerResponse::Who {
-        history: log_has_history(&node.log) || phase == VotingPhase::Rejoining,
+        history,
         settled: phase == VotingPhase::Member,
         term: node.log.vote().map_or(0, |vote| vote.leader_id.term),
         voter: node.other_voters().contains(&sender),
@@ -417,6 +418,13 @@ pub(crate) async fn form_or_wait(node: &RaftNode) {
                     }
                     Err(why) => report_wait(node, &why),
                 }
+            }
+            (VotingPhase::Unknown, None) if !round.has_history && node.config.is_existing_store => {
+                report_wait(
+                    node,
+                    "this member has no data, and waits for a member of its store; if none is left, see `hathi ctl dcs \
+                 recover`, or set raft.initial_cluster_state to new",
+                )
             }
             (VotingPhase::Unknown, None) if !round.has_history && round.silent.is_empty() => {
                 if boottime() >= may_begin_at {

@@ -99,7 +99,7 @@ pub async fn fetch_invitation(addr: &str, credential: &str) -> Result<Invitation
         Ok(ClientResponse::No(why) | ClientResponse::Never(why)) => Err(format!("{addr}: {why}")),
         Ok(_) => Err(format!("{addr}: an unexpected answer; update hathi there")),
         Err(WireError::Credentials(_)) => Err(format!(
-            "{addr} does not accept this secret or token; the secret is written after `# secret:` in that node's file, \
+            "{addr} does not accept this secret or token, or is not the raft.self_addr of a node; the secret is written after `# secret:` in that node's file, \
              and a witness has none"
         )),
         Err(why) => Err(format!("{addr}: {why}; name the raft.self_addr of a member that runs")),

@@ -1,7 +1,7 @@
 //! Members that come, move and go. (DCS-342 … DCS-344)
 //!
 //! ```text
-//! new member ── Join ──> leader: learner ── has all entries ──> voter
+//! new member ── Join ──> leader: learner ── has all entries, and its agent runs ──> voter
 //! operator ── Remove ──> leader: an entry in `Roster::removed` ──> any leader takes the member out
 //! ```
 //! Each request makes one small change. [`maintain`] then compares the membership with the roster and takes the next
@@ -10,10 +10,10 @@
 
 use crate::election;
 use crate::node::{RaftNode, VotingPhase};
-use crate::roster::{ROSTER_KEY, Removal, Roster, unix_seconds};
+use crate::roster::{ROSTER_KEY, Removal, Roster, Seat, unix_seconds};
 use crate::rpc::{Envelope, PeerRequest, PeerResponse};
 use crate::state_machine::{Condition, Reply, StateOperation};
-use hathi_dcs::{Millis, Voters, boottime, json};
+use hathi_dcs::{Millis, StoreServer, Voters, boottime, json};
 use hathi_tls::is_news;
 use openraft::{BasicNode, ChangeMembers};
 use serde::{Deserialize, Serialize};
@@ -27,6 +27,9 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 const ROLL_CALL_TIMEOUT: Duration = Duration::from_millis(700);
 /// Pause before a step is tried again, and between two looks at a learner that is catching up.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// Part of a refusal that both sides log.
+pub(crate) const TWO_STORES: &str = "belong to two stores of the same name";
 
 /// What a member wants the store to list about it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -56,8 +59,8 @@ pub(crate) fn refuse_request(
     }
     if store_id.zip(node.network.store_id()).is_some_and(|(theirs, ours)| theirs != ours) {
         let why = format!(
-            "{addr} and {} belong to two stores of the same name, and each may have a primary; stop the nodes of \
-             one, empty their raft.data_dir, and let them join the other",
+            "{addr} and {} {TWO_STORES}, and each may have a primary; see which has your data, stop the nodes of \
+             the other, empty their raft.data_dir, and let them join",
             node.config.self_addr
         );
         if is_news(&why) {
@@ -103,11 +106,13 @@ pub(crate) async fn apply_for_seat(node: &RaftNode) {
         is_witness: config.is_witness,
     };
     loop {
+        // Right after a start the state is that of a snapshot, which may have an address of long ago.
+        let log_end = node.log.last_log_id().filter(|_| node.has_recent_quorum());
         let listed = {
             let copy = node.state.copy();
-            copy.roster
-                .name(node.id)
-                .and_then(|_| copy.roster.servers(&copy.membership).remove(&node.id))
+            let is_known =
+                log_end.is_some() && copy.applied >= log_end && copy.roster.name(node.id).is_some();
+            copy.roster.servers(&copy.membership).remove(&node.id).filter(|_| is_known)
         };
         if listed.is_some_and(|it| {
             it.is_voter
@@ -154,7 +159,7 @@ pub(crate) async fn admit(
     let listed = membership.membership().get_node(&id);
     let namesake =
         membership.nodes().find(|(other, _)| **other != id && roster.name(**other) == Some(name));
-    if let (None, Some((_, other))) = (listed, namesake) {
+    if let Some((_, other)) = namesake.filter(|_| roster.name(id) != Some(name)) {
         return Ok(Err(format!(
             "the store has a member {name} already, at {}; if this node replaces it, run `hathi ctl dcs remove {name}`, \
              and otherwise choose another name",
@@ -162,6 +167,7 @@ pub(crate) async fn admit(
         )));
     }
     if listed.is_none_or(|listed| listed.addr != *addr) {
+        check_versions(node, &roster, id)?;
         match listed {
             None => tracing::info!("raft: {name} joins at {addr}, as a learner"),
             Some(old) => tracing::info!("raft: {name} has moved from {} to {addr}", old.addr),
@@ -178,23 +184,23 @@ pub(crate) async fn admit(
 }
 
 /// Decides that a member leaves. The inner error is a refusal; after the outer one, try again.
-pub(crate) async fn remove(node: &RaftNode, name: &str) -> Result<Result<(), String>, String> {
+/// Name and address together cannot mean a successor, for whom a repeated request might be taken.
+pub(crate) async fn remove(
+    node: &RaftNode,
+    leaving: &StoreServer,
+) -> Result<Result<(), String>, String> {
     let _change = begin_change(node).await?;
     let roster = node.state.copy().roster.clone();
     let servers = roster.servers(&node.membership());
-    let mut matches: Vec<_> =
-        servers.iter().filter(|(_, it)| it.name == name || it.address == name).collect();
-    // Of two members with one address, the one that is gone is meant.
-    matches.sort_by_key(|(id, _)| answers(node, **id));
-    let Some((&id, server)) = matches.first().copied() else {
-        let was_removed = roster.removed.values().any(|removal| removal.name == name);
-        return Ok(was_removed
-            .then_some(())
-            .ok_or_else(|| format!("the store has no member {name}")));
+    let is_meant =
+        |server: &StoreServer| server.name == leaving.name && server.address == leaving.address;
+    let Some((&id, server)) = servers.iter().find(|(_, server)| is_meant(server)) else {
+        return Ok(Ok(()));
     };
     if roster.removed.contains_key(&id) {
         return Ok(Ok(()));
     }
+    check_versions(node, &roster, node.id)?;
     let name = &server.name;
     let leader_key = format!("{}leader", node.cluster);
     if node.state.copy().machine.keys.get(&leader_key).is_some_and(|lock| lock.value == *name) {
@@ -216,6 +222,19 @@ pub(crate) async fn remove(node: &RaftNode, name: &str) -> Result<Result<(), Str
     change_roster(node, |roster| drop(roster.removed.insert(id, removal))).await?;
     node.maintenance_due.notify_one();
     Ok(Ok(()))
+}
+
+/// Fails while a member other than `id` answers that has never told its name. It is of the version before, which talks
+/// only to the members in its file, and adds those again. (DCS-333)
+fn check_versions(node: &RaftNode, roster: &Roster, id: u64) -> Result<(), String> {
+    let membership = node.membership();
+    let is_older = |other: u64| other != id && roster.name(other).is_none() && answers(node, other);
+    match membership.nodes().find(|(other, _)| is_older(**other)) {
+        Some((_, older)) => {
+            Err(format!("the members cannot change before hathi is updated on {}", older.addr))
+        }
+        None => Ok(()),
+    }
 }
 
 /// Returns once this member is known to lead, and has applied all that was committed.
@@ -272,6 +291,8 @@ async fn change_roster(node: &RaftNode, change: impl FnOnce(&mut Roster)) -> Res
 enum Step {
     HandOver,
     SetVoters(BTreeSet<u64>),
+    /// As `SetVoters`, if this learner answers now.
+    Promote(u64, BTreeSet<u64>),
     DropLearner(u64),
     /// Deletes the member record and the seat of a member that is out.
     ClearSeat(u64),
@@ -335,13 +356,21 @@ fn next_step(node: &RaftNode, leads_since: Millis) -> Option<Step> {
     if let Some(id) = roster.seats.keys().find(|id| is_leaving(id)) {
         return Some(Step::ClearSeat(*id));
     }
-    let learner = membership.learner_ids().find(|id| answers(node, *id))?;
+    // An agent writes its record when it has passed its checks. One that refuses to start must not count.
+    let is_ready = |seat: &Seat| {
+        let has_record =
+            |name| copy.machine.keys.contains_key(&format!("{}members/{name}", node.cluster));
+        seat.is_witness || seat.name.as_ref().is_some_and(has_record)
+    };
+    let learner = membership
+        .learner_ids()
+        .find(|id| answers(node, *id) && roster.seats.get(id).is_some_and(is_ready))?;
     let metrics = node.engine.metrics();
     let matched = metrics.borrow().replication.as_ref().and_then(|all| *all.get(&learner)?);
     voters.insert(learner);
     // The last entry may be on its way.
     let has_all = matched.is_some_and(|id| id.index + 1 >= copy.applied.map_or(0, |id| id.index));
-    Some(if has_all { Step::SetVoters(voters) } else { Step::AwaitLearner })
+    Some(if has_all { Step::Promote(learner, voters) } else { Step::AwaitLearner })
 }
 
 async fn take_step(node: &RaftNode, leads_since: Millis) -> Result<(), String> {
@@ -356,7 +385,12 @@ async fn take_step(node: &RaftNode, leads_since: Millis) -> Result<(), String> {
             election::hand_over(node).await;
             Err("this member is to leave".to_owned())
         }
-        Some(Step::SetVoters(voters)) => {
+        Some(Step::Promote(id, _))
+            if !election::send_heartbeats(node, ROLL_CALL_TIMEOUT).await.contains(&id) =>
+        {
+            Err("a learner does not answer".to_owned())
+        }
+        Some(Step::SetVoters(voters) | Step::Promote(_, voters)) => {
             let names = voters
                 .iter()
                 .map(name)

@@ -59,6 +59,12 @@ impl Link {
                 self.network.0.removal.send_replace(Some(why.clone()));
                 Err(WireError::Refused(why))
             }
+            PeerResponse::No(why)
+                if why.contains(crate::membership::TWO_STORES) && hathi_tls::is_news(&why) =>
+            {
+                tracing::error!("raft: {why}");
+                Ok(PeerResponse::No(why))
+            }
             response => Ok(response),
         }
     }

@@ -230,7 +230,10 @@ impl RaftNode {
         let leader =
             self.leader().and_then(|id| Some((id, membership.membership().get_node(&id)?)));
         let Some((leader, listed)) = leader else {
-            let no_leader = || format!("the store has no leader at the moment ({RECOVERY_HINT})");
+            let no_leader = || match membership.log_id() {
+                Some(_) => format!("the store has no leader at the moment ({RECOVERY_HINT})"),
+                None => "this member is looking for its store".to_owned(),
+            };
             return Err(self.obstacle.lock().clone().unwrap_or_else(no_leader));
         };
         if leader == self.id {
@@ -239,8 +242,8 @@ impl RaftNode {
                     let (index, reply) = self.write_as_leader(command).await?;
                     Ok(PeerResponse::Written { index, reply })
                 }
-                PeerRequest::Remove(name) => {
-                    membership::remove(self, &name).await.map(PeerResponse::Verdict)
+                PeerRequest::Remove(server) => {
+                    membership::remove(self, &server).await.map(PeerResponse::Verdict)
                 }
                 _ => self.read_index_as_leader().await.map(PeerResponse::ReadIndex),
             };

@@ -51,7 +51,10 @@ impl RaftThread {
     /// Starts the member and returns once it listens. Blocks for as long as its disk needs.
     pub(crate) fn start(config: RaftConfig, cluster: String) -> Result<Self, StartError> {
         let config = config.checked()?;
-        if config.partner_addrs.len() == 1 && !config.data_dir.join("vote").exists() {
+        if config.partner_addrs.len() == 1
+            && !config.is_existing_store
+            && !config.data_dir.join("vote").exists()
+        {
             tracing::warn!(
                 "raft: of two members both must live; add a third, a witness without PostgreSQL \
                  is enough, or there is no automatic failover"

@@ -51,8 +51,8 @@ pub(crate) enum PeerRequest {
     ReadIndex,
     /// Asks the leader to list the sender, or to correct what it lists.
     Join(Applicant),
-    /// Asks the leader to remove the member with this name or address.
-    Remove(String),
+    /// Asks the leader to remove this member.
+    Remove(hathi_dcs::StoreServer),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

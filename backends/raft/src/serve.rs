@@ -71,6 +71,10 @@ pub(crate) async fn accept(node: Arc<RaftNode>, listener: TcpListener) {
                     tracing::debug!("raft: {from} left: {why}")
                 }
                 Err(WireError::Refused(why)) => log_refusal(from, &why),
+                Err(WireError::Credentials(why)) => log_refusal(
+                    from,
+                    &format!("{why}; a member or a tool tries its next credential"),
+                ),
                 Err(why) => log_refusal(from, &why.to_string()),
             }
         });
@@ -140,7 +144,10 @@ async fn serve(
 /// Returns the greeting of a member or a client, once it has proved a credential.
 async fn handshake(node: &RaftNode, stream: TcpStream) -> Result<(Hello, Conn), WireError> {
     stream.set_nodelay(true)?;
-    let server = node.keyring.server(node.membership().nodes().map(|(_, member)| &member.addr));
+    let (membership, contacts) = (node.membership(), node.sightings.lock().contacts.clone());
+    // A new member has no membership yet.
+    let server =
+        node.keyring.server(membership.nodes().map(|(_, member)| &member.addr).chain(&contacts));
     let greeting = wire::server_handshake(stream, &server, |hello| {
         // A client may know this member by another address, and learns of another cluster from the answer.
         if hello.from == client_requests::CLIENT {
@@ -284,7 +291,7 @@ async fn handle_request(
         PeerRequest::Join(applicant) => membership::admit(node, from, &applicant)
             .await
             .map_or_else(PeerResponse::No, PeerResponse::Verdict),
-        PeerRequest::Remove(name) => membership::remove(node, &name)
+        PeerRequest::Remove(server) => membership::remove(node, &server)
             .await
             .map_or_else(PeerResponse::No, PeerResponse::Verdict),
         PeerRequest::TakeOver => match election::take_over(node, from).await {

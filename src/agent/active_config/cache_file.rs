@@ -53,7 +53,10 @@ impl ActiveConfig {
                 return;
             }
             state.cached = Some(state.dynamic.clone());
-            (data_dir.join(DYNAMIC_CONFIG_FILE), state.dynamic.clone())
+            let mut document = state.dynamic.clone();
+            // An empty DCS gets this copy, perhaps from data that were set aside. That must begin no restore. (HA-398)
+            document.shift_remove(hathi_model::restore::PENDING_KEY);
+            (data_dir.join(DYNAMIC_CONFIG_FILE), document)
         };
         if let Err(why) = replace_file(&path, &Value::Object(document).to_string()) {
             tracing::warn!("{}: {why}", path.display());

@@ -78,6 +78,8 @@ struct ActiveState {
 pub struct ActiveConfig {
     state: Mutex<ActiveState>,
     member_addresses: Mutex<BTreeSet<IpAddr>>,
+    /// Notified when `postgresql.pg_hba_members` has changed.
+    pub member_lines_changed: tokio::sync::Notify,
     path: Option<PathBuf>,
     environment: config::Environment,
     consumers: ConfigConsumers,
@@ -129,6 +131,7 @@ impl ActiveConfig {
         Self {
             state: Mutex::new(state),
             member_addresses: Mutex::new(member_addresses),
+            member_lines_changed: Default::default(),
             path,
             environment,
             consumers,
@@ -182,6 +185,9 @@ impl ActiveConfig {
         let timing_changed = {
             let mut state = self.state.lock();
             let changed = state.settings.timing != for_loop.timing;
+            if state.configured.postgresql.pg_hba_members != settings.postgresql.pg_hba_members {
+                self.member_lines_changed.notify_one();
+            }
             self.extend_lease_first(&state, for_loop.timing);
             *state = ActiveState {
                 local,

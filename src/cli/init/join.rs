@@ -134,6 +134,12 @@ impl Invitation {
         let bin_dir = program::postgres_bin_dir(args.bin_dir.as_deref())
             .context("this node needs the major version of PostgreSQL that the members have")?;
         let (address, name) = self.identify(args).await?;
+        if self.document.pointer("/postgresql/pg_hba_members").is_none() {
+            Console::default().print_notice(format!(
+                "warning: the member's file has no postgresql.pg_hba_members; before you start this node, admit {address} \
+                 in pg_hba of every node, also for replication"
+            ));
+        }
         let databases =
             self.store.servers.iter().filter(|server| !server.is_witness && server.name != name);
         Ok(NodePlan {
@@ -196,6 +202,7 @@ impl Invitation {
         };
         if let Some(Value::Object(raft)) = document.get_mut("raft") {
             raft.insert("partner_addrs".to_owned(), self.partners(&own["raft"]["self_addr"]));
+            raft.insert("initial_cluster_state".to_owned(), json!("existing"));
         }
         let heading = new_file.split_once("\n\n").unwrap_or_default().0;
         Ok(format!("{heading}\n\n{}", configuration_file::text(&document)))
@@ -227,7 +234,7 @@ impl Invitation {
         let namespace = self.text("/namespace").unwrap_or("service");
         let text = format!(
             "# A witness, written by `hathi init`. It votes in the store, and has no PostgreSQL.\n\
-             scope: {}\nnamespace: {}\nname: {}\nraft:\n  self_addr: {own}\n  partner_addrs: {}\n  data_dir: {}\n  password: {}\n",
+             scope: {}\nnamespace: {}\nname: {}\nraft:\n  self_addr: {own}\n  partner_addrs: {}\n  initial_cluster_state: existing\n  data_dir: {}\n  password: {}\n",
             json!(self.cluster),
             json!(namespace),
             json!(name),

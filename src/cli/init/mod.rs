@@ -72,7 +72,7 @@ pub struct InitArgs {
     /// Port of the built-in store on each node
     #[arg(long, value_name = "PORT", default_value_t = plan::RAFT_PORT, value_parser = port())]
     raft_port: u16,
-    /// Join a running cluster through this member, with the cluster's secret or a token from `hathi ctl dcs token`.
+    /// Join a running cluster through the member with this raft.self_addr, with the cluster's secret or a token from `hathi ctl dcs token`.
     /// Without a member: take part in the first start, with the first node's secret. Either is read from the terminal
     /// or the standard input
     #[arg(long, value_name = "MEMBER[:PORT]")]
@@ -173,7 +173,16 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     let written = (tls.iter().try_for_each(|tls| write_certificates(&plan, &secret, tls, owner)))
         .context("nothing was written")
         .and_then(|()| validate(&text, user.as_ref()))
-        .and_then(|()| configuration_file::write(&file, &text, false, owner));
+        .and_then(|()| configuration_file::write(&file, &text, false, owner))
+        .and_then(|()| {
+            let is_alone =
+                plan.store == plan::EMBEDDED && plan.others.is_empty() && invitation.is_none();
+            let prepared =
+                if is_alone { hathi_stores::prepare_first_member(&data[1], owner) } else { Ok(()) };
+            prepared
+                .inspect_err(|_| drop(std::fs::remove_file(&file)))
+                .with_context(|| data[1].display().to_string())
+        });
     written.inspect_err(|_| certificates.for_each(|path| drop(std::fs::remove_file(path))))?;
     show_next_steps(&plan, &secret, &file, user.as_ref());
     if plan.starts_service {
@@ -329,6 +338,10 @@ fn show_next_steps(plan: &NodePlan<'_>, secret: &ClusterSecret, file: &Path, use
             None => format!("hathi {file}"),
         };
         console.print_line(format!("\nStart this node:\n  {start}"));
+    }
+    if plan.store == plan::EMBEDDED && plan.others.is_empty() {
+        let own = plan::with_port(&plan.address, plan.args.raft_port);
+        console.print_line(format!("\nTo add a node later, run there:\n  hathi init --join {own}"));
     }
     if plan.args.join.is_none() && !plan.others.is_empty() {
         let as_root = if user.is_some() { ", as root" } else { "" };

@@ -107,9 +107,16 @@ impl NodePlan<'_> {
         if self.store != EMBEDDED {
             return format!("{}:\n  hosts: {}", self.store, json!(self.store_hosts));
         }
+        // Its file will never name the nodes that join later.
+        let state = match self.others.is_empty() {
+            true => {
+                "\n  # After the loss of its disk, this node waits for the others and begins no second cluster.\n  initial_cluster_state: existing"
+            }
+            false => "",
+        };
         let member = |address: &String| with_port(address, self.args.raft_port);
         format!(
-            "raft:\n  self_addr: {}\n  partner_addrs: {}\n  data_dir: {}\n  password: {}{tls}",
+            "raft:\n  self_addr: {}\n  partner_addrs: {}\n  data_dir: {}\n  password: {}{state}{tls}",
             json!(member(&self.address)),
             json!(self.others.iter().map(member).collect::<Vec<_>>()),
             json!(self.path(".raft").to_string_lossy()),

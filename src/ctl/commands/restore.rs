@@ -183,6 +183,7 @@ fn new_restore(
         step: RestoreStep::Checking,
         member: chosen.name.clone(),
         system_id: view.initialize.clone().unwrap_or_default(),
+        old_timeline: view.members.iter().filter_map(|member| member.data.timeline).max(),
         target,
         checks: BTreeMap::new(),
         abandoned,

@@ -112,8 +112,7 @@ fn check_partners(store: &StoreRecord, own: &Address, partners: &[Address]) -> O
             format!("{what}; the store's list counts"),
         )),
         (false, true) => {
-            let advice =
-                "name one of them, so that this node finds the store after the loss of its disk";
+            let advice = "name one of them in this node's file, so that it finds the store after the loss of its disk";
             Some(Finding::warning(Check::Dcs, "raft.partner_addrs", what, advice))
         }
     }

@@ -262,7 +262,11 @@ async fn recover(cycle: &mut Cycle<'_>, restore: &Restore) -> Decision {
     }
     next.step = RestoreStep::Starting;
     next.abandoned.push(AbandonedTimeline {
-        timeline: cycle.view.history.cluster_timeline().max(Timeline(1)),
+        timeline: cycle
+            .view
+            .history
+            .cluster_timeline()
+            .max(restore.old_timeline.unwrap_or(Timeline(1))),
         until: cycle.ports.clock.wall(),
     });
     write(cycle, &next).await;

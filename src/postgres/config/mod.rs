@@ -67,8 +67,8 @@ pub struct PostgresSettings {
     /// File for the output of the postmaster before its logging collector starts; `None`: the agent's own
     /// standard output and error, as in Patroni. (PG-023)
     pub server_output: Option<PathBuf>,
-    /// The id of the last restore of the whole cluster. (PG-681)
-    pub last_restore: Option<String>,
+    /// The last restore of the whole cluster. (PG-681)
+    pub last_restore: Option<hathi_model::restore::Restore>,
 }
 
 impl Deref for PostgresSettings {

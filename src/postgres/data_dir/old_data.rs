@@ -58,6 +58,30 @@ pub(crate) fn mark_origin(data_dir: &Path, id: &str) -> io::Result<()> {
     replace(&file, id.as_bytes(), mode_for(data_dir, &file))
 }
 
+/// Checks that a new copy descends from the last restore. An older backup may be of the history that was discarded. The
+/// source of a standby cluster knows nothing of the restore, so its data get the mark. (PG-681)
+pub(crate) fn accept_copy(
+    data_dir: &Path,
+    last: &hathi_model::restore::Restore,
+    is_remote: bool,
+) -> io::Result<()> {
+    if is_remote {
+        return mark_origin(data_dir, &last.id);
+    }
+    let control = fs::read(data_dir.join("global/pg_control")).ok();
+    let system_id = control.and_then(|bytes| super::control_file::parse(&bytes).ok()?.system_id);
+    // Another identifier comes from a later major upgrade.
+    let is_old = system_id.is_none_or(|id| id.as_str() == last.system_id)
+        && read_marks(data_dir).origin.as_ref() != Some(&last.id);
+    if is_old {
+        Err(io::Error::other(
+            "the backup is older than the last restore of the cluster; make a new one",
+        ))
+    } else {
+        Ok(())
+    }
+}
+
 /// Returns the links to directories elsewhere, each with the usual place of its directory, wherever that is now.
 fn links(data_dir: &Path, id: &str) -> Vec<(PathBuf, PathBuf)> {
     let suffix = format!(".before-{id}");
@@ -221,5 +245,19 @@ mod tests {
         assert!(check(&root.join("link"), "x").unwrap_err().contains("symbolic link"));
         symlink("/proc", data.join("pg_tblspc/2")).unwrap();
         assert!(check(&data, "x").unwrap_err().contains("is a mount point"));
+    }
+
+    /// Proves PG-681 (new copies).
+    #[test]
+    fn a_backup_from_before_the_restore_is_no_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let record =
+            serde_json::json!({"id": "b", "step": "done", "member": "m", "system_id": "1"});
+        let last = hathi_model::restore::Restore::parse(&record).unwrap();
+        assert!(accept_copy(dir.path(), &last, false).is_err());
+        mark_origin(dir.path(), "a").unwrap();
+        assert!(accept_copy(dir.path(), &last, false).is_err(), "of an earlier restore");
+        accept_copy(dir.path(), &last, true).unwrap();
+        accept_copy(dir.path(), &last, false).unwrap();
     }
 }

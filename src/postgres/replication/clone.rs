@@ -108,7 +108,13 @@ impl Cloner {
             (CloneMethod::ConfiguredMethods | CloneMethod::WithoutLeader, methods) => methods,
         };
         let mut last = PgError::failed(OPERATION, "no method is configured");
-        for method in methods {
+        // Until there is a new backup, only the leader has the restored data. (PG-681)
+        let last_resort = settings
+            .last_restore
+            .as_ref()
+            .filter(|_| !methods.contains(&basebackup))
+            .map(|_| &basebackup);
+        for method in methods.iter().chain(last_resort) {
             self.server.cancel.check()?;
             let custom = match by {
                 CloneMethod::ConfiguredMethods => settings.replica_methods.get(method),
@@ -135,15 +141,19 @@ impl Cloner {
                     (self.run_method(settings, &own, address.as_ref()).await, false)
                 }
             };
+            let result = match (result, settings.last_restore.clone()) {
+                (Ok(()), Some(last)) => {
+                    let (data_dir, is_remote) = (settings.data_dir.clone(), source.remote);
+                    try_blocking(OPERATION, move || {
+                        old_data::accept_copy(&data_dir, &last, is_remote)
+                    })
+                    .await
+                }
+                (result, _) => result,
+            };
             match result {
                 Ok(()) => {
                     self.copy_status.set_failure(None);
-                    // An older backup lacks the mark, and is good all the same. (PG-681)
-                    if let Some(id) = settings.last_restore.clone() {
-                        let data_dir = settings.data_dir.clone();
-                        try_blocking(OPERATION, move || old_data::mark_origin(&data_dir, &id))
-                            .await?;
-                    }
                     self.copy_target.complete_copy(settings).await?;
                     // A remote primary may permit streaming only.
                     if let Some(address) = address

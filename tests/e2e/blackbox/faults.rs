@@ -79,11 +79,16 @@ pub async fn leads(cluster: &Cluster, i: usize) {
     shows(cluster, i, "SELECT pg_is_in_recovery()", "f").await;
 }
 
-/// Waits until node `i` reports no problem.
+/// Waits until node `i` reports no problem of its own. Another member may be gone.
 pub async fn has_no_problem(cluster: &Cluster, i: usize) {
     let probe = || async {
         let status = cluster.get(i, "/patroni").await?.json();
-        status.get("problems").map_or(Ok(()), |problems| Err(problems.to_string()))
+        let mut own = status["problems"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|it| it["kind"] != "member_gone");
+        own.next().map_or(Ok(()), |problem| Err(problem.to_string()))
     };
     cluster.wait("no problems", probe).await;
 }

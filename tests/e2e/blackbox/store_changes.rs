@@ -93,6 +93,13 @@ async fn a_cluster_moves_to_etcd_and_back() {
     let (before, writers) = (postmasters(&cluster), Writers::start(&cluster).await);
     let began = Instant::now();
 
+    let given_up =
+        format!("dcs move --force --progress-file given-up --to etcd3://{}", etcd.hosts());
+    interrupt_at(&cluster, 0, &given_up, "The cluster is paused").await;
+    succeeds(&cluster, 0, "resume --wait").await;
+    let (code, said) = cluster.run_ctl(0, &given_up).await;
+    assert!(code == 1 && said.contains("was resumed in the old DCS"), "{said}");
+
     let order = [(leader + 1) % 3, (leader + 2) % 3, leader];
     move_to(
         &cluster,
@@ -269,12 +276,12 @@ async fn other_stores_tell_what_they_know() {
             .count(),
         1
     );
-    cluster.etcd.as_mut().unwrap().kill_member(0);
+    let standby = (leader + 1) % 3;
+    // Its member of etcd dies with it.
+    cluster.kill_node(standby);
     says(&cluster, 0, "dcs status", 1, "2 of 3 voters answer: the next failure stops writes").await;
     assert!(cluster.run_ctl(0, "doctor").await.1.contains("2 of 3 voters answer"));
     assert!(cluster.run_ctl(0, "dcs remove node1").await.1.contains("is for the embedded store"));
-    let standby = (leader + 1) % 3;
-    cluster.kill_node(standby);
     let said = says(
         &cluster,
         leader,

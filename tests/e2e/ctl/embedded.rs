@@ -123,7 +123,7 @@ async fn failures_are_not_taken_for_success() {
     cluster.stop_agent(gone).await;
     let is_missed = || async {
         let output = call(&cluster, &by_url, "health").await;
-        let is_named = output.code == 1 && output.stdout.contains("has no record any more");
+        let is_named = output.code == 1 && output.stdout.contains("is gone since");
         if is_named { Ok(()) } else { Err(format!("{output:?}")) }
     };
     cluster.wait("the member is missed", is_missed).await;

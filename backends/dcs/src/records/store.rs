@@ -87,9 +87,11 @@ impl StoreRecord {
         json::compact(self)
     }
 
-    /// Finds a server by its name or its address.
+    /// Finds a server by its name or its address. Of two with one address, the one that is gone is meant.
     pub fn server(&self, name: &str) -> Option<&StoreServer> {
-        self.servers.iter().find(|server| server.name == name || server.address == name)
+        let matches =
+            self.servers.iter().filter(|server| server.name == name || server.address == name);
+        matches.max_by_key(|server| server.gone_since)
     }
 
     /// Counts the voters as the store's leader sees them.

@@ -6,7 +6,8 @@ use crate::node::VotingPhase;
 use crate::raft_thread::RaftThread;
 use crate::{ClientConfig, InvitationSource, RaftConfig, StartError};
 use hathi_dcs::{
-    Dcs, DcsError, EmbeddedStore, Freshness, Lsn, MemberData, Status, StoreRecord, Timing,
+    Dcs, DcsError, EmbeddedStore, Freshness, Lsn, MemberData, Status, StoreRecord, StoreServer,
+    Timing,
 };
 use std::sync::Arc;
 
@@ -87,6 +88,17 @@ impl Group {
         crate::administer(self.client_config(n), scope()).expect("an address")
     }
 
+    /// Asks member `n` for the removal of the member that has, or had, this name and the address of its number.
+    async fn remove(&self, n: usize, name: &str) -> Result<(), DcsError> {
+        let address = self.addrs[name[1..].parse::<usize>().expect("a number")].clone();
+        self.admin(n)
+            .remove_member(
+                &StoreServer { name: name.to_owned(), address, ..StoreServer::default() },
+                soon(),
+            )
+            .await
+    }
+
     async fn write(&self, n: usize, optime: u64) {
         let status = Status { optime: Lsn(optime), ..Status::default() };
         self.store(n, "writer", Timing::default())
@@ -127,7 +139,7 @@ async fn a_store_grows_from_one_and_shrinks_to_another() {
             .await;
         record.expect("a majority");
         for _again in 0..2 {
-            group.admin(voters[0]).remove_member(&name, soon()).await.expect("accepted");
+            group.remove(voters[0], &name).await.expect("accepted");
         }
         group.await_voters(voters[0], &voters).await;
         assert!(group.await_removal(leaving).await.starts_with(&format!("{name} was removed")));
@@ -143,7 +155,7 @@ async fn a_store_grows_from_one_and_shrinks_to_another() {
         until("its record is gone", || (!has_record()).then_some(())).await;
         assert_eq!(group.read(voters[0]).await, 1);
     }
-    let last = group.admin(voters[0]).remove_member(&format!("m{}", voters[0]), soon()).await;
+    let last = group.remove(voters[0], &format!("m{}", voters[0])).await;
     assert!(refusal(last).contains("0 of 0 voters"));
 }
 
@@ -171,10 +183,8 @@ async fn a_dead_member_is_shown_and_replaced() {
         .expect("an answer");
     assert_eq!(servers.iter().map(|it| it.takes_part()).collect::<Vec<_>>(), [true, true, false]);
     assert_eq!(servers.iter().filter(|it| it.is_leader).count(), 1);
-    for (name, why) in
-        [("m0", "leader lock"), ("m1", "1 of 2 voters answer"), ("m9", "no member m9")]
-    {
-        assert!(refusal(group.admin(0).remove_member(name, soon()).await).contains(why), "{name}");
+    for (name, why) in [("m0", "leader lock"), ("m1", "1 of 2 voters answer")] {
+        assert!(refusal(group.remove(0, name).await).contains(why), "{name}");
     }
 
     // Its successor has its name and another address.
@@ -189,11 +199,12 @@ async fn a_dead_member_is_shown_and_replaced() {
             .filter(|why| why.contains("dcs remove m2"))
     };
     until("the name is taken", is_refused).await;
-    group.admin(1).remove_member(&group.addrs[2], soon()).await.expect("accepted");
+    group.remove(1, "m2").await.expect("accepted");
     let has_successor =
         |record: &StoreRecord| record.server(&group.addrs[3]).is_some_and(|it| it.is_voter);
     let record = group.await_record(3, "it votes", has_successor).await;
     assert_eq!((record.servers.len(), record.removed.len()), (3, 0));
+    group.remove(1, "m2").await.expect("a repeated request does not mean the successor");
 
     group.revive(2);
     group.await_removal(2).await;
@@ -209,13 +220,48 @@ async fn a_dead_member_is_shown_and_replaced() {
     group.await_record(2, "four voters", |record| record.voters().total == 4).await;
 }
 
+/// Proves DCS-342: a node whose agent has not passed its checks stays a learner, so its end costs no majority.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_learner_votes_when_its_agent_has_a_record() {
+    let mut group = Group::named(1).await;
+    group.join(0, |config| config.is_witness = false);
+    group.await_record(1, "it is listed", |record| record.server("m1").is_some()).await;
+    group.kill(1).await;
+    let record = group.await_record(0, "it is gone", |record| record.problem().is_some()).await;
+    assert_eq!(record.voters().total, 1);
+    group.revive(1);
+    group
+        .store(1, "m1", Timing::default())
+        .write_member(&MemberData::default(), soon())
+        .await
+        .expect("a majority");
+    group.await_voters(0, &[0, 1]).await;
+}
+
+/// Proves DCS-199, DCS-342: a node that waits to join while the others begin does not begin a store with one of them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_early_joiner_begins_no_store() {
+    let mut group = Group::of(3, 0).await;
+    let founders = group.addrs.clone();
+    group.addrs.extend(free_addrs(3));
+    for n in 0..6 {
+        group.start_member(n, |config| {
+            config.partner_addrs =
+                if n < 3 { founders.clone() } else { vec![founders[n - 3].clone()] }
+        });
+    }
+    for n in 0..6 {
+        group.await_voters(n, &[0, 1, 2, 3, 4, 5]).await;
+    }
+}
+
 /// Proves DCS-343: the next leader finishes a removal.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removal_outlives_the_leader() {
     let group = Group::named(5).await;
     let leader = group.leader().await;
     let (leaving, other) = ((leader + 1) % 5, (leader + 2) % 5);
-    group.admin(other).remove_member(&format!("m{leaving}"), soon()).await.expect("accepted");
+    group.remove(other, &format!("m{leaving}")).await.expect("accepted");
     group.kill(leader).await;
     group.await_record(other, "four voters", |record| record.voters().total == 4).await;
     group.await_removal(leaving).await;
@@ -255,6 +301,29 @@ async fn the_first_member_loses_its_disk() {
     group.await_voters(0, &[0, 1, 2]).await;
 }
 
+/// Proves DCS-347: all machines are off, and the first one comes back first, with its file and an empty disk.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_permission_to_begin_is_lost_with_the_disk() {
+    let mut group = Group::of(1, 0).await;
+    crate::prepare_first_member(&group.dir.path().join("n0"), None).expect("a directory");
+    group.start_member(0, |config| config.is_existing_store = true);
+    (0..2).for_each(|_| group.join(0, |config| config.is_existing_store = true));
+    group.await_voters(0, &[0, 1, 2]).await;
+    group.write(1, 7).await;
+    for n in 0..3 {
+        group.kill(n).await;
+    }
+    group.wipe(0);
+    group.revive(0);
+    until("it waits", || {
+        group.node(0).obstacle.lock().clone().filter(|why| why.contains("initial_cluster_state"))
+    })
+    .await;
+    (1..3).for_each(|n| group.revive(n));
+    group.await_voters(0, &[0, 1, 2]).await;
+    assert_eq!(group.read(0).await, 7);
+}
+
 /// Proves DCS-344: if it could not know better and has begun a store, the two stores do not mix.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_stores_of_one_name_refuse_each_other() {
@@ -276,6 +345,17 @@ async fn two_stores_of_one_name_refuse_each_other() {
     (1..3).for_each(|n| group.revive(n));
     group.await_record(1, "m0 is gone", |record| record.problem().is_some()).await;
     assert_eq!((group.read(0).await, group.read(1).await), (100, 7));
+    let config = ClientConfig {
+        addrs: vec![group.addrs[1].clone(), group.addrs[0].clone()],
+        ..group.client_config(1)
+    };
+    let servers =
+        crate::connect(config, scope()).unwrap().servers(soon()).await.expect("an answer");
+    assert!(
+        servers.len() == 3
+            && servers[0].error.as_ref().is_some_and(|why| why.contains("another store")),
+        "{servers:?}"
+    );
 }
 
 /// Proves DCS-345: one lost member comes back empty before the recovery, and one with its data after it.

@@ -71,6 +71,8 @@ pub(crate) fn config(addrs: &[String], n: usize, dir: &std::path::Path) -> RaftC
     let mut config = RaftConfig::new(addrs[n].clone(), dir.join(format!("n{n}")));
     config.partner_addrs = addrs.iter().filter(|addr| **addr != addrs[n]).cloned().collect();
     config.credentials = passwords(&["geheim"]);
+    // No agent writes a record for it.
+    config.is_witness = true;
     config.append_entries_period_ms = 150;
     config.min_timeout_ms = 1_500;
     config.max_timeout_ms = 2_000;

@@ -94,8 +94,8 @@ pub fn print_token(context: &Context<'_>, arguments: &TokenArguments) -> Result<
         .unwrap_or_default();
     let secret = hathi_config::cluster_secret(&text).ok_or_else(|| {
         CtlError::refused(
-            "the file has no line `# secret:` from `hathi init`; to add a node, copy this file, change name and \
-             addresses, and name this node in raft.partner_addrs",
+            "the file has no line `# secret:`; run this command on a node with PostgreSQL, or if no file is from \
+             `hathi init`, copy one for the new node and name a member in its raft.partner_addrs",
         )
     })?;
     let end = chrono::Utc::now().timestamp() + 60 * i64::from(arguments.minutes);
@@ -149,7 +149,7 @@ pub async fn remove(
         let question = format!("{effect}; its data stay. Without it, {rest}. Remove {name}?");
         confirm(context, arguments.force, &question).await?;
     }
-    admin.remove_member(name, cluster.deadline()).await.map_err(admin_error)?;
+    admin.remove_member(server, cluster.deadline()).await.map_err(admin_error)?;
     let is_removed = |view: &ClusterView| {
         let is_listed = view
             .store
@@ -235,11 +235,22 @@ fn check_survivor<'a>(
         servers.iter().find(|status| status.server.address == address && status.error.is_none());
     let own = own.ok_or_else(|| format!("no member answers at {address}; start the agent of this node, and run the command again"))?;
     let voters = count_voters(servers);
-    if servers.len() > 1
-        && (voters.failures_survived().is_some() || servers.iter().any(|status| status.is_leader))
-    {
+    if own.server.is_witness {
+        return Err(format!(
+            "{} is a witness, and has no database; run the command on a node that has one",
+            own.server.name
+        ));
+    }
+    if servers.len() > 1 && voters.failures_survived().is_some() {
         return Err(format!(
             "the store needs no recovery ({voters}); `hathi ctl dcs remove` removes a member"
+        ));
+    }
+    // This member checks itself, when it is asked to recover.
+    if let Some(leader) = servers.iter().find(|other| other.is_leader && *other != own) {
+        return Err(format!(
+            "{} has reached a majority within the last seconds; look again with `hathi ctl dcs status`",
+            leader.server.name
         ));
     }
     match servers
@@ -270,11 +281,13 @@ mod tests {
             ("EEE", None),
             ("DD-", Some("needs no recovery")),
             ("ED-", Some("run the command there")),
+            ("W--", Some("is a witness")),
             ("-D-", Some("no member answers")),
         ] {
             let status = |(n, kind): (usize, char)| ServerStatus {
                 server: StoreServer {
                     address: n.to_string(),
+                    is_witness: kind == 'W',
                     is_voter: true,
                     ..StoreServer::default()
                 },

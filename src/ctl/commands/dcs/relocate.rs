@@ -99,6 +99,15 @@ pub async fn run(
         file.display()
     ));
 
+    // If this node's file is changed already, both names mean the new DCS.
+    if progress.saved.is_some() && is_resumed(source).await && !is_resumed(&target).await {
+        return Err(CtlError::refused(format!(
+            "{}: the cluster was resumed in the old DCS after this move began; put all nodes back there, delete the \
+             file, and begin again",
+            file.display()
+        )));
+    }
+
     let (snapshot, status) = match progress.saved.clone() {
         Some(saved) => saved,
         None => {
@@ -200,6 +209,12 @@ async fn check_target(
         }
         None => Ok(()),
     }
+}
+
+/// True if this DCS answers at once, and has a leader that is not paused.
+async fn is_resumed(cluster: &Cluster) -> bool {
+    let view = cluster.dcs.load(Freshness::Latest, hathi_dcs::Deadline::in_ms(3_000)).await;
+    view.is_ok_and(|view| !view.is_unlocked() && !is_paused(&view))
 }
 
 async fn set_pause(cluster: &Cluster, pause: bool) -> Result<(), CtlError> {

@@ -10,9 +10,6 @@ use serde_json::{Map, Value};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-/// Keys of `/config` that tell the state of the cluster, and are no settings. An old value must not come back.
-const MOMENTARY_KEYS: [&str; 3] = ["pause", "restore", "restored"];
-
 /// `dcs save`
 #[derive(Clone, Debug, clap::Args)]
 pub struct SaveArguments {
@@ -62,7 +59,7 @@ impl Snapshot {
     pub fn check_fits(&self, cluster: &Cluster, view: &ClusterView) -> Result<(), CtlError> {
         match &view.initialize {
             Some(other) if *other != self.initialize => Err(CtlError::refused(format!(
-                "{} has a cluster {} with the system identifier {other:?}, and {} is expected; if that cluster is not \
+                "{} has a cluster {} with the system identifier {other:?}, and {} is expected; check that you have named the right one; if that cluster is not \
                  wanted, stop its agents and run `hathi ctl remove {1}` there",
                 cluster.dcs.kind(),
                 cluster.name,
@@ -180,11 +177,33 @@ pub async fn restore(
     Ok(Outcome::Done)
 }
 
+/// Keeps the keys that tell the state of the cluster, and are no settings. The file's `restored` serves if the DCS has
+/// none. (HA-399)
 fn keep_momentary_keys(saved: &mut Map<String, Value>, present: &Map<String, Value>) {
-    for key in MOMENTARY_KEYS {
-        match present.get(key) {
-            Some(value) => saved.insert(key.to_owned(), value.clone()),
-            None => saved.shift_remove(key),
-        };
+    saved.retain(|key, _| !["pause", "restore"].contains(&key.as_str()));
+    let state =
+        ["pause", "restore", "restored"].into_iter().filter_map(|key| present.get_key_value(key));
+    saved.extend(state.map(|(key, value)| (key.clone(), value.clone())));
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    /// Proves CTL-575.
+    #[test]
+    fn an_old_state_does_not_come_back() {
+        let saved = json!({"ttl": 1, "pause": true, "restore": 1, "restored": 1});
+        for (present, expected) in [
+            (json!({"ttl": 2}), json!({"ttl": 1, "restored": 1})),
+            (
+                json!({"pause": true, "restored": 2}),
+                json!({"ttl": 1, "pause": true, "restored": 2}),
+            ),
+        ] {
+            let mut document = saved.as_object().cloned().unwrap();
+            super::keep_momentary_keys(&mut document, present.as_object().unwrap());
+            assert_eq!(Value::Object(document), expected);
+        }
     }
 }

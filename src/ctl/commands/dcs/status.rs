@@ -61,7 +61,7 @@ pub(super) fn table(cluster: &Cluster, servers: &[ServerStatus], tells_voters: b
         };
         let role = if server.is_witness { format!("{role} (witness)") } else { role.to_owned() };
         let state = match (&status.error, server.gone_since, &status.obstacle) {
-            (Some(_), Some(since), _) => format!("gone since {}", timestamp::utc(since)),
+            (Some(why), Some(since), _) => format!("gone since {}: {why}", timestamp::utc(since)),
             (Some(why), None, _) => format!("no answer: {why}"),
             (None, _, Some(obstacle)) => obstacle.clone(),
             (None, Some(since), None) => {
