@@ -91,3 +91,15 @@ tests:
     exp_samples:
     - {labels: '{alertname="HathiPaused"}', value: 1}
     - {labels: '{alertname="HathiPendingRestart"}', value: 1}
+- name: a voter is gone, of three and of five
+  input_series:
+  - {series: 'hathi_dcs_voters{scope="three",name="a"}', values: 3x99}
+  - {series: 'hathi_dcs_voters_answering{scope="three",name="a"}', values: 3x9 2x99}
+  - {series: 'hathi_dcs_voters{scope="five",name="a"}', values: 5x99}
+  - {series: 'hathi_dcs_voters_answering{scope="five",name="a"}', values: 5x9 4x99}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertstate="firing"}', eval_time: 9m}
+  - expr: count by (alertname, scope) (ALERTS{alertstate="firing"})
+    eval_time: 20m
+    exp_samples:
+    - {labels: '{alertname="HathiStoreAtRisk",scope="three"}', value: 1}
