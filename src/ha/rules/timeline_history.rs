@@ -59,10 +59,12 @@ pub fn merge(
                 None if at == newest => end.at.clone().map(|at| (at, me.clone())),
                 None => None,
             };
+            // PostgreSQL's words stay, because clients of Patroni look for them.
             let cause =
-                stored_entry.map(|entry| entry.reason.as_str()).or(cause.filter(|_| at == newest));
+                cause.filter(|_| at == newest).map(|cause| format!("{cause} ({NO_TARGET})"));
+            let reason = stored_entry.map(|entry| entry.reason.clone()).or(cause);
             let reason =
-                cause.filter(|_| end.reason == NO_TARGET).unwrap_or(&end.reason).to_owned();
+                reason.filter(|_| end.reason == NO_TARGET).unwrap_or_else(|| end.reason.clone());
             let (at, new_leader) = stamp.unzip();
             HistoryEntry {
                 timeline: end.timeline,
@@ -113,7 +115,10 @@ mod tests {
         assert_eq!(new.entries[0].new_leader, Some("a".into()));
         assert_eq!(new.entries[1].new_leader, Some("b".into()));
         assert_eq!(new.cluster_timeline(), Timeline(3));
-        assert_eq!([&new.entries[0].reason, &new.entries[1].reason], ["r", "switchover"]);
+        assert_eq!(
+            [&new.entries[0].reason, &new.entries[1].reason],
+            ["r", "switchover (no recovery target specified)"]
+        );
         let other_branch =
             merge(&stored, &[end(1, 101), end(2, 200)], &"b".into(), Some("switchover"), 0);
         assert_eq!(other_branch.entries[0].new_leader, None);
