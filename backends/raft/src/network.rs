@@ -105,7 +105,7 @@ impl Network {
         }))
     }
 
-    /// Returns the way to whoever has this address. Must be called on the raft runtime.
+    /// Returns the way to any member at this address. Must be called on the raft runtime.
     pub(crate) fn link_to_address(&self, addr: &str) -> Link {
         let mut peers = self.0.peers.lock();
         if peers.len() > MAX_PEERS {

@@ -100,7 +100,7 @@ pub(crate) enum PeerResponse {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Envelope {
     pub(crate) from: u64,
-    /// `None`: whoever has the address.
+    /// `None`: any member at the address.
     pub(crate) to: Option<u64>,
     pub(crate) store_id: Option<u64>,
 }
