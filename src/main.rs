@@ -1,6 +1,6 @@
 //! `hathi`: the command line.
 
-use clap::{CommandFactory, Parser};
+use clap::CommandFactory;
 use hathi::cli::{self, CliCommand, Hathi};
 use hathi_route::pgbouncer;
 use std::process::ExitCode;
@@ -16,9 +16,9 @@ fn main() -> ExitCode {
     }
     let is_linked = std::env::args_os().next().is_some_and(|name| hathi_ctl::is_called_by(&name));
     if is_linked {
-        return run_ctl(hathi_ctl::LinkedProgram::parse().arguments);
+        return run_ctl(cli::parse::<hathi_ctl::LinkedProgram>().arguments);
     }
-    let parsed = Hathi::parse();
+    let parsed = cli::parse::<Hathi>();
     let config = parsed.config.clone();
     let done = match &parsed.into_command() {
         None => cli::agent::run(config.as_deref()),

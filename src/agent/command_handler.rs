@@ -1,7 +1,6 @@
 //! Executes the commands of the REST API, each under its own deadline. (docs/design.md section 6)
 
 use crate::active_config::{ActiveConfig, DocumentIssues};
-use crate::event_sources::reload;
 use crate::peers::HttpPeers;
 use crate::publisher::Publisher;
 use crate::refused_change::{is_refused_whole, path_of, refused_paths, replaced_by_defaults};
@@ -16,7 +15,7 @@ use hathi_postgres::LocalPostgres;
 use hathi_rest::config_patch::apply_patch;
 use serde_json::{Map, Value};
 use std::sync::Arc;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 
 /// Time limit for a new observation of PostgreSQL, in milliseconds. (design section 6)
@@ -39,6 +38,7 @@ pub struct CommandHandler {
     pub postgres: LocalPostgres,
     pub publisher: Arc<Publisher>,
     pub configuration: Arc<ActiveConfig>,
+    pub reload_requests: Arc<Notify>,
 }
 
 /// Executes commands until all senders are gone.
@@ -119,7 +119,7 @@ impl CommandHandler {
             }
             AgentCommand::Reload { reply } => {
                 let _ = reply.send(());
-                reload(&self.configuration, &self.events).await;
+                self.reload_requests.notify_one();
             }
         }
     }
@@ -158,7 +158,9 @@ impl CommandHandler {
         let replaced = replaced_by_defaults(&all);
         let useless = refused.iter().cloned().chain(replaced.iter().map(|text| path_of(text)));
         let is_useless = is_refused_whole(before, after, &useless.collect());
-        if let Some(view) = view.filter(|_| !is_strict && is_useless) {
+        if let Some(view) =
+            view.filter(|_| is_useless && !is_strict && !self.configuration.is_forced())
+        {
             let settings = self.configuration.settings();
             let others = view.members.iter().filter(|member| member.name != settings.me);
             let others = others.filter(|_| !refused.is_empty());

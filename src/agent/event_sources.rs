@@ -11,7 +11,12 @@ use hathi_postgres::LocalPostgres;
 use hathi_process::systemd::notify;
 use sd_notify::NotifyState;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::Notify;
+
+/// The time between the answer to `POST /reload` and the reload, in milliseconds; at most half of `loop_wait`.
+const RELOAD_DELAY_MS: u64 = 1_000;
 
 /// Sends every change in the DCS to the HA loop.
 pub async fn watch_dcs(dcs: Arc<dyn Dcs>, events: Events) {
@@ -98,8 +103,23 @@ impl Signals {
     }
 }
 
+/// Reloads a moment after each `POST /reload`. Clients count on that moment: after the answer they note
+/// `pg_conf_load_time()`, use the old address and login once more, and wait `loop_wait` for the effect. (REST-565)
+pub async fn serve_reload_requests(
+    requests: Arc<Notify>,
+    configuration: Arc<ActiveConfig>,
+    events: Events,
+) {
+    loop {
+        requests.notified().await;
+        let delay = RELOAD_DELAY_MS.min(configuration.settings().timing.loop_wait_ms() / 2);
+        tokio::time::sleep(Duration::from_millis(delay)).await;
+        reload(&configuration, &events).await;
+    }
+}
+
 /// Reloads the configuration, after SIGHUP or POST /reload. (CFG-070)
-pub async fn reload(configuration: &ActiveConfig, events: &Events) {
+async fn reload(configuration: &ActiveConfig, events: &Events) {
     match configuration.reload().await {
         Ok(()) => tracing::info!("configuration reloaded"),
         Err(why) => tracing::error!("configuration not reloaded: {why}"),

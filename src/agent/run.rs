@@ -6,7 +6,9 @@ use crate::clock::{RealClock, TaskSpawner};
 use crate::command_handler;
 use crate::command_handler::CommandHandler;
 use crate::dcs_failures::DcsFailures;
-use crate::event_sources::{Signals, publish_leaders, reconnect_standby, watch_dcs};
+use crate::event_sources::{
+    Signals, publish_leaders, reconnect_standby, serve_reload_requests, watch_dcs,
+};
 use crate::instrumented_dcs::InstrumentedDcs;
 use crate::password_change::PasswordChange;
 use crate::peers::HttpPeers;
@@ -197,7 +199,13 @@ pub async fn run(
         postgres: postgres.clone(),
         publisher: publisher.clone(),
         configuration: active_config.clone(),
+        reload_requests: Arc::default(),
     };
+    let reload_task = tokio::spawn(serve_reload_requests(
+        handler.reload_requests.clone(),
+        active_config.clone(),
+        events.clone(),
+    ));
     let command_task = tokio::spawn(command_handler::serve(commands, handler));
 
     let view = tokio::select! {
@@ -279,6 +287,7 @@ pub async fn run(
         password_task,
         signal_task,
         command_task,
+        reload_task,
         trim_task,
         reconnect_task,
         problem_task,

@@ -19,7 +19,8 @@ pub fn print_warnings(warnings: &[ConfigIssue]) {
 pub fn check_before_start(local: &Local, settings: &config::Settings) -> anyhow::Result<()> {
     let postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
     hathi_postgres::preflight(&postgres).map_err(anyhow::Error::msg)?;
-    match agent_port_problems(local).into_iter().chain(tls_problems(local, settings)).next() {
+    let ports = agent_port_problems(local).into_iter().map(|problem| problem.text);
+    match ports.chain(tls_problems(local, settings)).next() {
         Some(problem) => Err(anyhow::Error::msg(problem)),
         None => Ok(()),
     }
@@ -58,9 +59,16 @@ pub fn obstacles(local: &Local, settings: &config::Settings) -> Vec<String> {
     hathi_postgres::obstacles(&hathi_postgres::PostgresSettings::from_config(local, settings))
 }
 
+/// The reason why this node cannot listen on an address.
+pub struct PortProblem {
+    pub text: String,
+    /// Another program listens there.
+    pub is_in_use: bool,
+}
+
 /// Checks every port of this node. The port of a PostgreSQL that already runs in the data directory
 /// is not checked.
-pub fn port_problems(local: &Local) -> Vec<String> {
+pub fn port_problems(local: &Local) -> Vec<PortProblem> {
     let mut problems = agent_port_problems(local);
     if !local.postgresql.data_dir.join("postmaster.pid").exists() {
         problems.extend(listen_problem("postgresql.listen", &local.postgresql.listen));
@@ -84,7 +92,7 @@ pub fn socket_conflict(local: &Local, settings: &config::Settings) -> Option<Str
 }
 
 /// Checks the ports that this process itself will listen on.
-fn agent_port_problems(local: &Local) -> Vec<String> {
+fn agent_port_problems(local: &Local) -> Vec<PortProblem> {
     let mut problems = Vec::new();
     problems.extend(listen_problem("restapi.listen", &local.restapi.listen));
     match &local.dcs {
@@ -102,33 +110,32 @@ fn agent_port_problems(local: &Local) -> Vec<String> {
     problems
 }
 
-fn listen_problem(key: &str, listen: &Listen) -> Option<String> {
+fn listen_problem(key: &str, listen: &Listen) -> Option<PortProblem> {
     listen.hosts.iter().find_map(|host| bind_problem(key, host, listen.port))
 }
 
 /// Checks a port by binding it for a moment. It connects to nothing.
-fn bind_problem(key: &str, host: &str, port: u16) -> Option<String> {
+fn bind_problem(key: &str, host: &str, port: u16) -> Option<PortProblem> {
     let name = if matches!(host, "*" | "") { "0.0.0.0" } else { host };
-    let label = format!("{key} {host}:{port}");
+    let problem = |why: &str, is_in_use| {
+        Some(PortProblem { text: format!("{key} {host}:{port}: {why}"), is_in_use })
+    };
     let addresses = match (name, port).to_socket_addrs() {
         Ok(addresses) => addresses,
-        Err(error) => return Some(format!("{label}: {error}; correct the host name")),
+        Err(error) => return problem(&format!("{error}; correct the host name"), false),
     };
     for address in addresses {
         match TcpListener::bind(address).map_err(|error| error.kind()) {
             Ok(_) => {}
             Err(ErrorKind::AddrInUse) => {
-                return Some(format!(
-                    "{label}: the port is in use; stop what listens there or choose another port"
-                ));
+                let why = "the port is in use; stop what listens there or choose another port";
+                return problem(why, true);
             }
             Err(ErrorKind::AddrNotAvailable) if host == "localhost" => {}
             Err(ErrorKind::AddrNotAvailable) => {
-                return Some(format!(
-                    "{label}: this machine does not have that address; correct it"
-                ));
+                return problem("this machine does not have that address; correct it", false);
             }
-            Err(kind) => return Some(format!("{label}: cannot listen there: {kind}")),
+            Err(kind) => return problem(&format!("cannot listen there: {kind}"), false),
         }
     }
     None

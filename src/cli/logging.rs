@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use std::fmt::{self, Write as _};
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 use tracing::field::{Field, Visit};
@@ -229,14 +229,14 @@ struct RotatedFiles {
     written: u64,
     limit: u64,
     keep: u32,
-    mode: u32,
+    mode: Option<u32>,
 }
 
 impl RotatedFiles {
     fn open(dir: PathBuf, log: &LogSection) -> io::Result<Self> {
         std::fs::create_dir_all(&dir)?;
         let path = dir.join("patroni.log");
-        let mode = log.mode.unwrap_or(0o666);
+        let mode = log.mode;
         let file = append(&path, mode)?;
         let written = file.metadata()?.len();
         Ok(Self { path, file, written, limit: log.file_size, keep: log.file_num, mode })
@@ -270,8 +270,17 @@ impl RotatedFiles {
     }
 }
 
-fn append(path: &std::path::Path, mode: u32) -> io::Result<File> {
-    File::options().append(true).create(true).mode(mode).open(path)
+/// Opens the log. A configured mode holds whatever the umask is, and also for a file that exists. (CFG-565)
+fn append(path: &std::path::Path, mode: Option<u32>) -> io::Result<File> {
+    let file = File::options().append(true).create(true).mode(mode.unwrap_or(0o666)).open(path)?;
+    let found = file.metadata()?;
+    // The name may be a link to a terminal or a pipe.
+    if let Some(mode) =
+        mode.filter(|mode| found.is_file() && found.permissions().mode() & 0o777 != *mode)
+    {
+        file.set_permissions(PermissionsExt::from_mode(mode))?;
+    }
+    Ok(file)
 }
 
 /// The format of a line.
@@ -525,15 +534,20 @@ mod tests {
         assert_eq!((&line["role"], &line["message"]), (&"primary".into(), &"led".into()));
     }
 
-    /// Proves CFG-094: the file has the configured permissions.
+    /// Proves CFG-094 and CFG-565: a new file, an existing one and the one after a rotation have the configured
+    /// permissions.
     #[test]
     fn the_file_has_its_mode() {
-        use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
-        let log = LogSection { mode: Some(0o600), ..LogSection::default() };
-        RotatedFiles::open(dir.path().to_owned(), &log).unwrap();
-        let mode = std::fs::metadata(dir.path().join("patroni.log")).unwrap().permissions().mode();
-        assert_eq!(mode & 0o777, 0o600);
+        let found =
+            || dir.path().join("patroni.log").metadata().unwrap().permissions().mode() & 0o777;
+        for mode in [0o666, 0o600, 0o662] {
+            let log = LogSection { mode: Some(mode), ..LogSection::default() };
+            let mut files = RotatedFiles::open(dir.path().to_owned(), &log).unwrap();
+            assert_eq!(found(), mode);
+            files.rotate().unwrap();
+            assert_eq!(found(), mode);
+        }
     }
 
     /// Proves CFG-085, CFG-086, CFG-088, CFG-089, CFG-090, CFG-095.

@@ -68,6 +68,7 @@ impl Hathi {
                 config,
                 print,
                 ignore_listen_port,
+                is_patronis_spelling: true,
                 ..Default::default()
             };
             Some(CliCommand::ValidateConfig(arguments))
@@ -111,6 +112,17 @@ pub enum CliCommand {
     Fence(fence::FenceArgs),
 }
 
+/// Parses the command line, or ends the process as clap does. Under the name of one of Patroni's programs the version
+/// is Patroni's, because scripts choose their keys and commands by it. (CFG-564)
+pub fn parse<P: clap::Parser>() -> P {
+    let program = std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
+    let mut command = P::command();
+    if let Some(name) = ["patroni", "patronictl"].into_iter().find(|name| program.ends_with(name)) {
+        command = command.name(name).version(hathi_model::settings::EMULATED_VERSION);
+    }
+    P::from_arg_matches(&command.get_matches()).unwrap_or_else(|error| error.exit())
+}
+
 /// Returns the current environment. Names and values that are not UTF-8 are left out.
 fn environment() -> hathi_config::Environment {
     std::env::vars_os()
@@ -139,7 +151,8 @@ mod tests {
             ("hathi generate-sample-config", "hathi --generate-sample-config"),
             ("hathi generate-config x.yml --force", "hathi --generate-config x.yml --force"),
         ] {
-            assert_eq!(command(ours), command(theirs), "{theirs}");
+            let same = command(theirs).replace("spelling: true", "spelling: false");
+            assert_eq!(command(ours), same, "{theirs}");
         }
         assert_eq!(command("hathi x.yml"), "None");
         for wrong in ["--generate-config --validate-config", "--dsn port=1 x.yml", "--force x.yml"]

@@ -34,6 +34,17 @@ pub struct ValidateConfigArgs {
     /// Do not connect to the DCS.
     #[arg(long)]
     pub no_connect: bool,
+    /// The command is spelt `--validate-config`.
+    #[arg(skip)]
+    pub is_patronis_spelling: bool,
+}
+
+/// What would prevent a start now.
+struct Problems {
+    errors: Vec<String>,
+    /// What the machine lacks and Patroni does not check. Tools run `--validate-config` before their later steps bring
+    /// certificates, directories and addresses, so with that spelling these are warnings. (CFG-563)
+    unprepared: Vec<String>,
 }
 
 /// Problems go to stderr, one line each, and make the exit code 1; warnings go there too.
@@ -63,19 +74,23 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
     for (key, address) in loopback_addresses(&local) {
         eprintln!("warning: {key}: other machines cannot use {address} to reach this one");
     }
-    for key in
-        config::merged(path, &environment).iter().flat_map(configuration_file::placeholder_paths)
-    {
+    let document = config::merged(path, &environment).unwrap_or_default();
+    for key in configuration_file::placeholder_paths(&document) {
         eprintln!("warning: {key}: is still {}; fill it in", configuration_file::PLACEHOLDER);
     }
     for objection in rejected_parameters(&local, &settings) {
         eprintln!("warning: {objection}");
     }
-    let problems = find_problems(&local, &settings, args);
-    for problem in &problems {
-        eprintln!("{problem}");
+    let Problems { mut errors, unprepared } = find_problems(&local, &settings, &document, args);
+    if args.is_patronis_spelling {
+        unprepared.iter().for_each(|problem| eprintln!("warning: {problem}"));
+    } else {
+        errors.extend(unprepared);
     }
-    if !problems.is_empty() {
+    for error in &errors {
+        eprintln!("{error}");
+    }
+    if !errors.is_empty() {
         return ExitCode::FAILURE;
     }
     if args.effective {
@@ -87,13 +102,7 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
         }
     }
     if args.print {
-        match config::merged(path, &environment) {
-            Ok(document) => print!("{}", config::to_yaml(&document)),
-            Err(error) => {
-                eprintln!("{error}");
-                return ExitCode::FAILURE;
-            }
-        }
+        print!("{}", config::to_yaml(&document));
     }
     ExitCode::SUCCESS
 }
@@ -156,45 +165,57 @@ fn loopback_addresses(local: &Local) -> Vec<(&'static str, Address)> {
 fn find_problems(
     local: &Local,
     settings: &config::Settings,
+    document: &serde_json::Map<String, serde_json::Value>,
     args: &ValidateConfigArgs,
-) -> Vec<String> {
-    let mut problems = hathi_postgres::installation::check_binaries(local, settings);
+) -> Problems {
+    let mut errors = hathi_postgres::installation::check_binaries(local, settings);
     let mut installed = None;
-    if problems.is_empty() {
+    if errors.is_empty() {
         let of_postgres = hathi_postgres::PostgresSettings::from_config(local, settings);
         match hathi_postgres::release(&of_postgres) {
             Ok(major) => installed = Some(major),
-            Err(problem) => problems.push(problem),
+            Err(problem) => errors.push(problem),
         }
     }
-    problems.extend(data_dir_problem(&local.postgresql.data_dir, installed));
-    problems.extend(checks::obstacles(local, settings));
-    problems.extend(checks::tls_problems(local, settings));
+    let data_dir = &local.postgresql.data_dir;
+    errors.extend(data_dir_problem(data_dir, installed));
+    let mut unprepared = Vec::new();
+    if data_dir.read_dir().is_err() {
+        let list = if data_dir.is_file() { &mut errors } else { &mut unprepared };
+        list.extend(hathi_postgres::installation::check_data_dir(data_dir));
+    }
+    unprepared.extend(checks::obstacles(local, settings));
+    unprepared.extend(checks::tls_problems(local, settings));
     if let Some(problem) = checks::own_login(local, settings) {
-        if local.postgresql.data_dir.join("PG_VERSION").exists() {
+        if data_dir.join("PG_VERSION").exists() {
             eprintln!("warning: {problem}");
         } else {
-            problems.push(problem);
+            unprepared.push(problem);
         }
     }
     if !args.ignore_listen_port {
-        problems.extend(checks::port_problems(local));
-        problems.extend(checks::socket_conflict(local, settings));
+        for problem in checks::port_problems(local) {
+            let list = if problem.is_in_use { &mut errors } else { &mut unprepared };
+            list.push(problem.text);
+        }
+        unprepared.extend(checks::socket_conflict(local, settings));
     }
     if !args.no_connect {
-        problems.extend(dcs_problem(&local.dcs));
+        // Patroni connects to no server that a URL or DNS names.
+        let section = document.get(local.dcs.name());
+        let has_hosts = section.is_some_and(|it| it.get("host").or(it.get("hosts")).is_some());
+        let list = if has_hosts { &mut errors } else { &mut unprepared };
+        list.extend(dcs_problem(&local.dcs));
     }
-    problems
+    Problems { errors, unprepared }
 }
 
 /// Checks that the data directory is missing, empty, or of the major version that is installed.
 /// (CFG-163)
 fn data_dir_problem(dir: &Path, installed: Option<u32>) -> Option<String> {
     let label = format!("postgresql.data_dir {}", dir.display());
-    let Ok(mut entries) = std::fs::read_dir(dir) else {
-        return hathi_postgres::installation::check_data_dir(dir);
-    };
-    entries.next()?.ok()?;
+    let mut names = dir.read_dir().ok()?.flatten().map(|entry| entry.file_name());
+    names.find(|name| hathi_postgres::data_dir::directory::is_content(name))?;
     let Ok(version) = std::fs::read_to_string(dir.join("PG_VERSION")) else {
         return Some(format!("{label}: is not empty and holds no PG_VERSION; name another one"));
     };

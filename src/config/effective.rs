@@ -83,8 +83,11 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
              is promoted unless an operator asks for it, as during a pause",
         );
     }
-    let (declarations, left_alone) =
-        permanent_slots(&root.first(&["slots", "permanent_slots", "permanent_replication_slots"]));
+    let (declarations, left_alone) = permanent_slots(&root.first_given(&[
+        "permanent_replication_slots",
+        "permanent_slots",
+        "slots",
+    ]));
     let ignore_slots = ignored_slots(&root.get("ignore_slots"));
     let mut ignore_slots: Vec<_> =
         ignore_slots.iter().chain(&left_alone).map(IgnoredSlot::parse).collect();

@@ -14,7 +14,7 @@ use std::fmt;
 
 /// The defaults of keys that neither document contains, as YAML. Timing and parameters have theirs in the
 /// settings.
-pub(super) const DEFAULTS: [(&str, &str); 61] = [
+pub(super) const DEFAULTS: [(&str, &str); 62] = [
     ("namespace", "service"),
     ("log.type", "plain"),
     ("log.level", "INFO"),
@@ -31,6 +31,7 @@ pub(super) const DEFAULTS: [(&str, &str); 61] = [
     ("restapi.request_timeout", "5"),
     ("restapi.max_connections", "512"),
     ("restapi.strict_config", "false"),
+    ("restapi.force_config", "false"),
     ("ctl.insecure", "false"),
     ("watchdog.mode", "automatic"),
     ("watchdog.device", "/dev/watchdog"),

@@ -110,6 +110,8 @@ pub struct RestConfig {
     pub certificate_check: Duration,
     /// Refuse a dynamic configuration that contains unreadable entries. (REST-465)
     pub strict_config: bool,
+    /// Store a change of the dynamic configuration even if no member can use it. (REST-566)
+    pub force_config: bool,
     /// A Unix socket on which the API listens as well, for the local user that owns the file.
     /// (REST-315)
     pub unix_socket: Option<PathBuf>,
@@ -140,6 +142,7 @@ impl RestConfig {
             max_connections: 512,
             certificate_check: Duration::from_secs(10),
             strict_config: false,
+            force_config: false,
             unix_socket: None,
         }
     }

@@ -27,6 +27,11 @@ pub(super) const REWIND_FORBIDDEN: [&str; 12] = [
     "password",
 ];
 
+/// Names that PostgreSQL accepts in its file, and that are no parameters: directives, and the names that two parameters
+/// had before version 8. Patroni leaves them out, so they must not wake up with the move. (CFG-562)
+const NO_PARAMETERS: [&str; 5] =
+    ["include", "include_if_exists", "include_dir", "sort_mem", "vacuum_mem"];
+
 /// The tool to which the options belong. For unreadable options of pg_basebackup, Patroni continues
 /// without them; for those of initdb it gives up the bootstrap.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -127,6 +132,9 @@ pub(super) fn parameters(reader: &Reader<'_>) -> Parameters {
     let mut parameters = Parameters::new();
     for (name, value) in reader.entries() {
         match value.raw() {
+            Some(_) if NO_PARAMETERS.contains(&name.to_lowercase().as_str()) => {
+                value.warn("is no parameter, and is left out; such a line belongs into postgresql.base.conf");
+            }
             Some(Value::Array(list)) if list.iter().all(is_single) => {
                 let text = list.iter().map(python_text).collect::<Vec<_>>().join(", ");
                 value.warn("is a list, a single value is expected; its items are joined by commas");

@@ -162,7 +162,7 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
         callbacks.warn("is no mapping; write on_start, on_stop … below it; ignored");
     }
     let methods = match pick("create_replica_methods") {
-        reader if reader.is_present() => reader,
+        reader if reader.is_given() => reader,
         _ => pick("create_replica_method"),
     };
     let of_role = |role: ServerRole| {
@@ -264,7 +264,7 @@ pub(super) fn ignored_slots(reader: &Reader<'_>) -> Vec<Value> {
         Value::String(name) => Some(json!({ "name": name })),
         _ => None,
     };
-    match reader.raw() {
+    match reader.raw().filter(|_| reader.is_given()) {
         Some(Value::Array(list)) => {
             if list.iter().any(|value| !value.is_object()) {
                 reader.warn("has entries that are no mappings; write {name: …}");

@@ -101,6 +101,14 @@ impl<'a> Reader<'a> {
         present.unwrap_or_else(|| self.get(keys.first().copied().unwrap_or_default()))
     }
 
+    /// As [`Self::first`], where an empty value does not hide the next name. (CFG-560)
+    pub fn first_given(&self, keys: &[&str]) -> Self {
+        keys.iter()
+            .map(|key| self.get(key))
+            .find(Self::is_given)
+            .unwrap_or_else(|| self.first(keys))
+    }
+
     pub fn is_present(&self) -> bool {
         self.value.is_some()
     }
@@ -419,14 +427,7 @@ impl<'a> Reader<'a> {
 
 /// True for values that Patroni treats as absent, because they are false in Python.
 pub(super) fn is_falsy(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Bool(value) => !value,
-        Value::Number(number) => number.as_f64() == Some(0.0),
-        Value::String(text) => text.is_empty(),
-        Value::Array(list) => list.is_empty(),
-        Value::Object(map) => map.is_empty(),
-    }
+    !hathi_dcs::is_truthy(value)
 }
 
 pub(super) fn kind(value: &Value) -> &'static str {

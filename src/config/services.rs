@@ -75,6 +75,7 @@ pub(super) fn restapi(section: &Reader<'_>) -> Option<RestConfig> {
             .integer_u32(default.max_connections as u32)
             .max(16) as usize,
         strict_config: section.get("strict_config").flag(),
+        force_config: section.get("force_config").flag(),
         unix_socket: section.get("unix_socket").file(),
         ..default
     })
@@ -187,7 +188,7 @@ pub(super) fn bootstrap(section: &Reader<'_>) -> Option<BootstrapSection> {
         methods: methods.collect(),
         method,
         initdb,
-        post_bootstrap: section.first(&["post_bootstrap", "post_init"]).command(),
+        post_bootstrap: section.first_given(&["post_bootstrap", "post_init"]).command(),
         pg_hba: section.get("pg_hba").lines(),
     })
 }

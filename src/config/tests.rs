@@ -1388,3 +1388,52 @@ proptest! {
         }
     }
 }
+
+/// Proves CFG-560 and PG-269: what is empty or false counts as absent, and hides no other spelling.
+#[test]
+fn an_empty_value_counts_as_absent() {
+    use hathi_model::settings::PermanentSlotKind::Physical;
+    let read = |dynamic: Value| settings(json!({}), dynamic).0;
+    for empty in [json!(null), json!(0), json!(0.0), json!(false), json!(""), json!([]), json!({})]
+    {
+        let fields =
+            json!({"database": empty, "plugin": empty, "cluster_type": empty, "failover": empty});
+        let found = read(json!({"slots": {"a": empty, "b": fields}, "permanent_slots": empty}));
+        assert!(found.slot_errors.is_empty(), "{empty}: {:?}", found.slot_errors);
+        let kinds: Vec<_> = found.slots.values().map(|slot| &slot.kind).collect();
+        assert_eq!(kinds, [&Physical, &Physical], "{empty}");
+
+        let found = read(json!({"slots": empty, "permanent_slots": {"a": null}}));
+        assert!(found.slots.contains_key("a"), "{empty}");
+
+        assert_eq!(read(json!({"ignore_slots": empty})).ignore_slots, [], "{empty}");
+        let entry = json!({"name": "a", "type": empty, "database": empty, "plugin": empty});
+        let by_name = IgnoredSlot { name: Some("a".into()), ..IgnoredSlot::default() };
+        assert_eq!(read(json!({"ignore_slots": [entry]})).ignore_slots, [by_name], "{empty}");
+
+        let methods = json!({"create_replica_methods": empty, "create_replica_method": ["own"]});
+        let found = read(json!({"postgresql": methods}));
+        assert_eq!(found.postgresql.create_replica_methods, ["own"], "{empty}");
+
+        let (local, _) =
+            loaded(json!({"bootstrap": {"post_bootstrap": empty, "post_init": "run"}}));
+        assert_eq!(local.bootstrap.unwrap().post_bootstrap.as_deref(), Some("run"), "{empty}");
+    }
+    let both = read(json!({"slots": {"a": null}, "permanent_replication_slots": {"b": null}}));
+    assert_eq!(both.slots.keys().collect::<Vec<_>>(), ["b"], "the oldest spelling comes first");
+}
+
+/// Proves CFG-562.
+#[test]
+fn a_directive_is_no_parameter() {
+    for name in ["include", "Include_If_Exists", "include_dir", "sort_mem", "vacuum_mem"] {
+        let section = json!({"parameters": {name: "1024"}, "parameters_primary": {name: "1024"}});
+        let document = json!({"postgresql": section});
+        let (found, warnings) = settings(document.clone(), document.clone());
+        assert!(!found.postgresql.parameters.contains_key(&name.to_lowercase()), "{name}");
+        assert!(found.postgresql.by_role.is_empty(), "{name}");
+        for warnings in [warnings, loaded(document).1] {
+            assert!(warnings.iter().any(|text| text.contains("is no parameter")), "{warnings:?}");
+        }
+    }
+}

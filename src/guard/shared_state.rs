@@ -1,5 +1,6 @@
 //! The page of memory that the agent and its guard processes share, and the two lock files beside it.
 
+use crate::volume;
 use hathi_dcs::Millis;
 use hathi_process::{ProcessId, private_file};
 use rustix::fs::{FlockOperation, flock};
@@ -69,19 +70,43 @@ impl Drop for SharedState {
 
 /// Returns the path of a data directory's shared state. It is in memory, so that a hung disk delays neither
 /// side.
+///
+/// The name has the path and the volume, because containers may share `/dev/shm` and have different directories at one
+/// path. (PG-692)
 pub fn path_for(data_dir: &Path) -> PathBuf {
     let shm = Path::new("/dev/shm");
     let directory = if shm.is_dir() { shm.to_path_buf() } else { std::env::temp_dir() };
     let uid = rustix::process::geteuid().as_raw();
-    let name = resolve_links(data_dir);
-    let mut hash: u64 = 0xcbf2_9ce4_8422_2325; // FNV-1a: the same in every build
-    for byte in name.as_os_str().as_encoded_bytes() {
-        hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
-    }
-    choose_path(&directory, &format!("hathi-{uid}-{hash:016x}"))
+    let data_dir = resolve_links(data_dir);
+    let prefix = format!("hathi-{uid}-{:016x}", hash(data_dir.as_os_str().as_encoded_bytes()));
+    let place = volume::place_of(&data_dir).unwrap_or_default();
+    let own = choose_path(&directory, &format!("{prefix}-{:016x}", hash(place.as_bytes())));
+    if own.exists() { own } else { page_of_server(&directory, &prefix, &data_dir).unwrap_or(own) }
 }
 
-/// Returns `name` in the directory, where the guards of earlier versions are too. If another user has taken that name
+/// FNV-1a, which is the same in every build.
+fn hash(bytes: &[u8]) -> u64 {
+    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
+}
+
+/// Finds the page under which the server of this data directory runs. It has another name if an earlier version made it,
+/// or if the volume was mounted later. Its guard would stop the server, if the next agent wrote to another page.
+fn page_of_server(directory: &Path, prefix: &str, data_dir: &Path) -> Option<PathBuf> {
+    let identity = |path: &Path| path.metadata().ok().map(|it| (it.dev(), it.ino()));
+    let own = identity(data_dir)?;
+    let is_page = |name: &str| name.starts_with(prefix) && !name.contains('.');
+    let entries = std::fs::read_dir(directory).ok()?.flatten();
+    let pages = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_page));
+    pages.map(|entry| entry.path()).find(|path| {
+        let server = SharedState::at(path.clone()).ok().and_then(|state| state.postmaster());
+        server.filter(|server| server.alive().is_some()).is_some_and(|server| {
+            identity(Path::new(&format!("/proc/{}/cwd", server.pid))) == Some(own)
+        })
+    })
+}
+
+/// Returns `name` in the directory. If another user has taken that name
 /// or that of a lock, the files move to a private directory beside it, whose name cannot be guessed. It stays, so that
 /// each later agent finds it. (PG-660)
 fn choose_path(directory: &Path, name: &str) -> PathBuf {
@@ -418,6 +443,20 @@ mod tests {
         {
             std::fs::remove_file(name).unwrap();
         }
+    }
+
+    /// Proves PG-692: an agent finds the page of its running server under another name, and no other server's.
+    #[test]
+    fn a_running_server_keeps_its_page() {
+        // This process stands for a server whose data directory is its working directory.
+        let (here, other) = (std::env::current_dir().unwrap(), tempfile::tempdir().unwrap());
+        let shm = tempfile::tempdir().unwrap();
+        let find = |data_dir: &Path| page_of_server(shm.path(), "page", data_dir);
+        let state = SharedState::at(shm.path().join("page")).unwrap();
+        assert_eq!(find(&here), None, "no server");
+        state.set_postmaster(ProcessId::of(std::process::id().cast_signed()));
+        assert_eq!(find(&here).as_deref(), Some(state.path()));
+        assert_eq!(find(other.path()), None, "the server of another directory");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use crate::cluster_settings::ClusterSettings;
 use crate::slots::Slot;
 use crate::upstream::Upstream;
-use hathi_dcs::{MemberName, Timing};
+use hathi_dcs::{MemberName, Timing, is_truthy};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -155,13 +155,12 @@ impl PermanentSlot {
         if name.is_empty() || name.len() > 63 || !name.chars().all(fits) {
             return Err(format!("slots.{name}: a slot's name is 1 to 63 of a-z, 0-9 and _"));
         }
-        let says_nothing = matches!(value, Value::Null | Value::Bool(false)) || *value == "";
-        if !value.is_object() && !says_nothing {
+        if !value.is_object() && is_truthy(value) {
             return Err(format!(
                 "slots.{name}: is no mapping; write type, database and plugin below it"
             ));
         }
-        let text = |key: &str| value.get(key).and_then(Value::as_str).map(str::to_owned);
+        let text = |key: &str| given_text(value, key);
         let cluster_type = match text("cluster_type").as_deref() {
             None => None,
             Some("primary") => Some(ClusterType::Primary),
@@ -172,8 +171,8 @@ impl PermanentSlot {
                 ));
             }
         };
-        let failover = match value.get("failover") {
-            None | Some(Value::Null) => false,
+        let failover = match value.get("failover").filter(|value| is_truthy(value)) {
+            None => false,
             Some(Value::Bool(failover)) => *failover,
             Some(other) => {
                 return Err(format!("slots.{name}.failover: {other} is neither true nor false"));
@@ -208,6 +207,11 @@ impl PermanentSlot {
     }
 }
 
+/// Returns a field of a slot's entry. An empty one counts as absent. (CFG-560)
+fn given_text(entry: &Value, key: &str) -> Option<String> {
+    entry.get(key).filter(|value| is_truthy(value))?.as_str().map(str::to_owned)
+}
+
 /// One entry of `ignore_slots`. A field that is not set matches any slot. (PG-268)
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IgnoredSlot {
@@ -219,9 +223,10 @@ pub struct IgnoredSlot {
 
 impl IgnoredSlot {
     pub fn parse(value: &Value) -> Self {
-        let text = |key: &str| value.get(key).and_then(Value::as_str).map(str::to_owned);
+        let text = |key: &str| given_text(value, key);
         Self {
-            name: text("name"),
+            // An empty name is a name, and no slot has it.
+            name: value.get("name").and_then(Value::as_str).map(str::to_owned),
             logical: text("type").map(|kind| kind == "logical"),
             database: text("database"),
             plugin: text("plugin"),

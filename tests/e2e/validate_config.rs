@@ -443,3 +443,44 @@ fn version_and_usage() {
     assert!(!help.contains("guard"), "the guard is the agent's alone: {help}");
     assert_eq!(run("--nonsense").status.code(), Some(2));
 }
+
+/// Proves CFG-563: what a later step may bring stops only our own spelling; what Patroni refuses stops both.
+#[test]
+fn patronis_spelling_passes_what_patroni_passes() {
+    let closed = format!("127.0.0.1:{}", ports::free_port());
+    let tls = json!({"ssl": "on", "ssl_cert_file": "/later/server.crt"});
+    for (change, code) in [
+        (json!({"postgresql": {"parameters": tls}}), 0),
+        (json!({"postgresql": {"parameters": {"unix_socket_directories": "/proc/later"}}}), 0),
+        (json!({"postgresql": {"data_dir": "/proc/later"}}), 0),
+        (json!({"restapi": {"certfile": "/later/api.crt"}}), 0),
+        (json!({"restapi": {"listen": "192.0.2.1:8008"}}), 0),
+        (json!({"raft": null, "etcd3": {"url": format!("http://{closed}")}}), 0),
+        (json!({"raft": null, "etcd3": {"hosts": closed}}), 1),
+        (json!({"postgresql": {"bin_dir": "/later"}}), 1),
+    ] {
+        let mut node = Node::new();
+        let file = node.yaml.as_object_mut().unwrap();
+        hathi_config::merge(file, change.as_object().unwrap().clone());
+        file.retain(|_, section| !section.is_null());
+        let (ours, theirs) = (node.validate(), node.run(&["--validate-config"]));
+        assert_eq!(ours.status.code(), Some(1), "{change}: {}", stderr(&ours));
+        assert_eq!(theirs.status.code(), Some(code), "{change}: {}", stderr(&theirs));
+        assert_eq!(stderr(&ours).lines().count(), stderr(&theirs).lines().count(), "{change}");
+    }
+    let node = Node::new();
+    std::fs::create_dir_all(node.dir.path().join("data/lost+found")).unwrap();
+    let output = node.validate();
+    assert!(output.status.success(), "a new volume is empty: {}", stderr(&output));
+}
+
+/// Proves CFG-564.
+#[test]
+fn patronis_names_have_patronis_version() {
+    use std::os::unix::process::CommandExt;
+    for name in ["patroni", "patronictl"] {
+        let mut command = Command::new(crate::hathi());
+        let output = command.arg0(format!("/usr/bin/{name}")).arg("--version").output().unwrap();
+        assert_eq!(String::from_utf8(output.stdout).unwrap(), format!("{name} 4.1.5\n"));
+    }
+}

@@ -71,6 +71,11 @@ impl ActiveConfig {
     pub fn is_strict(&self) -> bool {
         self.state.lock().local.restapi.strict_config
     }
+
+    /// True if a change is stored even if no member can use it. (REST-566)
+    pub fn is_forced(&self) -> bool {
+        self.state.lock().local.restapi.force_config
+    }
 }
 
 /// Formats path and reason. The client knows which document they are about.

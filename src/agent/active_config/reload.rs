@@ -8,12 +8,25 @@ use std::time::Duration;
 const REST_RELOAD_LIMIT: Duration = Duration::from_secs(10);
 
 impl ActiveConfig {
-    /// Reads the file again and merges the environment into it. The REST server moves to its new
-    /// addresses, certificates and passwords. (CFG-071 … CFG-073, REST-453)
+    /// Reads the file again, and reloads PostgreSQL whatever comes of that: its own files do not depend on this one.
+    /// (PG-690)
     ///
     /// # Errors
     /// One line; the old configuration stays in force.
     pub async fn reload(&self) -> Result<(), String> {
+        let files = &self.consumers.postgres.config_files;
+        files.request_reload();
+        let outcome = self.apply_file().await;
+        if outcome.is_err() {
+            // A failure is a problem of the member, and the next observation tries again.
+            let _ = files.apply_configuration().await;
+        }
+        outcome
+    }
+
+    /// Reads the file and merges the environment into it. The REST server moves to its new
+    /// addresses, certificates and passwords. (CFG-071 … CFG-073, REST-453)
+    async fn apply_file(&self) -> Result<(), String> {
         let (local, warnings) =
             config::load(self.path.as_deref(), &self.environment, hathi_stores::COMPILED_STORES)
                 .map_err(|e| e.to_string())?;
@@ -53,7 +66,6 @@ impl ActiveConfig {
             |local: &Local| local.postgresql.authentication.superuser.options.clone();
         let has_new_login = login_options(&local) != login_options(&old);
         self.put_in_force(local, dynamic, source, &settings).await?;
-        self.consumers.postgres.config_files.reload_certificate().await;
         if has_new_login {
             self.consumers.postgres.monitor.renew_session(hathi_dcs::Deadline::in_ms(2_000)).await;
         }

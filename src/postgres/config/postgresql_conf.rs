@@ -96,14 +96,9 @@ pub fn recovery_parameters(
 pub fn primary_conninfo(settings: &PostgresSettings, upstream: &Upstream) -> Option<Conninfo> {
     let address = ServerAddress::from_url(&upstream.conn_url)?;
     let mut info = Conninfo::new(&address, &settings.replication);
-    // No member name contains a slash. So the cluster that a standby cluster follows never mistakes the
-    // standby leader for a member of the same name (HA-340), and never mistakes another standby for this
-    // member. (HA-341)
-    let name = match (upstream.remote, upstream.alias) {
-        (true, _) => format!("{}/{}", settings.scope, settings.name),
-        (false, true) => format!("{ALIAS_PREFIX}{}", settings.name),
-        (false, false) => settings.name.to_string(),
-    };
+    // A standby leader has its plain name too: its source may wait for that name. (PG-691)
+    let prefix = if upstream.alias { ALIAS_PREFIX } else { "" }; // HA-341
+    let name = format!("{prefix}{}", settings.name);
     info.set("application_name", &name)
         .set_default("sslmode", "prefer")
         .set_default("gssencmode", "prefer")
@@ -310,9 +305,9 @@ mod tests {
         assert_eq!(block, recovery_parameters(&golden("beta", 22433), &of_alpha, 15));
     }
 
-    /// Proves HA-115, PG-215, PG-216, PG-217, CFG-278 and HA-340: the slot is the configured one or none,
+    /// Proves HA-115, PG-215, PG-216, PG-217, CFG-278 and PG-691: the slot is the configured one or none,
     /// of several hosts the primary is chosen, and only the standby leader has the delay. The expected line
-    /// is that of a real Patroni's standby leader, except for its application_name (HA-340).
+    /// is that of a real Patroni's standby leader.
     #[test]
     fn a_standby_leader_gets_patronis_settings() {
         let mut settings = golden("delta", 22442);
@@ -331,7 +326,7 @@ mod tests {
         assert_eq!(
             block["primary_conninfo"],
             "dbname=postgres user=replicator passfile=/srv/pg2/delta/pgpass host=127.0.0.1 \
-             port=22432 sslmode=prefer application_name=golden/delta gssencmode=prefer \
+             port=22432 sslmode=prefer application_name=delta gssencmode=prefer \
              channel_binding=prefer"
         );
         assert_eq!(block["primary_slot_name"], "standby_site");

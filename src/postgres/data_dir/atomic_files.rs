@@ -13,6 +13,20 @@ fn group_reads(data_dir: &Path) -> bool {
     std::fs::metadata(data_dir).is_ok_and(|meta| meta.mode() & 0o050 == 0o050)
 }
 
+/// Opens a file with a mode of [`mode_for`]. Inside the data directory PostgreSQL's rule decides, not the umask.
+/// (CFG-565)
+pub fn open_with_mode(
+    options: &mut std::fs::OpenOptions,
+    path: &Path,
+    mode: u32,
+) -> io::Result<std::fs::File> {
+    let file = options.mode(mode).open(path)?;
+    if mode != 0o666 {
+        rustix::fs::fchmod(&file, Mode::from_raw_mode(mode)).map_err(io::Error::from)?;
+    }
+    Ok(file)
+}
+
 /// Returns the mode of a new file: 0600 or 0640 inside the data directory, 0666 minus the umask outside.
 /// (PG-356)
 pub fn mode_for(data_dir: &Path, path: &Path) -> u32 {
@@ -88,12 +102,8 @@ fn write_synced(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
         Err(why) if why.kind() == io::ErrorKind::NotFound => {}
         Err(why) => return Err(why),
     }
-    let mut options = std::fs::OpenOptions::new();
-    let mut file = options.write(true).create_new(true).mode(mode).open(path)?;
-    if mode != 0o666 {
-        // Inside the data directory PostgreSQL's rule decides, not the umask.
-        rustix::fs::fchmod(&file, Mode::from_raw_mode(mode)).map_err(io::Error::from)?;
-    }
+    let mut file =
+        open_with_mode(std::fs::File::options().write(true).create_new(true), path, mode)?;
     file.write_all(content)?;
     file.sync_all()
 }

@@ -34,6 +34,11 @@ use std::time::Duration;
 /// Longest text in characters that `GET /patroni` shows of a failure. The log has all of it.
 const FAILURE_LIMIT: usize = 500;
 
+/// Logs the end of a copy in the words for which scripts search. (PG-693)
+pub(crate) fn log_created(method: &str) {
+    tracing::info!(target: "hathi::postgres", "replica has been created using {method}");
+}
+
 /// Makes a full copy of another server, and removes the data directory.
 pub(crate) struct Cloner {
     pub(crate) server: Arc<ServerState>,
@@ -162,6 +167,7 @@ impl Cloner {
                     {
                         copy_summaries(&self.server, address, &settings.data_dir).await;
                     }
+                    log_created(method);
                     return Ok(());
                 }
                 Err(why) => {

@@ -16,7 +16,6 @@ use hathi_dcs::{Deadline, Lsn};
 use hathi_pgclient::session::{Session, literal};
 use std::io;
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 /// Suffixes of a segment that is copied, and of one that is whole. PostgreSQL ignores such names in pg_wal.
@@ -120,7 +119,11 @@ fn missing_segments(
 }
 
 fn append(path: &Path, piece: &[u8], mode: u32) -> io::Result<()> {
-    let mut file = std::fs::OpenOptions::new().append(true).create(true).mode(mode).open(path)?;
+    let mut file = atomic_files::open_with_mode(
+        std::fs::File::options().append(true).create(true),
+        path,
+        mode,
+    )?;
     file.write_all(piece)
 }
 

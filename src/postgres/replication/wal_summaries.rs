@@ -4,7 +4,7 @@
 //! member that went away before this copy.
 
 use crate::blocking::run_blocking;
-use crate::data_dir::atomic_files::mode_for;
+use crate::data_dir::atomic_files::{mode_for, open_with_mode};
 use crate::data_dir::backup_label::{WalPosition, redo_start};
 use crate::data_dir::major_version;
 use crate::replication::delta::{FIRST_MAJOR, run_file_io};
@@ -14,7 +14,6 @@ use hathi_dcs::{Deadline, Lsn};
 use hathi_pgclient::conninfo::ServerAddress;
 use hathi_pgclient::session::{Session, literal};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -103,7 +102,11 @@ async fn copy_one(
     let mut file = run_file_io(move || {
         std::fs::create_dir_all(data_dir.join("pg_wal/summaries"))?;
         let mode = mode_for(&data_dir, &created);
-        std::fs::File::options().write(true).create(true).truncate(true).mode(mode).open(created)
+        open_with_mode(
+            std::fs::File::options().write(true).create(true).truncate(true),
+            &created,
+            mode,
+        )
     })
     .await?;
     for offset in (0..).step_by(PIECE_BYTES) {

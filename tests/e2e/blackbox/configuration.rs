@@ -29,6 +29,19 @@ async fn refusal(cluster: &Cluster, node: usize, change: &Value) -> String {
     cluster.wait("a refusal", is_refused).await
 }
 
+/// Proves REST-566 and CFG-561.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_node_can_be_told_to_store_every_change() {
+    let mut one_node = options(Store::Raft);
+    one_node.nodes = 1;
+    one_node.local = json!({"restapi": {"force_config": true}});
+    let cluster = Cluster::start(one_node).await;
+    let change = json!({"postgresql": {"parameters": {"wrok_mem": "9MB"}}});
+    let answer = cluster.send(0, "PATCH", "/config", change).await.expect("an answer");
+    assert_eq!(answer.status, 200, "{}", answer.body);
+    assert_eq!(answer.json()["postgresql"]["parameters"]["wrok_mem"], "9MB");
+}
+
 /// Waits until the member has these tags.
 async fn has_tags(cluster: &Cluster, expected: &Value) {
     cluster

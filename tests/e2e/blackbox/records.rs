@@ -66,3 +66,13 @@ async fn versions_and_slots_of_members() {
         })
         .await;
 }
+
+/// Proves PG-693.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_log_names_the_method_of_a_copy() {
+    let mut two_nodes = options(Store::Etcd { members: 1 });
+    two_nodes.nodes = 2;
+    let cluster = Cluster::start(two_nodes).await;
+    let replica = 1 - cluster.healthy().await;
+    cluster.logged(replica, "replica has been created using basebackup").await;
+}

@@ -106,3 +106,51 @@ async fn a_restart_survives_what_postgresql_refuses() {
         cluster.report()
     );
 }
+
+/// Proves PG-690: a line that the operator adds to a file of PostgreSQL takes effect by either kind of reload, although
+/// no value of the agent has changed, and also if the agent's own file is refused.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_reload_always_reaches_postgresql() {
+    let mut one_node = options(Store::Raft);
+    one_node.nodes = 1;
+    let cluster = Cluster::start(one_node).await;
+    let node = &cluster.nodes[0];
+    for (how, size) in [("POST", "5MB"), ("SIGHUP", "6MB"), ("refused", "7MB")] {
+        let file = node.data().join("postgresql.base.conf");
+        let text = std::fs::read_to_string(&file).expect("the operator's file");
+        std::fs::write(&file, format!("{text}work_mem = '{size}'\n")).expect("the operator's file");
+        if how == "refused" {
+            std::fs::write(node.yaml(), "scope: [\n").expect("the node's file");
+        }
+        if how == "POST" {
+            cluster.send(0, "POST", "/reload", json!({})).await.expect("an answer");
+        } else {
+            cluster.signal_agent(0, Signal::HUP);
+        }
+        cluster
+            .wait(how, || async {
+                let value = sql::value(node.pg(), "SHOW work_mem").await?;
+                if value == size { Ok(()) } else { Err(value) }
+            })
+            .await;
+    }
+}
+
+/// Proves REST-565 by the server's own clock, so that a slow client changes nothing.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_client_has_a_moment_before_the_reload() {
+    let mut one_node = options(Store::Raft);
+    one_node.nodes = 1;
+    let cluster = Cluster::start(one_node).await;
+    let server = cluster.nodes[0].pg();
+    let before = sql::value(server, "SELECT now()").await.expect("the time");
+    let answer = cluster.send(0, "POST", "/reload", json!({})).await.expect("an answer");
+    assert_eq!(answer.status, 202, "{}", answer.body);
+    let is_late = format!("SELECT pg_conf_load_time() >= '{before}'::timestamptz + '0.5 s'");
+    cluster
+        .wait("a reload half a second later at the earliest", || async {
+            let value = sql::value(server, &is_late).await?;
+            if value == "t" { Ok(()) } else { Err(value) }
+        })
+        .await;
+}

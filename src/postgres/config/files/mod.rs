@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 const OPERATION: &str = "writing the configuration";
 /// Time limit in milliseconds for the queries of a reload.
@@ -44,6 +45,8 @@ pub struct ConfigFiles {
     recovery: Mutex<Option<RecoverySettings>>,
     sync_names_managed_by: Mutex<ManagedBy>,
     synchronized_slots: Mutex<SynchronizedSlots>,
+    /// An operator has asked for a reload, and the server has not got it yet.
+    is_reload_requested: AtomicBool,
 }
 
 impl ConfigFiles {
@@ -65,6 +68,7 @@ impl ConfigFiles {
             recovery: Mutex::default(),
             sync_names_managed_by: Mutex::default(),
             synchronized_slots: Mutex::default(),
+            is_reload_requested: AtomicBool::new(false),
         }
     }
 
@@ -89,6 +93,8 @@ impl ConfigFiles {
             // A start that is under way may have written them already. (PG-622)
             if may {
                 self.server.mark_settings_due();
+            } else {
+                self.is_reload_requested.store(false, Ordering::Release);
             }
             return Ok(());
         }
@@ -96,18 +102,10 @@ impl ConfigFiles {
         self.write_and_reload().await.inspect_err(|_| self.server.mark_settings_due())
     }
 
-    /// Makes a running server whose settings switch TLS on read its certificate again. A renewal changes no setting,
-    /// so [`Self::apply_configuration`] would not reload. (CFG-073)
-    pub async fn reload_certificate(&self) {
-        let settings = self.server.settings();
-        let has_tls =
-            ["ssl", "ssl_cert_file"].iter().any(|name| settings.parameters.contains_key(*name));
-        if has_tls
-            && self.server.state() == State::Running
-            && let Err(why) = self.supervisor.signal_reload().await
-        {
-            tracing::warn!(target: "hathi::postgres", "PostgreSQL keeps its old certificate: {why}");
-        }
+    /// Makes the next [`Self::apply_configuration`] reload even if it changes no file. The server reads more than the
+    /// agent writes: certificates, included files, and a pg_hba.conf that the operator edits. (PG-690)
+    pub fn request_reload(&self) {
+        self.is_reload_requested.store(true, Ordering::Release);
     }
 
     /// Writes the files, asks the running server about those that control logins, and reloads. (PG-545)
@@ -116,7 +114,13 @@ impl ConfigFiles {
         // A library that was installed since needs no restart.
         self.parameter_checker.forget_missing_libraries();
         let before = lines_on_disk(settings).await;
-        let changed = self.rewrite_configuration().await?;
+        let is_requested = self.is_reload_requested.swap(false, Ordering::AcqRel);
+        let written = self.rewrite_configuration().await;
+        if is_requested && written.is_err() {
+            // A full disk must not keep a role in that the operator has shut out.
+            self.reload().await?;
+        }
+        let changed = written? || is_requested;
         let was_checked = self
             .server
             .active_settings

@@ -357,9 +357,8 @@ fn data_dir_state(data_dir: &Path) -> DataDirContent {
     }
     match std::fs::read_dir(data_dir) {
         Ok(entries) => {
-            let counts = |name: &str| !name.starts_with('.') && name != "lost+found";
             let mut names = entries.flatten().map(|entry| entry.file_name());
-            if names.any(|name| counts(&name.to_string_lossy())) {
+            if names.any(|name| is_content(&name)) {
                 DataDirContent::Present
             } else {
                 DataDirContent::Empty
@@ -368,6 +367,11 @@ fn data_dir_state(data_dir: &Path) -> DataDirContent {
         Err(why) if why.kind() == std::io::ErrorKind::NotFound => DataDirContent::Empty,
         Err(why) => DataDirContent::Inaccessible(format!("{}: {why}", data_dir.display())),
     }
+}
+
+/// False for the entries that an empty data directory may have: those of a new file system, and hidden files.
+pub fn is_content(name: &std::ffi::OsStr) -> bool {
+    !name.as_encoded_bytes().starts_with(b".") && name != "lost+found"
 }
 
 #[cfg(test)]

@@ -161,6 +161,7 @@ impl DeltaCopier {
                 Ok(()) => {
                     let (bytes, ms) = (size_text(bytes), boottime().since(began));
                     tracing::info!(target: "hathi::postgres", "delta copy done in {ms} ms, {bytes} fetched");
+                    crate::replication::clone::log_created("delta_copy");
                     return Ok(());
                 }
                 Err(why) => DeltaRefusal::Interrupted(why.to_string()),
