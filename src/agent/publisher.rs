@@ -265,8 +265,8 @@ fn log_decision(decision: &DecisionEntry) {
 
 /// Rules whose reasons are logged as warnings, whatever else the cycle did. Each text is logged
 /// once, as long as it applies.
-const WARNING_RULES: [&str; 8] =
-    ["HA-340", "HA-350", "HA-351", "PG-271", "PG-274", "PG-456", "PG-571", "PG-572"];
+const WARNING_RULES: [&str; 9] =
+    ["HA-340", "HA-350", "HA-351", "HA-400", "PG-271", "PG-274", "PG-456", "PG-571", "PG-572"];
 
 impl Publisher {
     fn log_warnings(&self, reasons: &[Reason]) {

@@ -63,6 +63,19 @@ pub fn choose(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> Ve
     chosen
 }
 
+/// False if a voter that is no candidate may come to lack a confirmed commit: it replaces its data, or another standby
+/// may confirm commits in its name. (HA-401)
+pub fn may_stay_voter(view: &ClusterView, pg: &Observation, voter: &MemberName) -> bool {
+    let is_copying = |member: &Member| {
+        is_same_name(&member.name, voter) && member.data.state == Some(State::CreatingReplica)
+    };
+    let may_be_stranger = |sender: &WalSender| {
+        let is_known = sender.alias || sender.slot == Some(voter.slot_name());
+        sender.streaming && is_same_name(&sender.name, voter) && !is_known
+    };
+    !view.members.iter().any(is_copying) && !pg.replication.senders.iter().any(may_be_stranger)
+}
+
 /// True if it should stream from another member that is connected, and soon will.
 fn cascades(member: &Member, senders: &[WalSender]) -> bool {
     member.data.replicatefrom().is_some_and(|from| {

@@ -192,6 +192,50 @@ fn priority_mode_is_total_and_safe() {
     }
 }
 
+/// Proves HA-400 for every state: with the last voters as its target, whichever of them are unfit, each change is safe
+/// and the changes end. Voters that are fit and have what `/sync` says stay.
+#[test]
+fn keeping_the_last_voters_is_total_and_safe() {
+    let cluster = ModelCluster { standbys: 3 };
+    let none = MemberSet::EMPTY;
+    let alone = QuorumFacts { active: none, confirmed: none, wanted: 1 };
+    for start in states(&cluster, cluster.me()) {
+        for unfit in cluster.sets() {
+            for (next, is_quorum) in
+                [(quorum::next as fn(_, _) -> _, true), (priority::next, false)]
+            {
+                let mut state = start;
+                let mut holders = cluster.which(|holders| {
+                    holders.intersection(start.voters).len() + start.quorum >= start.voters.len()
+                });
+                for count in 1.. {
+                    assert!(count <= 8, "{start:?} without {unfit:?} does not come to an end");
+                    match next(state, alone.with_last_voters(state, unfit)) {
+                        QuorumStep::Record { voters, quorum } => {
+                            state = QuorumState { voters, quorum, ..state };
+                        }
+                        QuorumStep::Names { sync, num } => {
+                            state = QuorumState { sync, num, ..state }
+                        }
+                        QuorumStep::Wait | QuorumStep::Done => break,
+                    }
+                    holders |= cluster.confirmed_under(start.sync, start.num);
+                    holders |= cluster.confirmed_under(state.sync, state.num);
+                    let misses = cluster.election_misses(state.voters, state.quorum, holders);
+                    assert!(!misses, "{start:?} without {unfit:?} leads to {state:?}");
+                }
+                assert!(state.sync.intersection(unfit).is_empty(), "{start:?}: {state:?}");
+                if unfit.is_empty()
+                    && start.quorum < start.voters.len()
+                    && (is_quorum || start.quorum == 0)
+                {
+                    assert_eq!((state.voters, state.quorum), (start.voters, start.quorum));
+                }
+            }
+        }
+    }
+}
+
 /// Proves HA-212: no changes need to be merged. In no state of three standbys is a change followed
 /// by another one of the same kind, so none is written that the next one would undo.
 #[test]

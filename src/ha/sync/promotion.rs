@@ -41,7 +41,13 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> PromotionReadiness {
         return PromotionReadiness::RepeatElection;
     }
     let prepared = match (cycle.settings.synchronous.mode, record) {
-        (SynchronousMode::Quorum, Some(_)) => take_over_quorum(cycle).await,
+        (SynchronousMode::Quorum, Some(_)) => take_over_voters(cycle).await,
+        // HA-402. Under a `/sync` from quorum mode, not every voter has all commits.
+        (SynchronousMode::Priority, Some(record))
+            if cycle.settings.synchronous.strict && record.value.quorum == 0 =>
+        {
+            take_over_voters(cycle).await
+        }
         (SynchronousMode::Priority, _) => take_over_priority(cycle).await,
         (SynchronousMode::Quorum | SynchronousMode::Off, _) => {
             let first = initial_names(&cycle.settings).unwrap_or_default();
@@ -68,9 +74,9 @@ async fn take_over_priority(cycle: &mut Cycle<'_>) -> bool {
     apply_names(cycle, first).await
 }
 
-/// Quorum mode: lets commits wait for so many standbys that every election includes one of them.
+/// Quorum mode and strict mode: lets commits wait for so many standbys that every election includes one of them.
 /// Then writes `/sync` with this member as the leader. (HA-099, HA-200)
-async fn take_over_quorum(cycle: &mut Cycle<'_>) -> bool {
+async fn take_over_voters(cycle: &mut Cycle<'_>) -> bool {
     let Ok(snapshot) = SyncSnapshot::of(&cycle.settings, &cycle.view, &cycle.pg, Lsn(u64::MAX))
     else {
         cycle.add_reason("HA-099", "more members than synchronous replication can manage");

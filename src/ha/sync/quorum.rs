@@ -42,6 +42,15 @@ pub struct QuorumFacts {
     pub wanted: u32,
 }
 
+impl QuorumFacts {
+    /// Returns the target of strict mode while no standby can be chosen. Commits wait anyway, so they wait for the last
+    /// voters, as many as before. Then those still have every commit, and may still lead. (HA-400)
+    pub fn with_last_voters(self, state: QuorumState, unfit: MemberSet) -> Self {
+        let wanted = state.voters.len().saturating_sub(state.quorum).max(1);
+        Self { active: state.voters.without(unfit), wanted, ..self }
+    }
+}
+
 /// One change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuorumStep {

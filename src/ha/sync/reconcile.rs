@@ -7,7 +7,7 @@ use crate::sync::quorum::QuorumState;
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::standby_names::{PLACEHOLDER, StandbyNames};
 use crate::sync::state::SyncTracking;
-use crate::sync::{is_configured, is_requested, unknown_standbys};
+use crate::sync::{candidates, is_configured, is_requested, unknown_standbys};
 use hathi_dcs::{DcsError, Expect, Lsn, Millis, SyncState};
 use hathi_model::observation::ServerStatus;
 use hathi_model::settings::{HaSettings, SynchronousMode};
@@ -25,6 +25,14 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
     }
     cycle.loop_state.sync.is_user_value_restored = false;
     unknown_standbys::report_namesakes(cycle);
+    if cycle.settings.synchronous.strict
+        && candidates::choose(&cycle.settings, &cycle.view, &cycle.pg).is_empty()
+    {
+        // Scripts search for these words.
+        let line = "No active replication connections from Patroni members and synchronous_mode_strict is \
+                    requested: commits wait for a standby";
+        cycle.add_reason("HA-400", line);
+    }
     let started_at = cycle.now();
     let timing = cycle.settings.timing;
     let end = started_at.plus(timing.loop_wait_ms().min(timing.ttl_ms() / 4));

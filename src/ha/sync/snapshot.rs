@@ -60,7 +60,13 @@ impl SyncSnapshot {
             directory.set_of_all(&candidates::confirmed_standbys(pg, mark))?.intersection(sync);
         let quorum = u32::try_from(record.quorum).unwrap_or(u32::MAX);
         let state = QuorumState { me, leader, voters, quorum, sync, num };
-        let facts = QuorumFacts { active, confirmed, wanted: candidates::wanted_count(settings) };
+        let mut facts =
+            QuorumFacts { active, confirmed, wanted: candidates::wanted_count(settings) };
+        if settings.synchronous.strict && active.is_empty() {
+            let unfit =
+                record.voters.iter().filter(|voter| !candidates::may_stay_voter(view, pg, voter));
+            facts = facts.with_last_voters(state, directory.set_of_all(unfit)?);
+        }
         let aliased = pg.replication.senders.iter().filter(|sender| sender.alias);
         let aliases = aliased.map(|sender| sender.name.clone()).collect();
         Ok(Self { directory, state, facts, aliases })

@@ -4,8 +4,9 @@
 use crate::sync::active_record;
 use futures::FutureExt;
 use futures::stream::StreamExt;
-use hathi_dcs::{Change, Deadline, Freshness, MemberData};
+use hathi_dcs::{Change, ClusterView, Deadline, Freshness, Member, MemberData, State};
 use hathi_model::ports::Ports;
+use hathi_model::settings::HaSettings;
 
 /// The DCS is read again after this time, even without a change event.
 const DCS_POLL_INTERVAL_MS: u64 = 2_000;
@@ -15,6 +16,17 @@ pub fn exclude_from_sync(mut data: MemberData) -> MemberData {
     data.tags.insert("nosync".into(), true.into());
     data.tags.insert("sync_priority".into(), 0.into());
     data
+}
+
+/// True if strict mode keeps this standby in `/sync`, because no other one can take its place. (HA-403)
+fn is_last_standby(settings: &HaSettings, view: &ClusterView) -> bool {
+    let may_replace = |member: &Member| {
+        member.name != settings.me
+            && Some(&member.name) != view.leader_name()
+            && member.data.state == Some(State::Running)
+            && !member.data.nosync()
+    };
+    settings.synchronous.strict && !view.members.iter().any(may_replace)
 }
 
 /// Waits until `/sync` does not name this standby, at most for two `loop_wait`. The member record
@@ -37,7 +49,7 @@ pub async fn wait_until_unlisted(ports: &Ports) {
             sync.value.names(&settings.me)
                 && sync.value.leader.as_ref().is_none_or(|leader| *leader != settings.me)
         });
-        if !named || view.leader.is_none() {
+        if !named || view.leader.is_none() || is_last_standby(&settings, &view) {
             return;
         }
         let again = ports.clock.now().plus(DCS_POLL_INTERVAL_MS).min(end);
@@ -51,6 +63,30 @@ pub async fn wait_until_unlisted(ports: &Ports) {
                 },
                 () = later => break,
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::harness::{Scenario, member};
+
+    /// Proves HA-403.
+    #[test]
+    fn the_last_standby_of_strict_mode_does_not_wait() {
+        for (strict, other, expected) in [
+            (true, r#"{"state":"running"}"#, false),
+            (true, r#"{"state":"stopped"}"#, true),
+            (true, r#"{"state":"running","tags":{"nosync":true}}"#, true),
+            (false, r#"{"state":"stopped"}"#, false),
+        ] {
+            let scene = Scenario::replica();
+            let (mut view, (mut settings, _)) = (scene.view(), scene.facts());
+            settings.synchronous.strict = strict;
+            view.members.retain(|member| member.name.as_str() != "c");
+            view.members.push(member("c", other));
+            assert_eq!(is_last_standby(&settings, &view), expected, "{strict} {other}");
         }
     }
 }

@@ -4,7 +4,7 @@
 //! it stops, and what a refused write means.
 
 use crate::sync::standby_names::PLACEHOLDER;
-use crate::tests::harness::{CycleOutcome, Scenario, replica_at};
+use crate::tests::harness::{CycleOutcome, Scenario, member, replica_at};
 use hathi_dcs::{Failover, Leader, Lsn, Stored, SyncState, Version};
 use hathi_model::observation::WalSender;
 use hathi_model::settings::SynchronousMode;
@@ -62,7 +62,7 @@ fn the_passes_go_on_after_a_promotion() {
     let now = Scenario::leader().now();
     let mut scene = leader(Quorum, &[])
         .set(|script| {
-            // State after `take_over_quorum`: d was the leader, and a has taken over its voters.
+            // State after `take_over_voters`: d was the leader, and a has taken over its voters.
             script.view.sync = Some(recorded("a", &["b", "c"], 1, 7));
             script.pg.replication.names = "ANY 1 (b,c)".into();
         })
@@ -198,7 +198,7 @@ fn strict_mode_always_waits_for_a_standby() {
         let mut scene = leader(mode, &there).set(|script| {
             script.settings.synchronous.strict = strict;
             script.settings.synchronous.node_count = node_count;
-            script.view.sync = Some(recorded("a", &["b"], 0, 7));
+            script.view.sync = Some(recorded("a", &[], 0, 7));
             script.pg.replication.names = if mode == Quorum { "ANY 1 (b)" } else { "b" }.into();
         });
         for _ in 0..4 {
@@ -207,6 +207,66 @@ fn strict_mode_always_waits_for_a_standby() {
             assert!(!strict || !open, "{mode:?} {standbys:?}: {came:?}");
         }
         assert_eq!(records(&scene).1, expected, "{mode:?} {standbys:?} {strict} {node_count}");
+    }
+}
+
+/// Proves HA-400 and HA-401: without standbys, strict mode keeps the voters that still have every commit.
+#[test]
+fn strict_mode_keeps_the_last_voters() {
+    let strict = |mode, standbys: &[(&str, u64)], voters: &[&str], quorum, names: &str| {
+        leader(mode, standbys).set(|script| {
+            script.settings.synchronous.strict = true;
+            script.view.sync = Some(recorded("a", voters, quorum, 7));
+            script.pg.replication.names = names.into();
+        })
+    };
+    for (mode, voters, quorum, names) in [
+        (Priority, &["b"][..], 0, "b"),
+        (Priority, &["b", "c"][..], 0, "2 (b,c)"),
+        (Quorum, &["b", "c"][..], 1, "ANY 1 (b,c)"),
+        (Quorum, &["b", "c"][..], 0, "ANY 2 (b,c)"),
+    ] {
+        let came = { strict(mode, &[], voters, quorum, names) }.cycle();
+        assert!(written(&came).is_empty() && came.fired("HA-400"), "{names}: {came:?}");
+    }
+    for (mode, names, with_c) in [(Priority, "b", "c"), (Quorum, "ANY 1 (b)", "ANY 1 (c)")] {
+        let mut replaced = strict(mode, &[("c", 1000)], &["b"], 0, names);
+        assert!(!replaced.cycle().fired("HA-400"));
+        assert_eq!(records(&replaced).1, with_c);
+
+        let copying = strict(mode, &[], &["b"], 0, names).set(|script| {
+            script.view.members.retain(|member| member.name.as_str() != "b");
+            script.view.members.push(member("b", r#"{"state":"creating replica"}"#));
+        });
+        let stranger = strict(mode, &[("b", 1000)], &["b"], 0, names)
+            .set(|script| script.view.members.retain(|member| member.name.as_str() != "b"));
+        for mut scene in [copying, stranger] {
+            let came = scene.cycle();
+            let nobody = (Some(recorded("a", &[], 0, 0).value), PLACEHOLDER.to_owned());
+            assert_eq!(records(&scene), nobody, "{came:?}");
+        }
+    }
+}
+
+/// Proves HA-402: in strict mode the successor's commits wait for the former leader and the other voters.
+#[test]
+fn a_strict_successor_keeps_the_former_leader() {
+    for (strict, quorum, voters, names) in [
+        (true, 0, &["b", "c"][..], "2 (b,c)"),
+        (true, 1, &[][..], PLACEHOLDER),
+        (false, 0, &[][..], ""),
+    ] {
+        let mut scene = Scenario::leaderless().set(|script| {
+            script.settings.synchronous.mode = Priority;
+            script.settings.synchronous.strict = strict;
+            script.view.sync = Some(recorded("b", &["a", "c"], quorum, 7));
+            script.probes.remove("b");
+            script.probes.insert("c", replica_at(900));
+        });
+        let came = scene.cycle();
+        assert!(came.did("acquire"), "{came:?}");
+        assert_eq!(records(&scene).0, Some(recorded("a", voters, 0, 0).value), "{came:?}");
+        assert!(written(&came).contains(&format!("names {names}").as_str()), "{came:?}");
     }
 }
 
