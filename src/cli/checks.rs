@@ -101,7 +101,8 @@ fn agent_port_problems(local: &Local) -> Vec<PortProblem> {
             let address = Listen { hosts, port: raft.bind_addr.port };
             problems.extend(listen_problem("raft.bind_addr", &address));
         }
-        DcsSection::Etcd3(_)
+        DcsSection::Etcd(_)
+        | DcsSection::Etcd3(_)
         | DcsSection::Consul(_)
         | DcsSection::ZooKeeper(_)
         | DcsSection::Redis(_)

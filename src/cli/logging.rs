@@ -155,6 +155,7 @@ fn targets(log: &LogSection) -> Targets {
 fn own_logger_name(name: &str) -> String {
     for (python, ours) in [
         ("patroni.postgresql", "hathi::postgres"),
+        ("patroni.dcs.etcd", "hathi_etcd"),
         ("patroni.dcs.etcd3", "hathi_etcd"),
         ("patroni.dcs.raft", "hathi_raft"),
         ("patroni.dcs", "hathi_dcs"),

@@ -3,7 +3,7 @@
 
 use super::{checks, configuration_file, environment};
 use hathi_agent as agent;
-use hathi_config::{self as config, Address, DcsSection, Etcd3Section, Local};
+use hathi_config::{self as config, Address, DcsSection, EtcdSection, Local};
 use hathi_dcs::Deadline;
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -152,7 +152,8 @@ fn loopback_addresses(local: &Local) -> Vec<(&'static str, Address)> {
     }
     match &local.dcs {
         DcsSection::Raft(raft) => addresses.push(("raft.self_addr", raft.self_addr.clone())),
-        DcsSection::Etcd3(_)
+        DcsSection::Etcd(_)
+        | DcsSection::Etcd3(_)
         | DcsSection::Consul(_)
         | DcsSection::ZooKeeper(_)
         | DcsSection::Redis(_)
@@ -238,8 +239,10 @@ fn dcs_problem(section: &DcsSection) -> Option<String> {
         DcsSection::Raft(_) => return None,
         // Only the Pod in which the agent will run knows the address of its API server.
         DcsSection::Kubernetes(_) => return None,
-        DcsSection::Etcd3(etcd) if etcd.srv.is_some() => return etcd_srv_problem(etcd),
-        DcsSection::Etcd3(etcd) => &etcd.hosts,
+        DcsSection::Etcd(etcd) | DcsSection::Etcd3(etcd) if etcd.srv.is_some() => {
+            return etcd_srv_problem(section.name(), etcd);
+        }
+        DcsSection::Etcd(etcd) | DcsSection::Etcd3(etcd) => &etcd.hosts,
         DcsSection::Consul(consul) => &consul.hosts,
         DcsSection::ZooKeeper(zookeeper) => &zookeeper.hosts,
         DcsSection::Redis(redis) => &redis.hosts,
@@ -263,7 +266,7 @@ fn join_addresses(servers: &[Address]) -> String {
 
 /// As [`dcs_problem`], for servers that DNS lists. If DNS lists none, the configured hosts are used.
 /// (CFG-303)
-fn etcd_srv_problem(etcd: &Etcd3Section) -> Option<String> {
+fn etcd_srv_problem(name: &str, etcd: &EtcdSection) -> Option<String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let resolved = match runtime {
         Ok(runtime) => runtime.block_on(hathi_stores::named_by_dns(etcd, RESOLVE_TIMEOUT)),
@@ -271,13 +274,13 @@ fn etcd_srv_problem(etcd: &Etcd3Section) -> Option<String> {
     };
     let urls = match resolved {
         Ok(urls) => urls,
-        Err(why) if etcd.hosts.is_empty() => return Some(format!("etcd3: {why}")),
+        Err(why) if etcd.hosts.is_empty() => return Some(format!("{name}: {why}")),
         Err(why) => {
-            eprintln!("warning: etcd3: {why}; the hosts are used");
+            eprintln!("warning: {name}: {why}; the hosts are used");
             let is_unreachable = !etcd.hosts.iter().any(accepts_connection);
             let all = join_addresses(&etcd.hosts);
             return is_unreachable
-                .then(|| format!("etcd3: no host accepts a connection either ({all})"));
+                .then(|| format!("{name}: no host accepts a connection either ({all})"));
         }
     };
     let url_parts = urls.iter().filter_map(|url| url.split_once("://"));
@@ -285,5 +288,5 @@ fn etcd_srv_problem(etcd: &Etcd3Section) -> Option<String> {
         url_parts.filter_map(|(_, authority)| Address::parse(authority, None)).collect();
     let all = join_addresses(&servers);
     (!servers.iter().any(accepts_connection))
-        .then(|| format!("etcd3: no server that DNS names accepts a connection ({all})"))
+        .then(|| format!("{name}: no server that DNS names accepts a connection ({all})"))
 }

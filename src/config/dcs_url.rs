@@ -19,8 +19,8 @@ const SCHEMES: [(&str, &str, Option<u16>); 9] = [
     ("exhibitor", "exhibitor", Some(8181)),
     ("consul", "consul", Some(8500)),
     ("etcd3", "etcd3", Some(2379)),
-    // Patroni 4.1.5 means etcd's v2 API, which no supported server speaks.
-    ("etcd", "etcd3", Some(2379)),
+    // After `etcd3`, so that the port alone means the API that every etcd has. (CTL-362)
+    ("etcd", "etcd", Some(2379)),
     ("redis", "redis", Some(6379)),
     ("rediss", "redis", Some(6379)),
     ("raft", "raft", None),
@@ -161,7 +161,7 @@ mod tests {
         (url.section.to_owned(), Value::Object(url.keys), url.namespace)
     }
 
-    /// Proves CTL-014, CTL-362.
+    /// Proves CTL-014, CTL-362, CTL-590.
     #[test]
     fn urls_name_store_servers_and_namespace() {
         for (url, section, keys, namespace) in [
@@ -170,7 +170,8 @@ mod tests {
             ("h:2181", "zookeeper", json!({"hosts": ["h:2181"]}), None),
             ("h:8500/ns", "consul", json!({"hosts": ["h:8500"]}), Some("ns")),
             ("h:1234", "etcd3", json!({"hosts": ["h:1234"]}), None),
-            ("etcd://h", "etcd3", json!({"hosts": ["h:2379"]}), None),
+            ("h:2379", "etcd3", json!({"hosts": ["h:2379"]}), None),
+            ("etcd://h", "etcd", json!({"hosts": ["h:2379"]}), None),
             ("etcd3://a,b:1/x/y/", "etcd3", json!({"hosts": ["a:2379", "b:1"]}), Some("x/y")),
             ("consul://", "consul", json!({"hosts": ["localhost:8500"]}), None),
             ("consul://:t0ken@h", "consul", json!({"hosts": ["h:8500"], "token": "t0ken"}), None),

@@ -32,6 +32,9 @@ postgresql.name
 postgresql.authentication.superuser.USER postgresql.authentication.replication.USER
 postgresql.authentication.rewind.USER
 postgresql.superuser.USER postgresql.replication.USER postgresql.pg_rewind.USER
+etcd.host etcd.hosts etcd.port etcd.url etcd.proxy etcd.srv etcd.srv_suffix
+etcd.discovery_srv etcd.srv_domain
+etcd.use_proxies etcd.protocol etcd.username etcd.password etcd.cacert etcd.cert etcd.key
 etcd3.host etcd3.hosts etcd3.port etcd3.url etcd3.proxy etcd3.srv etcd3.srv_suffix
 etcd3.discovery_srv etcd3.srv_domain
 etcd3.use_proxies etcd3.protocol etcd3.username etcd3.password etcd3.cacert etcd3.cert etcd3.key
@@ -52,7 +55,7 @@ kubernetes.leader_label_value kubernetes.follower_label_value kubernetes.standby
 kubernetes.tmp_role_label kubernetes.bootstrap_labels.** kubernetes.use_endpoints kubernetes.pod_ip
 kubernetes.ports kubernetes.bypass_api_service kubernetes.retriable_http_codes kubernetes.cacert
 kubernetes.context
-etcd.** exhibitor.**
+exhibitor.**
 ";
 
 /// The keys of `postgresql` that the dynamic document may contain too. (section 8, src LD)

@@ -26,6 +26,7 @@ fn files() -> Vec<Value> {
     });
     let stores = json!({
         "raft": {"self_addr": "10.0.0.1:2222", "data_dir": "/tmp/r"},
+        "etcd": {"srv": "example.org"},
         "etcd3": {"srv": "example.org"},
         "consul": {"register_service": true},
         "zookeeper": {"hosts": "z:2181", "use_ssl": true},

@@ -85,7 +85,7 @@ pub use postgresql::LOGIN_OPTIONS;
 pub use reader::Reader;
 pub use secret::{Secret, cluster_secret};
 pub use sections::{
-    ConsulConsistency, ConsulSection, ConsulService, DcsSection, Etcd3Section, EtcdSrv,
+    ConsulConsistency, ConsulSection, ConsulService, DcsSection, EtcdSection, EtcdSrv,
     KubernetesPort, KubernetesSection, RaftSection, RedisSection, RedisSentinels, RedisTlsSection,
     ZooKeeperRight, ZooKeeperSection, ZooKeeperTlsSection,
 };

@@ -105,7 +105,7 @@ fn open_store(dcs: &DcsSection) -> Option<Door> {
             let has_login = raft.password.is_some() || raft.previous_password.is_some();
             (std::slice::from_ref(&raft.bind_addr), has_login, "add raft.password")
         }
-        DcsSection::Etcd3(etcd) => {
+        DcsSection::Etcd(etcd) | DcsSection::Etcd3(etcd) => {
             (&etcd.hosts, etcd.username.is_some(), "demand a user or a certificate there")
         }
         DcsSection::Consul(consul) => {

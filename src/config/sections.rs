@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DcsSection {
     Raft(RaftSection),
-    Etcd3(Etcd3Section),
+    /// etcd's v2 API. (CFG-550)
+    Etcd(EtcdSection),
+    Etcd3(EtcdSection),
     Consul(ConsulSection),
     ZooKeeper(ZooKeeperSection),
     Redis(RedisSection),
@@ -20,6 +22,7 @@ impl DcsSection {
     pub fn name(&self) -> &'static str {
         match self {
             Self::Raft(_) => "raft",
+            Self::Etcd(_) => "etcd",
             Self::Etcd3(_) => "etcd3",
             Self::Consul(_) => "consul",
             Self::ZooKeeper(_) => "zookeeper",
@@ -32,7 +35,7 @@ impl DcsSection {
     pub fn certificate_files(&self) -> (Option<&Path>, Option<&Path>) {
         let (authorities, own) = match self {
             Self::Raft(raft) => (raft.cacert.as_ref(), raft.cert.as_ref()),
-            Self::Etcd3(etcd) => (etcd.cacert.as_ref(), etcd.cert.as_ref()),
+            Self::Etcd(etcd) | Self::Etcd3(etcd) => (etcd.cacert.as_ref(), etcd.cert.as_ref()),
             Self::Consul(consul) => (consul.cacert.as_ref(), consul.cert.as_ref()),
             Self::ZooKeeper(zookeeper) => {
                 let tls = zookeeper.tls.as_ref();
@@ -78,9 +81,9 @@ pub struct RaftSection {
     pub append_entries_period_ms: Option<u64>,
 }
 
-/// The section `etcd3`. (CFG-300 … CFG-307, DCS-081)
+/// The section `etcd3` or `etcd`. (CFG-300 … CFG-307, DCS-081)
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Etcd3Section {
+pub struct EtcdSection {
     /// From the first of `proxy`, `url`, `hosts` and `host` that is given; empty only with `srv`.
     pub hosts: Vec<Address>,
     /// The domain whose DNS records name the servers. `hosts` are used only if there are no such

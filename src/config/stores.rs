@@ -7,17 +7,11 @@ mod zookeeper;
 
 use super::reader::Reader;
 use super::{
-    Address, BaseUnit, ConsulConsistency, ConsulSection, ConsulService, DcsSection, Etcd3Section,
+    Address, BaseUnit, ConsulConsistency, ConsulSection, ConsulService, DcsSection, EtcdSection,
     EtcdSrv, RaftSection, Secret,
 };
 use serde_json::Value;
 use std::path::PathBuf;
-
-/// The advice for etcd's v2 API. The keys of v2 and v3 are separate: a node that uses one never
-/// sees a node that uses the other. (DCS-100, DCS-106)
-const ETCD_V2_ADVICE: &str = "etcd's v2 API is not spoken; use section etcd3, on all members of the cluster at once: \
-     members that stay on v2 would not be seen (pause the cluster, stop every Patroni, rename the section, \
-     start)";
 
 /// The advice for Exhibitor. (DCS-143)
 const EXHIBITOR_ADVICE: &str =
@@ -33,7 +27,6 @@ pub const ALL_STORES: &[&str] = &["consul", "etcd", "kubernetes", "raft", "redis
 /// Checks that this program has a backend for one of [`DCS_SECTIONS`]. The error is the advice for the operator.
 fn check_backend(section: &str, compiled_stores: &[&str]) -> Result<(), String> {
     let feature = match section {
-        "etcd" => return Err(ETCD_V2_ADVICE.to_owned()),
         "exhibitor" => return Err(EXHIBITOR_ADVICE.to_owned()),
         "etcd3" => "etcd",
         other => other,
@@ -70,14 +63,17 @@ pub(super) fn choose(root: &Reader<'_>, compiled_stores: &[&str]) -> Option<DcsS
     }
     let dcs = match *chosen {
         "consul" => consul(&section).map(DcsSection::Consul),
-        "etcd3" => etcd3(&section).map(DcsSection::Etcd3),
+        "etcd" => etcd(&section).map(DcsSection::Etcd),
+        "etcd3" => etcd(&section).map(DcsSection::Etcd3),
         "kubernetes" => kubernetes::kubernetes(&section, root).map(DcsSection::Kubernetes),
         "redis" => redis::redis(&section).map(DcsSection::Redis),
         "zookeeper" => zookeeper::zookeeper(&section).map(DcsSection::ZooKeeper),
         _ => raft(&section).map(DcsSection::Raft),
     }?;
     let switch = match &dcs {
-        DcsSection::Etcd3(etcd) if !etcd.https && etcd.srv.is_none() => "protocol: https",
+        DcsSection::Etcd(etcd) | DcsSection::Etcd3(etcd) if !etcd.https && etcd.srv.is_none() => {
+            "protocol: https"
+        }
         DcsSection::Consul(consul) if !consul.https => "scheme: https",
         DcsSection::Redis(redis) if redis.tls.is_none() => "use_ssl: true",
         DcsSection::ZooKeeper(zookeeper) if zookeeper.tls.is_none() => "use_ssl: true",
@@ -210,10 +206,11 @@ fn service(section: &Reader<'_>) -> ConsulService {
     }
 }
 
-fn etcd3(section: &Reader<'_>) -> Option<Etcd3Section> {
+/// Reads `etcd3` or `etcd`, which have the same keys. (CFG-550)
+fn etcd(section: &Reader<'_>) -> Option<EtcdSection> {
     let default_port = section.get("port").integer(BaseUnit::None, 1);
     let default_port = default_port.and_then(|port| u16::try_from(port).ok()).unwrap_or(2379);
-    let mut settings = Etcd3Section {
+    let mut settings = EtcdSection {
         hosts: Vec::new(),
         srv: None,
         use_proxies: section.get("use_proxies").flag() || section.get("proxy").is_present(),
@@ -292,7 +289,7 @@ fn is_dns_name(text: &str) -> bool {
 
 /// Reads `scheme://user:password@host:port/`. The URL takes precedence over the other keys.
 /// (CFG-302)
-fn read_url(reader: &Reader<'_>, default_port: u16, settings: &mut Etcd3Section) -> Option<()> {
+fn read_url(reader: &Reader<'_>, default_port: u16, settings: &mut EtcdSection) -> Option<()> {
     let text = reader.text()?;
     let (scheme, rest) = text.split_once("://").unwrap_or(("http", text.as_str()));
     let (login, authority) = match rest.rsplit_once('@') {

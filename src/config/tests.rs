@@ -392,25 +392,50 @@ fn the_environment_alone_is_enough() {
     assert!(local.bootstrap.is_none());
 }
 
-/// Proves DCS-037, DCS-100, DCS-101, DCS-102, DCS-103, DCS-104, DCS-105 and DCS-106 (etcd's v2 API
-/// is not supported: its section is refused with one line that says what to do, and ignored with a
-/// warning beside a supported section), and DCS-143 (the same for Exhibitor).
+/// Proves CFG-550, CFG-551, CFG-552.
+#[test]
+fn the_section_etcd_has_the_keys_and_variables_of_etcd3() {
+    let keys = json!({
+        "hosts": "a,b:1", "port": 2, "protocol": "https", "use_proxies": true, "srv": "example.org", "srv_suffix": "x",
+        "username": "u", "password": "dummy", "cacert": "/ca", "cert": "/cert", "key": "/key",
+    });
+    let DcsSection::Etcd3(expected) = loaded(json!({"raft": null, "etcd3": keys})).0.dcs else {
+        panic!("not etcd3")
+    };
+    let expected = DcsSection::Etcd(expected);
+    let (local, warnings) = loaded(json!({"raft": null, "etcd": keys}));
+    assert_eq!((&local.dcs, warnings.len()), (&expected, 0), "{warnings:?}");
+
+    let mut variables =
+        environment(&[("PATRONI_CONFIGURATION", &with(json!({"raft": null})).to_string())]);
+    for (key, value) in keys.as_object().unwrap() {
+        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        variables.insert(format!("PATRONI_ETCD_{}", key.to_uppercase()), text);
+    }
+    assert_eq!(load(None, &variables, &["etcd"]).unwrap().0.dcs, expected);
+
+    let (local, warnings) = loaded(json!({"raft": null, "etcd": keys, "etcd3": keys}));
+    assert_eq!(local.dcs, expected);
+    assert!(warnings[0].contains("ignored, because section etcd is used"), "{warnings:?}");
+    let plain = with(json!({"raft": null, "etcd": {"host": "h", "cacert": "/ca"}}));
+    let line = load_text(&plain.to_string()).unwrap_err().to_string();
+    assert!(line.contains("etcd.cacert: has no effect"), "{line}");
+}
+
+/// Proves DCS-143: Exhibitor's section is refused with one line that says what to do, and ignored with a warning beside
+/// a supported section.
 #[test]
 fn unsupported_stores_are_refused_in_one_line() {
-    for (section, path, advice) in [
-        (json!({"etcd": {"host": "h"}}), "etcd: ", "use section etcd3, on all members"),
-        (json!({"etcd": {"hosts": "h:2379", "srv": "x"}}), "etcd: ", "start"),
-        (json!({"exhibitor": {"hosts": "h"}}), "exhibitor: ", "zookeeper, hosts: [host:2181]"),
-    ] {
-        let file = with(merge_values(json!({"raft": null}), section.clone())).to_string();
-        let line = load_text(&file).unwrap_err().to_string();
-        assert_eq!(line.lines().count(), 1, "{line}");
-        assert!(line.contains(path) && line.contains(advice), "{line}");
-        let (local, warnings) = loaded(section);
-        assert!(matches!(local.dcs, DcsSection::Raft(_)));
-        assert_eq!(warnings.len(), 1, "{warnings:?}");
-        assert!(warnings[0].contains("ignored, because section raft is used"), "{warnings:?}");
-    }
+    let section = json!({"exhibitor": {"hosts": "h"}});
+    let (path, advice) = ("exhibitor: ", "zookeeper, hosts: [host:2181]");
+    let file = with(merge_values(json!({"raft": null}), section.clone())).to_string();
+    let line = load_text(&file).unwrap_err().to_string();
+    assert_eq!(line.lines().count(), 1, "{line}");
+    assert!(line.contains(path) && line.contains(advice), "{line}");
+    let (local, warnings) = loaded(section);
+    assert!(matches!(local.dcs, DcsSection::Raft(_)));
+    assert_eq!(warnings.len(), 1, "{warnings:?}");
+    assert!(warnings[0].contains("ignored, because section raft is used"), "{warnings:?}");
 }
 
 /// Proves DCS-142 and DCS-143: the old form of Exhibitor's section and SASL are refused, each with
@@ -439,7 +464,6 @@ fn the_store_is_chosen_by_its_section() {
     let without = |section: Value| with(merge_values(json!({"raft": null}), section));
     for (section, text) in [
         (json!({}), "no section for a store"),
-        (json!({"etcd": {"host": "h"}}), "etcd: etcd's v2 API is not spoken; use section etcd3"),
         (json!({"exhibitor": {"hosts": "h"}}), "exhibitor: Exhibitor is not asked for servers"),
     ] {
         let message = load_text(&without(section).to_string()).unwrap_err().to_string();
@@ -450,6 +474,7 @@ fn the_store_is_chosen_by_its_section() {
         load(None, &variables, compiled_stores)
     };
     for (section, feature) in [
+        (json!({"etcd": {"host": "h"}}), "etcd"),
         (json!({"etcd3": {"host": "h"}}), "etcd"),
         (json!({"zookeeper": {"hosts": "h"}}), "zookeeper"),
         (json!({"consul": {"host": "h"}}), "consul"),

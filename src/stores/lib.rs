@@ -90,11 +90,13 @@ fn connect(
 ) -> Result<Arc<dyn Dcs>, DcsFactoryError> {
     match section {
         #[cfg(feature = "etcd")]
+        DcsSection::Etcd(etcd) => Ok(hathi_etcd::open_v2(etcd_config(etcd), scope, me, timing)),
+        #[cfg(feature = "etcd")]
         DcsSection::Etcd3(etcd) => Ok(hathi_etcd::open(etcd_config(etcd), scope, me, timing)),
         #[cfg(not(feature = "etcd"))]
-        DcsSection::Etcd3(_) => {
+        DcsSection::Etcd(_) | DcsSection::Etcd3(_) => {
             let _ = (scope, me, timing);
-            Err(DcsFactoryError::NotCompiledIn { section: "etcd3", feature: "etcd" })
+            Err(DcsFactoryError::NotCompiledIn { section: section.name(), feature: "etcd" })
         }
         #[cfg(feature = "consul")]
         DcsSection::Consul(consul) => {
@@ -144,8 +146,8 @@ fn connect(
 /// stands before them.
 pub async fn servers(section: &DcsSection) -> Vec<Address> {
     match section {
-        DcsSection::Etcd3(etcd) if etcd.srv.is_some() => Vec::new(),
-        DcsSection::Etcd3(etcd) => etcd.hosts.clone(),
+        DcsSection::Etcd(etcd) | DcsSection::Etcd3(etcd) if etcd.srv.is_some() => Vec::new(),
+        DcsSection::Etcd(etcd) | DcsSection::Etcd3(etcd) => etcd.hosts.clone(),
         DcsSection::Consul(consul) => consul.hosts.clone(),
         DcsSection::ZooKeeper(zookeeper) => zookeeper.hosts.clone(),
         DcsSection::Redis(redis) => match &redis.sentinels {
@@ -313,7 +315,7 @@ fn consul_config(consul: &hathi_config::ConsulSection) -> hathi_consul::ConsulCo
 }
 
 #[cfg(feature = "etcd")]
-fn etcd_config(etcd: &hathi_config::Etcd3Section) -> hathi_etcd::EtcdConfig {
+fn etcd_config(etcd: &hathi_config::EtcdSection) -> hathi_etcd::EtcdConfig {
     let file = |path: &Option<std::path::PathBuf>| {
         path.as_ref().map(|path| path.to_string_lossy().into_owned())
     };
@@ -337,7 +339,7 @@ fn etcd_config(etcd: &hathi_config::Etcd3Section) -> hathi_etcd::EtcdConfig {
 /// # Errors
 /// One line: the name servers, the names asked for, and the answers.
 pub async fn named_by_dns(
-    etcd: &hathi_config::Etcd3Section,
+    etcd: &hathi_config::EtcdSection,
     within: std::time::Duration,
 ) -> Result<Vec<String>, String> {
     #[cfg(feature = "etcd")]

@@ -137,6 +137,12 @@ async fn each_leads_in_turn_by_the_real_patronictl() {
     each_leads_in_turn(Store::Etcd { members: 1 }, &[0, 1, 2, 1, 0]).await;
 }
 
+/// Proves DCS-T10 (a real Patroni as leader and as replica, and its patronictl) and DCS-350 on etcd's v2 API.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn each_leads_in_turn_on_etcd_v2() {
+    each_leads_in_turn(Store::EtcdV2 { members: 1 }, &[0, 1, 2]).await;
+}
+
 /// Proves DCS-T10 (a real Patroni as leader and as replica, and its patronictl) on Consul.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn each_leads_in_turn_on_consul() {
@@ -221,7 +227,7 @@ async fn a_node_moves_from_patroni_and_back() {
     check::same_rows_everywhere(&cluster).await;
 }
 
-async fn change_agent(cluster: &mut Cluster, node: usize, to: Agent) {
+pub async fn change_agent(cluster: &mut Cluster, node: usize, to: Agent) {
     let status = cluster.stop_agent(node).await;
     assert!(status.success(), "{status}\n{}", cluster.report());
     cluster.nodes[node].agent = to;
@@ -233,7 +239,17 @@ async fn change_agent(cluster: &mut Cluster, node: usize, to: Agent) {
 /// round.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn each_takes_over_from_the_others_dead_leader() {
-    let mut cluster = cluster_of([Agent::Hathi, Agent::Patroni, Agent::Hathi]).await;
+    each_takes_over(Store::Etcd { members: 1 }).await;
+}
+
+/// Proves DCS-352 beside Patroni.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn each_takes_over_from_a_dead_leader_on_etcd_v2() {
+    each_takes_over(Store::EtcdV2 { members: 1 }).await;
+}
+
+async fn each_takes_over(store: Store) {
+    let mut cluster = cluster_on(store, [Agent::Hathi, Agent::Patroni, Agent::Hathi]).await;
     let writers = Writers::start(&cluster).await;
     writers.accepts_after(Instant::now()).await.expect("a write");
     let mut windows = Vec::new();

@@ -344,7 +344,7 @@ fn attempt_time(budget: Duration, endpoints: usize) -> Duration {
 }
 
 /// The last server's error, and that of DNS if there was one.
-fn with_dns_error(why: &str, dns_result: &Result<(), String>) -> String {
+pub(crate) fn with_dns_error(why: &str, dns_result: &Result<(), String>) -> String {
     match dns_result {
         Ok(()) => why.to_owned(),
         Err(dns_error) => format!("{why}; {dns_error}"),

@@ -1,4 +1,4 @@
-//! Connection to etcd: the configuration section `etcd3`, and the client options that result from it.
+//! Connection to etcd: the configuration section `etcd3` or `etcd`, and the client options that result from it.
 
 use etcd_client::ConnectOptions;
 use hathi_tls::{ClientFiles, Verify};
@@ -12,7 +12,7 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(6);
 pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The section `etcd3`, resolved. (CFG-300 … CFG-307)
+/// The section `etcd3` or `etcd`, resolved. (CFG-300 … CFG-307)
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EtcdConfig {
     /// URLs, or `host:port` to which `protocol` is put in front; 2379 where no port is given.

@@ -12,8 +12,9 @@ use crate::EtcdConfig;
 use crate::dns_cache::DnsCache;
 use crate::error::{ErrorKind, classify, describe_error};
 use crate::tls;
+use crate::v2::HttpClient;
 use etcd_client::{Client, ResponseHeader};
-use hathi_dcs::{Deadline, Millis, boottime};
+use hathi_dcs::{Deadline, MemberName, Millis, Timing, boottime};
 use parking_lot::{Mutex, MutexGuard};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,6 +30,8 @@ pub(crate) struct Endpoint {
     pub url: String,
     /// Locked while the client is created.
     client: Arc<tokio::sync::Mutex<Option<EndpointClient>>>,
+    /// Takes the place of `client` with the v2 API.
+    pub http_client: Mutex<Option<HttpClient>>,
 }
 
 #[derive(Clone)]
@@ -46,7 +49,7 @@ pub(crate) enum ConnectError {
 
 impl Endpoint {
     pub(crate) fn new(url: String) -> Arc<Self> {
-        Arc::new(Self { url, client: Arc::default() })
+        Arc::new(Self { url, client: Arc::default(), http_client: Mutex::default() })
     }
 
     /// Returns the client, creating it at the first use. With a user, this logs in at once over the network.
@@ -115,6 +118,7 @@ impl Endpoint {
     /// Makes the next call create a new connection. False if one is being created already: that call would wait for
     /// it.
     pub fn drop_connection(&self) -> bool {
+        *self.http_client.lock() = None;
         self.client.try_lock().map(|mut slot| *slot = None).is_ok()
     }
 }
@@ -140,8 +144,8 @@ struct EndpointsState {
 }
 
 pub(crate) struct Endpoints {
-    config: EtcdConfig,
-    names: DnsCache,
+    pub config: EtcdConfig,
+    pub names: DnsCache,
     spread: usize,
     /// Held by the one call that asks DNS for the servers. Other calls wait for it.
     dns_lock: tokio::sync::Mutex<()>,
@@ -153,6 +157,12 @@ pub(crate) struct Endpoints {
 }
 
 impl Endpoints {
+    /// The servers as this member uses them.
+    pub fn for_member(config: EtcdConfig, me: &MemberName, timing: Timing) -> Arc<Self> {
+        let spread = me.as_str().bytes().fold(0_usize, |sum, byte| sum + usize::from(byte));
+        Self::new(config, spread, 10 * timing.ttl_ms())
+    }
+
     /// `spread` differs between members, so that they do not all begin with the same endpoint.
     pub fn new(config: EtcdConfig, spread: usize, discover_every_ms: u64) -> Arc<Self> {
         Self::with_dns_cache(config, spread, discover_every_ms, DnsCache::new())
@@ -259,6 +269,11 @@ impl Endpoints {
         stale
     }
 
+    /// Notes that a server has answered, so that DNS need not be asked. (DCS-073)
+    pub fn record_answer(&self) {
+        self.state().failures_in_a_row = 0;
+    }
+
     /// A client of the current endpoint for a long-lived stream.
     pub async fn stream_client(&self, by: Deadline) -> Result<(Client, Arc<Endpoint>), String> {
         let dns_result = self.resolve_servers_if_due(by).await;
@@ -281,6 +296,23 @@ impl Endpoints {
 
     /// Starts to read the list of members if that is due. Runs beside the calls and never delays them.
     pub fn discover_if_due(self: &Arc<Self>) {
+        self.discover_with(Self::voter_urls);
+    }
+
+    /// Asks this server for the client URLs of all voters.
+    async fn voter_urls(self: Arc<Self>, endpoint: Arc<Endpoint>) -> Option<Vec<String>> {
+        let members = self.client_of(&endpoint).await.ok()?.client.member_list().await.ok()?;
+        let voters = members.members().iter().filter(|member| !member.is_learner());
+        let urls = voters.flat_map(|member| member.client_urls());
+        let urls = urls.map(|url| url.trim_end_matches('/').to_owned()).collect();
+        (!self.is_stale(members.header())).then_some(urls)
+    }
+
+    /// Like [`Endpoints::discover_if_due`], with the request that `ask` sends.
+    pub fn discover_with<F>(self: &Arc<Self>, ask: fn(Arc<Self>, Arc<Endpoint>) -> F)
+    where
+        F: Future<Output = Option<Vec<String>>> + Send + 'static,
+    {
         {
             let mut state = self.state();
             let due = state
@@ -296,27 +328,14 @@ impl Endpoints {
             let Some(endpoints) = this.upgrade() else { return };
             let pending = timeout(Duration::from_secs(5), async {
                 let (endpoint, _) = endpoints.current()?;
-                let connected = endpoints.client_of(&endpoint).await.ok()?;
-                let mut client = connected.client;
-                client.member_list().await.ok()
+                ask(endpoints.clone(), endpoint).await
             });
-            let members = pending.await.ok().flatten();
+            let urls =
+                discovery::merged(Vec::new(), pending.await.ok().flatten().unwrap_or_default());
             {
                 let mut state = endpoints.state();
                 state.discovering = false;
                 state.discovered = Some(boottime());
-            }
-            let Some(members) = members else { return };
-            if endpoints.is_stale(members.header()) {
-                return;
-            }
-            let mut urls: Vec<String> = Vec::new();
-            let voters = members.members().iter().filter(|member| !member.is_learner());
-            for url in voters.flat_map(|member| member.client_urls()) {
-                let url = url.trim_end_matches('/').to_owned();
-                if !urls.contains(&url) {
-                    urls.push(url);
-                }
             }
             if urls.is_empty() {
                 return;

@@ -128,9 +128,8 @@ pub type Etcd = KvDcs<EtcdStore>;
 /// Creates the backend. This uses neither the network nor a file; the first call does. Wrong credentials are
 /// then reported as `Refused`, an unreadable certificate as `NotRetriable`.
 pub fn open(config: EtcdConfig, scope: Scope, me: MemberName, timing: Timing) -> Arc<Etcd> {
-    let spread = me.as_str().bytes().fold(0_usize, |sum, byte| sum + usize::from(byte));
     KvDcs::new(Arc::new(EtcdStore {
-        endpoints: Endpoints::new(config, spread, 10 * timing.ttl_ms()),
+        endpoints: Endpoints::for_member(config, &me, timing),
         prefix: scope.prefix(),
         own_writes: OwnWrites::new(&me),
         me,

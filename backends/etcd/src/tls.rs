@@ -4,11 +4,23 @@
 use crate::EtcdConfig;
 use crate::config::{CONNECT_TIMEOUT, PING_INTERVAL, PING_TIMEOUT};
 use etcd_client::Channel;
-use hathi_tls::{HttpsConnector, TlsFile, Verify};
+use hathi_tls::{HttpsConnector, TlsClient, TlsFile, Verify};
 use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use std::net::SocketAddr;
 use tonic::transport::Endpoint;
+
+/// Reads the files. The error says what is wrong with which one.
+pub(crate) fn client(config: &EtcdConfig) -> Result<TlsClient, String> {
+    config.files(Verify::Name).client().map_err(|error| {
+        let option = match error.which {
+            TlsFile::Authorities => "cacert",
+            TlsFile::Key => "key",
+            _ => "cert",
+        };
+        format!("{option} {error}")
+    })
+}
 
 /// Creates a channel to this URL, or to `cached_address`; the certificate must match the URL's name in both cases.
 /// The channel connects at its first use. The files are read for each channel, so a renewed certificate needs
@@ -21,14 +33,7 @@ pub(crate) fn channel(
     url: &str,
     cached_address: Option<SocketAddr>,
 ) -> Result<Channel, String> {
-    let tls = config.files(Verify::Name).client().map_err(|error| {
-        let option = match error.which {
-            TlsFile::Authorities => "cacert",
-            TlsFile::Key => "key",
-            _ => "cert",
-        };
-        format!("{option} {error}")
-    })?;
+    let tls = client(config)?;
     let origin: Uri = url.parse().map_err(|why| format!("{url}: {why}"))?;
     let authority = origin.authority().ok_or_else(|| format!("{url} names no server"))?;
     let connector = HttpsConnector::new(HttpConnector::new(), tls.for_http2())

@@ -57,7 +57,7 @@ fn check_default_of_store(key: &str, value: &str) {
         ("consul", "service_tags" | "service_check_interval") => json!({"register_service": true}),
         ("zookeeper", "verify") => json!({"hosts": "h", "use_ssl": true}),
         ("redis", "sentinel_master") => json!({"sentinels": "h"}),
-        ("etcd3" | "consul" | "zookeeper" | "redis", _) => json!({"hosts": "h"}),
+        ("etcd" | "etcd3" | "consul" | "zookeeper" | "redis", _) => json!({"hosts": "h"}),
         ("kubernetes", _) => json!({"labels": {"a": "b"}}),
         _ => return,
     };

@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The stores that a configuration may name, as `patronictl` lists them. (CTL-015)
-const STORES: &str = "consul, etcd3, kubernetes, raft, redis, zookeeper";
+const STORES: &str = "consul, etcd, etcd3, kubernetes, raft, redis, zookeeper";
 
 /// The directory in which `hathi init` writes the file of a node.
 const NODE_FILES: &str = "/etc/hathi";

@@ -33,6 +33,7 @@ pub async fn load_and_check(
         Ok((name, view, latency, servers)) => {
             let mut findings = vec![check_latency(subject, latency, &view)];
             findings.extend(check_servers(subject, &servers));
+            findings.extend(context.config.dcs.as_ref().and_then(check_api));
             if let (Some(store), Some(DcsSection::Raft(raft))) = (&view.store, &context.config.dcs)
             {
                 findings.extend(check_voters(store));
@@ -68,6 +69,14 @@ fn check_latency(subject: &str, latency: Duration, view: &ClusterView) -> Findin
             Finding::warning(Check::Dcs, subject, what, advice)
         }
     }
+}
+
+/// Warns of etcd's v2 API, which an upgrade of etcd takes away. (CTL-591)
+fn check_api(section: &DcsSection) -> Option<Finding> {
+    let what = "uses the v2 API, which etcd 3.6 does not have";
+    let advice = "when all members run hathi, and before you upgrade etcd: hathi ctl dcs move --to etcd3://HOST:2379";
+    matches!(section, DcsSection::Etcd(_))
+        .then(|| Finding::warning(Check::Dcs, section.name(), what, advice))
 }
 
 /// Reports a server of another DCS that does not take part. (CTL-577)

@@ -149,6 +149,7 @@ macro_rules! on_another_store {
     };
 }
 
+on_another_store!(etcd_v2, Store::EtcdV2 { members: 1 });
 on_another_store!(consul, Store::Consul { members: 1 });
 on_another_store!(zookeeper, Store::ZooKeeper { members: 1 });
 on_another_store!(redis, Store::Redis);

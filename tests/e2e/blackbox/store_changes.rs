@@ -1,7 +1,7 @@
 //! `hathi ctl dcs` on running clusters. Nodes that join are in `init`, and a lost majority is in `runbooks`.
 
 use super::{cluster, options};
-use hathi_test_support::{Cluster, Etcd, EtcdVersion, Store, Writers, check, ports, sql};
+use hathi_test_support::{Agent, Cluster, Etcd, EtcdVersion, Store, Writers, check, ports, sql};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::time::Instant;
@@ -59,7 +59,10 @@ async fn move_to(
         };
         let before = replacements();
         cluster.change_file(i, |file| {
-            hathi_test_support::yaml::merge(file, &json!({"raft": null, "etcd3": null}));
+            hathi_test_support::yaml::merge(
+                file,
+                &json!({"raft": null, "etcd": null, "etcd3": null}),
+            );
             hathi_test_support::yaml::merge(file, &section(i));
         });
         cluster.signal_agent(i, Signal::USR2);
@@ -135,6 +138,47 @@ async fn a_cluster_moves_to_etcd_and_back() {
         "{}",
         cluster.report()
     );
+    let written = writers.stop().await;
+    check::never_interrupted(&cluster, &written, began);
+    check::verify(&cluster, &written, &[]).await;
+}
+
+/// Proves CTL-590, CTL-591, CTL-592: the whole way from Patroni on etcd's v2 API to the v3 API of the same server.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_cluster_of_patroni_moves_from_etcd_v2_to_v3() {
+    let mut options = options(Store::EtcdV2 { members: 1 });
+    options.agent = Agent::Patroni;
+    let mut cluster = Cluster::start(options).await;
+    let first = cluster.healthy().await;
+    for i in [(first + 1) % 3, (first + 2) % 3, first] {
+        crate::interop::change_agent(&mut cluster, i, Agent::Hathi).await;
+    }
+    let (leader, hosts) = (cluster.healthy().await, cluster.etcd.as_ref().unwrap().hosts());
+    says(&cluster, 0, "health", 0, "is healthy").await;
+    let warning = "uses the v2 API, which etcd 3.6 does not have";
+    let (code, said) = cluster.run_ctl(0, "doctor").await;
+    assert!(
+        code != 0 && said.contains(warning) && said.contains("dcs move --to etcd3://"),
+        "{said}"
+    );
+    let history = says(&cluster, 0, "history", 0, &cluster.nodes[leader].name).await;
+    let config = succeeds(&cluster, 0, &format!("-d etcd://{hosts} show-config")).await;
+    let (before, writers) = (postmasters(&cluster), Writers::start(&cluster).await);
+    let began = Instant::now();
+
+    let order = [(leader + 1) % 3, (leader + 2) % 3, leader];
+    move_to(&cluster, &format!("etcd3://{hosts}"), |_| json!({"etcd3": {"hosts": hosts}}), order)
+        .await;
+
+    let lock = format!("/service/{}/leader", hathi_test_support::yaml::SCOPE);
+    assert_eq!(
+        cluster.etcd.as_ref().unwrap().value(&lock),
+        Some(cluster.nodes[leader].name.clone())
+    );
+    assert!(!cluster.run_ctl(0, "doctor").await.1.contains(warning));
+    assert_eq!(succeeds(&cluster, 2, "history").await, history);
+    assert_eq!(succeeds(&cluster, 2, "show-config").await, config);
+    assert_eq!(postmasters(&cluster), before, "{}", cluster.report());
     let written = writers.stop().await;
     check::never_interrupted(&cluster, &written, began);
     check::verify(&cluster, &written, &[]).await;

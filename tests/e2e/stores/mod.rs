@@ -3,6 +3,7 @@
 
 mod consul;
 mod etcd;
+mod etcd_v2;
 mod kubernetes;
 mod redis;
 mod zookeeper;

@@ -35,6 +35,8 @@ pub enum Store {
     Raft,
     /// A real etcd of this many members, started for the cluster.
     Etcd { members: usize },
+    /// The same, through its v2 API.
+    EtcdV2 { members: usize },
     /// A real Consul of this many servers, started for the cluster.
     Consul { members: usize },
     /// A real ZooKeeper ensemble of this many servers, started for the cluster.
@@ -161,8 +163,9 @@ impl Cluster {
             | Store::ZooKeeper { .. }
             | Store::Redis
             | Store::Kubernetes { .. } => None,
-            Store::Etcd { members } => {
-                let etcd_options = EtcdOptions::new(options.etcd, members);
+            Store::Etcd { members } | Store::EtcdV2 { members } => {
+                let v2 = matches!(options.store, Store::EtcdV2 { .. });
+                let etcd_options = EtcdOptions { v2, ..EtcdOptions::new(options.etcd, members) };
                 Some(Etcd::start_on(etcd_options, options.network.as_deref()).await)
             }
         };
@@ -256,6 +259,7 @@ impl Cluster {
                     (Store::Redis, _) => json!({"redis": {"hosts": redis_hosts}}),
                     (Store::Raft, _) | (_, None) => raft_section(&at, &raft, i),
                     (Store::Etcd { .. }, Some(etcd)) => json!({"etcd3": {"hosts": etcd.hosts()}}),
+                    (Store::EtcdV2 { .. }, Some(etcd)) => json!({"etcd": {"hosts": etcd.hosts()}}),
                 };
                 let mut whole = yaml::node(&places, &store, &dcs);
                 yaml::merge(&mut whole, &options.local);

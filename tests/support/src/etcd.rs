@@ -55,12 +55,23 @@ pub struct EtcdOptions {
     pub token_ttl: Option<u32>,
     /// Size at which etcd refuses to grow.
     pub quota_bytes: Option<u64>,
+    /// The members serve the v2 API, too.
+    pub v2: bool,
 }
 
 impl EtcdOptions {
     pub fn new(version: EtcdVersion, members: usize) -> Self {
         let (tls, peer_tls, proxied) = (false, false, false);
-        Self { version, members, tls, peer_tls, proxied, token_ttl: None, quota_bytes: None }
+        Self {
+            version,
+            members,
+            tls,
+            peer_tls,
+            proxied,
+            token_ttl: None,
+            quota_bytes: None,
+            v2: false,
+        }
     }
 }
 
@@ -305,6 +316,9 @@ impl StoreServers for Etcd {
             if let Some(certs) = self.certs.as_ref().filter(|_| self.options.tls) {
                 command.arg("--cert-file").arg(&certs.cert).arg("--key-file").arg(&certs.key);
                 command.arg("--trusted-ca-file").arg(&certs.ca).arg("--client-cert-auth");
+            }
+            if self.options.v2 {
+                command.arg("--enable-v2");
             }
             if let Some(seconds) = self.options.token_ttl {
                 command.args(["--auth-token-ttl", &seconds.to_string()]);

@@ -16,6 +16,7 @@ use futures::StreamExt;
 use futures::stream::FuturesOrdered;
 use hathi_dcs::Deadline;
 use names::SERVICES;
+pub(crate) use peers::usable;
 use resolver::{DnsRefusal, NameServers};
 
 /// The most servers that are taken from one answer. No real etcd cluster has more.

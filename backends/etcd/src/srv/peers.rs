@@ -72,12 +72,12 @@ fn read(body: &[u8]) -> Result<Vec<String>, String> {
         serde_json::from_slice(body).map_err(|why| format!("no list of members ({why})"))?;
     let voters = members.into_iter().filter(|member| !member.is_learner);
     let urls: Vec<String> =
-        voters.flat_map(|member| member.client_urls).filter_map(usable).collect();
+        voters.flat_map(|member| member.client_urls).filter_map(|url| usable(&url)).collect();
     if urls.is_empty() { Err("no member serves clients".to_owned()) } else { Ok(urls) }
 }
 
 /// Returns the URL if it is http or https with a host and a port. A Unix socket belongs to another machine.
-fn usable(url: String) -> Option<String> {
+pub(crate) fn usable(url: &str) -> Option<String> {
     let parsed: Uri = url.trim_end_matches('/').parse().ok()?;
     let over_http = matches!(parsed.scheme_str(), Some("http" | "https"));
     let authority = parsed.authority()?;

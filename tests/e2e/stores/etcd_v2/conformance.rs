@@ -1,0 +1,27 @@
+//! Proves DCS-T1 … DCS-T14 as far as the suite says, and with them DCS-101, DCS-104, DCS-351, DCS-352, DCS-354, DCS-355
+//! and DCS-356.
+
+use super::harness::RealEtcdV2;
+use hathi_dcs::conformance::servers::judge;
+use hathi_dcs::conformance::table;
+use hathi_test_support::EtcdVersion;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn etcd_34_with_one_member() {
+    judge(RealEtcdV2 { version: EtcdVersion::V34, members: 1 }).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn etcd_35_with_one_member() {
+    judge(RealEtcdV2 { version: EtcdVersion::V35, members: 1 }).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn etcd_34_with_three_members() {
+    judge(RealEtcdV2 { version: EtcdVersion::V34, members: 3 }).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn etcd_35_with_three_members() {
+    table::check("etcd (v2)", &judge(RealEtcdV2 { version: EtcdVersion::V35, members: 3 }).await);
+}
