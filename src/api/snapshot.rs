@@ -51,6 +51,7 @@ pub struct Snapshot {
     pub failsafe_mode: bool,
     pub synchronous: ShownSyncMode,
     pub standby_cluster: bool,
+    pub site: Option<String>,
     /// Configured tags, already filtered. (REST-094)
     pub tags: Map<String, Value>,
     pub nofailover: bool,
@@ -144,6 +145,7 @@ impl Snapshot {
             failsafe_mode: false,
             synchronous: ShownSyncMode::Off,
             standby_cluster: false,
+            site: None,
             tags: Map::new(),
             nofailover: false,
             failover_priority: 1,
@@ -191,6 +193,7 @@ impl Snapshot {
         self.longest_ttl = self.longest_ttl.max(settings.timing.ttl);
         self.paused = settings.pause;
         self.maximum_lag_on_failover = settings.maximum_lag_on_failover;
+        self.site.clone_from(&settings.site);
         self.tags = settings.tags.clone();
         self.nofailover = settings.nofailover;
         self.failover_priority = settings.failover_priority;

@@ -14,7 +14,7 @@ use super::{
 use hathi_dcs::Timing;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::restore::Restore;
-use hathi_model::settings::{IgnoredSlot, PermanentSlot, SynchronousSettings};
+use hathi_model::settings::{CrossSiteMode, IgnoredSlot, PermanentSlot, SynchronousSettings};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
@@ -147,6 +147,10 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
             mode: if standby_cluster.is_some() { SynchronousMode::Off } else { mode },
             strict: root.get("synchronous_mode_strict").flag(),
             node_count: root.get("synchronous_node_count").integer_u32(1),
+            cross_site: root
+                .get("synchronous_cross_site")
+                .word(&CrossSiteMode::NAMES)
+                .unwrap_or_default(),
         },
         primary_disk_timeout: root.get("primary_disk_timeout").integer_u32(0),
         slots,

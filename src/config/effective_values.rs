@@ -51,6 +51,7 @@ pub(super) const DEFAULTS: [(&str, &str); 62] = [
     ("synchronous_mode", "false"),
     ("synchronous_mode_strict", "false"),
     ("synchronous_node_count", "1"),
+    ("synchronous_cross_site", "any"),
     ("failsafe_mode", "false"),
     ("check_timeline", "false"),
     ("pause", "false"),

@@ -34,6 +34,7 @@ const VARIABLES: &[(&str, &str, ValueKind)] = &[
     ("NAME", "name", ValueKind::Text),
     ("NAMESPACE", "namespace", ValueKind::Text),
     ("SCOPE", "scope", ValueKind::Text),
+    ("SITE", "site", ValueKind::Text),
     ("THREAD_POOL_SIZE", "thread_pool_size", ValueKind::Integer),
     ("THREAD_STACK_SIZE", "thread_stack_size", ValueKind::Text),
     ("LOGLEVEL", "log.level", ValueKind::Text),

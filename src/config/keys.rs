@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 /// The keys of the local file, as dotted paths; `*` is any name, `**` is anything below.
 const LOCAL_KEYS: &str = "
-name scope namespace thread_pool_size thread_stack_size
+name scope namespace site thread_pool_size thread_stack_size
 log.type log.level log.traceback_level log.format log.dateformat log.static_fields.**
 log.max_queue_size log.dir log.file_size log.file_num log.mode log.loggers.**
 log.deduplicate_heartbeat_logs
@@ -81,7 +81,8 @@ ttl loop_wait retry_timeout maximum_lag_on_failover maximum_lag_on_syncnode max_
 primary_start_timeout master_start_timeout primary_stop_timeout master_stop_timeout
 primary_race_backoff
 primary_restart_limit primary_disk_timeout router_pause_timeout
-synchronous_mode synchronous_mode_strict synchronous_node_count failsafe_mode check_timeline pause
+synchronous_mode synchronous_mode_strict synchronous_node_count synchronous_cross_site
+failsafe_mode check_timeline pause
 member_slots_ttl unknown_slots_ttl slots.** permanent_slots.** permanent_replication_slots.** ignore_slots
 standby_cluster.host standby_cluster.port standby_cluster.restore_command
 standby_cluster.primary_slot_name standby_cluster.create_replica_methods

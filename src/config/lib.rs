@@ -69,7 +69,7 @@ pub use effective_values::{EffectiveValue, effective_values, with_overrides};
 pub use emit::{to_flow_yaml, to_sorted_yaml, to_yaml};
 pub use environment::{Environment, is_config_variable};
 pub use error::{ConfigError, ConfigIssue, IssueSeverity, Origin};
-pub use hathi_model::settings::{SynchronousMode, WatchdogDriver, WatchdogMode};
+pub use hathi_model::settings::{CrossSiteMode, SynchronousMode, WatchdogDriver, WatchdogMode};
 pub use load::{WitnessConfig, load, load_program, load_witness, merged};
 pub use local::{
     Authentication, BasicAuth, BootstrapMethod, BootstrapSection, Credentials, Ctl,

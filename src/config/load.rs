@@ -280,9 +280,11 @@ fn read_local(
     let guard = services::guard(&root.get("guard"));
     let tags = services::tags(&root.get("tags"));
     let log = services::log(&root.get("log"));
+    let site = root.get("site").text();
     Some(Local {
         name: MemberName::new(name?),
         scope: Scope::new(&namespace, &scope?),
+        site,
         restapi: restapi?,
         ctl,
         dcs: dcs?,

@@ -17,6 +17,8 @@ pub struct Local {
     pub name: MemberName,
     /// Namespace and cluster name. (CFG-081, CFG-082)
     pub scope: Scope,
+    /// The place where this member runs. (CFG-580)
+    pub site: Option<String>,
     pub restapi: RestConfig,
     pub ctl: Ctl,
     pub dcs: DcsSection,

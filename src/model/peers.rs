@@ -17,6 +17,7 @@ pub struct PeerStatus {
     pub timeline: Timeline,
     pub nofailover: bool,
     pub failover_priority: i64,
+    pub site: Option<String>,
     pub watchdog_failed: bool,
     /// Why its own data keep it from leading. (HA-371)
     pub ineligible: Option<String>,

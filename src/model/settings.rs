@@ -16,6 +16,9 @@ pub struct HaSettings {
     /// The name of the cluster.
     #[serde(default)]
     pub scope: String,
+    /// The place where this member runs. (CFG-580)
+    #[serde(default)]
+    pub site: Option<String>,
     pub timing: Timing,
     /// The settings that need no conversion. They are read as fields of this struct:
     /// `settings.pause`.
@@ -106,6 +109,32 @@ pub struct SynchronousSettings {
     pub node_count: u32,
     /// Bytes a standby may be behind the best one and still be chosen; zero or less: not checked.
     pub maximum_lag: i64,
+    #[serde(default)]
+    pub cross_site: CrossSiteMode,
+}
+
+/// `synchronous_cross_site`: the sites from which a primary takes its synchronous standbys. (CFG-581, HA-406)
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CrossSiteMode {
+    #[default]
+    Any,
+    LocalOnly,
+    RemoteOnly,
+    PreferLocal,
+    PreferRemote,
+    Balanced,
+}
+
+impl CrossSiteMode {
+    /// Each mode with its name in the configuration.
+    pub const NAMES: [(&str, Self); 6] = [
+        ("any", Self::Any),
+        ("local_only", Self::LocalOnly),
+        ("remote_only", Self::RemoteOnly),
+        ("prefer_local", Self::PreferLocal),
+        ("prefer_remote", Self::PreferRemote),
+        ("balanced", Self::Balanced),
+    ];
 }
 
 /// The mode of synchronous replication.

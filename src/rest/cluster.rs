@@ -30,6 +30,7 @@ document! {
     pub struct ScheduledSwitchover {
         at: String,
         from?: Option<String>,
+        /// A member, or `site NAME`.
         to?: Option<String>,
     }
 }
@@ -52,6 +53,7 @@ document! {
         #[cfg_attr(test, schemars(extend("type" = "object")))]
         scheduled_restart?: Option<Value>,
         tags?: Map<String, Value>,
+        site?: Option<String>,
         #[cfg_attr(test, schemars(with = "crate::schema_test::CopyProgress"))]
         copy_progress?: Option<CopyProgress>,
         receive_lag?: Option<Lag>,
@@ -103,7 +105,8 @@ impl ClusterDocument {
             Some(ScheduledSwitchover {
                 at: timestamp::iso(failover.value.scheduled_at.as_ref()?),
                 from: failover.value.leader.as_ref().map(ToString::to_string),
-                to: failover.value.candidate.as_ref().map(ToString::to_string),
+                to: (failover.value.candidate.as_ref().map(ToString::to_string))
+                    .or_else(|| Some(format!("site {}", failover.value.site.as_ref()?))),
             })
         });
         Self {
@@ -140,6 +143,7 @@ fn member_of(view: &ClusterView, config: &Map<String, Value>, member: &Member) -
         pending_restart_reason: pending_restart_reason(&data.pending_restart_reason),
         scheduled_restart: data.scheduled_restart.clone(),
         tags: data.tags.clone(),
+        site: data.site.clone(),
         copy_progress: data.copy_progress, // REST-478
         receive_lag: lag(data.receive_lsn),
         receive_lsn: position(data.receive_lsn),

@@ -49,6 +49,7 @@ document! {
         awaited_passwords?: Vec<String>,
         #[cfg_attr(test, schemars(required))]
         patroni: Option<AgentIdentity>,
+        site?: Option<String>,
         #[cfg_attr(test, schemars(extend("type" = "object", "required" = ["schedule"])))]
         scheduled_restart?: Option<Value>,
         watchdog_failed?: bool,
@@ -200,6 +201,7 @@ pub fn parse_probe(body: &[u8]) -> Probe {
         timeline: Timeline(timeline),
         nofailover: tags.nofailover(),
         failover_priority: tags.failover_priority(),
+        site: document.site,
         watchdog_failed: document.watchdog_failed,
         ineligible: document.ineligible.map(|why| format!("{why:.300}")),
         is_diverged: document.diverged,

@@ -38,6 +38,7 @@ pub fn base_settings() -> HaSettings {
     HaSettings {
         me: MemberName::from(""),
         scope: "herd".into(),
+        site: None,
         timing: Timing::default(),
         cluster: ClusterSettings { check_timeline: true, ..ClusterSettings::default() },
         config_source: Default::default(),
@@ -144,6 +145,7 @@ impl World {
         let settings = HaSettings {
             me: name.clone(),
             nosync: machine.nosync,
+            site: machine.site.clone(),
             tags,
             nofailover: machine.nofailover,
             failover_priority: machine.priority,
@@ -308,6 +310,7 @@ impl World {
             in_recovery: server.data.as_ref().is_some_and(|data| data.standby_signal),
             nofailover: machine.nofailover,
             failover_priority: machine.priority,
+            site: machine.site.clone(),
             watchdog_failed: self.watchdog_failed(node),
             ineligible: agent.and_then(|agent| agent.ineligible.clone()),
             is_diverged: agent.is_some_and(|agent| agent.is_diverged),

@@ -40,6 +40,7 @@ mod rewinds;
 mod routers;
 mod server;
 mod shrink;
+mod sites;
 mod slots;
 mod stalls;
 mod standby;

@@ -64,6 +64,7 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::FollowingNeedsRewindLogin, true, 17),
     (Mutation::ArchiveChoosesTimeline, true, 253),
     (Mutation::WaitsInSilence, true, 106),
+    (Mutation::VotersOfAnySiteStay, true, 1),
 ];
 
 fn seed_fails(seed: u64, guarded: bool) -> Option<(String, String)> {

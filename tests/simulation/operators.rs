@@ -136,7 +136,7 @@ impl World {
                 let candidate = random.percent(50).then_some(other).filter(|_| leader.is_some());
                 let candidate = candidate.filter(|name| Some(name) != leader.as_ref());
                 let scheduled_at = Some(wall(soon));
-                let failover = Failover { leader, candidate, scheduled_at };
+                let failover = Failover { leader, candidate, scheduled_at, site: None };
                 self.request(
                     node,
                     hathi_model::command::SwitchoverRequest { switchover: true, failover },

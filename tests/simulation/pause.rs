@@ -157,7 +157,8 @@ impl World {
                 let leader = leader.filter(|leader| *leader != other && random.percent(50));
                 self.fault("failover requested in pause");
                 let switchover = leader.is_some();
-                let failover = Failover { leader, candidate: Some(other), scheduled_at: None };
+                let failover =
+                    Failover { leader, candidate: Some(other), scheduled_at: None, site: None };
                 self.request(
                     node,
                     hathi_model::command::SwitchoverRequest { switchover, failover },

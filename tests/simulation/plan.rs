@@ -125,6 +125,7 @@ impl Case {
         faults::plan_disks(world, self.seed);
         crate::stalls::plan(world, self.seed);
         crate::rewinds::plan(world, self.seed);
+        crate::sites::plan(world, self.seed);
     }
 }
 

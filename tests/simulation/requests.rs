@@ -16,7 +16,7 @@ pub const FAULTS: &[FaultKind] = &[
         strike: |world, it| {
             world.fault("switchover requested");
             let LeaderChange { leader, candidate, through, .. } = world.draw_change(it);
-            let failover = Failover { leader, candidate, scheduled_at: None };
+            let failover = Failover { leader, candidate, scheduled_at: None, site: None };
             world.request(
                 through,
                 hathi_model::command::SwitchoverRequest { switchover: true, failover },
@@ -29,7 +29,8 @@ pub const FAULTS: &[FaultKind] = &[
         strike: |world, it| {
             world.fault("failover requested");
             let LeaderChange { other, through, .. } = world.draw_change(it);
-            let failover = Failover { leader: None, candidate: Some(other), scheduled_at: None };
+            let failover =
+                Failover { leader: None, candidate: Some(other), scheduled_at: None, site: None };
             world.request(
                 through,
                 hathi_model::command::SwitchoverRequest { switchover: false, failover },
@@ -43,7 +44,7 @@ pub const FAULTS: &[FaultKind] = &[
             world.fault("/failover written by hand");
             let LeaderChange { leader, candidate, .. } = world.draw_change(it);
             let leader = leader.filter(|_| it.random.percent(70));
-            let request = Failover { leader, candidate, scheduled_at: None };
+            let request = Failover { leader, candidate, scheduled_at: None, site: None };
             if world.store.up {
                 let _ = world.op_failover(request, Expect::Anything);
             }

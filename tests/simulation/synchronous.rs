@@ -8,6 +8,7 @@ use crate::world::{SECOND, World};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use hathi_dcs::{Deadline, Lsn, MemberName, SyncState};
+use hathi_ha::rules::sites::StandbyPlace;
 use hathi_ha::sync::standby_names::StandbyNames;
 use hathi_model::effects::PgError;
 use hathi_model::observation::{ReplicationStatus, SynchronousCommit, WalSender};
@@ -35,8 +36,13 @@ pub fn draw(world: &mut World, seed: u64) {
     let mode = *random.pick(&[SynchronousMode::Priority, SynchronousMode::Quorum]);
     let node_count = *random.pick(&[1, 1, 1, 2]);
     let maximum_lag = *random.pick(&[-1, -1, 1_000_000]);
-    world.base.synchronous =
-        SynchronousSettings { mode, strict: random.percent(25), node_count, maximum_lag };
+    world.base.synchronous = SynchronousSettings {
+        mode,
+        strict: random.percent(25),
+        node_count,
+        maximum_lag,
+        ..Default::default()
+    };
     world.base.primary_stop_timeout = *random.pick(&[0, 0, 5]);
     if world.members() > 3 && random.percent(20) {
         world.nodes[2].nosync = true;
@@ -180,6 +186,7 @@ impl World {
         if !self.is_synchronous() {
             return;
         }
+        self.check_commit_sites(node, commit);
         let name = self.nodes[node].name.clone();
         let mine = self.record().is_some_and(|record| record.leader.as_ref() == Some(&name));
         if mine {
@@ -366,9 +373,15 @@ impl World {
             .filter(|node| {
                 *node != leader && !self.nodes[*node].nosync && !self.nodes[*node].foreign
             })
+            .filter(|node| self.standby_place(leader, *node) != StandbyPlace::Excluded)
             .collect();
         let wanted = self.base.synchronous.node_count as usize;
-        let good = others.iter().filter(|node| !self.nodes[**node].nofailover).count();
+        let is_preferred =
+            |node: usize| self.standby_place(leader, node) == StandbyPlace::Preferred;
+        let good = others
+            .iter()
+            .filter(|node| !self.nodes[**node].nofailover && is_preferred(**node))
+            .count();
         let (expected, quorum) = match self.base.synchronous.mode {
             SynchronousMode::Quorum => {
                 let chosen = good.max(wanted.min(others.len()));

@@ -51,7 +51,10 @@ fn cluster(shared: &Shared, executor: &mut Executor, words: &[&str]) -> Result<u
     world.watched.can_rewind = true;
     let (options, names): (Vec<&str>, Vec<&str>) = words.iter().partition(|w| w.contains('='));
     for (cycle, name) in (0_u64..).zip(names) {
+        let (name, site) =
+            name.split_once('@').map_or((name, None), |(name, site)| (name, Some(site)));
         let node = world.add_node(name, 1_000 * (cycle + 1), 0);
+        world.nodes[node].site = site.map(str::to_owned);
         world.at(cycle * SECOND, move |world| world.start_agent(node));
     }
     for word in options {
@@ -97,6 +100,11 @@ fn command(world: &mut World, words: &[&str]) -> Result<(), String> {
             world.nodes[node].fence = None;
             reach(world, node, false);
         }
+        ["kill", "site", site] => {
+            for node in world.nodes_of(site) {
+                command(world, &["kill", "node", world.nodes[node].name.clone().as_str()])?;
+            }
+        }
         ["start", "agent", name] => {
             let node = node(name, world)?;
             reach(world, node, true);
@@ -124,11 +132,13 @@ fn command(world: &mut World, words: &[&str]) -> Result<(), String> {
             let node = node(name, world)?;
             world.nodes[node].slow = times.parse().map_err(|_| "not a number".to_owned())?;
         }
+        ["switchover", "to", "site", site] => world.switch_to_site((*site).to_owned()),
         ["switchover", leader, candidate] => {
             let failover = Failover {
                 leader: Some(MemberName::from(*leader)),
                 candidate: Some(MemberName::from(*candidate)),
                 scheduled_at: None,
+                site: None,
             };
             let through = node(candidate, world)?;
             world.request(

@@ -59,6 +59,9 @@ impl ClusterObject {
     }
 }
 
+const STATUS_ANNOTATIONS: &[&str] = &["optime", "slots", "retain_slots", "current_site"];
+const FAILOVER_ANNOTATIONS: &[&str] = &["leader", "member", "scheduled_at", "site"];
+
 /// Converts the scope to the beginning of the objects' names.
 pub(crate) fn base(scope: &str) -> String {
     scope.replace('/', "-")
@@ -87,11 +90,7 @@ pub(crate) fn changes_to_write(record: &str, value: &str) -> Changes {
         "failover" => {
             let map = serde_json::from_str::<Map<String, Value>>(value).unwrap_or_default();
             let field = |name: &str| map.get(name).and_then(Value::as_str).map(str::to_owned);
-            vec![
-                ("leader", field("leader")),
-                ("member", field("member")),
-                ("scheduled_at", field("scheduled_at")),
-            ]
+            FAILOVER_ANNOTATIONS.iter().map(|name| (*name, field(name))).collect()
         }
         "initialize" => vec![("initialize", Some(value.to_owned())), (BOOTSTRAP_ANNOTATION, None)],
         "config" => vec![("config", Some(value.to_owned()))],
@@ -104,9 +103,9 @@ pub(crate) fn changes_to_write(record: &str, value: &str) -> Changes {
 /// Returns the changes that remove all annotations of a record.
 pub(crate) fn changes_to_remove(record: &str) -> Changes {
     let names: &[&'static str] = match record {
-        "status" => &["optime", "slots", "retain_slots"],
+        "status" => STATUS_ANNOTATIONS,
         "sync" => &["leader", "quorum", "sync_standby"],
-        "failover" => &["leader", "member", "scheduled_at"],
+        "failover" => FAILOVER_ANNOTATIONS,
         "initialize" => &["initialize", BOOTSTRAP_ANNOTATION],
         "config" => &["config"],
         "history" => &["history"],
@@ -125,6 +124,7 @@ pub(crate) fn status(status: &Status) -> Changes {
         ("optime", Some(status.optime.0.to_string())),
         ("slots", slots),
         ("retain_slots", retained),
+        ("current_site", status.current_site.clone()),
     ]
 }
 
@@ -139,7 +139,7 @@ pub(crate) fn read(record: &str, annotations: &Annotations) -> Option<String> {
     };
     match record {
         "status" => {
-            let map = pick(&["optime", "slots", "retain_slots"]);
+            let map = pick(STATUS_ANNOTATIONS);
             (!map.is_empty()).then(|| Status::parse(&json::compact(&map)).to_wire())
         }
         "sync" => {
@@ -148,7 +148,7 @@ pub(crate) fn read(record: &str, annotations: &Annotations) -> Option<String> {
         }
         // This record exists as long as its object does.
         "failover" => {
-            let map = pick(&["leader", "member", "scheduled_at"]);
+            let map = pick(FAILOVER_ANNOTATIONS);
             Some(Failover::parse(&json::compact(&map)).to_wire())
         }
         other => annotations.get(other).cloned(),

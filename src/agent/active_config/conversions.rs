@@ -17,6 +17,7 @@ pub fn ha_settings(
     HaSettings {
         me: local.name.clone(),
         scope: local.scope.scope().to_owned(),
+        site: local.site.clone(),
         timing: leases.timing(settings),
         short_ttl: leases.is_short_ttl_possible(local, settings),
         cluster: settings.cluster.clone(),

@@ -194,6 +194,7 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
             scope: Some(snapshot.scope.clone()),
             name: Some(snapshot.me.to_string()),
         }),
+        site: snapshot.site.clone(),
         scheduled_restart: snapshot.scheduled_restart.clone(),
         watchdog_failed: snapshot.watchdog_failed,
         wal_end: wal_end.map(|end| WalEnd { timeline: end.timeline.0, location: end.lsn.0 }),

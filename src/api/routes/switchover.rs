@@ -119,6 +119,8 @@ pub fn parse(
         Some(candidate) => Some(candidate),
         None => parse_member_name(body.get("member"))?,
     };
+    // A candidate makes the site needless. (REST-567)
+    let site = parse_name("site", body.get("site").filter(|_| candidate.is_none()))?;
     let scheduled = non_empty(body.get("scheduled_at"));
     if !switchover && candidate.is_none() {
         return refuse(400, "Failover could be performed only to a specific candidate");
@@ -134,7 +136,8 @@ pub fn parse(
         }
         Some(value) => Some(parse_schedule("switchover", value, now)?),
     };
-    Ok(SwitchoverRequest { switchover, failover: Failover { leader, candidate, scheduled_at } })
+    let failover = Failover { leader, candidate, site, scheduled_at };
+    Ok(SwitchoverRequest { switchover, failover })
 }
 
 /// Reads the time of a scheduled action, which must have a time zone and lie in the future: rows 7
@@ -178,12 +181,14 @@ fn non_empty(value: Option<&Value>) -> Option<&Value> {
 
 /// Reads a member's name; anything but text is refused instead of guessed at. (REST-457)
 fn parse_member_name(value: Option<&Value>) -> Result<Option<MemberName>, OperatorReply> {
+    Ok(parse_name("member", value)?.map(MemberName))
+}
+
+fn parse_name(of: &str, value: Option<&Value>) -> Result<Option<String>, OperatorReply> {
     match non_empty(value) {
         None => Ok(None),
-        Some(Value::String(name)) => Ok(Some(MemberName(name.clone()))),
-        Some(other) => {
-            Err(OperatorReply::new(400, format!("a member's name is text, not {other}")))
-        }
+        Some(Value::String(name)) => Ok(Some(name.clone())),
+        Some(other) => Err(OperatorReply::new(400, format!("a {of}'s name is text, not {other}"))),
     }
 }
 

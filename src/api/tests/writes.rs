@@ -100,7 +100,7 @@ fn requests_are_parsed() {
             true,
             json!({"leader": "a", "member": "b", "scheduled_at": ""}),
             false,
-            Failover { leader: name("a"), candidate: name("b"), scheduled_at: None },
+            Failover { leader: name("a"), candidate: name("b"), scheduled_at: None, site: None },
         ),
         (
             false,
@@ -112,7 +112,7 @@ fn requests_are_parsed() {
             false,
             json!({"leader": "a", "candidate": "b"}),
             false,
-            Failover { leader: name("a"), candidate: name("b"), scheduled_at: None },
+            Failover { leader: name("a"), candidate: name("b"), scheduled_at: None, site: None },
         ),
     ] {
         let got = parse(switchover, &map(&body.to_string()), paused, now());

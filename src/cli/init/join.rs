@@ -32,6 +32,7 @@ const OWN_SETTINGS: [&str; 11] = [
 /// The settings that describe the member's machine, and that a new file does not have.
 const FOREIGN_SETTINGS: [(&str, &str); 4] = [
     ("", "tags"),
+    ("", "site"),
     ("/raft", "bind_addr"),
     ("/postgresql", "proxy_address"),
     ("/postgresql", "config_dir"),

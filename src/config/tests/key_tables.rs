@@ -146,6 +146,8 @@ fn keys_of_bootstrap_watchdog_and_tags() {
             "None",
             r#"Some("b")"#,
         ),
+        // CFG-580
+        ("site: 1", |it| shown(&it.site), "None", r#"Some("1")"#),
         // CFG-155
         ("tags: {nostream: 'yes'}", |it| shown(it.tags.nostream), "false", "true"),
         // CFG-156: any other tag is published as it is.
@@ -576,6 +578,12 @@ fn keys_of_the_dynamic_document() {
         // CFG-269
         ("synchronous_mode_strict: 'on'", |it| shown(it.synchronous.strict), "false", "true"),
         // CFG-270
+        (
+            "synchronous_cross_site: remote_only",
+            |it| format!("{:?}", it.synchronous.cross_site),
+            "Any",
+            "RemoteOnly",
+        ),
         ("synchronous_node_count: 2", |it| shown(it.synchronous.node_count), "1", "2"),
         // CFG-271
         ("failsafe_mode: 'True'", |it| shown(it.cluster.failsafe_mode), "false", "true"),

@@ -4,7 +4,7 @@ use crate::connection::{Cluster, ClusterChanges, Context};
 use crate::console::Console;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::Format;
-use crate::output::cluster_document::cluster_document;
+use crate::output::cluster_document::{cluster_document, members_of_site};
 use crate::output::cluster_table::{self, Layout};
 use crate::reports::reported_problem;
 use chrono::Local;
@@ -34,6 +34,9 @@ pub struct ListArguments {
     /// Print the time first
     #[arg(short = 't', long)]
     timestamp: bool,
+    /// Show only the members of this site
+    #[arg(long)]
+    site: Option<String>,
     /// Output format
     #[arg(short = 'f', long, value_enum, default_value = "pretty")]
     format: Format,
@@ -52,6 +55,7 @@ pub async fn run(context: &Context<'_>, arguments: &ListArguments) -> Result<Out
         layout: Layout::Members(arguments.format),
         extended: arguments.extended,
         timestamp: arguments.timestamp,
+        site: arguments.site.as_deref(),
     };
     let interval = watch_interval(arguments.refresh, arguments.watch);
     print_clusters(context, &arguments.cluster_names, listing, interval).await
@@ -59,16 +63,18 @@ pub async fn run(context: &Context<'_>, arguments: &ListArguments) -> Result<Out
 
 /// What is shown of each cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct Listing {
+pub struct Listing<'a> {
     pub layout: Layout,
     pub extended: bool,
     pub timestamp: bool,
+    /// Only the members of this site are shown. (CTL-593)
+    pub site: Option<&'a str>,
 }
 
-impl Listing {
+impl Listing<'_> {
     fn tables(self, clusters: &[Cluster], views: &[ClusterView]) -> String {
         let tables = clusters.iter().zip(views).map(|(cluster, view)| {
-            cluster_table::text(&cluster.name, view, self.layout, self.extended)
+            cluster_table::text(&cluster.name, view, self.layout, self.extended, self.site)
         });
         tables.collect::<Vec<_>>().join("\n")
     }
@@ -93,7 +99,7 @@ pub fn watch_interval(refresh: bool, watch: Option<f64>) -> Option<Duration> {
 pub async fn print_clusters(
     context: &Context<'_>,
     names: &[String],
-    listing: Listing,
+    listing: Listing<'_>,
     interval: Option<Duration>,
 ) -> Result<Outcome, CtlError> {
     let console = context.console;
@@ -113,7 +119,9 @@ pub async fn print_clusters(
         let views = load_views(&clusters).await?;
         if console.is_json() {
             let documents = clusters.iter().zip(&views);
-            let documents = documents.map(|(cluster, view)| cluster_document(&cluster.name, view));
+            let documents = documents.map(|(cluster, view)| {
+                cluster_document(&cluster.name, &members_of_site(view, listing.site))
+            });
             console.set_json_field("clusters", documents.map(Value::Object).collect::<Value>());
         } else {
             console.print_line(listing.with_time(&listing.tables(&clusters, &views)));
@@ -145,7 +153,7 @@ async fn load_views(clusters: &[Cluster]) -> Result<Vec<ClusterView>, CtlError> 
 async fn watch(
     console: &Console,
     clusters: &[Cluster],
-    listing: Listing,
+    listing: Listing<'_>,
     interval: Duration,
 ) -> Result<Outcome, CtlError> {
     let mut changes = ClusterChanges::of(clusters);

@@ -10,6 +10,7 @@ use crate::output::cluster_table;
 use crate::plan::{self, PlannedOperation};
 use chrono::{DateTime, FixedOffset};
 use hathi_dcs::{ClusterView, Failover, Member, MemberName, timestamp};
+use hathi_ha::switchover::request::is_in_site;
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use hathi_model::handover::HandoverTimes;
 use serde_json::{Map, Value};
@@ -28,6 +29,9 @@ pub struct SwitchoverArguments {
     /// Name of the next leader
     #[arg(long)]
     candidate: Option<String>,
+    /// Site of the next leader
+    #[arg(long)]
+    site: Option<String>,
     /// When to switch over, in an unambiguous format such as ISO 8601
     #[arg(long, value_name = "TIME")]
     scheduled: Option<String>,
@@ -47,6 +51,9 @@ pub struct FailoverArguments {
     /// Name of the next leader
     #[arg(long)]
     candidate: Option<String>,
+    /// Offer only the members of this site
+    #[arg(long)]
+    site: Option<String>,
     /// Do not ask for confirmation
     #[arg(long)]
     force: bool,
@@ -58,6 +65,7 @@ struct LeaderChangeOptions<'a> {
     cluster_name: Option<&'a str>,
     leader: Option<&'a str>,
     candidate: Option<&'a str>,
+    site: Option<&'a str>,
     scheduled: Option<&'a str>,
     force: bool,
 }
@@ -73,6 +81,7 @@ pub async fn switchover(
         cluster_name: arguments.cluster_name.as_deref(),
         leader: arguments.leader.as_deref(),
         candidate: arguments.candidate.as_deref(),
+        site: arguments.site.as_deref(),
         scheduled: arguments.scheduled.as_deref(),
         force: arguments.force,
     };
@@ -90,6 +99,7 @@ pub async fn failover(
         cluster_name: arguments.cluster_name.as_deref(),
         leader: None,
         candidate: arguments.candidate.as_deref(),
+        site: arguments.site.as_deref(),
         scheduled: None,
         force: arguments.force,
     };
@@ -102,6 +112,9 @@ async fn change_leader(
     options: &LeaderChangeOptions<'_>,
 ) -> Result<Outcome, CtlError> {
     let console = context.console;
+    if options.candidate.is_some() && options.site.is_some() {
+        return Err(CtlError::refused("--candidate and --site are mutually exclusive options"));
+    }
     let cluster = context.connect(&context.cluster_name(options.cluster_name)?).await?;
     let view = cluster.load_view().await?;
     console.print_line("Current cluster topology");
@@ -111,6 +124,7 @@ async fn change_leader(
         failover.leader = Some(ask_leader(console, &cluster.name, &view, options).await?);
     }
     failover.candidate = ask_candidate(console, &cluster.name, &view, options).await?;
+    failover.site = options.site.filter(|_| failover.candidate.is_none()).map(str::to_owned);
     if options.is_switchover {
         failover.scheduled_at = ask_schedule(console, &view, options).await?;
     } else {
@@ -156,7 +170,19 @@ async fn ask_candidate(
     options: &LeaderChangeOptions<'_>,
 ) -> Result<Option<MemberName>, CtlError> {
     let leader = view.leader_name();
-    let may_lead = |member: &&Member| Some(&member.name) != leader && !member.data.nofailover();
+    let place = match options.site {
+        Some(site) if !view.members.iter().any(|member| is_in_site(member, Some(site))) => {
+            let text = format!("Site {site} does not exist in cluster {cluster}");
+            return Err(CtlError::refused(text));
+        }
+        Some(site) => format!("site {site} of cluster {cluster}"),
+        None => format!("cluster {cluster}"),
+    };
+    let may_lead = |member: &&Member| {
+        Some(&member.name) != leader
+            && !member.data.nofailover()
+            && is_in_site(member, options.site)
+    };
     let candidates: Vec<&MemberName> =
         view.members.iter().filter(may_lead).map(|member| &member.name).collect();
     if candidates.is_empty() {
@@ -185,11 +211,11 @@ async fn ask_candidate(
         return Err(CtlError::refused(text));
     }
     if !candidates.contains(&&name) {
-        if view.member(&name).is_some() {
+        if view.member(&name).is_some_and(|member| member.data.nofailover()) {
             console.print_notice(format!("  {name}: {}", plan::FORBIDDEN_BY_TAGS));
         }
         return Err(CtlError::refused(format!(
-            "Member {name} does not exist in cluster {cluster} or is tagged as nofailover"
+            "Member {name} does not exist in {place} or is tagged as nofailover"
         )));
     }
     Ok(Some(name))
@@ -250,7 +276,14 @@ async fn confirm_leader_change(
     }
     let action = request.action();
     let demoting = view.leader_name().map(|leader| format!(", demoting current leader {leader}"));
-    let demoting = demoting.unwrap_or_default();
+    let mut demoting = demoting.unwrap_or_default();
+    let candidate = request.failover.candidate.as_ref().and_then(|name| view.member(name));
+    let next_site = candidate.map_or(&request.failover.site, |member| &member.data.site);
+    if let (Some(from), Some(to)) = (&view.status.current_site, next_site)
+        && from != to
+    {
+        demoting.push_str(&format!(" in site {from} and switching to site {to}"));
+    }
     let (what, aborted) = match &request.failover.scheduled_at {
         Some(at) => (
             format!("schedule {action} of cluster {cluster} at {}", timestamp::iso(at)),

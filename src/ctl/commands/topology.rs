@@ -27,7 +27,8 @@ pub async fn run(
     arguments: &TopologyArguments,
 ) -> Result<Outcome, CtlError> {
     context.refuse_citus_group(arguments.group)?;
-    let listing = Listing { layout: Layout::Topology, extended: false, timestamp: false };
+    let listing =
+        Listing { layout: Layout::Topology, extended: false, timestamp: false, site: None };
     let interval = list::watch_interval(arguments.refresh, arguments.watch);
     list::print_clusters(context, &arguments.cluster_names, listing, interval).await
 }

@@ -145,7 +145,7 @@ fn view_of(
         record.to_string()
     };
     let mut optime = Lsn(0);
-    let (mut leader, mut voters) = (None, Vec::new());
+    let (mut leader, mut current_site, mut voters) = (None, None, Vec::new());
     for member in cluster.members.iter().filter(|member| !member.name.is_empty()) {
         let (name, role) = (&member.name, member.role.as_str());
         for (position, lag) in [
@@ -163,7 +163,9 @@ fn view_of(
             _ => "replica",
         };
         match role {
-            "leader" | "standby_leader" => leader = Some(name.to_owned()),
+            "leader" | "standby_leader" => {
+                (leader, current_site) = (Some(name), member.site.as_ref())
+            }
             "sync_standby" | "quorum_standby" => voters.push(name.to_owned()),
             _ => {}
         }
@@ -183,6 +185,7 @@ fn view_of(
             "pending_restart_reason": member.pending_restart_reason,
             "scheduled_restart": member.scheduled_restart,
             "tags": member.tags,
+            "site": member.site,
             "copy_progress": member.copy_progress,
             "failover_slots": member.failover_slots,
             "receive_lsn": lsn(&member.receive_lsn).map(|lsn| lsn.0),
@@ -192,8 +195,12 @@ fn view_of(
         builder.put(&format!("members/{name}"), &without_nulls(record), Version(0));
     }
     // A member that runs Patroni tells no slots. (REST-531)
-    let status =
-        json!({"optime": optime.0, "slots": cluster.slots, "retain_slots": cluster.retain_slots});
+    let status = json!({
+        "optime": optime.0,
+        "slots": cluster.slots,
+        "retain_slots": cluster.retain_slots,
+        "current_site": current_site,
+    });
     builder.put("status", &without_nulls(status), Version(0));
     if let Some(leader) = &leader {
         builder.put("leader", leader, Version(0));
@@ -203,8 +210,9 @@ fn view_of(
         }
     }
     if let Some(scheduled) = cluster.scheduled_switchover {
-        let failover =
-            json!({"leader": scheduled.from, "member": scheduled.to, "scheduled_at": scheduled.at});
+        let site = scheduled.to.as_deref().and_then(|to| to.strip_prefix("site "));
+        let member = scheduled.to.as_deref().filter(|_| site.is_none());
+        let failover = json!({"leader": scheduled.from, "member": member, "site": site, "scheduled_at": scheduled.at});
         builder.put("failover", &failover.to_string(), Version(0));
     }
     builder.build()

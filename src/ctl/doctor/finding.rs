@@ -35,6 +35,7 @@ pub enum Check {
     Memory,
     Postgresql,
     Replication,
+    Site,
     Slot,
 }
 

@@ -21,6 +21,7 @@ mod memory;
 mod node;
 mod postgres;
 mod replication;
+mod sites;
 
 pub use finding::Severity;
 

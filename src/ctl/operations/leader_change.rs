@@ -114,6 +114,9 @@ fn request_body(request: &SwitchoverRequest) -> Value {
     if let Some(leader) = &failover.leader {
         document["leader"] = leader.as_str().into();
     }
+    if let Some(site) = &failover.site {
+        document["site"] = site.as_str().into();
+    }
     if let Some(at) = &failover.scheduled_at {
         document["scheduled_at"] = timestamp::iso(at).into();
     }
@@ -228,6 +231,7 @@ mod tests {
                 leader: leader.map(Into::into),
                 candidate: candidate.map(Into::into),
                 scheduled_at,
+                site: None,
             };
             let request = SwitchoverRequest { switchover: leader.is_some(), failover };
             assert_eq!(request_body(&request).to_string(), expected);

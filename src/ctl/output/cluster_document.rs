@@ -1,6 +1,7 @@
 //! A cluster as one JSON object: `-f json-full`, and the field `cluster` of `--json`. (CTL-304, CTL-355)
 
 use hathi_dcs::ClusterView;
+use hathi_ha::switchover::request::is_in_site;
 use hathi_rest::cluster::ClusterDocument;
 use serde_json::{Map, Value, json};
 
@@ -21,4 +22,11 @@ pub fn api_document(name: &str, view: &ClusterView) -> ClusterDocument {
     let none = Map::new();
     let config = view.config.as_ref().map_or(&none, |stored| &stored.value);
     ClusterDocument::new(name, view, config)
+}
+
+/// Returns the view without the members of other sites than this one, if one is given. (CTL-593)
+pub fn members_of_site(view: &ClusterView, site: Option<&str>) -> ClusterView {
+    let mut view = view.clone();
+    view.members.retain(|member| is_in_site(member, site));
+    view
 }

@@ -1,7 +1,7 @@
 //! The table of a cluster's members: `list`, `topology`, and what other commands show first. (CTL-040 … CTL-057)
 
 use crate::console::Console;
-use crate::output::cluster_document::{api_document, cluster_document};
+use crate::output::cluster_document::{api_document, cluster_document, members_of_site};
 use crate::output::{Column, Format, Table, python_json};
 use hathi_config::{to_flow_yaml, to_sorted_yaml};
 use hathi_dcs::ClusterView;
@@ -35,7 +35,7 @@ pub fn print(console: &Console, name: &str, view: &ClusterView, format: Format, 
     if console.is_json() {
         console.set_json_field("cluster", cluster_document(name, view));
     } else {
-        console.print_line(text(name, view, Layout::Members(format), extended));
+        console.print_line(text(name, view, Layout::Members(format), extended, None));
     }
 }
 
@@ -44,15 +44,23 @@ pub fn print_pretty(console: &Console, name: &str, view: &ClusterView) {
     print(console, name, view, Format::Pretty, false);
 }
 
-/// Returns the table and its footer, without the last end of line.
-pub fn text(name: &str, view: &ClusterView, layout: Layout, extended: bool) -> String {
+/// Returns the table and its footer, without the last end of line. With `site` it has only the rows of that site.
+pub fn text(
+    name: &str,
+    view: &ClusterView,
+    layout: Layout,
+    extended: bool,
+    site: Option<&str>,
+) -> String {
     let format = match layout {
-        Layout::Members(Format::JsonFull) => return python_json(&cluster_document(name, view)),
+        Layout::Members(Format::JsonFull) => {
+            return python_json(&cluster_document(name, &members_of_site(view, site)));
+        }
         Layout::Members(format) => format,
         Layout::Topology => Format::Pretty,
     };
     let document = api_document(name, view);
-    let mut text = table(name, view, &document, layout, extended).text(format);
+    let mut text = table(name, view, &document, layout, extended, site).text(format);
     if layout.is_pretty() {
         text.push_str(&footer(&document));
     }
@@ -65,18 +73,24 @@ fn table(
     document: &ClusterDocument,
     layout: Layout,
     extended: bool,
+    site: Option<&str>,
 ) -> Table {
     let members = &document.members;
+    // A site that all members share is in the title. (CTL-593)
+    let first_site = members.first().and_then(|member| member.site.as_ref());
+    let with_site = members.iter().any(|member| member.site.as_ref() != first_site);
+    let common_site = first_site.filter(|_| !with_site).map(|site| format!("Site: {site}, "));
     let has_value = |column: usize| {
         let mut with_host = members.iter().filter(|member| member.host.is_some());
         with_host.any(|member| extra_values(member, layout)[column].is_some())
     };
     let extra: Vec<_> = (0..EXTRA.len()).filter(|column| extended || has_value(*column)).collect();
     let with_port = needs_port(members);
-    let rows = match layout {
+    let mut rows: Vec<_> = match layout {
         Layout::Members(_) => members.iter().map(|member| (member.name.clone(), member)).collect(),
         Layout::Topology => order_by_topology(members),
     };
+    rows.retain(|(_, member)| site.is_none() || member.site.as_deref() == site);
     let rows = rows.into_iter().map(|(label, member)| {
         let cluster = if layout.is_pretty() { None } else { Some(Value::from(name)) };
         let fixed = [
@@ -88,7 +102,8 @@ fn table(
         ];
         let mut values = extra_values(member, layout);
         let extra = extra.iter().map(|column| values[*column].take().unwrap_or_default());
-        cluster.into_iter().chain(fixed).chain(positions(member)).chain(extra).collect()
+        let site = with_site.then(|| member.site.clone().into());
+        cluster.into_iter().chain(site).chain(fixed).chain(positions(member)).chain(extra).collect()
     });
     let initialize = match view.initialize.as_deref() {
         None => "uninitialized",
@@ -96,14 +111,18 @@ fn table(
         Some(id) => id,
     };
     Table {
-        title: Some(format!(" Cluster: {name} ({initialize}) ")),
-        columns: columns(layout, extra.iter().map(|column| EXTRA[*column])),
+        title: Some(format!(" {}Cluster: {name} ({initialize}) ", common_site.unwrap_or_default())),
+        columns: columns(layout, with_site, extra.iter().map(|column| EXTRA[*column])),
         rows: rows.collect(),
         delimiter: None,
     }
 }
 
-fn columns<'a>(layout: Layout, extra: impl Iterator<Item = &'a str>) -> Vec<Column> {
+fn columns<'a>(
+    layout: Layout,
+    with_site: bool,
+    extra: impl Iterator<Item = &'a str>,
+) -> Vec<Column> {
     // A pretty table has no room for the whole title; the column before says which lag it is. (CTL-048)
     let (receive, replay) =
         if layout.is_pretty() { ("Lag", "Lag") } else { ("Receive Lag", "Replay Lag") };
@@ -119,7 +138,8 @@ fn columns<'a>(layout: Layout, extra: impl Iterator<Item = &'a str>) -> Vec<Colu
         Column::right("Replay LSN"),
         Column::right(replay),
     ];
-    cluster.into_iter().chain(fixed).chain(extra.map(Column::left)).collect()
+    let site = with_site.then(|| Column::left("Site"));
+    cluster.into_iter().chain(site).chain(fixed).chain(extra.map(Column::left)).collect()
 }
 
 /// Returns whether the hosts alone would not tell the members apart. (CTL-043)
@@ -284,7 +304,7 @@ mod tests {
                 let Some(lines) = case["output"][key].as_array() else { continue };
                 let lines: Vec<_> = lines.iter().map(|line| line.as_str().unwrap()).collect();
                 let expected = lines.join("\n");
-                let printed = text(name, &view, layout, extended) + "\n";
+                let printed = text(name, &view, layout, extended, None) + "\n";
                 // Text of several lines has other quotes, and the same value. (CTL-409)
                 let values = |yaml: &str| hathi_config::parse_yaml("", yaml).unwrap();
                 let is_equivalent = key == "yaml"
@@ -311,7 +331,7 @@ mod tests {
             "conn_url": "postgres://h:5432/postgres", "pending_restart": true, "pending_restart_reason": reason
         });
         let view = view_of(&json!({ "members/p1": member.to_string() }));
-        let tsv = text("batman", &view, Layout::Members(Format::Tsv), false);
+        let tsv = text("batman", &view, Layout::Members(Format::Tsv), false, None);
         assert_eq!(tsv.lines().count(), 2, "{tsv}");
         assert!(tsv.ends_with("\t*\ta: 1->2, b: 3->4"), "{tsv}");
     }
@@ -321,10 +341,32 @@ mod tests {
     fn json_full_has_what_the_other_formats_leave_out() {
         let view = view_of(&json!({ "members/p1": "{}", "initialize": "7277694203142172922" }));
         let layout = Layout::Members(Format::JsonFull);
-        let full: Value = serde_json::from_str(&text("batman", &view, layout, false)).unwrap();
+        let full: Value =
+            serde_json::from_str(&text("batman", &view, layout, false, None)).unwrap();
         assert_eq!(full["members"][0]["name"], "p1");
         assert_eq!((&full["pause"], &full["scheduled_switchover"]), (&json!(false), &Value::Null));
         assert_eq!(full["database_system_identifier"], "7277694203142172922");
         assert!(full["dcs_last_seen"].as_i64().unwrap() > 1_700_000_000);
+    }
+
+    /// Proves CTL-593.
+    #[test]
+    fn sites_are_in_a_column_or_in_the_title() {
+        let shown = |sites: [&str; 3], format, only| {
+            let [p1, p2, p3] = sites.map(|site| Some(serde_json::json!({"site": site})));
+            let members = [("members/p1", p1), ("members/p2", p2), ("members/p3", p3)];
+            let view = crate::model::cluster_health::tests::cluster(&members);
+            text("s", &view, Layout::Members(format), false, only)
+        };
+        let one = shown(["a"; 3], Format::Pretty, None);
+        assert!(one.starts_with("+ Site: a, Cluster: s (") && !one.contains("| Site"), "{one}");
+        let several = shown(["a", "b", ""], Format::Pretty, None);
+        assert!(
+            several.starts_with("+ Cluster") && several.contains("| Site | Member"),
+            "{several}"
+        );
+        let of_b = shown(["a", "b", ""], Format::Tsv, Some("b"));
+        let rows: Vec<Vec<_>> = of_b.lines().map(|row| row.split('\t').take(3).collect()).collect();
+        assert_eq!(rows, [["Cluster", "Site", "Member"], ["s", "b", "p2"]]);
     }
 }

@@ -14,7 +14,8 @@ use futures::future::{join, join_all};
 use hathi_config::size_text;
 use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName, Role, State, Timeline};
 use hathi_ha::rules::eligibility;
-use hathi_ha::switchover::request::overrule_gate;
+use hathi_ha::rules::sites::SitePreference;
+use hathi_ha::switchover::request::{OTHER_SITE, is_in_site, overrule_gate};
 use hathi_model::command::SwitchoverRequest;
 use hathi_model::peers::{PeerStatus, Probe};
 use hathi_rest::client::HttpAnswer;
@@ -410,6 +411,11 @@ fn candidates(
         let is_synchronous = is_forced || record.is_none_or(|record| record.value.names(name));
         let refusal = if view.member(name).is_some_and(|member| member.data.nofailover()) {
             Some(FORBIDDEN_BY_TAGS.to_owned())
+        } else if view
+            .member(name)
+            .is_some_and(|it| !is_in_site(it, request.failover.site.as_deref()))
+        {
+            Some(OTHER_SITE.to_owned())
         } else if !is_synchronous {
             Some("not a synchronous standby".to_owned())
         } else {
@@ -432,7 +438,7 @@ fn missing_failover_slots(view: &ClusterView, name: &MemberName) -> Vec<String> 
     slots.filter(|slot| !ready.is_some_and(|ready| ready.contains(slot))).cloned().collect()
 }
 
-/// Returns the members of which one will lead: the named one, or those of the highest priority, as all have the same
+/// Returns the members of which one will lead: the named one, or those of the first site and the highest priority, as all have the same
 /// WAL by then. (HA-095)
 fn next_leaders(
     view: &ClusterView,
@@ -442,8 +448,11 @@ fn next_leaders(
     if let Some(candidate) = &request.failover.candidate {
         return vec![candidate.clone()];
     }
-    let priority =
-        |name: &MemberName| view.member(name).map_or(0, |member| member.data.failover_priority());
+    let sites = SitePreference::of(view, Some(&request.failover));
+    let priority = |name: &MemberName| {
+        let data = &view.member(name)?.data;
+        Some((sites.rank(data.site.as_deref()), data.failover_priority()))
+    };
     let eligible = || candidates.iter().filter(|candidate| candidate.refusal.is_none());
     let highest = eligible().map(|candidate| priority(&candidate.name)).max();
     let first = eligible().filter(|candidate| Some(priority(&candidate.name)) == highest);
@@ -498,8 +507,12 @@ mod tests {
 
     fn request(is_switchover: bool, candidate: Option<&str>) -> SwitchoverRequest {
         let leader = is_switchover.then(|| "a".into());
-        let failover =
-            Failover { leader, candidate: candidate.map(Into::into), scheduled_at: None };
+        let failover = Failover {
+            leader,
+            candidate: candidate.map(Into::into),
+            scheduled_at: None,
+            site: None,
+        };
         SwitchoverRequest { switchover: is_switchover, failover }
     }
 

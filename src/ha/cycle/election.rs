@@ -6,6 +6,7 @@ use crate::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary,
 use crate::cycle::{config_source, freshness, gate, standby_cluster};
 use crate::rules::eligibility::{Ineligible, LocalCandidate, RaceCriteria};
 use crate::rules::schedule::ScheduleState;
+use crate::rules::sites::SitePreference;
 use crate::rules::{eligibility, race_backoff, schedule, timeline_origin};
 use crate::switchover::request;
 use crate::switchover::request::PROBE_LIMIT_MS;
@@ -336,6 +337,7 @@ pub async fn check_manual_race(
         }
         let criteria = request::CandidateCriteria {
             candidate: Some(candidate),
+            site: None,
             lsn: Lsn(0),
             maximum_lag: u64::MAX,
             timeline,
@@ -497,7 +499,13 @@ async fn compare_with_peers(
         lsn: standby.lsn(),
         timeline: timeline_origin::shared_timeline(standby.timeline, abandoned),
         failover_priority: cycle.settings.failover_priority,
+        site: cycle.settings.site.clone(),
     };
+    let mut sites = SitePreference::of(&cycle.view, request);
+    // A member of the preferred site may answer, and yet be cut off from the DCS. (HA-404)
+    if sites != SitePreference::default() && is_leaderless_for_ttl(cycle) {
+        sites = SitePreference::default();
+    }
     let old_view = cycle.loop_state.last_leader_view.clone();
     let lag = cycle.settings.maximum_lag_on_failover;
     let criteria = RaceCriteria {
@@ -508,6 +516,7 @@ async fn compare_with_peers(
             None => old_view.as_ref().and_then(|view| view.leader_name().cloned()),
         },
         constraint: constraint.clone(),
+        sites,
     };
     let refusal = |ineligible: Ineligible| (ineligible.rule(), ineligible.to_string());
     eligibility::check_self(&me, &criteria).map_err(refusal)?;

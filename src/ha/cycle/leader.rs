@@ -124,7 +124,8 @@ pub async fn write_status(cycle: &mut Cycle<'_>) {
         &cycle.loop_state.slots,
         cycle.now(),
     );
-    if let Some(status) = status {
+    if let Some(mut status) = status {
+        status.current_site.clone_from(&cycle.settings.site);
         let by = cycle.dcs_deadline();
         if let Err(error) = cycle.ports.dcs.write_status(&status, by).await {
             cycle.add_reason("HA-066", format!("status was not written: {error}"));

@@ -4,7 +4,7 @@
 use crate::cycle::context::Cycle;
 use crate::cycle::{config_source, freshness, standby_cluster};
 use crate::switchover::on_leader;
-use hathi_dcs::{DcsError, Expect, Millis, Role, State, Version};
+use hathi_dcs::{DcsError, Expect, Member, Millis, Role, State, Version};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::delta_copy::PendingStep;
 use hathi_model::observation::{DataDirContent, ServerStatus};
@@ -275,10 +275,10 @@ pub fn is_promotion_pending(cycle: &Cycle<'_>) -> bool {
 const MAX_SOURCE_LAG: u64 = 1 << 30;
 
 /// The member to copy the data from: a running one with the tag `clonefrom` that is close to the leader, else the
-/// leader. (PG-120, PG-639)
+/// leader. One of these in this member's site goes before all others. (PG-120, PG-639, HA-407)
 pub fn clone_source(cycle: &Cycle<'_>) -> Option<Upstream> {
     let leader = cycle.view.leader_name()?;
-    let sources: Vec<_> = cycle
+    let mut sources: Vec<_> = cycle
         .view
         .members
         .iter()
@@ -293,6 +293,12 @@ pub fn clone_source(cycle: &Cycle<'_>) -> Option<Upstream> {
                 })
         })
         .collect();
+    let is_local = |member: &&Member| member.data.site == cycle.settings.site;
+    if cycle.settings.site.is_some()
+        && sources.iter().chain(&cycle.view.leader_member()).any(is_local)
+    {
+        sources.retain(is_local);
+    }
     let source_name = if sources.is_empty() {
         leader
     } else {

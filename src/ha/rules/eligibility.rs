@@ -1,6 +1,7 @@
 //! Eligibility: whether this member may lead, judged by the other members' answers. Pure functions.
 //! (section 8 of ha-loop.md)
 
+use crate::rules::sites::SitePreference;
 use crate::sync::election_votes::SyncConstraint;
 use hathi_dcs::{ClusterView, Lsn, MemberName, Timeline};
 use hathi_model::peers::{PeerStatus, Probe};
@@ -13,6 +14,7 @@ pub struct LocalCandidate {
     pub lsn: Lsn,
     pub timeline: Timeline,
     pub failover_priority: i64,
+    pub site: Option<String>,
 }
 
 /// The requirements for a new leader.
@@ -27,6 +29,8 @@ pub struct RaceCriteria {
     pub former_leader: Option<MemberName>,
     /// The record of synchronous members, if it binds. (HA-095 e, f, g)
     pub constraint: Option<SyncConstraint>,
+    /// Decides before the priority does. (HA-404)
+    pub sites: SitePreference,
 }
 
 /// A reason why this member may not lead.
@@ -44,6 +48,8 @@ pub enum Ineligible {
     NewerTimeline { peer: MemberName, mine: Timeline, theirs: Timeline },
     /// Another member has the same position and a higher priority. (HA-095 f)
     LowerPriority(MemberName),
+    /// Another member has the same position, and its site goes first. (HA-404)
+    OtherSite { peer: MemberName, site: String },
 }
 
 impl Ineligible {
@@ -51,6 +57,7 @@ impl Ineligible {
     pub fn rule(&self) -> &'static str {
         match self {
             Self::NewerTimeline { .. } => "HA-322",
+            Self::OtherSite { .. } => "HA-404",
             Self::Lags { .. }
             | Self::OldTimeline { .. }
             | Self::PrimaryAlive(_)
@@ -74,6 +81,9 @@ impl std::fmt::Display for Ineligible {
                 write!(f, "{peer} is on timeline {theirs}, I am on {mine}")
             }
             Self::Behind { peer, lsn } => write!(f, "{peer} is ahead of me at {lsn}"),
+            Self::OtherSite { peer, site } => {
+                write!(f, "{peer} has the same position, and its site {site:.64} goes first")
+            }
             Self::LowerPriority(peer) => {
                 write!(f, "{peer} has the same position and a higher failover priority")
             }
@@ -161,7 +171,16 @@ pub fn check_peer(
             .constraint
             .as_ref()
             .is_some_and(|constraint| constraint.needs_votes && !constraint.is_voter(peer));
-    if answer.lsn == me.lsn && answer.failover_priority > me.failover_priority && !former_leader {
+    if answer.lsn < me.lsn || former_leader {
+        return Ok(());
+    }
+    let (mine, theirs) =
+        (criteria.sites.rank(me.site.as_deref()), criteria.sites.rank(answer.site.as_deref()));
+    if theirs > mine {
+        let site = answer.site.clone().unwrap_or_default();
+        return Err(Ineligible::OtherSite { peer: peer.clone(), site });
+    }
+    if theirs == mine && answer.failover_priority > me.failover_priority {
         return Err(Ineligible::LowerPriority(peer.clone()));
     }
     Ok(())
@@ -245,7 +264,7 @@ mod tests {
     }
 
     fn me(lsn: u64) -> LocalCandidate {
-        LocalCandidate { lsn: Lsn(lsn), timeline: Timeline(1), failover_priority: 1 }
+        LocalCandidate { lsn: Lsn(lsn), timeline: Timeline(1), failover_priority: 1, site: None }
     }
 
     fn default_criteria() -> RaceCriteria {
@@ -254,6 +273,7 @@ mod tests {
             cluster_timeline: Timeline(0),
             former_leader: Some("old".into()),
             constraint: None,
+            sites: SitePreference::default(),
         }
     }
 

@@ -25,6 +25,7 @@ pub fn build_record(
         state: Some(pg.state),
         role: Some(pg.role),
         version: Some(EMULATED_VERSION.to_owned()),
+        site: settings.site.clone(),
         proxy_url: settings.proxy_url.clone(),
         checkpoint_after_promote: checkpoint_pending.then_some(false),
         tags: settings.tags.clone(),

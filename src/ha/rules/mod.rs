@@ -14,6 +14,7 @@ pub mod race_backoff;
 pub mod repeat_backoff;
 pub mod retained_rows;
 pub mod schedule;
+pub mod sites;
 pub mod slot_copies;
 pub mod slots;
 pub mod target_timeline;

@@ -569,5 +569,5 @@ pub fn status(
         last_wanted.keys().filter(|name| is_member(name)).cloned().collect();
     retain_slots.insert(mine);
     let retain_slots = retain_slots.into_iter().filter(|name| !declares_physical(settings, name));
-    Some(Status { optime: lsn, slots, retain_slots: retain_slots.collect() })
+    Some(Status { optime: lsn, slots, retain_slots: retain_slots.collect(), ..Status::default() })
 }

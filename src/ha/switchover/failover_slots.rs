@@ -121,7 +121,11 @@ async fn find_candidates(
     let me = cycle.my_name();
     for member in &cycle.view.members {
         let name = &member.name;
-        if name == me || name == candidate || member.data.state != Some(State::Running) {
+        if name == me
+            || name == candidate
+            || member.data.state != Some(State::Running)
+            || !request::is_in_site(member, request.site.as_deref())
+        {
             continue;
         }
         let criteria =
@@ -159,7 +163,7 @@ async fn name_candidate(
     best: &MemberName,
     since: Millis,
 ) -> bool {
-    let request = Failover { candidate: Some(best.clone()), ..stored.value.clone() };
+    let request = Failover { candidate: Some(best.clone()), site: None, ..stored.value.clone() };
     let by = cycle.dcs_deadline();
     match cycle.ports.dcs.write_failover(&request, Expect::Version(stored.version), by).await {
         Ok(version) => {

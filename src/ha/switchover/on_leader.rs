@@ -43,17 +43,8 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if cycle.settings.pause && request.candidate.is_none() {
         return reject_request(cycle, "HA-070", "in pause only to a named candidate").await;
     }
-    let criteria = request::candidate_criteria(
-        &cycle.settings,
-        &cycle.view,
-        request.candidate.as_ref(),
-        cycle.my_lsn(),
-    );
-    let criteria = if request::is_manual_failover(&request) {
-        criteria.for_manual_failover()
-    } else {
-        criteria
-    };
+    let criteria =
+        request::requested_criteria(&cycle.settings, &cycle.view, &request, cycle.my_lsn());
     let me = cycle.my_name().clone();
     let search = request::find_candidate(cycle.ports, &cycle.view, Some(&me), criteria).await;
     if let Some(target) = &search.candidate {

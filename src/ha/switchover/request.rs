@@ -23,6 +23,8 @@ use hathi_model::settings::{HaSettings, SynchronousMode};
 pub struct CandidateCriteria<'a> {
     /// Only this member, if given.
     pub candidate: Option<&'a MemberName>,
+    /// Only a member of this site, if given. The others still count for the quorum. (HA-405)
+    pub site: Option<&'a str>,
     /// The position it is compared with. `maximum_lag` is how many bytes of it may be missing.
     pub lsn: Lsn,
     pub maximum_lag: u64,
@@ -85,7 +87,7 @@ pub async fn find_candidate(
     }
     let by = Deadline(ports.clock.now().plus(PROBE_LIMIT_MS));
     let mut answers = peers::probe_members(ports, view, members, by);
-    let mut eligible_count = 0_u64;
+    let (mut eligible_count, mut found) = (0_u64, None);
     while let Some((name, probe)) = answers.next().await {
         let probe = if criteria.overrules_gate { overrule_gate(probe, view) } else { probe };
         match eligibility::can_take_over(
@@ -96,8 +98,13 @@ pub async fn find_candidate(
         ) {
             Ok(()) => {
                 eligible_count += 1;
-                if eligible_count > criteria.quorum.unwrap_or(0) {
-                    search.candidate = Some(name);
+                if view.member(&name).is_some_and(|member| is_in_site(member, criteria.site)) {
+                    found = Some(name);
+                } else {
+                    search.refused.push((name, OTHER_SITE.into()));
+                }
+                if found.is_some() && eligible_count > criteria.quorum.unwrap_or(0) {
+                    search.candidate = found;
                     return search;
                 }
             }
@@ -105,6 +112,14 @@ pub async fn find_candidate(
         }
     }
     search
+}
+
+/// Why a member does not take over in a switchover to a site.
+pub const OTHER_SITE: &str = "not in the requested site";
+
+/// True if the member is in this site, or none is given.
+pub fn is_in_site(member: &Member, site: Option<&str>) -> bool {
+    site.is_none() || member.data.site.as_deref() == site
 }
 
 /// Returns the answer of a member as if its gate were open. A member that the gate keeps down starts for the request, but
@@ -124,18 +139,21 @@ pub fn overrule_gate(probe: Probe, view: &ClusterView) -> Probe {
 /// The time in which a member has to answer, in milliseconds. (HA-026)
 pub const PROBE_LIMIT_MS: u64 = 2_000;
 
-/// The member that an operator named as the successor of this leader.
-fn named_candidate<'a>(settings: &HaSettings, view: &'a ClusterView) -> Option<&'a MemberName> {
-    view.pending_failover()
-        .filter(|request| {
-            request.value.leader.is_none() || request.value.leader.as_ref() == Some(&settings.me)
-        })
-        .and_then(|request| request.value.candidate.as_ref())
+/// Returns the member, or else the site, that an operator named as the successor of this leader.
+fn named_successor<'a>(
+    settings: &HaSettings,
+    view: &'a ClusterView,
+) -> (Option<&'a MemberName>, Option<&'a str>) {
+    let request = view.pending_failover().map(|stored| &stored.value);
+    request
+        .filter(|request| request.leader.as_ref().is_none_or(|leader| *leader == settings.me))
+        .map_or((None, None), |request| (request.candidate.as_ref(), request.site.as_deref()))
 }
 
 /// The receivers that the stop of this leader has to wait for. (PG-521)
 pub fn successors(settings: &HaSettings, view: &ClusterView) -> WalReceivers {
-    if let Some(candidate) = named_candidate(settings, view) {
+    let (candidate, site) = named_successor(settings, view);
+    if let Some(candidate) = candidate {
         return WalReceivers::Successors(vec![candidate.clone()]);
     }
     let record = sync::active_record(settings, view).map(|sync| &sync.value);
@@ -145,6 +163,7 @@ pub fn successors(settings: &HaSettings, view: &ClusterView) -> WalReceivers {
     let may_lead = |member: &&Member| {
         member.name != settings.me
             && !member.data.nofailover()
+            && is_in_site(member, site)
             && record.is_none_or(|record| record.names(&member.name))
     };
     let successors = view.members.iter().filter(may_lead).map(|member| member.name.clone());
@@ -168,9 +187,9 @@ pub async fn wait_for_caught_up_member(ports: &Ports, view: &ClusterView, lsn: L
 /// True if another member that may take over has all WAL up to this position. (HA-105)
 pub async fn has_caught_up_member(ports: &Ports, view: &ClusterView, lsn: Lsn) -> bool {
     let settings = ports.configuration.settings();
-    let candidate = named_candidate(&settings, view);
+    let (candidate, site) = named_successor(&settings, view);
     let restricted = self::candidate_criteria(&settings, view, candidate, lsn);
-    let criteria = CandidateCriteria { maximum_lag: 0, timeline: Timeline(0), ..restricted };
+    let criteria = CandidateCriteria { site, maximum_lag: 0, timeline: Timeline(0), ..restricted };
     let criteria = match view.pending_failover() {
         Some(request) if is_manual_failover(&request.value) => criteria.for_manual_failover(),
         Some(_) | None => criteria,
@@ -190,12 +209,27 @@ pub fn candidate_criteria<'a>(
     let votes = record.filter(|record| candidate.is_none() && sync::needs_votes(settings, record));
     CandidateCriteria {
         candidate,
+        site: None,
         lsn,
         maximum_lag: settings.maximum_lag_on_failover,
         timeline,
         record,
         quorum: votes.map(|record| record.quorum),
         overrules_gate: false,
+    }
+}
+
+/// Returns the requirements for the successor that an operator asks for. (HA-076, HA-405)
+pub fn requested_criteria<'a>(
+    settings: &HaSettings,
+    view: &'a ClusterView,
+    request: &'a Failover,
+    lsn: Lsn,
+) -> CandidateCriteria<'a> {
+    let criteria = candidate_criteria(settings, view, request.candidate.as_ref(), lsn);
+    match is_manual_failover(request) {
+        true => criteria.for_manual_failover(),
+        false => CandidateCriteria { site: request.site.as_deref(), ..criteria },
     }
 }
 
@@ -207,7 +241,7 @@ pub fn is_manual_failover(request: &Failover) -> bool {
 
 impl CandidateCriteria<'_> {
     /// Ignores `/sync` and the gate, for a failover that an operator wants regardless.
-    pub fn for_manual_failover(self) -> Self {
+    fn for_manual_failover(self) -> Self {
         Self { record: None, quorum: None, overrules_gate: true, ..self }
     }
 }
@@ -232,6 +266,7 @@ fn synchronous_refusal(
             let has_sync_standby = view
                 .members
                 .iter()
+                .filter(|member| is_in_site(member, request.failover.site.as_deref()))
                 .any(|member| Some(&member.name) != leader && record.names(&member.name));
             let action = request.action();
             let text = format!("{action} is not possible: can not find sync_standby");
@@ -285,14 +320,20 @@ pub async fn submit(
     {
         return Err(OperatorReply::new(412, "candidate does not exists"));
     }
+    if let Some(site) = &failover.site
+        && !view.members.iter().any(|member| is_in_site(member, Some(site)))
+    {
+        let text = format!("{action} is not possible: can not find members in site {site}");
+        return Err(OperatorReply::new(412, text));
+    }
     if failover.scheduled_at.is_none() {
         if let Some(refusal) = synchronous_refusal(&settings, &view, request, leader.as_ref()) {
             return Err(refusal);
         }
-        let others = view
-            .members
-            .iter()
-            .any(|member| Some(&member.name) != leader.as_ref() && member.data.api_url.is_some());
+        let others =
+            view.members.iter().filter(|member| is_in_site(member, failover.site.as_deref())).any(
+                |member| Some(&member.name) != leader.as_ref() && member.data.api_url.is_some(),
+            );
         if failover.candidate.is_none() && !others {
             let text =
                 format!("{action} is not possible: cluster does not have members except leader");
@@ -301,6 +342,7 @@ pub async fn submit(
         // The leader judges lag and timeline. (REST-191)
         let criteria = CandidateCriteria {
             candidate: failover.candidate.as_ref(),
+            site: failover.site.as_deref(),
             lsn: Lsn(0),
             maximum_lag: u64::MAX,
             timeline: Timeline(0),
@@ -431,8 +473,7 @@ fn end_of_handover(
 /// in its log.
 async fn failure_reasons(ports: &Ports, view: &ClusterView, request: &Failover) -> Vec<String> {
     let settings = ports.configuration.settings();
-    let criteria =
-        candidate_criteria(&settings, view, request.candidate.as_ref(), view.status.optime);
+    let criteria = requested_criteria(&settings, view, request, view.status.optime);
     find_candidate(ports, view, view.leader_name(), criteria).await.refusal_lines().collect()
 }
 

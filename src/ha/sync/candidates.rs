@@ -1,5 +1,6 @@
 //! The choice of synchronous standbys. (HA-097, PG-283 … PG-285)
 
+use crate::rules::sites::{self, StandbyPlace};
 use crate::sync::{is_same_name, unknown_standbys};
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, State};
 use hathi_model::observation::{Observation, ServerStatus, WalSender};
@@ -49,18 +50,34 @@ pub fn choose(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> Ve
     candidates.sort_by_key(|candidate| candidate.member.data.nofailover());
     drop_laggards(settings, pg, &mut candidates);
     let wanted = usize::try_from(wanted_count(settings)).unwrap_or(usize::MAX);
+    let with_sites = candidates.iter().map(|it| (it.member, it.member.data.site.as_deref()));
+    let (mode, site) = (settings.synchronous.cross_site, settings.site.as_deref());
     let mut chosen = Vec::new();
-    for candidate in candidates {
+    for (member, place) in sites::order_standbys(mode, site, with_sites.collect()) {
+        let is_reserve = member.data.nofailover() || place != StandbyPlace::Preferred;
         let is_chosen = match settings.synchronous.mode {
-            SynchronousMode::Quorum => !candidate.member.data.nofailover() || chosen.len() < wanted,
+            SynchronousMode::Quorum => !is_reserve || chosen.len() < wanted,
             SynchronousMode::Priority => chosen.len() < wanted,
             SynchronousMode::Off => false,
         };
         if is_chosen {
-            chosen.push(candidate.member.name.clone());
+            chosen.push(member.name.clone());
         }
     }
     chosen
+}
+
+/// True if `synchronous_cross_site` forbids commits at `primary` to wait for this member. The site of a member without a
+/// record is unknown. (HA-406)
+pub fn is_excluded_by_site(
+    settings: &HaSettings,
+    view: &ClusterView,
+    primary: Option<&str>,
+    name: &MemberName,
+) -> bool {
+    let member = view.members.iter().find(|member| is_same_name(&member.name, name));
+    let site = member.and_then(|member| member.data.site.as_deref());
+    sites::place_standby(settings.synchronous.cross_site, primary, site) == StandbyPlace::Excluded
 }
 
 /// False if a voter that is no candidate may come to lack a confirmed commit: it replaces its data, or another standby

@@ -106,7 +106,12 @@ mod tests {
             failover_priority: 1,
             ..PeerStatus::default()
         };
-        let me = LocalCandidate { lsn: Lsn(100), timeline: Timeline(5), failover_priority: 1 };
+        let me = LocalCandidate {
+            lsn: Lsn(100),
+            timeline: Timeline(5),
+            failover_priority: 1,
+            site: None,
+        };
         for (what, mine, answer, votes, ahead) in [
             ("behind me", 5, at(5, 99), 1, false),
             ("equal", 5, at(5, 100), 1, false),

@@ -5,7 +5,7 @@ use crate::sync::member_set::MemberSet;
 use crate::sync::quorum::{QuorumStep, handover};
 use crate::sync::reconcile::{apply_names, disable_synchronous_mode, initial_names, write_record};
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
-use crate::sync::{active_record, is_requested, is_same_name};
+use crate::sync::{active_record, candidates, is_requested, is_same_name};
 use hathi_dcs::{Lsn, SyncState};
 use hathi_model::settings::SynchronousMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -41,6 +41,13 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> PromotionReadiness {
         return PromotionReadiness::RepeatElection;
     }
     let prepared = match (cycle.settings.synchronous.mode, record) {
+        // HA-406: no commit here may be confirmed by the voters of the former leader's choice.
+        (SynchronousMode::Quorum | SynchronousMode::Priority, Some(record))
+            if names_excluded_site(cycle, &record.value)
+                && !is_mutated(Mutation::VotersOfAnySiteStay) =>
+        {
+            take_over_alone(cycle).await
+        }
         (SynchronousMode::Quorum, Some(_)) => take_over_voters(cycle).await,
         // HA-402. Under a `/sync` from quorum mode, not every voter has all commits.
         (SynchronousMode::Priority, Some(record))
@@ -48,7 +55,7 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> PromotionReadiness {
         {
             take_over_voters(cycle).await
         }
-        (SynchronousMode::Priority, _) => take_over_priority(cycle).await,
+        (SynchronousMode::Priority, _) => take_over_alone(cycle).await,
         (SynchronousMode::Quorum | SynchronousMode::Off, _) => {
             let first = initial_names(&cycle.settings).unwrap_or_default();
             apply_names(cycle, first).await
@@ -61,8 +68,17 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> PromotionReadiness {
     PromotionReadiness::Ready
 }
 
-/// Priority mode: allows no other member to be elected until a standby has what is written here.
-async fn take_over_priority(cycle: &mut Cycle<'_>) -> bool {
+/// True if the record names another member for which `synchronous_cross_site` lets no commit here wait.
+fn names_excluded_site(cycle: &Cycle<'_>, record: &SyncState) -> bool {
+    let (settings, view) = (&cycle.settings, &cycle.view);
+    let mut others =
+        record.voters.iter().chain(&record.leader).filter(|name| !is_same_name(name, &settings.me));
+    others
+        .any(|name| candidates::is_excluded_by_site(settings, view, settings.site.as_deref(), name))
+}
+
+/// Allows no other member to be elected until a standby has what is written here.
+async fn take_over_alone(cycle: &mut Cycle<'_>) -> bool {
     let mine = SyncState { leader: Some(cycle.my_name().clone()), quorum: 0, voters: Vec::new() };
     let is_written = cycle.view.sync.as_ref().is_some_and(|stored| stored.value == mine);
     if !is_written && let Err(error) = write_record(cycle, &mine).await {

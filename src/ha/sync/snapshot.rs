@@ -63,8 +63,15 @@ impl SyncSnapshot {
         let mut facts =
             QuorumFacts { active, confirmed, wanted: candidates::wanted_count(settings) };
         if settings.synchronous.strict && active.is_empty() {
-            let unfit =
-                record.voters.iter().filter(|voter| !candidates::may_stay_voter(view, pg, voter));
+            let unfit = record.voters.iter().filter(|voter| {
+                !candidates::may_stay_voter(view, pg, voter)
+                    || candidates::is_excluded_by_site(
+                        settings,
+                        view,
+                        settings.site.as_deref(),
+                        voter,
+                    )
+            });
             facts = facts.with_last_voters(state, directory.set_of_all(unfit)?);
         }
         let aliased = pg.replication.senders.iter().filter(|sender| sender.alias);

@@ -1,7 +1,7 @@
 //! Withdrawal of a standby from synchronous replication before it stops or restarts, so that no
 //! commit waits for it. (HA-197, PG-060)
 
-use crate::sync::active_record;
+use crate::sync::{active_record, candidates};
 use futures::FutureExt;
 use futures::stream::StreamExt;
 use hathi_dcs::{Change, ClusterView, Deadline, Freshness, Member, MemberData, State};
@@ -20,11 +20,13 @@ pub fn exclude_from_sync(mut data: MemberData) -> MemberData {
 
 /// True if strict mode keeps this standby in `/sync`, because no other one can take its place. (HA-403)
 fn is_last_standby(settings: &HaSettings, view: &ClusterView) -> bool {
+    let primary = view.status.current_site.as_deref();
     let may_replace = |member: &Member| {
         member.name != settings.me
             && Some(&member.name) != view.leader_name()
             && member.data.state == Some(State::Running)
             && !member.data.nosync()
+            && !candidates::is_excluded_by_site(settings, view, primary, &member.name)
     };
     settings.synchronous.strict && !view.members.iter().any(may_replace)
 }

@@ -331,6 +331,7 @@ fn switchover(ms: i64) -> Stored<Failover> {
         leader: Some(MemberName::from(ME)),
         candidate: Some(MemberName::from("b")),
         scheduled_at: Some(at(ms)),
+        site: None,
     };
     Stored { value, version: Version(7) }
 }

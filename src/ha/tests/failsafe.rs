@@ -384,6 +384,7 @@ fn a_restarted_candidate_waits_too() {
             leader: leader.map(MemberName::from),
             candidate: candidate.map(MemberName::from),
             scheduled_at: None,
+            site: None,
         };
         in_failsafe_mode(Scenario::leaderless())
             .set(|script| script.view.failover = Some(Stored { value, version: Version(7) }))

@@ -72,6 +72,7 @@ fn asked_to_switch() -> Scenario {
             leader: Some("a".into()),
             candidate: Some(MemberName::from("b")),
             scheduled_at: None,
+            site: None,
         };
         script.view.failover = Some(Stored { value, version: Version(7) });
         script.settings.failsafe_mode = true;

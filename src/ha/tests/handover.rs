@@ -25,6 +25,7 @@ fn ask(script: &mut TestWorld, leader: Option<&str>, candidate: Option<&str>) {
         leader: leader.map(MemberName::from),
         candidate: candidate.map(MemberName::from),
         scheduled_at: None,
+        site: None,
     };
     script.view.failover = Some(Stored { value, version: Version(3) });
 }

@@ -300,6 +300,7 @@ impl Scenario {
             conn_url: "postgres://a:5432/postgres".into(),
             api_url: "http://a:8008/patroni".into(),
             proxy_url: None,
+            site: None,
             synchronous: SynchronousSettings::default(),
             nosync: false,
             sync_priority: 1,

@@ -21,6 +21,7 @@ mod recordings;
 mod requests;
 mod restore;
 mod rules;
+mod sites;
 mod slots;
 mod slots_of_standbys;
 mod standby;

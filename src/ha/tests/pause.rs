@@ -21,6 +21,7 @@ fn asks(leader: Option<&str>, candidate: Option<&str>) -> Stored<Failover> {
         leader: leader.map(MemberName::from),
         candidate: candidate.map(MemberName::from),
         scheduled_at: None,
+        site: None,
     };
     Stored { value, version: Version(7) }
 }

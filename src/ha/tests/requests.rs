@@ -19,6 +19,7 @@ fn asked(
         leader: leader.map(MemberName::from),
         candidate: candidate.map(MemberName::from),
         scheduled_at: at.filter(|_| later),
+        site: None,
     };
     SwitchoverRequest { switchover, failover }
 }

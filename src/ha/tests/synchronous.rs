@@ -11,7 +11,7 @@ use hathi_model::settings::SynchronousMode;
 use hathi_model::settings::SynchronousMode::{Priority, Quorum};
 
 /// A leader in this mode, with these standbys streaming at these positions. Its own WAL ends at 1000.
-fn leader(mode: SynchronousMode, standbys: &[(&str, u64)]) -> Scenario {
+pub(super) fn leader(mode: SynchronousMode, standbys: &[(&str, u64)]) -> Scenario {
     let senders = streaming(standbys);
     Scenario::leader().set(move |script| {
         script.settings.synchronous.mode = mode;
@@ -35,7 +35,12 @@ fn streaming(standbys: &[(&str, u64)]) -> Vec<WalSender> {
     standbys.iter().map(sender).collect()
 }
 
-fn recorded(leader: &str, voters: &[&str], quorum: u64, version: u64) -> Stored<SyncState> {
+pub(super) fn recorded(
+    leader: &str,
+    voters: &[&str],
+    quorum: u64,
+    version: u64,
+) -> Stored<SyncState> {
     let voters = voters.iter().map(|name| (*name).into()).collect();
     Stored {
         value: SyncState { leader: Some(leader.into()), quorum, voters },
@@ -50,7 +55,7 @@ fn written(came: &CycleOutcome) -> Vec<&str> {
 }
 
 /// The content of `/sync`, and the names in force.
-fn records(scene: &Scenario) -> (Option<SyncState>, String) {
+pub(super) fn records(scene: &Scenario) -> (Option<SyncState>, String) {
     let (_, pg) = scene.facts();
     (scene.view().sync.map(|stored| stored.value), pg.replication.names)
 }

@@ -39,6 +39,7 @@ mod restore;
 mod routers;
 mod runbooks;
 mod security;
+mod sites;
 mod slots;
 mod standby;
 mod store_changes;

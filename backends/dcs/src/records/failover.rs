@@ -14,6 +14,9 @@ pub struct Failover {
     pub leader: Option<MemberName>,
     /// The member that should become leader; `None` for any eligible one.
     pub candidate: Option<MemberName>,
+    /// The site in which the next leader should be. It does not count beside a candidate. (HA-405)
+    #[serde(default)]
+    pub site: Option<String>,
     /// Time at which the request takes effect; `None`: at once. An unreadable time is read as one long past,
     /// which is removed as stale. (HA-070, HA-074)
     pub scheduled_at: Option<DateTime<FixedOffset>>,
@@ -27,9 +30,12 @@ impl Failover {
         match serde_json::from_str(text) {
             Ok(Value::Object(map)) => {
                 let field = |key: &str| map.get(key).and_then(Value::as_str);
+                let candidate = field("member").or(field("candidate")).and_then(name_of);
+                let site = field("site").filter(|site| !site.is_empty() && candidate.is_none());
                 Self {
                     leader: field("leader").and_then(name_of),
-                    candidate: field("member").or(field("candidate")).and_then(name_of),
+                    candidate,
+                    site: site.map(str::to_owned),
                     scheduled_at: map.get("scheduled_at").and_then(parse_scheduled_at),
                 }
             }
@@ -38,16 +44,16 @@ impl Failover {
                 Some((leader, candidate)) => Self {
                     leader: name_of(leader),
                     candidate: name_of(candidate),
-                    scheduled_at: None,
+                    ..Self::default()
                 },
-                None => Self { leader: name_of(text), candidate: None, scheduled_at: None },
+                None => Self { leader: name_of(text), ..Self::default() },
             },
         }
     }
 
-    /// True if the record asks for nothing: it has neither a leader nor a candidate. (DCS-055)
+    /// True if the record asks for nothing: it has no leader, candidate or site. (DCS-055)
     pub fn is_empty(&self) -> bool {
-        self.leader.is_none() && self.candidate.is_none()
+        self.leader.is_none() && self.candidate.is_none() && self.site.is_none()
     }
 
     /// The value as it is written to the DCS; `{}` if it asks for nothing.
@@ -61,6 +67,9 @@ impl Failover {
         }
         if let Some(at) = &self.scheduled_at {
             map.insert("scheduled_at".into(), timestamp::iso(at).into());
+        }
+        if let (Some(site), None) = (&self.site, &self.candidate) {
+            map.insert("site".into(), site.as_str().into());
         }
         json::compact(&map)
     }
@@ -96,6 +105,9 @@ mod tests {
         assert_eq!(Failover::default().to_wire(), "{}");
         assert!(Failover::parse("{}").is_empty());
         assert!(Failover::parse("").is_empty());
+        let to_site = r#"{"leader":"pg2","site":"dc2"}"#;
+        assert_eq!(Failover::parse(to_site).to_wire(), to_site);
+        assert_eq!(Failover::parse(r#"{"member":"pg1","site":"dc2"}"#).site, None);
         let old = Failover::parse("pg1:pg2");
         assert_eq!((old.leader, old.candidate), (Some("pg1".into()), Some("pg2".into())));
     }

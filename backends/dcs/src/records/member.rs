@@ -87,6 +87,9 @@ pub struct MemberData {
     /// The member's Patroni version: dotted integers, at least 4.0.0 for hathi. (DCS-060, REST-350)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
+    /// The place where the member runs, such as a data centre. (CFG-580)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
     /// The address of a connection pool or proxy in front of this PostgreSQL, if configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxy_url: Option<String>,
@@ -172,6 +175,7 @@ impl MemberData {
             state: map.get("state").and_then(Value::as_str).and_then(State::from_wire),
             role: map.get("role").and_then(Value::as_str).and_then(Role::from_wire),
             version: text_of(map.get("version")),
+            site: text_of(map.get("site")).filter(|site| !site.is_empty()),
             proxy_url: text_of(map.get("proxy_url")),
             checkpoint_after_promote: map.get("checkpoint_after_promote").and_then(Value::as_bool),
             pending_restart: map.get("pending_restart").and_then(Value::as_bool).unwrap_or(false),

@@ -19,6 +19,9 @@ pub struct Status {
     /// (DCS-061)
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub retain_slots: Vec<String>,
+    /// The site of the leader that wrote this record. (HA-404)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub current_site: Option<String>,
 }
 
 impl Status {
@@ -52,7 +55,9 @@ impl Status {
                     }
                     _ => Vec::new(),
                 };
-                Self { optime: Lsn(optime), slots, retain_slots }
+                let current_site = map.get("current_site").and_then(Value::as_str);
+                let current_site = current_site.filter(|site| !site.is_empty()).map(str::to_owned);
+                Self { optime: Lsn(optime), slots, retain_slots, current_site }
             }
             _ => Self::default(),
         }
@@ -71,7 +76,7 @@ mod tests {
     /// Proves DCS-057.
     #[test]
     fn status_is_read_in_all_its_forms() {
-        let wire = r#"{"optime":50331744,"slots":{"pg1":1,"pg2":2},"retain_slots":["pg1","pg2"]}"#;
+        let wire = r#"{"optime":50331744,"slots":{"pg1":1,"pg2":2},"retain_slots":["pg1","pg2"],"current_site":"dc1"}"#;
         assert_eq!(Status::parse(wire).to_wire(), wire);
         assert_eq!(Status::parse("42").optime, Lsn(42));
         assert_eq!(Status::parse("garbage"), Status::default());

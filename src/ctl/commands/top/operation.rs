@@ -102,7 +102,7 @@ fn switchover_request(leader: &MemberName, candidate: &MemberName) -> Switchover
     let (leader, candidate) = (Some(leader.clone()), Some(candidate.clone()));
     SwitchoverRequest {
         switchover: true,
-        failover: Failover { leader, candidate, scheduled_at: None },
+        failover: Failover { leader, candidate, scheduled_at: None, site: None },
     }
 }
 
