@@ -183,7 +183,7 @@ fn a_copy_comes_from_the_own_site() {
     {
         let mut scene = Scenario::replica().set(|world| {
             down(&mut world.pg);
-            world.pg.data_dir = hathi_model::observation::DataDir::Empty;
+            world.pg.data_dir = hathi_model::observation::DataDirContent::Empty;
             world.view.members[2].data.tags.insert("clonefrom".into(), true.into());
             place(world, sites);
         });
