@@ -7,6 +7,7 @@
 mod blackbox;
 mod ctl;
 mod demo;
+mod differences;
 mod guard_memory;
 mod interop;
 mod layers;
