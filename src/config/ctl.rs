@@ -63,7 +63,7 @@ pub fn load_ctl(
     });
     Ok(CtlConfig {
         scope: reader.get("scope").text(),
-        namespace: reader.get("namespace").text().unwrap_or_else(|| "service".to_owned()),
+        namespace: stores::namespace(&reader, dcs.as_ref().map(DcsSection::name)),
         dcs,
         ctl,
         citus_group: reader.get("citus").get("group").integer(BaseUnit::None, i64::MIN),

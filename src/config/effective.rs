@@ -3,8 +3,8 @@
 use super::document::Origins;
 use super::local::LocalDocument;
 use super::postgresql::{
-    ReplicaMethods, ignored_slots, permanent_slots, read_merged_section, replica_methods, seconds,
-    use_slots,
+    ReplicaMethods, ignored_slots, local_or_dynamic, permanent_slots, read_merged_section,
+    replica_methods, seconds, use_slots,
 };
 use super::reader::{IssueCollector, Reader, is_falsy};
 use super::{
@@ -279,10 +279,7 @@ fn standby_cluster<'a>(
     };
     let port = section.get("port").integer(BaseUnit::None, 1);
     let methods = section.get("create_replica_methods");
-    let section_of = |name: &str| {
-        let reader = local.get(name);
-        if reader.is_present() { reader } else { dynamic.get(name) }
-    };
+    let section_of = |name: &str| local_or_dynamic(local, dynamic, name);
     let non_blank = |text: Option<String>| text.filter(|text| !text.trim().is_empty());
     let hosts = section.get("host");
     let host = match hosts.raw() {

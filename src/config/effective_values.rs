@@ -181,8 +181,8 @@ pub fn effective_values(
     let unused = keys::dynamic().unused(dynamic);
     for (path, value) in leaves(dynamic, &unused) {
         // The value of the file replaces the whole dynamic one. (CFG-034)
-        let is_replaced = key_of_postgresql(&path)
-            .is_some_and(|key| key != "use_slots" && own.get(key).is_some_and(|it| !it.is_null()));
+        let is_replaced =
+            key_of_postgresql(&path).is_some_and(|key| key != "use_slots" && own.contains_key(key));
         if !is_replaced && !is_parameter(&path) {
             put(&path, value, origin_of(&path));
         }

@@ -231,6 +231,27 @@ pub(super) fn apply(document: &mut Document, environment: &Environment) -> Vec<C
     warnings
 }
 
+/// Completes a section `consul` from Consul's own variables, which Patroni's library obeys. (CFG-575)
+pub(super) fn apply_consul_variables(document: &mut Document, environment: &Environment) {
+    let Some(Value::Object(section)) = document.values.get("consul").cloned() else { return };
+    let mut complete = |name: &str, key: &str, unless: &[&str], read: fn(&str) -> Value| {
+        let is_set = |key: &&str| section.get(*key).is_some_and(|value| !value.is_null());
+        let text = environment.get(name).filter(|text| !text.is_empty());
+        if let Some(text) = text.filter(|_| !is_set(&key) && !unless.iter().any(is_set)) {
+            document.set(
+                &format!("consul.{key}"),
+                read(text),
+                Origin::Environment(name.to_owned()),
+            );
+        }
+    };
+    complete("CONSUL_HTTP_ADDR", "host", &["hosts", "port", "url"], |text| text.into());
+    complete("CONSUL_HTTP_SSL_VERIFY", "verify", &[], |text| text.into());
+    complete("CONSUL_HTTP_SSL", "scheme", &["url"], |text| {
+        if text.eq_ignore_ascii_case("true") { "https" } else { "http" }.into()
+    });
+}
+
 /// True for a variable that hathi reads. Child processes of the agent do not inherit these
 /// variables. (CFG-004)
 pub fn is_config_variable(name: &str) -> bool {

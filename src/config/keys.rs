@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 /// The keys of the local file, as dotted paths; `*` is any name, `**` is anything below.
 const LOCAL_KEYS: &str = "
 name scope namespace thread_pool_size thread_stack_size
+etcd.namespace etcd3.namespace consul.namespace zookeeper.namespace raft.namespace
 log.type log.level log.traceback_level log.format log.dateformat log.static_fields.**
 log.max_queue_size log.dir log.file_size log.file_num log.mode log.loggers.**
 log.deduplicate_heartbeat_logs
@@ -33,10 +34,10 @@ postgresql.authentication.superuser.USER postgresql.authentication.replication.U
 postgresql.authentication.rewind.USER
 postgresql.superuser.USER postgresql.replication.USER postgresql.pg_rewind.USER
 etcd.host etcd.hosts etcd.port etcd.url etcd.proxy etcd.srv etcd.srv_suffix
-etcd.discovery_srv etcd.srv_domain
+etcd.discovery_srv etcd.srv_domain etcd.ca_cert
 etcd.use_proxies etcd.protocol etcd.username etcd.password etcd.cacert etcd.cert etcd.key
 etcd3.host etcd3.hosts etcd3.port etcd3.url etcd3.proxy etcd3.srv etcd3.srv_suffix
-etcd3.discovery_srv etcd3.srv_domain
+etcd3.discovery_srv etcd3.srv_domain etcd3.ca_cert
 etcd3.use_proxies etcd3.protocol etcd3.username etcd3.password etcd3.cacert etcd3.cert etcd3.key
 raft.self_addr raft.bind_addr raft.partner_addrs raft.data_dir raft.password
 raft.initial_cluster_state raft.previous_password raft.cacert raft.cert raft.key
@@ -44,7 +45,7 @@ raft.min_timeout raft.max_timeout raft.connection_timeout raft.append_entries_pe
 consul.host consul.hosts consul.port consul.url consul.scheme consul.token consul.dc
 consul.consistency consul.checks consul.verify consul.cacert consul.cert consul.key
 consul.register_service consul.service_tags consul.service_check_interval
-consul.service_check_tls_server_name
+consul.service_check_tls_server_name consul.ca_cert
 redis.host redis.hosts redis.port redis.username redis.password redis.db redis.replicas
 redis.use_ssl redis.cacert redis.cert redis.key redis.sentinel.**
 redis.sentinels redis.sentinel_master redis.sentinel_username redis.sentinel_password

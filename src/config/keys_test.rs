@@ -18,6 +18,7 @@ fn files() -> Vec<Value> {
         "name": "old", "authentication": null,
         "superuser": login, "replication": login, "pg_rewind": login, "callbacks": {},
     }});
+    let only_rewind = json!({"postgresql": {"authentication": null, "pg_rewind": login}});
     let newer = json!({
         "restapi": {"authentication": login}, "ctl": {"authentication": login},
         "citus": {"group": 0, "database": 1},
@@ -35,7 +36,7 @@ fn files() -> Vec<Value> {
     });
     let stores = stores.as_object().expect("a mapping").clone().into_iter();
     let each = stores.map(|(name, section)| json!({"raft": null, name: section}));
-    each.chain([older, newer]).map(with).collect()
+    each.chain([older, only_rewind, newer]).map(with).collect()
 }
 
 /// Proves CFG-498: a key that is accepted without a warning is read.

@@ -1,14 +1,16 @@
 //! Loads [`Local`] from a file, a directory or the environment.
 
 use super::document::{Document, value_of};
-use super::environment::{CONFIGURATION_VARIABLE, apply as apply_environment};
+use super::environment::{
+    CONFIGURATION_VARIABLE, apply as apply_environment, apply_consul_variables,
+};
 use super::local::LocalDocument;
 use super::reader::{IssueCollector, Reader};
 use super::yaml::{self, YamlValue};
 use super::yaml_traps::find_yaml_traps;
 use super::{
-    ConfigError, ConfigIssue, Environment, Local, LogSection, Origin, RaftSection, effective, keys,
-    postgresql, secret_files, services, stores,
+    ConfigError, ConfigIssue, DcsSection, Environment, Local, LogSection, Origin, RaftSection,
+    effective, keys, postgresql, secret_files, services, stores,
 };
 use hathi_dcs::{MemberName, Scope};
 use serde_json::{Map, Value};
@@ -102,7 +104,7 @@ pub fn load_witness(
             .fail("is not defined; a witness votes in the embedded store and needs this section");
     }
     let scope = reader.get("scope").required();
-    let namespace = reader.get("namespace").text().unwrap_or_else(|| "service".to_owned());
+    let namespace = stores::namespace(&reader, Some("raft"));
     let raft = if section.is_map() { stores::raft(&section) } else { None };
     let witness = scope.zip(raft).map(|(scope, raft)| WitnessConfig {
         name: MemberName::new(reader.get("name").text().unwrap_or_else(|| "witness".to_owned())),
@@ -176,6 +178,7 @@ pub(super) fn read_sources(
         }
         (None, None, None) => warnings = apply_environment(&mut document, environment),
     }
+    apply_consul_variables(&mut document, environment);
     Ok((document, warnings))
 }
 
@@ -262,7 +265,6 @@ fn read_local(
         root.get("name")
             .fail("is reserved for strict synchronous replication; choose another name");
     }
-    let namespace = root.get("namespace").text().unwrap_or_else(|| "service".to_owned());
     let section = root.get("restapi");
     if !section.is_present() {
         section.fail("is not defined; add restapi with listen and connect_address");
@@ -270,6 +272,7 @@ fn read_local(
     let restapi = if section.is_map() { services::restapi(&section) } else { None };
     let ctl = services::ctl(&root.get("ctl"), restapi.as_ref());
     let dcs = stores::choose(root, compiled_stores);
+    let namespace = stores::namespace(root, dcs.as_ref().map(DcsSection::name));
     let bootstrap = services::bootstrap(&root.get("bootstrap"));
     let section = root.get("postgresql");
     if !section.is_present() {

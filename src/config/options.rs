@@ -179,8 +179,8 @@ pub(super) fn custom_bootstrap(name: &str, section: &Reader<'_>) -> Option<Custo
     Some(CustomBootstrap {
         name: name.to_owned(),
         command: section.get("command").command()?,
-        no_params: section.get("no_params").flag(),
-        keep_existing_recovery_conf: section.get("keep_existing_recovery_conf").flag(),
+        no_params: section.get("no_params").switch(),
+        keep_existing_recovery_conf: section.get("keep_existing_recovery_conf").switch(),
         recovery_conf: recovery_conf.is_present().then(|| parameters(&recovery_conf)),
         arguments: arguments(section, &own),
     })
@@ -189,17 +189,17 @@ pub(super) fn custom_bootstrap(name: &str, section: &Reader<'_>) -> Option<Custo
 /// Reads one method of making a replica. The command of a custom method defaults to its name.
 /// (PG-123)
 pub(super) fn replica_method(name: &str, section: &Reader<'_>) -> ReplicaMethod {
-    let no_params = section.get("no_params").flag();
+    let no_params = section.get("no_params").switch();
     let mut own = vec!["command"];
     if no_params {
         own.extend(["no_params", "no_leader", "no_master", "keep_data"]);
     }
     ReplicaMethod {
         command: section.get("command").command().unwrap_or_else(|| name.to_owned()),
-        keep_data: section.get("keep_data").flag(),
+        keep_data: section.get("keep_data").switch(),
         no_params,
         // Files for Patroni before 4.0 have the older name. (CFG-042)
-        no_leader: section.first(&["no_leader", "no_master"]).flag(),
+        no_leader: section.first(&["no_leader", "no_master"]).switch(),
         arguments: arguments(section, &own),
     }
 }

@@ -85,6 +85,10 @@ pub(super) fn of_role(dynamic: &Reader<'_>, local: &Reader<'_>) -> (Parameters, 
 fn without_forced(dynamic: &Reader<'_>, local: &Reader<'_>) -> (Parameters, Parameters) {
     let mut all = Parameters::new();
     for reader in [dynamic, local] {
+        // A null of the file removes the dynamic value. (CFG-569)
+        for (name, _) in reader.map().iter().filter(|(_, value)| value.is_null()) {
+            all.remove(&name.to_lowercase());
+        }
         let given = super::options::parameters(reader);
         all.extend(given.into_iter().filter(|(name, _)| !is_forced(name)));
     }

@@ -92,16 +92,20 @@ fn default_address(listen: &Listen) -> Address {
     Address { host, port: listen.port }
 }
 
-/// `authentication`, or the older sections beside it. A user that is not there is libpq's default, or the
+/// True if the file names its users in the older form, without `authentication`. (CFG-572)
+fn has_older_users(section: &Reader<'_>) -> bool {
+    !section.get("authentication").is_present()
+        && section.first(&["superuser", "replication", "pg_rewind"]).is_present()
+}
+
+/// `authentication`, or the older sections in its place. A user that is not there is libpq's default, or the
 /// superuser: clusters whose agent logs in over the socket name none. (CFG-042, CFG-170, CFG-171, PG-324)
 fn authentication(section: &Reader<'_>) -> Authentication {
     let users = section.get("authentication");
-    let user = |new: &str, old: &str| {
-        let reader = users.get(new);
-        if reader.is_present() { reader } else { section.get(old) }
-    };
-    let rewind = user("rewind", "pg_rewind");
-    let superuser = match user("superuser", "superuser") {
+    let user =
+        |name: &str| if has_older_users(section) { section.get(name) } else { users.get(name) };
+    let rewind = users.get("rewind");
+    let superuser = match user("superuser") {
         reader if reader.is_present() => reader,
         _ => section.get("pg_rewind"),
     };
@@ -111,7 +115,7 @@ fn authentication(section: &Reader<'_>) -> Authentication {
              pg_hba has to allow (local all postgres peer, with use_unix_socket: true)",
         );
     }
-    let replication = user("replication", "replication");
+    let replication = user("replication");
     if !replication.is_present() {
         users.get("replication").warn(
             "is not defined: replicas log in as the superuser; add it with username and password",
@@ -146,17 +150,33 @@ fn credentials(reader: &Reader<'_>) -> Credentials {
     }
 }
 
-/// Reads the keys that both documents may set: the local value if there is one, else the dynamic one.
-/// (CFG-034)
+/// Selects a key of `postgresql`: that of the file if the file has it, even as null, else the dynamic one.
+/// (CFG-034, CFG-569)
+pub(super) fn local_or_dynamic<'a>(
+    local: &Reader<'a>,
+    dynamic: &Reader<'a>,
+    key: &str,
+) -> Reader<'a> {
+    let own = local.get(key);
+    if local.has_key(key) { own } else { dynamic.get(key) }
+}
+
+/// Reads the keys that both documents may set.
 pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> Postgresql {
-    let pick = |key: &str| {
-        let reader = local.get(key);
-        if reader.is_present() { reader } else { dynamic.get(key) }
-    };
+    let pick = |key: &str| local_or_dynamic(local, dynamic, key);
     let (all, from_parameters) =
         super::parameters::merged(&dynamic.get("parameters"), &local.get("parameters"));
     let mut recovery_conf = parameters(&pick("recovery_conf"));
-    recovery_conf.extend(from_parameters);
+    // CFG-573
+    if !from_parameters.is_empty() {
+        if recovery_conf.keys().any(|name| !from_parameters.contains_key(name)) {
+            pick("recovery_conf").warn(
+                "is ignored, as in Patroni, because postgresql.parameters has recovery parameters; put them \
+                 all into one of the two",
+            );
+        }
+        recovery_conf = from_parameters;
+    }
     let callbacks = pick("callbacks");
     if callbacks.raw().is_some_and(|value| !value.is_object()) {
         callbacks.warn("is no mapping; write on_start, on_stop … below it; ignored");
@@ -180,8 +200,11 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
     let bin_name = pick("bin_name").entries();
     let mut rewind = tool_options(&pick("rewind"), Tool::Basebackup);
     remove_forbidden(&pick("rewind"), &mut rewind, &REWIND_FORBIDDEN);
-    // (CFG-042) In the older form, the presence of the user decides whether to rewind.
-    let legacy = !local.get("authentication").is_present() && local.get("pg_rewind").is_present();
+    // In the older form, the presence of the user alone decides whether to rewind. (CFG-042, CFG-572)
+    let use_pg_rewind = match has_older_users(local) {
+        true => local.has_key("pg_rewind"),
+        false => pick("use_pg_rewind").flag(),
+    };
     let delta_copy_modes = [
         ("auto", DeltaCopyMode::Auto),
         ("off", DeltaCopyMode::Off),
@@ -202,7 +225,7 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
         callback_timeout: pick("callback_timeout").integer_u32(0),
         replica_method_timeout: pick("replica_method_timeout").integer_u32(0),
         script_timeout: pick("script_timeout").integer_u32(0),
-        use_pg_rewind: legacy || pick("use_pg_rewind").flag(),
+        use_pg_rewind,
         remove_data_directory_on_rewind_failure: pick("remove_data_directory_on_rewind_failure")
             .flag(),
         remove_data_directory_on_diverged_timelines: pick(
@@ -212,8 +235,8 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
         reinitialize_without_wal: pick("reinitialize_without_wal").flag(),
         delta_copy: pick("delta_copy").word(&delta_copy_modes).unwrap_or_default(),
         delta_copy_audit_rate: pick("delta_copy_audit_rate").integer_u32(500),
-        use_unix_socket: pick("use_unix_socket").flag(),
-        use_unix_socket_repl: pick("use_unix_socket_repl").flag(),
+        use_unix_socket: pick("use_unix_socket").switch(),
+        use_unix_socket_repl: pick("use_unix_socket_repl").switch(),
         krbsrvname: pick("krbsrvname").text(),
         database: pick("database").text().unwrap_or_else(|| "postgres".to_owned()),
         bin_name: bin_name.iter().filter_map(|(k, v)| Some((k.clone(), v.text()?))).collect(),
@@ -245,9 +268,17 @@ pub(super) fn replica_methods<'a>(
     (names, custom)
 }
 
-/// `use_slots`: the dynamic document's alone, on unless switched off. (CFG-181, CFG-033)
+/// `use_slots`: the dynamic document's alone, on if the key is absent, and otherwise only if it says so. A member
+/// with Patroni reads it so, and all members must agree. (CFG-181, CFG-033, CFG-569)
 pub(super) fn use_slots(dynamic: &Reader<'_>) -> bool {
-    dynamic.get("use_slots").boolean().unwrap_or(true)
+    let reader = dynamic.get("use_slots");
+    if !dynamic.has_key("use_slots") {
+        return true;
+    }
+    reader.raw().and_then(super::boolean).unwrap_or_else(|| {
+        reader.warn("is neither true nor false, and counts as false, as in Patroni");
+        false
+    })
 }
 
 /// The time unit of a duration key. Kept here because only slots and delays have one.

@@ -113,6 +113,11 @@ impl<'a> Reader<'a> {
         self.value.is_some()
     }
 
+    /// True if this mapping has the key, also with null as its value. (CFG-569)
+    pub fn has_key(&self, key: &str) -> bool {
+        self.value.is_some_and(|value| value.get(key).is_some())
+    }
+
     /// True for a value that Patroni does not treat as absent.
     pub fn is_given(&self) -> bool {
         self.value.is_some_and(|value| !is_falsy(value))
@@ -350,11 +355,29 @@ impl<'a> Reader<'a> {
         self.boolean().unwrap_or(false)
     }
 
-    /// An integer; what is none, or below `min`, is reported and counts as not there.
+    /// Reads a switch that Patroni does not parse: it is on unless its value is empty, zero or false. The text
+    /// `"false"` is on, too. (CFG-570)
+    pub fn switch(&self) -> bool {
+        let is_on = self.is_given();
+        if let Some(value) = self.value.filter(|value| is_on && boolean(value) != Some(true)) {
+            self.warn(format!(
+                "is {}, which counts as true, as in Patroni; write true or false without quotes",
+                value_text(value)
+            ));
+        }
+        is_on
+    }
+
+    /// An integer; what is none, or below `min`, is reported and counts as not there. If `min` is 0, a negative
+    /// number counts as 0, because Patroni does not replace it by the default either. (CFG-571)
     pub fn integer(&self, base: BaseUnit, min: i64) -> Option<i64> {
         let value = self.value?;
         match integer(value, base) {
             Some(number) if number >= min => Some(number),
+            Some(number) if min == 0 => {
+                self.warn(format!("is {number}, at least 0 is expected; 0 is used"));
+                Some(0)
+            }
             Some(_) => {
                 self.warn(format!("is {}, at least {min} is expected; ignored", value_text(value)));
                 None

@@ -61,7 +61,7 @@ pub(super) fn restapi(section: &Reader<'_>) -> Option<RestConfig> {
         ciphers: section.get("ciphers").text(),
         verify_client: verify_client(section),
         allowlist: section.get("allowlist").texts(),
-        allowlist_include_members: section.get("allowlist_include_members").flag(),
+        allowlist_include_members: section.get("allowlist_include_members").switch(),
         http_extra_headers: headers("http_extra_headers"),
         https_extra_headers: headers("https_extra_headers"),
         server_tokens: section.get("server_tokens").word(&tokens).unwrap_or_default(),
@@ -203,13 +203,12 @@ pub(super) fn watchdog(section: &Reader<'_>) -> WatchdogSection {
         ("disabled", Off),
         ("automatic", Automatic),
         ("auto", Automatic),
-        ("on", Automatic),
         ("required", Required),
         ("require", Required),
     ];
     let drivers = [("default", WatchdogDriver::Linux), ("testing", WatchdogDriver::Testing)];
     let mode = section.get("mode");
-    let unset = if mode.is_present() { Off } else { default.mode };
+    let unset = if section.has_key("mode") { Off } else { default.mode };
     let margin = section.get("safety_margin").integer(BaseUnit::None, -1);
     WatchdogSection {
         mode: mode.word(&modes).unwrap_or(unset),
@@ -226,10 +225,19 @@ pub(super) fn guard(section: &Reader<'_>) -> Guard {
     Guard { mode: section.get("mode").word(&modes).unwrap_or_default() }
 }
 
+/// Reads a boolean tag. A value that is no boolean counts as it does in Patroni. (CFG-470, CFG-570)
+fn boolean_tag(tags: &Reader<'_>, name: &str) -> Option<bool> {
+    let tag = tags.get(name);
+    if name == "nostream" {
+        return tag.boolean();
+    }
+    Some(super::boolean(tag.raw()?).unwrap_or_else(|| tag.switch()))
+}
+
 /// Reads a boolean and a priority that mean the same. If they contradict each other, the boolean
 /// takes precedence. (CFG-076)
 fn flag_and_priority(tags: &Reader<'_>, no: &str, priority: &str) -> (bool, i64) {
-    let (flag, number) = (tags.get(no).boolean(), tags.get(priority));
+    let (flag, number) = (boolean_tag(tags, no), tags.get(priority));
     let number = number.integer(BaseUnit::None, i64::MIN);
     if let (Some(flag), Some(number)) = (flag, number)
         && flag != (number <= 0)
@@ -254,7 +262,7 @@ pub(super) fn tags(section: &Reader<'_>) -> Tags {
         let parsed = match name.as_str() {
             "nofailover" | "nosync" | "clonefrom" | "noloadbalance" | "nostream" => {
                 // An unset boolean leaves the decision to its priority.
-                let flag = section.get(name).boolean();
+                let flag = boolean_tag(section, name);
                 let has_priority = match name.as_str() {
                     "nofailover" => all.contains_key("failover_priority"),
                     "nosync" => all.contains_key("sync_priority"),
@@ -280,7 +288,8 @@ pub(super) fn tags(section: &Reader<'_>) -> Tags {
     }
 }
 
-const LOG_LEVELS: [(&str, Level); 7] = [
+const LOG_LEVELS: [(&str, Level); 8] = [
+    ("NOTSET", Level::DEBUG),
     ("DEBUG", Level::DEBUG),
     ("INFO", Level::INFO),
     ("WARNING", Level::WARN),
@@ -325,7 +334,14 @@ pub fn log(section: &Reader<'_>) -> LogSection {
     section.map();
     let default = LogSection::default();
     let kinds = [("plain", LogType::Plain), ("json", LogType::Json)];
-    let level = |reader: Reader<'_>| reader.word(&LOG_LEVELS);
+    let level = |reader: Reader<'_>| match reader.raw().and_then(Value::as_u64) {
+        // Python's numbers of the levels. (CFG-576)
+        Some(..=10) => Some(Level::DEBUG),
+        Some(11..=20) => Some(Level::INFO),
+        Some(21..=30) => Some(Level::WARN),
+        Some(31..) => Some(Level::ERROR),
+        None => reader.word(&LOG_LEVELS),
+    };
     let loggers = section.get("loggers").entries();
     let loggers = loggers.into_iter().filter_map(|(name, at)| Some((name, level(at)?))).collect();
     let number = |key: &str, min: i64| section.get(key).integer(BaseUnit::None, min);
@@ -340,7 +356,11 @@ pub fn log(section: &Reader<'_>) -> LogSection {
         dateformat: dateformat(&section.get("dateformat")),
         level: level(section.get("level")).unwrap_or(default.level),
         dir: section.get("dir").file(),
-        file_size: number("file_size", 1).map_or(default.file_size, i64::unsigned_abs),
+        file_size: match number("file_size", 0) {
+            // The file is never rotated. (CFG-576)
+            Some(0) => u64::MAX,
+            size => size.map_or(default.file_size, i64::unsigned_abs),
+        },
         file_num: section.get("file_num").integer_u32(default.file_num),
         mode: mode.map(|mode| mode & 0o777),
         loggers,

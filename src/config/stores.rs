@@ -37,6 +37,15 @@ fn check_backend(section: &str, compiled_stores: &[&str]) -> Result<(), String> 
     Err(format!("this hathi was built without it; build with: cargo build --features {feature}"))
 }
 
+/// Reads the prefix of the keys in the DCS: the top-level `namespace`, else that in the section of the store.
+/// (CFG-081, CFG-568)
+pub(super) fn namespace(root: &Reader<'_>, store: Option<&str>) -> String {
+    // That of Kubernetes is no prefix, and Patroni has no Redis.
+    let store = store.filter(|store| !["kubernetes", "redis"].contains(store));
+    let inner = store.and_then(|store| root.get(store).get("namespace").text());
+    root.get("namespace").text().or(inner).unwrap_or_else(|| "service".to_owned())
+}
+
 /// Reads the selected section. `None`: there is no usable one, and the reason was reported.
 pub(super) fn choose(root: &Reader<'_>, compiled_stores: &[&str]) -> Option<DcsSection> {
     let present: Vec<&str> =
@@ -80,7 +89,7 @@ pub(super) fn choose(root: &Reader<'_>, compiled_stores: &[&str]) -> Option<DcsS
         _ => return Some(dcs),
     };
     // The operator believes that the connection is encrypted. (CFG-531)
-    for option in ["cacert", "cert"].map(|name| section.get(name)) {
+    for option in ["cacert", "ca_cert", "cert"].map(|name| section.get(name)) {
         if option.file().is_some() {
             option.fail(format!(
                 "has no effect, because TLS is off; add {switch}, or remove the key"
@@ -145,6 +154,39 @@ pub(super) fn raft(section: &Reader<'_>) -> Option<RaftSection> {
     })
 }
 
+/// Reads the authorities of etcd or Consul. `ca_cert` is the name that Patroni's libraries have for them. (CFG-568)
+fn cacert(section: &Reader<'_>) -> Option<PathBuf> {
+    section.first_given(&["cacert", "ca_cert"]).file()
+}
+
+/// Reads `hosts` or `host` of etcd or Consul. `port` is the default for `hosts`, and replaces the port of `host`.
+/// (CFG-301, CFG-574)
+fn servers(section: &Reader<'_>, default_port: u16, https: &mut bool) -> Vec<Address> {
+    let port = section.get("port").integer(BaseUnit::None, 1);
+    let port = port.and_then(|port| u16::try_from(port).ok());
+    let replacement = port.filter(|_| !section.get("hosts").is_present());
+    let listed = section.first(&["hosts", "host"]);
+    let mut servers = Vec::new();
+    for text in listed.texts() {
+        // Some files have the scheme in the list.
+        let (is_https, rest) = split_scheme(&text);
+        *https |= is_https;
+        match Address::parse(rest.trim_end_matches('/'), port.or(Some(default_port))) {
+            Some(Address { host, port }) => {
+                servers.push(Address { host, port: replacement.unwrap_or(port) })
+            }
+            None => listed.fail(format!("{text:?} is no host:port")),
+        }
+    }
+    servers
+}
+
+/// Splits a URL behind its scheme, which may be missing. The first result is true for `https`.
+fn split_scheme(url: &str) -> (bool, &str) {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
+    (scheme.eq_ignore_ascii_case("https"), rest)
+}
+
 /// Reads `consul`. (CFG-310 … CFG-313)
 fn consul(section: &Reader<'_>) -> Option<ConsulSection> {
     const DEFAULT_PORT: u16 = 8500;
@@ -163,29 +205,25 @@ fn consul(section: &Reader<'_>) -> Option<ConsulSection> {
         dc: section.get("dc").text(),
         consistency: section.get("consistency").word(&levels).unwrap_or_default(),
         checks: section.get("checks").texts(),
-        verify: section.get("verify").boolean().unwrap_or(true),
-        cacert: section.get("cacert").file(),
+        // Authorities that are named are used, whatever `verify` says. (CFG-575)
+        verify: section.get("verify").boolean().unwrap_or(true) || cacert(section).is_some(),
+        cacert: cacert(section),
         cert: section.get("cert").file(),
         key: section.get("key").file(),
-        service: section.get("register_service").flag().then(|| service(section)),
+        service: section.get("register_service").switch().then(|| service(section)),
     };
     let url = section.get("url");
     let listed = section.first(&["hosts", "host"]);
     if let Some(text) = url.text() {
-        let (scheme, rest) = text.split_once("://").unwrap_or(("http", text.as_str()));
+        let (https, rest) = split_scheme(&text);
         let authority = rest.split('/').next().unwrap_or_default();
-        settings.https = scheme == "https";
-        match Address::parse(authority, Some(port)) {
+        settings.https = https;
+        match Address::parse(authority, Some(DEFAULT_PORT)) {
             Some(address) => settings.hosts.push(address),
             None => url.fail("is no URL of the form http://host:8500"),
         }
     } else if listed.is_present() {
-        for text in listed.texts() {
-            match Address::parse(&text, Some(port)) {
-                Some(address) => settings.hosts.push(address),
-                None => listed.fail(format!("{text:?} is no host:port")),
-            }
-        }
+        settings.hosts = servers(section, DEFAULT_PORT, &mut settings.https);
     } else {
         // The Consul agent on this machine, which usually exists.
         settings.hosts.extend(Address::parse("127.0.0.1", Some(port)));
@@ -208,16 +246,15 @@ fn service(section: &Reader<'_>) -> ConsulService {
 
 /// Reads `etcd3` or `etcd`, which have the same keys. (CFG-550)
 fn etcd(section: &Reader<'_>) -> Option<EtcdSection> {
-    let default_port = section.get("port").integer(BaseUnit::None, 1);
-    let default_port = default_port.and_then(|port| u16::try_from(port).ok()).unwrap_or(2379);
+    const DEFAULT_PORT: u16 = 2379;
     let mut settings = EtcdSection {
         hosts: Vec::new(),
         srv: None,
-        use_proxies: section.get("use_proxies").flag() || section.get("proxy").is_present(),
+        use_proxies: section.get("use_proxies").switch() || section.get("proxy").is_present(),
         https: false,
         username: section.get("username").text(),
         password: section.get("password").secret(),
-        cacert: section.get("cacert").file(),
+        cacert: cacert(section),
         cert: section.get("cert").file(),
         key: section.get("key").file(),
     };
@@ -226,21 +263,12 @@ fn etcd(section: &Reader<'_>) -> Option<EtcdSection> {
     let url = section.first(&["proxy", "url"]);
     let listed = section.first(&["hosts", "host"]);
     if url.is_present() {
-        read_url(&url, default_port, &mut settings)?;
-    } else if listed.is_present() {
-        if matches!(listed.raw(), Some(Value::Object(_))) {
-            listed.fail("is a mapping, a list of host:port is expected");
-            return None;
-        }
-        for text in listed.texts() {
-            // Some files have the scheme in the list.
-            let (scheme, rest) = text.split_once("://").unwrap_or(("", text.as_str()));
-            settings.https |= scheme == "https";
-            match Address::parse(rest.trim_end_matches('/'), Some(default_port)) {
-                Some(address) => settings.hosts.push(address),
-                None => listed.fail(format!("{text:?} is no host:port")),
-            }
-        }
+        read_url(&url, DEFAULT_PORT, &mut settings)?;
+    } else if matches!(listed.raw(), Some(Value::Object(_))) {
+        listed.fail("is a mapping, a list of host:port is expected");
+        return None;
+    } else {
+        settings.hosts = servers(section, DEFAULT_PORT, &mut settings.https);
     }
     // With a proxy only the proxy is used, whatever else is given.
     if !section.get("proxy").is_present() {
@@ -291,14 +319,13 @@ fn is_dns_name(text: &str) -> bool {
 /// (CFG-302)
 fn read_url(reader: &Reader<'_>, default_port: u16, settings: &mut EtcdSection) -> Option<()> {
     let text = reader.text()?;
-    let (scheme, rest) = text.split_once("://").unwrap_or(("http", text.as_str()));
+    let (https, rest) = split_scheme(&text);
     let (login, authority) = match rest.rsplit_once('@') {
         Some((login, authority)) => (Some(login), authority),
         None => (None, rest),
     };
     let authority = authority.split('/').next().unwrap_or_default();
-    let (https, Some(address)) = (scheme == "https", Address::parse(authority, Some(default_port)))
-    else {
+    let Some(address) = Address::parse(authority, Some(default_port)) else {
         reader.fail("is no URL of the form http://host:2379");
         return None;
     };
@@ -306,11 +333,9 @@ fn read_url(reader: &Reader<'_>, default_port: u16, settings: &mut EtcdSection) 
     settings.hosts.push(address);
     if let Some(login) = login {
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
-        let plain = |text: &str| {
-            percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
-        };
-        settings.username = Some(plain(user));
-        settings.password = Some(Secret::new(plain(password)));
+        // Patroni does not decode `%40`, so the password that works has these three characters. (CFG-574)
+        settings.username = Some(user.to_owned());
+        settings.password = Some(Secret::new(password));
     }
     Some(())
 }

@@ -2,6 +2,7 @@
 
 mod effective_values;
 mod key_tables;
+mod patroni_peer;
 mod reference;
 mod sources;
 
@@ -629,7 +630,7 @@ fn redis_servers() {
 fn consul_agents() {
     for (section, hosts, https) in [
         (json!({"host": "h"}), "h:8500", false),
-        (json!({"host": "h:99", "port": 7}), "h:99", false),
+        (json!({"host": "h:99", "port": 7}), "h:7", false),
         (json!({"host": "h", "port": 7, "scheme": "https"}), "h:7", true),
         (json!({"url": "https://h:8501"}), "h:8501", true),
         (json!({"hosts": ["a", "b:1"]}), "a:8500 b:1", false),
@@ -647,7 +648,7 @@ fn consul_agents() {
     let (local, _) = loaded(json!({"raft": null, "consul": section}));
     let DcsSection::Consul(consul) = local.dcs else { panic!("not consul") };
     assert_eq!(consul.consistency, ConsulConsistency::Stale);
-    assert_eq!((consul.verify, consul.dc.as_deref()), (false, Some("d2")));
+    assert_eq!((consul.verify, consul.dc.as_deref()), (true, Some("d2")));
     assert_eq!(consul.checks, ["serfHealth"]);
     let wrong = with(json!({"raft": null, "consul": {"host": "h:port"}})).to_string();
     assert!(load_text(&wrong).unwrap_err().to_string().contains("consul.host"));
@@ -692,7 +693,7 @@ fn etcd_servers() {
         assert_eq!(etcd.use_proxies, proxies);
         if hosts == "h:99" {
             assert_eq!(etcd.username.as_deref(), Some("u"));
-            assert_eq!(etcd.password.unwrap().expose(), "p@");
+            assert_eq!(etcd.password.unwrap().expose(), "p%40");
         }
     }
     for section in [json!({}), json!({"srv_suffix": "x"}), json!({"host": "a:b:c"})] {
@@ -1295,6 +1296,22 @@ fn the_keys_of_restapi_are_read() {
     assert_eq!((times, config.request_queue_size, config.max_connections), ((1, 8), 7, 99));
 }
 
+/// Proves CFG-569, CFG-570, CFG-571, CFG-573: a value that Patroni reads against its appearance causes a warning.
+#[test]
+fn surprising_readings_are_named() {
+    let both = json!({"recovery_conf": {"restore_command": "a"}, "parameters": {"recovery_end_command": "b"}});
+    for (dynamic, expected) in [
+        (json!({"postgresql": {"use_slots": "t"}}), "counts as false"),
+        (json!({"postgresql": {"use_slots": null}}), "counts as false"),
+        (json!({"postgresql": {"use_unix_socket": "false"}}), "counts as true"),
+        (json!({"maximum_lag_on_failover": -1}), "0 is used"),
+        (json!({"postgresql": both}), "recovery_conf: is ignored"),
+    ] {
+        let (_, warnings) = settings(json!({}), dynamic);
+        assert!(matches!(&warnings[..], [one] if one.contains(expected)), "{warnings:?}");
+    }
+}
+
 /// Proves CFG-042.
 #[test]
 fn older_forms_are_understood() {
@@ -1305,7 +1322,7 @@ fn older_forms_are_understood() {
     }}));
     assert!(warnings.is_empty(), "{warnings:?}");
     assert_eq!(local.name.as_str(), "old");
-    assert_eq!(local.postgresql.authentication.rewind.username.as_deref(), Some("w"));
+    assert_eq!(local.postgresql.authentication.rewind.username.as_deref(), Some("s"));
     let (settings, _) = effective(&local, &Map::new());
     assert!(settings.postgresql.use_pg_rewind);
 }

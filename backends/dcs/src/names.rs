@@ -71,11 +71,12 @@ impl Scope {
 
     /// The prefix of every key of the cluster: `/service/batman/`. (DCS-050)
     pub fn prefix(&self) -> String {
-        if self.namespace.is_empty() {
-            format!("/{}/", self.scope)
-        } else {
-            format!("/{}/{}/", self.namespace, self.scope)
+        // Patroni collapses doubled slashes also in the scope, and before it adds the last one.
+        let mut path = format!("/{}/{}", self.namespace, self.scope);
+        while path.contains("//") {
+            path = path.replace("//", "/");
         }
+        path + "/"
     }
 }
 

@@ -40,10 +40,10 @@ pub(super) fn kubernetes(section: &Reader<'_>, root: &Reader<'_>) -> Option<Kube
         standby_leader_label_value: text("standby_leader_label_value", "primary"),
         tmp_role_label: section.get("tmp_role_label").text(),
         bootstrap_labels: texts(&section.get("bootstrap_labels")),
-        use_endpoints: section.get("use_endpoints").flag(),
+        use_endpoints: section.get("use_endpoints").switch(),
         pod_ip: pod_ip(&section.get("pod_ip")),
         ports: ports(&section.get("ports")),
-        bypass_api_service: section.get("bypass_api_service").flag(),
+        bypass_api_service: section.get("bypass_api_service").switch(),
         retriable_http_codes: retriable_http_codes.collect(),
         cacert: section.get("cacert").file(),
         context: section.get("context").text(),
@@ -53,7 +53,8 @@ pub(super) fn kubernetes(section: &Reader<'_>, root: &Reader<'_>) -> Option<Kube
 
 fn texts(map: &Reader<'_>) -> BTreeMap<String, String> {
     let each = map.entries().into_iter();
-    each.filter_map(|(key, value)| value.text().map(|text| (key, text))).collect()
+    // An empty text is a valid value of a label.
+    each.map(|(key, value)| (key, value.text().unwrap_or_default())).collect()
 }
 
 /// True for a valid namespace of Kubernetes: lower-case letters, digits and dashes.

@@ -38,7 +38,7 @@ pub(super) fn zookeeper(section: &Reader<'_>) -> Option<ZooKeeperSection> {
         credential.text().map(|text| (scheme, Secret::new(text)))
     });
     Some(ZooKeeperSection {
-        tls: section.get("use_ssl").flag().then(|| tls(section)),
+        tls: section.get("use_ssl").switch().then(|| tls(section)),
         auth_data: auth.collect(),
         set_acls: acls(&section.get("set_acls")),
         hosts: (!hosts.is_empty()).then_some(hosts)?,
@@ -46,7 +46,7 @@ pub(super) fn zookeeper(section: &Reader<'_>) -> Option<ZooKeeperSection> {
 }
 
 fn tls(section: &Reader<'_>) -> ZooKeeperTlsSection {
-    let verify = section.get("verify").boolean().unwrap_or(true);
+    let verify = section.get("verify").switch() || !section.get("verify").is_present();
     if !verify {
         section
             .get("verify")

@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-const PAGES: [&str; 4] = ["cluster.md", "node.md", "postgresql.md", "stores.md"];
+pub(super) const PAGES: [&str; 4] = ["cluster.md", "node.md", "postgresql.md", "stores.md"];
 
 /// The sections of users, which all have the same keys. They are described once, below `USER`.
 const USERS: [&str; 6] = [
