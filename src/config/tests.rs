@@ -407,13 +407,14 @@ fn the_section_etcd_has_the_keys_and_variables_of_etcd3() {
     let (local, warnings) = loaded(json!({"raft": null, "etcd": keys}));
     assert_eq!((&local.dcs, warnings.len()), (&expected, 0), "{warnings:?}");
 
-    let mut variables =
-        environment(&[("PATRONI_CONFIGURATION", &with(json!({"raft": null})).to_string())]);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), with(json!({"raft": null})).to_string()).unwrap();
+    let mut variables = Environment::new();
     for (key, value) in keys.as_object().unwrap() {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         variables.insert(format!("PATRONI_ETCD_{}", key.to_uppercase()), text);
     }
-    assert_eq!(load(None, &variables, &["etcd"]).unwrap().0.dcs, expected);
+    assert_eq!(load(Some(file.path()), &variables, &["etcd"]).unwrap().0.dcs, expected);
 
     let (local, warnings) = loaded(json!({"raft": null, "etcd": keys, "etcd3": keys}));
     assert_eq!(local.dcs, expected);
