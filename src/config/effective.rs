@@ -3,10 +3,11 @@
 use super::document::Origins;
 use super::local::LocalDocument;
 use super::postgresql::{
-    ReplicaMethods, ignored_slots, local_or_dynamic, permanent_slots, read_merged_section,
-    replica_methods, seconds, use_slots,
+    ignored_slots, local_or_dynamic, permanent_slots, read_merged_section, replica_methods,
+    seconds, use_slots,
 };
 use super::reader::{IssueCollector, Reader, is_falsy};
+use super::settings::ReplicaMethods;
 use super::{
     BaseUnit, ConfigIssue, Local, Origin, Settings, StandbyCluster, SynchronousMode, boolean,
     integer, keys,
@@ -161,11 +162,7 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         standby_cluster,
         postgresql: read_merged_section(&postgresql, local),
     };
-    if let Some((names, custom)) = standby_methods.flatten() {
-        // PG-121
-        settings.postgresql.create_replica_methods = names;
-        settings.postgresql.replica_methods = custom;
-    }
+    settings.postgresql.remote_replica_methods = standby_methods.unwrap_or_default();
     settings
 }
 
@@ -260,7 +257,7 @@ fn synchronous_mode(reader: &Reader<'_>) -> SynchronousMode {
     }
 }
 
-/// Reads `standby_cluster`, and its own methods of making a replica, if it has any.
+/// Reads `standby_cluster`, and its methods of copying the remote cluster.
 ///
 /// Any of host, port and restore_command makes this a standby cluster,
 /// even if its value is unreadable; so does a section that is no mapping. No member is promoted to
@@ -269,7 +266,7 @@ fn standby_cluster<'a>(
     section: &Reader<'_>,
     dynamic: &Reader<'a>,
     local: &Reader<'a>,
-) -> Option<(StandbyCluster, Option<ReplicaMethods>)> {
+) -> Option<(StandbyCluster, ReplicaMethods)> {
     let Value::Object(_) = section.raw()? else {
         let off =
             section.raw().is_some_and(|value| is_falsy(value) || boolean(value) == Some(false));
@@ -298,7 +295,7 @@ fn standby_cluster<'a>(
         archive_cleanup_command: section.get("archive_cleanup_command").text(),
         recovery_min_apply_delay: section.get("recovery_min_apply_delay").text(),
     };
-    let methods = methods.is_present().then(|| replica_methods(&methods, &section_of));
+    let methods = replica_methods(&methods, &section_of);
     let is_set = |key: &str| section.get(key).raw().is_some_and(|value| !is_falsy(value));
     let named = ["host", "port", "restore_command"].into_iter().any(is_set);
     named.then_some((standby, methods))

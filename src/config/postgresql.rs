@@ -4,6 +4,7 @@ use super::options::{
     REWIND_FORBIDDEN, Tool, parameters, remove_forbidden, replica_method, tool_options,
 };
 use super::reader::Reader;
+use super::settings::ReplicaMethods;
 use super::{
     Address, Authentication, BaseUnit, Credentials, Environment, Listen, Postgresql,
     PostgresqlLocal, ReplicaMethod, RoleSettings, ServerRole,
@@ -242,6 +243,7 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
         bin_name: bin_name.iter().filter_map(|(k, v)| Some((k.clone(), v.text()?))).collect(),
         create_replica_methods,
         replica_methods,
+        remote_replica_methods: ReplicaMethods::default(),
         basebackup: tool_options(&pick("basebackup"), Tool::Basebackup),
         rewind_options: rewind,
         callbacks: events.into_iter().filter_map(callback).collect(),
@@ -249,9 +251,6 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
         before_stop: pick("before_stop").command(),
     }
 }
-
-/// The names of methods in their order, and the operator's own methods by name.
-pub(super) type ReplicaMethods = (Vec<String>, BTreeMap<String, ReplicaMethod>);
 
 /// Reads the methods of a list of names; `basebackup` alone if there are none. (CFG-182, PG-121)
 pub(super) fn replica_methods<'a>(

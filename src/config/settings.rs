@@ -104,11 +104,12 @@ pub struct Postgresql {
     pub database: String,
     /// The names of PostgreSQL's programs, if they differ from the usual ones. (CFG-167)
     pub bin_name: BTreeMap<String, String>,
-    /// The names of the methods, in the order in which they are tried; never empty. Those of `standby_cluster` take
-    /// precedence. (CFG-182, PG-121)
+    /// The names of the methods, in the order in which they are tried; never empty. (CFG-182, PG-121)
     pub create_replica_methods: Vec<String>,
     /// Those methods by name, except `basebackup`, which is built in.
     pub replica_methods: BTreeMap<String, ReplicaMethod>,
+    /// The same two for a copy of the remote cluster, from `standby_cluster`; empty in any other cluster. (PG-121)
+    pub remote_replica_methods: ReplicaMethods,
     /// The options of pg_basebackup, in the order given. (CFG-184, PG-127)
     pub basebackup: Vec<ToolOption>,
     /// Further options of pg_rewind, in the order given. (CFG-422, PG-393)
@@ -196,3 +197,6 @@ pub enum DeltaCopyMode {
     /// Wherever it is possible, and no full copy in its place.
     Required,
 }
+
+/// The names of methods in their order, and the operator's own methods by name.
+pub type ReplicaMethods = (Vec<String>, BTreeMap<String, ReplicaMethod>);

@@ -603,10 +603,13 @@ fn keys_of_the_dynamic_document() {
               create_replica_methods: [walg], archive_cleanup_command: tidy, recovery_min_apply_delay: 5min}}",
             |it| {
                 let standby = it.standby_cluster.clone().unwrap_or_default();
-                let method = methods(&it.postgresql);
+                assert_eq!(methods(&it.postgresql), "basebackup", "for a copy of a member");
+                let remote = it.postgresql.remote_replica_methods.1.iter();
+                let method: String =
+                    remote.map(|(name, it)| format!("{name}={}", it.command)).collect();
                 shown((method, standby.archive_cleanup_command, standby.recovery_min_apply_delay))
             },
-            r#"("basebackup", None, None)"#,
+            r#"("", None, None)"#,
             r#"("walg=fetch-all", Some("tidy"), Some("5min"))"#,
         ),
         // CFG-420

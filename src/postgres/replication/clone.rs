@@ -106,7 +106,11 @@ impl Cloner {
         };
         let several = source.remote && address.as_ref().is_some_and(|at| at.host.contains(','));
         let basebackup = "basebackup".to_owned();
-        let methods = match (by, settings.create_replica_methods.as_slice()) {
+        let (names, own_methods) = match source.remote && by != CloneMethod::WithoutLeader {
+            true => (&settings.remote_replica_methods.0, &settings.remote_replica_methods.1),
+            false => (&settings.create_replica_methods, &settings.replica_methods),
+        };
+        let methods = match (by, names.as_slice()) {
             (CloneMethod::BaseBackup, _) | (CloneMethod::ConfiguredMethods, []) => {
                 std::slice::from_ref(&basebackup)
             }
@@ -122,11 +126,11 @@ impl Cloner {
         for method in methods.iter().chain(last_resort) {
             self.server.cancel.check()?;
             let custom = match by {
-                CloneMethod::ConfiguredMethods => settings.replica_methods.get(method),
+                CloneMethod::ConfiguredMethods => own_methods.get(method),
                 CloneMethod::BaseBackup => None,
                 // PG-122
                 CloneMethod::WithoutLeader => {
-                    match settings.replica_methods.get(method).filter(|method| method.no_leader) {
+                    match own_methods.get(method).filter(|method| method.no_leader) {
                         Some(method) => Some(method),
                         None => continue,
                     }

@@ -151,6 +151,12 @@ async fn custom_replica_methods_are_tried_in_order() {
         settings.replica_methods.insert("first".into(), method(first));
         settings.replica_methods.insert("second".into(), method(second));
     });
+    // These are not for the remote cluster, which is copied by pg_basebackup; nothing listens there.
+    let remote = hathi_model::upstream::Upstream { remote: true, ..node.upstream() };
+    assert!(
+        node.pg.clone_from(&remote, CloneMethod::ConfiguredMethods).await.is_err()
+            && !words.exists()
+    );
     node.pg.clone_from(&node.upstream(), CloneMethod::ConfiguredMethods).await.unwrap();
     let said = std::fs::read_to_string(&words).unwrap();
     let expected = format!(

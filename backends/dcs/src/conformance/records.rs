@@ -232,7 +232,7 @@ pub async fn garbage_does_not_prevent_a_view(harness: &dyn Harness) -> Outcome {
         ("members/deep/er", "{}"),
         ("optime/leader", "77"),
         ("unknown", "x"),
-        ("unknown/x", "{}"),
+        ("stranger/x", "{}"),
     ] {
         case.store.put_raw(key, value).await?;
     }
