@@ -14,7 +14,7 @@ use std::fmt;
 
 /// The defaults of keys that neither document contains, as YAML. Timing and parameters have theirs in the
 /// settings.
-pub(super) const DEFAULTS: [(&str, &str); 62] = [
+pub(super) const DEFAULTS: [(&str, &str); 63] = [
     ("namespace", "service"),
     ("log.type", "plain"),
     ("log.level", "INFO"),

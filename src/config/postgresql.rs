@@ -7,11 +7,10 @@ use super::reader::Reader;
 use super::settings::ReplicaMethods;
 use super::{
     Address, Authentication, BaseUnit, Credentials, Environment, Listen, Postgresql,
-    PostgresqlLocal, ReplicaMethod, RoleSettings, ServerRole,
+    PostgresqlLocal, RoleSettings, ServerRole,
 };
 use crate::DeltaCopyMode;
 use serde_json::{Map, Value, json};
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 /// libpq's options a user may carry. (PG-320)
