@@ -80,6 +80,9 @@ pub async fn run(
     let replace_requests = signal(SignalKind::user_defined2()).map_err(system("signals"))?;
     let is_replacement = replacement::is_replacement();
     let (dynamic, source) = active_config::read_first_document(&local);
+    let is_from_patroni_raft =
+        startup_checks::check_move_from_patroni_raft(&local, &dynamic, source)
+            .map_err(AgentError::Fatal)?;
     let (settings, _) = config::effective(&local, &dynamic);
     let client = HttpClient::new(&client_settings(&local))?;
     let is_taken = !is_replacement && startup_checks::is_own_address_taken(&local, &client).await;
@@ -220,6 +223,9 @@ pub async fn run(
     }
     if let Some(line) = startup_checks::check_identity(&local, &view, &observation, source) {
         return Err(AgentError::Fatal(line));
+    }
+    if is_from_patroni_raft && observation.is_primary {
+        startup_checks::wait_for_member_records(&dcs).await;
     }
     if matches!(observation.server, ServerStatus::Standby(_)) {
         postgres.delta_copier.discard_earlier_fetch().await;

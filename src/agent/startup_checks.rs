@@ -6,12 +6,61 @@ use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Freshness};
 use hathi_model::observation::Observation;
 use hathi_model::settings::ConfigSource;
 use hathi_rest::client::{HttpClient, endpoint};
+use serde_json::{Map, Value};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Time between two attempts to reach the DCS.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const ATTEMPT_LIMIT_MS: u64 = 10_000;
+
+/// Returns whether this node comes from Patroni's Raft, and checks that it was paused there. `dynamic` is the copy of
+/// `/config` in the data directory. (DCS-361, DCS-362)
+///
+/// The embedded store begins empty. Without a pause its first election would know neither the last leader, nor
+/// `/sync`, nor all members, and a node without data would create a new database. The refusal comes at the first node,
+/// while Patroni's Raft still has its majority.
+///
+/// # Errors
+/// The line for the operator.
+pub fn check_move_from_patroni_raft(
+    local: &Local,
+    dynamic: &Map<String, Value>,
+    source: ConfigSource,
+) -> Result<bool, String> {
+    let Some(journal) = hathi_stores::patroni_journal(&local.dcs) else { return Ok(false) };
+    let is_paused = dynamic.get("pause").and_then(config::boolean) == Some(true);
+    if !is_paused || source != ConfigSource::Read {
+        return Err(format!(
+            "this node comes from Patroni's Raft ({}), which hathi cannot join, and it was not paused there; start \
+             Patroni again, run `patronictl pause --wait`, and then change all nodes as docs/from-patroni.md says",
+            journal.display()
+        ));
+    }
+    tracing::warn!(
+        "this node comes from Patroni's Raft, which hathi cannot join; PostgreSQL is left as it is, and there is no \
+         failover until hathi runs on all nodes and you run `hathi ctl resume`; do not resume the cluster in Patroni"
+    );
+    Ok(true)
+}
+
+/// Time limit in milliseconds for the records of the other members in a store that has just begun.
+const MEMBER_RECORDS_LIMIT_MS: u64 = 10_000;
+
+/// Waits until the other agents of a new embedded store have written their member records. A primary that leads
+/// earlier takes its synchronous standbys for strangers, and removes their names. (DCS-365)
+pub async fn wait_for_member_records(dcs: &Arc<dyn Dcs>) {
+    let by = Deadline::in_ms(MEMBER_RECORDS_LIMIT_MS);
+    let is_only_own_missing = |view: ClusterView| {
+        let agents = view.store.iter().flat_map(|store| &store.servers).filter(|it| !it.is_witness);
+        agents.count() <= view.members.len() + 1
+    };
+    while !by.left().is_zero()
+        && !dcs.load(Freshness::Latest, by).await.is_ok_and(is_only_own_missing)
+    {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
 
 /// Waits until the DCS answers. A running PostgreSQL is not touched meanwhile; its guard enforces
 /// the end of the lease.
@@ -152,6 +201,28 @@ mod tests {
         config::load(None, &[variable].into(), hathi_config::ALL_STORES)
             .unwrap_or_else(|error| panic!("{error}"))
             .0
+    }
+
+    /// Proves DCS-360, DCS-361.
+    #[test]
+    fn a_node_leaves_patronis_raft_only_in_a_pause() {
+        let (dir, mut local) = (tempfile::tempdir().expect("a directory"), local());
+        let config::DcsSection::Raft(raft) = &mut local.dcs else { panic!("another store") };
+        raft.data_dir = dir.path().to_owned();
+        let may_start = |dynamic: Value, source| {
+            let dynamic = dynamic.as_object().expect("a mapping");
+            check_move_from_patroni_raft(&local, dynamic, source).is_ok()
+        };
+        let create = |name: &str| std::fs::write(dir.path().join(name), "").expect("a file");
+        create("127.0.0.1:3333.journal");
+        assert!(may_start(json!({}), ConfigSource::Read), "the log of another node");
+        create("127.0.0.1:2222.journal");
+        assert!(may_start(json!({"pause": true}), ConfigSource::Read));
+        assert!(!may_start(json!({"pause": false}), ConfigSource::Read));
+        assert!(!may_start(json!({}), ConfigSource::Read));
+        assert!(!may_start(json!({"pause": true}), ConfigSource::Assumed), "only bootstrap.dcs");
+        create("vote");
+        assert!(may_start(json!({}), ConfigSource::Read), "the move is over");
     }
 
     fn recorded(url: &str) -> ClusterView {

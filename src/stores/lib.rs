@@ -5,7 +5,7 @@
 
 use hathi_config::{Address, DcsSection, RaftSection, WitnessConfig};
 use hathi_dcs::{Dcs, EmbeddedStore, Invitation, MemberName, Scope, Timing};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The Cargo features of the stores that this program has, for [`hathi_config::load`].
@@ -285,6 +285,15 @@ pub fn check_files(section: &DcsSection) -> Result<(), DcsFactoryError> {
         #[cfg(feature = "raft")]
         DcsSection::Raft(raft) => Ok(raft_credentials(raft).check_files()?),
         _ => Ok(()),
+    }
+}
+
+/// Returns the log of Patroni's Raft, if this node comes from there and has not been part of an embedded store yet.
+pub fn patroni_journal(section: &DcsSection) -> Option<PathBuf> {
+    match section {
+        #[cfg(feature = "raft")]
+        DcsSection::Raft(raft) => raft_config(raft).patroni_journal(),
+        _ => None,
     }
 }
 

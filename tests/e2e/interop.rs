@@ -1,6 +1,9 @@
 //! Real Patroni 4.1.5 and hathi in one cluster, on a real DCS, with clients writing all the time. These tests
 //! show that a user can move one node at a time, and back.
 
+mod patroni_raft;
+mod pglift;
+
 use hathi_test_support::cluster::patroni_bin;
 use hathi_test_support::{Agent, Cluster, ClusterOptions, Store, Writers, check, osuser, sql};
 use serde_json::{Value, json};

@@ -69,6 +69,13 @@ impl RaftConfig {
         }
     }
 
+    /// Returns the log that Patroni's Raft left in the data directory, until this member has voted in a store of its
+    /// own. That file is never read or changed. (DCS-360)
+    pub fn patroni_journal(&self) -> Option<PathBuf> {
+        let journal = self.data_dir.join(format!("{}.journal", self.self_addr));
+        (journal.exists() && !self.data_dir.join("vote").exists()).then_some(journal)
+    }
+
     /// Corrects timing values that cannot work, and checks the addresses.
     pub(crate) fn checked(mut self) -> Result<Self, StartError> {
         check_address("self_addr", &self.self_addr)?;
