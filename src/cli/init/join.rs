@@ -30,7 +30,7 @@ const OWN_SETTINGS: [&str; 11] = [
     "/postgresql/parameters/unix_socket_directories",
 ];
 /// The settings that describe the member's machine, and that a new file does not have.
-const FOREIGN_SETTINGS: [(&str, &str); 4] = [
+const FOREIGN_SETTINGS: [(&str, &str); 5] = [
     ("", "tags"),
     ("", "site"),
     ("/raft", "bind_addr"),
