@@ -91,7 +91,9 @@ impl World {
     pub fn check_commit_sites(&mut self, node: usize, commit: Tip) {
         let settings = self.base.synchronous;
         let Some(site) = &self.nodes[node].site else { return };
+        // The server of a bootstrap has its names only when the bootstrap ends. (HA-031)
         if !settings.strict
+            || self.store.initialize.as_ref().is_none_or(|(id, _)| id.is_empty())
             || settings.cross_site != CrossSiteMode::RemoteOnly
             || self.nodes[node].server.by_hand
         {

@@ -396,6 +396,11 @@ impl World {
             StandbyNames::List { names, .. } => names.len(),
             StandbyNames::All | StandbyNames::Empty | StandbyNames::Placeholder => 0,
         };
+        // Strict mode keeps its last voters if no standby is left. (HA-400)
+        let (expected, quorum) = match self.base.synchronous.strict && others.is_empty() {
+            true => (record.voters.len(), record.quorum as usize),
+            false => (expected, quorum),
+        };
         if !own
             || record.voters.len() != expected
             || record.quorum != quorum as u64

@@ -43,15 +43,11 @@ const INTENDED: &[(&str, &str, &str)] = &[
         "rest.url",
         "publishes an address without a port as it is",
     ),
-    (
-        "file.restapi.verify_client = required",
-        "refused",
-        "An option for TLS that cannot take effect",
-    ),
+    ("file.restapi.verify_client = required", "refused", "A certificate for a store without TLS"),
     (
         "file.etcd3 = {host: h, cacert: /f} | {host: h, ca_cert: /f}",
         "refused",
-        "An option for TLS that cannot take effect",
+        "A certificate for a store without TLS",
     ),
     ("file.restapi.auth = word", "refused", "Half a login"),
     ("file.restapi.authentication = {username: u, password: null}", "refused", "Half a login"),

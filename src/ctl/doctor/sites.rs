@@ -5,13 +5,13 @@ use super::finding::{Check, Finding};
 use crate::model::dynamic_settings;
 use crate::plan;
 use hathi_config::{CrossSiteMode, SynchronousMode};
-use hathi_dcs::{ClusterView, Member, MemberName, StoreServer};
+use hathi_dcs::{ClusterView, Member, MemberName, State, StoreServer};
 use hathi_ha::rules::sites::{StandbyPlace, place_standby};
 use hathi_rest::cluster::host_and_port;
 use std::collections::BTreeSet;
 
-/// Judges each site. `servers` are those of the DCS, if it tells them.
-pub fn check_sites(view: &ClusterView, servers: &[&StoreServer]) -> Vec<Finding> {
+/// Judges each site. `servers` are those of the DCS, if it tells them, each with whether it takes part now.
+pub fn check_sites(view: &ClusterView, servers: &[(&StoreServer, bool)]) -> Vec<Finding> {
     let sites: BTreeSet<&str> = view.members.iter().filter_map(site_of).collect();
     let mode = dynamic_settings::read(view).synchronous.cross_site;
     let unplaced = view.members.iter().filter(|member| site_of(member).is_none());
@@ -38,7 +38,7 @@ type Consequence = (String, Option<&'static str>);
 fn check_loss(
     view: &ClusterView,
     leader: &Member,
-    servers: &[&StoreServer],
+    servers: &[(&StoreServer, bool)],
     site: &str,
 ) -> Finding {
     let store = judge_store(view, servers, site);
@@ -69,13 +69,13 @@ fn locate_server<'a>(view: &'a ClusterView, server: &StoreServer) -> Option<&'a 
     first.filter(|_| sites.all(|site| site == first))
 }
 
-fn judge_store(view: &ClusterView, servers: &[&StoreServer], site: &str) -> Consequence {
-    let voters: Vec<_> = servers.iter().filter(|server| server.is_voter).collect();
+fn judge_store(view: &ClusterView, servers: &[(&StoreServer, bool)], site: &str) -> Consequence {
+    let voters: Vec<_> = servers.iter().filter(|(server, _)| server.is_voter).collect();
     if voters.is_empty() {
         return ("the DCS has to keep its majority, which cannot be seen from here".into(), None);
     }
     let (mut left, mut unplaced) = (0, Vec::new());
-    for server in voters.iter().filter(|server| server.gone_since.is_none()) {
+    for (server, _) in voters.iter().filter(|(_, takes_part)| *takes_part) {
         match locate_server(view, server) {
             Some(other) => left += usize::from(other != site),
             None => unplaced.push(server.name.as_str()),
@@ -122,11 +122,12 @@ fn judge_failover(view: &ClusterView, site: &str, has_store: bool) -> [Consequen
         .filter(|(name, refusal)| refusal.is_none() && survives(name))
         .map(|(name, _)| name.to_string())
         .collect();
-    let writes = match has_store && successors.len() > quorum {
+    let writes = match has_store && !dynamic_settings::is_paused(view) && successors.len() > quorum
+    {
         true => (format!("{} takes over", successors.join(" or ")), None),
         false => (
             "there is no automatic failover".into(),
-            Some("another site needs a standby that may lead"),
+            Some("another site needs a standby that may lead, and the cluster must not be paused"),
         ),
     };
     [commits, writes]
@@ -144,7 +145,9 @@ fn judge_primary(
         let place = place_standby(settings.cross_site, site_of(leader), site_of(member));
         member.name != leader.name
             && site_of(member) != Some(site)
+            && member.data.state == Some(State::Running)
             && !member.data.nosync()
+            && !member.data.tag_is_truthy("nostream")
             && place != StandbyPlace::Excluded
     };
     let is_alone = settings.mode != SynchronousMode::Off && !view.members.iter().any(may_confirm);
@@ -196,7 +199,7 @@ mod tests {
                 ..StoreServer::default()
             })
             .collect();
-        check_sites(&view, &servers.iter().collect::<Vec<_>>())
+        check_sites(&view, &servers.iter().map(|it| (it, it.name != "dead")).collect::<Vec<_>>())
     }
 
     /// Proves CTL-595.
@@ -228,6 +231,13 @@ mod tests {
                 (Warning, "loses its majority, no commit is lost, and p1 stops being the primary"),
             ],
         );
+        let findings = check(["a", "b", "c"], json!({}), json!({}), &["e1@h1", "e2@h2", "dead@h3"]);
+        assert_findings(
+            &findings,
+            &[(Warning, "loses its"), (Warning, "loses its"), (Good, "keeps its")],
+        );
+        let findings = check(["a", "b", "c"], json!({"pause": true}), json!({}), &own);
+        assert_findings(&findings, &[(Warning, "no automatic failover"), (Good, "b"), (Good, "c")]);
         let apart = ["p1@x", "p3@x", "witness@w"];
         let lost = "if witness is elsewhere, confirmed commits may be lost, and there is no automatic failover";
         for (config, sync, expected) in [

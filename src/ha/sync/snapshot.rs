@@ -75,7 +75,14 @@ impl SyncSnapshot {
             facts = facts.with_last_voters(state, directory.set_of_all(unfit)?);
         }
         let aliased = pg.replication.senders.iter().filter(|sender| sender.alias);
-        let aliases = aliased.map(|sender| sender.name.clone()).collect();
+        let mut aliases: Vec<_> = aliased.map(|sender| sender.name.clone()).collect();
+        // A kept voter keeps its alias: under its plain name the other standby would confirm commits. (HA-401)
+        if let StandbyNames::List { names, .. } = StandbyNames::parse(&pg.replication.names)
+            && active.is_empty()
+        {
+            let listed = names.iter().filter_map(|name| name.as_str().strip_prefix(ALIAS_PREFIX));
+            aliases.extend(listed.map(MemberName::from));
+        }
         Ok(Self { directory, state, facts, aliases })
     }
 

@@ -314,3 +314,15 @@ fn a_refused_write_is_repeated_in_the_same_cycle() {
     assert_eq!(written(&came).len(), 1, "{came:?}");
     assert_eq!(records(&scene).1, "b");
 }
+
+/// Proves HA-401 (the alias).
+#[test]
+fn a_kept_voter_keeps_its_alias() {
+    let mut scene = leader(Priority, &[]).set(|script| {
+        script.settings.synchronous.strict = true;
+        script.view.sync = Some(recorded("a", &["b"], 0, 7));
+        script.pg.replication.names = "\"/b\"".into();
+    });
+    let came = scene.cycle();
+    assert!(written(&came).is_empty(), "{came:?}");
+}
