@@ -15,16 +15,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// default seeds: the key is free for an instant after a release, and a renewal would have to arrive in that
 /// instant. The decision has a test of its own (HA-326).
 const MUTATIONS: &[(Mutation, bool, u64)] = &[
-    (Mutation::PromoteWithoutLock, true, 12),
+    (Mutation::PromoteWithoutLock, true, 1),
     (Mutation::IgnoreLeaseDeadline, true, 3),
     (Mutation::LeaseTooLong, true, 1),
     (Mutation::ReleaseBeforeStopped, true, 1),
-    (Mutation::LagIsIgnored, true, 42),
+    (Mutation::LagIsIgnored, true, 91),
     (Mutation::RaceAsksNoMember, true, 41),
     (Mutation::StalePrimaryRaces, false, 1743),
     (Mutation::SkipRewind, true, 1),
     (Mutation::StartsHalfWritten, true, 29),
-    (Mutation::KeepAfterLoss, false, 9),
+    (Mutation::KeepAfterLoss, false, 12),
     (Mutation::UnreachableIsLost, true, 2),
     (Mutation::NofailoverRaces, true, 3),
     (Mutation::IgnoreSystemId, true, 7),
@@ -40,7 +40,7 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::PromoteUnwatched, true, 4),
     (Mutation::UnwatchedRaces, true, 56),
     (Mutation::ScheduleIgnoresTheClock, true, 2),
-    (Mutation::ScheduleOutlivesItsServer, true, 36),
+    (Mutation::ScheduleOutlivesItsServer, true, 15),
     (Mutation::RestartOutlivesTheLease, true, 25),
     (Mutation::LeaderReinitializes, true, 4),
     (Mutation::BootstrapIsTakenOver, true, 1),
@@ -53,7 +53,7 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::PauseDemotes, true, 203),
     (Mutation::PauseStarts, true, 18),
     (Mutation::StandbyClusterPromotes, true, 6),
-    (Mutation::WatchdogIsLeft, true, 157),
+    (Mutation::WatchdogIsLeft, true, 200),
     (Mutation::ActsOnOldObservations, true, 6),
     (Mutation::SlotGoesWithTheRecord, true, 18),
     (Mutation::AbsentStandbyStaysListed, true, 30),
@@ -64,7 +64,7 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::FollowingNeedsRewindLogin, true, 17),
     (Mutation::ArchiveChoosesTimeline, true, 253),
     (Mutation::WaitsInSilence, true, 106),
-    (Mutation::VotersOfAnySiteStay, true, 1),
+    (Mutation::StandbysOfAnySite, true, 214),
 ];
 
 fn seed_fails(seed: u64, guarded: bool) -> Option<(String, String)> {

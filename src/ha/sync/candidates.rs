@@ -5,6 +5,7 @@ use crate::sync::{is_same_name, unknown_standbys};
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, State};
 use hathi_model::observation::{Observation, ServerStatus, WalSender};
 use hathi_model::settings::{HaSettings, SynchronousMode};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// A member that could be a synchronous standby.
 struct Candidate<'a> {
@@ -52,8 +53,14 @@ pub fn choose(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> Ve
     let wanted = usize::try_from(wanted_count(settings)).unwrap_or(usize::MAX);
     let with_sites = candidates.iter().map(|it| (it.member, it.member.data.site.as_deref()));
     let (mode, site) = (settings.synchronous.cross_site, settings.site.as_deref());
+    let site = site.filter(|_| !is_mutated(Mutation::StandbysOfAnySite));
+    let mut ordered = sites::order_standbys(mode, site, with_sites.collect());
+    if settings.synchronous.mode == SynchronousMode::Quorum {
+        // Sites take no turns in a quorum, so a member that may not lead is needed only at the end.
+        ordered.sort_by_key(|(member, place)| (*place, member.data.nofailover()));
+    }
     let mut chosen = Vec::new();
-    for (member, place) in sites::order_standbys(mode, site, with_sites.collect()) {
+    for (member, place) in ordered {
         let is_reserve = member.data.nofailover() || place != StandbyPlace::Preferred;
         let is_chosen = match settings.synchronous.mode {
             SynchronousMode::Quorum => !is_reserve || chosen.len() < wanted,

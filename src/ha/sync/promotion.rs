@@ -43,8 +43,7 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> PromotionReadiness {
     let prepared = match (cycle.settings.synchronous.mode, record) {
         // HA-406: no commit here may be confirmed by the voters of the former leader's choice.
         (SynchronousMode::Quorum | SynchronousMode::Priority, Some(record))
-            if names_excluded_site(cycle, &record.value)
-                && !is_mutated(Mutation::VotersOfAnySiteStay) =>
+            if names_excluded_site(cycle, &record.value) =>
         {
             take_over_alone(cycle).await
         }

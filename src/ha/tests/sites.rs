@@ -192,3 +192,19 @@ fn a_copy_comes_from_the_own_site() {
         assert_eq!(source.name.as_str(), expected, "{sites}");
     }
 }
+
+/// Proves HA-406 (the promotion): no commit of the next leader is confirmed in an excluded site.
+#[test]
+fn a_successor_keeps_no_voter_of_an_excluded_site() {
+    for (sites, names) in [("yxz", "ANY 1 (b,c)"), ("yxy", PLACEHOLDER)] {
+        let mut scene = race(sites, replica_at(1000)).set(|world| {
+            world.settings.synchronous.mode = Quorum;
+            world.settings.synchronous.cross_site = RemoteOnly;
+            world.settings.synchronous.strict = true;
+            world.view.sync = Some(recorded("b", &["a", "c"], 1, 7));
+        });
+        let came = scene.cycle();
+        assert!(matches!(came.task, Some(Task::Promote)), "{came:?}");
+        assert!(came.done.contains(&format!("names {names}")), "{sites}: {came:?}");
+    }
+}

@@ -32,8 +32,8 @@ pub enum Mutation {
     NofailoverRaces,
     /// Works on a data directory of another cluster. (HA-036)
     IgnoreSystemId,
-    /// Keeps the former leader's voters at a promotion, whatever their sites. (HA-406)
-    VotersOfAnySiteStay,
+    /// Chooses synchronous standbys as if the primary had no site. (INV-43)
+    StandbysOfAnySite,
     /// Uses a value that no port returned. (INV-32)
     HiddenInput,
     /// Keeps the watchdog alive although the DCS did not answer. (HA-172)
