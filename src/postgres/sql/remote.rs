@@ -18,11 +18,7 @@ pub(crate) fn literal_list(names: &[String]) -> String {
 }
 
 pub(crate) fn decode_hex(hex: &str) -> Option<Vec<u8>> {
-    let digit = |at: usize| hex.as_bytes().get(at).and_then(|byte| char::from(*byte).to_digit(16));
-    (0..hex.len())
-        .step_by(2)
-        .map(|at| u8::try_from(digit(at)? << 4 | digit(at + 1)?).ok())
-        .collect()
+    data_encoding::HEXLOWER_PERMISSIVE.decode(hex.as_bytes()).ok()
 }
 
 /// Opens a session at another member, with the login that may read its files.
