@@ -138,8 +138,6 @@ pub async fn run(
         write_file(&file, &progress)?;
     }
     console.print_line(instructions(&section, &source.name));
-    let is_missing =
-        |view: &ClusterView, name: &MemberName| view.member(name).is_none() || view.is_unlocked();
     let view = wait_for_members(
         context,
         &target,
@@ -211,6 +209,14 @@ async fn check_target(
     }
 }
 
+/// True until the member is in the new DCS, and the leader has written its own copies of `initialize` and `config`
+/// there (HA-007, HA-008). If this command wrote them first, it would race with the leader, whose late `config` would
+/// pause the cluster again.
+fn is_missing(view: &ClusterView, name: &MemberName) -> bool {
+    let has_records = view.system_id().is_some() && view.config.is_some();
+    view.member(name).is_none() || view.is_unlocked() || !has_records
+}
+
 /// True if this DCS answers at once, and has a leader that is not paused.
 async fn is_resumed(cluster: &Cluster) -> bool {
     let view = cluster.dcs.load(Freshness::Latest, hathi_dcs::Deadline::in_ms(3_000)).await;
@@ -279,4 +285,20 @@ fn instructions(section: &DcsSection, cluster: &str) -> String {
          Stop a witness of the old store at the end. Change nothing else meanwhile.",
         section.name()
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::model::cluster_health::tests::cluster;
+
+    /// Proves CTL-576 (the leader writes first).
+    #[test]
+    fn a_move_waits_for_the_records_of_the_leader() {
+        let complete = cluster(&[]);
+        let name = "p2".into();
+        assert!(!super::is_missing(&complete, &name));
+        let mut views = [complete.clone(), complete.clone(), complete];
+        (views[0].initialize, views[1].config, views[2].leader) = (None, None, None);
+        assert!(views.iter().all(|view| super::is_missing(view, &name)));
+    }
 }
