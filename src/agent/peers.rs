@@ -1,34 +1,45 @@
-//! Requests to the other members: for the leader race and for failsafe mode. A refused connection
+//! Requests to the other members: for the leader race, failsafe mode and fast failover. A refused connection
 //! is an answer, too: that member is down. Nothing here decides. (REST-346)
 
-use futures::future::Either;
+use futures::future::{BoxFuture, Either};
 use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
 use hathi_dcs::{Deadline, Lsn, MemberData, MemberName};
+use hathi_model::heartbeat::{Heartbeat, Ping};
 use hathi_model::peers::Probe;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest};
 use hathi_model::ports::Peers;
 use hathi_postgres::PageLsnClient;
 use hathi_rest::client::{HttpAnswer, HttpClient, endpoint};
+use hathi_rest::cluster::host_and_port;
+use hathi_rest::heartbeat::parse_heartbeat;
 use hathi_rest::reply::RefusedSettings;
 use hathi_rest::status::{StatusDocument, parse_probe};
 use parking_lot::Mutex;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value, json};
 
 /// The port [`Peers`] over HTTP.
 #[derive(Debug)]
 pub struct HttpPeers {
     client: Mutex<HttpClient>,
+    /// A TLS handshake for each ping would cost an idle agent several times as much as everything else.
+    heartbeat_client: Mutex<HttpClient>,
     /// The name of this cluster.
     scope: String,
 }
 
 impl HttpPeers {
     pub fn new(client: HttpClient, scope: &str) -> Self {
-        Self { client: Mutex::new(client), scope: scope.to_owned() }
+        Self {
+            heartbeat_client: Mutex::new(client.with_kept_connections()),
+            client: Mutex::new(client),
+            scope: scope.to_owned(),
+        }
     }
 
     /// Uses another client from now on, after a change of the section `ctl`. (CFG-072)
     pub fn use_client(&self, client: HttpClient) {
+        *self.heartbeat_client.lock() = client.with_kept_connections();
         *self.client.lock() = client;
     }
 
@@ -116,6 +127,45 @@ impl PageLsnClient for HttpPeers {
 }
 
 impl Peers for HttpPeers {
+    fn heartbeats(
+        &self,
+        members: Vec<(MemberName, String)>,
+        ping: Option<Ping>,
+        by: Deadline,
+    ) -> BoxStream<'static, (MemberName, Option<Heartbeat>)> {
+        let path = ping.map_or_else(
+            || "heartbeat".to_owned(),
+            |Ping { from, has_missed }| {
+                let from = utf8_percent_encode(from.as_str(), NON_ALPHANUMERIC);
+                format!("heartbeat?from={from}{}", if has_missed { "&missed=1" } else { "" })
+            },
+        );
+        let ask = |(name, url): (MemberName, String)| {
+            let (client, scope, url) =
+                (self.heartbeat_client.lock().clone(), self.scope.clone(), endpoint(&url, &path));
+            async move {
+                let answer = async {
+                    parse_heartbeat(&client.get(&url?, by).await.ok()?.body, &scope, &name)
+                }
+                .await;
+                (name, answer)
+            }
+        };
+        members.into_iter().map(ask).collect::<FuturesUnordered<_>>().boxed()
+    }
+
+    fn accepts_connections(&self, conn_url: &str, by: Deadline) -> BoxFuture<'static, bool> {
+        let address = host_and_port(conn_url);
+        Box::pin(async move {
+            // What cannot be asked is not known to be dead.
+            let Some(address) = address else { return true };
+            // PostgreSQL logs nothing for a connection that ends without a byte.
+            tokio::time::timeout(by.left(), tokio::net::TcpStream::connect(address))
+                .await
+                .is_ok_and(|it| it.is_ok())
+        })
+    }
+
     fn probe(
         &self,
         members: Vec<(MemberName, String)>,

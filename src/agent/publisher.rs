@@ -9,6 +9,7 @@ use hathi_ha::events::Events;
 use hathi_ha::recording::decision_log::DecisionLog;
 use hathi_model::decision::DecisionEntry;
 use hathi_model::event::Event;
+use hathi_model::heartbeat::HeartbeatEvent;
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::ports::Publish;
 use hathi_model::status::{LoopStatus, Reason};
@@ -311,6 +312,38 @@ impl Publish for Publisher {
         self.status_log.write(&status.line, &status.reasons);
         if let Some(configuration) = self.configuration.lock().upgrade() {
             configuration.write_cache();
+        }
+    }
+
+    fn report(&self, event: HeartbeatEvent) {
+        self.agent_metrics.record_heartbeat_event(&event);
+        match &event {
+            HeartbeatEvent::Revoked(primary) => {
+                tracing::warn!(
+                    "fast failover: revoked the leader lock of {primary}, which answers neither the standbys nor the DCS"
+                );
+            }
+            HeartbeatEvent::WouldRevoke(primary) => {
+                tracing::warn!(
+                    "fast failover: would have revoked the leader lock of {primary}, but fast_failover is observe"
+                );
+            }
+            HeartbeatEvent::Isolated => {
+                self.change(|snapshot| snapshot.is_isolated = true);
+                tracing::warn!(
+                    "fast failover: neither the standbys nor the DCS are heard; /primary answers 503"
+                );
+            }
+            HeartbeatEvent::Reconnected => {
+                self.change(|snapshot| snapshot.is_isolated = false);
+                tracing::info!("fast failover: this member is not cut off any more");
+            }
+            HeartbeatEvent::SteppedDown => {
+                self.change(|snapshot| snapshot.leader_until = None);
+                tracing::warn!(
+                    "fast failover: stopping PostgreSQL, because another member has probably taken over"
+                );
+            }
         }
     }
 

@@ -23,6 +23,7 @@ use hathi_config::{self as config, GuardMode, Local};
 use hathi_dcs::{Deadline, Scope, Timing};
 use hathi_guard::{GuardClient, NoGuard};
 use hathi_ha::events::Events;
+use hathi_ha::heartbeat::{self, Heartbeats};
 use hathi_ha::lease::{self, Lease};
 use hathi_model::event::{Event, LoopExit};
 use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
@@ -96,6 +97,9 @@ pub async fn run(
     let fence =
         systemd_fence.clone().map_or(fence, |systemd_fence| systemd_fence as Arc<dyn Fence>);
     let mut first = first_snapshot(&local);
+    let lease = Arc::new(Lease::default());
+    let heartbeats = Arc::new(Heartbeats::new(lease.clone()));
+    first.heartbeats = heartbeats.clone();
     let data_dir = local.postgresql.data_dir.clone();
     if hathi_dcs::is_on(dynamic.get("failsafe_mode")) {
         first.known_members = Arc::new(crate::known_members_file::read(&data_dir));
@@ -230,8 +234,9 @@ pub async fn run(
     if matches!(observation.server, ServerStatus::Standby(_)) {
         postgres.delta_copier.discard_earlier_fetch().await;
     }
-    let lease = Arc::new(Lease::default());
     let keeper = start_lease_keeper(ports.clone(), lease.clone(), events.clone())?;
+    let heartbeat_task =
+        tokio::spawn(heartbeat::run(ports.clone(), heartbeats.clone(), events.clone()));
     let watch_task = tokio::spawn(watch_dcs(dcs.clone(), events.clone()));
     let leader_task = tokio::spawn(publish_leaders(dcs.clone(), publisher, active_config.clone()));
     let reconnect_task =
@@ -267,6 +272,7 @@ pub async fn run(
     let mut ha_loop = std::pin::pin!(hathi_ha::ha_loop::run_loop(
         ports.clone(),
         lease.clone(),
+        heartbeats,
         events.clone(),
         queue
     ));
@@ -289,6 +295,7 @@ pub async fn run(
     let _ = serving.await;
     let tasks = [
         watch_task,
+        heartbeat_task,
         leader_task,
         password_task,
         signal_task,

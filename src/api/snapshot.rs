@@ -12,6 +12,7 @@ use hathi_dcs::{
     ClusterView, Failsafe, Lsn, MemberName, Millis, Role, Timeline, Timing, boottime, is_on,
 };
 use hathi_ha::failsafe::promise::PromiseGuard;
+use hathi_ha::heartbeat::Heartbeats;
 use hathi_ha::recording::decision_log::DecisionLog;
 use hathi_ha::switchover::completed::{CompletedHandover, find_completed};
 use hathi_model::handover::AnnouncedHandover;
@@ -93,6 +94,10 @@ pub struct Snapshot {
     pub failsafe_until: Option<Millis>,
     /// The promises that this member gave to others; shared by all snapshots. (REST-251)
     pub promise_guard: Arc<PromiseGuard>,
+    /// What this member answers to heartbeats; shared by all snapshots. (REST-570)
+    pub heartbeats: Arc<Heartbeats>,
+    /// This primary hears neither its standbys nor the DCS, and may have a successor. (HA-425)
+    pub is_isolated: bool,
     /// The watchdog is required and does not work. (REST-100)
     pub watchdog_failed: bool,
     /// The timeline of this standby, if the cluster continued on a different timeline with the same
@@ -165,6 +170,8 @@ impl Snapshot {
             task: None,
             failsafe_until: None,
             promise_guard: Arc::default(),
+            heartbeats: Arc::default(),
+            is_isolated: false,
             watchdog_failed: false,
             abandoned_timeline: None,
             ineligible: None,

@@ -14,6 +14,7 @@ use super::{
 };
 use hathi_dcs::Timing;
 use hathi_model::cluster_settings::ClusterSettings;
+use hathi_model::fast_failover::FastFailoverMode;
 use hathi_model::restore::Restore;
 use hathi_model::settings::{CrossSiteMode, IgnoredSlot, PermanentSlot, SynchronousSettings};
 use serde_json::{Map, Value};
@@ -134,6 +135,11 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         router_pause_timeout_ms: router_pause_timeout_ms(&root.get("router_pause_timeout")),
         unknown_slots_ttl: seconds(&root.get("unknown_slots_ttl"), default.unknown_slots_ttl),
         use_slots: use_slots(&postgresql),
+        fast_failover: root.get("fast_failover").word(&FastFailoverMode::NAMES).unwrap_or_default(),
+        fast_failover_timeout_ms: fast_failover_timeout_ms(
+            &root.get("fast_failover_timeout"),
+            default.fast_failover_timeout_ms,
+        ),
     };
     let mut settings = Settings {
         timing: requested_timing.within_patroni_limits(),
@@ -188,6 +194,17 @@ fn router_pause_timeout_ms(reader: &Reader<'_>) -> u64 {
         reader.warn(format!("is more than {} seconds, which are used", MAX_ROUTER_PAUSE_MS / 1000));
     }
     configured.min(MAX_ROUTER_PAUSE_MS)
+}
+
+/// Reads `fast_failover_timeout`: seconds, with fractions. Below the range a round is shorter than a busy machine needs
+/// for an answer, and above it the lease is as quick. (CFG-591)
+fn fast_failover_timeout_ms(reader: &Reader<'_>, default_ms: u64) -> u64 {
+    let configured = reader.milliseconds().unwrap_or(default_ms);
+    let used = configured.clamp(500, 10_000);
+    if used != configured {
+        reader.warn(format!("is not between 0.5 and 10 seconds; {} is used", used as f64 / 1000.0));
+    }
+    used
 }
 
 /// Reads the timing. A value that is no number counts as absent; every correction is a warning.

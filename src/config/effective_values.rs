@@ -14,7 +14,7 @@ use std::fmt;
 
 /// The defaults of keys that neither document contains, as YAML. Timing and parameters have theirs in the
 /// settings.
-pub(super) const DEFAULTS: [(&str, &str); 63] = [
+pub(super) const DEFAULTS: [(&str, &str); 65] = [
     ("namespace", "service"),
     ("log.type", "plain"),
     ("log.level", "INFO"),
@@ -48,6 +48,8 @@ pub(super) const DEFAULTS: [(&str, &str); 63] = [
     ("primary_restart_limit", "0"),
     ("primary_disk_timeout", "0"),
     ("router_pause_timeout", "0"),
+    ("fast_failover", "\"off\""),
+    ("fast_failover_timeout", "1"),
     ("synchronous_mode", "false"),
     ("synchronous_mode_strict", "false"),
     ("synchronous_node_count", "1"),
@@ -233,15 +235,18 @@ pub fn effective_values(
         let given = dynamic.get(key).filter(|given| !given.is_null());
         in_force(key.to_owned(), value.into(), given.map(|given| (given, origin_of(key))));
     }
-    // It has a maximum. (CFG-499)
-    let key = "router_pause_timeout";
-    let pause_ms = settings.cluster.router_pause_timeout_ms;
-    let pause: Value = match pause_ms % 1000 {
-        0 => (pause_ms / 1000).into(),
-        _ => (pause_ms as f64 / 1000.0).into(),
-    };
-    let given = dynamic.get(key).filter(|given| !given.is_null());
-    in_force(key.to_owned(), pause, given.map(|given| (given, origin_of(key))));
+    // These have limits. (CFG-499, CFG-591)
+    for (key, ms) in [
+        ("router_pause_timeout", settings.cluster.router_pause_timeout_ms),
+        ("fast_failover_timeout", settings.cluster.fast_failover_timeout_ms),
+    ] {
+        let seconds: Value = match ms % 1000 {
+            0 => (ms / 1000).into(),
+            _ => (ms as f64 / 1000.0).into(),
+        };
+        let given = dynamic.get(key).filter(|given| !given.is_null());
+        in_force(key.to_owned(), seconds, given.map(|given| (given, origin_of(key))));
+    }
     let of_cluster = dynamic.get(POSTGRESQL);
     let mut list = |section: &str, all: &Parameters| {
         let of_cluster = of_cluster.and_then(|it| it.get(section));

@@ -81,7 +81,7 @@ const DYNAMIC_KEYS: &str = "
 ttl loop_wait retry_timeout maximum_lag_on_failover maximum_lag_on_syncnode max_timelines_history
 primary_start_timeout master_start_timeout primary_stop_timeout master_stop_timeout
 primary_race_backoff
-primary_restart_limit primary_disk_timeout router_pause_timeout
+primary_restart_limit primary_disk_timeout router_pause_timeout fast_failover fast_failover_timeout
 synchronous_mode synchronous_mode_strict synchronous_node_count synchronous_cross_site
 failsafe_mode check_timeline pause
 member_slots_ttl unknown_slots_ttl slots.** permanent_slots.** permanent_replication_slots.** ignore_slots

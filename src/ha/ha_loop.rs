@@ -4,6 +4,7 @@
 use crate::commands::restart;
 use crate::cycle::state::leader::PromotionCheckpoint;
 use crate::events::Events;
+use crate::heartbeat::Heartbeats;
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
 use crate::recording::decision_log::{CycleStart, WakeReasons, build_entry};
@@ -71,11 +72,12 @@ pub(super) struct BackgroundWork {
     handover: HandoverProgress,
 }
 
-/// Runs the HA loop until it ends. The agent runs [`crate::lease::keep`] beside it with the
-/// same `lease`. `events` is the reading end of the queue that all sources post to.
+/// Runs the HA loop until it ends. The agent runs [`crate::lease::run_keeper`] and [`crate::heartbeat::run`] beside it, with the
+/// same `lease` and `heartbeats`. `events` is the reading end of the queue that all sources post to.
 pub async fn run_loop(
     ports: Ports,
     lease: Arc<Lease>,
+    heartbeats: Arc<Heartbeats>,
     sender: Events,
     mut events: mpsc::Receiver<Event>,
 ) -> LoopExit {
@@ -99,6 +101,7 @@ pub async fn run_loop(
             }
         }
         if sender.is_shutdown() {
+            heartbeats.disarm();
             let task = background.task.take();
             return shutdown::stop(&ports, &lease, &mut loop_state, task).await;
         }
@@ -110,6 +113,7 @@ pub async fn run_loop(
         if let Some(part) = background.handover.take_update() {
             loop_state.switchover.handover = Some(part);
         }
+        loop_state.fence.silent_primary = heartbeats.silent_primary();
         let urgent = std::mem::replace(&mut why.urgency, Urgency::None) == Urgency::Now;
         let urgent = urgent || command.is_some();
         let (result, recording) = recorded_cycle(&ports, &lease, &mut loop_state, urgent).await;
@@ -140,6 +144,7 @@ pub async fn run_loop(
         }
         let now = ports.clock.now();
         lease.cycle_done(now);
+        heartbeats.on_cycle_ended(&ports.configuration.settings(), &loop_state, &pg);
         let task = loop_state.task.map(|task| task.kind);
         if lease.until(now).is_none() && can_disarm_fence(&pg.server, task) {
             ports.fence.disarm();

@@ -118,6 +118,7 @@ pub trait LeaseAnswers: std::fmt::Debug + Send + Sync {
     fn acquire(&self, by: Deadline) -> BoxFuture<'_, Result<(), DcsError>>;
     fn take(&self, by: Deadline) -> BoxFuture<'_, Result<(), DcsError>>;
     fn renew(&self, by: Deadline) -> BoxFuture<'_, Result<(), DcsError>>;
+    fn rewrite(&self, by: Deadline) -> BoxFuture<'_, Result<(), DcsError>>;
     fn release<'a>(
         &'a self,
         status: Option<&'a Status>,
@@ -318,6 +319,27 @@ impl Lease {
         let sent = SentRequest::now(ports);
         let outcome = ports.dcs.renew_leader(by).await;
         self.record_result(ports, sent, outcome)
+    }
+
+    /// Renews the leader lock, and defeats every revocation that is under way. A lease that has ended is not
+    /// brought back. (DCS-370)
+    pub async fn rewrite(&self, ports: &Ports, by: Deadline) -> Result<(), DcsError> {
+        if let Some(recorder) = &self.recorder {
+            return recorder.rewrite(by).await;
+        }
+        let _operation = self.lock_operations(ports, by).await?;
+        let sent = SentRequest::now(ports);
+        if self.until(sent.at).is_none() {
+            return Err(DcsError::NotOwner { holder: None });
+        }
+        let outcome = ports.dcs.rewrite_leader(by).await;
+        self.record_result(ports, sent, outcome)
+    }
+
+    /// True if this member released the lock itself, which it does only when nothing can be written here. (INV-23)
+    pub fn has_handed_over(&self) -> bool {
+        let state = self.state.lock();
+        state.is_released && state.verdict == LockStatus::None
     }
 
     /// Releases the leader lock. The lease ends before the request is sent: whatever the DCS

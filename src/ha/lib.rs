@@ -48,6 +48,7 @@
 //! | [`rules`] | small decisions: eligibility, divergence, slots, schedules, backoffs |
 //! | [`sync`] | synchronous replication: `/sync` and `synchronous_standby_names` |
 //! | [`failsafe`] | promises by which a primary goes on during a DCS outage |
+//! | [`heartbeat`] | fast failover: the standbys watch the primary, and revoke the lock of a silent one |
 //! | [`switchover`] | planned changes of the leader, from the request to the reply |
 //! | [`commands`] | restart and reinitialize of this member |
 //! | [`recording`] | the decision log, and recordings from which a cycle can be run again |
@@ -62,6 +63,7 @@ pub mod cycle;
 pub mod events;
 pub mod failsafe;
 pub mod ha_loop;
+pub mod heartbeat;
 pub mod lease;
 pub mod loop_state;
 pub mod peers;

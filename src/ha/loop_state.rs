@@ -16,6 +16,7 @@ use crate::rules::slots::SlotState;
 use crate::rules::target_timeline::TargetTimeline;
 use crate::rules::timeline_origin::OriginState;
 use crate::switchover::state::SwitchoverState;
+use crate::sync::standby_fence::FenceState;
 use crate::sync::state::SyncTracking;
 use hathi_dcs::{ClusterView, MemberData, Millis};
 use hathi_model::command::{MemberCommand, ScheduledRestart};
@@ -75,6 +76,7 @@ pub struct LoopState {
     pub switchover: SwitchoverState,
     pub failsafe: FailsafeState,
     pub sync: SyncTracking,
+    pub fence: FenceState,
     pub slots: SlotState,
     pub slot_maintenance: SlotMaintenance,
     pub origin: OriginState,

@@ -2,6 +2,7 @@
 //!
 //! CONTRIBUTING.md has the steps for a new one.
 
+use crate::fast_failover::FastFailoverMode;
 use serde::{Deserialize, Serialize};
 
 /// The dynamic settings that are the same for every member. They are part of the HA loop's
@@ -45,6 +46,10 @@ pub struct ClusterSettings {
     pub unknown_slots_ttl: u32,
     /// Members use replication slots. (CFG-181)
     pub use_slots: bool,
+    /// What the standbys do about a silent primary. (CFG-590)
+    pub fast_failover: FastFailoverMode,
+    /// Milliseconds of silence after which a primary counts as dead. (CFG-591)
+    pub fast_failover_timeout_ms: u64,
 }
 
 impl Default for ClusterSettings {
@@ -64,6 +69,8 @@ impl Default for ClusterSettings {
             router_pause_timeout_ms: 0,
             unknown_slots_ttl: 0,
             use_slots: true,
+            fast_failover: FastFailoverMode::Off,
+            fast_failover_timeout_ms: 1_000,
         }
     }
 }

@@ -260,6 +260,8 @@ pub struct FailoverSlots {
 /// The event that a commit waits for, according to `synchronous_commit`. (HA-097)
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SynchronousCommit {
+    /// `local` or `off`: no commit waits for a standby, unless its session asks for that.
+    Local,
     Written,
     #[default]
     Flushed,
@@ -294,7 +296,7 @@ impl WalSender {
     pub fn position(&self, commit: SynchronousCommit) -> Lsn {
         match commit {
             SynchronousCommit::Written => self.written,
-            SynchronousCommit::Flushed => self.flushed,
+            SynchronousCommit::Flushed | SynchronousCommit::Local => self.flushed,
             SynchronousCommit::Replayed => self.replayed,
         }
     }

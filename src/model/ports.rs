@@ -7,6 +7,7 @@
 use crate::delta_copy::{DeltaRefusal, DeltaRequest};
 use crate::effects::{CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest};
 use crate::handover::AnnouncedHandover;
+use crate::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
 use crate::observation::{ControlData, DivergedData, Observation};
 use crate::peers::{FailsafeReply, FailsafeRequest, Probe, Promise};
 use crate::restore::{RestoreCheck, RestoreTarget, RestoreWork};
@@ -87,6 +88,9 @@ pub trait Configuration: Send + Sync {
 /// Publishes the result of each cycle to the rest of the agent: REST API, log, demo.
 pub trait Publish: Send + Sync {
     fn publish(&self, status: LoopStatus);
+
+    /// Shows what the heartbeats have led to. It cannot wait for a cycle, which may be waiting for the DCS.
+    fn report(&self, _event: HeartbeatEvent) {}
 
     /// True if decisions and recordings are kept. Otherwise none are made. (HA-320)
     fn keeps_decisions(&self) -> bool {
@@ -172,6 +176,18 @@ pub trait Peers: Send + Sync {
         call: FailsafeRequest,
         by: Deadline,
     ) -> BoxStream<'static, (MemberName, FailsafeReply)>;
+
+    /// Asks all members for a heartbeat at the same time, as [`Peers::probe`] does. `None`: no answer, or that of a
+    /// stranger. A standby that watches its primary sends `ping` with the request. (REST-570)
+    fn heartbeats(
+        &self,
+        members: Vec<(MemberName, String)>,
+        ping: Option<Ping>,
+        by: Deadline,
+    ) -> BoxStream<'static, (MemberName, Option<Heartbeat>)>;
+
+    /// True if the machine of this PostgreSQL accepts a TCP connection to it by `by`. (HA-421)
+    fn accepts_connections(&self, conn_url: &str, by: Deadline) -> BoxFuture<'static, bool>;
 }
 
 /// The failsafe promises of this member, which exclude that it asks for the leader lock itself.
@@ -244,6 +260,13 @@ pub trait Postgres: Send + Sync {
         upstream: Option<&Upstream>,
         by: Deadline,
     ) -> Result<(), PgError>;
+
+    /// Makes this standby follow no upstream, and waits until its WAL receiver has ended and cannot return. A reload
+    /// alone leaves the receiver running while the replay is held. (PG-700)
+    ///
+    /// # Errors
+    /// The receiver may still confirm commits. Ask again.
+    async fn detach(&self, by: Deadline) -> Result<(), PgError>;
 
     /// Applies `synchronous_standby_names`, and keeps it through every later reload; `None`: the
     /// user's own value again. `Ok`: every WAL sender uses it, and on a primary new WAL was

@@ -54,6 +54,10 @@ impl Postgres for LocalPostgres {
         with_deadline("follow", by, self.follower.reload_to_follow(upstream)).await
     }
 
+    async fn detach(&self, by: Deadline) -> Result<(), PgError> {
+        with_deadline("detach", by, self.follower.detach(by)).await
+    }
+
     async fn set_sync_names(&self, names: Option<&str>, by: Deadline) -> Result<(), PgError> {
         with_deadline(
             "synchronous_standby_names",

@@ -107,7 +107,9 @@ impl LocalPostgres {
             server, callbacks, data_dir, supervisor, monitor, parameter_checker, config_files, slots, starter, stopper,
             copy_status; memory: ObserverMemory::default()
         });
-        let follower = wire!(Follower { server, callbacks, data_dir, supervisor, monitor, config_files, observer });
+        let follower = wire!(Follower {
+            server, callbacks, data_dir, supervisor, monitor, config_files, observer; is_detached: false.into()
+        });
 
         let settings = server.settings();
         data_dir.health.monitor(settings.watch_disk.then(|| settings.data_dir.clone()));

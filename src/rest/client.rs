@@ -1,7 +1,6 @@
 //! A small HTTP client for the other members' REST APIs. (REST-349)
 //!
-//! Connections are not reused: requests to members are rare, and an old connection does not tell
-//! whether a member is alive now.
+//! Connections are reused only for heartbeats: other requests to members are rare, and must not be sent twice.
 
 use ::http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, USER_AGENT};
 use ::http::{Method, Request, StatusCode, Uri};
@@ -152,6 +151,7 @@ impl HttpStream {
 #[derive(Clone, Debug)]
 pub struct HttpClient {
     client: Client<HttpsConnector, Full<Bytes>>,
+    connector: HttpsConnector,
     authorization: Option<HeaderValue>,
 }
 
@@ -167,7 +167,7 @@ impl HttpClient {
         let client = Client::builder(TokioExecutor::new())
             .pool_max_idle_per_host(0)
             .retry_canceled_requests(false)
-            .build(connector);
+            .build(connector.clone());
         let authorization = match &settings.credentials {
             None => None,
             Some((user, password)) => {
@@ -178,7 +178,17 @@ impl HttpClient {
                 Some(value)
             }
         };
-        Ok(Self { client, authorization })
+        Ok(Self { client, connector, authorization })
+    }
+
+    /// Returns a client that keeps one connection to each server. It repeats a request if the server has closed that
+    /// connection, so use it only to read.
+    #[must_use]
+    pub fn with_kept_connections(&self) -> Self {
+        let client = Client::builder(TokioExecutor::new())
+            .pool_max_idle_per_host(1)
+            .build(self.connector.clone());
+        Self { client, ..self.clone() }
     }
 
     /// Sends a GET request, as [`Self::send`].

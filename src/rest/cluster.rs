@@ -4,6 +4,7 @@ use crate::document::document;
 use crate::status::{ParameterChange, pending_restart_reason};
 use crate::traffic::AnnouncedSwitchover;
 use hathi_dcs::{ClusterView, CopyProgress, Lsn, Member, is_on, timestamp};
+use hathi_model::fast_failover::{FastFailoverMode, check_armed};
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -22,6 +23,31 @@ document! {
         slots?: Option<BTreeMap<String, u64>>,
         /// With `slots=true`: the members' slots that are retained.
         retain_slots?: Option<Vec<String>>,
+        /// With `slots=true`, unless `fast_failover` is off.
+        fast_failover?: Option<FastFailoverDocument>,
+    }
+}
+
+document! {
+    /// Whether the cluster is armed for fast failover. The object is empty if it is.
+    pub struct FastFailoverDocument {
+        /// Why the lease decides, as in the metric `hathi_fast_failover_armed`.
+        obstacle?: Option<String>,
+        /// With the obstacle `member`: the member that does not take part.
+        member?: Option<String>,
+    }
+}
+
+impl FastFailoverDocument {
+    /// Returns the verdict on this view. `None`: `fast_failover` is off.
+    pub fn of(view: &ClusterView) -> Option<Self> {
+        (FastFailoverMode::of(view) != FastFailoverMode::Off).then(|| match check_armed(view) {
+            Ok(_) => Self::default(),
+            Err(why) => Self {
+                obstacle: Some(why.obstacle.as_str().to_owned()),
+                member: why.member.map(|name| name.to_string()),
+            },
+        })
     }
 }
 

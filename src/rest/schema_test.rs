@@ -112,6 +112,7 @@ fn derived_schemas() -> String {
     generator.subschema_for::<TrafficDocument>();
     generator.subschema_for::<CompletedSwitchover>();
     generator.subschema_for::<ClientsPaused>();
+    generator.subschema_for::<crate::heartbeat::HeartbeatDocument>();
     let mut schemas = generator.take_definitions(true);
     schemas.insert("Config".into(), json!({"type": "object"}));
     schemas.sort_keys();

@@ -2,7 +2,7 @@
 //! writers`, or `in doubt`.
 //!
 //! ```text
-//! scripts/chaos --seed N --minutes M --store raft|etcd|consul|zookeeper|redis|kubernetes --mode async|sync|quorum|failsafe --nodes 3
+//! scripts/chaos --seed N --minutes M --store raft|etcd|consul|zookeeper|redis|kubernetes --mode async|sync|quorum|fast|failsafe --nodes 3
 //!               [--agent hathi|patroni] [--guard off] [--ttl SECONDS] [--only FAULT,...] [--schedule COUNT]
 //! ```
 //! Exit codes: 0 (clean), 1 (two writers), 2 (in doubt), 64 (no such option), 77 (this machine or user
@@ -15,7 +15,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 const USAGE: &str = "usage: scripts/chaos [--seed N] [--minutes M] \
-[--store raft|etcd|consul|zookeeper|redis|kubernetes] [--mode async|sync|quorum|failsafe] [--nodes N] [--agent hathi|patroni] [--guard on|off] \
+[--store raft|etcd|consul|zookeeper|redis|kubernetes] [--mode async|sync|quorum|fast|failsafe] [--nodes N] [--agent hathi|patroni] [--guard on|off] \
 [--ttl SECONDS] [--only FAULT,...] [--schedule COUNT]";
 
 struct Asked {

@@ -94,6 +94,7 @@ async fn leader(demo: &Demo) -> Result<String, String> {
     }
 }
 
+/// Proves CTL-600 (with `--api-url`), CTL-602.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_demo_cluster_recovers_from_failures() {
     let mut demo = Demo::start(&["--nodes", "3", "--haproxy"]);
@@ -109,6 +110,15 @@ async fn the_demo_cluster_recovers_from_failures() {
         assert_eq!(status["patroni"]["name"], name);
     }
     assert_eq!(leader(&demo).await.as_deref(), Ok(first.as_str()));
+
+    let api = demo.members()[0]["rest"]["url"].as_str().expect("a URL").to_owned();
+    let armed = wait::until("fast failover is armed", || async {
+        let list =
+            Command::new(crate::hathi()).args(["ctl", "--api-url", api.as_str(), "list"]).output();
+        let shown = String::from_utf8_lossy(&list.expect("ctl runs").stdout).into_owned();
+        if shown.contains(" Fast failover: on, armed\n") { Ok(()) } else { Err(shown) }
+    });
+    armed.await.unwrap_or_else(|e| panic!("{e}"));
 
     // The demo itself suggests this failure. Its primary_start_timeout is 0, so another member takes over.
     let old = demo.members().iter().find(|m| m["name"] == first.as_str()).expect("it").clone();

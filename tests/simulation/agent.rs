@@ -14,10 +14,13 @@ use hathi_dcs::{Deadline, Lsn, MemberName, Millis, Role, State, Timeline, Timing
 use hathi_ha::events::Events;
 use hathi_ha::failsafe::promise::PromiseGuard;
 use hathi_ha::ha_loop;
+use hathi_ha::heartbeat::{self, Heartbeats};
 use hathi_ha::lease::{self, Lease};
 use hathi_ha::rules::timeline_origin;
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::event::Event;
+use hathi_model::fast_failover::FastFailoverMode;
+use hathi_model::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
 use hathi_model::peers::{PeerIdentity, PeerStatus, Probe};
 use hathi_model::ports::{Clock, Configuration, Fence, Peers, Ports, Promises, Publish, Spawn};
@@ -111,6 +114,9 @@ pub fn dynamic_of(settings: &HaSettings) -> Map<String, Value> {
     map.insert("maximum_lag_on_failover".into(), settings.maximum_lag_on_failover.into());
     map.insert("primary_start_timeout".into(), settings.primary_start_timeout.into());
     map.insert("failsafe_mode".into(), settings.failsafe_mode.into());
+    if settings.fast_failover != FastFailoverMode::Off {
+        map.insert("fast_failover".into(), settings.fast_failover.as_str().into());
+    }
     if settings.standby_cluster.is_some() {
         map.insert("standby_cluster".into(), crate::standby::document());
     }
@@ -171,6 +177,7 @@ impl World {
         };
         let (events, reader) = Events::new();
         let lease = Arc::new(Lease::default());
+        let heartbeats = Arc::new(Heartbeats::new(lease.clone()));
         self.store.next_session += 1;
         let session = self.store.next_session;
         let copy = (self.sees_store(node) && !self.nodes[node].watch_broken)
@@ -183,6 +190,7 @@ impl World {
             unfrozen_at: 0,
             started_at: self.now_us,
             lease: lease.clone(),
+            heartbeats: heartbeats.clone(),
             watchdog: watchdog.clone(),
             events: events.clone(),
             watchers: Vec::new(),
@@ -226,8 +234,12 @@ impl World {
         let (world, part) = (self.shared(), Part::Keeper);
         let keeper = StalledPart { world, process, part, work: keeper.boxed() };
         self.spawned.push((process, keeper.boxed()));
+        self.spawned.push((
+            process,
+            heartbeat::run(ports.clone(), heartbeats.clone(), events.clone()).boxed(),
+        ));
         let work = async move {
-            let exit = ha_loop::run_loop(ports, lease, events, reader).await;
+            let exit = ha_loop::run_loop(ports, lease, heartbeats, events, reader).await;
             agent_ports.world().agent_exited(process, &exit);
         };
         let world = self.shared();
@@ -541,6 +553,10 @@ impl Publish for AgentPorts {
         }
     }
 
+    fn report(&self, event: HeartbeatEvent) {
+        self.world().note_heartbeat_event(self.process.node, &event);
+    }
+
     fn keeps_decisions(&self) -> bool {
         self.world().watched.recorded
     }
@@ -582,6 +598,19 @@ impl Promises for AgentPorts {
 }
 
 impl Peers for AgentPorts {
+    fn heartbeats(
+        &self,
+        members: Vec<(MemberName, String)>,
+        ping: Option<Ping>,
+        by: Deadline,
+    ) -> BoxStream<'static, (MemberName, Option<Heartbeat>)> {
+        self.ask_for_heartbeats(members, ping, by)
+    }
+
+    fn accepts_connections(&self, conn_url: &str, by: Deadline) -> BoxFuture<'static, bool> {
+        self.connect_to_postgres(conn_url, by)
+    }
+
     fn failsafe(
         &self,
         members: Vec<(MemberName, String)>,

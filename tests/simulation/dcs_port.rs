@@ -197,6 +197,14 @@ impl Dcs for AgentPorts {
         self.ask_again(by, "renew", |world, me| world.op_renew(me)).await
     }
 
+    async fn rewrite_leader(&self, by: Deadline) -> Result<(), DcsError> {
+        self.ask_again(by, "rewrite", |world, me| world.op_rewrite(me)).await
+    }
+
+    async fn revoke_leader(&self, version: Version, by: Deadline) -> Result<(), DcsError> {
+        self.ask(by, "revoke", move |world, me| world.op_revoke(me, version)).await
+    }
+
     async fn release_leader(&self, status: Option<&Status>, by: Deadline) -> Result<(), DcsError> {
         let status = status.cloned();
         self.ask(by, "release", move |world, me| world.op_release(me, status)).await

@@ -186,12 +186,17 @@ impl World {
     /// Ends the leader's lease early, and excuses what no agent can prevent then.
     pub fn break_lease(&mut self) {
         let Some(session) = self.store.leader.as_ref().map(|held| held.session) else { return };
+        self.excuse_second_primary();
+        self.end_session(session);
+    }
+
+    /// Allows the owner of the leader lock to trust its lease, although the lock is taken from it now.
+    pub fn excuse_second_primary(&mut self) {
         self.watched.revoked_at = Some(self.now_us);
         let longest = (0..self.members()).map(|node| self.ttl_us(node)).max().unwrap_or(0);
         self.watched.apart_until = self.now_us + longest + longest / 15 + SECOND;
         let owner = self.store.leader.as_ref().and_then(|held| self.node_of(&held.name));
         self.watched.revoked_lease = owner.zip(self.store.leader_until());
-        self.end_session(session);
     }
 
     fn cut_link(&mut self, it: &mut FaultParameters, both: bool) {
@@ -263,7 +268,7 @@ impl World {
         });
     }
 
-    fn isolate(&mut self, node: usize, connected: bool) {
+    pub fn isolate(&mut self, node: usize, connected: bool) {
         for other in (0..self.nodes.len()).filter(|other| *other != node) {
             self.links[node][other] = connected;
             self.links[other][node] = connected;

@@ -125,6 +125,7 @@ impl World {
         }
         self.check_watchdogs();
         self.check_standby_tick();
+        self.check_step_back();
     }
 
     fn check_belief(&mut self, node: usize) {
@@ -433,6 +434,7 @@ impl World {
                     && !unwatched
                     && !outdated
                     && !dead_disk
+                    && !self.may_step_down(node)
                     // The stop reserve, the part of a lease that is not trusted, and the same amount of clock
                     // error.
                     && left > self.ttl_us(node) / 6 + self.ttl_us(node) / 10 + 2 * SECOND

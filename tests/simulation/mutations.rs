@@ -13,7 +13,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// `CountUnconfirmed` is not in the list, because 10,000 seeds do not find it: a standby that was counted too
 /// early would have to become leader in the moment before it confirms. `KeepsALateKey` is not found by the
 /// default seeds: the key is free for an instant after a release, and a renewal would have to arrive in that
-/// instant. The decision has a test of its own (HA-326).
+/// instant. The decision has a test of its own (HA-326). So have `FenceIsNotConfirmed` and `AttachesByOldView`: a primary
+/// would have to get its lock back and lose it again, without writing `/status` in between.
 const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::PromoteWithoutLock, true, 1),
     (Mutation::IgnoreLeaseDeadline, true, 3),
@@ -65,6 +66,11 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::ArchiveChoosesTimeline, true, 253),
     (Mutation::WaitsInSilence, true, 106),
     (Mutation::StandbysOfAnySite, true, 214),
+    (Mutation::PromotesUnfenced, true, 964),
+    (Mutation::ReloadDetaches, true, 57),
+    (Mutation::OverwritesSuccessor, true, 1),
+    (Mutation::NeverObjects, true, 18),
+    (Mutation::NeverStepsDown, true, 326),
 ];
 
 fn seed_fails(seed: u64, guarded: bool) -> Option<(String, String)> {

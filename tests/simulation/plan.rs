@@ -126,6 +126,7 @@ impl Case {
         crate::stalls::plan(world, self.seed);
         crate::rewinds::plan(world, self.seed);
         crate::sites::plan(world, self.seed);
+        crate::fast_failover::plan(world, self.seed);
     }
 }
 

@@ -342,15 +342,21 @@ impl Postgres for AgentPorts {
         let wanted = self.upstream_node(upstream);
         let node = self.process.node;
         self.query(by, "reload", move |world| {
-            if let Some(data) = &mut world.server(node).data {
-                data.conninfo = wanted;
-            }
+            world.change_upstream(node, wanted);
             world.say(node, 28, |world| {
                 let name = wanted.map_or("nobody", |upstream| world.nodes[upstream].name.as_str());
                 format!("postgres follows {name}")
             });
         })
         .await
+    }
+
+    async fn detach(&self, by: Deadline) -> Result<(), PgError> {
+        self.follow_by_reload(None, by).await?;
+        let node = self.process.node;
+        let takes = self.world().takes(node, 10, 200);
+        self.sleep(self.local_now().plus(takes / MS).min(by.0)).await;
+        self.query(by, "detach", move |world| world.end_receiver(node)).await
     }
 
     async fn set_sync_names(&self, names: Option<&str>, by: Deadline) -> Result<(), PgError> {

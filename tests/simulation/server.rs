@@ -81,6 +81,10 @@ pub struct Server {
     /// `recovery_target_timeline`, and below the timeline that `latest` meant at the start.
     pub target_timeline: Option<u32>,
     pub latest_at_start: u32,
+    /// The replay is held until this time, so a reload leaves the receiver running.
+    pub replay_held_until: u64,
+    /// The upstream of such a receiver.
+    pub former_upstream: Option<usize>,
 }
 
 impl Server {
@@ -96,6 +100,11 @@ impl Server {
     pub fn starts_as_primary(&self) -> bool {
         let standby = self.data.as_ref().is_none_or(|data| data.standby_signal);
         self.postmaster == Postmaster::Starting && !standby
+    }
+
+    /// The node that its WAL receiver streams from.
+    pub fn upstream(&self) -> Option<usize> {
+        self.former_upstream.or(self.data.as_ref()?.conninfo)
     }
 
     /// True if it accepts commits now.
@@ -199,6 +208,7 @@ impl World {
             server.epoch += 1;
             server.postmaster = Postmaster::Starting;
             server.by_hand = false;
+            server.former_upstream = None;
             server.clients = false;
             server.recovering = true;
             server.stopping = false;
@@ -407,6 +417,7 @@ impl World {
         let server = &mut self.nodes[node].server;
         server.recovering = false;
         server.streaming = false;
+        server.former_upstream = None;
         server.promoting = false;
         server.offered = None;
         if let Some(data) = &mut server.data {
@@ -427,7 +438,7 @@ impl World {
     /// sends everything.
     fn stream_to(&mut self, standby: usize, drain: bool) {
         let server = &self.nodes[standby].server;
-        let follows = server.data.as_ref().and_then(|data| data.conninfo);
+        let follows = server.upstream();
         let wants = server.ready() && server.recovering && !server.frozen;
         let (Some(upstream), true) = (follows, wants) else {
             self.nodes[standby].server.streaming = false;

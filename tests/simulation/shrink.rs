@@ -87,9 +87,13 @@ mod tests {
         let (case, rule) = (1..2_000)
             .map(Case::of)
             .find_map(|case| {
-                let run = run(&case, false);
-                let (rule, _) = run.failed?;
-                (run.struck.len() > 8).then_some((case, rule))
+                let whole = run(&case, false);
+                let (rule, _) = whole.failed?;
+                // The faults of the features are not in the list, and cannot be left out.
+                let needs_list = || {
+                    run(&Case { keep: Some(Vec::new()), ..case.clone() }, false).failed.is_none()
+                };
+                (whole.struck.len() > 8 && needs_list()).then_some((case, rule))
             })
             .expect("a seed with many faults that finds it");
         let keep = shrink(&case, &rule).expect("it fails");

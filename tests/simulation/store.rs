@@ -280,6 +280,30 @@ impl World {
         }
     }
 
+    pub fn op_rewrite(&mut self, me: &RequestSender) -> Result<(), DcsError> {
+        self.op_renew(me)?;
+        if let Some(held) = &mut self.store.leader {
+            held.version = self.store.revision + 1;
+        }
+        // The copies follow, and no cycle is started.
+        self.changed(Change::Status);
+        Ok(())
+    }
+
+    pub fn op_revoke(&mut self, me: &RequestSender, version: Version) -> Result<(), DcsError> {
+        self.expire_sessions();
+        meets(
+            Expect::Version(version),
+            self.store.leader.as_ref().map(|held| held.version),
+            "leader",
+        )?;
+        self.note_revocation();
+        self.store.leader = None;
+        self.say(me.node, 16, |_| "STORE revokes the leader key".into());
+        self.changed(Change::Leader);
+        Ok(())
+    }
+
     pub fn op_release(
         &mut self,
         me: &RequestSender,
@@ -387,6 +411,7 @@ impl World {
         let was = self.store.sync.as_ref().and_then(|(record, _)| record.leader.clone());
         if own && was.as_ref() != Some(&me.name) {
             self.note_record(me.node);
+            self.check_record_writer(me.node);
         }
         if value.is_none() {
             self.check_forgotten_record(me.node);

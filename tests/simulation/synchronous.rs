@@ -101,7 +101,7 @@ impl World {
 
     fn receives_from(&self, standby: usize, node: usize) -> bool {
         let server = &self.nodes[standby].server;
-        server.streaming && server.data.as_ref().is_some_and(|data| data.conninfo == Some(node))
+        server.streaming && server.upstream() == Some(node)
     }
 
     /// Content of pg_stat_replication.
@@ -201,12 +201,18 @@ impl World {
     /// know the commit.
     fn check_foreign_record(&mut self, node: usize) {
         let Some(record) = self.record().cloned() else { return };
-        if self.holds_record(&record, node) || self.in_hands(node) {
+        if self.holds_record(&record, node) && !self.is_deposed(node) || self.in_hands(node) {
             return;
         }
         // The guard trusts a revoked lease to its end. To the other members the lease has expired.
         let revoked = self.watched.revoked_lease;
-        if revoked.is_some_and(|(owner, until)| owner == node && self.now_us < until) {
+        // Patroni's members do not detach, an operator's failover waits for no fence (HA-411), and a DCS from a backup has
+        // the record of a predecessor.
+        let writer = record.leader.as_ref().and_then(|name| self.node_of(name));
+        let is_outdated = writer.is_some_and(|writer| self.timeline(writer) < self.timeline(node));
+        let is_unfenced = self.is_mixed() || self.watched.confirmed.manual || is_outdated;
+        if is_unfenced && revoked.is_some_and(|(owner, until)| owner == node && self.now_us < until)
+        {
             return self.count("commits confirmed under a revoked lease");
         }
         // Without a guard, nothing stops a primary whose agent is frozen or dead. An operator may have made
@@ -328,6 +334,13 @@ impl World {
         let held =
             |branch: &usize, lsn: &mut u64| wal.holds(tip, Tip { branch: *branch, lsn: *lsn });
         self.watched.confirmed.commits.retain(held);
+    }
+
+    pub fn lacks_confirmed_commits(&self, node: usize) -> bool {
+        let mut commits = self.watched.confirmed.commits.iter();
+        self.tip(node).is_some_and(|tip| {
+            commits.any(|(branch, lsn)| !self.wal.holds(tip, Tip { branch: *branch, lsn: *lsn }))
+        })
     }
 
     /// INV-6, INV-7: no confirmed commit is missing after a promotion.

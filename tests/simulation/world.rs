@@ -77,6 +77,7 @@ pub struct Agent {
     pub unfrozen_at: u64,
     pub started_at: u64,
     pub lease: Arc<Lease>,
+    pub heartbeats: Arc<hathi_ha::heartbeat::Heartbeats>,
     pub watchdog: Arc<hathi_watchdog::KernelWatchdog>,
     pub events: Events,
     pub watchers: Vec<mpsc::UnboundedSender<Change>>,
@@ -181,6 +182,7 @@ pub struct World {
     pub lost_sources: crate::rewinds::LostSources,
     pub accidents: crate::accidents::Accidents,
     pub routers: crate::routers::RouterModel,
+    pub fast_failover: crate::fast_failover::FastFailoverModel,
     /// The options every node starts with.
     pub base: HaSettings,
     pub failed: Option<(String, String)>,
@@ -223,6 +225,7 @@ impl World {
                 lost_sources: Default::default(),
                 accidents: Default::default(),
                 routers: Default::default(),
+                fast_failover: Default::default(),
                 base: crate::agent::base_settings(),
                 failed: None,
                 tracing: false,

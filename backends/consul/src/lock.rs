@@ -7,8 +7,8 @@
 use crate::store::{ConsulStore, Entry};
 use crate::txn::{TxnOperation, TxnResult};
 use async_trait::async_trait;
-use hathi_dcs::kv::LeaderKey;
-use hathi_dcs::{DcsError, Deadline, MemberName, Status};
+use hathi_dcs::kv::{LeaderKey, Records};
+use hathi_dcs::{DcsError, Deadline, Expect, MemberName, Status, Version};
 
 const LEADER_KEY: &str = "leader";
 /// Number of attempts if the key changes between the read and the write.
@@ -31,6 +31,39 @@ impl ConsulStore {
 
     fn is_mine(&self, entry: &Entry) -> bool {
         entry.value == self.me.as_str()
+    }
+
+    /// Renews the session first, then reads the key. A key that is bound to the session at that time lives at
+    /// least as long as the renewal promises. `must_write`: the key is created again even then, because Consul keeps
+    /// the index of a key that gets the same value.
+    async fn renew_lock(&self, must_write: bool, by: Deadline) -> Result<(), DcsError> {
+        for _ in 0..MAX_ATTEMPTS {
+            let session = self.sessions.renew_or_create(&self.agents, by).await?;
+            let result = match self.read_entry(LEADER_KEY, by).await? {
+                Some(entry) if !self.is_mine(&entry) => return Err(not_owner_error(Some(&entry))),
+                Some(entry) if entry.lease == session && !must_write => {
+                    self.record_unconfirmed_write(&entry);
+                    return Ok(());
+                }
+                Some(entry) => {
+                    let key = self.key(LEADER_KEY);
+                    let index = u64::try_from(entry.version).unwrap_or(0);
+                    let rebind = [
+                        TxnOperation::unchanged(key.clone(), index),
+                        TxnOperation::delete(key.clone()),
+                        TxnOperation::lock(key, self.me.as_str(), &session),
+                    ];
+                    self.txn(by, &rebind).await?
+                }
+                None => self.txn(by, &self.create_leader(&session)).await?,
+            };
+            match result {
+                TxnResult::Committed { .. } => return Ok(()),
+                TxnResult::SessionGone => self.sessions.lease.forget(&session),
+                TxnResult::Refused { .. } => {}
+            }
+        }
+        Err(too_many_conflicts())
     }
 }
 
@@ -75,36 +108,16 @@ impl LeaderKey for ConsulStore {
         Err(too_many_conflicts())
     }
 
-    /// Renews the session first, then reads the key. A key that is bound to the session at that time lives at
-    /// least as long as the renewal promises.
     async fn renew(&self, by: Deadline) -> Result<(), DcsError> {
-        for _ in 0..MAX_ATTEMPTS {
-            let session = self.sessions.renew_or_create(&self.agents, by).await?;
-            let result = match self.read_entry(LEADER_KEY, by).await? {
-                Some(entry) if !self.is_mine(&entry) => return Err(not_owner_error(Some(&entry))),
-                Some(entry) if entry.lease == session => {
-                    self.record_unconfirmed_write(&entry);
-                    return Ok(());
-                }
-                Some(entry) => {
-                    let key = self.key(LEADER_KEY);
-                    let index = u64::try_from(entry.version).unwrap_or(0);
-                    let rebind = [
-                        TxnOperation::unchanged(key.clone(), index),
-                        TxnOperation::delete(key.clone()),
-                        TxnOperation::lock(key, self.me.as_str(), &session),
-                    ];
-                    self.txn(by, &rebind).await?
-                }
-                None => self.txn(by, &self.create_leader(&session)).await?,
-            };
-            match result {
-                TxnResult::Committed { .. } => return Ok(()),
-                TxnResult::SessionGone => self.sessions.lease.forget(&session),
-                TxnResult::Refused { .. } => {}
-            }
-        }
-        Err(too_many_conflicts())
+        self.renew_lock(false, by).await
+    }
+
+    async fn rewrite(&self, by: Deadline) -> Result<(), DcsError> {
+        self.renew_lock(true, by).await
+    }
+
+    async fn revoke(&self, version: Version, by: Deadline) -> Result<(), DcsError> {
+        self.delete(LEADER_KEY, Expect::Version(version), by).await
     }
 
     /// Writes the status and deletes the key in one step, so that the lock is never free without the status.

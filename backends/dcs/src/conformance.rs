@@ -205,6 +205,7 @@ tests! {
     lock::release_shows_the_status_before_the_delete,
     lock::a_pending_acquire_wins_after_a_release,
     lock::take_leader_overrides,
+    lock::a_rewrite_defeats_a_revocation,
     lock::a_lost_lease_is_replaced_if_the_lock_is_free,
     lock::a_lost_lease_loses_the_lock_to_another_member,
     lock::a_new_ttl_keeps_the_lock,

@@ -35,6 +35,12 @@ pub trait LeaderKey: Send + Sync + 'static {
     /// See [`Dcs::renew_leader`](crate::Dcs::renew_leader).
     async fn renew(&self, by: Deadline) -> Result<(), DcsError>;
 
+    /// See [`Dcs::rewrite_leader`](crate::Dcs::rewrite_leader).
+    async fn rewrite(&self, by: Deadline) -> Result<(), DcsError>;
+
+    /// See [`Dcs::revoke_leader`](crate::Dcs::revoke_leader).
+    async fn revoke(&self, version: Version, by: Deadline) -> Result<(), DcsError>;
+
     /// See [`Dcs::release_leader`](crate::Dcs::release_leader).
     async fn release(&self, status: Option<&Status>, by: Deadline) -> Result<(), DcsError>;
 }

@@ -70,9 +70,9 @@ pub use admin::{EmbeddedStore, Invitation, ServerStatus};
 pub use error::{DcsError, with_causes};
 pub use names::{Lsn, MemberName, Scope, SystemId, Timeline, Version};
 pub use records::{
-    CopyProgress, CopyStep, Failover, Failsafe, HandoverAnnouncement, HandoverPart, History,
-    HistoryEntry, MemberData, PendingChange, Role, State, Status, StoreRecord, StoreServer,
-    SyncState, Voters,
+    CopyProgress, CopyStep, Failover, Failsafe, FastFailoverRecord, HandoverAnnouncement,
+    HandoverPart, History, HistoryEntry, MemberData, PendingChange, Role, State, Status,
+    StoreRecord, StoreServer, SyncState, Voters,
 };
 pub use store::{Change, Dcs, Expect, Freshness};
 pub use switch::{is_on, is_truthy};

@@ -80,6 +80,14 @@ impl<A: DcsMiddleware> Dcs for WithMiddleware<A> {
         self.middleware.verdict("renew leader", by, self.store.renew_leader(by)).await
     }
 
+    async fn rewrite_leader(&self, by: Deadline) -> Result<(), DcsError> {
+        self.middleware.verdict("rewrite leader", by, self.store.rewrite_leader(by)).await
+    }
+
+    async fn revoke_leader(&self, version: Version, by: Deadline) -> Result<(), DcsError> {
+        self.middleware.call("revoke leader", by, self.store.revoke_leader(version, by)).await
+    }
+
     async fn release_leader(&self, status: Option<&Status>, by: Deadline) -> Result<(), DcsError> {
         self.middleware.verdict("release leader", by, self.store.release_leader(status, by)).await
     }

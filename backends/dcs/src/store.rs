@@ -148,6 +148,18 @@ pub trait Dcs: Send + std::marker::Sync {
     /// * others: the lease confirmed last remains valid until it ends by the caller's clock.
     async fn renew_leader(&self, by: Deadline) -> Result<(), DcsError>;
 
+    /// Renews the leader lock as [`Dcs::renew_leader`] does, and gives it another version, so that no revocation
+    /// succeeds that names an earlier one. This is no [`Change`]. (DCS-370)
+    async fn rewrite_leader(&self, by: Deadline) -> Result<(), DcsError>;
+
+    /// Deletes the leader lock of another member, if the lock still has this version. The lease of that member goes
+    /// on, and its next renewal takes the lock back if it is free. (DCS-371)
+    ///
+    /// # Errors
+    /// * `Conflict`: the lock has another version, or is free.
+    /// * others: the outcome is unknown, or this DCS could not give the lock to a successor now.
+    async fn revoke_leader(&self, version: Version, by: Deadline) -> Result<(), DcsError>;
+
     /// Releases the leader lock if this member holds it. `status`, if given, is visible before the
     /// lock is free. (DCS-004)
     ///

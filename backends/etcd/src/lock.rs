@@ -9,7 +9,7 @@ use etcd_client::{
     Compare, CompareOp, KeyValue, PutOptions, Txn, TxnOp, TxnOpResponse, TxnResponse,
 };
 use hathi_dcs::kv::LeaderKey;
-use hathi_dcs::{DcsError, Deadline, MemberName, Status};
+use hathi_dcs::{DcsError, Deadline, Expect, MemberName, Status, Version};
 
 const LEADER_KEY: &str = "leader";
 /// Number of attempts to bind the key if it changes between the read and the write.
@@ -107,6 +107,34 @@ impl EtcdStore {
         }
         Err(DcsError::unreachable("etcd", 0, "the lease was lost twice"))
     }
+
+    /// Writes the key on this lease, unless another member owns it. `current`: the key as it was just read.
+    async fn write_leader(
+        &self,
+        mut current: Option<KeyValue>,
+        mut lease: i64,
+        by: Deadline,
+    ) -> Result<(), DcsError> {
+        for _ in 0..MAX_ATTEMPTS {
+            let read_revision = current.as_ref().map_or(0, KeyValue::mod_revision);
+            if let Some(other) = current.filter(|kv| kv.value() != self.me.as_str().as_bytes()) {
+                return Err(not_owner_error(Some(&other)));
+            }
+            let bind = |lease: i64| self.bind_if_unchanged(read_revision, lease);
+            let (response, bound) = self.bind_leader(by, lease, bind).await?;
+            if response.value.succeeded() {
+                return Ok(());
+            }
+            lease = bound;
+            current = key_read_by(&response.value);
+            // An earlier attempt of this call has bound the key.
+            if let Some(kv) = current.as_ref().filter(|kv| self.is_own_binding(kv, lease)) {
+                self.record_unconfirmed_write(kv);
+                return Ok(());
+            }
+        }
+        Err(DcsError::unreachable("etcd", 0, "the leader key changed at every try"))
+    }
 }
 
 #[async_trait]
@@ -145,31 +173,34 @@ impl LeaderKey for EtcdStore {
         {
             return Ok(());
         }
-        let (response, mut lease) =
+        let (response, lease) =
             self.bind_leader(by, lease, |lease| self.check_binding_txn(lease)).await?;
         if response.value.succeeded() {
             return Ok(());
         }
-        let mut current = key_read_by(&response.value);
-        for _ in 0..MAX_ATTEMPTS {
-            let read_revision = current.as_ref().map_or(0, KeyValue::mod_revision);
-            if let Some(other) = current.filter(|kv| kv.value() != self.me.as_str().as_bytes()) {
-                return Err(not_owner_error(Some(&other)));
-            }
-            let bind = |lease: i64| self.bind_if_unchanged(read_revision, lease);
-            let (response, bound) = self.bind_leader(by, lease, bind).await?;
-            if response.value.succeeded() {
-                return Ok(());
-            }
-            lease = bound;
-            current = key_read_by(&response.value);
-            // An earlier attempt of this call has bound the key.
-            if let Some(kv) = current.as_ref().filter(|kv| self.is_own_binding(kv, lease)) {
-                self.record_unconfirmed_write(kv);
-                return Ok(());
-            }
+        self.write_leader(key_read_by(&response.value), lease, by).await
+    }
+
+    async fn rewrite(&self, by: Deadline) -> Result<(), DcsError> {
+        let lease = self.renew_or_grant_lease(by).await?;
+        let read = Txn::new().and_then([TxnOp::get(self.key(LEADER_KEY), None)]);
+        let response = self.hedged_txn(by, read).await.map_err(CallError::into_error)?;
+        self.write_leader(key_read_by(&response.value), lease, by).await
+    }
+
+    /// Writes another key in the same transaction. An etcd over its quota would still delete the lock, and then give it
+    /// to no member.
+    async fn revoke(&self, version: Version, by: Deadline) -> Result<(), DcsError> {
+        let txn = Txn::new().when(self.compare(LEADER_KEY, Expect::Version(version))?).and_then([
+            TxnOp::put(self.key("revoked_by"), self.me.as_str(), None),
+            TxnOp::delete(self.key(LEADER_KEY), None),
+        ]);
+        let response = self.hedged_txn(by, txn).await.map_err(CallError::into_error)?;
+        if !response.value.succeeded() {
+            return Err(DcsError::conflict(LEADER_KEY));
         }
-        Err(DcsError::unreachable("etcd", 0, "the leader key changed at every try"))
+        self.record_write(response.value.header());
+        Ok(())
     }
 
     /// Writes the status and deletes the key in one transaction, so that the lock is never free without the

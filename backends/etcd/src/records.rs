@@ -12,7 +12,7 @@ use hathi_dcs::{DcsError, Deadline, Expect, Version};
 impl EtcdStore {
     /// Converts an expectation into conditions of a transaction. An absent key has modification revision 0,
     /// so a version is only compared on a key that exists. (DCS-088, INV-25)
-    fn compare(&self, name: &str, expect: Expect) -> Result<Vec<Compare>, DcsError> {
+    pub(crate) fn compare(&self, name: &str, expect: Expect) -> Result<Vec<Compare>, DcsError> {
         let key = self.key(name);
         Ok(match expect {
             Expect::Anything => Vec::new(),

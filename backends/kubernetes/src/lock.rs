@@ -10,7 +10,7 @@ use crate::store::{KubernetesStore, Precondition, WriteResult};
 use async_trait::async_trait;
 use hathi_dcs::kv::LeaderKey;
 use hathi_dcs::kv::watch_cache::KeyValue;
-use hathi_dcs::{DcsError, Deadline, MemberName, Status};
+use hathi_dcs::{DcsError, Deadline, MemberName, Status, Version};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -125,6 +125,26 @@ impl LeaderKey for KubernetesStore {
             }
         }
         Err(self.too_many_conflicts())
+    }
+
+    /// Every renewal writes the object.
+    async fn rewrite(&self, by: Deadline) -> Result<(), DcsError> {
+        self.renew(by).await
+    }
+
+    /// Empties the Endpoints in the same write, so that the Service leads to the former leader no more.
+    async fn revoke(&self, version: Version, by: Deadline) -> Result<(), DcsError> {
+        let subsets = self.config.use_endpoints.then(|| json!([]));
+        let unchanged = Precondition::Version(version.0);
+        match self
+            .patch(ClusterObject::Leader, &vec![("leader", None)], subsets, unchanged, true, by)
+            .await?
+        {
+            WriteResult::Written(_) => Ok(()),
+            WriteResult::Conflict { .. } | WriteResult::Absent { .. } => {
+                Err(DcsError::conflict("leader"))
+            }
+        }
     }
 
     /// Writes the status and releases the lock in one write, so that the lock is never free without it.

@@ -280,6 +280,14 @@ impl LeaderKey for RaftClient {
         Err(for_agents_only("leader"))
     }
 
+    async fn rewrite(&self, _by: Deadline) -> Result<(), DcsError> {
+        Err(for_agents_only("leader"))
+    }
+
+    async fn revoke(&self, _version: Version, _by: Deadline) -> Result<(), DcsError> {
+        Err(for_agents_only("leader"))
+    }
+
     async fn release(&self, _status: Option<&Status>, _by: Deadline) -> Result<(), DcsError> {
         Err(for_agents_only("leader"))
     }

@@ -228,6 +228,30 @@ impl Dcs for RaftStore {
         }
     }
 
+    async fn rewrite_leader(&self, by: Deadline) -> Result<(), DcsError> {
+        self.renew_leader(by).await?;
+        let leader = self.load(Freshness::Latest, by).await?.leader;
+        let Some(own) = leader.as_ref().filter(|leader| leader.name == self.me) else {
+            return Err(DcsError::NotOwner { holder: leader.map(|leader| leader.name) });
+        };
+        let (key, value) = (self.key("leader"), self.me.0.clone());
+        let (cond, lease) = (Condition::Index(own.version.0), Some(self.lease_request()));
+        match self.run(StateOperation::Put { key, value, cond, lease }, by).await? {
+            Reply::Done(_) => Ok(()),
+            // The key was revoked or written meanwhile, so its version is gone as well.
+            Reply::Held(_) | Reply::Refused => self.renew_leader(by).await,
+        }
+    }
+
+    async fn revoke_leader(&self, version: Version, by: Deadline) -> Result<(), DcsError> {
+        let op =
+            StateOperation::Delete { key: self.key("leader"), cond: Condition::Index(version.0) };
+        match self.run(op, by).await? {
+            Reply::Done(_) => Ok(()),
+            Reply::Held(_) | Reply::Refused => Err(DcsError::conflict("leader")),
+        }
+    }
+
     async fn release_leader(&self, status: Option<&Status>, by: Deadline) -> Result<(), DcsError> {
         let first = status.map(|status| (self.key("status"), status.to_wire()));
         let op = StateOperation::Release { key: self.key("leader"), me: self.me.0.clone(), first };

@@ -5,7 +5,7 @@ use crate::store::RedisStore;
 use async_trait::async_trait;
 use hathi_dcs::kv::watch_cache::KeyValue;
 use hathi_dcs::kv::{LeaderKey, UNKNOWN_REVISION};
-use hathi_dcs::{DcsError, Deadline, MemberName, Status, boottime};
+use hathi_dcs::{DcsError, Deadline, MemberName, Status, Version, boottime};
 use std::sync::atomic::Ordering;
 
 /// Rights of a call on the key, besides renewing a lock that this process holds.
@@ -95,6 +95,39 @@ impl LeaderKey for RedisStore {
             return Ok(());
         }
         self.claim_or_fail(ClaimRights { create: true, renew: true, force: false }, by).await
+    }
+
+    async fn rewrite(&self, by: Deadline) -> Result<(), DcsError> {
+        self.renew(by).await?;
+        let response = self.servers.call(by, &["rewrite", self.me.as_str(), &self.lease]).await?;
+        match response.reply {
+            ScriptReply::Done(revision) => {
+                self.own_writes.record_write(revision);
+                Ok(())
+            }
+            // The key was revoked meanwhile, so its version is gone as well.
+            ScriptReply::Mismatch(..) | ScriptReply::Nothing | ScriptReply::All(_) => {
+                self.renew(by).await
+            }
+        }
+    }
+
+    /// A server that gives no lock yet deletes none either.
+    async fn revoke(&self, version: Version, by: Deadline) -> Result<(), DcsError> {
+        let ttl = self.timing().ttl_ms();
+        let arguments = |untrusted_ms: &dyn Fn(u64) -> u64| match untrusted_ms(ttl) {
+            0 => Ok(vec!["delete".to_owned(), "leader".to_owned(), version.0.to_string()]),
+            untrusted_ms => Err(self.untrusted_server_error(untrusted_ms)),
+        };
+        match self.servers.call_on(by, arguments).await?.reply {
+            ScriptReply::Done(revision) => {
+                self.own_writes.record_write(revision);
+                Ok(())
+            }
+            ScriptReply::Mismatch(..) | ScriptReply::Nothing | ScriptReply::All(_) => {
+                Err(DcsError::conflict("leader"))
+            }
+        }
     }
 
     /// Writes the status and deletes the key in one step, so that the lock is never free without the status.

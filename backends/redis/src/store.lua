@@ -83,6 +83,10 @@ elseif op == 'lock' then
   if e == nil and not create then return { 2 } end
   if e and not force and not (renew and e.v == me) then return refused(e) end
   return { 1, put('leader', me, lease, ttl, '') }
+elseif op == 'rewrite' then
+  local me, lease, e = ARGV[2], ARGV[3], get('leader')
+  if e == nil or e.v ~= me or e.l ~= lease then return refused(e) end
+  return { 1, put('leader', me, lease, math.max(redis.call('PTTL', P .. '/leader'), 1), '') }
 elseif op == 'release' then
   local me, has, status = ARGV[2], ARGV[3] == '1', ARGV[4]
   local e = get('leader')

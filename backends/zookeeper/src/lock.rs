@@ -10,9 +10,9 @@
 use crate::session::Session;
 use crate::store::ZooKeeperStore;
 use async_trait::async_trait;
-use hathi_dcs::kv::LeaderKey;
 use hathi_dcs::kv::watch_cache::KeyValue;
-use hathi_dcs::{DcsError, Deadline, MemberName, Status, Timing, boottime};
+use hathi_dcs::kv::{LeaderKey, Records};
+use hathi_dcs::{DcsError, Deadline, Expect, MemberName, Status, Timing, Version, boottime};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use zookeeper_client::{CreateMode, Error, MultiWriteError, MultiWriter};
@@ -123,10 +123,11 @@ impl ZooKeeperStore {
         Ok(LockOwner::Contended)
     }
 
-    async fn renew_on(&self, session: &Session) -> Result<LockOwner, Error> {
+    /// `must_write`: a node on this session is replaced, too, and so gets another version.
+    async fn renew_on(&self, session: &Session, must_write: bool) -> Result<LockOwner, Error> {
         for _ in 0..MAX_ATTEMPTS {
             let version = match self.read_node(session, LEADER_KEY).await? {
-                Some((_, stat)) if stat.ephemeral_owner == session.id => {
+                Some((_, stat)) if stat.ephemeral_owner == session.id && !must_write => {
                     return Ok(LockOwner::Mine);
                 }
                 Some((holder, stat)) if holder == self.me.as_str() => Some(stat.version),
@@ -256,10 +257,22 @@ impl LeaderKey for ZooKeeperStore {
 
     async fn renew(&self, by: Deadline) -> Result<(), DcsError> {
         let steps = |session: Arc<Session>| async move {
-            let owner = self.renew_on(&session).await?;
+            let owner = self.renew_on(&session, false).await?;
             self.renew_if_owner(&session, owner)
         };
         self.run_lock_steps(by, steps).await
+    }
+
+    async fn rewrite(&self, by: Deadline) -> Result<(), DcsError> {
+        let steps = |session: Arc<Session>| async move {
+            let owner = self.renew_on(&session, true).await?;
+            self.renew_if_owner(&session, owner)
+        };
+        self.run_lock_steps(by, steps).await
+    }
+
+    async fn revoke(&self, version: Version, by: Deadline) -> Result<(), DcsError> {
+        self.delete(LEADER_KEY, Expect::Version(version), by).await
     }
 
     /// Writes the status and deletes the node in one step, so that the lock is never free without the status.

@@ -3,6 +3,7 @@
 
 use crate::metrics::http_metrics::seconds;
 use hathi_model::handover::{HandoverStep, HandoverTimes};
+use hathi_model::heartbeat::HeartbeatEvent;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -10,6 +11,8 @@ use std::time::Duration;
 
 /// Limit of different pairs of task and rule; the code has fewer.
 const MAX_TASK_SERIES: usize = 200;
+/// Each series exists from the start, so that its first event is an increase.
+const HEARTBEAT_EVENTS: [&str; 4] = ["revoked", "would_revoke", "isolated", "stepped_down"];
 
 #[derive(Debug, Default)]
 struct RequestTimes {
@@ -39,6 +42,8 @@ pub struct AgentMetrics {
     tasks: Mutex<BTreeMap<(String, &'static str), u64>>,
     /// Planned changes of the leader by step, in the order of the steps.
     handovers: Mutex<[RequestTimes; HandoverStep::ALL.len()]>,
+    /// By the names of `HEARTBEAT_EVENTS`.
+    heartbeat_events: Mutex<BTreeMap<&'static str, u64>>,
 }
 
 impl AgentMetrics {
@@ -75,6 +80,19 @@ impl AgentMetrics {
         for (step, (_, ms)) in self.handovers.lock().iter_mut().zip(times.steps()) {
             step.add(Duration::from_millis(ms));
         }
+    }
+
+    /// Records an event of fast failover. (REST-571)
+    pub fn record_heartbeat_event(&self, event: &HeartbeatEvent) {
+        let [revoked, would_revoke, isolated, stepped_down] = HEARTBEAT_EVENTS;
+        let name = match event {
+            HeartbeatEvent::Revoked(_) => revoked,
+            HeartbeatEvent::WouldRevoke(_) => would_revoke,
+            HeartbeatEvent::Isolated => isolated,
+            HeartbeatEvent::SteppedDown => stepped_down,
+            HeartbeatEvent::Reconnected => return,
+        };
+        *self.heartbeat_events.lock().entry(name).or_default() += 1;
     }
 
     /// Appends these metrics to the page.
@@ -131,6 +149,18 @@ impl AgentMetrics {
         for ((task, rule), count) in self.tasks.lock().iter() {
             let more = format!("task=\"{task}\",rule=\"{rule}\"");
             let _ = writeln!(out, "{name}{{{labels},{more}}} {count}");
+        }
+
+        let name = "hathi_fast_failover_events_total";
+        write_header(
+            out,
+            name,
+            "counter",
+            "What this node did, or would have done, about a silent primary or silent standbys.",
+        );
+        for event in HEARTBEAT_EVENTS {
+            let count = self.heartbeat_events.lock().get(event).copied().unwrap_or(0);
+            let _ = writeln!(out, "{name}{{{labels},event=\"{event}\"}} {count}");
         }
 
         let name = "hathi_switchover_step_seconds";

@@ -10,6 +10,7 @@ use crate::render::response_cache::RenderedResponses;
 use crate::render::status_document::{Positions, is_unlocked};
 use crate::routes::read_request::{ReadRequest, read_requests_under};
 use hathi_dcs::{Millis, Role, State, boottime, timestamp};
+use hathi_model::fast_failover::{FastFailoverMode, check_armed};
 use hathi_model::problem::Problem;
 use hathi_model::settings::EMULATED_VERSION;
 use hathi_rest::config_hash;
@@ -30,6 +31,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
             let mut body = render(&rendered, now);
             render_lease(&rendered, now, &labels, &mut body);
             render_voters(&rendered, now, &labels, &mut body);
+            render_fast_failover(&rendered, now, &labels, &mut body);
             rendered.snapshot.agent_metrics.render(&labels, &mut body);
             render_problems(&rendered.snapshot.problems, &labels, &mut body);
             config_hash::render(rendered.snapshot.config_hash, &labels, &mut body);
@@ -43,6 +45,20 @@ fn labels(rendered: &RenderedResponses) -> String {
     let escape = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
     let snapshot = &rendered.snapshot;
     format!("scope=\"{}\",name=\"{}\"", escape(&snapshot.scope), escape(snapshot.me.as_str()))
+}
+
+/// Adds whether fast failover is armed, or else why not. Nothing while it is off, or without a view. (REST-571)
+fn render_fast_failover(rendered: &RenderedResponses, now: Millis, labels: &str, out: &mut String) {
+    let Some(view) = rendered.snapshot.valid_view(now) else { return };
+    let mode = FastFailoverMode::of(view);
+    if mode == FastFailoverMode::Off {
+        return;
+    }
+    let obstacle = check_armed(view).err().map_or("", |why| why.obstacle.as_str());
+    let labels = format!("{labels},mode=\"{}\",obstacle=\"{obstacle}\"", mode.as_str());
+    let mut page = MetricsPage { labels, text: String::new() };
+    page.flag("hathi_fast_failover_armed", "1 while the standbys watch the primary, 0 while an obstacle leaves the failover to the lease.", obstacle.is_empty());
+    out.push_str(&page.text);
 }
 
 /// Adds one series for each problem that lasts. (REST-521)

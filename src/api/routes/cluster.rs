@@ -5,7 +5,7 @@ use crate::render::response;
 use crate::routes::read_request::{ReadRequest, read_requests_under};
 use crate::snapshot::Snapshot;
 use hathi_dcs::{ClusterView, boottime, is_on};
-use hathi_rest::cluster::ClusterDocument;
+use hathi_rest::cluster::{ClusterDocument, FastFailoverDocument};
 use hathi_rest::python_json;
 use http::StatusCode;
 use serde_json::Value;
@@ -37,7 +37,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         .boxed()
 }
 
-/// Returns the document with what the DCS knows of slots. (REST-531)
+/// Returns the document with what the DCS knows of slots and of fast failover. (REST-531)
 fn with_slots(snapshot: &Snapshot, view: &ClusterView) -> ClusterDocument {
     let mut document = snapshot.cluster_document(view);
     for (entry, member) in document.members.iter_mut().zip(&view.members) {
@@ -46,5 +46,6 @@ fn with_slots(snapshot: &Snapshot, view: &ClusterView) -> ClusterDocument {
     let slots = view.status.slots.iter().map(|(name, lsn)| (name.clone(), lsn.0));
     document.slots = Some(slots.collect());
     document.retain_slots = Some(view.status.retain_slots.clone());
+    document.fast_failover = FastFailoverDocument::of(view);
     document
 }

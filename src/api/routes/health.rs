@@ -128,7 +128,7 @@ impl NodeRoles {
         } else if snapshot.holds_lease(now) && snapshot.standby_cluster {
             let standby = matches!(pg_status.role, Role::Replica | Role::StandbyLeader);
             Self { leader: true, primary: false, standby, may_be_replica: false }
-        } else if snapshot.holds_lease(now) {
+        } else if snapshot.holds_lease(now) && !snapshot.is_isolated {
             Self { leader: true, primary: serves_writes(snapshot), ..none }
         } else {
             none

@@ -7,6 +7,7 @@ pub mod decisions;
 pub mod events;
 pub mod failsafe;
 pub mod health;
+pub mod heartbeat;
 pub mod history;
 pub mod mpp;
 pub mod openapi;
@@ -42,6 +43,7 @@ struct RouteGroup {
 const ROUTE_GROUPS: &[RouteGroup] = &[
     RouteGroup { reads: &["liveness", "readiness"], writes: &[], routes: probes::routes },
     RouteGroup { reads: &["patroni"], writes: &[], routes: status::routes },
+    RouteGroup { reads: &["heartbeat"], writes: &[], routes: heartbeat::routes },
     RouteGroup { reads: &["cluster"], writes: &[], routes: cluster::routes },
     RouteGroup { reads: &["history"], writes: &[], routes: history::routes },
     RouteGroup { reads: &["decisions"], writes: &[], routes: decisions::routes },

@@ -37,7 +37,9 @@ fn probe_response(is_healthy: bool) -> Response {
 pub fn is_ready(input: &HealthInput<'_>) -> bool {
     let HealthInput { query, snapshot, pg_status, now, http_metrics } = *input;
     // Row 1. In pause without the DCS the role replaces the lease. (REST-456)
-    if snapshot.holds_lease(now) || NodeRoles::of(snapshot, pg_status, now).primary {
+    if snapshot.holds_lease(now) && !snapshot.is_isolated
+        || NodeRoles::of(snapshot, pg_status, now).primary
+    {
         return true;
     }
     if snapshot.postgres.state != State::Running || pg_status.replication_state != Some("streaming")

@@ -32,15 +32,14 @@ impl ClusterStatus {
         self.members.iter().find(|m| m.role == "leader")
     }
 
-    /// True if there is a leader and all other members stream.
+    /// True if there is a leader and all other members stream and belong to the quorum. Before that, no member
+    /// could take over. (CTL-602)
     pub fn is_ready(&self) -> bool {
         self.leader().is_some_and(|leader| {
             leader.state == "running"
-                && self
-                    .members
-                    .iter()
-                    .filter(|m| m.name != leader.name)
-                    .all(|m| m.state == "streaming" && m.postmaster.is_some())
+                && self.members.iter().filter(|m| m.name != leader.name).all(|m| {
+                    m.role == "quorum_standby" && m.state == "streaming" && m.postmaster.is_some()
+                })
         })
     }
 
@@ -125,7 +124,7 @@ mod tests {
         let before = ClusterStatus {
             members: vec![
                 member("node1", "leader", "running", 1),
-                member("node2", "replica", "streaming", 1),
+                member("node2", "quorum_standby", "streaming", 1),
             ],
         };
         assert!(before.is_ready());
@@ -137,6 +136,14 @@ mod tests {
         assert_eq!(changes[0], "node2 became leader, timeline 2");
         assert!(changes.contains(&"node1: PostgreSQL is down".to_owned()), "{changes:?}");
         assert!(!after.is_ready());
+    }
+
+    /// Proves CTL-602 (when the cluster is ready).
+    #[test]
+    fn a_standby_outside_of_the_quorum_is_awaited() {
+        let leader = member("node1", "leader", "running", 1);
+        let members = vec![leader, member("node2", "replica", "streaming", 1)];
+        assert!(!ClusterStatus { members }.is_ready());
     }
 
     #[test]

@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 const MAX_EVENTS: usize = 200;
 /// Height of the commands to try, with their title; constant, so that nothing moves while there is
 /// no leader.
-const COMMANDS_HEIGHT: u16 = 7;
+const COMMANDS_HEIGHT: u16 = 8;
 
 /// Runs until q, Ctrl-C or a signal; restores the terminal in any case.
 ///
@@ -160,13 +160,13 @@ fn draw_head(frame: &mut Frame<'_>, area: Rect, layout: &ClusterLayout, status: 
 }
 
 fn draw_members(frame: &mut Frame<'_>, area: Rect, layout: &ClusterLayout, status: &ClusterStatus) {
-    let titles = ["member", "role", "state", "TL", "lag", "port", "REST", "agent", "postmaster"];
+    let titles = ["member", "role", "state", "TL", "lag", "port", "REST", "agent", "postgres"];
     let rows = layout.nodes.iter().map(|node| {
         let unknown = MemberStatus { name: node.name.clone(), ..MemberStatus::default() };
         let member = status.members.iter().find(|m| m.name == node.name).unwrap_or(&unknown);
         row(node, member)
     });
-    let widths = [6, 12, 16, 3, 8, 5, 5, 7, 10].map(Constraint::Length);
+    let widths = [6, 14, 16, 3, 8, 5, 5, 7, 8].map(Constraint::Length);
     let table = Table::new(rows, widths)
         .header(Row::new(titles).style(Style::new().add_modifier(Modifier::BOLD)))
         .block(Block::new().borders(Borders::TOP).border_style(Color::DarkGray));
@@ -220,6 +220,11 @@ fn suggested_commands(layout: &ClusterLayout, status: &ClusterStatus) -> Vec<Str
         ));
         lines.push(format!(
             "kill -STOP {pid}   # frozen: its guard stops PostgreSQL in time; kill -CONT wakes it"
+        ));
+    }
+    if let Some((agent, postmaster)) = leader.agent.zip(leader.postmaster) {
+        lines.push(format!(
+            "kill -STOP {agent}; kill -9 {postmaster}   # like a dead machine: fast failover"
         ));
     }
     let ctl = format!("{} ctl --api-url 127.0.0.1:{}", layout.command, node.rest_port);

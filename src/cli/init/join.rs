@@ -54,11 +54,18 @@ impl Invitation {
         let address = Address::parse(member, Some(args.raft_port)).with_context(|| {
             format!("--join: {member:?} is no address of a member, such as 10.0.0.1 or db1:2222")
         })?;
-        let options =
-            [&args.cluster, &args.others, &args.store, &args.store_hosts, &args.tls, &args.clients];
+        let options = [
+            &args.cluster,
+            &args.others,
+            &args.store,
+            &args.store_hosts,
+            &args.tls,
+            &args.clients,
+            &args.fast_failover,
+        ];
         ensure!(
             options.iter().all(|option| option.is_none()),
-            "--join {member}: that member tells the cluster, its nodes, its store, TLS and the clients; leave out those options"
+            "--join {member}: that member tells the cluster, its nodes, its store, TLS, the clients and fast failover; leave out those options"
         );
         let credential = questions::secret("Secret of the cluster, or a token").await?;
         let answer = hathi_stores::fetch_invitation(&address.to_string(), &credential)
@@ -158,6 +165,8 @@ impl Invitation {
             directory,
             // With certificates from another authority the member's paths stay, and the operator provides the files.
             has_tls: self.text("/restapi/certfile").is_some_and(|file| file.ends_with(".node.pem")),
+            // The section `bootstrap` is that of the member.
+            has_fast_failover: false,
             starts_service: questions::starts_service(args).await?,
         })
     }

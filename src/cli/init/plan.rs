@@ -12,6 +12,14 @@ pub const EMBEDDED: &str = "raft";
 pub const POSTGRES_PORT: u16 = 5432;
 pub const API_PORT: u16 = 8008;
 pub const RAFT_PORT: u16 = 2222;
+/// The smallest number of nodes that gets fast failover. With two, the only standby delays commits when it fails.
+pub const FAST_FAILOVER_NODES: usize = 3;
+/// The lines of `bootstrap.dcs` for fast failover. Without its quotes, `on` is a boolean in YAML 1.1.
+const FAST_FAILOVER: &str = r#"
+    # Each commit waits for one standby.
+    synchronous_mode: quorum
+    # The standbys replace a dead primary without waiting for the ttl.
+    fast_failover: "on""#;
 
 /// One node.
 pub struct NodePlan<'a> {
@@ -31,6 +39,7 @@ pub struct NodePlan<'a> {
     /// The parent of the data directory.
     pub directory: PathBuf,
     pub has_tls: bool,
+    pub has_fast_failover: bool,
     pub starts_service: bool,
 }
 
@@ -90,6 +99,7 @@ impl NodePlan<'_> {
             server_tls = with_tls(format!(
                 "\n    ssl: \"on\"\n    ssl_cert_file: {node}\n    ssl_key_file: {node}"
             )),
+            fast_failover = if self.has_fast_failover { FAST_FAILOVER } else { "" },
             data_dir = path(&self.path("")),
             pgpass = path(&self.path(".pgpass")),
             bin_dir = path(&self.bin_dir),
@@ -151,6 +161,7 @@ impl NodePlan<'_> {
         let others: Vec<String> = self.nodes().filter(|other| *other != node).cloned().collect();
         let port = |port: u16, default: u16| (port != default).then(|| port.to_string());
         let list = |items: &[String]| (!items.is_empty()).then(|| items.join(","));
+        let is_declined = !self.has_fast_failover && self.nodes().count() >= FAST_FAILOVER_NODES;
         let options = [
             ("--cluster", Some(self.cluster.clone())),
             ("--address", Some(node.to_string())),
@@ -159,6 +170,7 @@ impl NodePlan<'_> {
             ("--store-hosts", list(&self.store_hosts)),
             ("--tls", (!self.has_tls).then(|| "no".to_owned())),
             ("--clients", list(&self.clients)),
+            ("--fast-failover", is_declined.then(|| "no".to_owned())),
             // All nodes need the same major version, whatever else is installed.
             ("--bin-dir", Some(self.bin_dir.display().to_string())),
             (

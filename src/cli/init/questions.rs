@@ -1,6 +1,6 @@
 //! Completes the options of `hathi init` by questions, and checks the answers. (PKG-040)
 
-use super::plan::{EMBEDDED, NodePlan};
+use super::plan::{EMBEDDED, FAST_FAILOVER_NODES, NodePlan};
 use super::{InitArgs, can_start};
 use crate::cli::configuration_file::LocalHost;
 use crate::cli::demo::program;
@@ -45,6 +45,7 @@ pub async fn plan(args: &InitArgs, directory: PathBuf) -> anyhow::Result<NodePla
 
     let question = "Networks from which applications connect (IP/BITS, ...)";
     let clients = option_or_prompt(args, &args.clients, question, NONE, parse_clients).await?;
+    let has_fast_failover = has_fast_failover(args, others.len() + 1).await?;
     let starts_service = starts_service(args).await?;
     Ok(NodePlan {
         args,
@@ -58,8 +59,25 @@ pub async fn plan(args: &InitArgs, directory: PathBuf) -> anyhow::Result<NodePla
         bin_dir,
         directory,
         has_tls,
+        has_fast_failover,
         starts_service,
     })
+}
+
+/// Asks only if the cluster has enough nodes. (PKG-052)
+async fn has_fast_failover(args: &InitArgs, nodes: usize) -> anyhow::Result<bool> {
+    let parse = |text: &str| parse_yes_or_no("--fast-failover", text);
+    if nodes < FAST_FAILOVER_NODES {
+        ensure!(
+            !parse(args.fast_failover.as_deref().unwrap_or("no"))?,
+            "--fast-failover: name at least two nodes with --others, or set it later with hathi ctl edit-config"
+        );
+        return Ok(false);
+    }
+    let question = "With fast failover each commit waits for one standby, and a primary that is only cut off may \
+                    answer stale reads for about ten seconds beside its successor.\n\
+                    Replace a dead primary without waiting for its lease";
+    option_or_prompt(args, &args.fast_failover, question, "yes", parse).await
 }
 
 pub async fn own_address(args: &InitArgs) -> anyhow::Result<String> {
@@ -162,13 +180,17 @@ fn parse_clients(list: &str) -> anyhow::Result<Vec<String>> {
     Ok(networks)
 }
 
-fn parse_tls(answer: &str, bin_dir: &Path) -> anyhow::Result<bool> {
+fn parse_yes_or_no(option: &str, answer: &str) -> anyhow::Result<bool> {
     let answer = answer.to_ascii_lowercase();
     ensure!(
         ["yes", "y", "no", "n"].contains(&answer.as_str()),
-        "--tls: {answer:?} is neither yes nor no"
+        "{option}: {answer:?} is neither yes nor no"
     );
-    if answer.starts_with('n') {
+    Ok(answer.starts_with('y'))
+}
+
+fn parse_tls(answer: &str, bin_dir: &Path) -> anyhow::Result<bool> {
+    if !parse_yes_or_no("--tls", answer)? {
         return Ok(false);
     }
     let parameters =
@@ -226,4 +248,57 @@ fn is_network(text: &str) -> bool {
         return false;
     };
     bits <= if address.is_ipv4() { 32 } else { 128 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::secret::ClusterSecret;
+    use super::*;
+    use clap::Parser;
+
+    #[derive(Parser)]
+    struct CommandLine {
+        #[command(flatten)]
+        args: InitArgs,
+    }
+
+    /// Returns the file of the first node, and the command for the second one.
+    async fn texts(nodes: usize, options: &[&str]) -> anyhow::Result<(String, String)> {
+        let args = CommandLine::parse_from(["init", "--yes"].iter().chain(options).copied()).args;
+        let plan = NodePlan {
+            args: &args,
+            cluster: "main".into(),
+            name: "a".into(),
+            address: "10.0.0.1".into(),
+            others: (2..=nodes).map(|n| format!("10.0.0.{n}")).collect(),
+            clients: Vec::new(),
+            store: EMBEDDED.into(),
+            store_hosts: Vec::new(),
+            bin_dir: "/bin".into(),
+            directory: "/data".into(),
+            has_tls: false,
+            has_fast_failover: has_fast_failover(&args, nodes).await?,
+            starts_service: false,
+        };
+        let file = plan.configuration(&ClusterSecret::generate()?, Path::new("/run"), None);
+        Ok((file, plan.command_for("10.0.0.2")))
+    }
+
+    /// Proves PKG-052.
+    #[tokio::test]
+    async fn three_nodes_get_fast_failover_unless_it_is_declined() {
+        let (file, command) = texts(3, &[]).await.unwrap();
+        let document = hathi_config::parse_yaml("", &file).unwrap();
+        assert_eq!(document["bootstrap"]["dcs"]["synchronous_mode"], "quorum");
+        assert!(file.contains("\n    fast_failover: \"on\"\n"), "{file}");
+        assert!(!command.contains("--fast-failover"), "{command}");
+
+        let (file, command) = texts(3, &["--fast-failover", "no"]).await.unwrap();
+        assert!(!file.contains("fast_failover") && !file.contains("synchronous_mode"), "{file}");
+        assert!(command.contains("--fast-failover no"), "{command}");
+
+        let (file, _) = texts(2, &[]).await.unwrap();
+        assert!(!file.contains("fast_failover") && !file.contains("synchronous_mode"), "{file}");
+        assert!(texts(2, &["--fast-failover", "yes"]).await.is_err());
+    }
 }

@@ -619,6 +619,39 @@ fn keys_of_the_dynamic_document() {
         // CFG-491
         ("primary_disk_timeout: 9", |it| shown(it.primary_disk_timeout), "0", "9"),
         // CFG-499: seconds with fractions, ten at most.
+        // Proves CFG-590, CFG-591.
+        ("fast_failover: on", |it| it.cluster.fast_failover.as_str().to_owned(), "off", "on"),
+        ("fast_failover: true", |it| it.cluster.fast_failover.as_str().to_owned(), "off", "on"),
+        (
+            "fast_failover: Observe",
+            |it| it.cluster.fast_failover.as_str().to_owned(),
+            "off",
+            "observe",
+        ),
+        (
+            "fast_failover: yes please",
+            |it| it.cluster.fast_failover.as_str().to_owned(),
+            "off",
+            "off",
+        ),
+        (
+            "fast_failover_timeout: 2.5",
+            |it| shown(it.cluster.fast_failover_timeout_ms),
+            "1000",
+            "2500",
+        ),
+        (
+            "fast_failover_timeout: 0",
+            |it| shown(it.cluster.fast_failover_timeout_ms),
+            "1000",
+            "500",
+        ),
+        (
+            "fast_failover_timeout: 1000",
+            |it| shown(it.cluster.fast_failover_timeout_ms),
+            "1000",
+            "10000",
+        ),
         ("router_pause_timeout: 2", |it| shown(it.cluster.router_pause_timeout_ms), "0", "2000"),
         ("router_pause_timeout: 0.25", |it| shown(it.cluster.router_pause_timeout_ms), "0", "250"),
         (

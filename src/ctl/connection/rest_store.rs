@@ -12,7 +12,8 @@ use hathi_dcs::{
     Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History,
     Lsn, MemberData, Status, SyncState, Timing, Version, ViewBuilder,
 };
-use hathi_rest::cluster::{ClusterDocument, Lag};
+use hathi_model::fast_failover::Obstacle;
+use hathi_rest::cluster::{ClusterDocument, FastFailoverDocument, Lag};
 use hathi_rest::status::StatusDocument;
 use http::{Method, StatusCode};
 use serde_json::{Map, Value, json};
@@ -144,6 +145,7 @@ fn view_of(
         record.as_object_mut().into_iter().for_each(|map| map.retain(|_, value| !value.is_null()));
         record.to_string()
     };
+    let verdict = fast_failover_verdict(&cluster, own);
     let mut optime = Lsn(0);
     let (mut leader, mut current_site, mut voters) = (None, None, Vec::new());
     for member in cluster.members.iter().filter(|member| !member.name.is_empty()) {
@@ -174,6 +176,9 @@ fn view_of(
             let host = if host.contains(':') { &format!("[{host}]") } else { host };
             format!("postgres://{host}:{port}/postgres")
         });
+        // The API shows too little to judge anew. With the obstacle in the records, `check_armed` repeats the verdict.
+        let is_meant = verdict.member.as_ref().is_none_or(|meant| meant == name);
+        let obstacle = verdict.obstacle.as_ref().filter(|_| is_meant);
         let record = json!({
             "conn_url": conn_url,
             "state": if follows { "running" } else { &member.state },
@@ -188,6 +193,7 @@ fn view_of(
             "site": member.site,
             "copy_progress": member.copy_progress,
             "failover_slots": member.failover_slots,
+            "fast_failover": {"obstacle": obstacle},
             "receive_lsn": lsn(&member.receive_lsn).map(|lsn| lsn.0),
             "replay_lsn": lsn(&member.replay_lsn).map(|lsn| lsn.0),
             "xlog_location": lsn(&member.lsn).map(|lsn| lsn.0),
@@ -216,6 +222,15 @@ fn view_of(
         builder.put("failover", &failover.to_string(), Version(0));
     }
     builder.build()
+}
+
+/// Returns the verdict of the member that answered. A member without one does not take part itself. (CTL-600)
+fn fast_failover_verdict(cluster: &ClusterDocument, own: &StatusDocument) -> FastFailoverDocument {
+    let name = own.patroni.as_ref().and_then(|agent| agent.name.clone());
+    cluster.fast_failover.clone().unwrap_or_else(|| FastFailoverDocument {
+        obstacle: Some(Obstacle::Member.as_str().to_owned()),
+        member: name.filter(|name| cluster.members.iter().any(|member| member.name == *name)),
+    })
 }
 
 /// A version that changes with the document: the API shows none.
@@ -255,6 +270,14 @@ impl Dcs for RestStore {
     }
 
     async fn renew_leader(&self, _: Deadline) -> Result<(), DcsError> {
+        Err(self.unsupported("the leader lock"))
+    }
+
+    async fn rewrite_leader(&self, _: Deadline) -> Result<(), DcsError> {
+        Err(self.unsupported("the leader lock"))
+    }
+
+    async fn revoke_leader(&self, _: Version, _: Deadline) -> Result<(), DcsError> {
         Err(self.unsupported("the leader lock"))
     }
 
@@ -351,5 +374,43 @@ impl Dcs for RestStore {
             Some((Change::Everything, ()))
         })
         .boxed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::cluster_health::tests::armed_cluster;
+    use crate::output::cluster_document::api_document;
+    use hathi_model::fast_failover::check_armed;
+
+    /// Returns the view that follows from the answers of p2.
+    fn through_api(view: &ClusterView, fast_failover: Option<FastFailoverDocument>) -> ClusterView {
+        let cluster = ClusterDocument { fast_failover, ..api_document("s", view) };
+        let config = Value::Object(view.config.clone().unwrap().value);
+        let own: StatusDocument =
+            serde_json::from_value(json!({"patroni": {"name": "p2"}})).unwrap();
+        view_of(cluster, &config, &json!([]), &own)
+    }
+
+    /// Proves CTL-600 (through the REST API).
+    #[test]
+    fn the_verdict_on_fast_failover_is_that_of_the_dcs() {
+        for changes in [
+            vec![],
+            vec![("members/p3", Some(json!({})))],
+            vec![("members/p3", Some(json!({"fast_failover": {"obstacle": "race_backoff"}})))],
+            // The API shows neither the quorum nor a request without a time.
+            vec![("members/p3", None)],
+            vec![("failover", Some(json!({"leader": "p1"})))],
+            vec![("leader", None)],
+        ] {
+            let view = armed_cluster(&changes);
+            let rebuilt = through_api(&view, FastFailoverDocument::of(&view));
+            assert_eq!(check_armed(&rebuilt).err(), check_armed(&view).err(), "{changes:?}");
+        }
+        let of_patroni = through_api(&armed_cluster(&[]), None);
+        let why = check_armed(&of_patroni).unwrap_err().to_string();
+        assert!(why.starts_with("p2 does not take part"), "{why}");
     }
 }

@@ -14,6 +14,7 @@ mod clock;
 mod dcs;
 mod disk;
 mod failover_slots;
+mod fast_failover;
 mod fencing;
 mod finding;
 mod member;
@@ -57,6 +58,7 @@ async fn check_cluster(context: &Context<'_>, name: &str, view: &ClusterView) ->
     let requests = join_all(view.members.iter().map(|member| member::fetch_facts(context, member)));
     let (members, health_checks) = tokio::join!(requests, balancer::probe_members(context, view));
     let mut findings = replication::check_cluster(view);
+    findings.extend(fast_failover::check_cluster(view));
     findings.extend(member::check_agents(view, &members));
     findings.extend(postgres::check_servers(name, view, &members));
     findings.extend(clock::check_clocks(&members));

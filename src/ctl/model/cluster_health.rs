@@ -162,6 +162,21 @@ pub(crate) mod tests {
         builder.build()
     }
 
+    /// As [`cluster`], in quorum mode and armed for fast failover.
+    pub fn armed_cluster(changes: &[(&str, Option<Value>)]) -> ClusterView {
+        let member =
+            |role: &str| Some(json!({"state": "running", "role": role, "fast_failover": {}}));
+        let mut keys = vec![
+            ("config", Some(json!({"synchronous_mode": "quorum", "fast_failover": "on"}))),
+            ("sync", Some(json!({"leader": "p1", "quorum": 1, "sync_standby": "p2,p3"}))),
+            ("members/p1", member("primary")),
+            ("members/p2", member("replica")),
+            ("members/p3", member("replica")),
+        ];
+        keys.extend_from_slice(changes);
+        cluster(&keys)
+    }
+
     fn leader(changes: &[(&str, Option<Value>)]) -> String {
         match working_leader(&cluster(changes)) {
             Ok(leader) => leader.name.to_string(),

@@ -5,6 +5,7 @@ use crate::output::cluster_document::{api_document, cluster_document, members_of
 use crate::output::{Column, Format, Table, python_json};
 use hathi_config::{to_flow_yaml, to_sorted_yaml};
 use hathi_dcs::ClusterView;
+use hathi_model::fast_failover::{FastFailoverMode, check_armed};
 use hathi_rest::cluster::{ClusterDocument, Lag, MemberDocument};
 use serde_json::Value;
 use std::collections::{BTreeMap, HashSet};
@@ -62,7 +63,7 @@ pub fn text(
     let document = api_document(name, view);
     let mut text = table(name, view, &document, layout, extended, site).text(format);
     if layout.is_pretty() {
-        text.push_str(&footer(&document));
+        text.push_str(&footer(view, &document));
     }
     text
 }
@@ -251,11 +252,19 @@ pub fn order_by_topology(members: &[MemberDocument]) -> Vec<(String, &MemberDocu
     rows
 }
 
-/// Returns the lines below the table, each after an end of line. (CTL-056)
-fn footer(document: &ClusterDocument) -> String {
+/// Returns the lines below the table, each after an end of line. (CTL-056, CTL-600)
+fn footer(view: &ClusterView, document: &ClusterDocument) -> String {
     let mut footer = String::new();
     if document.pause {
         footer.push_str("\n Maintenance mode: on");
+    }
+    let mode = FastFailoverMode::of(view);
+    if mode != FastFailoverMode::Off {
+        footer.push_str(&format!("\n Fast failover: {}", mode.as_str()));
+        footer.push_str(
+            &check_armed(view)
+                .map_or_else(|why| format!(", not armed: {why}"), |_| ", armed".to_owned()),
+        );
     }
     if let Some(scheduled) = &document.scheduled_switchover {
         footer.push_str(&format!("\n Switchover scheduled at: {}", scheduled.at));
@@ -347,6 +356,24 @@ mod tests {
         assert_eq!((&full["pause"], &full["scheduled_switchover"]), (&json!(false), &Value::Null));
         assert_eq!(full["database_system_identifier"], "7277694203142172922");
         assert!(full["dcs_last_seen"].as_i64().unwrap() > 1_700_000_000);
+    }
+
+    /// Proves CTL-600 (the line).
+    #[test]
+    fn the_footer_tells_whether_fast_failover_is_armed() {
+        for (config, expected) in [
+            (json!({"fast_failover": "off"}), ""),
+            (json!({"fast_failover": "on"}), "\n Fast failover: on, armed"),
+            (json!({"fast_failover": "observe"}), "\n Fast failover: observe, armed"),
+            (
+                json!({"fast_failover": "on", "pause": true}),
+                "\n Maintenance mode: on\n Fast failover: on, not armed: the cluster is paused",
+            ),
+        ] {
+            let view =
+                crate::model::cluster_health::tests::armed_cluster(&[("config", Some(config))]);
+            assert_eq!(footer(&view, &api_document("s", &view)), expected);
+        }
     }
 
     /// Proves CTL-593.

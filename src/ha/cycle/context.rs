@@ -8,7 +8,7 @@ use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, Lsn, MemberName, Mil
 
 use crate::lease::{DemotionMargins, Lease, LockStatus, min_step_ms};
 use crate::loop_state::LoopState;
-use crate::sync::is_same_name;
+use crate::sync::{is_same_name, standby_fence};
 use hathi_model::decision::{Lock, ObservedAt};
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::ports::Ports;
@@ -363,9 +363,13 @@ impl Cycle<'_> {
         }
     }
 
-    /// The address of a member's PostgreSQL; `None` if its record has none.
+    /// The address of a member's PostgreSQL; `None` if its record has none, or if this member must not stream from it.
     pub fn upstream(&self, name: &MemberName) -> Option<Upstream> {
-        let data = &self.view.member(name)?.data;
+        let data = &self
+            .view
+            .member(name)
+            .filter(|member| !standby_fence::is_fenced_off(self, member))?
+            .data;
         let conn_url = data.conn_url.clone()?;
         let alias = data.namesakes.iter().any(|namesake| is_same_name(namesake, self.my_name()));
         Some(Upstream { name: name.clone(), conn_url, remote: false, alias })

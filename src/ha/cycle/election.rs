@@ -11,12 +11,12 @@ use crate::rules::{eligibility, race_backoff, schedule, timeline_origin};
 use crate::switchover::request;
 use crate::switchover::request::PROBE_LIMIT_MS;
 use crate::sync::election_votes::SyncConstraint;
-use crate::sync::{self, active_record};
+use crate::sync::{self, active_record, standby_fence};
 use crate::{failsafe, peers};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;
-use hathi_dcs::{ClusterView, DcsError, Deadline, Expect, Failover, Lsn, MemberName};
+use hathi_dcs::{ClusterView, DcsError, Deadline, Expect, Failover, Lsn, MemberName, Millis};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::ServerStatus;
 use hathi_model::task::{Demotion, Task};
@@ -30,12 +30,18 @@ pub async fn run_election(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = race_backoff::postpone(cycle) {
         return decision;
     }
-    match check_eligibility(cycle).await {
-        Ok(()) => {}
-        Err((rule, why)) => {
-            cycle.add_reason(rule, why.clone());
-            return on_race_refused(cycle, &why).await;
-        }
+    if let Some(decision) = standby_fence::detach(cycle).await {
+        return decision;
+    }
+    if let Err((rule, why)) = check_eligibility(cycle).await {
+        cycle.add_reason(rule, why.clone());
+        return on_race_refused(cycle, &why).await;
+    }
+    if let Err(why) = standby_fence::check_before_race(cycle).await {
+        cycle.add_failure("HA-411", why);
+        let at = next_attempt_at(cycle);
+        return Decision::line("postponing the leader race until the standbys have detached")
+            .again_at(at);
     }
     if !is_view_unchanged(cycle).await {
         cycle.add_reason("HA-080", "the cluster went on while I asked the others");
@@ -43,6 +49,13 @@ pub async fn run_election(cycle: &mut Cycle<'_>) -> Decision {
         return Decision::line("looking again before the leader race").again_at(at);
     }
     acquire_lock(cycle).await
+}
+
+/// Returns when a member that may not lead asks again. Positions still move while the standbys detach, so the first
+/// attempts after that come soon.
+fn next_attempt_at(cycle: &Cycle<'_>) -> Millis {
+    let now = cycle.now();
+    now.plus(cycle.loop_state.fence.detached_at.map_or(1_000, |at| (now.since(at) / 2).min(1_000)))
 }
 
 /// Acquires the leader lock, and becomes the leader if that succeeds. (HA-080, HA-081)
@@ -175,15 +188,15 @@ fn clear_request(cycle: &Cycle<'_>) -> BoxFuture<'static, ()> {
     .boxed()
 }
 
-/// Demotes a primary that may not lead. A standby keeps its upstream, because cutting the stream
-/// gains nothing. (HA-082, HA-307)
+/// Demotes a primary that may not lead. A standby keeps its upstream unless it has detached, because cutting the stream
+/// gains nothing else. (HA-082, HA-307)
 async fn on_race_refused(cycle: &mut Cycle<'_>, why: &str) -> Decision {
     if cycle.pg.is_primary && !is_mutated(Mutation::KeepAfterLoss) {
         cycle.loop_state.rewind.request_check();
         let line = format!("demoting self: {why}");
         return Decision::task(line, Task::Demote(Demotion::LostLock));
     }
-    let at = cycle.now().plus(1_000);
+    let at = next_attempt_at(cycle);
     if cycle.settings.standby_cluster.is_some() && !cycle.pg.is_primary {
         return standby_cluster::follow_without_leader(cycle).await.again_at(at); // HA-111
     }
@@ -384,7 +397,7 @@ pub async fn check_manual_race(
 /// True if there has been no leader for more than a ttl. The requested candidate had that long, and
 /// something that only the candidate can see prevented it. An operator did not ask for a cluster
 /// without a leader. (HA-075)
-fn is_leaderless_for_ttl(cycle: &mut Cycle<'_>) -> bool {
+pub fn is_leaderless_for_ttl(cycle: &mut Cycle<'_>) -> bool {
     let ServerStatus::Standby(standby) = cycle.pg.server.clone() else { return false };
     let leaderless = cycle.loop_state.election.observe_leaderless(&standby, cycle.now());
     leaderless.for_ms > cycle.settings.timing.ttl_ms()
@@ -524,7 +537,16 @@ async fn compare_with_peers(
         return Ok(());
     }
     let outgoing_leader = request.and_then(|request| request.leader.as_ref());
-    let members = gate::known_members(cycle);
+    let failsafe_map = failsafe::failsafe_members(cycle);
+    let may_have_promised = failsafe::may_have_promised(cycle);
+    let mut members = gate::known_members(cycle);
+    // A silent primary would only be waited for. The fence does not need its answer. (HA-424)
+    if let Some(silent) = &cycle.loop_state.fence.silent_primary
+        && constraint.as_ref().is_some_and(|constraint| constraint.is_leader(silent))
+        && !(may_have_promised && failsafe_map.contains_key(silent))
+    {
+        members.remove(silent);
+    }
     // The members whose position counts. Three kinds do not count: a leader that is to be replaced,
     // members outside `/sync` (8.2), and members outside `/failsafe`, which may not win and for
     // which the others do not wait (HA-092). All are asked for their role and timeline (HA-374): the DCS may have
@@ -539,8 +561,6 @@ async fn compare_with_peers(
             && outgoing_leader != Some(*name)
     });
     let compared: BTreeSet<MemberName> = may_win.cloned().collect();
-    let failsafe_map = failsafe::failsafe_members(cycle);
-    let may_have_promised = failsafe::may_have_promised(cycle);
     let by = Deadline(cycle.now().plus(PROBE_LIMIT_MS));
     let mut answers = peers::probe_members(cycle.ports, &cycle.view, members, by);
     let mut count = constraint.as_ref().map(|constraint| constraint.count(cycle.my_name()));

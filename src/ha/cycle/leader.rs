@@ -40,6 +40,12 @@ pub async fn run_as_leader(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = gate::confirm_claim(cycle).await {
         return decision;
     }
+    if let Some(successor) = sync::standby_fence::successor(cycle) {
+        cycle.add_reason("HA-414", format!("/sync names {successor} as the leader"));
+        cycle.loop_state.rewind.request_check();
+        let line = format!("demoting self: {successor} has taken over");
+        return Decision::task(line, Task::Demote(Demotion::Immediate));
+    }
     write_status(cycle).await;
     if !cycle.is_lease_running_out() {
         failsafe::write_map(cycle).await;

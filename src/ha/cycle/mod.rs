@@ -152,6 +152,7 @@ async fn run_with_view(
         None => commands::decide_with_command(&mut cycle).await,
     };
     progress::update(&mut cycle, &decision);
+    crate::sync::standby_fence::withdraw_if_over(&mut cycle);
     let decision = cycle.finish(decision).await;
     cycle.update_race_claim(&decision);
     CycleResult {

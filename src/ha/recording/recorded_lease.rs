@@ -63,6 +63,11 @@ impl LeaseAnswers for RecordedLease {
         self.call_log.log_async_call("lease.renew", by, real).boxed()
     }
 
+    fn rewrite(&self, by: Deadline) -> BoxFuture<'_, Result<(), DcsError>> {
+        let real = self.real.as_ref().map(|(lease, ports)| lease.rewrite(ports, by).boxed());
+        self.call_log.log_async_call("lease.rewrite", by, real).boxed()
+    }
+
     fn release<'a>(
         &'a self,
         status: Option<&'a Status>,

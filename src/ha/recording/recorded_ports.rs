@@ -15,6 +15,7 @@ use hathi_model::effects::{
     CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
 };
 use hathi_model::handover::AnnouncedHandover;
+use hathi_model::heartbeat::{Heartbeat, Ping};
 use hathi_model::observation::{ControlData, DivergedData, Observation};
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Probe, Promise};
 use hathi_model::ports::*;
@@ -221,6 +222,25 @@ impl Peers for RecordedPorts {
         let real = self.real.as_ref().map(|real| real.peers.failsafe(members, call, by));
         record_stream(&self.call_log, "peers.failsafe_reply", real)
     }
+
+    fn heartbeats(
+        &self,
+        members: Vec<(MemberName, String)>,
+        ping: Option<Ping>,
+        by: Deadline,
+    ) -> BoxStream<'static, (MemberName, Option<Heartbeat>)> {
+        self.call_log.log_effect("peers.heartbeats", (&members, &ping, by));
+        let real = self.real.as_ref().map(|real| real.peers.heartbeats(members, ping, by));
+        record_stream(&self.call_log, "peers.heartbeat", real)
+    }
+
+    /// No cycle calls this.
+    fn accepts_connections(&self, conn_url: &str, by: Deadline) -> BoxFuture<'static, bool> {
+        match &self.real {
+            Some(real) => real.peers.accepts_connections(conn_url, by),
+            None => Box::pin(std::future::ready(true)),
+        }
+    }
 }
 
 recorded_port! {
@@ -242,6 +262,8 @@ recorded_port! {
         acquire_leader(by: Deadline) -> Result<(), DcsError>;
         take_leader(by: Deadline) -> Result<(), DcsError>;
         renew_leader(by: Deadline) -> Result<(), DcsError>;
+        rewrite_leader(by: Deadline) -> Result<(), DcsError>;
+        revoke_leader(version: Version, by: Deadline) -> Result<(), DcsError>;
         release_leader(status: Option<&Status>, by: Deadline) -> Result<(), DcsError>;
         write_member(data: &MemberData, by: Deadline) -> Result<(), DcsError>;
         write_status(status: &Status, by: Deadline) -> Result<(), DcsError>;
@@ -291,6 +313,7 @@ recorded_port! {
         archive_shutdown_checkpoint(by: Deadline) -> Result<(), PgError>;
         follow_change(upstream: Option<&Upstream>, by: Deadline) -> FollowChange;
         follow_by_reload(upstream: Option<&Upstream>, by: Deadline) -> Result<(), PgError>;
+        detach(by: Deadline) -> Result<(), PgError>;
         set_sync_names(names: Option<&str>, by: Deadline) -> Result<(), PgError>;
         set_slots(plan: &SlotPlan, by: Deadline) -> Result<(), PgError>;
         read_logical_slots(source: &Upstream, names: &[String]) -> Result<SlotFiles, PgError>;

@@ -5,6 +5,7 @@ use crate::loop_state::LoopState;
 use crate::sync::withdraw;
 use hathi_dcs::{Deadline, MemberData, Millis, Role};
 use hathi_model::command::ScheduledRestart;
+use hathi_model::fast_failover::Obstacle;
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::ports::Ports;
 use hathi_model::settings::{EMULATED_VERSION, HaSettings};
@@ -34,6 +35,7 @@ pub fn build_record(
         scheduled_restart: scheduled_restart.map(ScheduledRestart::to_wire),
         pause: settings.pause,
         short_ttl: settings.short_ttl,
+        fast_failover: crate::heartbeat::own_record(settings, pg),
         failover_slots: pg.replication.failover.ready.clone(),
         copy_progress: pg.copy_progress,
         ..MemberData::default()
@@ -125,6 +127,12 @@ pub async fn publish(
     };
     data.copies_slots = loop_state.slot_maintenance.announces_copy
         || loop_state.task.is_some_and(|task| task.kind == TaskKind::CopySlots);
+    let is_recent = |at: Millis| now.since(at) < settings.timing.ttl_ms();
+    if let Some(record) =
+        data.fast_failover.as_mut().filter(|_| loop_state.fence.detached_at.is_some_and(is_recent))
+    {
+        record.obstacle.get_or_insert(Obstacle::RecentFailover.as_str().to_owned());
+    }
     data.handover.clone_from(&loop_state.switchover.handover);
     if loop_state.is_withdrawn_from_sync && crate::sync::is_requested(settings) {
         data = withdraw::exclude_from_sync(data);

@@ -14,6 +14,7 @@
 //! standby_names     the text of synchronous_standby_names
 //! promotion         /sync, before a standby becomes a primary
 //! election_votes    what /sync demands of a candidate
+//! standby_fence     the standbys detach from a primary that may still run, before another member is promoted
 //! unknown_standbys  connections under a member's name that are not the member's
 //! withdraw          takes a standby out of all this before it stops or restarts
 //! ```
@@ -26,6 +27,7 @@ pub mod promotion;
 mod quorum;
 pub mod reconcile;
 mod snapshot;
+pub mod standby_fence;
 pub mod standby_names;
 pub(crate) mod state;
 pub mod unknown_standbys;

@@ -5,7 +5,7 @@ use crate::sync::member_set::MemberSet;
 use crate::sync::quorum::{QuorumStep, handover};
 use crate::sync::reconcile::{apply_names, disable_synchronous_mode, initial_names, write_record};
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
-use crate::sync::{active_record, candidates, is_requested, is_same_name};
+use crate::sync::{active_record, candidates, is_requested, is_same_name, standby_fence};
 use hathi_dcs::{Lsn, SyncState};
 use hathi_model::settings::SynchronousMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -16,7 +16,7 @@ pub enum PromotionReadiness {
     Ready,
     /// Not ready; the next cycle tries again.
     Postponed,
-    /// The `/sync` by which this member won is not in force any more: the election must be
+    /// The `/sync` by which this member won is not in force any more, or its fence does not hold: the election must be
     /// repeated.
     RepeatElection,
 }
@@ -25,6 +25,10 @@ pub enum PromotionReadiness {
 pub async fn prepare(cycle: &mut Cycle<'_>) -> PromotionReadiness {
     if is_mutated(Mutation::PromoteUnprepared) {
         return PromotionReadiness::Ready;
+    }
+    if let Err(why) = standby_fence::confirm(cycle).await {
+        cycle.add_reason("HA-412", why);
+        return PromotionReadiness::RepeatElection;
     }
     if !is_requested(&cycle.settings) {
         // `/sync` binds no election any more. A later cycle deletes it if this fails.

@@ -7,7 +7,7 @@ use crate::sync::quorum::QuorumState;
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::standby_names::{PLACEHOLDER, StandbyNames};
 use crate::sync::state::SyncTracking;
-use crate::sync::{candidates, is_configured, is_requested, unknown_standbys};
+use crate::sync::{candidates, is_configured, is_requested, standby_fence, unknown_standbys};
 use hathi_dcs::{DcsError, Expect, Lsn, Millis, SyncState};
 use hathi_model::observation::ServerStatus;
 use hathi_model::settings::{HaSettings, SynchronousMode};
@@ -45,6 +45,9 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
     let mut read_once = false;
     for _ in 0..MAX_CHANGES {
         let ServerStatus::Primary { lsn, .. } = cycle.pg.server else { return None };
+        if standby_fence::successor(cycle).is_some() {
+            return Some(cycle.now());
+        }
         record_wal_mark(cycle, lsn);
         if cycle.now() > end || cycle.is_lease_running_out() {
             cycle.add_reason("HA-213", "the changes take longer than a cycle may");
@@ -199,6 +202,16 @@ pub(super) async fn disable_synchronous_mode(cycle: &mut Cycle<'_>) -> Option<Mi
     if let Some(stored) = cycle.view.sync.clone()
         && stored.value.leader.is_some()
     {
+        // A revocation that is still on its way would start an election without a fence. (HA-426, F5)
+        if cycle.pg.is_primary
+            && let Err(error) = cycle.lease.rewrite(cycle.ports, cycle.dcs_deadline()).await
+        {
+            cycle.add_reason(
+                "HA-426",
+                format!("/sync stays until the leader lock is written: {error}"),
+            );
+            return again;
+        }
         let by = cycle.dcs_deadline();
         if let Err(error) = cycle.ports.dcs.delete_sync(Expect::Version(stored.version), by).await {
             cycle.add_reason("HA-196", format!("/sync was not deleted: {error}"));

@@ -90,7 +90,8 @@ fn what_ends_the_loop() {
     });
     let (events, queue) = Events::new();
     let ports = foreign.ports();
-    let exit = ha_loop::run_loop(ports, foreign.shared_lease(), events, queue).now_or_never();
+    let exit = ha_loop::run_loop(ports, foreign.shared_lease(), Default::default(), events, queue)
+        .now_or_never();
     assert!(matches!(exit, Some(LoopExit::Fatal(_))), "{exit:?}");
     let done = foreign.done();
     let at = |what: &str| done.iter().position(|done| done.starts_with(what));
@@ -100,7 +101,8 @@ fn what_ends_the_loop() {
     let (events, queue) = Events::new();
     events.post(Event::Shutdown);
     let exit =
-        ha_loop::run_loop(leader.ports(), leader.shared_lease(), events, queue).now_or_never();
+        ha_loop::run_loop(leader.ports(), leader.shared_lease(), Default::default(), events, queue)
+            .now_or_never();
     assert_eq!(exit, Some(LoopExit::Stopped));
 }
 

@@ -25,6 +25,7 @@ use hathi_model::effects::StopMode;
 use hathi_model::effects::StopProgress;
 use hathi_model::effects::StopRequest;
 use hathi_model::handover::AnnouncedHandover;
+use hathi_model::heartbeat::{Heartbeat, Ping};
 use hathi_model::observation::ControlData;
 use hathi_model::observation::ControlState;
 use hathi_model::observation::DataDirContent;
@@ -65,6 +66,8 @@ pub struct TestWorld {
     pub probes: BTreeMap<&'static str, PeerStatus>,
     /// Members that never answer.
     pub silent: Vec<&'static str>,
+    pub heartbeats: BTreeMap<&'static str, Heartbeat>,
+    pub detach: Result<(), PgError>,
     /// Answers to POST /failsafe by member. The others do not answer.
     pub failsafe_replies: BTreeMap<&'static str, FailsafeReply>,
     /// Milliseconds until these answers arrive.
@@ -319,6 +322,8 @@ impl Scenario {
             dynamic: Map::new(),
             probes: [("b", replica_at(1000)), ("c", replica_at(1000))].into(),
             silent: Vec::new(),
+            heartbeats: BTreeMap::new(),
+            detach: Ok(()),
             failsafe_replies: BTreeMap::new(),
             failsafe_replies_take: 0,
             promise_guard: Arc::default(),
@@ -747,6 +752,33 @@ impl Routers for TestPorts {
 }
 
 impl Peers for TestPorts {
+    /// A member without a heartbeat in the script answers as Patroni would, if it answers a probe.
+    fn heartbeats(
+        &self,
+        members: Vec<(MemberName, String)>,
+        _: Option<Ping>,
+        _: Deadline,
+    ) -> BoxStream<'static, (MemberName, Option<Heartbeat>)> {
+        let answer = |name: &MemberName| {
+            self.with(|script| {
+                let of_patroni = script.probes.get(name.as_str()).map(|status| Heartbeat {
+                    has_lease: !status.in_recovery,
+                    cannot_detach: true,
+                    ..Heartbeat::default()
+                });
+                script.heartbeats.get(name.as_str()).cloned().or(of_patroni)
+            })
+        };
+        stream::iter(
+            members.into_iter().map(|(name, _)| (name.clone(), answer(&name))).collect::<Vec<_>>(),
+        )
+        .boxed()
+    }
+
+    fn accepts_connections(&self, _: &str, _: Deadline) -> BoxFuture<'static, bool> {
+        Box::pin(std::future::ready(false))
+    }
+
     fn probe(
         &self,
         members: Vec<(MemberName, String)>,
@@ -833,6 +865,16 @@ impl Dcs for TestPorts {
         self.note("renew");
         self.with(|script| script.now = script.now.plus(script.renew_takes));
         self.with(|script| script.renew.clone())
+    }
+
+    async fn rewrite_leader(&self, _: Deadline) -> Result<(), DcsError> {
+        self.note("rewrite");
+        self.with(|script| script.renew.clone())
+    }
+
+    async fn revoke_leader(&self, _: Version, _: Deadline) -> Result<(), DcsError> {
+        self.note("revoke");
+        Ok(())
     }
 
     async fn release_leader(&self, status: Option<&Status>, _: Deadline) -> Result<(), DcsError> {
@@ -1004,6 +1046,11 @@ impl Postgres for TestPorts {
     ) -> Result<(), PgError> {
         self.note(format!("follow {}", upstream.map_or("nobody", |up| up.name.as_str())));
         Ok(())
+    }
+
+    async fn detach(&self, _: Deadline) -> Result<(), PgError> {
+        self.note("detach");
+        self.with(|script| script.detach.clone())
     }
 
     async fn set_sync_names(&self, names: Option<&str>, _: Deadline) -> Result<(), PgError> {

@@ -25,6 +25,7 @@ mod sites;
 mod slots;
 mod slots_of_standbys;
 mod standby;
+mod standby_fence;
 mod synchronous;
 mod tasks;
 mod timeline_origin;

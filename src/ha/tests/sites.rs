@@ -203,6 +203,7 @@ fn a_successor_keeps_no_voter_of_an_excluded_site() {
             world.settings.synchronous.strict = true;
             world.view.sync = Some(recorded("b", &["a", "c"], 1, 7));
         });
+        assert!(scene.cycle().did("detach"));
         let came = scene.cycle();
         assert!(matches!(came.task, Some(Task::Promote)), "{came:?}");
         assert!(came.done.contains(&format!("names {names}")), "{sites}: {came:?}");

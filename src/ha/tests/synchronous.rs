@@ -268,6 +268,7 @@ fn a_strict_successor_keeps_the_former_leader() {
             script.probes.remove("b");
             script.probes.insert("c", replica_at(900));
         });
+        assert!(scene.cycle().did("detach"));
         let came = scene.cycle();
         assert!(came.did("acquire"), "{came:?}");
         assert_eq!(records(&scene).0, Some(recorded("a", voters, 0, 0).value), "{came:?}");

@@ -108,6 +108,20 @@ pub enum Mutation {
     FollowingNeedsRewindLogin,
     /// Always recovers towards the highest timeline of the archive. (HA-380)
     ArchiveChoosesTimeline,
+    /// A candidate is promoted although no fence set has detached. (HA-411, F1)
+    PromotesUnfenced,
+    /// A standby counts as detached after a reload, which leaves its receiver running. (PG-700)
+    ReloadDetaches,
+    /// The votes from before the acquisition of the lock are not asked for again. (HA-412)
+    FenceIsNotConfirmed,
+    /// A detached standby follows its former primary without a new read. (HA-413, F2)
+    AttachesByOldView,
+    /// A primary takes over a `/sync` that its successor wrote. (HA-414, F4)
+    OverwritesSuccessor,
+    /// A primary that is cut from its standbys does not write its lock. (HA-422)
+    NeverObjects,
+    /// A primary that hears nothing goes on until its lease ends. (HA-425)
+    NeverStepsDown,
     /// Reports no wait, however long it lasts. (HA-385)
     WaitsInSilence,
 }

@@ -95,7 +95,13 @@ impl Observer {
                     self.update_from_row(&row);
                     self.update_pending_restart(&settings, &row, by).await;
                     self.resume_if_stuck(&disk, &row, by).await;
-                    row.server
+                    let mut server = row.server;
+                    if let ServerStatus::Standby(standby) = &mut server {
+                        // No copy must begin for WAL that the archive will bring in a moment. (PG-701)
+                        standby.from_archive |= !standby.streaming
+                            && self.config_files.is_archive_withheld.load(Ordering::Acquire);
+                    }
+                    server
                 }
                 Err(SqlError::Rejecting(_) | SqlError::NoResponse(_))
                     if self.supervisor.postmaster().is_none() =>

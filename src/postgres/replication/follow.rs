@@ -22,6 +22,7 @@ use hathi_process::ProcessId;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Points the running standby at its upstream.
@@ -33,6 +34,8 @@ pub struct Follower {
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) config_files: Arc<ConfigFiles>,
     pub(crate) observer: Arc<Observer>,
+    /// The standby has followed no upstream by a reload since it detached.
+    pub(crate) is_detached: AtomicBool,
 }
 
 impl Follower {
@@ -44,7 +47,7 @@ impl Follower {
         upstream: Option<&Upstream>,
         by: Deadline,
     ) -> FollowChange {
-        let settings = self.server.settings();
+        let settings = self.config_files.written_settings();
         if self.supervisor.postmaster().is_none() {
             return FollowChange::Restart;
         }
@@ -131,8 +134,10 @@ impl Follower {
         let leaves = !settings.is_cascading
             && former.zip(next).is_some_and(|(a, b)| (a.host, a.port) != (b.host, b.port));
         let receiver = if leaves { self.supervisor.wal_receiver().await } else { None };
-        self.config_files.write_configuration(&recovery, None).await?;
-        self.config_files.set_recovery(Some(recovery));
+        if upstream.is_some() && self.is_detached.swap(false, Ordering::AcqRel) {
+            self.withhold_archive();
+        }
+        self.config_files.change_recovery(recovery).await?;
         self.monitor.expire_row();
         if self.callbacks.has_role_changed() {
             self.supervisor.signal_reload().await?;

@@ -9,6 +9,7 @@ pub mod copy_progress;
 pub mod copy_slot;
 pub mod copy_target;
 pub mod delta;
+pub mod detach;
 pub mod divergence;
 pub mod follow;
 pub mod missing_wal;

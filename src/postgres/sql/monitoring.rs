@@ -143,6 +143,7 @@ pub fn parse(row: &SimpleQueryRow, known: Option<&MonitoringRow>) -> Option<Moni
     let (slots, mut replication) = (rows("slots"), rows("replication"));
     let senders = replication.iter_mut().filter_map(|row| parse_wal_sender(row, &slots)).collect();
     let commit = match text("sync_commit") {
+        Some("local" | "off") => SynchronousCommit::Local,
         Some("remote_write") => SynchronousCommit::Written,
         Some("remote_apply") => SynchronousCommit::Replayed,
         Some(_) | None => SynchronousCommit::Flushed,

@@ -25,7 +25,7 @@ const OUTLIER: Duration = Duration::from_secs(3);
 const IDLE_DURATION: Duration = Duration::from_secs(15);
 
 /// As `hathi route --config haproxy` has it.
-const RETRIES: &str = "    retries 100\n    option redispatch 1\n    timeout connect 100ms\n    server none 127.0.0.1:1 backup\n";
+pub const RETRIES: &str = "    retries 100\n    option redispatch 1\n    timeout connect 100ms\n    server none 127.0.0.1:1 backup\n";
 
 const HAPROXY: Contender =
     Contender { name: "hathi-etcd", agent: Agent::Hathi, store: Store::Etcd { members: 1 } };

@@ -1,7 +1,7 @@
 //! Measures hathi beside real Patroni, on this machine, in one run, and prints a table of medians.
 //! Nothing here is a test: a slow machine gives slow numbers, and the ratio is what counts.
 //!
-//! `scripts/bench [--rounds N] [--baseline PROGRAM] [--only hathi-raft|hathi-etcd|patroni-etcd]... [--part idle|failover|switchover|http|crowd|ctl|restart|balancers|drivers|delta|lease|stalls|exposure]...`
+//! `scripts/bench [--rounds N] [--baseline PROGRAM] [--only hathi-raft|hathi-etcd|patroni-etcd]... [--part idle|failover|switchover|http|crowd|ctl|restart|balancers|drivers|delta|lease|stalls|exposure|fast|fast-haproxy|fast-store|fast-nine|fast-idle]...`
 
 mod balancers;
 mod crowd;
@@ -9,6 +9,7 @@ mod ctl;
 mod delta_copy;
 mod drivers;
 mod exposure;
+mod fast_failover;
 mod http;
 mod http_results;
 mod lease;
@@ -91,6 +92,7 @@ async fn main() {
     if wanted("balancers") {
         balancers::compare(rounds).await;
     }
+    fast_failover::compare(rounds, &only, wanted).await;
     if wanted("lease") {
         lease::costs(rounds).await;
     }

@@ -76,7 +76,7 @@ impl Machines {
     /// Answers the questions on the first machine, and from then on runs only what was printed.
     async fn make_cluster(&self, store_and_tls: &str) -> Vec<Process> {
         let answers =
-            format!("orders\n127.0.0.1\n127.0.0.2, 127.0.0.3\n{store_and_tls}\n192.0.2.0/24\n");
+            format!("orders\n127.0.0.1\n127.0.0.2, 127.0.0.3\n{store_and_tls}\n192.0.2.0/24\n\n");
         let first = self.run(0, &self.init, &answers).unwrap();
         std::fs::write(self.home(0).join("said"), &first).unwrap();
         let secret = self.run(0, line_after(&first, "reads a secret"), "").unwrap();
@@ -97,9 +97,10 @@ impl Machines {
             let start = self.shell(n, line_after(said, "Start this node"));
             agents.push(Process::start(start, &self.home(n).join("log")));
         }
-        let streaming = wait::until("two standbys stream", || async {
+        let streaming = wait::until("two standbys stream, and fast failover is armed", || async {
             let shown = self.run(2, line_after(&third, "When all nodes run"), "")?;
-            if shown.matches("| streaming").count() == 2 { Ok(()) } else { Err(shown) }
+            let is_armed = shown.contains(" Fast failover: on, armed\n");
+            if is_armed && shown.matches("| streaming").count() == 2 { Ok(()) } else { Err(shown) }
         });
         if let Err(why) = streaming.await {
             let logs: Vec<_> = agents.iter().map(|agent| tail(agent.log(), 30)).collect();
@@ -120,7 +121,7 @@ fn line_after<'a>(said: &'a str, heading: &str) -> &'a str {
     line.unwrap_or_else(|| panic!("no {heading:?} in\n{said}")).trim()
 }
 
-/// Proves PKG-040, PKG-041, PKG-042, PKG-043, PKG-047, PKG-048, with curl, psql and openssl as the clients.
+/// Proves PKG-040, PKG-041, PKG-042, PKG-043, PKG-047, PKG-048, PKG-052, with curl, psql and openssl as the clients.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_commands_make_a_cluster() {
     let machines = Machines::new();
@@ -388,6 +389,7 @@ fn a_mistake_is_one_line_and_writes_nothing() {
         ("-y --file /usr/hathi.yml", "", "may not write to /usr;"),
         ("-y --clients 10.0.0.0/33", "", "no network"),
         ("-y --tls perhaps", "", "neither yes nor no"),
+        ("-y --fast-failover yes", "", "two nodes with --others"),
         ("-y --store files", "", "none of"),
         ("-y --store consul", "", "--store-hosts"),
         ("-y --bin-dir /nowhere", "", "no postgres"),

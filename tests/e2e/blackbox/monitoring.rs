@@ -108,7 +108,9 @@ async fn the_book_describes_the_metrics_that_members_serve() {
     cluster.kill_store();
     let pages = problem + &scrape(&cluster, leader, "hathi_dcs_errors_total{").await + &pages;
 
-    let mut embedded = Cluster::start(super::options(Store::Raft)).await;
+    let mut observing = super::options(Store::Raft);
+    observing.dcs = json!({"fast_failover": "observe"});
+    let mut embedded = Cluster::start(observing).await;
     let leader = embedded.healthy().await;
     let at_risk = "ALERTS{alertname='HathiStoreAtRisk'}";
     has_results(

@@ -5,6 +5,7 @@
 
 mod cluster;
 mod copy_progress;
+mod detach;
 mod monitoring;
 mod new;
 mod node;

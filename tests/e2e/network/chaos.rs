@@ -6,8 +6,11 @@ use hathi_test_support::chaos::{Fault, Mode, Options, Verdict, run};
 use hathi_test_support::{Agent, Store};
 use std::time::Duration;
 
+fn number(variable: &str) -> Option<u64> {
+    std::env::var(variable).ok().map(|text| text.parse().expect(variable))
+}
+
 fn ends_clean(usual_seed: u64, store: Store, mode: Mode, only: &[Fault]) {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect(name));
     let options = Options {
         seed: number("CHAOS_SEED").unwrap_or(usual_seed),
         lasts: Duration::from_secs(
@@ -67,9 +70,24 @@ fn raft_members() {
     ends_clean(15, Store::Raft, Mode::Quorum, &faults);
 }
 
+/// Proves HA-411 and HA-423 among the faults that can end in a revocation.
+#[test]
+fn raft_revocations() {
+    let faults = [Fault::PrimaryCut, Fault::PrimaryMute, Fault::PrimaryDeaf, Fault::PrimaryKilled];
+    ends_clean(16, Store::Raft, Mode::Fast, &faults);
+}
+
 /// Only for `scripts/test --long`.
 mod long {
-    use super::{ETCD, Mode, Store};
+    use super::{Duration, ETCD, Mode, Store, number, on_machines};
+    use crate::network::fast_failover::survives_short_stalls;
+
+    /// Proves HA-421: stalls of up to half of `fast_failover_timeout` cause no failover.
+    #[test]
+    fn short_stalls_move_nothing() {
+        let lasts = Duration::from_secs(60 * number("CHAOS_MINUTES").unwrap_or(1));
+        on_machines(3, |network| survives_short_stalls(network, lasts));
+    }
 
     runs! {
         raft_async: 8, Store::Raft, Async;
@@ -79,5 +97,11 @@ mod long {
         zookeeper_sync: 12, Store::ZooKeeper { members: 3 }, Sync;
         redis_async: 13, Store::Redis, Async;
         kubernetes_sync: 14, Store::Kubernetes { endpoints: true }, Sync;
+        fast_raft: 17, Store::Raft, Fast;
+        fast_etcd: 18, ETCD, Fast;
+        fast_consul: 19, Store::Consul { members: 3 }, Fast;
+        fast_zookeeper: 20, Store::ZooKeeper { members: 3 }, Fast;
+        fast_redis: 21, Store::Redis, Fast;
+        fast_kubernetes: 22, Store::Kubernetes { endpoints: true }, Fast;
     }
 }

@@ -35,7 +35,11 @@ impl NetworkTest {
     }
 
     pub async fn with(network: Arc<Network>, options: ClusterOptions) -> Self {
-        let cluster = Cluster::start(options).await;
+        Self::of(network, Cluster::start(options).await).await
+    }
+
+    /// Starts the writers on a healthy cluster.
+    pub async fn of(network: Arc<Network>, cluster: Cluster) -> Self {
         let primary = cluster.leader().await.expect("the leader of a healthy cluster");
         let writers = Writers::start(&cluster).await;
         let test = Self { network, cluster, writers, primary };

@@ -442,6 +442,19 @@ impl Cluster {
         }
     }
 
+    /// Kills the machine of node `i`. After [`Self::kill_node`] alone its kernel would still close and refuse connections.
+    pub fn power_off(&mut self, i: usize) {
+        self.options.network.as_ref().expect("a cluster in a network").unplug(i);
+        self.kill_node(i);
+    }
+
+    /// Ends [`Self::power_off`].
+    pub fn power_on(&mut self, i: usize) {
+        self.options.network.as_ref().expect("a cluster in a network").plug(i);
+        self.restart_members();
+        self.start_agent(i);
+    }
+
     /// Stops all processes of a node with SIGSTOP: agent, guard, PostgreSQL, and its member of etcd.
     pub fn freeze_node(&self, i: usize) {
         // Twice, because a process may have been starting while the first list was read.

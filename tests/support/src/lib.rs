@@ -13,6 +13,7 @@ pub mod cluster;
 pub mod consul;
 pub mod dns;
 pub mod etcd;
+pub mod fast_failover;
 mod flood;
 pub mod haproxy;
 pub mod kubernetes;

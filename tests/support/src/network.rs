@@ -57,6 +57,8 @@ pub enum Traffic {
     All,
     /// Packets of the DCS: raft's port, etcd's client and peer ports.
     Store,
+    /// TCP packets to and from this port of a machine. Not for cuts towards [`LENT_SERVERS`].
+    Port(u16),
 }
 
 /// Loss of all packets from one machine to another.
@@ -184,6 +186,16 @@ impl Network {
         self.change(Vec::clear);
     }
 
+    /// Takes a machine off the bridge. Unlike a cut, this also hides it from the hub.
+    pub fn unplug(&self, machine: usize) {
+        ip(&self.hub, &format!("link set port{machine} down")).unwrap_or_else(|e| panic!("{e}"));
+    }
+
+    /// Ends [`Self::unplug`].
+    pub fn plug(&self, machine: usize) {
+        ip(&self.hub, &format!("link set port{machine} up")).unwrap_or_else(|e| panic!("{e}"));
+    }
+
     /// Cuts all links between this machine and the other machines.
     pub fn isolation(&self, of: usize, what: Traffic) -> Vec<Cut> {
         self.others(of).flat_map(|other| pair(of, other, what)).collect()
@@ -304,6 +316,10 @@ fn rules(cuts: &[Cut], here: usize, address: impl Fn(usize) -> Ipv4Addr) -> Stri
                 text,
                 "  ip saddr {from} tcp dport {STORE_PORTS} drop\n  \
                  ip saddr {from} tcp sport {STORE_PORTS} drop"
+            ),
+            Traffic::Port(port) => writeln!(
+                text,
+                "  ip saddr {from} tcp dport {port} drop\n  ip saddr {from} tcp sport {port} drop"
             ),
         };
     }

@@ -238,6 +238,33 @@ pub async fn a_pending_acquire_wins_after_a_release(harness: &dyn Harness) -> Ou
     Ok(())
 }
 
+/// Proves DCS-370, DCS-371: a revocation succeeds only for the present version, which a rewrite changes. The former owner
+/// takes a free lock back, and leaves that of a successor alone.
+pub async fn a_rewrite_defeats_a_revocation(harness: &dyn Harness) -> Outcome {
+    let case = TestStore::healthy(harness).await;
+    let (a, b) = case.pair().await;
+    let version = async || latest(&*b).await.leader.expect("a has the lock").version;
+    let is_conflict = |result| matches!(result, Err(DcsError::Conflict { .. }));
+    a.acquire_leader(soon()).await.expect("a free lock");
+    for _ in 0..3 {
+        let before = version().await;
+        a.rewrite_leader(soon()).await.expect("mine");
+        assert!(is_conflict(b.revoke_leader(before, soon()).await), "{before:?} is outdated");
+        assert_eq!(holder(&*b).await.as_deref(), Some("a"));
+    }
+    assert_not_owner("held", b.rewrite_leader(soon()).await);
+
+    b.revoke_leader(version().await, soon()).await.expect("the present version");
+    assert_eq!(holder(&*b).await, None);
+    a.rewrite_leader(soon()).await.expect("no member took it");
+
+    b.revoke_leader(version().await, soon()).await.expect("the present version");
+    b.acquire_leader(soon()).await.expect("no delay follows a revocation");
+    assert_not_owner("revoked", a.rewrite_leader(soon()).await);
+    assert_eq!(holder(&*a).await.as_deref(), Some("b"));
+    Ok(())
+}
+
 /// Proves DCS-005.
 pub async fn take_leader_overrides(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;

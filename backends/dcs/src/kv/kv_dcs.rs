@@ -117,6 +117,14 @@ impl<S: KvStore> Dcs for KvDcs<S> {
         self.store.renew(by).await
     }
 
+    async fn rewrite_leader(&self, by: Deadline) -> Result<(), DcsError> {
+        self.store.rewrite(by).await
+    }
+
+    async fn revoke_leader(&self, version: Version, by: Deadline) -> Result<(), DcsError> {
+        self.record_refusal(self.store.revoke(version, by).await)
+    }
+
     async fn release_leader(&self, status: Option<&Status>, by: Deadline) -> Result<(), DcsError> {
         self.record_refusal(self.store.release(status, by).await)
     }

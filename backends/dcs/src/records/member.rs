@@ -68,6 +68,15 @@ pub struct HandoverAnnouncement {
     pub at: String,
 }
 
+/// The part of a member in fast failover. A member writes it unless `fast_failover` is off. (HA-420)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FastFailoverRecord {
+    /// The name of the condition under which this member does not take part now, such as `pause`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<String>,
+}
+
 /// The value of `members/<name>`, its fields in the order in which they are written. (HA-121)
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -154,6 +163,9 @@ pub struct MemberData {
     /// Only hathi writes this: its part in the last planned change of the leader. (REST-504)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub handover: Option<HandoverPart>,
+    /// Only hathi writes this: the member takes part in fast failover. (HA-420)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fast_failover: Option<FastFailoverRecord>,
 }
 
 impl MemberData {
@@ -206,6 +218,9 @@ impl MemberData {
                 .get("copy_progress")
                 .and_then(|value| CopyProgress::deserialize(value).ok()),
             handover: map.get("handover").and_then(|value| HandoverPart::deserialize(value).ok()),
+            fast_failover: map
+                .get("fast_failover")
+                .and_then(|value| FastFailoverRecord::deserialize(value).ok()),
             tags: match map.remove("tags") {
                 Some(Value::Object(tags)) => tags,
                 _ => Map::new(),

@@ -59,6 +59,12 @@ impl SyncState {
         json::compact(&map)
     }
 
+    /// True if the voters that are selected form a *fence set*: without them the leader confirms no commit. That is
+    /// one voter in priority mode, and `quorum` + 1 voters in quorum mode. (HA-411)
+    pub fn is_fence_set(&self, is_selected: impl Fn(&MemberName) -> bool) -> bool {
+        self.voters.iter().filter(|voter| is_selected(voter)).count() as u64 > self.quorum
+    }
+
     /// True if the record names this member as leader or voter. Upper and lower case are the same.
     /// (section 12 of ha-loop.md)
     pub fn names(&self, member: &MemberName) -> bool {

@@ -8,7 +8,7 @@ use super::EtcdV2Store;
 use super::request::{Answer, Condition, KeyRequest, Node};
 use async_trait::async_trait;
 use hathi_dcs::kv::{LeaderKey, Records};
-use hathi_dcs::{DcsError, Deadline, Expect, MemberName, Status};
+use hathi_dcs::{DcsError, Deadline, Expect, MemberName, Status, Version};
 
 pub(super) const LEADER_KEY: &str = "leader";
 /// Number of attempts if the key changes between the read and the write.
@@ -100,6 +100,15 @@ impl LeaderKey for EtcdV2Store {
             }
         }
         self.read_and_put_leader(|node| self.is_mine(node), by).await
+    }
+
+    /// Every renewal writes the key.
+    async fn rewrite(&self, by: Deadline) -> Result<(), DcsError> {
+        self.renew(by).await
+    }
+
+    async fn revoke(&self, version: Version, by: Deadline) -> Result<(), DcsError> {
+        self.delete(LEADER_KEY, Expect::Version(version), by).await
     }
 
     /// Writes the status first, so that the lock is never free without it, and only after a read has shown the owner.

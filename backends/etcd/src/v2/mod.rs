@@ -98,12 +98,9 @@ impl EtcdV2Store {
             keys.remove(name);
             return;
         };
-        // A key is kept alive by writing it again, which must not look like a change. (DCS-355)
-        let version = match name {
-            lock::LEADER_KEY => node.created_index,
-            _ if name.starts_with("members/") => 0,
-            _ => node.modified_index,
-        };
+        // A record is kept alive by writing it again, which must not look like a change. The leader key needs its true
+        // version for a revocation, and changes only with its owner. (DCS-355)
+        let version = if name.starts_with("members/") { 0 } else { node.modified_index };
         let is_claim = name == records::INITIALIZE_KEY && value.starts_with(records::CLAIM);
         let value = if is_claim { String::new() } else { value.clone() };
         keys.insert(name.to_owned(), KeyValue { value, version, lease: () });

@@ -288,6 +288,14 @@ impl Dcs for MemberAndTool {
         self.member.renew_leader(by).await
     }
 
+    async fn rewrite_leader(&self, by: Deadline) -> Result<(), DcsError> {
+        self.member.rewrite_leader(by).await
+    }
+
+    async fn revoke_leader(&self, version: Version, by: Deadline) -> Result<(), DcsError> {
+        self.member.revoke_leader(version, by).await
+    }
+
     async fn release_leader(&self, status: Option<&Status>, by: Deadline) -> Result<(), DcsError> {
         self.member.release_leader(status, by).await
     }

@@ -47,6 +47,8 @@ pub struct ConfigFiles {
     synchronized_slots: Mutex<SynchronizedSlots>,
     /// An operator has asked for a reload, and the server has not got it yet.
     is_reload_requested: AtomicBool,
+    /// `restore_command` is left out of the configuration for a moment. (PG-701)
+    pub(crate) is_archive_withheld: AtomicBool,
 }
 
 impl ConfigFiles {
@@ -69,6 +71,7 @@ impl ConfigFiles {
             sync_names_managed_by: Mutex::default(),
             synchronized_slots: Mutex::default(),
             is_reload_requested: AtomicBool::new(false),
+            is_archive_withheld: AtomicBool::new(false),
         }
     }
 
@@ -185,6 +188,23 @@ impl ConfigFiles {
         self.write_locked(recovery, parameters).await
     }
 
+    /// Writes all files with other recovery settings, which every later write keeps.
+    pub(crate) async fn change_recovery(&self, recovery: RecoverySettings) -> Result<(), PgError> {
+        let _writing = self.server.active_settings.lock_files().await;
+        self.write_locked(&recovery, None).await?;
+        self.set_recovery(Some(recovery));
+        Ok(())
+    }
+
+    /// Returns the settings from which the files are written.
+    pub(crate) fn written_settings(&self) -> Arc<PostgresSettings> {
+        let mut settings = self.server.settings();
+        if self.is_archive_withheld.load(Ordering::Acquire) {
+            Arc::make_mut(&mut settings).recovery_conf.remove("restore_command");
+        }
+        settings
+    }
+
     /// Writes all files with the recovery settings that the server has. They are read under the lock, because the
     /// writer before may have changed the upstream.
     async fn rewrite_configuration(&self) -> Result<bool, PgError> {
@@ -200,7 +220,7 @@ impl ConfigFiles {
         parameters: Option<BTreeMap<String, String>>,
     ) -> Result<bool, PgError> {
         let settings =
-            self.parameter_checker.without_refused_parameters(self.server.settings()).await;
+            self.parameter_checker.without_refused_parameters(self.written_settings()).await;
         let recovery = recovery.clone();
         let mut parameters = parameters.unwrap_or_else(|| settings.effective_parameters());
         let file = settings.config_file();

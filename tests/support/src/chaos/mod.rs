@@ -31,15 +31,18 @@ pub enum Mode {
     Sync,
     /// `synchronous_mode: quorum`: no row is ever gone.
     Quorum,
+    /// As [`Self::Quorum`], with `fast_failover: on`.
+    Fast,
     /// As [`Self::Async`], and a DCS outage alone does not demote the primary.
     Failsafe,
 }
 
 impl Mode {
-    pub const ALL: [(&'static str, Self); 4] = [
+    pub const ALL: [(&'static str, Self); 5] = [
         ("async", Self::Async),
         ("sync", Self::Sync),
         ("quorum", Self::Quorum),
+        ("fast", Self::Fast),
         ("failsafe", Self::Failsafe),
     ];
 
@@ -49,6 +52,7 @@ impl Mode {
             Self::Async => json!({}),
             Self::Sync => json!({"synchronous_mode": true}),
             Self::Quorum => json!({"synchronous_mode": "quorum"}),
+            Self::Fast => json!({"synchronous_mode": "quorum", "fast_failover": "on"}),
             Self::Failsafe => json!({"failsafe_mode": true}),
         }
     }
@@ -57,7 +61,7 @@ impl Mode {
     pub fn may_lose(self) -> bool {
         match self {
             Self::Async | Self::Failsafe => true,
-            Self::Sync | Self::Quorum => false,
+            Self::Sync | Self::Quorum | Self::Fast => false,
         }
     }
 }

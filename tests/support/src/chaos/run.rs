@@ -5,6 +5,7 @@ use crate::chaos::schedule::TTL;
 use crate::chaos::{Evidence, Fault, Judgement, Mode, Schedule, Step, Table, Verdict, judge};
 use crate::check::{Loss, longest_gap, one_primary, rows_agree};
 use crate::cluster::{Agent, Cluster, ClusterOptions, Store};
+use crate::fast_failover::looks_armed;
 use crate::network::Network;
 use crate::writers::{Pace, TABLE, Writers};
 use crate::{sql, wait, yaml};
@@ -57,7 +58,16 @@ impl Options {
         };
         let deck = if deck.iter().any(|f| possible(*f)) { deck } else { Vec::new() };
         let steps = Schedule::new(self.seed, deck).filter(move |step| possible(step.fault));
-        steps.map(move |step| Step { hold: step.hold.mul_f64(scale).max(min_hold), ..step })
+        let is_fast = self.mode == Mode::Fast;
+        steps.map(move |step| {
+            // Half of the faults last 0.5 to 2 s, and so end just before, in or after a revocation. `between` is the
+            // source of chance, because another draw would change the schedule of every seed.
+            let hold = match is_fast && step.between < Duration::from_secs(3) {
+                true => Duration::from_millis(500) + step.between / 2,
+                false => step.hold.mul_f64(scale),
+            };
+            Step { hold: hold.max(min_hold), ..step }
+        })
     }
 
     fn cluster(&self, network: &Arc<Network>) -> ClusterOptions {
@@ -91,6 +101,7 @@ pub struct Outcome {
 
 struct Run<'a> {
     network: Arc<Network>,
+    mode: Mode,
     cluster: Cluster,
     writers: Writers,
     table: Table,
@@ -107,8 +118,11 @@ struct Run<'a> {
 pub async fn run(network: Arc<Network>, options: &Options, say: &(dyn Fn(&str) + Sync)) -> Outcome {
     let cluster = Cluster::start(options.cluster(&network)).await;
     let writers = Writers::start_at(&cluster, Pace::Constant(PAUSE)).await;
-    let (table, windows) = (Table::default(), Vec::new());
-    let mut run = Run { network, cluster, writers, table, windows, losing: None, say };
+    if options.mode == Mode::Fast {
+        cluster.wait("an armed cluster", || looks_armed(&cluster)).await;
+    }
+    let (mode, table, windows) = (options.mode, Table::default(), Vec::new());
+    let mut run = Run { network, mode, cluster, writers, table, windows, losing: None, say };
     let end = Instant::now() + options.lasts;
     let mut broken = None;
     let interrupted = tokio::signal::ctrl_c();
@@ -135,7 +149,7 @@ pub async fn run(network: Arc<Network>, options: &Options, say: &(dyn Fn(&str) +
             break;
         }
     }
-    run.verdict(options.mode, broken).await
+    run.verdict(broken).await
 }
 
 impl Run<'_> {
@@ -204,6 +218,10 @@ impl Run<'_> {
     async fn settle(&mut self) -> Result<(), String> {
         let others = self.cluster.nodes.len() - 1;
         self.survives(async |run: &Self| run.cluster.looks_healthy(others).await).await?;
+        if self.mode == Mode::Fast {
+            // Without this wait most faults would fall into the ttl after a failover, in which the lease decides.
+            self.survives(async |run: &Self| looks_armed(&run.cluster).await).await?;
+        }
         if let Some(from) = self.losing.take() {
             self.windows.push(Loss { from, to: Instant::now() });
         }
@@ -235,7 +253,7 @@ impl Run<'_> {
         }
     }
 
-    async fn verdict(mut self, mode: Mode, broken: Option<String>) -> Outcome {
+    async fn verdict(mut self, broken: Option<String>) -> Outcome {
         (self.say)("healing everything, verifying every acknowledged row");
         self.network.heal_all();
         for node in 0..self.cluster.nodes.len() {
@@ -250,7 +268,7 @@ impl Run<'_> {
                 self.windows.push(Loss { from, to: Instant::now() });
             }
         }
-        let Self { cluster, writers, table, windows, .. } = self;
+        let Self { mode, cluster, writers, table, windows, .. } = self;
         let written = writers.stop().await;
         let present = rows_of_the_primary(&cluster).await;
         let agree = wait::until_within("all nodes agree", SETTLED, || rows_agree(&cluster)).await;

@@ -1,0 +1,68 @@
+//! Whether the cluster is armed for fast failover, as the records in the DCS tell. (CTL-601)
+
+use super::finding::{Check, Finding};
+use hathi_dcs::ClusterView;
+use hathi_model::fast_failover::{FastFailoverMode, Obstacle, check_armed};
+
+/// Judges the cluster. `None`: `fast_failover` is off.
+pub fn check_cluster(view: &ClusterView) -> Option<Finding> {
+    let mode = FastFailoverMode::of(view);
+    if mode == FastFailoverMode::Off {
+        return None;
+    }
+    let setting = format!("fast_failover is {}", mode.as_str());
+    let Err(why) = check_armed(view) else {
+        return Some(Finding::good(Check::Replication, "cluster", format!("{setting}, and armed")));
+    };
+    let what = format!("{setting}, but not armed now: {why}");
+    Some(match advice(why.obstacle) {
+        Some(advice) => Finding::warning(Check::Replication, "cluster", what, advice),
+        None => Finding::good(Check::Replication, "cluster", what),
+    })
+}
+
+/// Returns what removes an obstacle. `None`: the obstacle passes by itself.
+fn advice(obstacle: Obstacle) -> Option<&'static str> {
+    match obstacle {
+        Obstacle::RecentFailover | Obstacle::Switchover => None,
+        Obstacle::Pause => Some("hathi ctl resume"),
+        Obstacle::StandbyCluster => Some("set fast_failover to off until the cluster is promoted"),
+        Obstacle::Asynchronous => {
+            Some("set synchronous_mode to quorum, which makes each commit wait for a standby")
+        }
+        Obstacle::SynchronousCommit => Some("set the parameter synchronous_commit to on"),
+        Obstacle::RaceBackoff => Some("remove primary_race_backoff, or set fast_failover to off"),
+        Obstacle::Member => Some("run this version of hathi there, or read its agent's log"),
+        Obstacle::NoPrimary => Some("hathi ctl explain tells why no member leads"),
+        Obstacle::NoSynchronousStandby => {
+            Some("bring replicas back, or add one without the tags nosync and nofailover")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::finding::Severity::{Good, Warning};
+    use super::super::finding::tests::assert_findings;
+    use super::*;
+    use crate::model::cluster_health::tests::{armed_cluster, cluster};
+    use serde_json::json;
+
+    /// Proves CTL-601.
+    #[test]
+    fn only_an_obstacle_that_lasts_is_a_warning() {
+        assert_eq!(check_cluster(&cluster(&[])), None);
+        let reports =
+            |name: &str| ("members/p2", Some(json!({"fast_failover": {"obstacle": name}})));
+        for (changes, expected) in [
+            (vec![], (Good, "fast_failover is on, and armed")),
+            (vec![reports("recent_failover")], (Good, "not armed now: the last primary")),
+            (vec![("failover", Some(json!({"leader": "p1"})))], (Good, "not armed now: a switch")),
+            (vec![reports("asynchronous")], (Warning, "is off; set synchronous_mode to quorum")),
+            (vec![("members/p3", Some(json!({})))], (Warning, "p3 does not take part")),
+            (vec![("sync", None)], (Warning, "bring replicas back")),
+        ] {
+            assert_findings(check_cluster(&armed_cluster(&changes)).as_slice(), &[expected]);
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Fast failover: the standbys watch the primary, and delete its leader lock when it is dead. (HA-420 … HA-426)
+//!
+//! ```text
+//!  standby ── ping, five times in fast_failover_timeout ──► primary
+//!     │ no answer, and PostgreSQL accepts no connection        │ too few pings
+//!     ▼                                                        ▼
+//!  the others agree, and the lock is as it was             rewrites its lock, which defeats a revocation
+//!     ▼                                                        │ the DCS does not answer either
+//!  revokes the lock ─► election, with the fence                ▼
+//!                                                          turns its clients away, and then stops
+//! ```
+//! All this only decides *when* the lock is free. [`standby_fence`](crate::sync::standby_fence) makes the election safe, so
+//! a mistake here costs a needless failover, and no confirmed commit.
+//!
+//! Both sides count rounds, not time, so that a member which stood still itself begins at zero. They run beside the cycles,
+//! which may be waiting for the DCS.
+
+mod primary;
+mod standby;
+
+use crate::events::Events;
+use crate::lease::Lease;
+use crate::loop_state::LoopState;
+use crate::sync;
+use futures::channel::oneshot;
+use hathi_dcs::{ClusterView, FastFailoverRecord, MemberName, Millis};
+use hathi_model::fast_failover::{FastFailoverMode, Obstacle, check_armed};
+use hathi_model::heartbeat::{Detachment, Heartbeat, Ping};
+use hathi_model::observation::{Observation, SynchronousCommit};
+use hathi_model::ports::Ports;
+use hathi_model::settings::HaSettings;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Number of rounds in `fast_failover_timeout`.
+const ROUNDS: u64 = 5;
+
+fn round_ms(ports: &Ports) -> u64 {
+    ports.configuration.settings().fast_failover_timeout_ms / ROUNDS
+}
+
+/// Returns what this member writes into its record about fast failover. (HA-420)
+pub fn own_record(settings: &HaSettings, pg: &Observation) -> Option<FastFailoverRecord> {
+    let obstacles = [
+        (settings.pause || settings.pause_is_unclear, Obstacle::Pause),
+        (settings.standby_cluster.is_some(), Obstacle::StandbyCluster),
+        (!sync::is_requested(settings), Obstacle::Asynchronous),
+        (
+            pg.is_primary && pg.replication.commit == SynchronousCommit::Local,
+            Obstacle::SynchronousCommit,
+        ),
+        (settings.primary_race_backoff > 0, Obstacle::RaceBackoff),
+    ];
+    let obstacle =
+        obstacles.iter().find(|(applies, _)| *applies).map(|(_, it)| it.as_str().to_owned());
+    (settings.fast_failover != FastFailoverMode::Off).then_some(FastFailoverRecord { obstacle })
+}
+
+/// What the cycles, the REST API and [`run`] share.
+#[derive(Debug, Default)]
+pub struct Heartbeats {
+    lease: Arc<Lease>,
+    state: Mutex<SharedState>,
+}
+
+#[derive(Debug, Default)]
+struct SharedState {
+    /// The last view with a leader, if it shows an armed cluster. It stays while the lock is free or the DCS is away.
+    armed_view: Option<Arc<ClusterView>>,
+    /// Wakes [`run`], which has no timer in a cluster that is not armed.
+    on_armed: Option<oneshot::Sender<()>>,
+    /// A cycle has seen that PostgreSQL is no primary, and began nothing that makes it one.
+    is_read_only: bool,
+    detachment: Option<Detachment>,
+    silent_primary: Option<MemberName>,
+    /// The time of the last ping of each member that had missed no answer.
+    pinged_at: BTreeMap<MemberName, Millis>,
+}
+
+impl Heartbeats {
+    /// Creates the state of a member with this lease.
+    pub fn new(lease: Arc<Lease>) -> Self {
+        Self { lease, state: Mutex::default() }
+    }
+
+    /// Answers another member. A ping is noted only in an armed cluster, and only under the name of a member.
+    pub fn answer(&self, ping: Option<Ping>, now: Millis) -> Heartbeat {
+        let (has_lease, has_handed_over) =
+            (self.lease.until(now).is_some(), self.lease.has_handed_over());
+        let mut state = self.state.lock();
+        if let Some(Ping { from, has_missed: false }) = ping
+            && state.armed_view.as_ref().is_some_and(|view| view.member(&from).is_some())
+        {
+            state.pinged_at.insert(from, now);
+        }
+        Heartbeat {
+            has_lease,
+            may_write: !state.is_read_only && !has_handed_over,
+            cannot_detach: false,
+            detachment: state.detachment.clone(),
+            silent_primary: state.silent_primary.clone(),
+        }
+    }
+
+    /// Shows the result of a cycle. The next cycle must not begin its read before this. (HA-413)
+    pub(crate) fn on_cycle_ended(
+        &self,
+        settings: &HaSettings,
+        loop_state: &LoopState,
+        pg: &Observation,
+    ) {
+        let mut state = self.state.lock();
+        let makes_primary = loop_state.task.is_some_and(|task| task.kind.concerns_a_primary());
+        state.is_read_only = !(makes_primary || pg.alive && pg.may_become_primary());
+        state.detachment.clone_from(&loop_state.fence.detachment);
+        let view = loop_state.view.as_ref().map(|(view, _)| view);
+        if settings.fast_failover == FastFailoverMode::Off || settings.pause {
+            state.armed_view = None;
+        } else if let Some(view) = view.filter(|view| !view.is_unlocked()) {
+            state.armed_view = check_armed(view).is_ok().then(|| view.clone());
+            state.pinged_at.retain(|name, _| view.member(name).is_some());
+        }
+        if state.armed_view.is_some()
+            && let Some(on_armed) = state.on_armed.take()
+        {
+            let _ = on_armed.send(());
+        }
+    }
+
+    /// Ends the watch, because no cycle follows. A shutdown has its own way to stop PostgreSQL.
+    pub(crate) fn disarm(&self) {
+        self.state.lock().armed_view = None;
+    }
+
+    pub(crate) fn silent_primary(&self) -> Option<MemberName> {
+        self.state.lock().silent_primary.clone()
+    }
+
+    fn pinged_since(&self, since: Millis) -> Vec<MemberName> {
+        self.state
+            .lock()
+            .pinged_at
+            .iter()
+            .filter(|(_, at)| **at >= since)
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+
+    /// Returns the view of the armed cluster, as long as this member is its leader.
+    fn view_led_by(&self, leader: &MemberName) -> Option<Arc<ClusterView>> {
+        self.state.lock().armed_view.clone().filter(|view| view.leader_name() == Some(leader))
+    }
+
+    /// Waits until the cluster is armed, and returns its leader.
+    async fn armed_leader(&self) -> MemberName {
+        loop {
+            let (on_armed, armed) = oneshot::channel();
+            {
+                let mut state = self.state.lock();
+                if let Some(leader) = state.armed_view.as_ref().and_then(|view| view.leader_name())
+                {
+                    return leader.clone();
+                }
+                state.on_armed = Some(on_armed);
+            }
+            let _ = armed.await;
+        }
+    }
+}
+
+/// Takes this member's part whenever the cluster is armed. Runs until it is dropped.
+pub async fn run(ports: Ports, heartbeats: Arc<Heartbeats>, events: Events) {
+    let mut revoked_at = None;
+    loop {
+        let leader = heartbeats.armed_leader().await;
+        if leader == ports.configuration.settings().me {
+            primary::watch_standbys(&ports, &heartbeats, &events, &leader).await;
+        } else {
+            standby::watch_primary(&ports, &heartbeats, &leader, &mut revoked_at).await;
+        }
+    }
+}

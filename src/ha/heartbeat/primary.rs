@@ -1,0 +1,111 @@
+//! The primary's part: it objects while its standbys may take it for dead, and steps back if it cannot. (HA-422, HA-425)
+
+use crate::events::Events;
+use crate::heartbeat::{Heartbeats, ROUNDS, round_ms};
+use crate::sync::is_same_name;
+use crate::task::stop::{immediate_stop, stop_or_report};
+use futures::FutureExt;
+use futures::future::{Fuse, FusedFuture};
+use hathi_dcs::{Deadline, MemberName, Role};
+use hathi_model::event::Event;
+use hathi_model::fast_failover::FastFailoverMode;
+use hathi_model::heartbeat::HeartbeatEvent;
+use hathi_model::ports::Ports;
+use hathi_model::settings::HaSettings;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
+
+/// Rounds without a ping after which a standby counts as silent. The rest of the timeout is for the objection.
+const SILENT_ROUNDS: u64 = 2;
+
+/// Runs as long as the cluster is armed under this member, `me`.
+pub async fn watch_standbys(
+    ports: &Ports,
+    heartbeats: &Heartbeats,
+    events: &Events,
+    me: &MemberName,
+) {
+    let (lease, armed_at) = (&heartbeats.lease, ports.clock.now());
+    // One objection at a time. It may outlast many rounds, so that a slow DCS still counts as one that answers.
+    let mut objection = std::pin::pin!(Fuse::terminated());
+    let (mut unheard_rounds, mut is_isolated) = (0, false);
+    while let Some(view) = heartbeats.view_led_by(me) {
+        let (settings, round_ms, now) =
+            (ports.configuration.settings(), round_ms(ports), ports.clock.now());
+        let silent_since = now.minus(SILENT_ROUNDS * round_ms);
+        let heard = heartbeats.pinged_since(silent_since);
+        let is_silent = |voter: &MemberName| !heard.iter().any(|name| is_same_name(name, voter));
+        // A standby revokes nothing under a failsafe promise.
+        let may_be_revoked = lease.until(now).is_some()
+            && lease.failsafe_until(now).is_none()
+            && armed_at < silent_since
+            && view.sync.as_ref().is_some_and(|record| record.value.is_fence_set(is_silent));
+        // The lease of an agent whose cycles hang has to end. (HA-303)
+        let may_object =
+            !lease.is_stuck(now, settings.timing) && !is_mutated(Mutation::NeverObjects);
+        if may_be_revoked && may_object && objection.is_terminated() {
+            objection.set(
+                lease.rewrite(ports, Deadline(now.plus(settings.timing.retry_timeout_ms()))).fuse(),
+            );
+        }
+        unheard_rounds = if may_be_revoked { unheard_rounds + 1 } else { 0 };
+        let mut round_end = ports.clock.sleep_until(now.plus(round_ms)).fuse();
+        loop {
+            futures::select_biased! {
+                result = objection => match result {
+                    // It may have taken back a lock that a successor has had meanwhile. (HA-414)
+                    Ok(()) if unheard_rounds > 1 => {
+                        unheard_rounds = 0;
+                        events.post(Event::Lease);
+                    }
+                    Ok(()) => unheard_rounds = 0,
+                    Err(error) if error.says_not_owner() => events.post(Event::Lease),
+                    Err(_) => {}
+                },
+                () = round_end => break,
+            }
+        }
+        // Without a lease the cycles decide, and an isolated primary stays so until they have.
+        if lease.until(ports.clock.now()).is_none() {
+            continue;
+        }
+        let silence_ms = match settings.fast_failover {
+            FastFailoverMode::On => (unheard_rounds + SILENT_ROUNDS) * round_ms,
+            FastFailoverMode::Observe | FastFailoverMode::Off => 0,
+        };
+        // If any member is heard, it is more likely that one machine has died: a synchronous standby that led the DCS.
+        if is_isolated != (silence_ms >= ROUNDS * round_ms && heard.is_empty()) {
+            is_isolated = !is_isolated;
+            ports.publish.report(if is_isolated {
+                HeartbeatEvent::Isolated
+            } else {
+                HeartbeatEvent::Reconnected
+            });
+        }
+        if silence_ms >= stop_after_ms(&settings) && !is_mutated(Mutation::NeverStepsDown) {
+            objection.set(Fuse::terminated());
+            step_down(ports, heartbeats).await;
+            events.post(Event::Lease);
+        }
+    }
+    if is_isolated {
+        ports.publish.report(HeartbeatEvent::Reconnected);
+    }
+}
+
+/// The silence after which the primary stops, in milliseconds. It outlasts an election of the DCS, which takes up to a
+/// sixth of the ttl in the embedded store.
+fn stop_after_ms(settings: &HaSettings) -> u64 {
+    (settings.timing.ttl_ms() / 3).max(2 * settings.fast_failover_timeout_ms)
+}
+
+/// Stops PostgreSQL, which probably has a successor. To the cycles this looks like a crash after the end of the lease.
+///
+/// The stop is immediate, and `synchronous_standby_names` stays as it is: with an empty one every waiting commit would
+/// succeed (F6). A fast stop would wait for the standbys, and would archive the segment in which the timelines part.
+async fn step_down(ports: &Ports, heartbeats: &Heartbeats) {
+    ports.publish.report(HeartbeatEvent::SteppedDown);
+    heartbeats.lease.end_locally();
+    ports.postgres.set_role(Role::Demoted);
+    // If the stop fails, the guard is still armed.
+    let _ = stop_or_report(ports, immediate_stop()).await;
+}

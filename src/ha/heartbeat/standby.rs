@@ -1,0 +1,158 @@
+//! A standby's part: it pings the primary, and revokes the leader lock of a dead one. (HA-421, HA-423)
+
+use crate::heartbeat::{Heartbeats, ROUNDS, round_ms};
+use crate::sync::is_same_name;
+use futures::future::OptionFuture;
+use futures::stream::StreamExt;
+use hathi_dcs::{ClusterView, Deadline, Freshness, Leader, Member, MemberName, Millis};
+use hathi_model::fast_failover::{FastFailoverMode, check_armed};
+use hathi_model::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
+use hathi_model::ports::Ports;
+
+/// What a standby knows of the present silence of its primary.
+#[derive(Default)]
+struct Silence {
+    /// Rounds in a row in which the agent did not answer.
+    unanswered: u64,
+    /// Those of them since the last sign of life: a connection to PostgreSQL, or a write of the lock.
+    rounds: u64,
+    /// The lock as it was when `rounds` began to count.
+    lock: Option<Leader>,
+    /// The DCS has answered after the last round. A standby that was cut off from everything thus needs one more round, in
+    /// which it may find the primary again.
+    has_read_lock: bool,
+    /// The lock is gone, or would be.
+    is_settled: bool,
+}
+
+/// Runs as long as the cluster is armed under this primary. `revoked_at`: the time of this member's last revocation.
+pub async fn watch_primary(
+    ports: &Ports,
+    heartbeats: &Heartbeats,
+    primary: &MemberName,
+    revoked_at: &mut Option<Millis>,
+) {
+    let mut silence = Silence::default();
+    while let Some(view) = heartbeats.view_led_by(primary) {
+        let end = Deadline(ports.clock.now().plus(round_ms(ports)));
+        // The client of the DCS may be talking to the dead machine. A read that it gives up makes it turn to another server
+        // before a revocation needs one.
+        let is_suspect = (1..ROUNDS - 1).contains(&silence.rounds);
+        let warm_up =
+            OptionFuture::from(is_suspect.then(|| ports.dcs.load(Freshness::Latest, end)));
+        let (is_agreed, _) =
+            futures::join!(run_round(ports, heartbeats, &view, &mut silence, end), warm_up);
+        heartbeats.state.lock().silent_primary =
+            (silence.rounds > ROUNDS / 2).then(|| primary.clone());
+        ports.clock.sleep_until(end.0).await;
+        if silence.rounds == 1 {
+            // The cycles do not see every version, because some stores change it with each renewal.
+            let copy =
+                ports.dcs.load(Freshness::Watched, Deadline(end.0.plus(round_ms(ports) / 4))).await;
+            silence.lock = copy.map_or_else(|_| view.leader.clone(), |copy| copy.leader);
+        }
+        let ttl_ms = ports.configuration.settings().timing.ttl_ms();
+        let may_revoke = revoked_at.is_none_or(|at| end.0.since(at) >= ttl_ms);
+        // Another member's primary relies on a failsafe promise for as long as it binds. (HA-103)
+        let is_bound = || ports.promises.current_promise(end.0).is_some();
+        if silence.rounds + 1 >= ROUNDS && !silence.is_settled && may_revoke && !is_bound() {
+            *revoked_at =
+                revoke_if_unchanged(ports, primary, &mut silence, is_agreed).await.or(*revoked_at);
+        }
+    }
+    heartbeats.state.lock().silent_primary = None;
+}
+
+/// Asks the primary's agent, and after a round without an answer also its PostgreSQL and the other members. Returns whether
+/// the members agree that the primary is dead.
+async fn run_round(
+    ports: &Ports,
+    heartbeats: &Heartbeats,
+    view: &ClusterView,
+    silence: &mut Silence,
+    end: Deadline,
+) -> bool {
+    let Some(primary) = view.leader_member() else { return false };
+    let (me, has_missed) = (ports.configuration.settings().me.clone(), silence.unanswered > 0);
+    let address = |member: &Member| Some((member.name.clone(), member.data.api_url.clone()?));
+    // A primary that this standby has left must not conclude that all is well.
+    let is_detached =
+        heartbeats.state.lock().detachment.as_ref().is_some_and(|it| it.from == primary.name);
+    let ping = Ping { from: me.clone(), has_missed: has_missed || is_detached };
+    let mut agent = ports.peers.heartbeats(Vec::from_iter(address(primary)), Some(ping), end);
+    let witnesses = async {
+        let Some(conn_url) = primary.data.conn_url.as_ref().filter(|_| has_missed) else {
+            return (has_missed, Vec::new());
+        };
+        let others =
+            view.members.iter().filter(|member| member.name != me && member.name != primary.name);
+        let others = ports.peers.heartbeats(others.filter_map(address).collect(), None, end);
+        futures::join!(ports.peers.accepts_connections(conn_url, end), others.collect::<Vec<_>>())
+    };
+    let (answer, (is_postgres_alive, others)) = futures::join!(agent.next(), witnesses);
+    let unanswered = silence.unanswered + 1;
+    match answer {
+        Some((_, None)) if is_postgres_alive => {
+            *silence = Silence { unanswered, ..Silence::default() }
+        }
+        Some((_, None)) => (silence.unanswered, silence.rounds) = (unanswered, silence.rounds + 1),
+        // A primary without an address cannot be watched.
+        Some((_, Some(_))) | None => *silence = Silence::default(),
+    }
+    is_agreed(view, &me, &others)
+}
+
+/// True if every member that answers finds the primary silent, and these members include a fence set. Without one no
+/// election could follow.
+fn is_agreed(
+    view: &ClusterView,
+    me: &MemberName,
+    others: &[(MemberName, Option<Heartbeat>)],
+) -> bool {
+    let answers = || others.iter().filter_map(|(name, answer)| Some((name, answer.as_ref()?)));
+    let agrees = |voter: &MemberName| {
+        is_same_name(voter, me) || answers().any(|(name, _)| is_same_name(name, voter))
+    };
+    answers().all(|(_, answer)| answer.silent_primary.as_ref() == view.leader_name())
+        && view.sync.as_ref().is_some_and(|record| record.value.is_fence_set(agrees))
+}
+
+/// Reads the lock, and revokes it if two reads with a round between them have shown no objection. Returns the time of a
+/// revocation.
+async fn revoke_if_unchanged(
+    ports: &Ports,
+    primary: &MemberName,
+    silence: &mut Silence,
+    is_agreed: bool,
+) -> Option<Millis> {
+    let settings = ports.configuration.settings();
+    // No ping is sent meanwhile, so the limit is short.
+    let deadline = || Deadline(ports.clock.now().plus(settings.fast_failover_timeout_ms));
+    let has_read_before = std::mem::take(&mut silence.has_read_lock);
+    let view = ports.dcs.load(Freshness::Latest, deadline()).await.ok()?;
+    let Some(lock) = view.leader.clone().filter(|lock| lock.name == *primary) else {
+        silence.is_settled = true;
+        return None;
+    };
+    if silence.lock.as_ref() != Some(&lock) {
+        (silence.rounds, silence.lock) = (1, Some(lock));
+        return None;
+    }
+    silence.has_read_lock = true;
+    if !has_read_before || !is_agreed || check_armed(&view).is_err() {
+        return None;
+    }
+    match (settings.fast_failover, FastFailoverMode::of(&view)) {
+        (FastFailoverMode::On, FastFailoverMode::On) => {
+            ports.dcs.revoke_leader(lock.version, deadline()).await.ok()?;
+            ports.publish.report(HeartbeatEvent::Revoked(lock.name));
+            silence.is_settled = true;
+            Some(ports.clock.now())
+        }
+        (FastFailoverMode::Off | FastFailoverMode::Observe | FastFailoverMode::On, _) => {
+            ports.publish.report(HeartbeatEvent::WouldRevoke(lock.name));
+            silence.is_settled = true;
+            None
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! Fences a primary through its standbys: one whose standbys have detached can confirm no commit. (HA-410 … HA-414)
+//!
+//! ```text
+//!  the lock is free ─► detach ─► the usual election ─► check ─► acquire ─► check again ─► write /sync ─► promote
+//! ```
+//! A free lock does not prove that the primary has stopped: an operator or a standby may have deleted it. No clock is part
+//! of these steps, except for the ttl after which the primary's own fencing has acted.
+
+use crate::cycle::context::Cycle;
+use crate::cycle::election::is_leaderless_for_ttl;
+use crate::cycle::{gate, standby_cluster};
+use crate::sync::{active_record, is_same_name};
+use futures::stream::{BoxStream, StreamExt};
+use hathi_dcs::{Member, MemberName, Millis, Role, Stored, SyncState, Timeline, Version};
+use hathi_model::decision::Decision;
+use hathi_model::fast_failover::FastFailoverMode;
+use hathi_model::heartbeat::{Detachment, Heartbeat};
+use hathi_model::observation::{ServerStatus, WalEnd};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
+use serde::{Deserialize, Serialize};
+
+/// Time limits in milliseconds: for the answer that makes it needless to detach, for the answers of the voters, and for
+/// the end of the WAL receiver. The last one includes the time that sessions get before they are ended. (PG-546)
+const PRIMARY_LIMIT_MS: u64 = 300;
+const VOTERS_LIMIT_MS: u64 = 1_000;
+const DETACH_LIMIT_MS: u64 = 3_000;
+
+/// The part of the loop state about the fence.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct FenceState {
+    /// The promise of this standby. Other members see it from the end of the cycle that sets it to the end of the cycle
+    /// that takes it back.
+    pub detachment: Option<Detachment>,
+    /// Time at which this standby last detached.
+    pub detached_at: Option<Millis>,
+    /// The primary that did not answer the last pings, when the cycle began. No cycle waits for it. (HA-424)
+    pub silent_primary: Option<MemberName>,
+    /// The version of `/sync` under which the last election needed no fence.
+    waived_for: Option<Version>,
+}
+
+/// Returns `/sync` and its leader, if that is another member which may still confirm commits under it. The record counts
+/// even if `/config` has the mode off, because that member may not know. (F5)
+fn former_primary(cycle: &Cycle<'_>) -> Option<(MemberName, Stored<SyncState>)> {
+    let record = cycle.view.sync.as_ref().filter(|record| !record.value.voters.is_empty())?;
+    let primary =
+        record.value.leader.as_ref().filter(|leader| !is_same_name(leader, cycle.my_name()))?;
+    let applies = !cycle.settings.pause && !standby_cluster::is_in_force(cycle);
+    applies.then(|| (primary.clone(), record.clone()))
+}
+
+/// Asks those of the known members that are selected, except for a silent primary.
+fn ask(
+    cycle: &Cycle<'_>,
+    is_selected: impl Fn(&MemberName) -> bool,
+    limit_ms: u64,
+) -> BoxStream<'static, (MemberName, Option<Heartbeat>)> {
+    let silent = cycle.loop_state.fence.silent_primary.as_ref();
+    let members = gate::known_members(cycle).into_iter();
+    let members = members.filter(|(name, _)| is_selected(name) && Some(name) != silent);
+    cycle.ports.peers.heartbeats(members.collect(), None, cycle.deadline(limit_ms))
+}
+
+/// Detaches this standby before an election. `Some`: it has just done so, and ends the cycle to let the others know.
+/// (HA-410)
+pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
+    let (primary, _) = former_primary(cycle)?;
+    if !matches!(cycle.pg.server, ServerStatus::Standby(_)) || is_detached_from(cycle, &primary) {
+        return None;
+    }
+    // A member with a lease takes its lock back in a moment, and one that has stopped needs no fence.
+    let answer = ask(cycle, |name| *name == primary, PRIMARY_LIMIT_MS).next().await;
+    if answer
+        .and_then(|(_, answer)| answer)
+        .is_some_and(|answer| answer.has_lease || !answer.may_write)
+    {
+        return None;
+    }
+    let by = cycle.deadline(DETACH_LIMIT_MS);
+    let detached = match is_mutated(Mutation::ReloadDetaches) {
+        true => cycle.ports.postgres.follow_by_reload(None, by).await,
+        false => cycle.ports.postgres.detach(by).await,
+    };
+    cycle.observe_again().await;
+    if let Err(error) = detached {
+        cycle.add_failure("HA-410", format!("not detached from {primary}: {error}"));
+        return None;
+    }
+    let ServerStatus::Standby(standby) = &cycle.pg.server else { return None };
+    let (timeline, lsn, now) = (standby.timeline, standby.lsn(), cycle.now());
+    cycle.add_reason("HA-410", format!("{primary} may still run; my WAL ends at {lsn}"));
+    let line = format!("detached from {primary} before the leader race");
+    cycle.loop_state.fence.detachment = Some(Detachment { from: primary, timeline, lsn });
+    cycle.loop_state.fence.detached_at = Some(now);
+    Some(Decision::line(line).again_at(now))
+}
+
+fn is_detached_from(cycle: &Cycle<'_>, member: &MemberName) -> bool {
+    cycle.loop_state.fence.detachment.as_ref().is_some_and(|detachment| detachment.from == *member)
+}
+
+/// Checks the fence before this member asks for the leader lock. (HA-411)
+///
+/// # Errors
+/// Why it has to wait.
+pub async fn check_before_race(cycle: &mut Cycle<'_>) -> Result<(), String> {
+    cycle.loop_state.fence.waived_for = None;
+    if gate::is_overruled(cycle) || is_leaderless_for_ttl(cycle) {
+        cycle.loop_state.fence.waived_for = cycle.view.sync.as_ref().map(|record| record.version);
+    }
+    check(cycle).await
+}
+
+/// Checks the fence again with the leader lock. Between the first check and the acquisition the former primary may have
+/// had the lock back, and its standbys with it. (HA-412)
+///
+/// # Errors
+/// Why the election has to be repeated.
+pub async fn confirm(cycle: &mut Cycle<'_>) -> Result<(), String> {
+    if is_mutated(Mutation::FenceIsNotConfirmed) { Ok(()) } else { check(cycle).await }
+}
+
+async fn check(cycle: &mut Cycle<'_>) -> Result<(), String> {
+    let Some((primary, Stored { value: record, version })) = former_primary(cycle) else {
+        return Ok(());
+    };
+    // A primary has been compared with the others by the gate, and has no promotion to wait for.
+    let Some(end) = cycle.pg.wal_end().filter(|_| !cycle.pg.is_primary) else { return Ok(()) };
+    if cycle.loop_state.fence.waived_for == Some(version) || is_mutated(Mutation::PromotesUnfenced)
+    {
+        return Ok(());
+    }
+    let mut detached =
+        Vec::from_iter(is_detached_from(cycle, &primary).then(|| cycle.my_name().clone()));
+    let is_fenced = |detached: &[MemberName]| {
+        record.is_fence_set(|voter| detached.iter().any(|name| is_same_name(name, voter)))
+    };
+    if is_fenced(&detached) {
+        return Ok(());
+    }
+    let mut answers = ask(cycle, |name| record.names(name), VOTERS_LIMIT_MS);
+    while let Some((name, answer)) = answers.next().await {
+        let Some(answer) = answer else { continue };
+        if name == primary && !answer.has_lease && !answer.may_write {
+            cycle.loop_state.fence.waived_for = Some(version);
+            return Ok(());
+        }
+        let is_behind = |it: &Detachment| it.from == primary && !is_ahead(it, end);
+        if answer.cannot_detach || answer.detachment.as_ref().is_some_and(is_behind) {
+            detached.push(name);
+        }
+        if is_fenced(&detached) {
+            return Ok(());
+        }
+    }
+    let needed = record.quorum.saturating_add(1);
+    Err(format!(
+        "{primary} may still confirm commits: fewer than {needed} of its voters are detached and not ahead of me"
+    ))
+}
+
+/// True if the detached standby may have a commit that WAL with this end lacks. Timelines are compared first. (HA-322)
+fn is_ahead(detachment: &Detachment, mine: WalEnd) -> bool {
+    match detachment.timeline == Timeline(0) || mine.timeline == Timeline(0) {
+        true => detachment.lsn > mine.lsn,
+        false => (detachment.timeline, detachment.lsn) > (mine.timeline, mine.lsn),
+    }
+}
+
+/// Takes the promise back at the end of a cycle, if the former primary has the lock again or has been replaced. The next
+/// cycle reads the DCS after that, and so sees every candidate that has relied on the promise with the lock. (HA-413)
+pub fn withdraw_if_over(cycle: &mut Cycle<'_>) {
+    let Some(Detachment { from, .. }) = &cycle.loop_state.fence.detachment else { return };
+    let is_named =
+        cycle.view.sync.as_ref().is_some_and(|record| record.value.leader.as_ref() == Some(from));
+    if is_named && cycle.view.leader_name() != Some(from) {
+        return;
+    }
+    cycle.loop_state.fence.detachment = None;
+    cycle.loop_state.needs_latest_view = true;
+    cycle.wake_at(cycle.now());
+}
+
+/// True if this standby must not stream from the member: it has promised so, or the member is a primary that `/sync` shows
+/// as replaced. Such a primary may even own the lock, until its next cycle. (HA-413)
+pub fn is_fenced_off(cycle: &Cycle<'_>, member: &Member) -> bool {
+    let is_replaced = active_record(&cycle.settings, &cycle.view)
+        .and_then(|record| record.value.leader.as_ref())
+        .is_some_and(|leader| !is_same_name(leader, &member.name));
+    // Patroni, and an operator in a pause, promote before `/sync` is written.
+    let is_old = member
+        .data
+        .timeline
+        .zip(cycle.pg.wal_end())
+        .is_some_and(|(its, mine)| its <= mine.timeline);
+    (is_detached_from(cycle, &member.name) && !is_mutated(Mutation::AttachesByOldView))
+        || (is_replaced && is_old && member.data.role == Some(Role::Primary))
+}
+
+/// Returns the member that has written `/sync` after the lock of this primary was revoked. That member may have confirmed
+/// commits, and may have lost the lock since, which a renewal then takes back. (HA-414, F4)
+pub fn successor(cycle: &Cycle<'_>) -> Option<MemberName> {
+    let (settings, ServerStatus::Primary { timeline, .. }) = (&cycle.settings, &cycle.pg.server)
+    else {
+        return None;
+    };
+    let leader = active_record(settings, &cycle.view)?.value.leader.clone()?;
+    // Where no standby revokes a lock, a `/sync` without a later timeline is more likely from a backup of the DCS.
+    let is_current = settings.fast_failover == FastFailoverMode::On
+        || cycle.view.history.cluster_timeline() > *timeline;
+    let is_deposed = is_current && !settings.pause && !is_same_name(&leader, &settings.me);
+    (is_deposed && !is_mutated(Mutation::OverwritesSuccessor)).then_some(leader)
+}

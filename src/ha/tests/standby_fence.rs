@@ -1,0 +1,174 @@
+//! The fence by the standbys, cycle by cycle: a follows b, whose lock is gone. (HA-410 … HA-414, HA-424, HA-426)
+
+use crate::tests::harness::{Scenario, replica_at};
+use crate::tests::synchronous::{leader, recorded};
+use hathi_dcs::{Failover, Leader, Lsn, Stored, Timeline, Version};
+use hathi_model::effects::PgError;
+use hathi_model::fast_failover::FastFailoverMode;
+use hathi_model::heartbeat::{Detachment, Heartbeat};
+use hathi_model::settings::SynchronousMode::{Off, Quorum};
+use hathi_model::task::{Demotion, Task};
+use hathi_model::upstream::FollowChange;
+
+fn detached(from: &str, timeline: u32, lsn: u64) -> Heartbeat {
+    let detachment =
+        Some(Detachment { from: from.into(), timeline: Timeline(timeline), lsn: Lsn(lsn) });
+    Heartbeat { detachment, ..Heartbeat::default() }
+}
+
+/// b does not answer. Its commits wait for a or c, and c has this heartbeat.
+fn lost_primary(of_c: Heartbeat) -> Scenario {
+    Scenario::leaderless().set(|script| {
+        script.settings.synchronous.mode = Quorum;
+        script.view.sync = Some(recorded("b", &["a", "c"], 1, 7));
+        script.probes = [("c", replica_at(1000))].into();
+        script.heartbeats = [("c", of_c)].into();
+    })
+}
+
+/// The same after the cycle in which a has detached.
+fn after_detaching(of_c: Heartbeat) -> Scenario {
+    let mut scene = lost_primary(of_c);
+    let first = scene.cycle();
+    assert!(first.did("detach") && !first.did("acquire"), "{first:?}");
+    scene
+}
+
+/// Proves HA-410: a standby detaches unless the former primary says that it will take its lock back, or has stopped.
+#[test]
+fn a_standby_detaches_from_a_primary_that_may_run() {
+    let says =
+        |has_lease, may_write| Some(Heartbeat { has_lease, may_write, ..Heartbeat::default() });
+    for (of_b, detaches, races) in [
+        (None, true, false),
+        (says(false, true), true, false),
+        (says(true, true), false, false),
+        (says(false, false), false, true),
+    ] {
+        let mut scene = lost_primary(Heartbeat::default())
+            .set(|script| script.heartbeats.extend(of_b.clone().map(|it| ("b", it))));
+        let came = scene.cycle();
+        assert_eq!(
+            (came.did("detach"), came.did("acquire")),
+            (detaches, races),
+            "{of_b:?}: {came:?}"
+        );
+    }
+    let mut scene = lost_primary(detached("b", 1, 1000))
+        .set(|script| script.detach = Err(PgError::failed("detach", "held")));
+    let came = scene.cycle();
+    assert!(came.fired("HA-411") && scene.loop_state.fence.detachment.is_none(), "{came:?}");
+}
+
+/// Proves HA-411: only voters count that have detached from this primary, and are not ahead.
+#[test]
+fn the_race_needs_a_detached_fence_set() {
+    for (of_c, races) in [
+        (detached("b", 1, 1000), true),
+        (detached("b", 1, 999), true),
+        (detached("b", 0, 1000), true),
+        (Heartbeat { cannot_detach: true, ..Heartbeat::default() }, true),
+        (Heartbeat::default(), false),
+        (detached("b", 1, 1001), false),
+        (detached("b", 2, 5), false),
+        (detached("d", 1, 1000), false),
+    ] {
+        let came = after_detaching(of_c.clone()).cycle();
+        assert_eq!(came.task == Some(Task::Promote), races, "{of_c:?}: {came:?}");
+        assert_eq!(came.did("acquire"), races, "{of_c:?}: {came:?}");
+    }
+}
+
+/// Proves HA-411 (the exceptions, and a `/sync` that has outlived its mode).
+#[test]
+fn a_ttl_or_an_operator_replaces_the_fence() {
+    let mut scene =
+        after_detaching(Heartbeat::default()).set(|script| script.settings.synchronous.mode = Off);
+    assert!(scene.cycle().fired("HA-411"));
+    assert_eq!(scene.later(30_001).cycle().task, Some(Task::Promote));
+
+    let request = Failover { candidate: Some("a".into()), ..Failover::default() };
+    let mut scene = after_detaching(Heartbeat::default())
+        .set(|script| script.view.failover = Some(Stored { value: request, version: Version(3) }));
+    assert_eq!(scene.cycle().task, Some(Task::Promote));
+}
+
+/// Proves HA-412: a voter that has returned to the primary before the acquisition ends the attempt.
+#[test]
+fn the_fence_is_confirmed_with_the_lock() {
+    let mut scene = after_detaching(detached("b", 1, 1000))
+        .meanwhile("acquire", |script| script.heartbeats = [("c", Heartbeat::default())].into());
+    let came = scene.cycle();
+    assert!(
+        came.fired("HA-412") && came.did("release") && !came.did("sync") && came.task.is_none(),
+        "{came:?}"
+    );
+}
+
+/// Proves HA-413: the promise ends one cycle before the standby follows its former primary again, and no member follows a
+/// primary that `/sync` shows as replaced.
+#[test]
+fn a_detached_standby_returns_only_after_a_new_read() {
+    let led_by = |scene: Scenario, name: &str| {
+        scene.set(|script| {
+            script.view.leader = Some(Leader { name: name.into(), version: Version(9) });
+            script.follow = FollowChange::Reload;
+        })
+    };
+    let mut scene = led_by(after_detaching(Heartbeat::default()), "c")
+        .set(|script| script.settings.replicatefrom = Some("b".into()));
+    assert!(!scene.cycle().did("follow b") && scene.loop_state.fence.detachment.is_some());
+
+    let mut scene = led_by(scene, "b");
+    assert!(!scene.cycle().did("follow") && scene.loop_state.fence.detachment.is_none());
+    assert!(scene.loop_state.needs_latest_view && scene.cycle().did("follow b"));
+
+    let mut scene = scene.set(|script| script.view.sync = Some(recorded("c", &["a", "b"], 1, 8)));
+    assert!(!scene.cycle().did("follow"));
+}
+
+/// Proves HA-414.
+#[test]
+fn a_primary_does_not_take_over_the_record_of_its_successor() {
+    let later = r#"[[1,900,"","","b"]]"#;
+    for (mode, history, is_deposed) in [
+        (FastFailoverMode::On, "[]", true),
+        (FastFailoverMode::Off, later, true),
+        (FastFailoverMode::Off, "[]", false),
+    ] {
+        let mut scene = leader(Quorum, &[]).set(|script| {
+            script.settings.fast_failover = mode;
+            script.view.history = hathi_dcs::History::parse(history);
+            script.view.sync = Some(recorded("b", &["a", "c"], 1, 8));
+        });
+        let came = scene.cycle();
+        assert_eq!(came.task == Some(Task::Demote(Demotion::Immediate)), is_deposed, "{came:?}");
+        assert_eq!(came.did("names") || came.did("sync"), !is_deposed, "{came:?}");
+    }
+}
+
+/// Proves HA-424.
+#[test]
+fn no_election_waits_for_a_silent_primary() {
+    for (silent, has_ended) in [(Some("b".into()), true), (None, false)] {
+        let mut scene =
+            after_detaching(detached("b", 1, 1000)).set(|script| script.silent = vec!["b"]);
+        scene.loop_state.fence.silent_primary = silent;
+        assert_eq!(scene.cycle_at_once().is_some(), has_ended);
+    }
+}
+
+/// Proves HA-426.
+#[test]
+fn sync_is_deleted_only_after_the_lock_is_rewritten() {
+    let leaving =
+        || leader(Off, &[]).set(|script| script.view.sync = Some(recorded("a", &["b"], 0, 8)));
+    let done = leaving().cycle().done;
+    let at = |what: &str| {
+        done.iter().position(|it| it.contains(what)).unwrap_or_else(|| panic!("{what}: {done:?}"))
+    };
+    assert!(at("rewrite") < at("sync") && at("sync") < at("names"), "{done:?}");
+    let came =
+        leaving().set(|script| script.renew = Err(crate::tests::harness::unreachable())).cycle();
+    assert!(came.fired("HA-426") && !came.did("names"), "{came:?}");
+}

@@ -1,0 +1,219 @@
+//! Fast failover: its modes, and whether a cluster is armed for it. (HA-420)
+//!
+//! Each member writes into its record what keeps itself from taking part. The rest follows from the view, so that agents
+//! and operators' tools come to the same result.
+
+use hathi_dcs::{ClusterView, Member, MemberName, is_on};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::fmt;
+
+/// `fast_failover`: what the standbys do about a silent primary. (CFG-590)
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FastFailoverMode {
+    /// They wait for the end of its lease.
+    #[default]
+    Off,
+    /// They also wait, and log and count when they would have revoked the lock.
+    Observe,
+    On,
+}
+
+impl FastFailoverMode {
+    /// Each mode with its name in the configuration.
+    pub const NAMES: [(&str, Self); 3] =
+        [("off", Self::Off), ("observe", Self::Observe), ("on", Self::On)];
+
+    /// The mode that `/config` asks for. YAML 1.1 makes a boolean of `on`.
+    pub fn of(view: &ClusterView) -> Self {
+        let text = match view.config_value("fast_failover") {
+            Some(Value::Bool(true)) => "on",
+            value => value.and_then(Value::as_str).unwrap_or_default(),
+        };
+        Self::NAMES
+            .iter()
+            .find(|(name, _)| name.eq_ignore_ascii_case(text))
+            .map_or(Self::Off, |(_, mode)| *mode)
+    }
+
+    pub fn as_str(self) -> &'static str {
+        Self::NAMES[self as usize].0
+    }
+}
+
+/// A condition under which the lease decides, although `fast_failover` is not off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    Pause,
+    StandbyCluster,
+    Asynchronous,
+    SynchronousCommit,
+    RaceBackoff,
+    RecentFailover,
+    Member,
+    NoPrimary,
+    Switchover,
+    NoSynchronousStandby,
+}
+
+impl Obstacle {
+    /// Each obstacle, with its name in member records and metrics, and its description.
+    const ALL: [(Self, &str, &str); 10] = [
+        (Self::Pause, "pause", "the cluster is paused"),
+        (Self::StandbyCluster, "standby_cluster", "a standby cluster has no commits to fence"),
+        (Self::Asynchronous, "asynchronous", "synchronous_mode is off"),
+        (
+            Self::SynchronousCommit,
+            "synchronous_commit",
+            "synchronous_commit is local or off on the primary",
+        ),
+        (Self::RaceBackoff, "race_backoff", "primary_race_backoff is set"),
+        (Self::RecentFailover, "recent_failover", "the last primary was lost less than a ttl ago"),
+        (
+            Self::Member,
+            "member",
+            "does not take part: it runs Patroni or an older hathi, or has not applied the setting",
+        ),
+        (Self::NoPrimary, "no_primary", "the cluster has no running primary"),
+        (Self::Switchover, "switchover", "a switchover or failover is under way"),
+        (
+            Self::NoSynchronousStandby,
+            "no_synchronous_standby",
+            "too few synchronous standbys are there",
+        ),
+    ];
+
+    fn row(self) -> (Self, &'static str, &'static str) {
+        Self::ALL[self as usize]
+    }
+
+    pub fn as_str(self) -> &'static str {
+        self.row().1
+    }
+
+    /// A name that a later version wrote counts as [`Obstacle::Member`].
+    fn from_name(name: &str) -> Self {
+        Self::ALL.iter().find(|row| row.1 == name).map_or(Self::Member, |row| row.0)
+    }
+}
+
+/// Why a cluster is not armed. It is displayed as a clause without a full stop.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NotArmed {
+    pub obstacle: Obstacle,
+    /// The member that is meant by [`Obstacle::Member`].
+    pub member: Option<MemberName>,
+}
+
+impl fmt::Display for NotArmed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(member) = &self.member {
+            write!(f, "{member} ")?;
+        }
+        f.write_str(self.obstacle.row().2)
+    }
+}
+
+/// Checks whether the standbys may revoke the lock of a silent primary, whatever the mode is. Returns the primary.
+///
+/// # Errors
+/// The first obstacle. The lease decides then.
+pub fn check_armed(view: &ClusterView) -> Result<&Member, NotArmed> {
+    let refuse = |obstacle| Err(NotArmed { obstacle, member: None });
+    // The members may not have seen a change of `/config` yet.
+    if is_on(view.config_value("pause")) {
+        return refuse(Obstacle::Pause);
+    }
+    for member in &view.members {
+        let obstacle = match &member.data.fast_failover {
+            Some(record) => record.obstacle.as_deref().map(Obstacle::from_name),
+            None => Some(Obstacle::Member),
+        };
+        if let Some(obstacle) = obstacle {
+            return Err(NotArmed {
+                obstacle,
+                member: (obstacle == Obstacle::Member).then(|| member.name.clone()),
+            });
+        }
+    }
+    let is_primary = |leader: &&Member| leader.data.role == Some(hathi_dcs::Role::Primary);
+    let Some(primary) = view.leader_member().filter(is_primary) else {
+        return refuse(Obstacle::NoPrimary);
+    };
+    if view.pending_failover().is_some_and(|request| request.value.scheduled_at.is_none()) {
+        return refuse(Obstacle::Switchover);
+    }
+    let record = view.sync.as_ref().map(|stored| &stored.value);
+    let has_fence_set = record
+        .filter(|record| record.leader.as_ref() == Some(&primary.name))
+        .is_some_and(|record| {
+            record.is_fence_set(|voter| {
+                view.members.iter().any(|it| it.name.as_str().eq_ignore_ascii_case(voter.as_str()))
+            })
+        });
+    if has_fence_set { Ok(primary) } else { refuse(Obstacle::NoSynchronousStandby) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hathi_dcs::{Version, ViewBuilder};
+
+    fn verdict(changes: &[(&str, Option<&str>)]) -> Result<String, String> {
+        let mut keys = std::collections::BTreeMap::from([
+            ("leader", Some("a")),
+            ("sync", Some(r#"{"leader":"a","quorum":1,"sync_standby":"b,c"}"#)),
+            ("members/a", Some(r#"{"role":"primary","fast_failover":{}}"#)),
+            ("members/b", Some(r#"{"fast_failover":{}}"#)),
+            ("members/c", Some(r#"{"fast_failover":{}}"#)),
+        ]);
+        keys.extend(changes.iter().copied());
+        let mut builder = ViewBuilder::default();
+        for (key, value) in keys.into_iter().filter_map(|(key, value)| Some((key, value?))) {
+            builder.put(key, value, Version(1));
+        }
+        let view = builder.build();
+        check_armed(&view)
+            .map(|it| it.name.to_string())
+            .map_err(|why| format!("{}: {why}", why.obstacle.as_str()))
+    }
+
+    /// Proves HA-420 (what follows from the view).
+    #[test]
+    fn the_first_obstacle_is_named() {
+        assert_eq!(verdict(&[]), Ok("a".to_owned()));
+        assert!(
+            verdict(&[(
+                "failover",
+                Some(r#"{"leader":"a","scheduled_at":"2099-01-01T00:00:00+00:00"}"#)
+            )])
+            .is_ok()
+        );
+        for (change, expected) in [
+            (("config", Some(r#"{"pause":true}"#)), "pause: "),
+            (("members/d", Some("{}")), "member: d does not take part"),
+            (
+                ("members/c", Some(r#"{"fast_failover":{"obstacle":"of a later version"}}"#)),
+                "member: c ",
+            ),
+            (
+                ("members/c", Some(r#"{"fast_failover":{"obstacle":"race_backoff"}}"#)),
+                "race_backoff: primary_",
+            ),
+            (("members/c", None), "no_synchronous_standby: "),
+            (("sync", None), "no_synchronous_standby: "),
+            (("sync", Some(r#"{"leader":"a"}"#)), "no_synchronous_standby: "),
+            (("sync", Some(r#"{"leader":"b","sync_standby":"c"}"#)), "no_synchronous_standby: "),
+            (("leader", None), "no_primary: "),
+            (("leader", Some("b")), "no_primary: "),
+            (("failover", Some(r#"{"leader":"a"}"#)), "switchover: "),
+        ] {
+            let verdict = verdict(&[change]);
+            assert!(
+                verdict.as_ref().is_err_and(|why| why.starts_with(expected)),
+                "{change:?}: {verdict:?}"
+            );
+        }
+        assert!(Obstacle::ALL.iter().all(|row| Obstacle::from_name(row.0.as_str()) == row.0));
+    }
+}

@@ -1,0 +1,52 @@
+//! Heartbeats: the small question by which members see that another one lives, and what it has done about a silent
+//! primary. (REST-570)
+
+use hathi_dcs::{Lsn, MemberName, Timeline};
+use serde::{Deserialize, Serialize};
+
+/// What a standby tells the primary when it asks for a heartbeat. (HA-422)
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ping {
+    pub from: MemberName,
+    /// The answer to the last ping did not arrive, or the standby has detached.
+    pub has_missed: bool,
+}
+
+/// The answer of a member, from its memory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Heartbeat {
+    /// It acts as the owner of the leader lock.
+    pub has_lease: bool,
+    /// Its PostgreSQL is a primary, or may be one in a moment.
+    pub may_write: bool,
+    /// It runs Patroni or an older hathi, which never detach.
+    pub cannot_detach: bool,
+    pub detachment: Option<Detachment>,
+    /// The primary that has not answered it for more than half of `fast_failover_timeout`.
+    pub silent_primary: Option<MemberName>,
+}
+
+/// The promise of a standby that it confirms no more commits to a primary. It streams from that member again only if the
+/// member owns the leader lock, according to a read that began after the promise was last shown. (HA-410, HA-413)
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Detachment {
+    pub from: MemberName,
+    /// The end of the standby's WAL after its receiver had ended. The timeline is zero if it is unknown.
+    pub timeline: Timeline,
+    pub lsn: Lsn,
+}
+
+/// What happened beside the cycles, for the log, the metrics and the health checks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum HeartbeatEvent {
+    /// This standby deleted the leader lock of the silent primary. (HA-423)
+    Revoked(MemberName),
+    /// It would have done so, if `fast_failover` were `on`.
+    WouldRevoke(MemberName),
+    /// This primary hears neither its standbys nor the DCS: no client should be sent here. (HA-425)
+    Isolated,
+    /// That is over.
+    Reconnected,
+    /// It has lasted too long, and PostgreSQL is stopped.
+    SteppedDown,
+}

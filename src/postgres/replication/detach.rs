@@ -1,0 +1,117 @@
+//! Ends the stream of a standby for good, so that it confirms no more commits. (PG-700)
+//!
+//! After a reload without `primary_conninfo` the startup process ends the WAL receiver, but only when the replay is at rest.
+//! While a report, a pause or a delay holds the replay, the receiver goes on confirming.
+
+use crate::blocking::run_blocking;
+use crate::replication::follow::Follower;
+use hathi_dcs::Deadline;
+use hathi_model::effects::PgError;
+use hathi_model::observation::ServerStatus;
+use hathi_pgclient::session::SqlError;
+use rustix::process::Signal;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Time in milliseconds after which a standby that does not stream gets its archive back.
+const STREAM_LIMIT_MS: u64 = 5_000;
+
+/// Shows whether the startup process sleeps at a place where it reads the configuration before it starts a receiver, and
+/// how far the replay is. It also reads the configuration before each record. No row: an upstream is still configured.
+const STARTUP_QUERY: &str = "\
+SELECT wait_event IN ('RecoveryRetrieveRetryInterval', 'RecoveryPause', 'RecoveryApplyDelay', 'RestoreCommand') AS rests,
+ pg_last_wal_replay_lsn() AS replayed
+FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup' AND current_setting('primary_conninfo') = ''";
+/// Number of different positions that show that a whole record was replayed after the signal, with one to spare.
+const PROGRESS_POSITIONS: usize = 4;
+
+/// Has a row for a receiver. Before PostgreSQL 19 `pg_stat_wal_receiver` lacks one that is still connecting.
+const RECEIVER_QUERY: &str =
+    "SELECT FROM pg_stat_get_activity(NULL) WHERE backend_type = 'walreceiver'";
+
+impl Follower {
+    /// Returns when the receiver is gone and cannot return. The caller limits the time.
+    pub(crate) async fn detach(self: &Arc<Self>, by: Deadline) -> Result<(), PgError> {
+        self.reload_to_follow(None).await?;
+        self.is_detached.store(true, Ordering::Release);
+        let failed = |why: SqlError| PgError::failed("detach", why.to_string());
+        let postmaster = self
+            .supervisor
+            .postmaster()
+            .ok_or_else(|| PgError::failed("detach", "PostgreSQL does not run"))?
+            .id;
+        // The postmaster passes the reload on as well, but nothing shows when it has done so.
+        let signal_startup = move || {
+            hathi_process::startup_process(postmaster)
+                .map(|it| hathi_process::kill(it, Signal::HUP))
+        };
+        run_blocking(signal_startup)
+            .await
+            .flatten()
+            .ok_or_else(|| PgError::failed("detach", "it is no standby"))?;
+        let end_receiver = async {
+            let session = self.supervisor.connect(0, by).await.map_err(failed)?;
+            let mut positions = BTreeSet::new();
+            loop {
+                // In this order: a receiver that was started with the old configuration is found afterwards.
+                let rows = session.rows(STARTUP_QUERY, by).await.map_err(failed)?;
+                let column =
+                    |name: &str| rows.first().and_then(|row| row.try_get(name).ok().flatten());
+                positions.extend(column("replayed").map(str::to_owned));
+                let has_reloaded =
+                    column("rests") == Some("t") || positions.len() >= PROGRESS_POSITIONS;
+                match self.supervisor.wal_receiver().await {
+                    // `pg_terminate_backend` refuses this process.
+                    Some(receiver) => hathi_process::kill(receiver, Signal::TERM),
+                    None if has_reloaded
+                        && session.rows(RECEIVER_QUERY, by).await.map_err(failed)?.is_empty() =>
+                    {
+                        return Ok(());
+                    }
+                    None => {}
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            result = end_receiver => result?,
+            never = self.supervisor.end_replay_conflicts("the end of the stream") => match never {},
+        }
+        self.monitor.expire_row();
+        Ok(())
+    }
+
+    /// Leaves `restore_command` out of the next configurations, until the standby streams a later timeline. (PG-701)
+    ///
+    /// The former primary may have archived the segment in which the timelines part. A standby asks the archive before the
+    /// stream, and would replay that segment to its end.
+    pub(crate) fn withhold_archive(self: &Arc<Self>) {
+        let Some(row) = self.monitor.last_known().row.filter(|row| !row.restore_command.is_empty())
+        else {
+            return;
+        };
+        // PostgreSQL 13 reads the command only at its start.
+        let (ServerStatus::Standby(before), 140_000..) = (row.server, row.details.server_version)
+        else {
+            return;
+        };
+        self.config_files.is_archive_withheld.store(true, Ordering::Release);
+        let follower = self.clone();
+        tokio::spawn(async move {
+            let by = Deadline::in_ms(STREAM_LIMIT_MS);
+            while !by.left().is_zero() {
+                tokio::time::sleep(10 * POLL_INTERVAL).await;
+                let row = follower.monitor.query_row(by).await;
+                if row.is_ok_and(|row| row.received_timeline > Some(before.timeline)) {
+                    break;
+                }
+            }
+            follower.config_files.is_archive_withheld.store(false, Ordering::Release);
+            follower.server.mark_settings_due();
+            follower.config_files.apply_due_settings();
+        });
+    }
+}

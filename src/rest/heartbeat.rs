@@ -1,0 +1,119 @@
+//! The body of `GET /heartbeat`, and the query by which a standby pings. (REST-570)
+
+use crate::document::document;
+use crate::status::StatusDocument;
+use hathi_dcs::{Lsn, MemberName, Timeline};
+use hathi_model::heartbeat::{Detachment, Heartbeat};
+
+document! {
+    /// What a member has done about a silent primary.
+    pub struct HeartbeatDocument {
+        scope: String,
+        name: String,
+        /// It acts as the owner of the leader lock.
+        has_lease: bool,
+        /// Its PostgreSQL is a primary, or may be one in a moment.
+        #[cfg_attr(test, schemars(required))]
+        may_write: Option<bool>,
+        detachment?: Option<DetachmentDocument>,
+        /// The primary that does not answer it.
+        silent_primary?: Option<String>,
+    }
+}
+
+document! {
+    /// The primary to which a standby confirms no more commits, and the end of the standby's WAL.
+    pub struct DetachmentDocument {
+        from: String,
+        timeline: u32,
+        location: u64,
+    }
+}
+
+impl HeartbeatDocument {
+    /// Describes the heartbeat of the member `name` of the cluster `scope`.
+    pub fn new(scope: &str, name: &MemberName, heartbeat: Heartbeat) -> Self {
+        let detachment = heartbeat.detachment.map(|it| DetachmentDocument {
+            from: it.from.0,
+            timeline: it.timeline.0,
+            location: it.lsn.0,
+        });
+        Self {
+            scope: scope.to_owned(),
+            name: name.to_string(),
+            has_lease: heartbeat.has_lease,
+            may_write: Some(heartbeat.may_write),
+            detachment,
+            silent_primary: heartbeat.silent_primary.map(|name| name.0),
+        }
+    }
+}
+
+/// Reads the answer that is expected from the member `name` of the cluster `scope`; the status code does not matter.
+/// Patroni and an older hathi answer with their status document. `None`: it is neither, or a stranger's. (HA-376)
+pub fn parse_heartbeat(body: &[u8], scope: &str, name: &MemberName) -> Option<Heartbeat> {
+    let document: HeartbeatDocument = serde_json::from_slice(body).ok()?;
+    let Some(may_write) = document.may_write else {
+        let status: StatusDocument = serde_json::from_slice(body).ok()?;
+        let agent = status.patroni.as_ref()?;
+        let is_meant = agent.scope.as_deref() == Some(scope)
+            && agent.name.as_ref().is_none_or(|it| it == name.as_str());
+        // Its lease is unknown. A running primary keeps the others out of the election by its status.
+        return is_meant.then(|| Heartbeat {
+            has_lease: status.is_leading(),
+            cannot_detach: true,
+            ..Heartbeat::default()
+        });
+    };
+    let detachment = document.detachment.map(|it| Detachment {
+        from: MemberName(it.from),
+        timeline: Timeline(it.timeline),
+        lsn: Lsn(it.location),
+    });
+    (document.scope == scope && document.name == name.as_str()).then(|| Heartbeat {
+        has_lease: document.has_lease,
+        may_write,
+        cannot_detach: false,
+        detachment,
+        silent_primary: document.silent_primary.map(MemberName),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves REST-570 (the reader).
+    #[test]
+    fn only_the_member_that_is_meant_has_a_heartbeat() {
+        let read = |body: &str| parse_heartbeat(body.as_bytes(), "s", &"b".into());
+        let detachment = Some(Detachment { from: "a".into(), timeline: Timeline(2), lsn: Lsn(7) });
+        let heartbeat =
+            Heartbeat { detachment, silent_primary: Some("a".into()), ..Heartbeat::default() };
+        let sent_by = |scope, name: &str| {
+            serde_json::to_string(&HeartbeatDocument::new(scope, &name.into(), heartbeat.clone()))
+                .unwrap()
+        };
+        assert_eq!(read(&sent_by("s", "b")), Some(heartbeat.clone()));
+        let patroni = |role: &str, name: &str| {
+            format!(
+                r#"{{"state":"running","role":"{role}","patroni":{{"scope":"s","name":"{name}"}}}}"#
+            )
+        };
+        for (role, has_lease) in [("primary", true), ("replica", false)] {
+            assert_eq!(
+                read(&patroni(role, "b")),
+                Some(Heartbeat { has_lease, cannot_detach: true, ..Heartbeat::default() })
+            );
+        }
+        for stranger in [
+            sent_by("t", "b"),
+            sent_by("s", "c"),
+            patroni("replica", "c"),
+            "{}".into(),
+            "<html>".into(),
+        ] {
+            assert_eq!(read(&stranger), None, "{stranger}");
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! The death of the primary's machine in quorum mode: hathi with `fast_failover: on`, beside Patroni. docs/speed.md
+//! describes the parts.
+
+use crate::balancers::{RETRIES, switch_over};
+use crate::measure::{agents_of, percent_of_core};
+use crate::table::Table;
+use crate::{CONTENDERS, Contender, hathi_binary, options};
+use hathi_test_support::fast_failover::{looks_armed, looks_protected};
+use hathi_test_support::ports::TestAddress;
+use hathi_test_support::writers::{Pace, TABLE};
+use hathi_test_support::{
+    Agent, Cluster, ClusterOptions, Haproxy, HaproxyOptions, Network, Node, Router, Store,
+    StoreServers, Writers, haproxy, sql,
+};
+use serde_json::json;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+const PAUSE: Duration = Duration::from_millis(20);
+const LOOP_WAIT: Duration = Duration::from_secs(10);
+const IDLE_DURATION: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Case {
+    Direct,
+    Haproxy,
+    StoreLeader,
+    NineMembers,
+}
+
+/// Each case, with its name for `--part` and its row in the table.
+const CASES: [(Case, &str, &str); 4] = [
+    (Case::Direct, "fast", "machine dies: first confirmed write, s"),
+    (Case::Haproxy, "fast-haproxy", "machine dies, through HAProxy, s"),
+    (Case::StoreLeader, "fast-store", "machine dies with the store's leader, s"),
+    (Case::NineMembers, "fast-nine", "machine dies, nine members, s"),
+];
+
+/// Measures the wanted parts, and prints their medians.
+pub async fn compare(rounds: usize, only: &[String], is_wanted: impl Fn(&str) -> bool) {
+    let cases: Vec<_> = CASES.into_iter().filter(|(_, part, _)| is_wanted(part)).collect();
+    if cases.is_empty() && !is_wanted("fast-idle") {
+        return;
+    }
+    let mut table = Table::new(rounds);
+    for who in CONTENDERS {
+        if !only.is_empty() && !only.iter().any(|name| name == who.name) {
+            continue;
+        }
+        for &(case, _, row) in &cases {
+            let applies = match case {
+                Case::Direct | Case::Haproxy => true,
+                // The leader of the embedded store does not stay beside the primary. (DCS-195)
+                Case::StoreLeader => who.store != Store::Raft,
+                Case::NineMembers => who.agent == Agent::Hathi,
+            };
+            if !applies {
+                continue;
+            }
+            // The thread enters the network for good, and has a runtime of its own.
+            let measuring = std::thread::spawn(move || {
+                let nodes = if case == Case::NineMembers { 9 } else { 3 };
+                let network = Network::lay(nodes).unwrap_or_else(|why| panic!("{why}"));
+                network.observe(deaths(network.clone(), who, case, rounds))
+            });
+            for seconds in measuring.join().expect("the measurement") {
+                table.add(who, row, seconds);
+            }
+        }
+        if is_wanted("fast-idle") && who.agent == Agent::Hathi {
+            idle(who, "off", &mut table).await;
+            idle(who, "on", &mut table).await;
+        }
+    }
+    println!("\nquorum mode, ttl 30; hathi with fast_failover");
+    table.print();
+}
+
+/// Patroni ignores `fast_failover`.
+fn quorum_options(who: Contender, mode: &str) -> ClusterOptions {
+    let mut options = options(who, &hathi_binary());
+    options.dcs["synchronous_mode"] = json!("quorum");
+    options.dcs["fast_failover"] = json!(mode);
+    options
+}
+
+/// Waits until the standbys may take over, and returns the primary.
+async fn ready(cluster: &Cluster, is_armed: bool) -> usize {
+    match is_armed {
+        true => cluster.wait("an armed cluster", || looks_armed(cluster)).await,
+        false => cluster.wait("standbys that may take over", || looks_protected(cluster)).await,
+    }
+}
+
+/// Returns for each round the seconds from the death to the first confirmed row of a later timeline.
+async fn deaths(network: Arc<Network>, who: Contender, case: Case, rounds: usize) -> Vec<f64> {
+    let is_hathi = who.agent == Agent::Hathi;
+    let mut options = quorum_options(who, "on");
+    options.nodes = network.len();
+    options.network = Some(network);
+    // Eight copies at once take two senders each.
+    options.dcs["postgresql"] =
+        json!({"parameters": {"max_wal_senders": 24, "max_replication_slots": 24}});
+    if who.store != Store::Raft {
+        options.store = Store::Etcd { members: 3 };
+    }
+    let mut cluster = Cluster::start(options).await;
+    let primary = cluster.nodes[ready(&cluster, is_hathi).await].pg();
+    let table = format!("CREATE TABLE {TABLE} (id bigint PRIMARY KEY, node int)");
+    sql::query(primary, &table).await.expect("the writers' table");
+
+    let mut places: Vec<SocketAddr> = cluster.nodes.iter().map(Node::pg).collect();
+    let _balancer = if case == Case::Haproxy {
+        let more = if is_hathi { RETRIES } else { "" };
+        let options = HaproxyOptions { more, ..HaproxyOptions::new(haproxy::of_cluster(&cluster)) };
+        let haproxy = Haproxy::start(&options).await;
+        let section = json!({"haproxy": {"socket": haproxy.socket()}});
+        places = vec![haproxy.ports[0].at()];
+        Some((is_hathi.then(|| Router::start(&cluster, &section)), haproxy))
+    } else {
+        None
+    };
+    let writers = Writers::on_ports(&places, Pace::Constant(PAUSE));
+
+    let mut seconds = Vec::new();
+    for round in 0..rounds {
+        let old = loop {
+            let primary = ready(&cluster, is_hathi).await;
+            // The leader of the embedded store moves away meanwhile, and each round meets another phase of the renewals.
+            tokio::time::sleep(LOOP_WAIT.mul_f64(1.0 + round as f64 / rounds as f64)).await;
+            let Some(etcd) = &cluster.etcd else { break primary };
+            if (etcd.leader().await == Some(primary)) == (case == Case::StoreLeader) {
+                break primary;
+            }
+            switch_over(&cluster, primary).await;
+        };
+        let timeline = writers.accepts_after(Instant::now()).await.expect("a write").timeline;
+        let died = Instant::now();
+        cluster.power_off(old);
+        let first_row = || async {
+            let first =
+                writers.with_rows(|rows| rows.iter().find(|it| it.timeline > timeline).cloned());
+            first.ok_or_else(|| "no such row".to_owned())
+        };
+        let first = cluster.wait("a row of a later timeline", first_row).await;
+        seconds.push(first.acked.duration_since(died).as_secs_f64());
+        cluster.power_on(old);
+    }
+    seconds
+}
+
+async fn idle(who: Contender, mode: &str, table: &mut Table) {
+    let cluster = Cluster::start(quorum_options(who, mode)).await;
+    let primary = ready(&cluster, mode == "on").await;
+    tokio::time::sleep(LOOP_WAIT).await;
+    let pids = [primary, (primary + 1) % 3].map(|node| agents_of(&cluster, node));
+    let (of_primary, of_standby) = tokio::join!(
+        percent_of_core(&pids[0], IDLE_DURATION),
+        percent_of_core(&pids[1], IDLE_DURATION)
+    );
+    table.add(who, &format!("idle, {mode}: primary's agent, % of a core"), of_primary);
+    table.add(who, &format!("idle, {mode}: standby's agent, % of a core"), of_standby);
+}
