@@ -644,6 +644,12 @@ fn keys_of_the_dynamic_document() {
             "fast_failover_timeout: 0",
             |it| shown(it.cluster.fast_failover_timeout_ms),
             "1000",
+            "1000",
+        ),
+        (
+            "fast_failover_timeout: 0.1",
+            |it| shown(it.cluster.fast_failover_timeout_ms),
+            "1000",
             "500",
         ),
         (
