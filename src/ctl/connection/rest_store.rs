@@ -176,7 +176,7 @@ fn view_of(
             let host = if host.contains(':') { &format!("[{host}]") } else { host };
             format!("postgres://{host}:{port}/postgres")
         });
-        // The API shows too little to judge anew. With the obstacle in the records, `check_armed` repeats the verdict.
+        // The API shows too little to decide this again. `check_armed` finds the obstacle in the records and repeats it.
         let is_meant = verdict.member.as_ref().is_none_or(|meant| meant == name);
         let obstacle = verdict.obstacle.as_ref().filter(|_| is_meant);
         let record = json!({
