@@ -102,7 +102,7 @@ fn kind(error: &DcsError) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hathi_dcs::{MemberName, Scope, Status, Timing};
+    use hathi_dcs::{Expect, MemberName, Scope, Status, Timing};
     use std::io::Write;
 
     /// Collects the log lines.
@@ -162,7 +162,7 @@ mod tests {
             dcs.renew_leader(by()).await.unwrap();
         }
         assert_eq!(lines.taken().len(), 1, "the first renewal is new, the others are not");
-        dcs.write_status(&Status::default(), by()).await.unwrap();
+        dcs.write_status(&Status::default(), Expect::Anything, by()).await.unwrap();
         assert!(lines.taken().is_empty(), "no verdict on the lock");
         dcs.release_leader(None, by()).await.unwrap();
         dcs.release_leader(None, by()).await.unwrap_err();

@@ -124,6 +124,7 @@ fn store_goes_back(world: &mut World, primary: usize, random: &mut Random) {
         store.leader = Some(crate::store::Held { version, ..held });
         store.sync = backup.sync.map(|(record, _)| (record, version));
         (store.status, store.history) = (backup.status, backup.history);
+        store.status_version = Some(version);
         store.members.extend(backup.members);
         world.changed(Change::Everything);
     });

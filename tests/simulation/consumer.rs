@@ -27,9 +27,6 @@ pub struct Consumer {
     missed: bool,
     /// Its last row when an operator's failover gave the leader lock to a member outside `/sync`.
     before_forced_failover: Option<Tip>,
-    /// Its last row is from a primary that lost the store after its promotion, before it had set
-    /// `synchronized_standby_slots`. This is the known limit of PG-570.
-    read_before_first_list: bool,
 }
 
 impl Default for Consumer {
@@ -43,7 +40,6 @@ impl Default for Consumer {
             copies,
             missed: false,
             before_forced_failover: None,
-            read_before_first_list: false,
         }
     }
 }
@@ -139,9 +135,6 @@ impl World {
         };
         let received = self.wal.place(tip, end.max(have.lsn));
         self.slots.consumer.received = Some(received);
-        self.slots.consumer.read_before_first_list = !self.has_set_synchronized_slots(node)
-            && (!self.sees_store(node)
-                || !is_new_server && self.slots.consumer.read_before_first_list);
         self.slots.consumer.copies.insert(node);
         self.confirm(node, received);
         if tip.lsn > received.lsn + USUAL_LAG {
@@ -193,9 +186,6 @@ impl World {
         let is_forced = self.slots.consumer.before_forced_failover == Some(have);
         if !listed || is_forced || self.rows_may_be_missed() {
             return self.count("consumers ahead of the next leader");
-        }
-        if self.slots.consumer.read_before_first_list {
-            return self.count("consumers ahead of the next leader before the first list");
         }
         let what = format!(
             "the consumer has received changes up to {}, and {} has them up to {}",

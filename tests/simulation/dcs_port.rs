@@ -215,9 +215,15 @@ impl Dcs for AgentPorts {
         self.ask_again(by, "member", move |world, me| world.op_member(me, data.clone())).await
     }
 
-    async fn write_status(&self, status: &Status, by: Deadline) -> Result<(), DcsError> {
+    async fn write_status(
+        &self,
+        status: &Status,
+        expect: Expect,
+        by: Deadline,
+    ) -> Result<(), DcsError> {
         let status = status.clone();
-        self.ask_again(by, "status", move |world, me| world.op_status(me, status.clone())).await
+        self.ask_again(by, "status", move |world, me| world.op_status(me, status.clone(), expect))
+            .await
     }
 
     async fn write_failsafe(&self, failsafe: &Failsafe, by: Deadline) -> Result<(), DcsError> {

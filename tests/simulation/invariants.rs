@@ -377,7 +377,8 @@ impl World {
         }
     }
 
-    /// INV-29: optime is not ahead of the writer's WAL position, and does not go back.
+    /// INV-29: optime is not ahead of the writer's WAL position, and does not go back. A former leader does not replace
+    /// what the owner of the lock has written.
     pub fn check_status(&mut self, node: usize, optime: Lsn) {
         let primary = !self.nodes[node].server.recovering && self.nodes[node].server.ready();
         if primary && self.tip(node).is_some_and(|tip| optime.0 > tip.lsn) {
@@ -386,7 +387,16 @@ impl World {
         }
         // A standby leader follows the remote primary, whose position may go back in a failover.
         let may_go_back = self.remote.is_some();
-        if self.holds_key(node) && optime < self.watched.epoch_optime && !may_go_back {
+        if !self.holds_key(node) {
+            let has_owner_written =
+                self.store.leader.is_some() && self.watched.epoch_optime > Lsn(0);
+            if has_owner_written && !self.nodes[node].foreign {
+                let what = format!("{} replaces the /status of the leader", self.name(node));
+                self.violation_by(node, "INV-29", what);
+            }
+            return;
+        }
+        if optime < self.watched.epoch_optime && !may_go_back {
             let what = format!("optime goes back from {} to {optime}", self.watched.epoch_optime);
             self.violation_by(node, "INV-29", what);
         }

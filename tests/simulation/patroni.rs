@@ -626,7 +626,7 @@ impl PatroniMember {
         }
         if let ServerStatus::Primary { lsn, .. } = pg.server {
             let status = Status { optime: lsn, ..view.status.clone() };
-            let _ = self.it.write_status(&status, self.by()).await;
+            let _ = self.it.write_status(&status, Expect::Anything, self.by()).await;
         }
         self.write_map(view).await;
         if let Some(request) = view.pending_failover().map(|stored| stored.value.clone())

@@ -14,8 +14,8 @@ use hathi_model::effects::{
     WalReceivers,
 };
 use hathi_model::observation::{
-    ControlData, ControlState, DataDirContent, DivergedData, Observation, ServerDetails,
-    ServerStatus,
+    ControlData, ControlState, DataDirContent, DivergedData, Observation, ReplicationStatus,
+    ServerDetails, ServerStatus,
 };
 use hathi_model::ports::Postgres;
 use hathi_model::slots::{SlotFiles, SlotPlan};
@@ -144,6 +144,8 @@ impl AgentPorts {
         });
         let replication = if matches!(seen, ServerStatus::Primary { .. }) {
             world.replication(node)
+        } else if matches!(seen, ServerStatus::Standby(_)) {
+            ReplicationStatus { failover: world.failover_slots(node), ..Default::default() }
         } else {
             Default::default()
         };

@@ -201,6 +201,9 @@ impl World {
         let target = wanted.map(|it| it.0).filter(|it| self.timeline(node) <= *it);
         let latest = self.wal.newest_in_archive().map_or(0, |tip| self.wal.timeline(tip));
         let backlog = self.draw_backlog();
+        if !as_primary {
+            self.slots.waits_for.remove(&node); // (PG-570)
+        }
         let dirty = {
             let server = &mut self.nodes[node].server;
             (server.target_timeline, server.latest_at_start, server.backlog) =

@@ -123,8 +123,8 @@ pub struct SlotModel {
     pub limit: Option<u64>,
     pub consumer: crate::consumer::Consumer,
     ticks: u64,
-    /// `synchronized_standby_slots` of each primary.
-    waits_for: BTreeMap<usize, BTreeSet<String>>,
+    /// `synchronized_standby_slots` of each primary, and of a standby that is about to be promoted.
+    pub waits_for: BTreeMap<usize, BTreeSet<String>>,
     /// Members without a record, and since when. They stay here until they stream again.
     gone_since: BTreeMap<usize, u64>,
 }
@@ -514,7 +514,6 @@ impl World {
     /// Makes copies of failover slots the own slots of a new primary. Those that were not ready are gone.
     fn end_copies_of_primary(&mut self, node: usize) {
         if !self.is_primary(node) {
-            self.slots.waits_for.remove(&node); // (PG-570)
             return;
         }
         let Some(directory) = self.slot_directory(node) else { return };
@@ -559,10 +558,5 @@ impl World {
         };
         let listed = self.slots.waits_for.get(&node).into_iter().flatten();
         listed.map(confirmed).min().unwrap_or(data.tip.lsn).min(data.tip.lsn)
-    }
-
-    /// True if the agent has set `synchronized_standby_slots` since this server became a primary.
-    pub fn has_set_synchronized_slots(&self, node: usize) -> bool {
-        self.slots.waits_for.contains_key(&node)
     }
 }

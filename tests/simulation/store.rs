@@ -45,6 +45,7 @@ pub struct Store {
     pub config: Option<(Map<String, Value>, u64)>,
     pub leader: Option<Held>,
     pub status: Status,
+    pub status_version: Option<u64>,
     pub members: BTreeMap<MemberName, (MemberData, u64)>,
     pub failover: Option<(Failover, u64)>,
     pub sync: Option<(SyncState, u64)>,
@@ -70,6 +71,7 @@ impl Store {
                 .as_ref()
                 .map(|held| Leader { name: held.name.clone(), version: Version(held.version) }),
             status: self.status.clone(),
+            status_version: self.status_version.map(Version),
             members: self
                 .members
                 .iter()
@@ -319,7 +321,7 @@ impl World {
         }
         self.check_release(me.node);
         if let Some(status) = status {
-            let _ = self.op_status(me, status);
+            let _ = self.op_status(me, status, Expect::Anything);
         }
         self.store.leader = None;
         self.say(me.node, 13, |world| {
@@ -339,8 +341,15 @@ impl World {
         Ok(())
     }
 
-    pub fn op_status(&mut self, me: &RequestSender, status: Status) -> Result<(), DcsError> {
+    pub fn op_status(
+        &mut self,
+        me: &RequestSender,
+        status: Status,
+        expect: Expect,
+    ) -> Result<(), DcsError> {
         if self.store.status != status {
+            meets(expect, self.store.status_version, "status")?;
+            self.store.status_version = Some(self.store.revision + 1);
             self.check_status(me.node, status.optime);
             self.store.status = status;
             self.changed(Change::Status);

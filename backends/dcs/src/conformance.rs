@@ -214,6 +214,7 @@ tests! {
     records::every_record_comes_back,
     records::the_bytes_are_patronis,
     records::compare_and_set_compares,
+    records::a_former_leader_replaces_no_status,
     records::initialize_is_a_race,
     records::one_of_many_writers_wins_a_version,
     records::garbage_does_not_prevent_a_view,

@@ -96,8 +96,13 @@ impl<A: DcsMiddleware> Dcs for WithMiddleware<A> {
         self.middleware.call("write member", by, self.store.write_member(data, by)).await
     }
 
-    async fn write_status(&self, status: &Status, by: Deadline) -> Result<(), DcsError> {
-        self.middleware.call("write status", by, self.store.write_status(status, by)).await
+    async fn write_status(
+        &self,
+        status: &Status,
+        expect: Expect,
+        by: Deadline,
+    ) -> Result<(), DcsError> {
+        self.middleware.call("write status", by, self.store.write_status(status, expect, by)).await
     }
 
     async fn write_failsafe(&self, failsafe: &Failsafe, by: Deadline) -> Result<(), DcsError> {

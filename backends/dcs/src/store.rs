@@ -171,8 +171,18 @@ pub trait Dcs: Send + std::marker::Sync {
     /// kept alive. (DCS-009, DCS-082)
     async fn write_member(&self, data: &MemberData, by: Deadline) -> Result<(), DcsError>;
 
-    /// Writes `status`, unless it equals the value last written or read. (DCS-010)
-    async fn write_status(&self, status: &Status, by: Deadline) -> Result<(), DcsError>;
+    /// Writes `status`, unless it equals the value last written or read. A leader expects the version of
+    /// [`ClusterView::status_version`], so that a former leader does not replace its successor's positions. A DCS
+    /// that keeps `status` in the record of the leader lock checks the owner of the lock instead. (DCS-010)
+    ///
+    /// # Errors
+    /// * `Conflict`: the expectation was not met.
+    async fn write_status(
+        &self,
+        status: &Status,
+        expect: Expect,
+        by: Deadline,
+    ) -> Result<(), DcsError>;
 
     /// Writes `failsafe`, unless it equals the value last written or read. (DCS-011)
     async fn write_failsafe(&self, failsafe: &Failsafe, by: Deadline) -> Result<(), DcsError>;

@@ -55,6 +55,9 @@ pub struct ClusterView {
     pub leader: Option<Leader>,
     /// The leader's WAL position and the positions of the slots.
     pub status: Status,
+    /// The version of `status`; `None` if the key is absent.
+    #[serde(default)]
+    pub status_version: Option<Version>,
     /// Sorted by name.
     pub members: Vec<Member>,
     /// The key `failover`, also if it asks for nothing; see [`ClusterView::pending_failover`].
@@ -118,7 +121,6 @@ impl ClusterView {
 pub struct ViewBuilder {
     view: ClusterView,
     legacy_optime: Option<Lsn>,
-    saw_status: bool,
 }
 
 impl ViewBuilder {
@@ -139,8 +141,8 @@ impl ViewBuilder {
             }
             "leader" => view.leader = Some(Leader { name: MemberName::from(value), version }),
             "status" => {
-                self.saw_status = true;
                 view.status = Status::parse(value);
+                view.status_version = Some(version);
             }
             "optime/leader" => self.legacy_optime = value.trim().parse().ok().map(Lsn),
             "failover" => view.failover = Some(Stored { value: Failover::parse(value), version }),
@@ -165,7 +167,7 @@ impl ViewBuilder {
     /// Finishes the view: sorts the members, and uses the old key `optime/leader` if there was no
     /// `status`.
     pub fn build(mut self) -> ClusterView {
-        if !self.saw_status
+        if self.view.status_version.is_none()
             && let Some(optime) = self.legacy_optime
         {
             self.view.status.optime = optime;

@@ -3,7 +3,7 @@
 //! `NotOwner` is never answered from memory. It comes from an object that was just read, or from a write that
 //! named the object's version and was refused. (DCS-305)
 
-use crate::layout::{ClusterObject, LeaderRecord, now, status as status_changes};
+use crate::layout::{Changes, ClusterObject, LeaderRecord, now, status as status_changes};
 use crate::objects::Object;
 use crate::pod;
 use crate::store::{KubernetesStore, Precondition, WriteResult};
@@ -42,6 +42,32 @@ impl KubernetesStore {
         let desired = pod::subsets(&self.config, self.me.as_str(), pod.as_ref())?;
         let is_current = stored.is_some_and(|stored| pod::points_at(&desired, stored));
         (!is_current).then_some(desired)
+    }
+
+    /// Changes the leader's object only while it names this member. `None`: it does not.
+    pub(crate) async fn patch_as_owner(
+        &self,
+        changes: &Changes,
+        by: Deadline,
+    ) -> Result<Option<Object>, DcsError> {
+        let is_mine =
+            |object: &Object| record(Some(object)).leader.as_deref() == Some(self.me.as_str());
+        let mut remembered = self.cache.object(ClusterObject::Leader).filter(is_mine);
+        for _ in 0..MAX_ATTEMPTS {
+            let stored = match remembered.take() {
+                Some(object) => Some(object),
+                None => self.read_leader(by).await?,
+            };
+            let Some(object) = stored.filter(is_mine) else { return Ok(None) };
+            let unchanged = Precondition::Version(object.version);
+            match self.patch(ClusterObject::Leader, changes, None, unchanged, false, by).await? {
+                WriteResult::Written(object) => return Ok(Some(object)),
+                WriteResult::Conflict { .. } | WriteResult::Absent { .. } => {
+                    tokio::time::sleep(RETRY_PAUSE).await
+                }
+            }
+        }
+        Err(self.too_many_conflicts())
     }
 
     /// Writes this member's claim over the object that was read, or creates the object.

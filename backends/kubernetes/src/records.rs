@@ -38,6 +38,13 @@ impl KubernetesStore {
     ) -> Result<Object, DcsError> {
         let target = self.object_of(name)?;
         let changes = changes_to_write(name, value);
+        // Each renewal changes the version of this object, so the version says nothing about the record. (DCS-010)
+        if target == ClusterObject::Leader && expect != Expect::Anything {
+            return self
+                .patch_as_owner(&changes, by)
+                .await?
+                .ok_or_else(|| DcsError::conflict(name));
+        }
         let same = |object: &Object| read(name, &object.annotations).as_deref() == Some(value);
         let mut may_be_written = false;
         for _ in 0..MAX_ATTEMPTS {

@@ -289,12 +289,17 @@ impl Dcs for RaftStore {
         self.run(op, by).await.map(drop)
     }
 
-    async fn write_status(&self, status: &Status, by: Deadline) -> Result<(), DcsError> {
+    async fn write_status(
+        &self,
+        status: &Status,
+        expect: Expect,
+        by: Deadline,
+    ) -> Result<(), DcsError> {
         let value = status.to_wire();
         if self.is_stored("status", &value) {
             return Ok(());
         }
-        self.put("status", value, Expect::Anything, by).await.map(drop)
+        self.put("status", value, expect, by).await.map(drop)
     }
 
     async fn write_failsafe(&self, failsafe: &Failsafe, by: Deadline) -> Result<(), DcsError> {

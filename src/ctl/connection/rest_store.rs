@@ -289,7 +289,7 @@ impl Dcs for RestStore {
         Err(self.unsupported("a member's record"))
     }
 
-    async fn write_status(&self, _: &Status, _: Deadline) -> Result<(), DcsError> {
+    async fn write_status(&self, _: &Status, _: Expect, _: Deadline) -> Result<(), DcsError> {
         Err(self.unsupported("the status"))
     }
 

@@ -200,10 +200,13 @@ async fn on_race_refused(cycle: &mut Cycle<'_>, why: &str) -> Decision {
     if cycle.settings.standby_cluster.is_some() && !cycle.pg.is_primary {
         return standby_cluster::follow_without_leader(cycle).await.again_at(at); // HA-111
     }
-    Decision::line(format!(
-        "following a different leader because i am not the healthiest node: {why}"
-    ))
-    .again_at(at)
+    let line = format!("following a different leader because i am not the healthiest node: {why}");
+    if cycle.loop_state.follower.may_follow_remote && !cycle.pg.is_primary {
+        // What the remote primary writes from now on is not part of this cluster's history.
+        let reason = ("HA-113", "the cluster does not follow another one any more");
+        return crate::cycle::follower::stop_streaming(cycle, reason, line).await.again_at(at);
+    }
+    Decision::line(line).again_at(at)
 }
 
 /// The rule that keeps a member from leading, and the reason in words.

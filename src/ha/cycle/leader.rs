@@ -12,7 +12,7 @@ use crate::switchover::on_leader;
 use crate::sync;
 use crate::sync::promotion::PromotionReadiness;
 use crate::task::stop::{fast_stop_within_lease, immediate_stop};
-use hathi_dcs::{Deadline, MemberName, Role, Timeline};
+use hathi_dcs::{Deadline, Expect, MemberName, Role, Timeline};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::effects::StopRequest;
 use hathi_model::observation::ServerStatus;
@@ -133,7 +133,9 @@ pub async fn write_status(cycle: &mut Cycle<'_>) {
     if let Some(mut status) = status {
         status.current_site.clone_from(&cycle.settings.site);
         let by = cycle.dcs_deadline();
-        if let Err(error) = cycle.ports.dcs.write_status(&status, by).await {
+        // The lock may have been revoked since the renewal, and a successor may have written. (INV-29)
+        let expect = cycle.view.status_version.map_or(Expect::Absent, Expect::Version);
+        if let Err(error) = cycle.ports.dcs.write_status(&status, expect, by).await {
             cycle.add_reason("HA-066", format!("status was not written: {error}"));
         }
     }
@@ -263,6 +265,11 @@ async fn promote(cycle: &mut Cycle<'_>) -> Decision {
             cycle.release_lock().await;
             return Decision::line("released leader key: the synchronous members changed");
         }
+    }
+    if let Err(error) = cycle.set_first_synchronized_slots().await {
+        cycle.add_reason("PG-570", format!("synchronized_standby_slots was not set: {error}"));
+        let line = "postponing promotion because the failover slots are not prepared";
+        return Decision::line(line).again_at(cycle.now().plus(500));
     }
     // The preparation may have taken long.
     if let Some(decision) = freshness::ensure_fresh(cycle).await {

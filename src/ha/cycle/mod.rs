@@ -147,6 +147,7 @@ async fn run_with_view(
     cycle.lock = cycle.resolve_lock().await;
     gate::judge_own_data(&mut cycle);
     target_timeline::update(&mut cycle);
+    standby_cluster::update(&mut cycle);
     let (decision, reply) = match restore::decide(&mut cycle).await {
         Some(decision) => (decision, commands::refuse_during_restore(&mut cycle)),
         None => commands::decide_with_command(&mut cycle).await,

@@ -1,11 +1,13 @@
 //! The end of a cycle: the replication slots of this server. (HA-016)
 
 use crate::cycle::context::Cycle;
+use crate::rules::failover_slots::{first_synchronized_slots, is_usable};
 use crate::rules::slot_copies::{self, CopyTurn};
 use crate::rules::{retained_rows, slots};
 use crate::switchover::failover_slots;
 use hathi_dcs::State;
-use hathi_model::slots::{UnprovenSlots, UnsyncedSlots};
+use hathi_model::effects::PgError;
+use hathi_model::slots::{SlotPlan, UnprovenSlots, UnsyncedSlots};
 use hathi_model::task::Task;
 
 /// Time until a standby checks again whether it may copy logical slots.
@@ -92,6 +94,33 @@ impl Cycle<'_> {
         self.add_reason("PG-272", format!("logical slots are copied from {}", source.name));
         self.loop_state.slots.on_copy_started(&plan.to_copy);
         Some(Task::CopySlots { source, names: plan.to_copy })
+    }
+
+    /// Sets `synchronized_standby_slots` before the promotion, because a consumer may connect before the first cycle
+    /// after it, and that cycle may find no DCS. (PG-570)
+    ///
+    /// # Errors
+    /// The list may not be in force, so the promotion has to wait.
+    pub async fn set_first_synchronized_slots(&mut self) -> Result<(), PgError> {
+        let Some(mut slots) = first_synchronized_slots(&self.settings, &self.view, &self.pg) else {
+            return Ok(());
+        };
+        // PostgreSQL refuses a list that names a missing slot.
+        let missing = slots.iter().filter(|slot| !is_usable(&self.pg, slot));
+        let physical = missing.map(|slot| (slot.clone(), None)).collect();
+        let creation = SlotPlan { physical, ..SlotPlan::default() };
+        if !creation.is_empty()
+            && let Err(error) = self.ports.postgres.set_slots(&creation, self.deadline(1_000)).await
+        {
+            // A server without a free slot must still be promoted.
+            self.add_reason("PG-261", format!("slots could not be created: {error}"));
+            slots.retain(|slot| is_usable(&self.pg, slot));
+        }
+        if slots == self.pg.replication.failover.waits_for.iter().cloned().collect() {
+            return Ok(());
+        }
+        let plan = SlotPlan { synchronized: Some(slots), ..SlotPlan::default() };
+        self.ports.postgres.set_slots(&plan, self.deadline(1_000)).await
     }
 
     /// True if it is this standby's turn to restart for logical slots. `announced`: the last cycle

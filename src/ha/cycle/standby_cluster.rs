@@ -24,6 +24,14 @@ pub fn is_in_force(cycle: &Cycle<'_>) -> bool {
     cycle.settings.standby_cluster.is_some() && !is_mutated(Mutation::StandbyClusterPromotes)
 }
 
+/// Notes whether PostgreSQL may still stream from the remote primary. (HA-113)
+pub fn update(cycle: &mut Cycle<'_>) {
+    let has_primary =
+        cycle.view.leader_member().is_some_and(|leader| leader.data.role == Some(Role::Primary));
+    let may_follow = &mut cycle.loop_state.follower.may_follow_remote;
+    *may_follow = cycle.settings.standby_cluster.is_some() || *may_follow && !has_primary;
+}
+
 /// Arms the fence again before a promotion or the start of a primary. The lease of a standby leader
 /// had nothing to fence. False: the leader lock could not be confirmed. (HA-113)
 pub async fn rearm_fence(cycle: &mut Cycle<'_>) -> bool {

@@ -266,7 +266,7 @@ recorded_port! {
         revoke_leader(version: Version, by: Deadline) -> Result<(), DcsError>;
         release_leader(status: Option<&Status>, by: Deadline) -> Result<(), DcsError>;
         write_member(data: &MemberData, by: Deadline) -> Result<(), DcsError>;
-        write_status(status: &Status, by: Deadline) -> Result<(), DcsError>;
+        write_status(status: &Status, expect: Expect, by: Deadline) -> Result<(), DcsError>;
         write_failsafe(failsafe: &Failsafe, by: Deadline) -> Result<(), DcsError>;
         write_initialize(value: &str, expect: Expect, by: Deadline) -> Result<(), DcsError>;
         delete_initialize(by: Deadline) -> Result<(), DcsError>;

@@ -32,7 +32,7 @@ pub fn wanted_synchronized_slots(
     let wanted = if failover.ready.is_empty() {
         BTreeSet::new()
     } else {
-        slots_of_successors(settings, view, pg)
+        slots_of_successors(settings, view, pg).filter(|slot| is_usable(pg, slot)).collect()
     };
     let in_force: BTreeSet<String> = failover.waits_for.iter().cloned().collect();
     let wanted =
@@ -40,15 +40,31 @@ pub fn wanted_synchronized_slots(
     (wanted != in_force).then_some(wanted)
 }
 
-fn slots_of_successors(
+/// Returns the slots that `synchronized_standby_slots` should list when this standby is promoted, whether or not they
+/// exist; `None`: the server has no failover slots, or the list is not the agent's. (PG-570)
+pub fn first_synchronized_slots(
     settings: &HaSettings,
     view: &ClusterView,
     pg: &Observation,
-) -> BTreeSet<String> {
+) -> Option<BTreeSet<String>> {
+    let failover = &pg.replication.failover;
+    let is_needed = settings.use_slots && !failover.is_users && !failover.ready.is_empty();
+    is_needed.then(|| slots_of_successors(settings, view, pg).collect())
+}
+
+/// True if this server has the slot, and PostgreSQL has not invalidated it.
+pub fn is_usable(pg: &Observation, slot: &str) -> bool {
+    pg.slots.iter().any(|existing| existing.name == slot && !existing.lost)
+}
+
+fn slots_of_successors<'a>(
+    settings: &'a HaSettings,
+    view: &'a ClusterView,
+    pg: &'a Observation,
+) -> impl Iterator<Item = String> + 'a {
     let record = sync::active_record(settings, view).map(|sync| &sync.value);
-    let may_take_over = |member: &&Member| {
+    let may_take_over = move |member: &&Member| {
         let slot = member.name.slot_name();
-        let is_usable = pg.slots.iter().any(|existing| existing.name == slot && !existing.lost);
         let streams = || {
             // A copy reads the slot of its member, too, and confirms only whole segments. (PG-638)
             let mut senders =
@@ -57,9 +73,9 @@ fn slots_of_successors(
         };
         // A member that `/sync` names may lead even if it does not stream at this moment.
         let is_successor = record.map_or_else(streams, |record| record.names(&member.name));
-        member.name != settings.me && !member.data.nofailover() && is_usable && is_successor
+        member.name != settings.me && !member.data.nofailover() && is_successor
     };
-    view.members.iter().filter(may_take_over).map(|member| member.name.slot_name()).collect()
+    view.members.iter().filter(may_take_over).map(|member| member.name.slot_name())
 }
 
 /// Returns the slots in an operator's own `synchronized_standby_slots` that no standby uses now.

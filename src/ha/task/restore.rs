@@ -43,7 +43,7 @@ async fn reset_records(context: &TaskContext, system_id: &SystemId) -> Result<()
     let (dcs, by) = (&ports.dcs, || dcs_deadline(context));
     context.lease.acquire(ports, by()).await?;
     dcs.write_initialize(system_id.as_str(), Expect::Anything, by()).await?;
-    dcs.write_status(&Status::default(), by()).await?;
+    dcs.write_status(&Status::default(), Expect::Anything, by()).await?;
     dcs.write_history(&History { entries: Vec::new(), readable: true }, by()).await?;
     if view.sync.is_some() {
         dcs.delete_sync(Expect::Anything, by()).await?;

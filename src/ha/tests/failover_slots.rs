@@ -102,6 +102,31 @@ fn consumers_wait_for_possible_successors() {
     assert!(!came.did("consumers"), "without failover slots: {came:?}");
 }
 
+/// Proves PG-570 (the first list): the slots exist and are listed before a consumer can connect.
+#[test]
+fn the_first_list_precedes_the_promotion() {
+    let candidate = |ready: &[&str]| {
+        let mut scene = Scenario::replica().set(|script| {
+            script.view.leader = Some(Leader { name: "a".into(), version: Version(1) });
+            script.settings.use_slots = true;
+            script.settings.synchronous.mode = SynchronousMode::Quorum;
+            let value = SyncState::parse(r#"{"leader":"a","quorum":1,"sync_standby":"b,c"}"#);
+            script.view.sync = Some(Stored { value, version: Version(1) });
+            script.pg.slots = vec![Slot { name: "b".into(), ..Slot::default() }];
+            script.pg.replication.failover.ready = strings(ready);
+        });
+        scene.hold_lease();
+        scene.cycle()
+    };
+    let came = candidate(&["cdc"]);
+    assert_eq!(came.task, Some(Task::Promote), "{came:?}");
+    assert!(came.did("slot c at") && !came.did("slot b at"), "{came:?}");
+    assert!(came.did(r#"consumers wait for {"b", "c"}"#), "{came:?}");
+    let came = candidate(&[]);
+    assert_eq!(came.task, Some(Task::Promote), "{came:?}");
+    assert!(!came.did("slots"), "without failover slots nothing delays the promotion: {came:?}");
+}
+
 /// Proves PG-571 (the warning): a slot in an operator's own list that no standby uses holds up all consumers.
 #[test]
 fn a_list_of_an_operator_is_checked() {

@@ -888,7 +888,7 @@ impl Dcs for TestPorts {
         Ok(())
     }
 
-    async fn write_status(&self, status: &Status, _: Deadline) -> Result<(), DcsError> {
+    async fn write_status(&self, status: &Status, _: Expect, _: Deadline) -> Result<(), DcsError> {
         self.note(format!("status {}", status.to_wire()));
         Ok(())
     }

@@ -211,6 +211,27 @@ fn without_the_section_it_is_promoted() {
     assert_eq!(kind(came.task.as_ref()), Some(TaskKind::Promote), "{came:?}");
 }
 
+/// Proves HA-113: a member that may not lead does not go on receiving the WAL of the remote primary.
+#[test]
+fn a_promoted_cluster_without_a_leader_leaves_the_remote_primary() {
+    let mut scene = leaderless().set(|script| script.settings.nofailover = true);
+    assert!(scene.cycle().did("compare remote_member"));
+    let mut scene = scene.set(|script| {
+        script.settings.standby_cluster = None;
+        script.follow = FollowChange::Reload;
+    });
+    let came = scene.cycle();
+    assert!(came.fired("HA-113") && came.did("follow "), "{came:?}");
+
+    let came = Scenario::leaderless()
+        .set(|script| {
+            script.settings.nofailover = true;
+            script.follow = FollowChange::Reload;
+        })
+        .cycle();
+    assert!(!came.did("follow "), "any other standby keeps its upstream: {came:?}");
+}
+
 /// Proves HA-113 and HA-002: a `/config` that is missing, empty or invalid never promotes a member.
 #[test]
 fn a_deleted_config_promotes_no_member() {

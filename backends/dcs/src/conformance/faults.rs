@@ -66,7 +66,7 @@ async fn it_goes_on(a: &dyn Dcs, b: &dyn Dcs, n: u64) {
     let view = b.load(Freshness::Latest, by()).await.expect("two of three answer");
     assert_eq!(view.leader_name(), Some(&"a".into()), "the lock was lost");
     let status = Status { optime: Lsn(100 + n), ..Status::default() };
-    a.write_status(&status, by()).await.expect("two of three take a write");
+    a.write_status(&status, Expect::Anything, by()).await.expect("two of three take a write");
     let sync = SyncState { leader: Some("a".into()), quorum: n, voters: Vec::new() };
     a.write_sync(&sync, Expect::Anything, by()).await.expect("two of three take a write");
     super::assert_not_owner("held", b.acquire_leader(by()).await);
@@ -165,11 +165,12 @@ pub async fn a_write_while_paused_is_found_by_reading_again(harness: &dyn Harnes
     let (a, b) = case.pair().await;
     a.acquire_leader(soon()).await.expect("a free lock");
     let old = Status { optime: Lsn(1), ..Status::default() };
-    a.write_status(&old, soon()).await.expect("a healthy store");
+    a.write_status(&old, Expect::Anything, soon()).await.expect("a healthy store");
     case.store.inflict(Fault::PauseAll).await?;
     let new = Status { optime: Lsn(2), ..Status::default() };
     let by = Deadline::in_ms(1_000);
-    let (written, renewed) = tokio::join!(a.write_status(&new, by), a.renew_leader(by));
+    let (written, renewed) =
+        tokio::join!(a.write_status(&new, Expect::Anything, by), a.renew_leader(by));
     super::assert_unreachable("status", written);
     super::assert_unreachable("renewal", renewed);
     case.store.inflict(Fault::ResumeAll).await?;
@@ -177,7 +178,7 @@ pub async fn a_write_while_paused_is_found_by_reading_again(harness: &dyn Harnes
     let seen = latest(&*b).await.status;
     assert!(seen == old || seen == new, "{seen:?} was never written");
     // The unknown value was not taken for written, so writing it again writes it.
-    a.write_status(&new, soon()).await.expect("a healthy store");
+    a.write_status(&new, Expect::Anything, soon()).await.expect("a healthy store");
     until("the status is the one written", || async {
         (latest(&*b).await.status == new).then_some(())
     })
@@ -321,7 +322,7 @@ pub async fn slow_answers_cost_time_only(harness: &dyn Harness) -> Outcome {
         a.renew_leader(soon()).await.expect("it answers in time");
         super::assert_not_owner("held", b.acquire_leader(soon()).await);
         let status = Status { optime: Lsn(n + 1), ..Status::default() };
-        a.write_status(&status, soon()).await.expect("it answers in time");
+        a.write_status(&status, Expect::Anything, soon()).await.expect("it answers in time");
         assert_eq!(latest(&*b).await.status, status);
     }
     case.store.inflict(Fault::SlowAnswers(3_000)).await?;

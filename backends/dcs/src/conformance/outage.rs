@@ -22,7 +22,7 @@ async fn every_call_is_unreachable(a: &dyn Dcs, b: &dyn Dcs, why: &str) {
         async { assert_unreachable(why, b.renew_leader(by).await) },
         async { assert_unreachable(why, b.acquire_leader(by).await) },
         async { assert_unreachable(why, a.write_member(&data, by).await) },
-        async { assert_unreachable(why, a.write_status(&status, by).await) },
+        async { assert_unreachable(why, a.write_status(&status, Expect::Anything, by).await) },
         async { assert_unreachable(why, a.write_failsafe(&failsafe, by).await) },
         async { assert_unreachable(why, a.write_config(&config, any, by).await) },
         async { assert_unreachable(why, a.write_failover(&Failover::default(), any, by).await) },
@@ -72,7 +72,7 @@ pub async fn a_dead_store_is_unreachable_and_returns(harness: &dyn Harness) -> O
     let (a, b) = case.pair().await;
     a.acquire_leader(soon()).await.expect("a free lock");
     let status = Status { optime: Lsn(55), ..Status::default() };
-    a.write_status(&status, soon()).await.expect("a healthy store");
+    a.write_status(&status, Expect::Anything, soon()).await.expect("a healthy store");
     b.write_initialize("7711467298858918990", Expect::Absent, soon()).await.expect("absent");
     case.store.inflict(Fault::KillAll).await?;
     every_call_is_unreachable(&*a, &*b, "dead").await;
@@ -156,7 +156,10 @@ pub async fn a_short_deadline_is_kept(harness: &dyn Harness) -> Outcome {
         never_lost(a.load(Freshness::Latest, by).await.map(drop));
         never_lost(a.acquire_leader(by).await);
         never_lost(a.renew_leader(by).await);
-        never_lost(a.write_status(&Status { optime: Lsn(ms), ..Status::default() }, by).await);
+        never_lost(
+            a.write_status(&Status { optime: Lsn(ms), ..Status::default() }, Expect::Anything, by)
+                .await,
+        );
         never_lost(a.write_sync(&SyncState::default(), Expect::Anything, by).await.map(drop));
     }
     a.renew_leader(soon()).await.expect("nobody else wanted it");

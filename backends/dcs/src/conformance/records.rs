@@ -36,7 +36,7 @@ pub(super) async fn write_all(dcs: &dyn Dcs) {
     dcs.write_config(&config(CONFIG), Expect::Absent, soon()).await.expect(what);
     dcs.acquire_leader(soon()).await.expect(what);
     dcs.write_member(&MemberData::parse(MEMBER), soon()).await.expect(what);
-    dcs.write_status(&Status::parse(STATUS), soon()).await.expect(what);
+    dcs.write_status(&Status::parse(STATUS), Expect::Anything, soon()).await.expect(what);
     dcs.write_sync(&SyncState::parse(SYNC), Expect::Absent, soon()).await.expect(what);
     dcs.write_failover(&Failover::parse(FAILOVER), Expect::Absent, soon()).await.expect(what);
     dcs.write_history(&History::parse(HISTORY), soon()).await.expect(what);
@@ -264,7 +264,9 @@ pub async fn a_watched_view_has_my_own_writes(harness: &dyn Harness) -> Outcome 
     for n in 1..30_u64 {
         a.acquire_leader(soon()).await.expect("a free lock");
         assert_eq!(watched().await.leader_name(), Some(&"a".into()), "round {n}");
-        a.write_status(&Status { optime: Lsn(n), ..Status::default() }, soon()).await.expect("up");
+        a.write_status(&Status { optime: Lsn(n), ..Status::default() }, Expect::Anything, soon())
+            .await
+            .expect("up");
         assert_eq!(watched().await.status.optime, Lsn(n));
         let data = MemberData { xlog_location: Some(Lsn(n)), ..MemberData::default() };
         a.write_member(&data, soon()).await.expect("up");
@@ -293,7 +295,7 @@ pub async fn a_starting_watch_hides_none_of_my_writes(harness: &dyn Harness) -> 
         for _ in 0..=round % 3 {
             optime += 1;
             let status = Status { optime: Lsn(optime), ..Status::default() };
-            a.write_status(&status, soon()).await.expect("a healthy store");
+            a.write_status(&status, Expect::Anything, soon()).await.expect("a healthy store");
         }
         // Several looks, because the DCS itself answers those that come before the watch is established.
         for _ in 0..5 {
@@ -304,12 +306,36 @@ pub async fn a_starting_watch_hides_none_of_my_writes(harness: &dyn Harness) -> 
     Ok(())
 }
 
+/// Proves DCS-010 (the condition): a leader writes `status` cycle after cycle, also across renewals. What it sends after
+/// its successor has written is refused.
+pub async fn a_former_leader_replaces_no_status(harness: &dyn Harness) -> Outcome {
+    let case = TestStore::healthy(harness).await;
+    let (a, b) = case.pair().await;
+    let status = |optime| Status { optime: Lsn(optime), ..Status::default() };
+    let expect = |view: &ClusterView| view.status_version.map_or(Expect::Absent, Expect::Version);
+    a.acquire_leader(soon()).await.expect("a free lock");
+    for optime in 1..=3 {
+        let view = a.load(Freshness::Watched, soon()).await.expect("a healthy store");
+        a.renew_leader(soon()).await.expect("its lock");
+        a.write_status(&status(optime), expect(&view), soon()).await.expect("the leader");
+    }
+    let last_view = latest(&*a).await;
+    a.release_leader(None, soon()).await.expect("its lock");
+    until("b has the lock", || async { b.acquire_leader(soon()).await.ok() }).await;
+    b.write_status(&status(4), expect(&latest(&*b).await), soon()).await.expect("the successor");
+    assert_conflict("status", a.write_status(&status(9), expect(&last_view), soon()).await);
+    assert_eq!(latest(&*b).await.status, status(4));
+    Ok(())
+}
+
 /// A watched view receives the writes and deletions of other members.
 pub async fn a_watched_view_follows_the_others(harness: &dyn Harness) -> Outcome {
     let case = TestStore::healthy(harness).await;
     let (a, b) = case.pair().await;
     for n in 1..6_u64 {
-        a.write_status(&Status { optime: Lsn(n), ..Status::default() }, soon()).await.expect("up");
+        a.write_status(&Status { optime: Lsn(n), ..Status::default() }, Expect::Anything, soon())
+            .await
+            .expect("up");
         until("the watched view has another's write", || async {
             let view = b.load(Freshness::Watched, soon()).await.expect("a healthy store");
             (view.status.optime == Lsn(n)).then_some(())

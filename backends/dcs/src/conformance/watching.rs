@@ -32,7 +32,12 @@ pub(super) async fn touch(dcs: &dyn Dcs, what: &Change, n: u64) {
             dcs.write_member(&data, soon()).await
         }
         Change::Status => {
-            dcs.write_status(&Status { optime: Lsn(n), ..Status::default() }, soon()).await
+            dcs.write_status(
+                &Status { optime: Lsn(n), ..Status::default() },
+                Expect::Anything,
+                soon(),
+            )
+            .await
         }
         Change::Sync => {
             let sync = SyncState { leader: Some("a".into()), quorum: n, voters: Vec::new() };

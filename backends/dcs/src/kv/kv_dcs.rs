@@ -57,13 +57,18 @@ impl<S: KvStore> KvDcs<S> {
         Ok(view)
     }
 
-    /// Writes the value without a condition, or not at all if the key already has it. (DCS-010,
-    /// DCS-011)
-    async fn set_if_new(&self, name: &str, value: String, by: Deadline) -> Result<(), DcsError> {
+    /// Writes the value, unless the key already has it. (DCS-010, DCS-011)
+    async fn set_if_new(
+        &self,
+        name: &str,
+        value: String,
+        expect: Expect,
+        by: Deadline,
+    ) -> Result<(), DcsError> {
         if self.store.own_writes().cached_entry(name).is_some_and(|entry| entry.value == value) {
             return Ok(());
         }
-        self.store.set(name, value, Expect::Anything, by).await.map(drop)
+        self.record_refusal(self.store.set(name, value, expect, by).await).map(drop)
     }
 }
 
@@ -133,12 +138,17 @@ impl<S: KvStore> Dcs for KvDcs<S> {
         self.store.set_member(data.to_wire(), by).await
     }
 
-    async fn write_status(&self, status: &Status, by: Deadline) -> Result<(), DcsError> {
-        self.set_if_new("status", status.to_wire(), by).await
+    async fn write_status(
+        &self,
+        status: &Status,
+        expect: Expect,
+        by: Deadline,
+    ) -> Result<(), DcsError> {
+        self.set_if_new("status", status.to_wire(), expect, by).await
     }
 
     async fn write_failsafe(&self, failsafe: &Failsafe, by: Deadline) -> Result<(), DcsError> {
-        self.set_if_new("failsafe", failsafe.to_wire(), by).await
+        self.set_if_new("failsafe", failsafe.to_wire(), Expect::Anything, by).await
     }
 
     async fn write_initialize(

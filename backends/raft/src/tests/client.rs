@@ -99,7 +99,7 @@ async fn a_tool_is_no_agent() {
         tool.renew_leader(by).await,
         tool.release_leader(None, by).await,
         tool.write_member(&MemberData::default(), by).await,
-        tool.write_status(&Status::default(), by).await,
+        tool.write_status(&Status::default(), Expect::Anything, by).await,
         tool.write_failsafe(&Failsafe::default(), by).await,
     ] {
         let Err(error @ DcsError::NotRetriable { .. }) = answer else { panic!("{answer:?}") };

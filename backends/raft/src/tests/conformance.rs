@@ -304,8 +304,13 @@ impl Dcs for MemberAndTool {
         self.member.write_member(data, by).await
     }
 
-    async fn write_status(&self, status: &Status, by: Deadline) -> Result<(), DcsError> {
-        self.member.write_status(status, by).await
+    async fn write_status(
+        &self,
+        status: &Status,
+        expect: Expect,
+        by: Deadline,
+    ) -> Result<(), DcsError> {
+        self.member.write_status(status, expect, by).await
     }
 
     async fn write_failsafe(&self, failsafe: &Failsafe, by: Deadline) -> Result<(), DcsError> {

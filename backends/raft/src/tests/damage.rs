@@ -38,7 +38,7 @@ async fn written() -> (Group, PathBuf) {
     let store = group.store(0, "a", Timing::default());
     for n in 1..=20 {
         store
-            .write_status(&Status { optime: Lsn(n), ..Status::default() }, soon())
+            .write_status(&Status { optime: Lsn(n), ..Status::default() }, Expect::Anything, soon())
             .await
             .expect("up");
     }
@@ -87,7 +87,7 @@ async fn two_of_three_have_the_last_write() -> Group {
     let store = group.store(0, "a", Timing::default());
     let write = async |n| {
         let status = Status { optime: Lsn(n), ..Status::default() };
-        store.write_status(&status, soon()).await.expect("a majority");
+        store.write_status(&status, Expect::Anything, soon()).await.expect("a majority");
     };
     write(1).await;
     group.store(2, "c", Timing::default()).load(Freshness::Latest, soon()).await.expect("up");

@@ -6,8 +6,8 @@ use crate::node::VotingPhase;
 use crate::raft_thread::RaftThread;
 use crate::{ClientConfig, InvitationSource, RaftConfig, StartError};
 use hathi_dcs::{
-    Dcs, DcsError, EmbeddedStore, Freshness, Lsn, MemberData, Status, StoreRecord, StoreServer,
-    Timing,
+    Dcs, DcsError, EmbeddedStore, Expect, Freshness, Lsn, MemberData, Status, StoreRecord,
+    StoreServer, Timing,
 };
 use std::sync::Arc;
 
@@ -102,7 +102,7 @@ impl Group {
     async fn write(&self, n: usize, optime: u64) {
         let status = Status { optime: Lsn(optime), ..Status::default() };
         self.store(n, "writer", Timing::default())
-            .write_status(&status, soon())
+            .write_status(&status, Expect::Anything, soon())
             .await
             .expect("a majority");
     }

@@ -132,7 +132,11 @@ pub async fn run(
             target.dcs.delete_cluster(target.deadline()).await.map_err(dcs_error)?;
             snapshot.write_to(&target, &ClusterView::default()).await?;
             // It names the slots that the leader keeps for members that have not arrived yet.
-            target.dcs.write_status(&status, target.deadline()).await.map_err(dcs_error)?;
+            target
+                .dcs
+                .write_status(&status, Expect::Anything, target.deadline())
+                .await
+                .map_err(dcs_error)?;
         }
         progress.is_copied = true;
         write_file(&file, &progress)?;

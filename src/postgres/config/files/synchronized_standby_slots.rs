@@ -1,8 +1,8 @@
 //! Sets `synchronized_standby_slots`, the list of physical slots that consumers of failover slots wait for.
 //! (PG-570, PG-571)
 //!
-//! Only a primary has the parameter in its file. It is in force there before the agent drops a slot, because
-//! consumers wait without end for a slot that does not exist.
+//! Only a primary, or a standby that is about to be promoted, has the parameter in its file. It is in force there before
+//! the agent drops a slot, because consumers wait without end for a slot that does not exist.
 
 use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
@@ -112,11 +112,13 @@ impl ConfigFiles {
         written: &str,
         parameters: &mut BTreeMap<String, String>,
     ) {
-        if *recovery != RecoverySettings::Primary || parameters.contains_key(PARAMETER) {
+        if parameters.contains_key(PARAMETER) {
             return;
         }
         let list = match self.synchronized_slots.lock().agent_list.clone() {
-            None if is_generated(written) => written_value(written, PARAMETER),
+            None if *recovery == RecoverySettings::Primary && is_generated(written) => {
+                written_value(written, PARAMETER)
+            }
             agent_list => agent_list,
         };
         if let Some(list) = list.filter(|list| !list.is_empty()) {
@@ -162,7 +164,7 @@ mod tests {
         }
     }
 
-    /// Proves PG-570 (only a primary has a list) and PG-571 (an operator's value stays).
+    /// Proves PG-570 (a standby has no list until it is to be promoted) and PG-571 (an operator's value stays).
     #[test]
     fn what_the_file_contains() {
         use crate::config::postgresql_conf::HEADER;
@@ -182,6 +184,7 @@ mod tests {
         assert_eq!(undecided.as_deref(), Some("b"), "until the agent decides");
         postgres.config_files.synchronized_slots.lock().agent_list = Some("b,c".into());
         assert_eq!(written(&primary, &of_primary, None).as_deref(), Some("b,c"));
+        assert_eq!(written(&standby, HEADER, None).as_deref(), Some("b,c"), "before the promotion");
         for operator_list in ["x", ""] {
             assert_eq!(
                 written(&primary, &of_primary, Some(operator_list)).as_deref(),

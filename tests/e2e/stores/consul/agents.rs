@@ -26,7 +26,9 @@ async fn servers_that_are_no_agent_are_skipped() {
         me.load(Freshness::Latest, soon()).await.expect("the next one answers");
         let hosts = vec![stranger.clone(), consul.hosts()[0].clone()];
         let me = backend(ConsulConfig { hosts, ..ConsulConfig::default() }, "a", TIMING);
-        me.write_status(&Status::default(), soon()).await.expect("the next one takes it");
+        me.write_status(&Status::default(), Expect::Anything, soon())
+            .await
+            .expect("the next one takes it");
         me.acquire_leader(soon()).await.expect("free");
         me.release_leader(None, soon()).await.expect("mine");
         let alone = ConsulConfig { hosts: vec![stranger], ..ConsulConfig::default() };

@@ -65,11 +65,13 @@ async fn a_member_with_a_password_works(version: EtcdVersion) {
         // Any request with a token would prolong it, so the test waits for its end.
         tokio::time::sleep(Duration::from_millis(u64::from(TOKEN_TTL) * 1000 + 700)).await;
         a.renew_leader(soon()).await.expect("a new token");
-        a.write_status(&status(n), soon()).await.expect("a new token");
+        a.write_status(&status(n), Expect::Anything, soon()).await.expect("a new token");
         assert_eq!(a.load(Freshness::Latest, soon()).await.expect("read").status, status(n));
     }
     root.user_add("other", "x", None).await.expect("a user");
-    a.write_status(&status(7), soon()).await.expect("the auth store's new revision");
+    a.write_status(&status(7), Expect::Anything, soon())
+        .await
+        .expect("the auth store's new revision");
     leader_wakes(&*a, &mut wakes).await;
     // The watch must log in again, too, when it starts again.
     let b = backend(config, "b", TIMING);
@@ -118,14 +120,14 @@ async fn a_wrong_password_is_refused() {
     a.acquire_leader(soon()).await.expect("the right password");
     root.user_change_password("hathi", "other").await.expect("a new password");
     let lost = until("the old token ends", || async {
-        let why = a.write_status(&status(1), soon()).await.err()?;
+        let why = a.write_status(&status(1), Expect::Anything, soon()).await.err()?;
         (!matches!(why, DcsError::Unreachable { .. })).then_some(why)
     })
     .await;
     assert!(matches!(lost, DcsError::Refused { .. }), "{lost:?}");
     root.user_change_password("hathi", "hathi").await.expect("the old password");
     a.renew_leader(soon()).await.expect("the right password again");
-    a.write_status(&status(2), soon()).await.expect("the right password again");
+    a.write_status(&status(2), Expect::Anything, soon()).await.expect("the right password again");
 }
 
 /// Proves DCS-036 for a server that needs longer for a login than a call may take: the login goes on, and the next
@@ -179,9 +181,11 @@ async fn authentication_may_be_switched_at_run_time() {
     let a = backend(config, "a", TIMING);
     a.acquire_leader(soon()).await.expect("no password is asked for yet");
     let mut root = switch_on(&etcd, &mut admin).await;
-    a.write_status(&status(1), soon()).await.expect("logs in");
+    a.write_status(&status(1), Expect::Anything, soon()).await.expect("logs in");
     a.renew_leader(soon()).await.expect("logs in");
     root.auth_disable().await.expect("off again");
-    a.write_status(&status(2), soon()).await.expect("no password is asked for any more");
+    a.write_status(&status(2), Expect::Anything, soon())
+        .await
+        .expect("no password is asked for any more");
     a.renew_leader(soon()).await.expect("no password is asked for any more");
 }

@@ -142,7 +142,7 @@ async fn a_restored_copy_is_not_trusted() {
     let endpoints = [etcd.urls(), old.urls()].concat();
     let b = backend(EtcdConfig { endpoints, ..EtcdConfig::default() }, "b", TIMING);
     let status = Status { optime: hathi_dcs::Lsn(9), ..Status::default() };
-    b.write_status(&status, soon()).await.expect("a healthy store");
+    b.write_status(&status, Expect::Anything, soon()).await.expect("a healthy store");
     assert_eq!(b.load(Freshness::Latest, soon()).await.expect("read").status, status);
     etcd.kill_all();
     for _ in 0..2 {

@@ -24,7 +24,7 @@ async fn an_idle_cycle_is_one_keepalive() {
                 me.acquire_leader(soon()).await.expect("a free lock");
             } else if leads {
                 me.renew_leader(soon()).await.expect("mine");
-                me.write_status(&status, soon()).await.expect("a healthy store");
+                me.write_status(&status, Expect::Anything, soon()).await.expect("a healthy store");
             }
             me.write_member(&data, soon()).await.expect("a healthy store");
         }
@@ -76,7 +76,7 @@ async fn a_full_store_names_its_alarm_and_takes_no_lock() {
     .await;
     let names_the_alarm = |error: &DcsError| matches!(error, DcsError::NotRetriable { why, .. } if why.contains("NOSPACE"));
     let status = Status { optime: Lsn(5), ..Status::default() };
-    let full = a.write_status(&status, soon()).await;
+    let full = a.write_status(&status, Expect::Anything, soon()).await;
     assert!(full.as_ref().is_err_and(names_the_alarm), "{full:?}");
     let full = a.write_sync(&Default::default(), Expect::Absent, soon()).await;
     assert!(full.as_ref().is_err_and(names_the_alarm), "{full:?}");

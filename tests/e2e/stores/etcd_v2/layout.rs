@@ -16,7 +16,7 @@ async fn only_the_lock_and_the_members_expire() {
     a.acquire_leader(soon()).await.expect("a free lock");
     a.renew_leader(soon()).await.expect("mine");
     a.write_member(&MemberData::default(), soon()).await.expect("a healthy store");
-    a.write_status(&Status::default(), soon()).await.expect("a healthy store");
+    a.write_status(&Status::default(), Expect::Anything, soon()).await.expect("a healthy store");
     for (name, expires) in
         [("initialize", false), ("status", false), ("leader", true), ("members/a%20b&c", true)]
     {

@@ -89,7 +89,7 @@ async fn objects_are_patronis(endpoints: bool) {
     });
     same(&leader, held.clone(), address("10.0.0.11", "alpha", 22432));
     let wire = r#"{"optime":67108960,"slots":{"alpha":67108960,"beta":67108960},"retain_slots":["alpha","beta"]}"#;
-    alpha.write_status(&Status::parse(wire), soon()).await.expect("healthy");
+    alpha.write_status(&Status::parse(wire), Expect::Anything, soon()).await.expect("healthy");
     let failsafe = r#"{"alpha":"http://127.0.0.1:22008/patroni"}"#;
     alpha.write_failsafe(&Failsafe::parse(failsafe).expect("one"), soon()).await.expect("healthy");
     alpha.renew_leader(soon()).await.expect("mine");

@@ -32,7 +32,7 @@ pub async fn everything(dcs: &Backend) {
     dcs.write_initialize("7711483843506703379", Expect::Anything, soon()).await.expect(what);
     dcs.write_config(&Map::new(), Expect::Anything, soon()).await.expect(what);
     dcs.acquire_leader(soon()).await.expect(what);
-    dcs.write_status(&Status::default(), soon()).await.expect(what);
+    dcs.write_status(&Status::default(), Expect::Anything, soon()).await.expect(what);
     dcs.write_failsafe(&Failsafe::default(), soon()).await.expect(what);
     dcs.write_member(&MemberData::default(), soon()).await.expect(what);
     dcs.renew_leader(soon()).await.expect(what);

@@ -2,7 +2,7 @@
 
 use super::harness::backend;
 use hathi_dcs::conformance::{soon, until};
-use hathi_dcs::{Dcs, DcsError, Deadline, Freshness, Lsn, Status, Timing};
+use hathi_dcs::{Dcs, DcsError, Deadline, Expect, Freshness, Lsn, Status, Timing};
 use hathi_redis::{RedisConfig, Sentinels};
 use hathi_test_support::{REDIS_MASTER, Redis, RedisOptions, StoreServers};
 
@@ -35,7 +35,7 @@ async fn a_promoted_server_is_found() {
     let (a, b) = (backend(config.clone(), "a", TIMING), backend(config, "b", TIMING));
     until("it is given away", || async { a.acquire_leader(soon()).await.ok() }).await;
     let status = Status { optime: Lsn(55), ..Status::default() };
-    a.write_status(&status, soon()).await.expect("a healthy store");
+    a.write_status(&status, Expect::Anything, soon()).await.expect("a healthy store");
     until("both replicas have it", || async {
         let offset = |which: usize, name: &str| {
             let said = Redis::asks(redis.port(which), &["INFO", "replication"]).ok()?;

@@ -59,7 +59,9 @@ async fn a_release_keeps_session_and_member() {
     let a = backend(config(&zookeeper), "a", TIMING);
     a.acquire_leader(soon()).await.expect("a free lock");
     a.write_member(&MemberData::default(), soon()).await.expect("a healthy ZooKeeper");
-    a.write_status(&Status::default(), soon()).await.expect("a healthy ZooKeeper");
+    a.write_status(&Status::default(), Expect::Anything, soon())
+        .await
+        .expect("a healthy ZooKeeper");
     let session = owner(&client, "leader").await;
     let status = Status { optime: Lsn(9), ..Status::default() };
     a.release_leader(Some(&status), soon()).await.expect("mine");
@@ -83,7 +85,9 @@ async fn version_nought_is_compared() {
         (backend(config(&zookeeper), "a", TIMING), backend(config(&zookeeper), "b", TIMING));
     let sync = |quorum| SyncState { leader: Some("a".into()), quorum, voters: Vec::new() };
     // As Patroni creates it: a new node has version 0.
-    a.write_status(&Status::default(), soon()).await.expect("it makes the parents");
+    a.write_status(&Status::default(), Expect::Anything, soon())
+        .await
+        .expect("it makes the parents");
     let options =
         zookeeper_client::CreateMode::Persistent.with_acls(zookeeper_client::Acls::anyone_all());
     client.create("/service/batman/sync", b"{}", &options).await.expect("absent");
