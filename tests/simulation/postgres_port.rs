@@ -628,6 +628,9 @@ impl Postgres for AgentPorts {
                 world.check_start_as_primary(self.process.node);
             }
         }
+        if primary {
+            self.set_role(Role::Primary); // As the real port does. (HA-057; seed 8558)
+        }
         self.start_now(primary, upstream, by).await
     }
 
