@@ -36,6 +36,7 @@ pub struct CommandHandler {
     pub peers: Arc<HttpPeers>,
     pub events: Events,
     pub postgres: LocalPostgres,
+    pub upgrader: Arc<hathi_upgrade::LocalUpgrader>,
     pub publisher: Arc<Publisher>,
     pub configuration: Arc<ActiveConfig>,
     pub reload_requests: Arc<Notify>,
@@ -83,6 +84,9 @@ impl CommandHandler {
             }
             AgentCommand::ReadPageLsns { request, reply } => {
                 let _ = reply.send(self.postgres.page_lsns.serve_page_lsns(request.into()).await);
+            }
+            AgentCommand::ReadUpgradeBundle { request, reply } => {
+                let _ = reply.send(self.upgrader.serve_piece(request.into()).await);
             }
             AgentCommand::ShowSettings { reply } => {
                 let _ = reply.send(self.configuration.effective_values().await);
@@ -238,7 +242,7 @@ impl CommandHandler {
             Err(error) => return ConfigOutcome::Failed(error.to_string()),
         };
         let current = view.config.clone().map(|stored| stored.value).unwrap_or_default();
-        hathi_model::restore::keep_records(&mut document, &current);
+        hathi_model::records::keep_records(&mut document, &current);
         if current == document {
             return ConfigOutcome::Stored { document, objections: Vec::new() };
         }

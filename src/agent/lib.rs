@@ -31,6 +31,7 @@ mod routers;
 mod run;
 mod startup_checks;
 pub(crate) mod systemd_watchdog;
+mod upgrade_service;
 
 pub use active_config::document_at_start;
 pub use replacement::is_replacement;

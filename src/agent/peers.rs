@@ -126,6 +126,21 @@ impl PageLsnClient for HttpPeers {
     }
 }
 
+#[async_trait::async_trait]
+impl hathi_upgrade::BundleClient for HttpPeers {
+    async fn request_piece(
+        &self,
+        api_url: &str,
+        request: &Value,
+        by: Deadline,
+    ) -> Result<(u16, Vec<u8>), String> {
+        let url =
+            endpoint(api_url, "upgrade_bundle").ok_or_else(|| format!("{api_url} is no URL"))?;
+        let answer = self.client().post(&url, request, by).await.map_err(|why| why.to_string())?;
+        Ok((answer.status.as_u16(), answer.body.into()))
+    }
+}
+
 impl Peers for HttpPeers {
     fn heartbeats(
         &self,

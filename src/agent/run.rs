@@ -33,6 +33,7 @@ use hathi_postgres::{self as postgres, LocalPostgres, PostmasterHooks};
 use hathi_process::memory_trim;
 use hathi_process::systemd::notify;
 use hathi_rest::client::{ClientSettings, HttpClient};
+use hathi_upgrade::LocalUpgrader;
 use hathi_watchdog::{KernelWatchdog, LinuxDriver};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -154,6 +155,9 @@ pub async fn run(
         },
     ));
     publisher.set_configuration(&active_config);
+    let is_api_protected = local.restapi.authentication.is_some()
+        || local.restapi.verify_client != config::VerifyClient::None;
+    let upgrader = Arc::new(LocalUpgrader::new(postgres.clone(), peers.clone(), is_api_protected));
     let ports = Ports {
         dcs: dcs.clone(),
         postgres: Arc::new(postgres.clone()),
@@ -166,6 +170,7 @@ pub async fn run(
             pausing: pausing_routers,
             postgres: postgres.clone(),
         }),
+        upgrader: upgrader.clone(),
         clock: Arc::new(RealClock),
         configuration: active_config.clone(),
         publish: publisher.clone(),
@@ -206,6 +211,7 @@ pub async fn run(
         postgres: postgres.clone(),
         publisher: publisher.clone(),
         configuration: active_config.clone(),
+        upgrader: upgrader.clone(),
         reload_requests: Arc::default(),
     };
     let reload_task = tokio::spawn(serve_reload_requests(
@@ -243,6 +249,8 @@ pub async fn run(
         tokio::spawn(reconnect_standby(dcs.clone(), postgres.clone(), local.name.clone()));
     let members_task =
         tokio::spawn(crate::known_members_file::save_changes(data_dir, snapshot.clone()));
+    let upgrade_task =
+        tokio::spawn(crate::upgrade_service::run(upgrader, dcs.clone(), snapshot.clone()));
     let password_task = tokio::spawn(password_change.serve());
     let addresses_task =
         tokio::spawn(crate::member_addresses::follow(dcs.clone(), active_config.clone()));
@@ -306,6 +314,7 @@ pub async fn run(
         problem_task,
         members_task,
         addresses_task,
+        upgrade_task,
     ];
     for task in tasks.into_iter().chain(systemd_task) {
         task.abort();

@@ -27,6 +27,11 @@ pub enum AgentCommand {
         request: Map<String, Value>,
         reply: oneshot::Sender<Result<Value, OperatorReply>>,
     },
+    /// Read a piece of the bundle of a major upgrade. (REST-580)
+    ReadUpgradeBundle {
+        request: Map<String, Value>,
+        reply: oneshot::Sender<Result<Vec<u8>, OperatorReply>>,
+    },
     /// List the values in force on this member, with their origins. (REST-476)
     ShowSettings { reply: oneshot::Sender<Value> },
     /// Switchover or failover: checks 2 and 10 … 20 of REST-190

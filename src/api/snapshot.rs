@@ -247,7 +247,7 @@ impl Snapshot {
         self.unknown_slots.clone_from(&status.unknown_slots);
         self.scheduled_restart = status.scheduled_restart.clone().map(without_start_time);
         // No member took over, and this one leads again.
-        if self.leads_in_view() && status.task != Some(PLANNED_DEMOTION) {
+        if self.leads_in_view() && status.task != Some(PLANNED_DEMOTION) && !status.is_upgrading {
             self.handover = None;
         }
     }

@@ -17,6 +17,7 @@ use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::fast_failover::FastFailoverMode;
 use hathi_model::restore::Restore;
 use hathi_model::settings::{CrossSiteMode, IgnoredSlot, PermanentSlot, SynchronousSettings};
+use hathi_model::upgrade::Upgrade;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
@@ -105,7 +106,7 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         }
     }
     // Only checked: the HA loop reads it from its view, with the version for a compare-and-set.
-    restore(&root.get("restore"));
+    record(&root.get("restore"), "restore", Restore::parse);
     let default = ClusterSettings::default();
     let cluster = ClusterSettings {
         maximum_lag_on_failover: root
@@ -163,7 +164,8 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         slots,
         slot_names,
         slot_errors,
-        last_restore: restore(&root.get("restored")),
+        last_restore: record(&root.get("restored"), "restore", Restore::parse),
+        last_upgrade: record(&root.get("upgraded"), "upgrade", Upgrade::parse).map(Into::into),
         ignore_slots,
         standby_cluster,
         postgresql: read_merged_section(&postgresql, local),
@@ -172,13 +174,13 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
     settings
 }
 
-/// Reads the record of a restore of the cluster. (CFG-546)
-fn restore(reader: &Reader<'_>) -> Option<Restore> {
-    let restore = Restore::parse(reader.raw()?);
-    if restore.is_none() {
-        reader.warn("is no record of `hathi ctl restore`, and is ignored: remove it");
+/// Reads the record that this command of `hathi ctl` has written. (CFG-546, PG-801)
+fn record<T>(reader: &Reader<'_>, command: &str, parse: fn(&Value) -> Option<T>) -> Option<T> {
+    let record = parse(reader.raw()?);
+    if record.is_none() {
+        reader.warn(format!("is no record of `hathi ctl {command}`, and is ignored: remove it"));
     }
-    restore
+    record
 }
 
 /// The greatest `router_pause_timeout` in milliseconds. An operator's request waits twice as long for its outcome.

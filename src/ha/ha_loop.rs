@@ -502,6 +502,7 @@ fn publish_status(
         line: decision.line.clone(),
         reasons,
         demoting,
+        is_upgrading: loop_state.upgrade_idle_since.is_some(),
         next_cycle,
         checkpoint_pending: loop_state.leader.checkpoint != PromotionCheckpoint::Done,
         failsafe_until: lease.failsafe_until(ports.clock.now()),

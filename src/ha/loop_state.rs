@@ -62,6 +62,8 @@ pub struct LoopState {
     pub published_record: Option<(MemberData, Millis)>,
     /// This standby is stopping or restarting: commits must not wait for it. (HA-197)
     pub is_withdrawn_from_sync: bool,
+    /// Set while this member has a part in a major upgrade: the end of its last work. (PG-830)
+    pub upgrade_idle_since: Option<Millis>,
 
     pub last_seen: LastSeen,
     pub pause: PauseState,
@@ -94,6 +96,30 @@ impl LoopState {
         self.view = Some((view.clone(), now));
     }
 
+    /// Forgets all positions, timelines and verdicts, as a new agent process would: they are those of other data.
+    pub fn forget_cluster(&mut self) {
+        let Self {
+            view,
+            needs_latest_view,
+            published_record,
+            last_seen,
+            command,
+            restore,
+            upgrade_idle_since,
+            ..
+        } = std::mem::take(self);
+        *self = Self {
+            view,
+            needs_latest_view,
+            published_record,
+            last_seen,
+            command,
+            restore,
+            upgrade_idle_since,
+            ..Self::default()
+        };
+    }
+
     /// Notes the task that runs from now on.
     pub fn on_task_started(&mut self, task: &Task, now: Millis) {
         self.is_withdrawn_from_sync = matches!(
@@ -120,6 +146,7 @@ impl LoopState {
             | Task::SingleUser
             | Task::CopySlots { .. }
             | Task::Restore(_)
+            | Task::Upgrade { .. }
             | Task::Restart { .. } => false,
         };
         let (name, kind) = (task.name(), task.kind());
@@ -173,6 +200,7 @@ impl LoopState {
             TaskKind::StartAsPrimary
             | TaskKind::Follow
             | TaskKind::SingleUser
+            | TaskKind::Upgrade { .. }
             | TaskKind::Restart { .. } => {}
         }
     }

@@ -10,7 +10,7 @@ pub struct AnnouncedHandover {
     pub id: String,
     /// When the old leader began to prepare it: its wall clock, in ISO 8601.
     pub at: String,
-    /// `switchover`, `failover` or `shutdown`.
+    /// `switchover`, `failover`, `shutdown` or `upgrade`.
     pub reason: String,
     pub from: MemberName,
     /// The next leader, if an operator named it or only one member can take over.

@@ -116,6 +116,8 @@ pub struct StorageStatus {
     /// A `restore_command` is configured.
     pub has_archive: bool,
     pub restore: RestoreMarks,
+    /// The id of a major upgrade that this member has begun, and has neither committed nor undone. (PG-823)
+    pub begun_upgrade: Option<String>,
 }
 
 /// Values that REST responses show.

@@ -14,6 +14,7 @@ use crate::restore::{RestoreCheck, RestoreTarget, RestoreWork};
 use crate::settings::HaSettings;
 use crate::slots::{SlotFiles, SlotPlan};
 use crate::status::LoopStatus;
+use crate::upgrade::Upgrader;
 use crate::upstream::{FollowChange, LocalEnd, SourceHistory, TimelineEnd, Upstream};
 
 use async_trait::async_trait;
@@ -36,6 +37,7 @@ pub struct Ports {
     pub fence: Arc<dyn Fence>,
     pub watchdog: Arc<dyn Watchdog>,
     pub routers: Arc<dyn Routers>,
+    pub upgrader: Arc<dyn Upgrader>,
     pub clock: Arc<dyn Clock>,
     pub configuration: Arc<dyn Configuration>,
     pub publish: Arc<dyn Publish>,

@@ -16,20 +16,10 @@ use std::collections::BTreeMap;
 /// The key of a restore that has not replaced the cluster's data.
 pub const PENDING_KEY: &str = "restore";
 /// The key of the last restore that has.
-const LAST_KEY: &str = "restored";
+pub const LAST_KEY: &str = "restored";
 
 /// `waits_for` in the record of a member that keeps its PostgreSQL down for a restore.
 pub const WAITS_FOR_RESTORE: &str = "the restore of the cluster";
-
-/// Carries the records over into a document that replaces `/config` as a whole, unless it has its own. Without
-/// `restored`, a member that returns with its old data could lead. (HA-399)
-pub fn keep_records(new: &mut Map<String, Value>, old: &Map<String, Value>) {
-    for (key, record) in
-        [PENDING_KEY, LAST_KEY].into_iter().filter_map(|key| old.get_key_value(key))
-    {
-        new.entry(key).or_insert_with(|| record.clone());
-    }
-}
 
 /// One restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

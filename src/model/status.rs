@@ -27,6 +27,8 @@ pub struct LoopStatus {
     pub reasons: Vec<Reason>,
     /// True while a demotion is under way: no client should be sent here for writes. (REST-455)
     pub demoting: bool,
+    /// True while this member has a part in a major upgrade. (PG-830)
+    pub is_upgrading: bool,
     /// The latest start of the next cycle. (REST-065)
     pub next_cycle: Millis,
     /// True until the checkpoint after a promotion is done; shown to members and operators.

@@ -2,6 +2,7 @@
 
 use crate::effects::StartMode;
 use crate::restore::RestoreWork;
+use crate::upgrade::UpgradeWork;
 use crate::upstream::Upstream;
 use hathi_dcs::Millis;
 use serde::{Deserialize, Serialize};
@@ -18,8 +19,15 @@ pub enum TaskKind {
     Rewind,
     SingleUser,
     CopySlots,
-    Restart { primary: bool },
+    Restart {
+        primary: bool,
+    },
     Restore,
+    /// `is_cancellable`: the work is long, and is of no use after the end of the upgrade.
+    Upgrade {
+        primary: bool,
+        is_cancellable: bool,
+    },
 }
 
 impl TaskKind {
@@ -31,12 +39,14 @@ impl TaskKind {
             | Self::StartAsPrimary
             | Self::Promote
             | Self::Demote
+            | Self::Upgrade { primary: true, .. }
             | Self::Restart { primary: true } => true,
             Self::Clone
             | Self::Follow
             | Self::Rewind
             | Self::SingleUser
             | Self::CopySlots
+            | Self::Upgrade { primary: false, .. }
             | Self::Restart { primary: false } => false,
         }
     }
@@ -98,6 +108,8 @@ pub enum Task {
     StopForRestore,
     /// Does this member's work in a restore of the cluster. (HA-396 … HA-399)
     Restore(RestoreWork),
+    /// Does this member's work in a major upgrade. `primary`: it may run a primary meanwhile. (PG-830)
+    Upgrade { work: UpgradeWork, primary: bool },
 }
 
 /// The reason to replace a data directory by a new copy.
@@ -144,6 +156,7 @@ impl Task {
             Self::Restart { .. } => "restart",
             Self::StopForRestore => "stopping for the restore",
             Self::Restore(_) => "restore",
+            Self::Upgrade { .. } => "upgrade",
         }
     }
 
@@ -171,6 +184,7 @@ impl Task {
             | Self::CopySlots { .. }
             | Self::StopForRestore
             | Self::Restore(_)
+            | Self::Upgrade { .. }
             | Self::SingleUser => false,
         }
     }
@@ -187,6 +201,10 @@ impl Task {
             Self::Promote => TaskKind::Promote,
             Self::Demote(_) | Self::StopForRestore => TaskKind::Demote,
             Self::Restore(_) => TaskKind::Restore,
+            Self::Upgrade { primary, work } => TaskKind::Upgrade {
+                primary: *primary,
+                is_cancellable: *work == UpgradeWork::UpgradePrimary,
+            },
             Self::Rewind { .. } => TaskKind::Rewind,
             Self::SingleUser => TaskKind::SingleUser,
             Self::CopySlots { .. } => TaskKind::CopySlots,

@@ -32,11 +32,12 @@ pub fn check_binaries(local: &Local, settings: &config::Settings) -> Vec<String>
         needed.push("pg_rewind");
     }
     let advice = "install PostgreSQL or correct postgresql.bin_dir";
+    let bin_dir = crate::PostgresSettings::from_config(local, settings).bin_dir;
     let missing = |program: &str| {
         let name = settings.postgresql.bin_name.get(program).map_or(program, String::as_str);
-        match find(local.postgresql.bin_dir.as_deref(), name) {
+        match find(bin_dir.as_deref(), name) {
             Some(_) => None,
-            None => Some(match &local.postgresql.bin_dir {
+            None => Some(match &bin_dir {
                 Some(dir) => format!(
                     "postgresql.bin_dir {}: there is no program {name}; {advice}",
                     dir.display()

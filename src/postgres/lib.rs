@@ -4,7 +4,7 @@
 //! uses only parts that stand below it or to its left:
 //!
 //! ```text
-//!  LocalPostgres                                              server, ha_port, problems
+//!  LocalPostgres                                              server, ha_port, upgrade_support, problems
 //!  Cloner   Rewinder   Bootstrapper   Observer   Follower     observer/, replication/
 //!  CopyStatus   CopyTarget   DeltaCopier   PageLsnService     replication/
 //!  Starter   Stopper   Promoter   SingleUserMode   SlotCopier process/, replication/
@@ -29,12 +29,14 @@ pub mod installation;
 mod observer;
 mod problems;
 pub mod process;
+pub mod programs;
 mod replication;
 mod running_server;
 mod scripts;
 mod server;
 mod sql;
 mod state;
+mod upgrade_support;
 
 pub use crate::config::accepted_settings::objections;
 pub use crate::config::known_passwords::AgentUser;

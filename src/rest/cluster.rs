@@ -17,6 +17,8 @@ document! {
         pause?: bool,
         scheduled_switchover?: Option<ScheduledSwitchover>,
         switchover?: Option<AnnouncedSwitchover>,
+        /// The progress of a major upgrade, until it is finished.
+        upgrade?: Option<String>,
         #[cfg_attr(test, schemars(required))]
         scope: Option<String>,
         /// With `slots=true`: the position of each slot. (REST-531)
@@ -139,6 +141,7 @@ impl ClusterDocument {
             members: view.members.iter().map(|member| member_of(view, config, member)).collect(),
             pause: is_on(config.get("pause")),
             scheduled_switchover,
+            upgrade: hathi_model::upgrade::Upgrade::status_line(view),
             scope: Some(scope.to_owned()),
             ..Self::default()
         }

@@ -4,6 +4,7 @@
 mod patroni_raft;
 mod pglift;
 
+use crate::blackbox::upgrade::{is_refused, request};
 use hathi_test_support::cluster::patroni_bin;
 use hathi_test_support::{Agent, Cluster, ClusterOptions, Store, Writers, check, osuser, sql};
 use serde_json::{Value, json};
@@ -445,4 +446,18 @@ async fn each_leads_in_turn_on_kubernetes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn each_leads_in_turn_on_kubernetes_config_maps() {
     each_leads_in_turn(Store::Kubernetes { endpoints: false }, &[1, 2, 0]).await;
+}
+
+/// Proves CTL-611: a member of Patroni would go on with its old data, so the upgrade is refused.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_major_upgrade_is_refused_beside_patroni() {
+    let cluster = synchronous_cluster_of(&[Agent::Hathi, Agent::Patroni], json!({})).await;
+    let (patroni, postmasters) = (&cluster.nodes[1].name, || {
+        cluster.nodes.iter().map(|it| it.postmaster()).collect::<Vec<_>>()
+    });
+    let before = postmasters();
+    let expected =
+        [&format!("{patroni}: it does not answer; if it runs Patroni"), "nothing was changed"];
+    is_refused(&cluster, &request(17, ""), &expected).await;
+    assert_eq!(postmasters(), before);
 }

@@ -391,6 +391,7 @@ impl AgentPorts {
         let all = Arc::new(self.clone());
         Ports {
             watchdog,
+            upgrader: Arc::new(hathi_model::upgrade::NoUpgrader),
             routers: all.clone(),
             dcs: all.clone(),
             postgres: all.clone(),

@@ -54,8 +54,8 @@ impl ActiveConfig {
             }
             state.cached = Some(state.dynamic.clone());
             let mut document = state.dynamic.clone();
-            // An empty DCS gets this copy, perhaps from data that were set aside. That must begin no restore. (HA-398)
-            document.shift_remove(hathi_model::restore::PENDING_KEY);
+            // An empty DCS gets this copy, perhaps from data that were set aside. (HA-398)
+            document.retain(|key, _| !hathi_model::records::PENDING_KEYS.contains(&key.as_str()));
             (data_dir.join(DYNAMIC_CONFIG_FILE), document)
         };
         if let Err(why) = replace_file(&path, &Value::Object(document).to_string()) {

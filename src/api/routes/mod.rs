@@ -20,6 +20,7 @@ pub mod status;
 pub mod switchover;
 pub mod traffic;
 pub mod ui;
+pub mod upgrade_bundle;
 pub mod write_request;
 
 use crate::context::ApiContext;
@@ -58,6 +59,7 @@ const ROUTE_GROUPS: &[RouteGroup] = &[
     },
     RouteGroup { reads: &[], writes: &["restart", "reinitialize"], routes: restart::routes },
     RouteGroup { reads: &[], writes: &["page_lsns"], routes: page_lsns::routes },
+    RouteGroup { reads: &[], writes: &["upgrade_bundle"], routes: upgrade_bundle::routes },
     RouteGroup { reads: &[], writes: &["citus", "mpp"], routes: mpp::routes },
     RouteGroup { reads: &["events"], writes: &[], routes: events::routes },
     RouteGroup { reads: &["openapi.json"], writes: &[], routes: openapi::routes },

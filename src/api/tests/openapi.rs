@@ -52,6 +52,9 @@ pub async fn obedient(config: RestConfig, snapshot: Snapshot) -> Served {
                 AgentCommand::ReadPageLsns { reply, .. } => {
                     let _ = reply.send(Ok(json!({"lsns": []})));
                 }
+                AgentCommand::ReadUpgradeBundle { reply, .. } => {
+                    let _ = reply.send(Ok(Vec::new()));
+                }
                 AgentCommand::ShowSettings { reply } => {
                     let _ = reply.send(json!({"values": {}, "refused": []}));
                 }

@@ -284,6 +284,7 @@ async fn commands_reach_the_agent() {
                 | AgentCommand::PutConfig { .. }
                 | AgentCommand::CheckConfig { .. }
                 | AgentCommand::ReadPageLsns { .. }
+                | AgentCommand::ReadUpgradeBundle { .. }
                 | AgentCommand::ShowSettings { .. }
                 | AgentCommand::Member { .. } => {
                     panic!("not asked for")

@@ -22,6 +22,7 @@ mod standby_cluster;
 mod switchover;
 mod top;
 mod topology;
+mod upgrade;
 mod version;
 mod wait;
 
@@ -67,6 +68,8 @@ pub enum CtlCommand {
     Remove(remove::RemoveArguments),
     /// Restore the whole cluster to a point in time
     Restore(restore::RestoreArguments),
+    /// Upgrade the cluster to another major version of PostgreSQL
+    Upgrade(upgrade::UpgradeArguments),
     /// Make the cluster a standby of another one
     DemoteCluster(standby_cluster::DemoteClusterArguments),
     /// Make a standby cluster independent
@@ -115,6 +118,7 @@ impl CtlCommand {
             Self::Resume(arguments) => pause::run(context, arguments, false).await,
             Self::Remove(arguments) => remove::run(context, arguments).await,
             Self::Restore(arguments) => restore::run(context, arguments).await,
+            Self::Upgrade(arguments) => upgrade::run(context, arguments).await,
             Self::DemoteCluster(arguments) => standby_cluster::demote(context, arguments).await,
             Self::PromoteCluster(arguments) => standby_cluster::promote(context, arguments).await,
             Self::Wait(arguments) => wait::run(context, arguments).await,

@@ -12,6 +12,7 @@ use hathi_dcs::{ClusterView, DcsError, MemberName, State};
 use hathi_model::restore::{
     Restore, RestoreCheck, RestoreStep, RestoreTarget, WAITS_FOR_RESTORE, is_plain_word,
 };
+use hathi_model::upgrade::{Upgrade, UpgradeStep};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -151,6 +152,10 @@ fn check_cluster(view: &ClusterView) -> Result<(), CtlError> {
         "this is a standby cluster: restore the cluster that it follows, or run `hathi ctl promote-cluster` first"
     } else if Restore::pending(view).is_some_and(|other| other.step == RestoreStep::Running) {
         "another restore has begun: watch it with `hathi ctl restore`"
+    } else if Upgrade::pending(view).or(Upgrade::last(view)).is_some_and(|it| {
+        matches!(it.step, UpgradeStep::Running | UpgradeStep::Starting | UpgradeStep::Connecting)
+    }) {
+        "an upgrade is under way: see `hathi ctl upgrade`"
     } else {
         return Ok(());
     };

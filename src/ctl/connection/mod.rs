@@ -13,7 +13,9 @@ use crate::console::Console;
 use crate::options::GlobalOptions;
 use crate::outcome::CtlError;
 use hathi_config::{self as config, CtlConfig, DcsSection, DcsUrl, Environment};
-use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Freshness, Scope, ServerStatus, Timing};
+use hathi_dcs::{
+    ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Scope, ServerStatus, Stored, Timing,
+};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -279,6 +281,38 @@ impl Cluster {
         };
         self.has_answered.fetch_or(view.is_ok(), Ordering::Relaxed);
         view.map_err(dcs_error)
+    }
+
+    /// Changes `/config` by a compare-and-set, again after a conflict with a member's write. `change` returns whether it has
+    /// changed the document, and so does this function.
+    ///
+    /// # Errors
+    /// That of `change`, or of the DCS.
+    pub async fn change_config(
+        &self,
+        change: impl Fn(
+            &mut serde_json::Map<String, serde_json::Value>,
+            &ClusterView,
+        ) -> Result<bool, CtlError>,
+    ) -> Result<bool, CtlError> {
+        const ATTEMPTS: usize = 20;
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let view = self.load_view().await?;
+            let Some(Stored { value: mut config, version }) = view.config.clone() else {
+                return Err(CtlError::refused(
+                    "the DCS has no such cluster: check its name and the namespace",
+                ));
+            };
+            if !change(&mut config, &view)? {
+                return Ok(false);
+            }
+            match self.dcs.write_config(&config, Expect::Version(version), self.deadline()).await {
+                Err(DcsError::Conflict { .. }) if attempts < ATTEMPTS => {}
+                written => return written.map(|_| true).map_err(dcs_error),
+            }
+        }
     }
 }
 

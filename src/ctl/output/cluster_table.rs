@@ -258,6 +258,7 @@ fn footer(view: &ClusterView, document: &ClusterDocument) -> String {
     if document.pause {
         footer.push_str("\n Maintenance mode: on");
     }
+    footer.extend(document.upgrade.iter().map(|line| format!("\n {line}")));
     let mode = FastFailoverMode::of(view);
     if mode != FastFailoverMode::Off {
         footer.push_str(&format!("\n Fast failover: {}", mode.as_str()));

@@ -65,10 +65,13 @@ pub fn refuse_without_dcs(cycle: &mut Cycle<'_>) -> Option<CommandReply> {
     }
 }
 
-/// Refuses a command while a restore of the cluster keeps PostgreSQL down. (HA-396)
-pub fn refuse_during_restore(cycle: &mut Cycle<'_>) -> Option<CommandReply> {
+/// Refuses a command while a restore or an upgrade of the cluster, as `work` says, controls PostgreSQL. (HA-396, PG-830)
+pub fn refuse_during(cycle: &mut Cycle<'_>, work: &str) -> Option<CommandReply> {
     cycle.loop_state.command.take()?;
-    reply_now(503, "this member waits for the restore of the cluster: see `hathi ctl restore`")
+    reply_now(
+        503,
+        format!("this member waits for the {work} of the cluster: see `hathi ctl {work}`"),
+    )
 }
 
 /// Schedules a restart, or refuses to. (REST-220, rows 2, 4 and 5)

@@ -283,7 +283,7 @@ pub async fn run(context: &TaskContext, how: StartMode, timeout_ms: u64) -> Task
 /// Checks that PostgreSQL may start as a primary again, and arms the watchdog. The stop may have
 /// taken longer than the lease (HA-163, INV-19), and the watchdog was disarmed when nothing could
 /// be written any more (HA-172).
-fn ensure_may_write(context: &TaskContext) -> Result<(), String> {
+pub fn ensure_may_write(context: &TaskContext) -> Result<(), String> {
     let ports = &context.ports;
     if ports.configuration.settings().pause {
         return Ok(());

@@ -468,7 +468,9 @@ pub(super) enum OnLockLoss {
 pub(super) fn effect_of_lock_loss(kind: TaskKind) -> OnLockLoss {
     match kind {
         TaskKind::Promote => OnLockLoss::Cancel,
-        TaskKind::StartAsPrimary | TaskKind::Restart { primary: true } => OnLockLoss::CancelAndStop,
+        TaskKind::StartAsPrimary
+        | TaskKind::Restart { primary: true }
+        | TaskKind::Upgrade { primary: true, .. } => OnLockLoss::CancelAndStop,
         TaskKind::Bootstrap
         | TaskKind::Clone
         | TaskKind::Follow
@@ -477,6 +479,7 @@ pub(super) fn effect_of_lock_loss(kind: TaskKind) -> OnLockLoss {
         | TaskKind::SingleUser
         | TaskKind::CopySlots
         | TaskKind::Restore
+        | TaskKind::Upgrade { primary: false, .. }
         | TaskKind::Restart { primary: false } => OnLockLoss::Continue,
     }
 }

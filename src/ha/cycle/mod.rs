@@ -21,6 +21,7 @@ pub mod standby_cluster;
 pub mod startup;
 pub(crate) mod state;
 pub mod unfinished_rewind;
+mod upgrade;
 
 use crate::commands;
 use crate::cycle::context::{
@@ -146,11 +147,16 @@ async fn run_with_view(
     cycle.loop_state.gate.is_admitted &= lease.until(cycle.now()).is_some();
     cycle.lock = cycle.resolve_lock().await;
     gate::judge_own_data(&mut cycle);
-    target_timeline::update(&mut cycle);
+    if cycle.loop_state.upgrade_idle_since.is_none() {
+        target_timeline::update(&mut cycle);
+    }
     standby_cluster::update(&mut cycle);
     let (decision, reply) = match restore::decide(&mut cycle).await {
-        Some(decision) => (decision, commands::refuse_during_restore(&mut cycle)),
-        None => commands::decide_with_command(&mut cycle).await,
+        Some(decision) => (decision, commands::refuse_during(&mut cycle, "restore")),
+        None => match upgrade::decide(&mut cycle).await {
+            Some(decision) => (decision, commands::refuse_during(&mut cycle, "upgrade")),
+            None => commands::decide_with_command(&mut cycle).await,
+        },
     };
     progress::update(&mut cycle, &decision);
     crate::sync::standby_fence::withdraw_if_over(&mut cycle);
@@ -404,7 +410,8 @@ impl Cycle<'_> {
         }
         let idle =
             self.loop_state.task.is_none() && decision.start.is_none() && decision.exit.is_none();
-        if !idle || !self.pg.alive {
+        // In an upgrade the positions in `/status` may be those of the other version.
+        if !idle || !self.pg.alive || self.loop_state.upgrade_idle_since.is_some() {
             self.loop_state.slot_maintenance.announces_copy = false;
         } else {
             decision.start = self.maintain_slots().await;

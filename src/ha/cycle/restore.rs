@@ -12,7 +12,6 @@
 
 use crate::cycle::context::Cycle;
 use crate::cycle::{dcs_outage, freshness, leader};
-use crate::loop_state::LoopState;
 use hathi_dcs::{MemberName, State, Timeline};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::{DataDirContent, Observation};
@@ -169,7 +168,7 @@ async fn play_part(cycle: &mut Cycle<'_>, part: Part<'_>) -> Decision {
         cycle.release_lock().await;
         return Decision::line("released leader key for the restore").again_at(cycle.now());
     }
-    forget_old_cluster(cycle.loop_state);
+    cycle.loop_state.forget_cluster();
     cycle.ports.postgres.set_target_timeline(None);
     let start = |line: &str, work| Decision::task(line, Task::Restore(work));
     match part {
@@ -219,23 +218,6 @@ fn stop_server(cycle: &mut Cycle<'_>, part: Part<'_>) -> Decision {
         return Decision::line(format!("waiting for {holder} to stop for the restore"));
     }
     Decision::task(line, Task::StopForRestore)
-}
-
-/// Forgets all positions, timelines and verdicts, as a new agent process would: they are those of other data.
-fn forget_old_cluster(loop_state: &mut LoopState) {
-    let LoopState {
-        view, needs_latest_view, published_record, last_seen, command, restore, ..
-    } = std::mem::take(loop_state);
-    let rest = LoopState::default();
-    *loop_state = LoopState {
-        view,
-        needs_latest_view,
-        published_record,
-        last_seen,
-        command,
-        restore,
-        ..rest
-    };
 }
 
 /// Recovers the backup once every server is down, and writes the result to `/config`. (HA-396 … HA-398)

@@ -46,6 +46,8 @@ pub fn ports(call_log: &Arc<CallLog>, real: Option<Ports>) -> Ports {
         fence: recorder.clone(),
         watchdog: recorder.clone(),
         routers: recorder.clone(),
+        // Only tasks use it, and they are not recorded.
+        upgrader: Arc::new(hathi_model::upgrade::NoUpgrader),
         clock: recorder.clone(),
         configuration: recorder.clone(),
         publish: recorder.clone(),

@@ -70,6 +70,8 @@ pub fn build_record(
 fn waits_for(pg: &Observation, loop_state: &LoopState) -> Option<&'static str> {
     if loop_state.restore.has_part && !pg.alive {
         Some(hathi_model::restore::WAITS_FOR_RESTORE)
+    } else if loop_state.upgrade_idle_since.is_some() && !pg.alive {
+        Some(hathi_model::upgrade::WAITS_FOR_UPGRADE)
     } else if pg.unfinished_rewind.is_some() {
         Some("a rewind or a new copy: pg_rewind did not finish here")
     } else if pg.is_start_stuck() {

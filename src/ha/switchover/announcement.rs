@@ -76,7 +76,7 @@ pub async fn prepare(
     context.handover.on_announced(announced_at);
     match reason {
         HandoverReason::Switchover | HandoverReason::Shutdown => {
-            wait_for_routers(context, &announced).await;
+            wait_for_routers(context, &announced, settings.router_pause_timeout_ms).await;
         }
         HandoverReason::Failover => {}
     }
@@ -89,6 +89,26 @@ pub async fn prepare(
         return Err("no member can take over any more".into());
     }
     Ok(immediate_at.map(|at| at.plus(paused_at.since(announced_at))))
+}
+
+/// Time in milliseconds that the routers have before an upgrade. Writes are down for seconds then, so it does not depend on
+/// `router_pause_timeout`.
+const UPGRADE_PAUSE_LIMIT_MS: u64 = 3_000;
+
+/// Prepares the stop of this leader for a major upgrade, which routers see as a handover to itself. (PG-820)
+pub async fn prepare_upgrade(context: &TaskContext, how: &StopRequest) {
+    let ports = &context.ports;
+    run_while_lease_renewed(context, ports.postgres.prepare_stop(how)).await;
+    let (wall, me) = (ports.clock.wall(), ports.configuration.settings().me.clone());
+    let announced = AnnouncedHandover {
+        id: format!("{}-{me}", wall.timestamp_millis()),
+        at: timestamp::iso(&wall.fixed_offset()),
+        reason: "upgrade".into(),
+        from: me.clone(),
+        to: Some(me),
+    };
+    ports.routers.announce(Some(&announced));
+    wait_for_routers(context, &announced, UPGRADE_PAUSE_LIMIT_MS).await;
 }
 
 /// Runs `work` while the keeper renews the lease. Without a renewal it is dropped when the rest of the lease is needed
@@ -110,16 +130,15 @@ async fn run_while_lease_renewed(context: &TaskContext, work: impl Future<Output
     }
 }
 
-/// Waits until the routers have paused their clients, `router_pause_timeout` at most. The keeper renews the lease
+/// Waits until the routers have paused their clients, `limit_ms` milliseconds at most. The keeper renews the lease
 /// meanwhile. If it cannot, the wait ends while there is time for a fast stop. (CFG-499)
-async fn wait_for_routers(context: &TaskContext, announced: &AnnouncedHandover) {
+async fn wait_for_routers(context: &TaskContext, announced: &AnnouncedHandover, limit_ms: u64) {
     let ports = &context.ports;
     let settings = ports.configuration.settings();
-    if settings.router_pause_timeout_ms == 0 || settings.pause || settings.standby_cluster.is_some()
-    {
+    if limit_ms == 0 || settings.pause || settings.standby_cluster.is_some() {
         return;
     }
-    let end = ports.clock.now().plus(settings.router_pause_timeout_ms);
+    let end = ports.clock.now().plus(limit_ms);
     let demotion_ms = DemotionMargins::of(settings.timing).demote;
     while let Some(until) = context.lease.until(ports.clock.now()) {
         let by = end.min(until.minus(demotion_ms));

@@ -12,6 +12,7 @@ mod reinitialize;
 mod restore;
 mod rewind;
 pub mod stop;
+mod upgrade;
 
 use crate::commands::restart;
 use crate::rules::member_record;
@@ -73,6 +74,7 @@ pub async fn run(task: Task, context: TaskContext) -> TaskReport {
         Task::Restart { how, timeout_ms } => restart::run(&context, how, timeout_ms).await,
         Task::StopForRestore => restore::stop(&context).await,
         Task::Restore(work) => restore::run(&context, &work).await,
+        Task::Upgrade { work, .. } => upgrade::run(&context, &work).await,
     };
     TaskReport { kind, outcome }
 }

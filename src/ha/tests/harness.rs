@@ -510,6 +510,7 @@ impl Scenario {
             promises: ports.clone(),
             fence: ports.clone(),
             watchdog: ports.clone(),
+            upgrader: Arc::new(hathi_model::upgrade::NoUpgrader),
             routers: ports.clone(),
             clock: ports.clone(),
             configuration: ports.clone(),

@@ -6,6 +6,7 @@ use crate::config::known_passwords::{AgentUser, KnownPasswords, passwords_file};
 use crate::config::last_start::{RECORD_FILE, StartMemory, StartedConfiguration, record_file};
 use crate::config::{PostgresSettings, role_of_settings};
 use crate::data_dir::atomic_files::replace_if_changed;
+use crate::programs;
 use hathi_dcs::Role;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeSet;
@@ -17,6 +18,8 @@ use tokio::sync::watch;
 pub struct ActiveSettings {
     current: RwLock<Arc<PostgresSettings>>,
     last_start: Mutex<StartMemory>,
+    /// `postgresql.bin_dir`. The settings in use have the programs of the data instead. (PG-825)
+    configured_bin_dir: Option<std::path::PathBuf>,
     /// The passwords that the settings in use contain. (PG-591)
     passwords: Mutex<KnownPasswords>,
     /// The users whose configured password is not in force yet. (PG-590)
@@ -25,9 +28,23 @@ pub struct ActiveSettings {
     files: tokio::sync::Mutex<()>,
 }
 
+fn with_programs(
+    settings: &Arc<PostgresSettings>,
+    bin_dir: Option<std::path::PathBuf>,
+) -> Arc<PostgresSettings> {
+    if settings.bin_dir == bin_dir {
+        settings.clone()
+    } else {
+        Arc::new(PostgresSettings { bin_dir, ..(**settings).clone() })
+    }
+}
+
 impl ActiveSettings {
     /// Reads the records of an earlier agent. Blocks on the disk.
     pub(crate) fn load(settings: Arc<PostgresSettings>, role: Role) -> Self {
+        let configured_bin_dir = settings.bin_dir.clone();
+        let settings =
+            with_programs(&settings, programs::for_data(&settings, configured_bin_dir.as_deref()));
         let passwords = KnownPasswords::load(&settings);
         let last_start = StartMemory::load(settings, role_of_settings(role));
         Self {
@@ -35,6 +52,7 @@ impl ActiveSettings {
             pending_users: watch::Sender::new(passwords.users_with_pending_password()),
             passwords: Mutex::new(passwords),
             last_start: Mutex::new(last_start),
+            configured_bin_dir,
             files: tokio::sync::Mutex::default(),
         }
     }
@@ -47,7 +65,23 @@ impl ActiveSettings {
     pub(crate) fn configure(self: &Arc<Self>, settings: Arc<PostgresSettings>) {
         self.change_start_memory_and_passwords(|memory, passwords| {
             passwords.configure(&settings);
-            memory.configure(settings);
+            let is_as_configured = settings.bin_dir == self.configured_bin_dir;
+            let bin_dir =
+                if is_as_configured { &memory.all_roles.bin_dir } else { &settings.bin_dir };
+            memory.configure(with_programs(&settings, bin_dir.clone()));
+        });
+    }
+
+    /// Uses the programs of the data that are in the data directory now, or that a copy will bring. (PG-825)
+    pub(crate) async fn select_programs(&self) {
+        let (settings, configured) = (self.current(), self.configured_bin_dir.clone());
+        let Some(bin_dir) =
+            run_blocking(move || programs::for_data(&settings, configured.as_deref())).await
+        else {
+            return;
+        };
+        self.change_start_memory(|memory| {
+            memory.configure(with_programs(&memory.all_roles, bin_dir))
         });
     }
 

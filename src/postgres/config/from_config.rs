@@ -12,12 +12,17 @@ use std::net::IpAddr;
 const MAX_LOCKS: &str = "max_locks_per_transaction";
 
 impl PostgresSettings {
-    /// Returns this node's settings under the active configuration, before any other member is known.
+    /// Returns this node's settings under the active configuration, before any other member is known, and with the
+    /// programs of its data. Blocks on the disk. (PG-825)
     pub fn from_config(local: &config::Local, settings: &config::Settings) -> Self {
-        Self::with_members(local, settings, &BTreeSet::new())
+        let configured = Self::with_members(local, settings, &BTreeSet::new());
+        Self {
+            bin_dir: crate::programs::for_data(&configured, configured.bin_dir.as_deref()),
+            ..configured
+        }
     }
 
-    /// As [`Self::from_config`], with the addresses that `pg_hba_members` admits.
+    /// As [`Self::from_config`], with the addresses that `pg_hba_members` admits, and the configured programs.
     pub fn with_members(
         local: &config::Local,
         settings: &config::Settings,
@@ -66,6 +71,7 @@ impl PostgresSettings {
             bootstrap: local.bootstrap.clone().unwrap_or_default(),
             server_output: None,
             last_restore: settings.last_restore.clone(),
+            last_upgrade: settings.last_upgrade.clone(),
         }
     }
 }

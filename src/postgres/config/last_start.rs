@@ -86,7 +86,8 @@ impl AccessFile {
     /// Returns the lines of the file on the disk, without the header of generated files. Blocks on the disk.
     pub fn read_lines(self, settings: &PostgresSettings) -> Vec<String> {
         let text = std::fs::read_to_string(self.path(settings)).unwrap_or_default();
-        text.strip_prefix(HEADER).unwrap_or(&text).lines().map(str::to_owned).collect()
+        let text = crate::config::client_gate::without_gate(&text);
+        text.strip_prefix(HEADER).unwrap_or(text).lines().map(str::to_owned).collect()
     }
 }
 
@@ -282,7 +283,7 @@ pub(super) struct StartRecord {
 /// The configuration of the last start, and the settings that follow from it.
 pub struct StartMemory {
     /// The configured settings of all roles.
-    all_roles: Arc<PostgresSettings>,
+    pub(super) all_roles: Arc<PostgresSettings>,
     role: ServerRole,
     /// The configured settings in this role. (PG-392)
     pub(super) configured: Arc<PostgresSettings>,

@@ -4,6 +4,7 @@
 pub mod accepted_settings;
 pub mod active_settings;
 pub mod auto_conf;
+pub(crate) mod client_gate;
 pub mod file_operations;
 pub mod files;
 pub mod from_config;
@@ -69,6 +70,8 @@ pub struct PostgresSettings {
     pub server_output: Option<PathBuf>,
     /// The last restore of the whole cluster. (PG-681)
     pub last_restore: Option<hathi_model::restore::Restore>,
+    /// The last major upgrade of the cluster. (PG-825)
+    pub last_upgrade: Option<Arc<hathi_model::upgrade::Upgrade>>,
 }
 
 impl Deref for PostgresSettings {
@@ -149,6 +152,7 @@ impl PostgresSettings {
             bootstrap: BootstrapSection::default(),
             server_output: None,
             last_restore: None,
+            last_upgrade: None,
         }
     }
 

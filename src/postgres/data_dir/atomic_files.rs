@@ -173,13 +173,17 @@ pub fn remove_tree(data_dir: &Path) -> io::Result<()> {
     }
     for (_, target) in linked_directories(data_dir) {
         if target.is_dir() {
-            std::fs::remove_dir_all(&target)?;
+            remove_or_empty(&target)?;
         }
     }
-    match std::fs::remove_dir_all(data_dir) {
+    remove_or_empty(data_dir)
+}
+
+fn remove_or_empty(directory: &Path) -> io::Result<()> {
+    match std::fs::remove_dir_all(directory) {
         Ok(()) => Ok(()),
         // A mount point, or no write permission for the parent: an empty directory is sufficient.
-        Err(_) if std::fs::read_dir(data_dir)?.next().is_none() => Ok(()),
+        Err(_) if std::fs::read_dir(directory)?.next().is_none() => Ok(()),
         Err(why) => Err(why),
     }
 }

@@ -18,7 +18,7 @@ pub mod wal_dir;
 use std::path::Path;
 
 /// Returns the major version of the data; 0 if unknown. (PG-005)
-pub(super) fn major_version(data_dir: &Path) -> u32 {
+pub fn major_version(data_dir: &Path) -> u32 {
     let text = std::fs::read_to_string(data_dir.join("PG_VERSION")).unwrap_or_default();
     text.trim().parse().unwrap_or_default()
 }

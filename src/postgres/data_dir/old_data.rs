@@ -19,7 +19,8 @@ use std::path::{Path, PathBuf};
 
 const ORIGIN_FILE: &str = "hathi.restored";
 
-fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+/// Returns a path beside this one.
+pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     // Without a slash at the end.
     let mut name = path.components().as_path().as_os_str().to_owned();
     name.push(suffix);
@@ -27,12 +28,41 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 }
 
 /// Returns the place of a directory's old data.
-pub(crate) fn place(directory: &Path, id: &str) -> PathBuf {
+pub fn place(directory: &Path, id: &str) -> PathBuf {
     with_suffix(directory, &format!(".before-{id}"))
 }
 
 fn begun_file(data_dir: &Path) -> PathBuf {
     with_suffix(data_dir, ".restoring")
+}
+
+/// The file that marks a major upgrade as begun. (PG-823)
+pub fn upgrade_mark(data_dir: &Path) -> PathBuf {
+    with_suffix(data_dir, ".upgrading")
+}
+
+/// Returns the id and the new version in that file.
+pub fn begun_upgrade(data_dir: &Path) -> Option<(String, u32)> {
+    let text = fs::read_to_string(upgrade_mark(data_dir)).ok()?;
+    let (id, to) = text.split_once(' ').filter(|(id, _)| is_plain_word(id))?;
+    Some((id.to_owned(), to.parse().ok()?))
+}
+
+/// Checks that a new copy is not of the data that the last upgrade has replaced. (PG-835)
+pub(crate) fn accept_upgraded_copy(
+    data_dir: &Path,
+    last: &hathi_model::upgrade::Upgrade,
+) -> io::Result<()> {
+    match system_id(data_dir).is_some_and(|id| id.as_str() == last.system_ids().1) {
+        true => Err(io::Error::other(
+            "the backup is older than the last upgrade of the cluster; make a new one",
+        )),
+        false => Ok(()),
+    }
+}
+
+fn system_id(data_dir: &Path) -> Option<hathi_dcs::SystemId> {
+    super::control_file::parse(&fs::read(data_dir.join("global/pg_control")).ok()?).ok()?.system_id
 }
 
 pub(crate) fn read_marks(data_dir: &Path) -> RestoreMarks {
@@ -68,10 +98,8 @@ pub(crate) fn accept_copy(
     if is_remote {
         return mark_origin(data_dir, &last.id);
     }
-    let control = fs::read(data_dir.join("global/pg_control")).ok();
-    let system_id = control.and_then(|bytes| super::control_file::parse(&bytes).ok()?.system_id);
     // Another identifier comes from a later major upgrade.
-    let is_old = system_id.is_none_or(|id| id.as_str() == last.system_id)
+    let is_old = system_id(data_dir).is_none_or(|id| id.as_str() == last.system_id)
         && read_marks(data_dir).origin.as_ref() != Some(&last.id);
     if is_old {
         Err(io::Error::other(
@@ -96,7 +124,7 @@ fn links(data_dir: &Path, id: &str) -> Vec<(PathBuf, PathBuf)> {
 }
 
 /// Checks that every directory can be renamed, and returns the places of the old data. (PG-680)
-pub(crate) fn check(data_dir: &Path, id: &str) -> Result<Vec<PathBuf>, String> {
+pub fn check(data_dir: &Path, id: &str) -> Result<Vec<PathBuf>, String> {
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let mounts = mounts.lines().filter_map(|line| line.split(' ').nth(4));
     let mounts: Vec<PathBuf> = mounts.map(|path| path.replace("\\040", " ").into()).collect();
@@ -126,7 +154,7 @@ pub(crate) fn check(data_dir: &Path, id: &str) -> Result<Vec<PathBuf>, String> {
 }
 
 /// Renames the data directory and the directories linked from it, unless that was done. The old data stay usable.
-pub(crate) fn set_aside(data_dir: &Path, id: &str) -> io::Result<()> {
+pub fn set_aside(data_dir: &Path, id: &str) -> io::Result<()> {
     let old = place(data_dir, id);
     if old.try_exists()? {
         return Ok(());

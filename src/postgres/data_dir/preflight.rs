@@ -148,7 +148,7 @@ pub fn release(settings: &PostgresSettings) -> Result<u32, String> {
 
 /// Parses versions such as `postgres (PostgreSQL) 15.18 (Debian …)` and `17beta1`. Products that are made of
 /// PostgreSQL have the same numbers, and another name in the brackets.
-fn major_of(version: &str) -> Option<u32> {
+pub(crate) fn major_of(version: &str) -> Option<u32> {
     let (_, rest) = version.split_once(") ")?;
     let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
     digits.parse().ok()

@@ -288,7 +288,7 @@ impl Starter {
     }
 
     /// Waits until the server accepts connections, ends, or time is up. (PG-027, PG-028, PG-031)
-    async fn wait_until_ready(
+    pub(crate) async fn wait_until_ready(
         self: &Arc<Self>,
         postmaster: &Postmaster,
         by: Deadline,

@@ -62,6 +62,9 @@ impl Cloner {
         self.end_earlier_tools(OPERATION).await?;
         self.server.set_state(State::CreatingReplica);
         self.server.set_role(Role::Replica);
+        if self.server.settings().last_upgrade.is_some() {
+            self.server.active_settings.select_programs().await;
+        }
         let settings = self.server.settings();
         let address = ServerAddress::from_url(&source.conn_url);
         if by != CloneMethod::BaseBackup
@@ -117,12 +120,10 @@ impl Cloner {
             (CloneMethod::ConfiguredMethods | CloneMethod::WithoutLeader, methods) => methods,
         };
         let mut last = PgError::failed(OPERATION, "no method is configured");
-        // Until there is a new backup, only the leader has the restored data. (PG-681)
-        let last_resort = settings
-            .last_restore
-            .as_ref()
-            .filter(|_| !methods.contains(&basebackup))
-            .map(|_| &basebackup);
+        // Until there is a new backup, only the leader has the restored or upgraded data. (PG-681, PG-835)
+        let may_be_outdated = settings.last_restore.is_some() || settings.last_upgrade.is_some();
+        let last_resort =
+            (may_be_outdated && !methods.contains(&basebackup)).then_some(&basebackup);
         for method in methods.iter().chain(last_resort) {
             self.server.cancel.check()?;
             let custom = match by {
@@ -150,16 +151,23 @@ impl Cloner {
                     (self.run_method(settings, &own, address.as_ref()).await, false)
                 }
             };
-            let result = match (result, settings.last_restore.clone()) {
-                (Ok(()), Some(last)) => {
-                    let (data_dir, is_remote) = (settings.data_dir.clone(), source.remote);
-                    try_blocking(OPERATION, move || {
-                        old_data::accept_copy(&data_dir, &last, is_remote)
-                    })
-                    .await
-                }
-                (result, _) => result,
-            };
+            let result =
+                match result {
+                    Ok(()) if may_be_outdated => {
+                        let (settings, is_remote) = (settings.clone(), source.remote);
+                        try_blocking(OPERATION, move || {
+                            let data_dir = &settings.data_dir;
+                            settings.last_upgrade.iter().try_for_each(|last| {
+                                old_data::accept_upgraded_copy(data_dir, last)
+                            })?;
+                            settings.last_restore.iter().try_for_each(|last| {
+                                old_data::accept_copy(data_dir, last, is_remote)
+                            })
+                        })
+                        .await
+                    }
+                    result => result,
+                };
             match result {
                 Ok(()) => {
                     self.copy_status.set_failure(None);

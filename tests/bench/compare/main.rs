@@ -1,7 +1,7 @@
 //! Measures hathi beside real Patroni, on this machine, in one run, and prints a table of medians.
 //! Nothing here is a test: a slow machine gives slow numbers, and the ratio is what counts.
 //!
-//! `scripts/bench [--rounds N] [--baseline PROGRAM] [--only hathi-raft|hathi-etcd|patroni-etcd]... [--part idle|failover|switchover|http|crowd|ctl|restart|balancers|drivers|delta|lease|stalls|exposure|fast|fast-haproxy|fast-store|fast-nine|fast-idle]...`
+//! `scripts/bench [--rounds N] [--baseline PROGRAM] [--only hathi-raft|hathi-etcd|patroni-etcd]... [--part idle|failover|switchover|http|crowd|ctl|restart|balancers|drivers|delta|upgrade|lease|stalls|exposure|fast|fast-haproxy|fast-store|fast-nine|fast-idle]...`
 
 mod balancers;
 mod crowd;
@@ -17,6 +17,7 @@ mod load;
 mod measure;
 mod restart;
 mod table;
+mod upgrade;
 
 use hathi_test_support::{Agent, Cluster, ClusterOptions, Store};
 use serde_json::json;
@@ -85,6 +86,9 @@ async fn main() {
     }
     if wanted("delta") {
         delta_copy::compare(rounds).await;
+    }
+    if wanted("upgrade") {
+        upgrade::compare().await;
     }
     if wanted("drivers") {
         drivers::compare(rounds);

@@ -6,7 +6,7 @@
 use super::options;
 use super::restore::{command, now};
 use hathi_test_support::process::alive;
-use hathi_test_support::{Cluster, Store, osuser, sql, yaml};
+use hathi_test_support::{Cluster, ClusterOptions, Store, osuser, postgresql, sql, yaml};
 use serde_json::{Value, json};
 use std::fs::{File, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -137,12 +137,11 @@ async fn restore_to(cluster: &Cluster, moment: &str) {
     has_rows(cluster, 1, "1 2 9").await;
 }
 
-/// Proves PG-123, PG-684 and CFG-545 with the real pgBackRest, on the embedded store.
-/// Proves PG-600: the newest backup is of the history that the cluster left, so the standby is made by the next method.
-#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn pgbackrest_makes_a_standby_and_restores_a_point_in_time() {
+/// Starts a cluster with the example of pgBackRest. It has the rows 1 and 2, a backup, and standbys that are made from that.
+/// Returns it with the beginning of a command for the first node.
+async fn cluster_with_pgbackrest(options: ClusterOptions) -> (Cluster, String) {
     const SECTION: &str = "pgBackRest";
-    let mut cluster = Cluster::prepare(options(Store::Raft)).await;
+    let mut cluster = Cluster::prepare(options).await;
     let repository = make_directory(&cluster, "repository").display().to_string();
     let program = |cluster: &Cluster, i: usize| {
         let file = cluster.nodes[i].dir.join("pgbackrest.conf");
@@ -189,7 +188,14 @@ async fn pgbackrest_makes_a_standby_and_restores_a_point_in_time() {
     has_rows(&cluster, 1, "1 2").await;
     let label = label_of_copy(&cluster, 1).await;
     assert!(label.contains("pgBackRest"), "{label}");
+    (cluster, stanza)
+}
 
+/// Proves PG-123, PG-684 and CFG-545 with the real pgBackRest, on the embedded store.
+/// Proves PG-600: the newest backup is of the history that the cluster left, so the standby is made by the next method.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn pgbackrest_makes_a_standby_and_restores_a_point_in_time() {
+    let (cluster, stanza) = cluster_with_pgbackrest(options(Store::Raft)).await;
     let moment = now(&cluster, 0).await;
     insert(&cluster, 0, 3).await;
     run(&cluster, &words(&format!("{stanza} --type=full backup")), "").await;
@@ -197,6 +203,63 @@ async fn pgbackrest_makes_a_standby_and_restores_a_point_in_time() {
     cluster.logged(1, "pgbackrest made no usable copy").await;
     let label = label_of_copy(&cluster, 1).await;
     assert!(label.contains("pg_basebackup"), "{label}");
+}
+
+/// Proves PG-824 and PG-835 with the real pgBackRest: the hooks keep the archive going. A backup of the old version makes no
+/// standby, and the one that the hook takes does.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn pgbackrest_follows_a_major_upgrade_from_14() {
+    // The pgBackRest of Debian 12 knows no version after 15.
+    let (cluster, stanza) = cluster_with_pgbackrest(options(Store::Raft).postgresql(14)).await;
+    let (dir, program) = (cluster.dir().display(), cluster.hathi().display());
+    let hook = |name: &str, text: String| {
+        write_program(&cluster.dir().join(name), &format!("#!/bin/sh\n{text}\n"))
+    };
+    hook("archive", format!("{stanza} stanza-upgrade --no-online"));
+    hook(
+        "backup",
+        format!("until test -e {dir}/may-back-up; do sleep 0.1; done; {stanza} --type=full backup"),
+    );
+    let ctl = |arguments: String| {
+        words(&format!("{program} ctl -c {} {arguments}", cluster.nodes[0].yaml().display()))
+    };
+    let upgrade =
+        format!("upgrade --force --to 15 --bin-dir {}", postgresql::programs(15).display());
+    let refusal = attempt(&cluster, &ctl(upgrade.clone()), "").await.expect_err("no hook");
+    assert!(refusal.contains("give --archive-hook"), "{refusal}");
+
+    let upgrade = ctl(format!("{upgrade} --archive-hook {dir}/archive --backup-hook {dir}/backup"));
+    let copy_again = async |method: &str| {
+        let file = cluster.nodes[1].data().join("backup_label.old");
+        let before = std::fs::read_to_string(file).unwrap_or_default();
+        run(
+            &cluster,
+            &ctl(format!("reinit {} {} --force --full", yaml::SCOPE, cluster.nodes[1].name)),
+            "",
+        )
+        .await;
+        let is_new = || async {
+            let label = label_of_copy(&cluster, 1).await;
+            if label != before && label.contains(method) { Ok(()) } else { Err(label) }
+        };
+        cluster.wait(&format!("a copy by {method}"), is_new).await;
+        cluster.healthy().await;
+    };
+    let before_the_backup = async {
+        let is_waiting = || async {
+            let text = cluster.get(0, "/cluster").await?.body;
+            if text.contains("runs the hook") { Ok(()) } else { Err(text) }
+        };
+        cluster.wait("the new version", is_waiting).await;
+        insert(&cluster, 0, 3).await;
+        copy_again("pg_basebackup").await;
+        std::fs::write(cluster.dir().join("may-back-up"), "").expect("a file");
+    };
+    let (printed, ()) = tokio::join!(run(&cluster, &upgrade, ""), before_the_backup);
+    assert!(!printed.contains("Take a full backup") && !printed.contains("by hand"), "{printed}");
+    assert_eq!(execute(&cluster, 0, "SELECT failed_count FROM pg_stat_archiver").await, "0");
+    copy_again("pgBackRest").await;
+    has_rows(&cluster, 1, "1 2 3").await;
 }
 
 /// Proves PG-123 and PG-682 with the real Barman.

@@ -48,6 +48,7 @@ mod systemd;
 mod tags;
 mod take_over;
 mod timelines;
+pub mod upgrade;
 mod versions;
 mod watchdog;
 

@@ -1,4 +1,4 @@
-//! Executes the runbooks and docs/upgrades.md: each test causes the fault, runs the `sh` blocks of the page as they are
+//! Executes the runbooks and the pages on upgrades: each test causes the fault, runs the `sh` blocks of the page as they are
 //! written, and checks the result. A block that no test ran is a failure.
 
 use super::options;
@@ -368,7 +368,7 @@ async fn upgrade_to_major_release(book: &mut Runbook, cluster: &mut Cluster) {
     }
 
     let keys = book.text.split("```").find_map(|block| block.strip_prefix("yaml")).expect("YAML");
-    let mut keys = hathi_config::parse_yaml("docs/upgrades.md", keys).expect("YAML");
+    let mut keys = hathi_config::parse_yaml("docs/manual-upgrade.md", keys).expect("YAML");
     keys["postgresql"]["bin_dir"] = json!(postgresql::programs(NEW_MAJOR));
     // The node without data starts first, which is the dangerous order.
     for i in [1 - leader, leader] {
@@ -388,6 +388,15 @@ async fn upgrades() {
     let mut cluster = pair(json!({})).await;
     book.run(&mut cluster, 0, "A minor release").await;
     assert_eq!(whole(&cluster).await, 1);
+    book.run(&mut cluster, 0, "A major release").await;
+    assert_eq!(whole(&cluster).await, 1);
+    shows(&cluster, 0, "SELECT current_setting('server_version_num')::int / 10000", "17").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_major_upgrade_by_hand() {
+    let mut book = Runbook::open("manual-upgrade.md");
+    let mut cluster = pair(json!({})).await;
     upgrade_to_major_release(&mut book, &mut cluster).await;
     drop(cluster);
 

@@ -108,3 +108,21 @@ async fn a_crash_of_the_primary() {
     has_paused(&pgbouncer, &router, &[]).await;
     clients.stop().await;
 }
+
+/// Proves PG-820 (the routers): no client sees an error in a major upgrade, without any setting in the cluster.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_major_upgrade_without_an_error() {
+    let cluster = cluster(json!({"synchronous_mode": true})).await;
+    let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
+    let router = Router::start(&cluster, &section(&pgbouncer, 100));
+    wait::until("the first session", || sql::value(pgbouncer.port, "SELECT 1"))
+        .await
+        .unwrap_or_else(|why| panic!("{why}\n{}", router.log()));
+    let clients = Clients::start(pgbouncer.port, 5);
+    clients.write_after(0).await;
+    crate::blackbox::upgrade::upgrade(&cluster, 17, "").await;
+    clients.write_after(0).await;
+    let errors = clients.stop().await;
+    assert!(errors.is_empty(), "{errors:?}\n{}\n{}", router.log(), cluster.report());
+    has_paused(&pgbouncer, &router, &[]).await;
+}

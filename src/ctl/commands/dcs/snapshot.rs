@@ -180,9 +180,11 @@ pub async fn restore(
 /// Keeps the keys that tell the state of the cluster, and are no settings. The file's `restored` serves if the DCS has
 /// none. (HA-399)
 fn keep_momentary_keys(saved: &mut Map<String, Value>, present: &Map<String, Value>) {
-    saved.retain(|key, _| !["pause", "restore"].contains(&key.as_str()));
-    let state =
-        ["pause", "restore", "restored"].into_iter().filter_map(|key| present.get_key_value(key));
+    saved.retain(|key, _| {
+        key != "pause" && !hathi_model::records::PENDING_KEYS.contains(&key.as_str())
+    });
+    let keys = ["pause"].into_iter().chain(hathi_model::records::ALL_KEYS);
+    let state = keys.filter_map(|key| present.get_key_value(key));
     saved.extend(state.map(|(key, value)| (key.clone(), value.clone())));
 }
 

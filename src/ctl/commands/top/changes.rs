@@ -2,6 +2,8 @@
 
 use crate::model::dynamic_settings::is_paused;
 use hathi_dcs::{ClusterView, Member, State};
+use hathi_model::records::ALL_KEYS;
+use hathi_model::upgrade::Upgrade;
 use std::collections::BTreeMap;
 
 /// Returns a sentence for each change, the most important one first.
@@ -12,6 +14,10 @@ pub fn between(before: &ClusterView, now: &ClusterView) -> Vec<String> {
         (true, false) => texts.push("the cluster is resumed".to_owned()),
         (true, true) | (false, false) => {}
     }
+    texts.extend(
+        Upgrade::status_line(now)
+            .filter(|line| Some(line) != Upgrade::status_line(before).as_ref()),
+    );
     for member in &now.members {
         let name = &member.name;
         match before.member(name) {
@@ -51,10 +57,10 @@ fn state(member: &Member) -> &str {
     member.data.replication_state.as_deref().unwrap_or(state)
 }
 
-/// Returns the dynamic configuration without the pause, which is told by itself.
+/// Returns the dynamic configuration without the pause and the records, which are no settings.
 fn settings(view: &ClusterView) -> BTreeMap<&String, &serde_json::Value> {
     let config = view.config.iter().flat_map(|stored| &stored.value);
-    config.filter(|(key, _)| *key != "pause").collect()
+    config.filter(|(key, _)| *key != "pause" && !ALL_KEYS.contains(&key.as_str())).collect()
 }
 
 #[cfg(test)]

@@ -8,13 +8,13 @@ pub mod synchronous_standby_names;
 
 use crate::blocking::run_blocking;
 use crate::callbacks::CallbackRunner;
-use crate::config::PostgresSettings;
 use crate::config::accepted_settings::ParameterChecker;
 use crate::config::file_operations::{copy_files, given_recovery, write_all};
 use crate::config::files::access_check::{AccessVerdict, lines_on_disk};
 use crate::config::files::synchronized_standby_slots::SynchronizedSlots;
 use crate::config::files::synchronous_standby_names::ManagedBy;
 use crate::config::postgresql_conf::RecoverySettings;
+use crate::config::{PostgresSettings, client_gate};
 use crate::data_dir::directory::DataDirectory;
 use crate::data_dir::major_version;
 use crate::process::supervisor::Supervisor;
@@ -49,6 +49,8 @@ pub struct ConfigFiles {
     is_reload_requested: AtomicBool,
     /// `restore_command` is left out of the configuration for a moment. (PG-701)
     pub(crate) is_archive_withheld: AtomicBool,
+    /// pg_hba.conf admits only standbys for a moment. (PG-834)
+    pub(crate) is_gate_closed: AtomicBool,
 }
 
 impl ConfigFiles {
@@ -72,6 +74,7 @@ impl ConfigFiles {
             synchronized_slots: Mutex::default(),
             is_reload_requested: AtomicBool::new(false),
             is_archive_withheld: AtomicBool::new(false),
+            is_gate_closed: AtomicBool::new(false),
         }
     }
 
@@ -207,7 +210,7 @@ impl ConfigFiles {
 
     /// Writes all files with the recovery settings that the server has. They are read under the lock, because the
     /// writer before may have changed the upstream.
-    async fn rewrite_configuration(&self) -> Result<bool, PgError> {
+    pub(crate) async fn rewrite_configuration(&self) -> Result<bool, PgError> {
         let _writing = self.server.active_settings.lock_files().await;
         let recovery =
             self.recovery().unwrap_or_else(|| self.recovery_on_disk(&self.server.settings()));
@@ -232,7 +235,16 @@ impl ConfigFiles {
             parameters.insert(name, change.old_value);
         }
         let target = self.monitor.last_known().target_timeline;
-        let work = run_blocking(move || write_all(&settings, &recovery, target, &parameters));
+        let is_closed = self.is_gate_closed.load(Ordering::Acquire);
+        let work = run_blocking(move || {
+            let was_closed =
+                client_gate::set(&settings, false).map_err(|why| format!("pg_hba.conf: {why}"))?;
+            let changed = write_all(&settings, &recovery, target, &parameters)?;
+            if is_closed && let Err(why) = client_gate::set(&settings, true) {
+                tracing::warn!(target: "hathi::postgres", "clients may connect before the standbys: pg_hba.conf: {why}");
+            }
+            Ok::<_, String>(changed || was_closed != is_closed)
+        });
         let result = work.await.unwrap_or_else(|| Err("the agent is ending".into()));
         match result {
             // An attempt that failed may have changed some files, which no reload has read. (PG-622)

@@ -60,6 +60,7 @@ pub(crate) struct DataDirState {
     pub has_tablespaces: bool,
     pub kept_data: Option<DivergedData>,
     pub restore: RestoreMarks,
+    pub begun_upgrade: Option<String>,
     /// The time of this observation; `None` if the agent has changed files since.
     pub read_at: Option<Instant>,
 }
@@ -83,6 +84,7 @@ impl DataDirState {
             has_tablespaces: false,
             kept_data: None,
             restore: RestoreMarks::default(),
+            begun_upgrade: None,
             read_at: None,
         }
     }
@@ -324,6 +326,7 @@ fn read_disk(data_dir: &Path, passfile: &Path) -> (DataDirState, Option<ControlF
         has_tablespaces: storage::has_tablespaces(data_dir),
         kept_data: storage::read_diverged_data_note(data_dir),
         restore: old_data::read_marks(data_dir),
+        begun_upgrade: old_data::begun_upgrade(data_dir).map(|(id, _)| id),
         has_standby_signal: is_standby_mode || has("recovery.signal"),
         is_standby_mode,
         has_backup_label,

@@ -69,6 +69,7 @@ impl DataDirectory {
             missing_tablespace: missing.flatten().map(|path| path.display().to_string()),
             kept_data: disk.kept_data.clone(),
             restore: disk.restore.clone(),
+            begun_upgrade: disk.begun_upgrade.clone(),
             target_timeline,
             has_archive: settings.recovery_conf.contains_key(RESTORE_COMMAND),
             ..StorageStatus::default()

@@ -1,0 +1,56 @@
+//! Gives each new view to the part of a major upgrade that runs beside the HA loop. It needs no timer in an idle agent.
+
+use hathi_api::Snapshot;
+use hathi_dcs::{Dcs, Freshness, State, boottime};
+use hathi_model::upgrade::{LAST_KEY, PENDING_KEY};
+use hathi_upgrade::LocalUpgrader;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Pause after a failure.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+
+/// Runs until the agent ends.
+pub async fn run(
+    upgrader: Arc<LocalUpgrader>,
+    dcs: Arc<dyn Dcs>,
+    mut snapshots: watch::Receiver<Arc<Snapshot>>,
+) {
+    if let Err(why) = upgrader.remove_earlier_checks().await {
+        tracing::warn!("the files of an earlier check for an upgrade stay: {why}");
+    }
+    let mut served_at = None;
+    while snapshots.changed().await.is_ok() {
+        let snapshot = snapshots.borrow_and_update().clone();
+        // Clients of `GET /patroni` cause many snapshots between two cycles.
+        let Some((view, read_at)) = snapshot.view.as_ref().filter(|(_, at)| served_at != Some(*at))
+        else {
+            continue;
+        };
+        served_at = Some(*read_at);
+        if [PENDING_KEY, LAST_KEY].into_iter().all(|key| view.config_value(key).is_none()) {
+            continue;
+        }
+        let pg = &snapshot.postgres;
+        let is_serving = snapshot.holds_lease(boottime())
+            && pg.is_primary
+            && pg.state == State::Running
+            && snapshot.task.is_none();
+        // The cycle's view may be older than this member's last change of the record.
+        let served = match dcs
+            .load(
+                Freshness::Watched,
+                hathi_dcs::Deadline::in_ms(snapshot.timing.retry_timeout_ms()),
+            )
+            .await
+        {
+            Ok(view) => upgrader.serve(&*dcs, &view, is_serving).await,
+            Err(_) => continue,
+        };
+        if let Err(why) = served {
+            tracing::warn!("the upgrade: {why}");
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+}

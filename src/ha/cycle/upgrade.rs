@@ -1,0 +1,74 @@
+//! The part of a member in a major upgrade. It comes before every other situation but a restore, a pause included.
+//! (PG-830)
+//!
+//! [`next_work`] is the rule, and the port `Upgrader` does the work.
+
+use crate::cycle::context::Cycle;
+use crate::cycle::{dcs_outage, freshness};
+use hathi_dcs::Role;
+use hathi_model::decision::{Decision, Lock};
+use hathi_model::task::{Task, TaskKind};
+use hathi_model::upgrade::{MemberFacts, UpgradeWork, next_work};
+
+/// Time in milliseconds until a leader that waits looks at its time limit again.
+const WAIT_POLL_MS: u64 = 1_000;
+
+/// Decides for a member that has a part in an upgrade. `None`: it has none, and the cycle goes on as usual.
+pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
+    let is_working =
+        cycle.loop_state.task.is_some_and(|task| matches!(task.kind, TaskKind::Upgrade { .. }));
+    let (now, idle_since) = (cycle.now(), cycle.loop_state.upgrade_idle_since);
+    let facts = MemberFacts {
+        name: cycle.my_name(),
+        begun: cycle.pg.storage.begun_upgrade.as_deref(),
+        system_id: cycle.pg.system_id.as_ref().map(|id| id.as_str()),
+        is_alive: cycle.pg.alive,
+        is_standby: cycle.pg.role == Role::Replica,
+        holds_lock: cycle.holds_lock(),
+        idle_ms: idle_since.map_or(0, |since| now.since(since)),
+    };
+    let work = next_work(&cycle.view, &facts);
+    if work.is_none() && !is_working {
+        cycle.loop_state.upgrade_idle_since = None;
+        return None;
+    }
+    cycle.loop_state.upgrade_idle_since = idle_since.filter(|_| !is_working).or(Some(now));
+    // The gate has compared data and records of different clusters.
+    cycle.loop_state.gate.ineligible = None;
+    if let (Some(UpgradeWork::Undo(_)), Some(task)) = (&work, cycle.loop_state.task)
+        && matches!(task.kind, TaskKind::Upgrade { is_cancellable: true, .. })
+    {
+        cycle.add_reason("PG-833", "the upgrade has ended, so its programs are ended");
+        // Not `cancel_task`, after which a lost lock would stop no server.
+        cycle.ports.postgres.cancel();
+    }
+    let Some(work) = work.filter(|_| cycle.loop_state.task.is_none()) else {
+        return Some(cycle.supervise_task().await);
+    };
+    if let Lock::Unseen { .. } = cycle.lock {
+        return Some(dcs_outage::on_dcs_unreachable(cycle).await);
+    }
+    if let Some(decision) = freshness::ensure_fresh(cycle).await {
+        return Some(decision);
+    }
+    cycle.loop_state.forget_cluster();
+    cycle.ports.postgres.set_target_timeline(None);
+    if cycle.pg.is_primary && !cycle.holds_lock() {
+        cycle.add_reason("PG-830", "a primary without the lock");
+        return Some(Decision::task(
+            "stopping PostgreSQL",
+            Task::Upgrade { work: UpgradeWork::Stop, primary: false },
+        ));
+    }
+    if let UpgradeWork::Wait(why) = work {
+        let line = Decision::line(why);
+        return Some(if cycle.holds_lock() { line.again_at(now.plus(WAIT_POLL_MS)) } else { line });
+    }
+    cycle.add_reason("PG-830", format!("the next work of the upgrade is {work:?}"));
+    let may_run_primary = matches!(
+        work,
+        UpgradeWork::UpgradePrimary | UpgradeWork::StartPrimary | UpgradeWork::Undo(_)
+    );
+    let primary = may_run_primary && cycle.holds_lock();
+    Some(Decision::task("upgrading PostgreSQL", Task::Upgrade { work, primary }))
+}

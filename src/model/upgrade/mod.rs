@@ -1,0 +1,329 @@
+//! The upgrade of the cluster to another major version of PostgreSQL: its record in `/config`, the rule that gives each
+//! member its next work, and the port of the crate that does the work. (PG-801)
+//!
+//! ```text
+//!  /config.upgrade     checking ──► running ──► failed       until here, removing the key undoes everything
+//!                                      │ every member has the new version: one write moves the record
+//!  /config.upgraded                    └──► starting ──► connecting ──► analyzing ──► done ──► finished
+//! ```
+//! `upgraded` stays, because a member that was down may return with its old data at any time.
+
+mod port;
+mod work;
+
+pub use port::{NoUpgrader, UpgradeHost, Upgrader};
+pub use work::{MemberFacts, UpgradeWork, next_work};
+
+use crate::restore::is_plain_word;
+use hathi_dcs::{
+    ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Lsn, MemberName, Timeline,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// The key of an upgrade that is not decided.
+pub const PENDING_KEY: &str = "upgrade";
+/// The key of the last upgrade that was.
+pub const LAST_KEY: &str = "upgraded";
+
+/// What the record of a member says while an upgrade keeps its server down.
+pub const WAITS_FOR_UPGRADE: &str = "the upgrade of the cluster";
+
+/// The oldest version to which a cluster can be upgraded. An older pg_upgrade gives the tablespaces other OIDs.
+pub const OLDEST_TARGET: u32 = 15;
+
+/// Attempts of a write to `/config`, to which all members write at the same time.
+const WRITE_ATTEMPTS: usize = 100;
+
+/// One upgrade.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Upgrade {
+    /// Part of the names of the directories that it makes.
+    pub id: String,
+    pub step: UpgradeStep,
+    /// The member that runs pg_upgrade; after a rollback, the member that was held back.
+    pub leader: MemberName,
+    /// The system identifier of the old version's data.
+    pub system_id: String,
+    #[serde(flatten)]
+    pub request: UpgradeRequest,
+    /// The results of the members' checks. Exactly these members take part.
+    #[serde(default)]
+    pub checks: BTreeMap<MemberName, UpgradeCheck>,
+    /// The last record in the old version's WAL, once the primary has stopped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<Checkpoint>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bundle: Option<Bundle>,
+    #[serde(default)]
+    pub progress: BTreeMap<MemberName, MemberProgress>,
+    /// The cluster has returned to the data of the member that was held back.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rolled_back: bool,
+    /// Sentences for the operator: why the upgrade failed, or what is left to do after it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+}
+
+/// The request of the operator.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpgradeRequest {
+    /// The new major version.
+    pub to: u32,
+    /// The directory of its programs; `None`: each member searches for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bin_dir: Option<String>,
+    /// The standby that keeps the old version until the operator lets it join.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held_back: Option<MemberName>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub discards_logical_slots: bool,
+    /// A command for the leader after the decision, before the new primary archives WAL.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive_hook: Option<String>,
+    /// A command for the leader when the cluster serves again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_hook: Option<String>,
+}
+
+/// The steps of an upgrade, in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum UpgradeStep {
+    /// The members check and rehearse. The cluster runs as usual.
+    Checking,
+    /// The primary stops, and every member makes its new data directory.
+    Running,
+    /// The cluster goes on with the old version.
+    Failed,
+    /// The upgrade is decided, and the new primary starts.
+    Starting,
+    /// The new primary admits only its standbys.
+    Connecting,
+    /// The cluster serves, and the leader collects statistics.
+    Analyzing,
+    Done,
+    /// The members remove the old data.
+    Finished,
+}
+
+/// The progress of one member, in its order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MemberProgress {
+    /// A standby has replayed all WAL of the old version.
+    CaughtUp,
+    /// Its data directory is that of the new version.
+    Upgraded,
+    /// A standby streams from the new primary, or has given that up.
+    Attached,
+    /// Its old data are removed.
+    Cleaned,
+}
+
+/// The result of one member's check. (PG-810)
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpgradeCheck {
+    /// The major version of the member's data.
+    pub from: u32,
+    /// The directory in which it has found the new programs.
+    pub bin_dir: String,
+    pub has_checksums: bool,
+    /// Only from the leader: the expected time without writes, in milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub predicted_ms: Option<u64>,
+    /// What prevents the upgrade, each with what to do about it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub obstacles: Vec<String>,
+}
+
+impl UpgradeCheck {
+    /// False for the empty result, by which a member shows that it has begun.
+    pub fn is_complete(&self) -> bool {
+        *self != Self::default()
+    }
+}
+
+/// The place of a checkpoint record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checkpoint {
+    pub timeline: Timeline,
+    pub lsn: Lsn,
+}
+
+/// The file from which a standby builds its new data directory. (PG-822)
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Bundle {
+    pub bytes: u64,
+    /// In hexadecimal.
+    pub sha256: String,
+    /// The system identifier of the new version's data.
+    pub system_id: String,
+}
+
+/// The reason why a record was not changed.
+#[derive(Debug, thiserror::Error)]
+pub enum UpdateError {
+    /// The record is gone, or does not allow the change any more.
+    #[error("{0}")]
+    Refused(String),
+    /// The change may have been written: read the record again.
+    #[error(transparent)]
+    Dcs(#[from] DcsError),
+}
+
+impl Upgrade {
+    /// Returns a new upgrade, for the members to check.
+    pub fn new(id: String, leader: MemberName, system_id: String, request: UpgradeRequest) -> Self {
+        Self {
+            id,
+            step: UpgradeStep::Checking,
+            leader,
+            system_id,
+            request,
+            checks: BTreeMap::new(),
+            checkpoint: None,
+            bundle: None,
+            progress: BTreeMap::new(),
+            is_rolled_back: false,
+            notes: Vec::new(),
+        }
+    }
+
+    /// The upgrade that is not decided.
+    pub fn pending(view: &ClusterView) -> Option<Self> {
+        Self::parse(view.config_value(PENDING_KEY)?).filter(|it| !it.is_decided())
+    }
+
+    /// The last upgrade that was decided.
+    pub fn last(view: &ClusterView) -> Option<Self> {
+        Self::parse(view.config_value(LAST_KEY)?).filter(Self::is_decided)
+    }
+
+    /// The upgrade with this id, under either key.
+    pub fn find(view: &ClusterView, id: &str) -> Option<Self> {
+        Self::last(view).into_iter().chain(Self::pending(view)).find(|upgrade| upgrade.id == id)
+    }
+
+    /// Reads a record; `None` if it is damaged.
+    pub fn parse(value: &Value) -> Option<Self> {
+        let is_whole =
+            |it: &Self| is_plain_word(&it.id) && (!it.is_decided() || it.bundle.is_some());
+        Self::deserialize(value).ok().filter(is_whole)
+    }
+
+    pub fn is_decided(&self) -> bool {
+        self.step >= UpgradeStep::Starting
+    }
+
+    /// The old major version; 0 until the leader has checked.
+    pub fn from(&self) -> u32 {
+        self.checks.get(&self.leader).map_or(0, |check| check.from)
+    }
+
+    /// The cluster's major version after the decision.
+    pub fn major(&self) -> u32 {
+        if self.is_rolled_back { self.from() } else { self.request.to }
+    }
+
+    /// The system identifiers after the decision: that of the cluster's data, and that of the data which must not run.
+    pub fn system_ids(&self) -> (&str, &str) {
+        let new = self.bundle.as_ref().map_or("", |bundle| &bundle.system_id);
+        if self.is_rolled_back { (&self.system_id, new) } else { (new, &self.system_id) }
+    }
+
+    /// True if this member has come at least so far.
+    pub fn has_reached(&self, member: &MemberName, progress: MemberProgress) -> bool {
+        self.progress.get(member) >= Some(&progress)
+    }
+
+    /// The members for which the decision waits.
+    pub fn unready_members(&self) -> impl Iterator<Item = &MemberName> {
+        self.checks.keys().filter(|member| match self.request.held_back.as_ref() == Some(member) {
+            true => !self.has_reached(member, MemberProgress::CaughtUp),
+            false => !self.has_reached(member, MemberProgress::Upgraded),
+        })
+    }
+
+    /// The upgraded standbys that do not stream from the new primary yet.
+    pub fn unattached_members(&self) -> impl Iterator<Item = &MemberName> {
+        let waiting = self.progress.iter().filter(|(_, it)| **it == MemberProgress::Upgraded);
+        waiting.map(|(member, _)| member).filter(|member| **member != self.leader)
+    }
+
+    /// Describes the present step for an operator, as a clause without a full stop.
+    pub fn describe_step(&self) -> String {
+        let list = |names: &mut dyn Iterator<Item = &MemberName>| {
+            names.map(MemberName::as_str).collect::<Vec<_>>().join(", ")
+        };
+        let leader = &self.leader;
+        match self.step {
+            UpgradeStep::Checking => "the members check and rehearse".into(),
+            UpgradeStep::Running if self.checkpoint.is_none() => {
+                format!("{leader} prepares, and stops PostgreSQL")
+            }
+            UpgradeStep::Running if self.bundle.is_none() => format!("{leader} runs pg_upgrade"),
+            UpgradeStep::Running => match list(&mut self.unready_members()) {
+                names if names.is_empty() => format!("{leader} decides"),
+                names => format!("the new data directory is made on {names}"),
+            },
+            UpgradeStep::Failed => format!("failed, and undone: {}", self.notes.join("; ")),
+            UpgradeStep::Starting => format!("{leader} starts PostgreSQL {}", self.major()),
+            UpgradeStep::Connecting => "the standbys connect to the new primary".into(),
+            UpgradeStep::Analyzing => {
+                "the cluster serves; the leader collects statistics and runs the hook".into()
+            }
+            UpgradeStep::Done if self.is_rolled_back => {
+                "rolled back; --finish removes the discarded data".into()
+            }
+            UpgradeStep::Done => match &self.request.held_back {
+                Some(member) => format!("done; {member} is held back until --finish"),
+                None => "done; --finish removes the old data".into(),
+            },
+            UpgradeStep::Finished => "finished".into(),
+        }
+    }
+
+    /// Returns the line that `list`, `top` and `/ui` show until an upgrade is finished. (PG-842)
+    pub fn status_line(view: &ClusterView) -> Option<String> {
+        let upgrade = Self::pending(view).or_else(|| Self::last(view))?;
+        let line =
+            format!("Upgrade to PostgreSQL {}: {}", upgrade.request.to, upgrade.describe_step());
+        (upgrade.step != UpgradeStep::Finished).then_some(line)
+    }
+
+    /// Changes the record with this id by a compare-and-set, and moves it to the key of its step. `change` gets the
+    /// present record and view, and may be called several times. Returns the new record.
+    ///
+    /// # Errors
+    /// See [`UpdateError`]. An error of `change` refuses the update.
+    pub async fn update(
+        dcs: &dyn Dcs,
+        id: &str,
+        by: Deadline,
+        change: impl Fn(&mut Self, &ClusterView) -> Result<(), String> + Send + Sync,
+    ) -> Result<Self, UpdateError> {
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let view = dcs.load(Freshness::Latest, by).await?;
+            let (Some(mut upgrade), Some(stored)) = (Self::find(&view, id), &view.config) else {
+                return Err(UpdateError::Refused("the upgrade was cancelled".into()));
+            };
+            let was_decided = upgrade.is_decided();
+            change(&mut upgrade, &view).map_err(UpdateError::Refused)?;
+            let mut config = stored.value.clone();
+            if upgrade.is_decided() && !was_decided {
+                config.shift_remove(PENDING_KEY);
+            }
+            let key = if upgrade.is_decided() { LAST_KEY } else { PENDING_KEY };
+            config.insert(key.to_owned(), serde_json::to_value(&upgrade).unwrap_or_default());
+            match dcs.write_config(&config, Expect::Version(stored.version), by).await {
+                Err(DcsError::Conflict { .. }) if attempts < WRITE_ATTEMPTS => {}
+                written => return written.map(|_| upgrade).map_err(UpdateError::Dcs),
+            }
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! The work of an upgrade that needs a running server, or none at all. It runs beside the HA loop, so that a failover does
+//! not wait for a rehearsal or for ANALYZE. (PG-810, PG-840, PG-841)
+
+use crate::local::layout::entries;
+use crate::local::{LocalUpgrader, WORK_LIMIT_MS, column, on_disk};
+use hathi_dcs::{ClusterView, Dcs, Deadline};
+use hathi_model::upgrade::{MemberProgress, Upgrade, UpgradeCheck, UpgradeStep};
+
+/// Time limit in milliseconds for a change of the record.
+const UPDATE_LIMIT_MS: u64 = 30_000;
+
+const OUTDATED_EXTENSIONS: &str = "SELECT format('In the database %s, run: ALTER EXTENSION %I UPDATE;', current_database(), \
+     name) FROM pg_available_extensions WHERE installed_version <> default_version";
+const DISABLED_SUBSCRIPTIONS: &str = "SELECT format('The subscription %s is disabled: enable it, and refresh its publication.', \
+     subname) FROM pg_subscription WHERE NOT subenabled";
+
+impl LocalUpgrader {
+    /// Does what this view asks of the member, which is usually nothing. `is_serving`: it is the leader, and its primary
+    /// admits clients. A later call repeats what has failed.
+    ///
+    /// # Errors
+    /// One line for the log.
+    pub async fn serve(
+        &self,
+        dcs: &dyn Dcs,
+        view: &ClusterView,
+        is_serving: bool,
+    ) -> Result<(), String> {
+        let me = self.postgres.settings().name.clone();
+        let update = async |id: &str, change: &(dyn Fn(&mut Upgrade) + Sync)| {
+            let updated =
+                Upgrade::update(dcs, id, Deadline::in_ms(UPDATE_LIMIT_MS), |upgrade, _| {
+                    change(upgrade);
+                    Ok(())
+                });
+            updated.await.map(drop).map_err(|why| why.to_string())
+        };
+        let is_unchecked = |it: &Upgrade| {
+            it.step == UpgradeStep::Checking
+                && !it.checks.get(&me).is_some_and(UpgradeCheck::is_complete)
+        };
+        if let Some(upgrade) = Upgrade::pending(view).filter(is_unchecked) {
+            let answer = async |check: UpgradeCheck| {
+                // A member that adds itself later would be waited for.
+                update(&upgrade.id, &|it| {
+                    if is_unchecked(it) {
+                        it.checks.insert(me.clone(), check.clone());
+                    }
+                })
+                .await
+            };
+            answer(UpgradeCheck::default()).await?;
+            return answer(self.check(&upgrade, view).await).await;
+        }
+        let Some(upgrade) = Upgrade::last(view) else { return Ok(()) };
+        if upgrade.step < UpgradeStep::Done
+            && is_serving
+            && view.initialize.as_deref() == Some(upgrade.system_ids().0)
+        {
+            let is_same = |it: &Upgrade| {
+                it.is_rolled_back == upgrade.is_rolled_back && it.step < UpgradeStep::Done
+            };
+            if upgrade.step < UpgradeStep::Analyzing {
+                // Its first leader was lost, or it was rolled back. The other members wait for this step.
+                let is_hook_due = upgrade.step == UpgradeStep::Starting && !upgrade.is_rolled_back;
+                let hook = upgrade.request.archive_hook.as_ref().filter(|_| is_hook_due);
+                let note = hook.map(|_| {
+                    "Check that WAL is archived: the archive hook may not have run.".to_owned()
+                });
+                let advance = |it: &mut Upgrade| {
+                    if is_same(it) && it.step < UpgradeStep::Analyzing {
+                        it.step = UpgradeStep::Analyzing;
+                        it.notes.extend(note.clone());
+                    }
+                };
+                return update(&upgrade.id, &advance).await;
+            }
+            let notes = self.conclude(&upgrade).await;
+            let conclude = |it: &mut Upgrade| {
+                if is_same(it) {
+                    it.step = UpgradeStep::Done;
+                    it.notes.extend(notes.clone());
+                }
+            };
+            return update(&upgrade.id, &conclude).await;
+        }
+        if upgrade.step == UpgradeStep::Finished
+            && !upgrade.has_reached(&me, MemberProgress::Cleaned)
+        {
+            let (layout, current) = (self.layout(&upgrade.id), upgrade.system_ids().0.to_owned());
+            let is_cleaned = on_disk(move || {
+                // Until then the old data may be all that this member has.
+                let own = super::bundle::read_control(&layout.data)
+                    .ok()
+                    .and_then(|control| control.system_id);
+                let has_new_data = own.is_some_and(|id| id.as_str() == current);
+                if has_new_data { layout.finish().map(|()| true) } else { Ok(false) }
+            });
+            if is_cleaned.await? {
+                return update(&upgrade.id, &|it| {
+                    it.progress.insert(me.clone(), MemberProgress::Cleaned);
+                })
+                .await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes what the check of an agent that was killed has left.
+    pub async fn remove_earlier_checks(&self) -> Result<(), String> {
+        let data_dir = self.layout("").data;
+        let prefix =
+            format!("{}.check-", data_dir.file_name().unwrap_or_default().to_string_lossy());
+        let beside =
+            on_disk(
+                move || Ok(entries(data_dir.parent().unwrap_or(&data_dir)).unwrap_or_default()),
+            )
+            .await?;
+        for id in beside.iter().filter_map(|(name, _)| name.strip_prefix(&prefix)) {
+            self.remove_check(id).await?;
+        }
+        Ok(())
+    }
+
+    /// Collects statistics and runs the backup hook. Returns what is left to the operator.
+    async fn conclude(&self, upgrade: &Upgrade) -> Vec<String> {
+        let mut notes = Vec::new();
+        if !upgrade.is_rolled_back {
+            let analyzed = self.analyze(upgrade, &mut notes).await;
+            notes.extend(analyzed.err().map(|why| {
+                format!("Run `vacuumdb --all --analyze-only`, because ANALYZE failed: {why}")
+            }));
+        }
+        let ran = match &upgrade.request.backup_hook {
+            Some(hook) => Some(
+                self.postgres
+                    .run_hook("the backup hook", hook, Deadline::in_ms(WORK_LIMIT_MS))
+                    .await,
+            ),
+            None => None,
+        };
+        match ran {
+            Some(Ok(())) => {}
+            Some(Err(why)) => notes.push(format!("Take a full backup, because {why}")),
+            None => {
+                notes.push("Take a full backup: the earlier ones are of another cluster.".into())
+            }
+        }
+        notes
+    }
+
+    async fn analyze(&self, upgrade: &Upgrade, notes: &mut Vec<String>) -> Result<(), String> {
+        // Coarse statistics first, as `vacuumdb --analyze-in-stages` does. From 18 on they would replace the good ones that
+        // pg_upgrade has carried over.
+        let targets: &[&str] =
+            if upgrade.request.to < 18 { &["1", "10", "DEFAULT"] } else { &["DEFAULT"] };
+        let databases = self.databases().await?;
+        for database in &databases {
+            notes.extend(column(&self.connect(Some(database)).await?, OUTDATED_EXTENSIONS).await?);
+        }
+        notes.extend(column(&self.connect(None).await?, DISABLED_SUBSCRIPTIONS).await?);
+        // The record is part of `/config`, and must stay small.
+        notes.truncate(20);
+        for (target, database) in targets
+            .iter()
+            .flat_map(|target| databases.iter().map(move |it| (target, it)))
+            .collect::<Vec<_>>()
+        {
+            let session = self.connect(Some(database)).await?;
+            for sql in [format!("SET default_statistics_target TO {target}"), "ANALYZE".to_owned()]
+            {
+                session
+                    .run(&sql, Deadline::in_ms(WORK_LIMIT_MS))
+                    .await
+                    .map_err(|why| why.to_string())?;
+            }
+        }
+        Ok(())
+    }
+}
