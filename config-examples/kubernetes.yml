@@ -53,7 +53,7 @@ bootstrap:
   # later with: hathi ctl -c THIS_FILE edit-config
   dcs:
     # Seconds after which the leader lock expires without a renewal. A dead primary is replaced after
-    # that time. A busy API server needs more than other stores (docs/quick-lease.md).
+    # that time. A busy API server needs more than other stores (docs/short-lease.md).
     ttl: 30
     # Longest time in seconds between two cycles of the HA loop, when nothing happens.
     loop_wait: 10

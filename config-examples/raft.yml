@@ -42,7 +42,7 @@ bootstrap:
   # later with: hathi ctl -c THIS_FILE edit-config
   dcs:
     # Seconds after which the leader lock expires without a renewal. A dead primary is replaced after
-    # that time. With 10 a primary survives stalls of 4 s of its machine or the DCS (docs/quick-lease.md).
+    # that time. With 10 a primary survives stalls of 4 s of its machine or the DCS (docs/short-lease.md).
     # While a member runs Patroni, 20 are in force.
     ttl: 10
     # Longest time in seconds between two cycles of the HA loop, when nothing happens.

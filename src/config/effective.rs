@@ -21,7 +21,7 @@ use hathi_model::upgrade::Upgrade;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
-/// The short lease of the examples, which explain it themselves. (docs/quick-lease.md)
+/// The short lease of the examples, which explain it themselves. (docs/short-lease.md)
 const RECOMMENDED_TTL: u32 = 10;
 
 /// Returns the settings in force for this dynamic document. (CFG-030 … CFG-039)

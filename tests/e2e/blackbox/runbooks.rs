@@ -320,7 +320,7 @@ async fn a_lagging_standby() {
     book.run(&mut cluster, 1, "End long queries").await;
 
     let postmaster = cluster.nodes[1].postmaster();
-    book.run(&mut cluster, 1, "Copy it anew").await;
+    Runbook::open("rebuild-replica.md").run(&mut cluster, 1, "Copy the data again").await;
     whole(&cluster).await;
     assert_ne!(cluster.nodes[1].postmaster(), postmaster);
 }

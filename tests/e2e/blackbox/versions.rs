@@ -98,7 +98,7 @@ async fn life_of_a_cluster(major: u32) -> Vec<TableCell> {
     life.limit(50, &[standby, leader, standby]).await;
     done("`max_connections` is raised and lowered, whichever node restarts first");
     life.reinitialize().await;
-    done("A standby is copied anew (`reinitialize`)");
+    done("A standby is copied again (`reinitialize`)");
     for (subject, query) in BY_ITSELF {
         cells.push((subject, life.sql(life.leader, &format!("SELECT {query}")).await));
     }

@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 /// Each fault in words, and the tests that inflict it.
 const ROWS: &[(&str, &[&str])] = &[
     ("all servers killed and started again", &["outage::a_dead_store_is_unreachable_and_returns"]),
-    ("all servers stand still", &["outage::a_paused_store_is_unreachable"]),
+    ("all servers freeze", &["outage::a_paused_store_is_unreachable"]),
     ("… for longer than the ttl", &["outage::a_pause_past_the_ttl_makes_no_second_owner"]),
     (
         "one of three killed",
         &["faults::one_killed_follower_costs_nothing", "faults::one_killed_leader_costs_nothing"],
     ),
     (
-        "one of three stands still",
+        "one of three freezes",
         &["faults::one_paused_follower_costs_nothing", "faults::one_paused_leader_costs_nothing"],
     ),
     ("one of three cut off in one direction, or slow", &["faults::one_half_cut_off_costs_nothing"]),
