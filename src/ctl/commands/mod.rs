@@ -56,7 +56,7 @@ pub enum CtlCommand {
     Restart(restart::RestartArguments),
     /// Reload the configuration of members
     Reload(reload::ReloadArguments),
-    /// Make a replica copy all data anew
+    /// Make a replica copy all data again
     Reinit(reinit::ReinitArguments),
     /// Discard scheduled restarts or a scheduled switchover
     Flush(flush::FlushArguments),

@@ -32,7 +32,7 @@ pub struct UpgradeArguments {
     /// Name of the cluster [default: scope of the configuration]
     cluster_name: Option<String>,
     /// The new major version of PostgreSQL
-    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u32).range(i64::from(OLDEST_TARGET)..100))]
+    #[arg(long, value_name = "VERSION", value_parser = parse_major)]
     to: Option<u32>,
     /// The directory of its programs on every member [default: beside the old ones, or the distribution's]
     #[arg(long, value_name = "DIR", requires = "to", value_parser = parse_directory)]
@@ -66,6 +66,11 @@ pub struct UpgradeArguments {
     force: bool,
 }
 
+fn parse_major(text: &str) -> Result<u32, String> {
+    let major = text.parse().ok().filter(|major| (OLDEST_TARGET..100).contains(major));
+    major.ok_or_else(|| format!("write a major version from {OLDEST_TARGET} on, such as 18"))
+}
+
 fn parse_directory(text: &str) -> Result<String, &'static str> {
     text.starts_with('/').then(|| text.to_owned()).ok_or("write an absolute path")
 }
@@ -84,7 +89,7 @@ pub async fn run(context: &Context<'_>, arguments: &UpgradeArguments) -> Result<
     let command =
         Command { console: context.console, cluster: &cluster, is_forced: arguments.force };
     let (pending, last) = (Upgrade::pending(&view), Upgrade::last(&view));
-    let none = || CtlError::refused("this cluster has no such upgrade: begin one with --to");
+    let none = || CtlError::refused("this cluster has no upgrade to work on: begin one with --to");
     if arguments.cancel {
         return command.cancel(&pending.ok_or_else(|| match last {
             Some(_) => CtlError::refused("the upgrade is decided: only --rollback to a member that was held back undoes it"),
@@ -217,6 +222,11 @@ fn check_rollback(
         }
         Some(_) => Ok(()),
     }
+}
+
+/// Returns why the cluster has no leader, or a member that does not stream.
+fn first_problem(view: &ClusterView) -> Option<String> {
+    working_leader(view).err().or_else(|| streaming_problems(view).into_iter().next())
 }
 
 fn to_error(error: UpdateError) -> CtlError {
@@ -409,8 +419,13 @@ impl Command<'_> {
         ));
         if upgrade.step == UpgradeStep::Done {
             upgrade.notes.iter().for_each(|note| self.console.print_line(note));
+            if let Some(member) = &upgrade.request.held_back {
+                self.console.print_line(format!(
+                    "{member} is stopped with the old version, and the primary keeps all WAL for it. --rollback returns to it."
+                ));
+            }
             self.console.print_line(
-                "When you have checked the data, remove the old ones: hathi ctl upgrade --finish",
+                "When you have checked the data, remove the old data directories: hathi ctl upgrade --finish",
             );
         }
         Ok(Outcome::Done)
@@ -435,6 +450,15 @@ impl Command<'_> {
                 "the upgrade is not done yet: watch it with `hathi ctl upgrade`",
             ));
         }
+        // Before the way back is given up.
+        let mut others = self.cluster.load_view().await?;
+        others.members.retain(|it| Some(&it.name) != last.request.held_back.as_ref());
+        if let Some(problem) = last.request.held_back.as_ref().and_then(|_| first_problem(&others))
+        {
+            return Err(CtlError::refused(format!(
+                "{problem}: fix that first; nothing was changed"
+            )));
+        }
         self.confirm(
             "The old data are removed on all members, and no way back remains. Are you sure?",
         )
@@ -450,7 +474,8 @@ impl Command<'_> {
         };
         change(|upgrade| upgrade.request.held_back = None).await?;
         self.wait(&last.id, |_, view| {
-            working_leader(view).err().or_else(|| streaming_problems(view).into_iter().next())
+            first_problem(view)
+                .map(|problem| format!("waiting until all members stream: {problem}"))
         })
         .await?;
         change(|upgrade| upgrade.step = UpgradeStep::Finished).await?;

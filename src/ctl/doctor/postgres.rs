@@ -5,6 +5,7 @@ use super::member::MemberFacts;
 use crate::model::cluster_health::pending_restarts;
 use hathi_dcs::{ClusterView, MemberName};
 use hathi_model::problem::ProblemKind;
+use hathi_model::upgrade::WAITS_FOR_UPGRADE;
 use std::collections::BTreeMap;
 
 /// Judges all servers of the cluster of this name.
@@ -16,8 +17,15 @@ pub fn check_servers(cluster: &str, view: &ClusterView, members: &[MemberFacts])
     let expected = view.initialize.as_deref().filter(|id| !id.is_empty());
     let foreign_members = ids.filter(|(_, id)| expected.is_some_and(|expected| expected != *id));
     findings.extend(foreign_members.map(|(name, id)| {
+        if view
+            .member(name)
+            .is_some_and(|it| it.data.waits_for.as_deref() == Some(WAITS_FOR_UPGRADE))
+        {
+            let what = "it has the data of the other major version, and waits for the upgrade";
+            return Finding::warning(Check::Postgresql, name, what, "see hathi ctl upgrade");
+        }
         let what = format!("its data belong to another cluster (system identifier {id})");
-        let advice = format!("copy the data anew: hathi ctl reinit {cluster} {name}");
+        let advice = format!("copy the data again: hathi ctl reinit {cluster} {name}");
         Finding::error(Check::Postgresql, name, what, advice)
     }));
     let is_paused = |member: &&MemberFacts| {

@@ -25,7 +25,7 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
         }
         Ok(leader) => {
             let lagging = streaming_problems(view);
-            let advice = "its agent's log tells why; hathi ctl reinit copies the data anew";
+            let advice = "its agent's log tells why; hathi ctl reinit copies the data again";
             findings.extend(lagging.into_iter().map(|what| warning(what, advice)));
             let advice = "change the tags, or add a replica";
             findings.extend(candidate_problem(view).map(|what| warning(what, advice)));

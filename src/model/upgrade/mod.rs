@@ -267,13 +267,13 @@ impl Upgrade {
             UpgradeStep::Running if self.bundle.is_none() => format!("{leader} runs pg_upgrade"),
             UpgradeStep::Running => match list(&mut self.unready_members()) {
                 names if names.is_empty() => format!("{leader} decides"),
-                names => format!("the new data directory is made on {names}"),
+                names => format!("waiting for the new data directory of {names}"),
             },
             UpgradeStep::Failed => format!("failed, and undone: {}", self.notes.join("; ")),
             UpgradeStep::Starting => format!("{leader} starts PostgreSQL {}", self.major()),
             UpgradeStep::Connecting => "the standbys connect to the new primary".into(),
             UpgradeStep::Analyzing => {
-                "the cluster serves; the leader collects statistics and runs the hook".into()
+                "the cluster serves; the leader collects statistics and runs any backup hook".into()
             }
             UpgradeStep::Done if self.is_rolled_back => {
                 "rolled back; --finish removes the discarded data".into()

@@ -248,7 +248,7 @@ async fn pgbackrest_follows_a_major_upgrade_from_14() {
     let before_the_backup = async {
         let is_waiting = || async {
             let text = cluster.get(0, "/cluster").await?.body;
-            if text.contains("runs the hook") { Ok(()) } else { Err(text) }
+            if text.contains("runs any backup hook") { Ok(()) } else { Err(text) }
         };
         cluster.wait("the new version", is_waiting).await;
         insert(&cluster, 0, 3).await;

@@ -486,6 +486,12 @@ async fn members_with_old_data_join_later() {
     is_whole(&cluster, absent, 17, &contents).await;
     assert_eq!(cluster.nodes[held_back].postmaster(), None);
     is_refused(&cluster, &request(19, ""), &["--finish"]).await;
+    is_refused(&cluster, "doctor", &["waits for the upgrade", "see hathi ctl upgrade"]).await;
+    let others_stream = || async {
+        let members = cluster.get(leader, "/cluster").await?.body;
+        if members.matches("\"streaming\"").count() == 2 { Ok(()) } else { Err(members) }
+    };
+    cluster.wait("two standbys", others_stream).await;
     run(&cluster, &ctl(&cluster, "upgrade --finish --force"), "").await;
     all_are_whole(&cluster, 17, &contents).await;
     assert_eq!((was_copied(&cluster, held_back), was_copied(&cluster, absent)), (false, true));
