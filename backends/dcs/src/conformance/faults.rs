@@ -69,6 +69,8 @@ async fn it_goes_on(a: &dyn Dcs, b: &dyn Dcs, n: u64) {
     a.write_status(&status, Expect::Anything, by()).await.expect("two of three take a write");
     let sync = SyncState { leader: Some("a".into()), quorum: n, voters: Vec::new() };
     a.write_sync(&sync, Expect::Anything, by()).await.expect("two of three take a write");
+    // The calls above may together take longer than a lease of Consul. These two cannot.
+    a.renew_leader(by()).await.expect("two of three are enough to renew again");
     super::assert_not_owner("held", b.acquire_leader(by()).await);
     tokio::time::sleep(Duration::from_millis(100)).await;
 }
