@@ -105,8 +105,9 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
             }
         }
     }
-    // Only checked: the HA loop reads it from its view, with the version for a compare-and-set.
+    // Only checked: the HA loop reads them from its view, with the version for a compare-and-set.
     record(&root.get("restore"), "restore", Restore::parse);
+    record(&root.get("upgrade"), "upgrade", Upgrade::parse);
     let default = ClusterSettings::default();
     let cluster = ClusterSettings {
         maximum_lag_on_failover: root
