@@ -4,13 +4,11 @@
 use super::configuration_file::{
     self, LocalHost, PLACEHOLDER, PostgresqlSections, without_secrets,
 };
+use super::demo::program;
 use super::environment;
 use hathi_config as config;
 use serde_json::{Map, Value, json};
 use std::path::{Path, PathBuf};
-
-/// The directory of Debian's packages, one for each major version.
-const DEBIAN_PROGRAMS: &str = "/usr/lib/postgresql";
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct GenerateSampleConfigArgs {
@@ -29,7 +27,7 @@ pub fn run(args: &GenerateSampleConfigArgs) -> anyhow::Result<()> {
     // Without any variable there is nothing to merge.
     let from_environment = config::merged(None, &environment()).unwrap_or_default();
     let sample =
-        sample(&LocalHost::detect(), newest_bin_dir(Path::new(DEBIAN_PROGRAMS)), from_environment);
+        sample(&LocalHost::detect(), program::newest_installed(Path::new("/")), from_environment);
     match &args.file {
         None => print!("{}", configuration_file::text(&without_secrets(sample).0)),
         Some(file) => {
@@ -61,8 +59,9 @@ fn sample(
         },
         "initdb": [{"encoding": "UTF8"}, "data-checksums"],
     });
+    let data_dir = program::system_data(Path::new("/")).join("main");
     let mut postgresql = json!({
-        "listen": "*:5432", "connect_address": node.address_with_port(5432), "data_dir": "/var/lib/postgresql/main",
+        "listen": "*:5432", "connect_address": node.address_with_port(5432), "data_dir": data_dir,
         "bin_dir": bin_dir,
         "parameters": {"password_encryption": "scram-sha-256"},
         "authentication": {
@@ -76,14 +75,6 @@ fn sample(
     let sections = PostgresqlSections { bootstrap, postgresql };
     let raft_dir = Path::new("/var/lib/hathi/raft");
     configuration_file::document(node, "main", raft_dir, sections, from_environment)
-}
-
-/// Returns the programs of the newest version that is installed.
-fn newest_bin_dir(packages: &Path) -> Option<PathBuf> {
-    let versions = std::fs::read_dir(packages).ok()?.flatten();
-    let number = |path: &PathBuf| path.file_name()?.to_str()?.parse::<u32>().ok();
-    let newest = versions.map(|entry| entry.path()).filter(|path| number(path).is_some());
-    newest.max_by_key(number).map(|path| path.join("bin"))
 }
 
 #[cfg(test)]
@@ -116,16 +107,5 @@ mod tests {
         assert!(order.is_sorted(), "{order:?}\n{text}");
         // Without PostgreSQL there is no key for its programs.
         assert!(sample(&node("::1"), None, Map::new())["postgresql"].get("bin_dir").is_none());
-    }
-
-    /// Proves CFG-139 (the programs).
-    #[test]
-    fn the_newest_programs_are_named() {
-        let dir = tempfile::tempdir().unwrap();
-        assert_eq!(newest_bin_dir(dir.path()), None);
-        for name in ["9", "15", "17", "common"] {
-            std::fs::create_dir(dir.path().join(name)).unwrap();
-        }
-        assert_eq!(newest_bin_dir(dir.path()), Some(dir.path().join("17/bin")));
     }
 }

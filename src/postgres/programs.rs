@@ -19,6 +19,15 @@ const USUAL_DIRECTORIES: [&str; 5] = [
     "/usr/lib64/pgsql/postgresql-{}/bin",
 ];
 
+/// Returns the directories in which a distribution may have installed a version, the newest first.
+pub fn usual_directories() -> impl Iterator<Item = PathBuf> {
+    (10..=39).rev().flat_map(usual_directories_of)
+}
+
+fn usual_directories_of(major: u32) -> [PathBuf; 5] {
+    USUAL_DIRECTORIES.map(|it| it.replace("{}", &major.to_string()).into())
+}
+
 /// Returns the major version of the server in this directory.
 pub fn major_in(directory: &Path) -> Option<u32> {
     let output =
@@ -35,7 +44,7 @@ pub fn find(major: u32, known: &[Option<PathBuf>]) -> Option<PathBuf> {
     };
     let known: Vec<PathBuf> = known.iter().filter_map(|it| it.clone().or_else(on_path)).collect();
     let siblings = known.iter().map(|it| with_major(&it.to_string_lossy(), major).into());
-    let usual = USUAL_DIRECTORIES.map(|it| it.replace("{}", &major.to_string()).into());
+    let usual = usual_directories_of(major);
     known.iter().cloned().chain(siblings).chain(usual).find(|it| major_in(it) == Some(major))
 }
 

@@ -44,7 +44,7 @@ pub struct DemoArgs {
     /// here + 20, HAProxy at here + 19 [default: free ports]
     #[arg(long, value_name = "PORT")]
     pub port_base: Option<u16>,
-    /// Directory of PostgreSQL's programs [default: the newest below /usr/lib/postgresql, or the PATH]
+    /// Directory of PostgreSQL's programs [default: the newest version that a package has installed, or the PATH]
     #[arg(long, value_name = "DIR")]
     pub bin_dir: Option<PathBuf>,
     /// Print one JSON document when the cluster is ready, then stay until Ctrl-C

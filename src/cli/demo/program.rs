@@ -50,35 +50,42 @@ pub fn run_as() -> anyhow::Result<Option<RunAs>> {
 /// # Errors
 /// No directory has all of them.
 pub fn postgres_bin_dir(requested: Option<&Path>) -> anyhow::Result<PathBuf> {
-    let has_programs =
-        |dir: &Path| ["postgres", "initdb", "pg_ctl"].iter().all(|p| dir.join(p).exists());
     if let Some(dir) = requested {
         ensure!(
             has_programs(dir),
             "--bin-dir {}: no postgres, initdb and pg_ctl there",
             dir.display()
         );
-        return std::path::absolute(dir).context("--bin-dir is no usable path");
+        return std::path::absolute(dir).context("--bin-dir is not a usable path");
     }
-    let mut versions: Vec<(u32, PathBuf)> = std::fs::read_dir("/usr/lib/postgresql")
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|e| Some((e.file_name().to_str()?.parse().ok()?, e.path().join("bin"))))
-        .filter(|(_, dir)| has_programs(dir))
-        .collect();
-    versions.sort();
-    if let Some((_, newest)) = versions.pop() {
+    if let Some(newest) = newest_installed(Path::new("/")) {
         return Ok(newest);
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
     match std::env::split_paths(&path).find(|dir| has_programs(dir)) {
         Some(dir) => Ok(dir),
         None => bail!(
-            "no PostgreSQL found (looked below /usr/lib/postgresql and in the PATH): install it \
-             (`apt install postgresql`), or name its directory with --bin-dir"
+            "no PostgreSQL found (looked in /usr/lib/postgresql, in /usr/pgsql-* and in the PATH): \
+             install its server, or name the directory of its programs with --bin-dir"
         ),
     }
+}
+
+fn has_programs(dir: &Path) -> bool {
+    ["postgres", "initdb", "pg_ctl"].iter().all(|program| dir.join(program).exists())
+}
+
+/// Returns the programs of the newest server that a distribution's packages have installed below `root`.
+pub fn newest_installed(root: &Path) -> Option<PathBuf> {
+    hathi_postgres::programs::usual_directories()
+        .map(|dir| root.join(dir.strip_prefix("/").unwrap_or(&dir)))
+        .find(|dir| has_programs(dir))
+}
+
+/// Returns the directory for data that the packages of Debian's or of Red Hat's family make below `root`.
+pub fn system_data(root: &Path) -> PathBuf {
+    let [debian, red_hat] = ["var/lib/postgresql", "var/lib/pgsql"].map(|dir| root.join(dir));
+    if red_hat.is_dir() && !debian.is_dir() { red_hat } else { debian }
 }
 
 /// Returns a path of this executable that `user` can run: its own path, or that of a copy in `dir`.
@@ -138,4 +145,34 @@ pub fn logged_command(program: &Path, log: &Path, user: Option<&RunAs>) -> anyho
     // Ctrl-C in the terminal is for the demo, which then stops its processes in order.
     become_user(&mut command, user).process_group(0);
     Ok(command)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves PKG-040, CFG-139 (the programs).
+    #[test]
+    fn the_layouts_of_debian_and_red_hat_are_found() {
+        for (programs, data) in [
+            ("usr/lib/postgresql/{}/bin", "var/lib/postgresql"),
+            ("usr/pgsql-{}/bin", "var/lib/pgsql"),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let root = root.path();
+            assert_eq!(newest_installed(root), None);
+            let bin_dir = |major| root.join(programs.replace("{}", major));
+            let server = ["postgres", "initdb", "pg_ctl"].as_slice();
+            // Of the newest version only the client is installed.
+            for (major, files) in [("15", server), ("17", server), ("18", &["psql"])] {
+                std::fs::create_dir_all(bin_dir(major)).unwrap();
+                for file in files {
+                    std::fs::write(bin_dir(major).join(file), "").unwrap();
+                }
+            }
+            std::fs::create_dir_all(root.join(data)).unwrap();
+            assert_eq!(newest_installed(root), Some(bin_dir("17")));
+            assert_eq!(system_data(root), root.join(data));
+        }
+    }
 }

@@ -21,8 +21,7 @@ use std::process::{Command, Output};
 
 /// The directory in which `hathi@.service` expects its file.
 const SYSTEM_FILES: &str = "/etc/hathi";
-const SYSTEM_DATA: &str = "/var/lib/postgresql";
-/// The directory in which Debian's psql looks for sockets.
+/// The directory in which the distributions' psql looks for sockets.
 const SYSTEM_SOCKETS: &str = "/var/run/postgresql";
 /// What `ProtectSystem` and `ProtectHome` of `hathi@.service` make read-only.
 const READ_ONLY_FOR_THE_SERVICE: [&str; 6] =
@@ -60,7 +59,7 @@ pub struct InitArgs {
     /// Directory of PostgreSQL's programs [default: the newest version]
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
-    /// Directory below which the data will be [default: /var/lib/postgresql for root, else the home directory]
+    /// Directory below which the data will be [default: /var/lib/postgresql or /var/lib/pgsql for root, else the home directory]
     #[arg(long, value_name = "DIR")]
     directory: Option<PathBuf>,
     /// File to write [default: /etc/hathi/NAME.yml for root, else DIR/hathi-NAME.yml]
@@ -228,7 +227,7 @@ fn write_certificates(
 
 /// Returns the parent of the data directory.
 fn directory(args: &InitArgs, user: Option<&RunAs>) -> anyhow::Result<PathBuf> {
-    let default = || user.map(|_| PathBuf::from(SYSTEM_DATA)).or_else(std::env::home_dir);
+    let default = || user.map(|_| program::system_data(Path::new("/"))).or_else(std::env::home_dir);
     let directory = args.directory.clone().or_else(default).unwrap_or_default();
     ensure!(
         directory.is_dir(),
