@@ -40,8 +40,13 @@ RUN find . -name '*.rs' -exec touch {} + \
  && cargo build --locked --features full --bin hathi --profile "$PROFILE" \
  && cp /target/*/hathi /usr/local/bin/hathi
 
+FROM postgresql AS documents
+COPY . /hathi
+RUN /hathi/docker/install-documents /documents
+
 FROM postgresql
 ARG PG_MAJOR=15
+COPY --from=documents /documents /usr/share/doc/hathi
 COPY --from=build /usr/local/bin/hathi /usr/local/bin/hathi
 COPY docker/hathi.yml /etc/hathi/hathi.yml
 ENV PATH=/usr/lib/postgresql/$PG_MAJOR/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8

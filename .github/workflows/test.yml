@@ -34,6 +34,8 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+          # The full tier builds an earlier commit.
+          fetch-depth: 0
 
       - name: Rust
         run: |

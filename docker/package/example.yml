@@ -1,7 +1,7 @@
 # A cluster of one node that only this machine can reach, for a first look. `hathi init` makes a real one.
 #
 #   systemctl start hathi@example
-#   hathictl -c /etc/hathi/example.yml list
+#   hathi ctl -c /etc/hathi/example.yml list
 #   runuser -u postgres -- psql -p 5440
 
 scope: example
@@ -12,7 +12,7 @@ restapi:
   connect_address: 127.0.0.1:8040
   authentication:
     username: hathi
-    # The Debian package writes a random password into this file.
+    # The package writes a random password into this file.
     password_file: /etc/hathi/example.password
 
 raft:
@@ -34,7 +34,7 @@ bootstrap:
 postgresql:
   listen: 127.0.0.1:5440
   connect_address: 127.0.0.1:5440
-  # The version of Debian 12. Change the number for another one.
+  # Change the number if you have another version of PostgreSQL.
   bin_dir: /usr/lib/postgresql/15/bin
   data_dir: /var/lib/postgresql/hathi-example
   pgpass: /var/lib/postgresql/hathi-example.pgpass

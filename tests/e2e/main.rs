@@ -33,6 +33,11 @@ fn hathi() -> &'static str {
     &PATH
 }
 
+/// The program of an earlier commit, which `scripts/setup earlier` builds.
+fn earlier_hathi() -> std::path::PathBuf {
+    hathi_test_support::etcd::cache_dir().join("earlier/hathi")
+}
+
 /// The root directory of the checkout.
 fn checkout() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))

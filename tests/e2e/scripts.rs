@@ -28,10 +28,41 @@ fn each_compose_file_makes_a_cluster() {
 
 #[test]
 fn the_files_of_the_packages_are_right() {
-    succeeds("package-smoke", &[crate::hathi(), "--files"]);
+    succeeds("package-smoke", &["files", crate::hathi()]);
 }
 
 #[test]
-fn the_packages_are_installed() {
-    succeeds("package-smoke", &[crate::hathi()]);
+fn the_packages_are_installed_by_dpkg() {
+    succeeds("package-smoke", &["deb", crate::hathi(), &crate::earlier_hathi().to_string_lossy()]);
+}
+
+#[test]
+fn the_packages_are_installed_by_rpm() {
+    succeeds("package-smoke", &["rpm", crate::hathi(), &crate::earlier_hathi().to_string_lossy()]);
+}
+
+/// Proves PKG-008.
+#[test]
+fn a_release_needs_a_clean_checkout_and_a_changelog() {
+    let checkout = tempfile::tempdir().expect("a directory");
+    let shell = |line: &str| {
+        let mut command = Command::new("sh");
+        command.args(["-ec", line]).arg(crate::checkout()).current_dir(checkout.path());
+        let output = command.output().expect("a shell");
+        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+    let made = shell(
+        r#"mkdir scripts; cp "$0/scripts/release" scripts
+        echo 'version = "1.2.3"' >Cargo.toml; printf '## 1.2.30\n\nText.\n' >CHANGELOG.md
+        git -c init.defaultBranch=main init -q; git add .
+        git -c user.name=t -c user.email=t -c commit.gpgsign=false commit -qm t"#,
+    );
+    assert_eq!(made, (Some(0), String::new()));
+    for (line, why) in [
+        ("scripts/release", "CHANGELOG.md has no section \"## 1.2.3\""),
+        ("touch forgotten; scripts/release", "not committed"),
+    ] {
+        let (status, said) = shell(line);
+        assert!(status == Some(1) && said.contains(why) && said.lines().count() == 1, "{said}");
+    }
 }

@@ -1,9 +1,11 @@
-//! SIGUSR2 replaces the agent while PostgreSQL goes on. scripts/package-smoke does the same with a package.
+//! SIGUSR2 replaces the agent by a newer build while PostgreSQL goes on. scripts/package-smoke does the same with a package.
 
-use super::{TTL, cluster, options};
-use hathi_test_support::{Cluster, Store, Writers, check};
+use super::{TTL, options};
+use hathi_test_support::{Cluster, Store, Writers, check, osuser, program};
 use rustix::process::Signal;
 use serde_json::json;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::time::Instant;
 
 fn replacements(cluster: &Cluster, i: usize) -> usize {
@@ -11,14 +13,27 @@ fn replacements(cluster: &Cluster, i: usize) -> usize {
     log.matches("replaces the previous agent").count()
 }
 
-/// Proves PKG-020, PKG-023.
+/// Proves PKG-020, PKG-023, PKG-025.
 pub async fn agents_are_replaced_under_writers(store: Store) {
-    let cluster = cluster(store).await;
+    let (installed, staged) = (osuser::server_dir("hathi-old-"), osuser::server_dir("hathi-new-"));
+    let path = program::copy(&crate::earlier_hathi(), installed.path());
+    let new = program::copy(Path::new(crate::hathi()), staged.path());
+    assert!(std::fs::read(&path).unwrap() != std::fs::read(&new).unwrap(), "the same build twice");
+    let mut options = options(store);
+    options.hathi.clone_from(&path);
+    let cluster = Cluster::start(options).await;
     let leader = cluster.healthy().await;
     let postmasters = || cluster.nodes.iter().map(|node| node.postmaster()).collect::<Vec<_>>();
     let before = postmasters();
     let writers = Writers::start(&cluster).await;
-    for i in 0..cluster.nodes.len() {
+    std::fs::rename(new, &path).unwrap();
+    let runs_the_new_build = |i: usize| {
+        let running = format!("/proc/{}/exe", cluster.nodes[i].agent_pid().unwrap());
+        std::fs::metadata(running).unwrap().ino() == path.metadata().unwrap().ino()
+    };
+    // The leader is second, so that each build leads a standby of the other one.
+    for i in [(leader + 1) % 3, leader, (leader + 2) % 3] {
+        assert!(!runs_the_new_build(i));
         cluster.signal_agent(i, Signal::USR2);
         let answers_again = || async {
             let is_replaced = replacements(&cluster, i) == 1;
@@ -30,6 +45,7 @@ pub async fn agents_are_replaced_under_writers(store: Store) {
             if is_replaced { Ok(()) } else { Err("the old program runs".to_owned()) }
         };
         cluster.wait("the new agent answers", answers_again).await;
+        assert!(runs_the_new_build(i));
     }
     // After the end of each lease and session of the old programs.
     let again = writers.accepts_after(Instant::now() + TTL).await;
