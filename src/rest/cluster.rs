@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
 document! {
-    /// All members, as the DCS knows them.
+    /// All members, as the store knows them.
     pub struct ClusterDocument {
         #[serde(serialize_with = "serialize_members")]
         members: Vec<MemberDocument>,

@@ -28,7 +28,7 @@ pub struct TrafficDocument {
     pub lag: Option<u64>,
     /// The planned change that this member, as the leader, has announced.
     pub switchover: Option<AnnouncedSwitchover>,
-    /// The members in this member's last view of the DCS; empty if it has none.
+    /// The members in this member's last view of the store; empty if it has none.
     #[serde(default)]
     pub members: Vec<ListedMember>,
 }

@@ -1,4 +1,4 @@
-//! Keeps the table of differences in docs/from-patroni.md complete.
+//! Keeps the table of differences in docs/differences.md complete.
 
 use std::collections::BTreeSet;
 
@@ -17,12 +17,11 @@ fn rules_in(text: &str) -> BTreeSet<String> {
     words.filter(is_rule).map(str::to_owned).collect()
 }
 
-/// Returns the rules in the column "Rule" of the table.
+/// Returns the rules that the rows of the tables name in their comments.
 fn listed_rules() -> BTreeSet<String> {
-    let page = read("docs/from-patroni.md");
-    let (_, table) = page.split_once("| Where | Patroni | hathi | Rule |").expect("the table");
-    let rows = table.lines().skip(1).take_while(|line| line.starts_with('|'));
-    rows.filter_map(|row| row.split('|').nth(4)).flat_map(rules_in).collect()
+    let page = read("docs/differences.md");
+    let rows = page.lines().filter(|line| line.starts_with('|'));
+    rows.filter_map(|row| row.split_once("<!--")).flat_map(|(_, rules)| rules_in(rules)).collect()
 }
 
 /// Proves CFG-582 (the comparisons).
@@ -42,7 +41,7 @@ fn each_difference_that_a_comparison_tolerates_is_listed() {
         tolerated.extend(rules);
     }
     let missing: Vec<&String> = tolerated.difference(&listed).collect();
-    assert!(missing.is_empty(), "docs/from-patroni.md lacks {missing:?}");
+    assert!(missing.is_empty(), "docs/differences.md lacks {missing:?}");
 }
 
 /// Proves CFG-582 (the tags).
@@ -58,7 +57,7 @@ fn the_listed_rules_are_those_with_the_tag() {
     }
     let listed = listed_rules();
     let missing: Vec<&String> = tagged.difference(&listed).collect();
-    assert!(missing.is_empty(), "docs/from-patroni.md lacks {missing:?}");
+    assert!(missing.is_empty(), "docs/differences.md lacks {missing:?}");
     let untagged: Vec<&String> = listed.difference(&tagged).collect();
     assert!(untagged.is_empty(), "docs/spec has no tag [D] on {untagged:?}");
 }

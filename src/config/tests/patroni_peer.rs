@@ -49,9 +49,13 @@ const INTENDED: &[(&str, &str, &str)] = &[
         "refused",
         "A certificate for a store without TLS",
     ),
-    ("file.restapi.auth = word", "refused", "Half a login"),
-    ("file.restapi.authentication = {username: u, password: null}", "refused", "Half a login"),
-    ("file.zookeeper.hosts = 'z:1/root'", "refused", "accepts a path behind the last server"),
+    ("file.restapi.auth = word", "refused", "An incomplete login"),
+    (
+        "file.restapi.authentication = {username: u, password: null}",
+        "refused",
+        "An incomplete login",
+    ),
+    ("file.zookeeper.hosts = 'z:1/root'", "refused", "accepts a path after the last server"),
     (
         "file.etcd3 = {url: 'http://h', username: u, password: p}",
         "store.login",
@@ -431,7 +435,7 @@ fn the_same_documents_put_the_same_values_in_force() {
 fn the_book_names_each_intended_difference() {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
     let pages = super::reference::PAGES.map(|page| docs.join("reference").join(page));
-    let pages = pages.into_iter().chain([docs.join("from-patroni.md")]);
+    let pages = pages.into_iter().chain([docs.join("differences.md")]);
     let book: String = pages.map(|page| fs::read_to_string(page).unwrap()).collect();
     for (line, _, words) in INTENDED {
         assert!(book.contains(words), "{line}: the book does not say {words:?}");
