@@ -5,6 +5,7 @@
 //! `.config/nextest.toml` says which tests belong to the default tier.
 
 mod blackbox;
+mod book;
 mod ctl;
 mod demo;
 mod differences;
