@@ -53,7 +53,7 @@ fn add_tests_below(dir: &Path, names: &mut BTreeSet<String>) {
             add_tests_below(&path, names);
         } else if path.extension().is_some_and(|it| it == "rs") {
             let source = read(&path);
-            let tests = source.split("#[test]").skip(1).chain(source.split("::test").skip(1));
+            let tests = source.split("#[test]").skip(1).chain(source.split("tokio::test").skip(1));
             let functions = tests.filter_map(|rest| rest.split_once("fn ")?.1.split_once('('));
             names.extend(functions.map(|(name, _)| name.to_owned()));
         }
