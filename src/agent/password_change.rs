@@ -44,7 +44,7 @@ impl PasswordChange {
             self.postgres.passwords.check_passwords(Deadline::in_ms(STEP_LIMIT_MS)).await;
             let obstacle = self.change().await;
             if let Some(obstacle) = obstacle.as_ref().filter(|_| obstacle != logged) {
-                tracing::warn!("PG-590: {obstacle}");
+                tracing::warn!("{obstacle}");
             }
             logged = obstacle;
             // A further change of the configuration ends the wait.

@@ -114,7 +114,8 @@ impl PageLsnClient for HttpPeers {
         request: &Value,
         by: Deadline,
     ) -> Result<Value, String> {
-        let url = endpoint(api_url, "page_lsns").ok_or_else(|| format!("{api_url} is no URL"))?;
+        let url =
+            endpoint(api_url, "page_lsns").ok_or_else(|| format!("{api_url} is not a URL"))?;
         let answer = self.client().post(&url, request, by).await.map_err(|why| why.to_string())?;
         match answer.status.as_u16() {
             200 => serde_json::from_slice(&answer.body).map_err(|why| format!("{url}: {why}")),
@@ -135,7 +136,7 @@ impl hathi_upgrade::BundleClient for HttpPeers {
         by: Deadline,
     ) -> Result<(u16, Vec<u8>), String> {
         let url =
-            endpoint(api_url, "upgrade_bundle").ok_or_else(|| format!("{api_url} is no URL"))?;
+            endpoint(api_url, "upgrade_bundle").ok_or_else(|| format!("{api_url} is not a URL"))?;
         let answer = self.client().post(&url, request, by).await.map_err(|why| why.to_string())?;
         Ok((answer.status.as_u16(), answer.body.into()))
     }
@@ -225,7 +226,7 @@ impl Peers for HttpPeers {
 /// the first attempt, and a member that has just come back gets a second one. (HA-156, HA-306)
 async fn ask_twice(client: &HttpClient, url: &str, body: &Value, by: Deadline) -> FailsafeReply {
     let Some(url) = endpoint(url, "failsafe") else {
-        return FailsafeReply::Refused(format!("{url} is no URL"));
+        return FailsafeReply::Refused(format!("{url} is not a URL"));
     };
     let first = client.post(&url, body, by);
     let second = async {

@@ -105,8 +105,7 @@ impl Publisher {
     fn count_decision(&self, decision: &DecisionEntry) {
         self.agent_metrics.record_cycle(Duration::from_millis(decision.took_ms));
         if let Some(task) = &decision.started {
-            let rule = decision.reasons.first().map_or("none", |reason| reason.rule);
-            self.agent_metrics.record_task(task, rule);
+            self.agent_metrics.record_task(task);
         }
     }
 
@@ -229,17 +228,15 @@ impl StatusLog {
     }
 
     fn write(&self, line: &str, reasons: &[Reason]) {
-        let why: Vec<String> =
-            reasons.iter().map(|reason| format!("{}: {}", reason.rule, reason.why)).collect();
+        let why: Vec<&str> = reasons.iter().map(|reason| reason.why.as_str()).collect();
         let rules: Vec<&'static str> = reasons.iter().map(|reason| reason.rule).collect();
         let mut last = self.last.lock();
         let (same_line, same_rules) = (last.0 == line, last.1 == rules);
         if !same_line || !self.deduplicates.load(Ordering::Relaxed) {
             tracing::info!(target: "hathi::cycle", "{line}");
         }
-        if why.is_empty() || (same_line && same_rules) {
-            tracing::debug!(target: "hathi::cycle", reasons = why.join("; "), "{line}");
-        } else {
+        tracing::debug!(target: "hathi::cycle", rules = rules.join(" "), reasons = why.join("; "), "{line}");
+        if !(why.is_empty() || (same_line && same_rules)) {
             // The reasons are new, even if the status line is the same.
             tracing::info!(target: "hathi::reason", "{}", why.join("; "));
         }
@@ -331,7 +328,7 @@ impl Publish for Publisher {
             HeartbeatEvent::Isolated => {
                 self.change(|snapshot| snapshot.is_isolated = true);
                 tracing::warn!(
-                    "fast failover: neither the standbys nor the DCS are heard; /primary answers 503"
+                    "fast failover: neither the standbys nor the DCS answer; /primary answers 503"
                 );
             }
             HeartbeatEvent::Reconnected => {

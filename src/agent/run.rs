@@ -222,7 +222,7 @@ pub async fn run(
     let command_task = tokio::spawn(command_handler::serve(commands, handler));
 
     let view = tokio::select! {
-        view = startup_checks::wait_for_dcs(&dcs) => view,
+        view = startup_checks::wait_for_dcs(&dcs, &local.postgresql.data_dir) => view,
         why = dcs.wait_for_removal() => return Err(leave_cluster(&ports, why).await),
         () = signals.end() => return Ok(()),
     };
@@ -275,7 +275,7 @@ pub async fn run(
         let (lease, configuration) = (lease.clone(), ports.configuration.clone());
         tokio::spawn(systemd_fence.send_keepalives(lease, move || configuration.settings().timing))
     });
-    tracing::info!("{} of cluster {} begins", local.name, local.scope.scope());
+    tracing::info!("starting as the member {} of the cluster {}", local.name, local.scope.scope());
 
     let mut ha_loop = std::pin::pin!(hathi_ha::ha_loop::run_loop(
         ports.clone(),

@@ -7,6 +7,7 @@ use hathi_model::observation::Observation;
 use hathi_model::settings::ConfigSource;
 use hathi_rest::client::{HttpClient, endpoint};
 use serde_json::{Map, Value};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -64,11 +65,14 @@ pub async fn wait_for_member_records(dcs: &Arc<dyn Dcs>) {
 
 /// Waits until the DCS answers. A running PostgreSQL is not touched meanwhile; its guard enforces
 /// the end of the lease.
-pub async fn wait_for_dcs(dcs: &Arc<dyn Dcs>) -> ClusterView {
+pub async fn wait_for_dcs(dcs: &Arc<dyn Dcs>, data_dir: &Path) -> ClusterView {
+    // It is normal that a new node waits for the other members of an embedded store, which logs who is missing.
+    let is_wait_expected = dcs.kind() == "raft" && !data_dir.join("PG_VERSION").exists();
     let mut logged = None;
     loop {
         match dcs.load(Freshness::Latest, Deadline::in_ms(ATTEMPT_LIMIT_MS)).await {
             Ok(view) => return view,
+            Err(DcsError::Unreachable { .. }) if is_wait_expected => {}
             Err(error) => {
                 let line = error_kind(&error);
                 if logged.as_ref() != Some(&line) {

@@ -21,7 +21,7 @@ const DOCUMENTATION_ADDRESS: &str = "198.51.100.1:9";
 /// The comments above the sections.
 const COMMENTS: [(&str, &str); 6] = [
     ("scope", "The name of the cluster, the same on each node."),
-    ("name", "The name of this node, another one on each node."),
+    ("name", "The name of this node, different on each node."),
     (
         "raft",
         "The store in which the agents agree; they form it themselves. A new store begins with exactly these partners.",

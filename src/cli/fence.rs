@@ -22,7 +22,7 @@ pub fn run(args: &FenceArgs) -> anyhow::Result<()> {
     match guard::fence_after_agent(&local.postgresql.data_dir)? {
         FenceOutcome::Nothing | FenceOutcome::Agent | FenceOutcome::Guarded => {}
         FenceOutcome::Stopped(pid) => println!(
-            "hathi: agent and guard are gone or stand still; PostgreSQL (pid {pid}) was stopped, because \
+            "hathi: agent and guard are gone or do not respond; PostgreSQL (pid {pid}) was stopped, because \
              nothing else would have stopped it at the end of its lease"
         ),
     }

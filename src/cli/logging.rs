@@ -4,6 +4,7 @@
 use super::log_format::{FormatTemplate, LogLine, module_path};
 use super::log_queue::LogQueue;
 pub use super::log_queue::LogThread;
+use super::log_repeats::RepeatLimit;
 use hathi_config::LogControl;
 use hathi_config::{LogSection, LogType};
 use parking_lot::{Mutex, RwLock};
@@ -23,6 +24,10 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::reload;
 use tracing_subscriber::{layer::SubscriberExt, util::SubscriberInitExt};
+
+/// How often a warning is logged before it is only counted. An operator who tries something again must see the
+/// answer at once.
+const BURST: u32 = 3;
 
 /// Starts logging for this process. The last lines are written when the returned value is dropped.
 ///
@@ -61,8 +66,9 @@ pub fn start_for_ctl() {
         .with_ansi(false)
         .event_format(LineFormat::new(&log))
         .with_writer(io::stderr);
+    let subscriber = tracing_subscriber::registry().with(lines).with(RepeatLimit::new(1));
     // This can only fail if logging was started before.
-    let _ = tracing_subscriber::registry().with(lines).with(targets(&log)).try_init();
+    let _ = subscriber.with(targets(&log)).try_init();
 }
 
 /// Builds the parts of a log, without a thread that writes it.
@@ -91,7 +97,8 @@ fn prepare(
         queue: queue.clone(),
         set_levels: Box::new(set_levels),
     };
-    Ok((tracing_subscriber::registry().with(layer).with(levels), queue, sink, control))
+    let subscriber = tracing_subscriber::registry().with(layer).with(RepeatLimit::new(BURST));
+    Ok((subscriber.with(levels), queue, sink, control))
 }
 
 /// Changes the log of this process while it is in use.
@@ -470,6 +477,22 @@ mod tests {
         ] {
             assert_eq!(targets.would_enable(target, &level), is_shown, "{target} {level}");
         }
+    }
+
+    /// Proves CFG-592: warnings and errors are limited, and other lines are not.
+    #[test]
+    fn only_the_first_repetitions_of_a_warning_are_logged_at_once() {
+        let lines = logged(&LogSection::default(), || {
+            for member in ["a", "b"].repeat(10) {
+                tracing::info!("first");
+                tracing::warn!(member, "second");
+                tracing::error!("third");
+            }
+        });
+        assert_eq!(
+            ["first", "second", "third"].map(|word| lines.matches(word).count()),
+            [20, 6, 3]
+        );
     }
 
     /// A line names its logger as `log.loggers` does, whichever crate wrote it.

@@ -10,6 +10,7 @@ pub mod generate_sample_config;
 pub mod init;
 mod log_format;
 mod log_queue;
+mod log_repeats;
 pub mod logging;
 pub mod replay;
 pub mod route;

@@ -221,7 +221,7 @@ fn data_dir_problem(dir: &Path, installed: Option<u32>) -> Option<String> {
         return Some(format!("{label}: is not empty and holds no PG_VERSION; name another one"));
     };
     if !dir.join("pg_wal").is_dir() && !dir.join("pg_xlog").is_dir() {
-        return Some(format!("{label}: has no pg_wal; it is no whole data directory"));
+        return Some(format!("{label}: has no pg_wal; it is not a complete data directory"));
     }
     let (version, installed) = (version.trim(), installed?);
     (version != installed.to_string()).then(|| {

@@ -58,7 +58,7 @@ async fn check(witness: config::WitnessConfig) -> anyhow::Result<()> {
         client.load(Freshness::Latest, Deadline::in_ms(5_000)).await?.store.unwrap_or_default();
     anyhow::ensure!(
         store.server(&address).is_some_and(|own| own.is_voter),
-        "{} is no voter yet",
+        "{} is not a voter yet",
         witness.name
     );
     println!("{} votes; {}", witness.name, store.voters());

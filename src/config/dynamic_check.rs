@@ -30,7 +30,7 @@ pub fn check_dynamic(local: Option<&Local>, dynamic: &Map<String, Value>) -> Vec
         return vec![ConfigIssue::error(
             None,
             "",
-            "this is the file of a node, and no dynamic configuration: only what stands below bootstrap.dcs \
+            "this is the file of a node, not a dynamic configuration: only what is written below bootstrap.dcs \
              belongs here",
         )];
     }

@@ -179,7 +179,7 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
 fn record<T>(reader: &Reader<'_>, command: &str, parse: fn(&Value) -> Option<T>) -> Option<T> {
     let record = parse(reader.raw()?);
     if record.is_none() {
-        reader.warn(format!("is no record of `hathi ctl {command}`, and is ignored: remove it"));
+        reader.warn(format!("is not a record of `hathi ctl {command}`, and is ignored: remove it"));
     }
     record
 }
@@ -220,7 +220,7 @@ fn timing(root: &Reader<'_>) -> Timing {
         match integer(value, BaseUnit::None) {
             Some(value) => u32::try_from(value.max(0)).unwrap_or(u32::MAX),
             None => {
-                reader.warn(format!("is no whole number of seconds; {default} is used"));
+                reader.warn(format!("is not a whole number of seconds; {default} is used"));
                 default
             }
         }
@@ -292,7 +292,7 @@ fn standby_cluster<'a>(
             section.raw().is_some_and(|value| is_falsy(value) || boolean(value) == Some(false));
         if !off {
             section.warn(
-                "is no mapping: the cluster counts as a standby cluster without a source, and has no \
+                "is not a mapping: the cluster counts as a standby cluster without a source, and has no \
                  primary; write host and port below it, or remove it",
             );
         }

@@ -165,7 +165,7 @@ pub(super) fn dynamic() -> KnownKeys {
     KnownKeys {
         here: paths(&[DYNAMIC_KEYS, POSTGRESQL_KEYS]),
         elsewhere: paths(&[LOCAL_KEYS]),
-        misplaced: "belongs into the local file of each node; ignored here",
+        misplaced: "belongs in the local file of each node; ignored here",
     }
 }
 

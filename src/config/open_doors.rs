@@ -106,13 +106,13 @@ fn open_store(dcs: &DcsSection) -> Option<Door> {
             (std::slice::from_ref(&raft.bind_addr), has_login, "add raft.password")
         }
         DcsSection::Etcd(etcd) | DcsSection::Etcd3(etcd) => {
-            (&etcd.hosts, etcd.username.is_some(), "demand a user or a certificate there")
+            (&etcd.hosts, etcd.username.is_some(), "require a user or a certificate there")
         }
         DcsSection::Consul(consul) => {
-            (&consul.hosts, consul.token.is_some(), "demand a token or a certificate there")
+            (&consul.hosts, consul.token.is_some(), "require a token or a certificate there")
         }
         DcsSection::Redis(redis) => {
-            (&redis.hosts, redis.password.is_some(), "demand a password or a certificate there")
+            (&redis.hosts, redis.password.is_some(), "require a password or a certificate there")
         }
         DcsSection::ZooKeeper(zookeeper) => {
             (&zookeeper.hosts, !zookeeper.set_acls.is_empty(), "add zookeeper.set_acls")

@@ -74,7 +74,7 @@ fn item(item: &Reader<'_>, tool: Tool) -> Vec<ToolOption> {
         }
         Some(Value::String(_)) => item.text().map(|name| (name, None)).into_iter().collect(),
         _ => {
-            item.warn("is no option and is left out; write its name as text");
+            item.warn("is not an option and is left out; write its name as text");
             Vec::new()
         }
     }
@@ -94,7 +94,7 @@ fn pair(key: &str, value: &Reader<'_>, tool: Tool) -> Option<ToolOption> {
             None
         }
         Value::Array(_) | Value::Object(_) => {
-            value.warn("is no single value, and the option is left out");
+            value.warn("is not a single value, and the option is left out");
             None
         }
         _ => Some((key.to_owned(), Some(unquoted(&value.text()?)))),
@@ -133,7 +133,7 @@ pub(super) fn parameters(reader: &Reader<'_>) -> Parameters {
     for (name, value) in reader.entries() {
         match value.raw() {
             Some(_) if NO_PARAMETERS.contains(&name.to_lowercase().as_str()) => {
-                value.warn("is no parameter, and is left out; such a line belongs into postgresql.base.conf");
+                value.warn("is not a parameter, and is left out; such a line belongs in postgresql.base.conf");
             }
             Some(Value::Array(list)) if list.iter().all(is_single) => {
                 let text = list.iter().map(python_text).collect::<Vec<_>>().join(", ");

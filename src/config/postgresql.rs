@@ -179,7 +179,7 @@ pub(super) fn read_merged_section(dynamic: &Reader<'_>, local: &Reader<'_>) -> P
     }
     let callbacks = pick("callbacks");
     if callbacks.raw().is_some_and(|value| !value.is_object()) {
-        callbacks.warn("is no mapping; write on_start, on_stop … below it; ignored");
+        callbacks.warn("is not a mapping; write on_start, on_stop … below it; ignored");
     }
     let methods = match pick("create_replica_methods") {
         reader if reader.is_given() => reader,
@@ -296,12 +296,12 @@ pub(super) fn ignored_slots(reader: &Reader<'_>) -> Vec<Value> {
     match reader.raw().filter(|_| reader.is_given()) {
         Some(Value::Array(list)) => {
             if list.iter().any(|value| !value.is_object()) {
-                reader.warn("has entries that are no mappings; write {name: …}");
+                reader.warn("has entries that are not mappings; write {name: …}");
             }
             list.iter().filter_map(named).collect()
         }
         Some(value) => {
-            reader.warn("is no list; write a list of {name: …}");
+            reader.warn("is not a list; write a list of {name: …}");
             named(value).into_iter().collect()
         }
         None => Vec::new(),

@@ -258,7 +258,7 @@ impl<'a> Reader<'a> {
         }
         let text = self.text_unless_false()?;
         if shell_words::split(&text).map_or(true, |words| words.is_empty()) {
-            self.warn("is no command line and will fail whenever it is run; check its quotes");
+            self.warn("is not a command line and will fail whenever it is run; check its quotes");
         }
         Some(text)
     }
@@ -293,8 +293,8 @@ impl<'a> Reader<'a> {
         match self.value {
             Some(Value::Object(map)) => {
                 self.warn(
-                    "is a mapping, a list of names is expected; its keys are taken, and what stands below \
-                     them is not used",
+                    "is a mapping, a list of names is expected; its keys are taken, and what \
+                     is written below them is not used",
                 );
                 map.keys().cloned().collect()
             }
@@ -334,7 +334,7 @@ impl<'a> Reader<'a> {
             other => {
                 let actual = kind(other);
                 self.warn(format!(
-                    "is {actual} and no line of text; left out: put the line in quotes"
+                    "is {actual} and not a line of text; left out: put the line in quotes"
                 ));
                 None
             }

@@ -323,7 +323,7 @@ fn dateformat(reader: &Reader<'_>) -> Option<String> {
     use chrono::format::{Item, StrftimeItems};
     let text = reader.text()?;
     if StrftimeItems::new(&text).any(|item| matches!(item, Item::Error)) {
-        reader.warn("is no strftime format; the usual one is used");
+        reader.warn("is not a strftime format; the usual one is used");
         return None;
     }
     Some(text)

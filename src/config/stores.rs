@@ -125,7 +125,8 @@ pub(super) fn raft(section: &Reader<'_>) -> Option<RaftSection> {
         text == "existing"
     });
     if partner_addrs.len() == 1 && !is_existing_store {
-        partners.warn("two nodes cannot outvote the loss of one; add a third, or a witness");
+        partners
+            .warn("a store of two nodes stops when either one fails; add a third, or a witness");
     }
     let [cacert, cert, key] = ["cacert", "cert", "key"].map(|name| section.get(name).file());
     for (name, file) in [("cacert", &cacert), ("cert", &cert)] {
@@ -220,7 +221,7 @@ fn consul(section: &Reader<'_>) -> Option<ConsulSection> {
         settings.https = https;
         match Address::parse(authority, Some(DEFAULT_PORT)) {
             Some(address) => settings.hosts.push(address),
-            None => url.fail("is no URL of the form http://host:8500"),
+            None => url.fail("is not a URL of the form http://host:8500"),
         }
     } else if listed.is_present() {
         settings.hosts = servers(section, DEFAULT_PORT, &mut settings.https);
@@ -288,19 +289,19 @@ fn etcd_srv(section: &Reader<'_>) -> Option<Option<EtcdSrv>> {
         (section.first(&["srv_domain", "discovery_srv", "srv"]), section.get("srv_suffix"));
     if !reader.raw().is_some_and(|value| value != "") {
         if suffix.text().is_some() {
-            suffix.warn("is of no use without srv");
+            suffix.warn("has no effect without srv");
         }
         return Some(None);
     }
     let domain = reader.text()?;
     if !is_dns_name(&domain) {
-        reader.fail(format!("{domain:?} is no domain, such as example.org"));
+        reader.fail(format!("{domain:?} is not a domain, such as example.org"));
         return None;
     }
     let suffix_text = suffix.text();
     if let Some(text) = suffix_text.as_ref().filter(|text| text.contains('.') || !is_dns_name(text))
     {
-        suffix.fail(format!("{text:?} is no part of a name; letters, digits, - and _ are"));
+        suffix.fail(format!("{text:?} cannot be part of a name; use letters, digits, - and _"));
         return None;
     }
     Some(Some(EtcdSrv { domain, suffix: suffix_text }))
@@ -326,7 +327,7 @@ fn read_url(reader: &Reader<'_>, default_port: u16, settings: &mut EtcdSection) 
     };
     let authority = authority.split('/').next().unwrap_or_default();
     let Some(address) = Address::parse(authority, Some(default_port)) else {
-        reader.fail("is no URL of the form http://host:2379");
+        reader.fail("is not a URL of the form http://host:2379");
         return None;
     };
     settings.https = https;

@@ -560,7 +560,7 @@ fn kubernetes_objects() {
     assert_eq!(found.ports[0].name.as_deref(), Some("postgresql"));
     for (section, text) in [
         (json!({"namespace": "x"}), "kubernetes.labels: is not defined"),
-        (json!({"labels": {"a": "b"}, "namespace": "a/b"}), "no namespace of Kubernetes"),
+        (json!({"labels": {"a": "b"}, "namespace": "a/b"}), "not a namespace of Kubernetes"),
         (json!({"labels": {"a": "b"}, "pod_ip": "127.0.0.1"}), "Endpoints refuse"),
         (json!({"labels": {"a": "b"}, "pod_ip": "here"}), "an IP address is expected"),
         (json!({"labels": {"a": "b"}, "ports": [{"port": 1}, {"port": 2}]}), "needs a name"),
@@ -742,11 +742,14 @@ fn etcd_by_dns() {
     let srv = EtcdSrv { domain: "e.org".into(), suffix: Some("west".into()) };
     assert_eq!(etcd.srv, Some(srv));
     for (section, words) in [
-        (json!({"srv": "https://example.org"}), r#"etcd3.srv: "https://example.org" is no domain"#),
-        (json!({"srv": "h:2379"}), r#"etcd3.srv: "h:2379" is no domain"#),
-        (json!({"discovery_srv": "a..b"}), r#"etcd3.discovery_srv: "a..b" is no domain"#),
-        (json!({"srv": "a b", "hosts": "h"}), r#"etcd3.srv: "a b" is no domain"#),
-        (json!({"srv": "x".repeat(64)}), "is no domain"),
+        (
+            json!({"srv": "https://example.org"}),
+            r#"etcd3.srv: "https://example.org" is not a domain"#,
+        ),
+        (json!({"srv": "h:2379"}), r#"etcd3.srv: "h:2379" is not a domain"#),
+        (json!({"discovery_srv": "a..b"}), r#"etcd3.discovery_srv: "a..b" is not a domain"#),
+        (json!({"srv": "a b", "hosts": "h"}), r#"etcd3.srv: "a b" is not a domain"#),
+        (json!({"srv": "x".repeat(64)}), "is not a domain"),
         (json!({"srv": "x", "srv_suffix": "a b", "hosts": "h"}), "etcd3.srv_suffix: "),
         (json!({"srv": ["a"]}), "etcd3.srv: "),
         (json!({"srv": "x", "srv_suffix": "a.b"}), r#"etcd3.srv_suffix: "a.b" is no part"#),
@@ -1476,7 +1479,10 @@ fn a_directive_is_no_parameter() {
         assert!(!found.postgresql.parameters.contains_key(&name.to_lowercase()), "{name}");
         assert!(found.postgresql.by_role.is_empty(), "{name}");
         for warnings in [warnings, loaded(document).1] {
-            assert!(warnings.iter().any(|text| text.contains("is no parameter")), "{warnings:?}");
+            assert!(
+                warnings.iter().any(|text| text.contains("is not a parameter")),
+                "{warnings:?}"
+            );
         }
     }
 }

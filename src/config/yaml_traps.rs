@@ -19,8 +19,7 @@ fn collect(file: &str, path: &str, node: &YamlNode, warnings: &mut Vec<ConfigIss
                 if entry.is_repeated {
                     let origin = Some(Origin::File { file: file.to_owned(), line: entry.line });
                     let text =
-                        "is written twice, and the first one is ignored; make one of the two"
-                            .to_owned();
+                        "is written twice, and the first one is ignored; merge the two".to_owned();
                     warnings.push(ConfigIssue::warning(origin, &join(path, &entry.key), text));
                 }
                 collect(file, &join(path, &entry.key), &entry.value, warnings);
@@ -34,7 +33,7 @@ fn collect(file: &str, path: &str, node: &YamlNode, warnings: &mut Vec<ConfigIss
         // The permissions of files are octal numbers.
         _ if !node.is_odd_number || path.ends_with("mode") || path.ends_with("permissions") => {}
         _ => {
-            let text = "is no decimal number: YAML reads a leading 0 as octal, and colons as base 60; put it in \
+            let text = "is not a decimal number: YAML reads a leading 0 as octal, and colons as base 60; put it in \
                         quotes if it is text"
                 .to_owned();
             let origin = Some(Origin::File { file: file.to_owned(), line: node.line });

@@ -174,7 +174,7 @@ impl Console {
         if self.json {
             let question = question.trim_end_matches([':', ' ']);
             let text = format!(
-                "the question \"{question}\" is open, and --json asks none: give the answer as an option, or --force"
+                "the question \"{question}\" needs an answer, and --json asks no questions: give the answer as an option, or --force"
             );
             return Err(CtlError::refused(text));
         }

@@ -76,14 +76,14 @@ impl ProblemKind {
             }
             Self::DataDirectory => "check its mount, its owner and its mode",
             Self::Configuration => "remove the cause; the agent tries again in each cycle",
-            Self::Start => "PostgreSQL's log says more",
+            Self::Start => "see PostgreSQL's log",
             Self::Parameters => {
                 "the agent's log has the reason; correct the configuration, or remove the cause and restart this member"
             }
             Self::Slot => "call pg_drop_replication_slot here, unless this member shall lead again",
             Self::Unresponsive => "look at its processes, its disk and its log",
             Self::Archive => {
-                "PostgreSQL's log tells why archive_command fails; until it works, WAL fills the disk"
+                "PostgreSQL's log shows why archive_command fails; until it works, WAL fills the disk"
             }
             Self::Script => {
                 "end its process; postgresql.script_timeout limits pre_promote and before_stop"
@@ -103,10 +103,10 @@ impl ProblemKind {
                 "remove the cause, the agent tries again; `hathi ctl reinit` replaces these data by a copy of the leader"
             }
             Self::DcsVoters => {
-                "start it, or if it is gone for good, run `hathi ctl dcs remove NAME`"
+                "start it, or if it is permanently lost, run `hathi ctl dcs remove NAME`"
             }
             Self::MemberGone => {
-                "start its agent; if it is gone for good, its slot is dropped after member_slots_ttl"
+                "start its agent; if it is permanently lost, its slot is dropped after member_slots_ttl"
             }
             Self::Dcs => {
                 "repair the DCS, and restart no agent until then: a leader that cannot get a new lease stops PostgreSQL"
@@ -127,14 +127,23 @@ pub struct Problem {
     pub kind: ProblemKind,
     /// One line. Its numbers may change while the problem lasts.
     pub what: String,
-    pub advice: &'static str,
+    /// What the operator should do, and the page of the book that says more.
+    pub advice: String,
 }
 
 impl Problem {
     /// Keeps only the first line of `what`: the output of a program may follow, and belongs into the log.
     pub fn new(kind: ProblemKind, what: &str) -> Self {
+        Self::with_advice(kind, what, kind.advice())
+    }
+
+    fn with_advice(kind: ProblemKind, what: &str, advice: &str) -> Self {
         let what = what.lines().next().unwrap_or_default().to_owned();
-        Self { kind, what, advice: kind.advice() }
+        Self {
+            kind,
+            what,
+            advice: format!("{advice} (runbook: docs/problems.md#{})", kind.as_str()),
+        }
     }
 
     /// The problem of a member that the gate excludes for this reason. (HA-371)
@@ -148,6 +157,30 @@ impl Problem {
         } else {
             ProblemKind::Ineligible.advice()
         };
-        Self { advice, ..Self::new(ProblemKind::Ineligible, why) }
+        Self::with_advice(ProblemKind::Ineligible, why, advice)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves PG-620: a problem names a runbook, and the book has one for each kind.
+    #[test]
+    fn each_problem_names_its_runbook() {
+        let runbook =
+            |problem: Problem| problem.advice.split_once("(runbook: ").unwrap().1.to_owned();
+        assert_eq!(
+            runbook(Problem::new(ProblemKind::DiskSpace, "")),
+            "docs/problems.md#disk_space)"
+        );
+        assert_eq!(runbook(Problem::ineligible("", true, false)), "docs/problems.md#ineligible)");
+
+        // The arms of `as_str` are the only list of the kinds, and the compiler keeps it complete.
+        let (_, arms) = include_str!("problem.rs").split_once("pub fn as_str").unwrap();
+        let arms = arms.lines().skip(2).map_while(|arm| arm.split('"').nth(1));
+        let page = include_str!("../../docs/problems.md").lines();
+        let sections = page.filter_map(|line| line.strip_prefix("## `")?.strip_suffix('`'));
+        assert_eq!(sections.collect::<Vec<_>>(), arms.collect::<Vec<_>>());
     }
 }

@@ -186,7 +186,7 @@ impl PermanentSlot {
         }
         if !value.is_object() && is_truthy(value) {
             return Err(format!(
-                "slots.{name}: is no mapping; write type, database and plugin below it"
+                "slots.{name}: is not a mapping; write type, database and plugin below it"
             ));
         }
         let text = |key: &str| given_text(value, key);

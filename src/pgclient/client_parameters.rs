@@ -203,7 +203,7 @@ fn read_passfile(path: &Path, target: [&str; 4]) -> Result<Option<String>, Strin
     let Ok(metadata) = std::fs::metadata(path) else { return Ok(None) };
     let file = path.display();
     if !metadata.is_file() {
-        return Err(format!("password file {file} is no plain file, and is not used"));
+        return Err(format!("password file {file} is not a regular file, and is not used"));
     }
     if metadata.permissions().mode() & 0o077 != 0 {
         return Err(format!(

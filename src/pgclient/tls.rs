@@ -7,7 +7,7 @@ use crate::Login;
 use hathi_tls::{ClientFiles, TlsClient, TlsFile, Verify};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::config::{ChannelBinding as BindingMode, SslMode};
 use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream};
@@ -154,7 +154,14 @@ impl Connector {
 }
 
 /// A stream inside TLS.
-pub(crate) struct Encrypted<S>(pub(crate) hathi_tls::TlsStream<S>);
+pub(crate) struct Encrypted<S: AsyncRead + AsyncWrite + Unpin>(pub(crate) hathi_tls::TlsStream<S>);
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Drop for Encrypted<S> {
+    /// Ends TLS in an orderly way, if that needs no wait. PostgreSQL logs any other end as "Connection reset by peer".
+    fn drop(&mut self) {
+        let _ = Pin::new(&mut self.0).poll_shutdown(&mut Context::from_waker(Waker::noop()));
+    }
+}
 
 impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream for Encrypted<S> {
     fn channel_binding(&self) -> ChannelBinding {

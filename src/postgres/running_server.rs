@@ -93,7 +93,7 @@ impl RunningServer {
         let login_row = session.row(LOGIN_QUERY, by).await?;
         if text(&login_row, "is_superuser") != "on" {
             let login = text(&login_row, "login");
-            return Err(SqlError::Other(format!("{login} is no superuser; name one")));
+            return Err(SqlError::Other(format!("{login} is not a superuser; name one")));
         }
         let server = session.row(SERVER, by).await?;
         let options = options(&text(&server, "options"));

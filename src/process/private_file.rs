@@ -28,7 +28,7 @@ fn why_not_private(metadata: &Metadata) -> Option<String> {
     if owner != rustix::process::geteuid().as_raw() {
         Some(format!("it belongs to the user with id {owner}; remove it"))
     } else if !metadata.is_file() || metadata.nlink() > 1 {
-        Some("it is a link, or no regular file; remove it".to_owned())
+        Some("it is a link, or not a regular file; remove it".to_owned())
     } else if mode & 0o077 != 0 {
         Some(format!("its mode is {mode:04o}; set it to 0600"))
     } else {

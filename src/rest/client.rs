@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hathi_config::Ctl;
 use hathi_dcs::Deadline;
-use hathi_tls::{ClientFiles, HttpsConnector, TlsClient, TlsFile, Verify, alert, is_news};
+use hathi_tls::{ClientFiles, HttpsConnector, TlsClient, TlsFile, Verify, alert};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
@@ -92,7 +92,7 @@ pub enum SettingsError {
 /// connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HttpError {
-    #[error("{url}: not a URL we can ask")]
+    #[error("{url}: not a usable URL")]
     Url { url: String },
     /// No connection: the server has not seen the request.
     #[error("{url}: {why}")]
@@ -269,10 +269,7 @@ impl HttpClient {
             // The operator has to know that a member refuses our TLS handshake, whatever the
             // request was for. (REST-494)
             let Some(why) = alert(&error) else { return unreachable(root_cause(&error)) };
-            let line = format!("{url}: {why}");
-            if is_news(&line) {
-                tracing::warn!(target: "hathi::agent::http", "{line}");
-            }
+            tracing::warn!(target: "hathi::agent::http", "{url}: {why}");
             unreachable(why)
         })?;
         let (head, body) = response.into_parts();

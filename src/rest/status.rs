@@ -32,7 +32,7 @@ document! {
         pause?: bool,
         cluster_unlocked?: bool,
         failsafe_mode_is_active?: bool,
-        /// The last successful read of the DCS, in seconds since the epoch.
+        /// The last successful read of the store, in seconds since the epoch.
         #[cfg_attr(test, schemars(required))]
         dcs_last_seen: Option<i64>,
         tags?: Map<String, Value>,
@@ -175,7 +175,7 @@ pub fn parse_probe(body: &[u8]) -> Probe {
         serde_json::from_value::<StatusDocument>(object.into())
     });
     let Ok(document) = document else {
-        return Probe::Unreachable("the answer is no status document".to_owned());
+        return Probe::Unreachable("the answer is not a status document".to_owned());
     };
     let (role, wal) = (document.role.as_str(), document.wal.or(document.xlog));
     let timeline = document.timeline.flatten().unwrap_or(0);

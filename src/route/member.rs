@@ -275,7 +275,7 @@ fn is_event_stream(stream: &HttpStream) -> bool {
 /// The cause alone; the caller names the address.
 fn describe_error(error: &HttpError) -> String {
     match error {
-        HttpError::Url { .. } => "this is no address of a REST API".to_owned(),
+        HttpError::Url { .. } => "this is not an address of a REST API".to_owned(),
         HttpError::NotConnected { why, .. } | HttpError::Unreachable { why, .. } => why.clone(),
         HttpError::TooLate { .. } => "no answer in time".to_owned(),
         HttpError::TooLarge { .. } => "its answer is too large".to_owned(),

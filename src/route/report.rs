@@ -29,7 +29,7 @@ pub fn from_responses(
     (writes, reads): (bool, bool),
 ) -> Result<TrafficDocument, String> {
     let parse = |body: &[u8], path: &str| -> Result<Value, String> {
-        serde_json::from_slice(body).map_err(|why| format!("{path} is no JSON: {why}"))
+        serde_json::from_slice(body).map_err(|why| format!("{path} is not JSON: {why}"))
     };
     let status: StatusDocument = from_value(parse(status, "/patroni")?).unwrap_or_default();
     let cluster: ClusterDocument = from_value(parse(cluster, "/cluster")?).unwrap_or_default();
@@ -104,9 +104,9 @@ mod tests {
         let primary = from_responses(&body("b1"), &body("b2"), (true, false)).unwrap();
         assert_eq!((primary.name.as_str(), primary.writes, primary.lag), ("alpha", true, None));
         for (status, cluster, expected) in [
-            ("", "{}", "/patroni is no JSON"),
+            ("", "{}", "/patroni is not JSON"),
             ("{}", "{}", "/patroni has no name"),
-            ("{}", "", "/cluster is no JSON"),
+            ("{}", "", "/cluster is not JSON"),
         ] {
             let read = from_responses(status.as_bytes(), cluster.as_bytes(), (true, false));
             assert!(read.unwrap_err().starts_with(expected), "{status}");

@@ -252,7 +252,7 @@ fn databases(section: &Reader<'_>) -> Option<BTreeMap<String, PoolSettings>> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.' | '*');
     for name in databases.keys().filter(|name| !name.chars().all(is_allowed) || name.is_empty()) {
         section.fail(format!(
-            "{name:?} is no name that PgBouncer accepts here: letters, digits, `_`, `-` and `.`; use `*` for it"
+            "{name:?} is not a name that PgBouncer accepts here: letters, digits, `_`, `-` and `.`; use `*` for it"
         ));
     }
     (!databases.is_empty()).then_some(databases)
@@ -269,7 +269,7 @@ fn pool(section: &Reader<'_>) -> PoolSettings {
             _ => {
                 let text = value.text().unwrap_or_default();
                 if key.contains(char::is_whitespace) || text.contains(char::is_control) {
-                    value.fail("is no option of a database of PgBouncer");
+                    value.fail("is not an option of a database of PgBouncer");
                 }
                 pool.options.push((key, text));
             }

@@ -181,7 +181,15 @@ impl KernelWatchdog {
 impl WatchdogState {
     fn warn_once(&mut self, warning: String) {
         if self.last_warning != warning {
-            tracing::warn!("watchdog: {warning}");
+            if self.settings.mode == WatchdogMode::Automatic && !self.settings.device.exists() {
+                // Most machines have none, and the default asks for it only where there is one.
+                tracing::info!(
+                    "watchdog: not used, because there is no {}",
+                    self.settings.device.display()
+                );
+            } else {
+                tracing::warn!("watchdog: {warning}");
+            }
             self.last_warning = warning;
         }
     }

@@ -43,7 +43,7 @@ impl Driver for LinuxDriver {
                 Err(why) => {
                     // The countdown began when the device was opened.
                     let _ = (&file).write_all(b"V");
-                    Err(format!("{path} is no watchdog device: {why}"))
+                    Err(format!("{path} is not a watchdog device: {why}"))
                 }
             },
         }

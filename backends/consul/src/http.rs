@@ -313,7 +313,7 @@ impl Agents {
         }
         let request = request
             .body(Full::new(call.body.clone()))
-            .map_err(|why| not_retriable(format!("the address cannot be asked: {why}")))?;
+            .map_err(|why| not_retriable(format!("the address cannot be used: {why}")))?;
         let exchange = async {
             let response = client.request(request).await.map_err(|why| {
                 let text = with_causes(&why);

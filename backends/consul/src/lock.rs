@@ -20,7 +20,7 @@ fn not_owner_error(current: Option<&Entry>) -> DcsError {
 }
 
 fn too_many_conflicts() -> DcsError {
-    DcsError::unreachable("consul", 0, "the leader key changed at every try")
+    DcsError::unreachable("consul", 0, "the leader key changed at every attempt")
 }
 
 impl ConsulStore {

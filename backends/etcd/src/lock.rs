@@ -133,7 +133,7 @@ impl EtcdStore {
                 return Ok(());
             }
         }
-        Err(DcsError::unreachable("etcd", 0, "the leader key changed at every try"))
+        Err(DcsError::unreachable("etcd", 0, "the leader key changed at every attempt"))
     }
 }
 

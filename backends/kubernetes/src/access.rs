@@ -50,7 +50,7 @@ fn service_url() -> Option<String> {
 }
 
 fn account_config(url: &str, token: &Path, cacert: &Path) -> Result<Config, String> {
-    let uri = url.parse().map_err(|why| format!("{url:?} is no URL: {why}"))?;
+    let uri = url.parse().map_err(|why| format!("{url:?} is not a URL: {why}"))?;
     let mut config = Config::new(uri);
     config.root_cert = Some(certificates(cacert)?);
     config.root_cert_file = Some(cacert.to_owned());

@@ -29,7 +29,7 @@ fn record(object: Option<&Object>) -> LeaderRecord {
 
 impl KubernetesStore {
     fn too_many_conflicts(&self) -> DcsError {
-        let why = "the leader's object changed at every try";
+        let why = "the leader's object changed at every attempt";
         DcsError::unreachable(self.servers.store(), 0, why)
     }
 

@@ -20,7 +20,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 const MAX_ATTEMPTS: u32 = 20;
 
 fn too_many_conflicts(name: &str) -> DcsError {
-    DcsError::unreachable("kubernetes", 0, format!("the object of {name} changed at every try"))
+    DcsError::unreachable("kubernetes", 0, format!("the object of {name} changed at every attempt"))
 }
 
 impl KubernetesStore {

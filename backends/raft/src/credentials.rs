@@ -8,7 +8,6 @@ use crate::config::StartError;
 use hathi_dcs::{Deadline, boottime};
 use hathi_tls::{
     ClientCheck, ClientFiles, FileError, ServerFiles, TlsClient, TlsFile, TlsServer, Verify,
-    is_news,
 };
 use openssl::error::ErrorStack;
 use openssl::ex_data::Index;
@@ -243,10 +242,7 @@ impl Keyring {
             &self.member_hosts,
         ) {
             Ok(new) => self.ends.lock().1 = new,
-            Err(why) if is_news(&why.to_string()) => {
-                tracing::warn!("{why}; the old certificate stays in use")
-            }
-            Err(_) => {}
+            Err(why) => tracing::warn!("{why}; the old certificate stays in use"),
         }
         self.ends.lock().0 = Some(Deadline::in_ms(REREAD_MS));
     }

@@ -190,7 +190,7 @@ pub(crate) async fn watch_leader(node: Arc<RaftNode>, mut timer: BoottimeTimer) 
             continue;
         }
         if majority_would_vote(&node).await {
-            tracing::info!("raft: no leader, standing for election");
+            tracing::info!("raft: no leader, starting an election");
             if node.engine.trigger().elect().await.is_err() {
                 return;
             }

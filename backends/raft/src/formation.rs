@@ -377,7 +377,7 @@ impl Round {
         let missing = [&self.silent[..], &self.unsettled[..]].concat().join(", ");
         format!(
             "this member has no data although the store has, and needs more members with data to come back safely \
-             (if they are lost for good, see `hathi ctl dcs recover`); missing: {missing}"
+             (if they are permanently lost, see `hathi ctl dcs recover`); missing: {missing}"
         )
     }
 }
@@ -433,7 +433,7 @@ pub(crate) async fn form_or_wait(node: &RaftNode) {
             }
             (VotingPhase::Unknown, None) if !round.has_history => {
                 let what = format!(
-                    "a new cluster begins when every member is there; missing: {}",
+                    "a new cluster starts when all members are running; missing: {}",
                     round.silent.join(", ")
                 );
                 if node.set_obstacle(Some(&what)) {
@@ -462,7 +462,7 @@ async fn begin_cluster(node: &RaftNode) {
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
     match node.engine.initialize(members).await {
-        Ok(()) => tracing::info!("raft: a new cluster begins"),
+        Ok(()) => tracing::info!("raft: a new store was created"),
         // Another member was faster.
         Err(error) => tracing::debug!("raft: {error}"),
     }

@@ -72,7 +72,7 @@ fn parse_credential(text: &str) -> Result<SharedKey, String> {
     match parts {
         None => Err("the token is incomplete".to_owned()),
         Some((end, _)) if end < unix_seconds() => Err(format!(
-            "the token has ended at {}; `hathi ctl dcs token` makes a new one",
+            "the token expired at {}; `hathi ctl dcs token` makes a new one",
             timestamp::utc(end)
         )),
         Some((end, key)) => Ok(SharedKey { key, identity: format!("{IDENTITY_PREFIX}{end}") }),

@@ -14,7 +14,6 @@ use crate::roster::{ROSTER_KEY, Removal, Roster, Seat, unix_seconds};
 use crate::rpc::{Envelope, PeerRequest, PeerResponse};
 use crate::state_machine::{Condition, Reply, StateOperation};
 use hathi_dcs::{Millis, StoreServer, Voters, boottime, json};
-use hathi_tls::is_news;
 use openraft::{BasicNode, ChangeMembers};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -51,9 +50,7 @@ pub(crate) fn refuse_request(
         if let Some(removal) = copy.roster.removed.get(&from)
             && copy.membership.membership().get_node(&from).is_none()
         {
-            if is_news(&format!("raft: removed {addr}")) {
-                tracing::warn!("raft: {addr} is told to stop: {}", removal.why);
-            }
+            tracing::warn!("raft: {addr} is told to stop: {}", removal.why);
             return Some(PeerResponse::Removed(removal.why.clone()));
         }
     }
@@ -63,9 +60,7 @@ pub(crate) fn refuse_request(
              the other, empty their raft.data_dir, and let them join",
             node.config.self_addr
         );
-        if is_news(&why) {
-            tracing::error!("raft: {why}");
-        }
+        tracing::error!("raft: {why}");
         return Some(PeerResponse::No(why));
     }
     if *node.phase.lock() == VotingPhase::Unknown {

@@ -59,9 +59,7 @@ impl Link {
                 self.network.0.removal.send_replace(Some(why.clone()));
                 Err(WireError::Refused(why))
             }
-            PeerResponse::No(why)
-                if why.contains(crate::membership::TWO_STORES) && hathi_tls::is_news(&why) =>
-            {
+            PeerResponse::No(why) if why.contains(crate::membership::TWO_STORES) => {
                 tracing::error!("raft: {why}");
                 Ok(PeerResponse::No(why))
             }

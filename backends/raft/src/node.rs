@@ -27,7 +27,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The way out of a lost majority, for the end of an error.
-const RECOVERY_HINT: &str = "if most machines are lost for good, see `hathi ctl dcs recover`";
+const RECOVERY_HINT: &str = "if most machines are permanently lost, see `hathi ctl dcs recover`";
 
 /// Phase of this member, which determines whether it may vote. (DCS-199)
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

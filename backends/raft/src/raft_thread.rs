@@ -56,7 +56,7 @@ impl RaftThread {
             && !config.data_dir.join("vote").exists()
         {
             tracing::warn!(
-                "raft: of two members both must live; add a third, a witness without PostgreSQL \
+                "raft: a store of two members stops when either one fails; add a third, a witness without PostgreSQL \
                  is enough, or there is no automatic failover"
             );
         }

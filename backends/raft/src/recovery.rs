@@ -114,7 +114,7 @@ pub(crate) async fn finish(
         Some(_) => {
             tracing::warn!("raft: this member is now a store of one; the others are removed")
         }
-        None => tracing::info!("raft: a new cluster begins"),
+        None => tracing::info!("raft: a new store was created"),
     }
     Ok(())
 }

@@ -216,7 +216,7 @@ impl Peer {
         };
         self.requests
             .try_send(Pending { ask, envelope, waiter })
-            .map_err(|_| WireError::Io("too many questions are waiting".to_owned()))?;
+            .map_err(|_| WireError::Io("too many requests are waiting".to_owned()))?;
         match tokio::time::timeout(limit, answer).await {
             Err(_) => Err(WireError::Timeout),
             Ok(Err(_)) => Err(WireError::Io("the connection was closed".to_owned())),
@@ -265,14 +265,17 @@ async fn connect_with(addr: &str, caller: &Caller, tls: &TlsClient) -> Result<Co
 }
 
 async fn run(addr: String, caller: Caller, mut queue: mpsc::Receiver<Pending>) {
-    let mut last_error = None;
+    let (mut last_error, mut was_connected) = (None, false);
     while let Some(first) = queue.recv().await {
         let conn = match connect(&addr, &caller).await {
             Ok(conn) => conn,
             Err(error) => {
                 let text = error.to_string();
-                // Logged once per reason, not once per attempt.
-                if last_error.as_ref() != Some(&text) {
+                if !was_connected && matches!(error, WireError::Io(_) | WireError::Timeout) {
+                    // Members start one after the other. A wait for them is reported where it has an effect.
+                    tracing::debug!("raft: member {addr} does not answer yet: {text}");
+                } else if last_error.as_ref() != Some(&text) {
+                    // Logged once per reason, not once per attempt.
                     tracing::warn!("raft: cannot talk to member {addr}: {text}");
                     last_error = Some(text);
                 }
@@ -285,6 +288,7 @@ async fn run(addr: String, caller: Caller, mut queue: mpsc::Receiver<Pending>) {
                 continue;
             }
         };
+        was_connected = true;
         if last_error.take().is_some() {
             tracing::info!("raft: member {addr} is reachable again");
         }

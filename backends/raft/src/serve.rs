@@ -8,7 +8,6 @@ use crate::types::{AppendReply, VoteReply};
 use crate::wire::{self, Conn, Hello, WireError};
 use crate::{client_requests, election, formation, membership};
 use hathi_dcs::boottime;
-use hathi_tls::is_news;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -49,9 +48,7 @@ pub(crate) async fn accept(node: Arc<RaftNode>, listener: TcpListener) {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                if is_news("raft: accept") {
-                    tracing::warn!("raft: accepting a connection: {error}");
-                }
+                tracing::warn!("raft: accepting a connection: {error}");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -94,11 +91,9 @@ fn choose_eviction(addresses: &[IpAddr]) -> usize {
     addresses.iter().position(|address| counts.get(address) == most).unwrap_or(0)
 }
 
-/// Logs one refusal a minute for each source. A stranger can cause them at will, and chooses a part of the text.
+/// Logs a refusal without the port, so that the log sees its repetitions. A stranger chooses a part of the text.
 fn log_refusal(from: SocketAddr, why: &str) {
-    if is_news(&format!("raft: refused {}", source_of(from))) {
-        tracing::warn!("raft: refused {from}: {why:.400}");
-    }
+    tracing::warn!("raft: refused {}: {why:.400}", source_of(from));
 }
 
 /// Returns the address, or for IPv6 its network, because one machine may have all addresses of a /64.

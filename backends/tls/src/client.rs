@@ -1,9 +1,9 @@
 //! TLS clients: for the REST APIs of other members, for PostgreSQL and for every DCS.
 
+use crate::TlsStream;
 use crate::context::{as_text, new_context, set_authorities, set_identity, unusable};
 use crate::files::{FileError, TlsFile, reason};
 use crate::handshake::{HandshakeError, PeerCheck};
-use crate::{TlsStream, is_news};
 use openssl::ssl::{Ssl, SslContext, SslContextBuilder, SslFiletype, SslVerifyMode};
 use openssl::x509::store::X509Lookup;
 use openssl::x509::verify::X509VerifyFlags;
@@ -137,7 +137,7 @@ impl TlsClient {
         let mut stream = TlsStream::new(ssl, stream)?;
         let Err(why) = Pin::new(&mut stream).connect().await else { return Ok(stream) };
         let error = check.explain(why);
-        if matches!(error, HandshakeError::Certificate(_)) && is_news(&format!("{host}: {error}")) {
+        if matches!(error, HandshakeError::Certificate(_)) {
             tracing::warn!("TLS: {host}: {error}");
         }
         Err(error)

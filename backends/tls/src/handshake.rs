@@ -72,9 +72,9 @@ impl PeerCheck {
             None => HandshakeError::Connection(error.into_io_error().unwrap_or_else(|_| {
                 io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed")
             })),
-            Some("peer did not return a certificate") => {
-                HandshakeError::Certificate("it shows no certificate, and one is required".into())
-            }
+            Some("peer did not return a certificate") => HandshakeError::Certificate(
+                "it presents no certificate, and one is required".into(),
+            ),
             Some("wrong version number" | "http request" | "packet length too long") => {
                 HandshakeError::NoTls
             }
@@ -122,10 +122,10 @@ pub fn alert(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     let errors = causes.find_map(|error| error.downcast_ref::<ErrorStack>())?;
     let why = errors.errors().iter().find_map(|error| match error.reason_code() - OFFSET {
-        116 => Some("it wants a certificate, and got none from us"),
+        116 => Some("it requires a certificate, and this side has none"),
         48 => Some("it does not know the authority of our certificate"),
-        45 => Some("it calls our certificate or its authority expired, or not valid yet"),
-        44 => Some("it calls our certificate revoked"),
+        45 => Some("it reports that our certificate or its authority is expired, or not valid yet"),
+        44 => Some("it reports that our certificate is revoked"),
         43 => Some("our certificate is not made for this purpose"),
         42 | 46 | 49 => Some("it does not accept our certificate"),
         _ => None,

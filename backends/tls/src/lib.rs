@@ -27,7 +27,6 @@ mod context;
 mod files;
 mod handshake;
 mod https;
-mod log_limit;
 mod names;
 #[cfg(test)]
 mod openssl_handshakes;
@@ -40,7 +39,6 @@ pub use context::new_context;
 pub use files::{FileError, TlsFile, certificates, validity};
 pub use handshake::{HandshakeError, alert, server_end_point};
 pub use https::{ByteStream, HttpsConnector};
-pub use log_limit::is_news;
 pub use names::{hosts, subject};
 pub use server::{ClientCheck, ServerFiles, TlsServer};
 pub use tokio_openssl::SslStream as TlsStream;

@@ -190,7 +190,7 @@ impl ZooKeeperStore {
                 Err(DcsError::NotOwner { holder: holder.map(MemberName) })
             }
             Ok(LockOwner::Contended) => {
-                let why = "the leader key changed at every try";
+                let why = "the leader key changed at every attempt";
                 Err(DcsError::unreachable(self.sessions.store(), 0, why))
             }
             // The agent learns the longest ttl and requests a shorter one, if a shorter one is possible.

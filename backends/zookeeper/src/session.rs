@@ -137,9 +137,7 @@ impl SessionsState {
         let mut next = None;
         if let Some(until) = self.keys_expire_at {
             if until <= now {
-                tracing::info!(
-                    "the session on ZooKeeper was not prolonged for a whole ttl: closed"
-                );
+                tracing::info!("the session on ZooKeeper was not renewed for a whole ttl: closed");
                 self.current = None;
                 self.former.clear();
                 self.keys_expire_at = None;
@@ -240,10 +238,10 @@ impl Sessions {
     pub fn refused(&self) -> DcsError {
         let why = match self.config.auth.is_empty() {
             true => {
-                "it wants its clients to log in, and there is no auth_data; a digest is understood, \
-                 and certificates (use_ssl), SASL is not spoken"
+                "it requires a login, and there is no auth_data; a \
+                 digest and certificates (use_ssl) are supported, and SASL is not supported"
             }
-            false => "the credentials of auth_data are not accepted (SASL is not spoken)",
+            false => "the credentials of auth_data are not accepted (SASL is not supported)",
         };
         DcsError::Refused { store: self.store(), why: why.to_owned() }
     }

@@ -1,5 +1,5 @@
-//! Metrics of the agent's own work: cycles, DCS requests, and tasks with the rule that started
-//! them. The agent records them, and only `/metrics` reads them. (REST-469)
+//! Metrics of the agent's own work: cycles, DCS requests, and tasks.
+//! The agent records them, and only `/metrics` reads them. (REST-469)
 
 use crate::metrics::http_metrics::seconds;
 use hathi_model::handover::{HandoverStep, HandoverTimes};
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::Duration;
 
-/// Limit of different pairs of task and rule; the code has fewer.
+/// Limit of different names of tasks; the code has fewer.
 const MAX_TASK_SERIES: usize = 200;
 /// Each series exists from the start, so that its first event is an increase.
 const HEARTBEAT_EVENTS: [&str; 4] = ["revoked", "would_revoke", "isolated", "stepped_down"];
@@ -38,8 +38,8 @@ pub struct AgentMetrics {
     store: Mutex<BTreeMap<&'static str, RequestTimes>>,
     /// By operation and kind of error.
     errors: Mutex<BTreeMap<(&'static str, &'static str), u64>>,
-    /// By task and the rule that started it.
-    tasks: Mutex<BTreeMap<(String, &'static str), u64>>,
+    /// By the name of the task.
+    tasks: Mutex<BTreeMap<String, u64>>,
     /// Planned changes of the leader by step, in the order of the steps.
     handovers: Mutex<[RequestTimes; HandoverStep::ALL.len()]>,
     /// By the names of `HEARTBEAT_EVENTS`.
@@ -65,12 +65,11 @@ impl AgentMetrics {
         }
     }
 
-    /// Records the start of a task (a promotion, a demotion, a restart …) and the rule that
-    /// demanded it.
-    pub fn record_task(&self, name: &str, rule: &'static str) {
+    /// Records the start of a task (a promotion, a demotion, a restart …).
+    pub fn record_task(&self, name: &str) {
         let mut tasks = self.tasks.lock();
         if tasks.len() < MAX_TASK_SERIES {
-            *tasks.entry((name.to_owned(), rule)).or_default() += 1;
+            *tasks.entry(name.to_owned()).or_default() += 1;
         }
     }
 
@@ -143,11 +142,10 @@ impl AgentMetrics {
             let _ = writeln!(out, "{name}{{{labels},{more}}} {count}");
         }
         let name = "hathi_tasks_total";
-        let help =
-            "Promotions, demotions and other long tasks begun, by the rule that wanted them.";
+        let help = "Promotions, demotions and other long tasks begun.";
         write_header(out, name, "counter", help);
-        for ((task, rule), count) in self.tasks.lock().iter() {
-            let more = format!("task=\"{task}\",rule=\"{rule}\"");
+        for (task, count) in self.tasks.lock().iter() {
+            let more = format!("task=\"{task}\"");
             let _ = writeln!(out, "{name}{{{labels},{more}}} {count}");
         }
 

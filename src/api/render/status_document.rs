@@ -162,7 +162,7 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
     let problems = snapshot.problems.iter().map(|problem| ProblemDocument {
         kind: problem.kind.as_str().to_owned(),
         what: problem.what.clone(),
-        advice: problem.advice.to_owned(),
+        advice: problem.advice.clone(),
     });
     StatusDocument {
         state: pg_status.state_text().to_owned(),

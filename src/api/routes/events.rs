@@ -26,7 +26,6 @@ use hathi_dcs::{Millis, boottime};
 use hathi_ha::switchover::completed::CompletedHandover;
 use hathi_model::decision::DecisionEntry;
 use hathi_rest::python_json;
-use hathi_tls::is_news;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::{Method, StatusCode};
 use serde_json::json;
@@ -131,9 +130,7 @@ async fn register_router(
 ) -> Result<Registration, String> {
     let refuse = |why: &str| {
         let text = format!("switchovers do not wait for this router: {why}");
-        if is_news(&format!("{name} {why}")) {
-            tracing::warn!("router {name:?}: {text}");
-        }
+        tracing::warn!("router {name:?}: {text}");
         text
     };
     if name.len() > MAX_ROUTER_NAME_BYTES || name.chars().any(char::is_control) {

@@ -10,7 +10,6 @@ use crate::routes::write_request::{BodyPolicy, JsonObject, route};
 use crate::snapshot::Snapshot;
 use hathi_dcs::{Lsn, Millis, boottime};
 use hathi_model::peers::FailsafeRequest;
-use hathi_tls::is_news;
 use http::header::HeaderValue;
 use http::{Method, StatusCode};
 use warp::Filter;
@@ -56,9 +55,7 @@ fn answer_failsafe_request(context: &ApiContext, document: &JsonObject, now: Mil
     let failsafe_request = match verify_request(failsafe_request, snapshot) {
         Ok(verified) => verified,
         Err(why) => {
-            if is_news(&why) {
-                tracing::warn!("REST API: POST /failsafe is refused: {why}");
-            }
+            tracing::warn!("REST API: POST /failsafe is refused: {why}");
             return response::text(StatusCode::INTERNAL_SERVER_ERROR, why);
         }
     };

@@ -6,7 +6,6 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hathi_config::{RestConfig, VerifyClient};
 use hathi_dcs::{Millis, boottime};
-use hathi_tls::is_news;
 use http::StatusCode;
 use http::header::{AUTHORIZATION, HeaderMap, ORIGIN};
 use parking_lot::Mutex;
@@ -127,8 +126,8 @@ impl Access {
         format!("{} ({login}{certificate})", client_address(peer))
     }
 
-    /// Runs all configured checks in order; the first that fails determines the answer. Logs a refusal, each
-    /// once a minute. (REST-271, REST-552)
+    /// Runs all configured checks in order; the first that fails determines the answer. Logs a refusal.
+    /// (REST-271, REST-552)
     pub async fn check(
         &self,
         endpoint: &str,
@@ -137,11 +136,11 @@ impl Access {
         snapshot: &Snapshot,
     ) -> Result<(), AccessDenied> {
         self.run_checks(peer, headers, snapshot).await.inspect_err(|denial| {
-            let line =
-                format!("/{endpoint} is refused to {}: {}", client_address(peer), denial.text());
-            if is_news(&line) {
-                tracing::warn!("REST API: {line}");
-            }
+            tracing::warn!(
+                "REST API: /{endpoint} is refused to {}: {}",
+                client_address(peer),
+                denial.text()
+            );
         })
     }
 

@@ -9,7 +9,7 @@ use crate::server::reloadable_config::ReloadableConfig;
 use crate::server::unix_socket::LocalSocket;
 use crate::server::write_timeout::{Transport, WriteTimeout};
 use futures::FutureExt;
-use hathi_tls::{HandshakeError, is_news};
+use hathi_tls::HandshakeError;
 use http::{StatusCode, Uri};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -234,8 +234,8 @@ async fn accept_tls<S: Routes>(
                 serve_connection(stream, peer_label, peer, context, slot).await;
             }
             // Everything else is what strangers do to an open port. (REST-494)
-            Ok(Err(HandshakeError::Certificate(why))) if is_news(&format!("REST API: TLS {peer_label}")) => {
-                tracing::warn!("REST API: {peer_label} is turned away: {why}");
+            Ok(Err(HandshakeError::Certificate(why))) => {
+                tracing::warn!("REST API: {peer_label} is refused: {why}");
             }
             Ok(Err(why)) => tracing::debug!(peer = %peer_label, %why, "REST API: no TLS handshake"),
             Err(_) => tracing::debug!(peer = %peer_label, "REST API: the TLS handshake took too long"),

@@ -271,7 +271,7 @@ async fn one_certificate_serves_for_everything(kind: &str) {
     let says = "its certificate (CN=root) is refused: unable to get local issuer certificate (CN=hathi test CA)";
     assert_eq!(why, says);
     let why = is_refused(&config, &ours, None).await.expect("no certificate");
-    assert!(why.contains("shows no certificate"), "{why}");
+    assert!(why.contains("presents no certificate"), "{why}");
 }
 
 /// Waits until the server presents a certificate that `ca` signed.

@@ -257,12 +257,12 @@ fn create_cluster_directory(requested: Option<&Path>) -> anyhow::Result<(PathBuf
         return Ok((dir.context("no temporary directory can be created")?.keep(), true));
     };
     let dir = std::path::absolute(requested)
-        .with_context(|| format!("{} is no usable path", requested.display()))?;
+        .with_context(|| format!("{} is not a usable path", requested.display()))?;
     match std::fs::read_dir(&dir) {
         Ok(mut entries) => {
             ensure!(
                 entries.next().is_none(),
-                "--dir {}: not empty; the demo wants a new or empty directory",
+                "--dir {}: not empty; the demo needs a new or empty directory",
                 dir.display()
             );
             Ok((dir, false))

@@ -184,7 +184,7 @@ impl Takeover {
             if !can_be_shared(rules) {
                 section[key] = json!(rules);
                 notes.remarks.push(format!(
-                    "{key} stands in the section postgresql, because its lines name files of this node or contain \
+                    "{key} is written in the section postgresql, because its lines name files of this node or contain \
                      secrets, and everyone who can read the cluster's settings would see them"
                 ));
             }
@@ -256,7 +256,7 @@ impl Takeover {
         };
         if listens.iter().all(is_local) {
             notes.todo.push(
-                "if other nodes shall follow this one: PostgreSQL listens for this machine alone; change \
+                "if other nodes shall follow this one: PostgreSQL accepts only connections from this machine; change \
                  postgresql.listen, and restart it once with hathi ctl restart"
                     .to_owned(),
             );
@@ -365,22 +365,22 @@ impl Takeover {
             altered.filter(|name| !RECOVERY_PARAMETERS.contains(name)).collect();
         if !altered.is_empty() {
             remarks.push(format!(
-                "{} was set by ALTER SYSTEM, which beats every configuration; after ALTER SYSTEM RESET the value here \
+                "{} was set by ALTER SYSTEM, which overrides every configuration; after ALTER SYSTEM RESET the value here \
                  counts",
                 altered.join(", ")
             ));
         }
         if !server.slots.is_empty() {
             remarks.push(
-                "the replication slots are left alone (ignore_slots); drop those that no reader needs any more, or they \
-                 keep WAL for ever"
+                "the replication slots are left alone (ignore_slots); drop those that no reader needs any more, or \
+                 they keep WAL indefinitely"
                     .to_owned(),
             );
         }
         if server.parameters.get("synchronous_standby_names").is_some_and(|names| !names.is_empty())
         {
             remarks.push(
-                "synchronous_standby_names has to name members, or commits wait for ever; better remove it when the \
+                "synchronous_standby_names has to name members, or commits wait indefinitely; it is best to remove it when the \
                  standbys are members, and switch synchronous_mode on"
                     .to_owned(),
             );

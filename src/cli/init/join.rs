@@ -52,7 +52,9 @@ impl Invitation {
     /// Asks for the secret or a token, and then asks the member.
     pub async fn fetch(member: &str, args: &InitArgs) -> anyhow::Result<Self> {
         let address = Address::parse(member, Some(args.raft_port)).with_context(|| {
-            format!("--join: {member:?} is no address of a member, such as 10.0.0.1 or db1:2222")
+            format!(
+                "--join: {member:?} is not an address of a member, such as 10.0.0.1 or db1:2222"
+            )
         })?;
         let options = [
             &args.cluster,
@@ -65,7 +67,7 @@ impl Invitation {
         ];
         ensure!(
             options.iter().all(|option| option.is_none()),
-            "--join {member}: that member tells the cluster, its nodes, its store, TLS, the clients and fast failover; leave out those options"
+            "--join {member}: the name of the cluster, its nodes, its store, TLS, the clients and fast failover come from that member; leave out those options"
         );
         let credential = questions::secret("Secret of the cluster, or a token").await?;
         let answer = hathi_stores::fetch_invitation(&address.to_string(), &credential)
@@ -208,7 +210,7 @@ impl Invitation {
             }
         }
         let Value::Object(mut document) = document else {
-            bail!("the member's configuration is no mapping")
+            bail!("the member's configuration is not a mapping")
         };
         if let Some(Value::Object(raft)) = document.get_mut("raft") {
             raft.insert("partner_addrs".to_owned(), self.partners(&own["raft"]["self_addr"]));

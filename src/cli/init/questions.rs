@@ -175,7 +175,7 @@ pub fn check_same_network(option: &str, other: &str, own: &str) -> anyhow::Resul
 fn parse_clients(list: &str) -> anyhow::Result<Vec<String>> {
     let networks = split_list(list);
     for network in &networks {
-        ensure!(is_network(network), "--clients: {network:?} is no network such as 10.0.0.0/24");
+        ensure!(is_network(network), "--clients: {network:?} is not a network such as 10.0.0.0/24");
     }
     Ok(networks)
 }
@@ -233,7 +233,7 @@ pub fn resolve(option: &str, text: &str) -> anyhow::Result<IpAddr> {
     let by_name = || (text, 0).to_socket_addrs().ok()?.next().map(|found| found.ip());
     let address = text.parse::<IpAddr>().ok().or_else(|| is_name.then(by_name)?);
     let address = address.filter(|address| !address.is_unspecified() && !address.is_multicast());
-    let address = address.with_context(|| format!("{option}: {text:?} is no IP address of a node, such as 10.0.0.1, and no name that has one"))?;
+    let address = address.with_context(|| format!("{option}: {text:?} is neither an IP address, such as 10.0.0.1, nor a host name that resolves to one"))?;
     // Debian's installer writes this line for the machine's own name.
     ensure!(
         !is_name || address != IpAddr::from([127, 0, 1, 1]),

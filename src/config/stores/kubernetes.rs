@@ -21,7 +21,7 @@ pub(super) fn kubernetes(section: &Reader<'_>, root: &Reader<'_>) -> Option<Kube
     let retriable_http_codes = codes.texts().into_iter().filter_map(|code| {
         let number = code.trim().parse::<u16>().ok().filter(|code| (400..600).contains(code));
         if number.is_none() {
-            codes.warn(format!("{code:?} is no HTTP status from 400 to 599; ignored"));
+            codes.warn(format!("{code:?} is not an HTTP status from 400 to 599; ignored"));
         }
         number
     });
@@ -70,7 +70,7 @@ fn namespace(section: &Reader<'_>, root: &Reader<'_>) -> Option<String> {
     let (own, path) = (section.get("namespace"), root.get("namespace"));
     let named = own.text().unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
     if !is_namespace(&named) {
-        own.fail(format!("is {named:?}, which is no namespace of Kubernetes"));
+        own.fail(format!("is {named:?}, which is not a namespace of Kubernetes"));
         return None;
     }
     match path.text() {

@@ -20,7 +20,7 @@ pub(super) fn redis(section: &Reader<'_>) -> Option<RedisSection> {
     }
     let hosts = addresses(&listed, port);
     if section.get("sentinel").is_present() {
-        section.get("sentinel").fail("is no option; write sentinels: [host:26379]");
+        section.get("sentinel").fail("is not an option; write sentinels: [host:26379]");
     }
     let tls = section.get("use_ssl").flag().then(|| RedisTlsSection {
         cacert: section.get("cacert").file(),

@@ -29,7 +29,7 @@ pub(super) fn zookeeper(section: &Reader<'_>) -> Option<ZooKeeperSection> {
     if auth_data.get("sasl").is_present() {
         // The server would not know the scheme `sasl` and would close the connection. (DCS-142)
         auth_data.get("sasl").fail(
-            "SASL is not spoken; use a digest (auth_data: {digest: \"user:password\"}) or a client's \
+            "SASL is not supported; use a digest (auth_data: {digest: \"user:password\"}) or a client's \
              certificate (use_ssl, cert, key)",
         );
         return None;
@@ -50,7 +50,7 @@ fn tls(section: &Reader<'_>) -> ZooKeeperTlsSection {
     if !verify {
         section
             .get("verify")
-            .warn("any server is believed then: nothing in its certificate is checked");
+            .warn("any server is trusted then: nothing in its certificate is checked");
     }
     ZooKeeperTlsSection {
         verify,
@@ -77,7 +77,7 @@ fn acls(listed: &Reader<'_>) -> Vec<(String, Vec<ZooKeeperRight>)> {
             match known.iter().find(|(name, _)| name.eq_ignore_ascii_case(&word)) {
                 Some((_, right)) => given.push(*right),
                 None => rights.fail(format!(
-                    "{word:?} is no right; there are CREATE, READ, WRITE, DELETE, ADMIN and ALL"
+                    "{word:?} is not a permission; use CREATE, READ, WRITE, DELETE, ADMIN and ALL"
                 )),
             }
         }

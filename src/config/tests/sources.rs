@@ -82,7 +82,7 @@ fn odd_numbers_are_named() {
         assert_eq!(warnings.len(), usize::from(is_odd), "{key}: {text}: {warnings:?}");
         for warning in warnings {
             let said = warning.to_string();
-            assert!(said.contains(".yml:1: ") && said.contains("no decimal number"), "{said}");
+            assert!(said.contains(".yml:1: ") && said.contains("not a decimal number"), "{said}");
             assert!(!said.contains("0755"), "{said}");
         }
     }

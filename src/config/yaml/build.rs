@@ -142,7 +142,7 @@ impl TreeBuilder {
         }
         if let Some(OpenCollection { kind: OpenKind::Map { key: None, .. }, .. }) = self.open.last()
         {
-            return fault(line, "a list or mapping stands where a key is expected");
+            return fault(line, "there is a list or mapping where a key is expected");
         }
         self.count(1, line)?;
         self.open.push(open);
@@ -256,7 +256,7 @@ fn key_text(node: YamlNode, line: usize) -> Result<String, YamlError> {
         YamlValue::Int(value) => Ok(value.to_string()),
         YamlValue::Float(value) => Ok(value.to_string()),
         YamlValue::List(_) | YamlValue::Map(_) => {
-            fault(line, "a list or mapping stands where a key is expected")
+            fault(line, "there is a list or mapping where a key is expected")
         }
     }
 }

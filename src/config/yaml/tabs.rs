@@ -19,7 +19,7 @@ pub(super) fn refuse(text: &str, inside: &[(usize, usize)]) -> Result<(), YamlEr
             }
             '#' if !quoted && before.is_whitespace() => comment = true,
             '\t' if !quoted && !comment => {
-                let text = "a tab stands between tokens; YAML 1.1 allows only blanks: replace it";
+                let text = "there is a tab between tokens; YAML 1.1 allows only blanks: replace it";
                 return Err(YamlError { line, text: text.to_owned() });
             }
             _ => {}

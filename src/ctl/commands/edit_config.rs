@@ -113,7 +113,7 @@ fn stored_config(
         (Some(config), _) => Ok(config),
         (None, Some(version)) if is_replaced => Ok(Stored { value: Map::new(), version }),
         (None, Some(_)) => Err(CtlError::refused(format!(
-            "The config key of the cluster {name} is no JSON object. Replace it: --replace FILE"
+            "The config key of the cluster {name} is not a JSON object. Replace it: --replace FILE"
         ))),
         (None, None) => {
             Err(CtlError::refused(format!("The config key does not exist in the cluster {name}")))
@@ -218,7 +218,7 @@ async fn merge_concurrent_change(
     let (own, other) = (changes::patch(before, after), changes::patch(before, &now.value));
     let collisions = changes::collisions(&own, &other);
     if !collisions.is_empty() {
-        let text = "Both changes set another value, and yours would count";
+        let text = "Both changes set a different value, and yours would replace the other";
         console.print_line(format!("{text}: {}", collisions.join(", ")));
     }
     console.print_line("With your changes:");

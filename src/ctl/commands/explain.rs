@@ -47,7 +47,7 @@ pub async fn run(context: &Context<'_>, arguments: &ExplainArguments) -> Result<
     let at = at.map_err(|error| CtlError::refused(format!("--at: {error}")))?.flatten();
     let at = at.map(|at| at.to_utc());
     if at.is_some_and(|at| at > Utc::now()) {
-        return Err(CtlError::refused("--at: this moment is still to come; name one in the past"));
+        return Err(CtlError::refused("--at: this time is in the future; name one in the past"));
     }
     let no_name = |_| {
         CtlError::Usage("Name the cluster with --cluster, or set scope in the configuration".into())
@@ -103,7 +103,7 @@ fn named_members<'a>(
         let all = selection::names(&members);
         members.retain(|member| member.name.as_str() == name);
         if members.is_empty() {
-            let text = format!("{name} is no member of {}; its members: {all}", cluster.name);
+            let text = format!("{name} is not a member of {}; its members: {all}", cluster.name);
             return Err(CtlError::refused(text));
         }
     }
@@ -185,8 +185,7 @@ fn serialize_decision<S: Serializer>(
 
 impl Explanation {
     fn lines(&self) -> Vec<String> {
-        let sentence = |reason: &DecisionReason| format!("{} ({})", reason.why, reason.rule);
-        let mut reasons = self.reasons.iter().map(sentence);
+        let mut reasons = self.reasons.iter().map(|reason| reason.why.clone());
         let first = reasons.next().unwrap_or_default();
         let mut lines = vec![format!("{} {first}", self.name)];
         if let Some(DecisionDocument { since, at, times, line, .. }) = &self.decision {
@@ -226,7 +225,7 @@ fn explain(
                 if at.is_none() && is_outdated(view, name, log) {
                     explanation.notes.push(
                         "since then the leader has changed, and this member has not decided anything; hathi ctl \
-                         doctor tells whether its HA loop works"
+                         doctor shows whether its HA loop works"
                             .to_owned(),
                     );
                 }
@@ -242,7 +241,7 @@ fn explain(
         None => records::explain(view, name),
         Some(at) => records::explain_past(view, name, at),
     };
-    explanation.notes.push(format!("{missing}; this is what the DCS tells"));
+    explanation.notes.push(format!("{missing}; this is what the DCS shows"));
     explanation
 }
 
@@ -276,12 +275,12 @@ mod tests {
             ..entry(60, "held by p1", "no action. I am (p2), a secondary", &[])
         }];
         let actual = explain(&view, &"p2".into(), &Ok(log.clone()), None).lines();
-        assert_eq!(actual[0], "p2 is not the leader: p1 holds the leader lock (HA-065)");
+        assert_eq!(actual[0], "p2 is not the leader: p1 holds the leader lock");
         assert!(
             actual[1].contains("3 times until") && actual[1].ends_with("a secondary"),
             "{actual:?}"
         );
-        assert_eq!(actual[2], "  it could take over now (HA-076)");
+        assert_eq!(actual[2], "  it could take over now");
         let actual = explain(&view, &"p3".into(), &Ok(log), None).lines();
         assert!(
             actual[2].starts_with("  it could not take over now: its tags forbid"),

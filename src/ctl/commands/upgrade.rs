@@ -170,7 +170,7 @@ fn check_cluster(view: &ClusterView, held_back: Option<&MemberName>) -> Result<M
     }
     if let Some(name) = held_back {
         if view.member(name).is_none() || *name == leader.name {
-            return Err(format!("--hold-back: {name} is no standby of this cluster"));
+            return Err(format!("--hold-back: {name} is not a standby of this cluster"));
         }
         // Without a fence set the other voters confirm every commit.
         if view.sync.as_ref().is_some_and(|sync| sync.value.is_fence_set(|voter| voter == name)) {
@@ -382,7 +382,7 @@ impl Command<'_> {
         let lines = [
             format!("Plan: upgrade cluster {} from PostgreSQL {} to {}", self.cluster.name, upgrade.from(), request.to),
             format!("  1. The routers pause their clients. {leader} stops PostgreSQL, and runs pg_upgrade."),
-            "  2. The standbys build the new version from their own files. They answer reads but for one restart.".into(),
+            "  2. The standbys build the new version from their own files. They answer reads except during one restart.".into(),
         ];
         let rest = [
             "  3. The upgrade is decided. Until then any failure returns the cluster to the old version.".into(),
@@ -552,7 +552,7 @@ mod tests {
             (("failover", r#"{"leader":"a","member":"b"}"#), None, "switchover is pending"),
             (("members/b", behind), None, "b is 858 MB behind"),
             (("members/b", r#"{"state":"stopped"}"#), None, "b does not stream"),
-            (("leader", "a"), Some("a"), "a is no standby"),
+            (("leader", "a"), Some("a"), "a is not a standby"),
             (("sync", r#"{"leader":"a","sync_standby":"b"}"#), Some("b"), "commits need b"),
         ] {
             let why = check_cluster(&view(&[change]), held_back.map(MemberName::from).as_ref())

@@ -57,7 +57,7 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
             let read = applied_config::load_view_when_applied(context, &cluster, by);
             let late = |_| {
                 Err(CtlError::refused(
-                    "the DCS or a member does not answer; hathi ctl doctor tells which",
+                    "the DCS or a member does not answer; hathi ctl doctor shows which",
                 ))
             };
             tokio::time::timeout(left + SHORTEST_READ, read).await.unwrap_or_else(late)

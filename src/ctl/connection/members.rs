@@ -32,7 +32,7 @@ impl fmt::Display for MemberError {
             false if self.why.contains("certificate") => {
                 "name its authority in ctl.cacert; -k accepts every certificate"
             }
-            false => "look whether its agent runs, and whether this machine may reach it",
+            false => "check that its agent runs, and that this machine can reach it",
         };
         write!(f, "member {}: {}; {advice}", self.member, self.why)
     }
@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn an_error_names_the_next_step() {
         for (why, may_have_acted, advice) in [
-            ("http://h:1/restart: Connection refused", false, "whether its agent runs"),
+            ("http://h:1/restart: Connection refused", false, "that its agent runs"),
             ("https://h:1/restart: invalid peer certificate", false, "ctl.cacert"),
             ("http://h:1/restart: no answer in time", true, "`list` shows it"),
         ] {

@@ -67,7 +67,7 @@ pub fn check_routing(view: &ClusterView, results: &[HealthChecks]) -> Vec<Findin
             let what = format!(
                 "no member answers GET /{path} with 200: clients that write find no server"
             );
-            let advice = "hathi ctl explain tells why no member leads";
+            let advice = "hathi ctl explain shows why no member leads";
             Finding::error(Check::Balancer, subject, what, advice)
         }
         [primary] => {

@@ -120,7 +120,7 @@ fn check_validity(
         );
     }
     if end - now < EXPIRY_WARNING {
-        let what = format!("ends on {day}, in {} days", (end - now).num_days());
+        let what = format!("expires on {day}, in {} days", (end - now).num_days());
         return Finding::warning(Check::Certificate, subject, what, RENEWAL);
     }
     Finding::good(Check::Certificate, subject, format!("is valid until {day}"))

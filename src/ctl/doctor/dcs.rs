@@ -136,7 +136,7 @@ fn check_configuration(view: &ClusterView) -> Vec<Finding> {
     let subject = "dynamic configuration";
     let advice = "correct it with hathi ctl edit-config";
     if view.unreadable_config.is_some() {
-        let what = "is no JSON object; members keep the configuration that they had";
+        let what = "is not a JSON object; members keep the configuration that they had";
         return vec![Finding::error(Check::Configuration, subject, what, advice)];
     }
     let Some(config) = &view.config else { return Vec::new() };
@@ -177,7 +177,7 @@ mod tests {
         let typo = cluster(&[("config", Some(json!({"ttll": 30})))]);
         assert_findings(&check_configuration(&typo), &[(Severity::Warning, "ttll")]);
         let garbage = cluster(&[("config", Some("ttl: 30".into()))]);
-        assert_findings(&check_configuration(&garbage), &[(Severity::Error, "no JSON object")]);
+        assert_findings(&check_configuration(&garbage), &[(Severity::Error, "not a JSON object")]);
     }
 
     /// Proves CTL-577.

@@ -57,7 +57,7 @@ fn check_member(candidate: &Member, slots: &[String], runs_hathi: bool) -> Findi
     let what = format!("failover slots that are not ready: {}", missing.join(", "));
     let advice = "after a failover to it their consumers lose their place; a standby needs sync_replication_slots and \
                   hot_standby_feedback, and a new slot is ready only after its consumer has confirmed a change; \
-                  PostgreSQL's log there tells the rest";
+                  PostgreSQL's log there has the details";
     Finding::warning(Check::Slot, name, what, advice)
 }
 

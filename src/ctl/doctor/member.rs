@@ -66,7 +66,7 @@ fn check_member(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
     let status = match &member.status {
         Ok(status) => status,
         Err(why) => {
-            let advice = "start its agent, or open the way to its REST API: balancers and other members need it, too";
+            let advice = "start its agent, or make its REST API reachable: balancers and other members need it, too";
             let what = format!("its REST API does not answer: {why}");
             return vec![Finding::error(Check::Member, name, what, advice)];
         }
@@ -85,8 +85,13 @@ fn check_member(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
         findings.push(Finding::warning(Check::Slot, name, what, advice));
     }
     if member.is_alive == Some(false) {
-        let advice = "its log tells what the loop waits for; restart the agent if nothing moves";
-        findings.push(Finding::error(Check::Member, name, "its HA loop stands still", advice));
+        let advice = "its log shows what the loop waits for; restart the agent if nothing changes";
+        findings.push(Finding::error(
+            Check::Member,
+            name,
+            "its HA loop does not make progress",
+            advice,
+        ));
     }
     // Both times come from the member's own clock.
     let silent = member.clock.as_ref().zip(status.dcs_last_seen);
@@ -95,7 +100,8 @@ fn check_member(view: &ClusterView, member: &MemberFacts) -> Vec<Finding> {
         silent.filter(|seconds| *seconds > i64::from(dynamic_settings::timing(view).ttl))
     {
         let what = format!("it has not reached the DCS for {seconds} s");
-        let advice = "check the way from this member to the DCS: without it the member cannot lead";
+        let advice =
+            "check the network between this member and the DCS: without it the member cannot lead";
         findings.push(Finding::error(Check::Member, name, what, advice));
     }
     if let Some(mean) = mean_request(&member.metrics)
@@ -165,7 +171,10 @@ pub(super) mod tests {
                 answered("p1", json!({"unknown_slots": ["plain"]})),
                 (Severity::Warning, "not declared: plain;"),
             ),
-            (MemberFacts { is_alive: Some(false), ..good }, (Severity::Error, "stands still")),
+            (
+                MemberFacts { is_alive: Some(false), ..good },
+                (Severity::Error, "does not make progress"),
+            ),
             (answered("p1", json!({"dcs_last_seen": now - 31})), (Severity::Error, "for 31 s")),
         ] {
             assert_findings(&check_agents(&view, &[member]), &[expected]);

@@ -20,12 +20,12 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
     let mut findings = Vec::new();
     match working_leader(view) {
         Err(why) => {
-            let advice = "hathi ctl explain tells why no member leads";
+            let advice = "hathi ctl explain shows why no member leads";
             findings.push(Finding::error(Check::Replication, "cluster", why, advice));
         }
         Ok(leader) => {
             let lagging = streaming_problems(view);
-            let advice = "its agent's log tells why; hathi ctl reinit copies the data again";
+            let advice = "its agent's log shows why; hathi ctl reinit copies the data again";
             findings.extend(lagging.into_iter().map(|what| warning(what, advice)));
             let advice = "change the tags, or add a replica";
             findings.extend(candidate_problem(view).map(|what| warning(what, advice)));
@@ -87,7 +87,7 @@ fn check_slots(view: &ClusterView) -> Vec<Finding> {
     let missing = plan::permanent_slots(view).into_iter().filter(is_missing);
     findings.extend(missing.map(|name| {
         let what = "is a permanent slot, and the leader does not have it";
-        let advice = "the leader's log tells why; a slot that lost its WAL has to be dropped first";
+        let advice = "the leader's log shows why; a slot that lost its WAL has to be dropped first";
         Finding::warning(Check::Slot, format!("slot {name}"), what, advice)
     }));
     findings

@@ -39,7 +39,7 @@ pub async fn load_view_when_applied(
             None => return cluster.load_view().await,
             Some((member, _)) if by.left().is_zero() => {
                 return Err(CtlError::refused(format!(
-                    "{} has not applied the dynamic configuration yet; hathi ctl doctor tells whether it reaches the DCS",
+                    "{} has not applied the dynamic configuration yet; hathi ctl doctor shows whether it reaches the DCS",
                     member.name
                 )));
             }

@@ -197,7 +197,7 @@ async fn wait_for_result(
             }
         }
         if reads_without_request > 1 {
-            let why = "the members dropped the request; the log of the leader tells why".to_owned();
+            let why = "the members dropped the request; the log of the leader shows why".to_owned();
             let text = format!("{} failed", request.title());
             return Some(OperatorReply::new(503, text).with_reasons([why]));
         }

@@ -116,7 +116,7 @@ fn select_by_role_and_name<'a>(
     for name in names {
         if !members.iter().any(|member| member.name.as_str() == name) {
             console.warn(format!(
-                "{name} is left out: it is no member of {cluster} with the role that was asked for"
+                "{name} is left out: it is not a member of {cluster} with the role that was asked for"
             ));
         }
     }

@@ -327,7 +327,7 @@ impl Plan {
                     format!("synchronous standbys: {standbys}; a standby cluster has none")
                 }
                 false => {
-                    format!("synchronous standbys: {standbys}; the next leader chooses them anew")
+                    format!("synchronous standbys: {standbys}; the next leader chooses them again")
                 }
             });
         }
@@ -590,7 +590,7 @@ mod tests {
                 "  c cannot lead: not a synchronous standby",
             ]
         );
-        assert_eq!(actual[5], "  synchronous standbys: b; the next leader chooses them anew");
+        assert_eq!(actual[5], "  synchronous standbys: b; the next leader chooses them again");
         let actual = lines(&view_of(""), &request(false, Some("c")));
         assert_eq!(actual[1], "  next leader: c");
         assert!(

@@ -16,5 +16,6 @@ pub async fn fetch_status(
 ) -> Result<StatusDocument, String> {
     let answer = context.members.send(member, Method::GET, "patroni", None).await;
     let answer = answer.map_err(|error| error.why)?;
-    serde_json::from_slice(&answer.body).map_err(|_| "its answer is no status document".to_owned())
+    serde_json::from_slice(&answer.body)
+        .map_err(|_| "its answer is not a status document".to_owned())
 }

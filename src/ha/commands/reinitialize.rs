@@ -48,7 +48,7 @@ pub async fn reinitialize(
     let source = if from_leader { cycle.upstream(&leader) } else { clone_source(cycle) };
     let Some(source) = source else {
         return ReinitDecision::Refused(format!(
-            "the leader {leader} has not said where its PostgreSQL is, can not reinitialize"
+            "the leader {leader} has not published the address of its PostgreSQL, can not reinitialize"
         ));
     };
     cycle.add_reason("HA-055", format!("an operator asked for a new copy of {}", source.name));

@@ -113,7 +113,7 @@ impl Cycle<'_> {
                 {
                     self.add_reason(
                         "HA-304",
-                        "the keeper did not renew the lease: this cycle does",
+                        "the lease was not renewed in the background, so this cycle renews it",
                     );
                     self.confirm_lock().await;
                     self.lock.clone()

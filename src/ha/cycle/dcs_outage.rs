@@ -79,7 +79,7 @@ pub async fn on_dcs_unreachable(cycle: &mut Cycle<'_>) -> Decision {
     match until {
         Some(until) if !cycle.is_demotion_due(until) => {
             let remaining_ms = until.since(cycle.now());
-            cycle.add_reason("HA-304", format!("the lease lives for {remaining_ms} ms more"));
+            cycle.add_reason("HA-304", format!("the lease is valid for another {remaining_ms} ms"));
             let at = until.minus(DemotionMargins::of(cycle.settings.timing).demote);
             let retry_at = cycle.now().plus(FAILSAFE_RETRY_MS);
             let at = if cycle.settings.failsafe_mode { at.min(retry_at) } else { at };

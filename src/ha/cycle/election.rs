@@ -86,11 +86,11 @@ pub async fn acquire_lock(cycle: &mut Cycle<'_>) -> Decision {
             Decision::task("promoted without lock", Task::Promote)
         }
         Err(DcsError::NotOwner { holder }) => {
-            cycle.add_reason("HA-081", format!("{holder:?} was faster"));
+            let holder = holder.as_ref().map_or("another member", MemberName::as_str);
+            cycle.add_reason("HA-081", format!("{holder} was faster"));
             cycle.loop_state.needs_latest_view = true;
             let at = cycle.now();
-            Decision::line("following new leader after trying and failing to obtain lock")
-                .again_at(at)
+            Decision::line("following the new leader, which acquired the lock first").again_at(at)
         }
         Err(error) => {
             // This member may own the lock now: the next cycle asks. (DCS-025)
@@ -418,7 +418,7 @@ async fn withdraw_candidacy(cycle: &mut Cycle<'_>) {
     if !names_me || cycle.settings.pause {
         return;
     }
-    cycle.add_reason("HA-075", "the request that names me is taken off: I may not lead");
+    cycle.add_reason("HA-075", "the request that names me is withdrawn: I may not lead");
     let by = cycle.dcs_deadline();
     if let Err(error) = request::clear(cycle.ports, &cycle.view, by).await {
         cycle.add_reason("HA-075", format!("/failover was not cleaned: {error}"));

@@ -42,7 +42,10 @@ pub async fn follow(cycle: &mut Cycle<'_>, leader: &MemberName) -> Decision {
         return Decision::task(line, Task::Demote(Demotion::LostLock));
     }
     if cycle.settings.standby_cluster.is_some() && cycle.upstream(leader).is_none() {
-        cycle.add_reason("HA-111", format!("{leader} does not say where its PostgreSQL is"));
+        cycle.add_reason(
+            "HA-111",
+            format!("{leader} has not published the address of its PostgreSQL"),
+        );
         return Decision::line("continue following the old known standby leader");
     }
     let plan = FollowPlan {
@@ -87,7 +90,7 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
     }
     if cycle.loop_state.rewind == RewindState::NotNeeded && target_timeline::blocks_streaming(cycle)
     {
-        cycle.add_reason("HA-380", "my recovery aims at another timeline than the leader's");
+        cycle.add_reason("HA-380", "my recovery target is another timeline than the leader's");
         let task = Task::Follow { upstream: plan.upstream, restart: true };
         return Decision::task("restarting to follow the timeline of the leader", task);
     }
@@ -260,7 +263,7 @@ async fn handle_missing_wal(
             cycle.loop_state.follower.forget_missing_wal();
             let task =
                 Task::Reinitialize { follow: source.clone(), source, why: ReinitReason::WalIsGone };
-            Some(Decision::task("reinitializing because the log I need is gone", task))
+            Some(Decision::task("reinitializing because the WAL that I need is gone", task))
         }
         // It replays the WAL that it has, and may not need a copy after that.
         Some(_)
@@ -270,7 +273,7 @@ async fn handle_missing_wal(
             None
         }
         Some(_) | None => {
-            let line = format!("the log I need is gone from {name}: reinitialize me");
+            let line = format!("the WAL that I need is gone from {name}: reinitialize me");
             Some(Decision::line(line).again_at(cycle.now().plus(FOLLOW_CHECK_MS)))
         }
     }
@@ -318,7 +321,8 @@ async fn try_delta_copy(cycle: &mut Cycle<'_>, leader: Option<&MemberName>) -> O
         .unwrap_or(format!("{} does not send the WAL that I need", leader.name));
     cycle.add_reason("HA-360", why);
     let fallback = may_copy_all.then(|| leader.clone());
-    let line = format!("the log I need does not come from {}: trying a delta copy", leader.name);
+    let line =
+        format!("the WAL that I need does not come from {}: trying a delta copy", leader.name);
     Some(Decision::task(line, Task::DeltaCopy { leader, fallback, why: ReinitReason::WalIsGone }))
 }
 

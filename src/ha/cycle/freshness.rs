@@ -51,7 +51,7 @@ async fn refresh_if_stale(cycle: &mut Cycle<'_>) -> Result<(), &'static str> {
         check_same_server(&before, &cycle.pg)?;
     }
     // The repetition must not use up the rest of the lease. (HA-304)
-    if cycle.is_lease_running_out() { Err("the lease runs down") } else { Ok(()) }
+    if cycle.is_lease_running_out() { Err("the lease is running out") } else { Ok(()) }
 }
 
 /// Checks that the DCS still shows what the decision was based on. The values that a leader updates
@@ -92,13 +92,13 @@ pub fn check_same_cluster(before: &ClusterView, now: &ClusterView) -> Result<(),
 pub fn check_same_server(before: &Observation, now: &Observation) -> Result<(), &'static str> {
     let summary = |pg: &Observation| (pg.alive, pg.is_primary, server_kind(&pg.server));
     if summary(before) != summary(now) {
-        return Err("PostgreSQL is not what it was");
+        return Err("the state of PostgreSQL has changed");
     }
     if before.data_dir != now.data_dir
         || before.system_id != now.system_id
         || before.unfinished_rewind != now.unfinished_rewind
     {
-        return Err("the data directory is not what it was");
+        return Err("the data directory has changed");
     }
     Ok(())
 }

@@ -26,7 +26,8 @@ pub fn on_lock_lost(cycle: &mut Cycle<'_>, holder: Option<MemberName>) -> Decisi
     if !cycle.pg.may_become_primary() {
         return Decision::line("not promoting because failed to update leader lock in DCS");
     }
-    cycle.add_reason("HA-063", format!("the lock belongs to {holder:?}"));
+    let owner = holder.as_ref().map_or("no member that is known", MemberName::as_str);
+    cycle.add_reason("HA-063", format!("the lock belongs to {owner}"));
     cycle.loop_state.rewind.request_check();
     if is_mutated(Mutation::KeepAfterLoss) {
         return Decision::line("kept on purpose");
@@ -114,7 +115,7 @@ fn warn_of_slow_stop(cycle: &mut Cycle<'_>) {
 /// Ends the cycle early because the DCS is slow and the lease runs down. The next cycle deals with
 /// that. (HA-304)
 fn end_cycle_early(cycle: &mut Cycle<'_>) -> Decision {
-    cycle.add_reason("HA-304", "the lease runs down while the DCS is slow");
+    cycle.add_reason("HA-304", "the lease is running out while the DCS is slow");
     let at = cycle.now();
     Decision::line(format!("I am ({}), the leader, and the DCS is slow", cycle.my_name()))
         .again_at(at)

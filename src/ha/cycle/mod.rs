@@ -264,7 +264,7 @@ fn agree_on_ttl(
     ports.configuration.allow_short_ttl(is_short);
     let why = match member_with_long_ttl {
         Some(member) if settings.short_ttl => {
-            format!("{} does not live with so short a ttl: 20 s are in force", member.name)
+            format!("{} does not support so short a ttl: 20 s are in force", member.name)
         }
         Some(_) | None => format!("a ttl below 20 s is in force: {is_short}"),
     };

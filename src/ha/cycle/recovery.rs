@@ -269,7 +269,7 @@ pub async fn start_as_standby(cycle: &mut Cycle<'_>) -> Decision {
         && cycle.loop_state.rewind.was_executed()
     {
         // Without the WAL of its rewind source it would never finish its recovery.
-        cycle.add_reason("HA-315", "after a rewind it starts behind a leader only");
+        cycle.add_reason("HA-315", "after a rewind it starts only when there is a leader");
         return Decision::line("waiting for a leader after a rewind");
     }
     let (upstream, line) = match standby_cluster::start_upstream(cycle) {
@@ -277,7 +277,9 @@ pub async fn start_as_standby(cycle: &mut Cycle<'_>) -> Decision {
         None => {
             let upstream = leader.as_ref().and_then(|name| cycle.upstream(name));
             if leader.is_some() && upstream.is_none() {
-                return Decision::line("waiting for the leader to say where its PostgreSQL is");
+                return Decision::line(
+                    "waiting for the leader to publish the address of its PostgreSQL",
+                );
             }
             (upstream, "starting as a secondary")
         }
@@ -300,7 +302,7 @@ pub async fn start_as_standby(cycle: &mut Cycle<'_>) -> Decision {
         }
         let fallback = cycle.settings.reinitialize_without_wal.then(|| leader.clone());
         return Decision::task(
-            "looking for the log that I need after a rewind",
+            "looking for the WAL that I need after a rewind",
             Task::DeltaCopy { leader, fallback, why: ReinitReason::WalIsGone },
         );
     }

@@ -148,7 +148,7 @@ async fn replace_unused_copy(cycle: &mut Cycle<'_>, source: Upstream) -> Decisio
 async fn on_other_history(cycle: &mut Cycle<'_>, source: Upstream, running: bool) -> Decision {
     cycle.add_reason(
         "PG-147",
-        format!("pg_rewind cannot find where my WAL parted from that of {}", source.name),
+        format!("pg_rewind cannot find where my WAL diverged from that of {}", source.name),
     );
     // It may be possible to follow another leader.
     cycle.loop_state.rewind = RewindState::Check;
@@ -165,7 +165,7 @@ async fn on_other_history(cycle: &mut Cycle<'_>, source: Upstream, running: bool
         if let Some(decision) = hand_over_lock(cycle).await {
             return decision;
         }
-        let line = "not following: my timeline parted from the leader's; reinitialize me";
+        let line = "not following: my timeline diverged from the leader's; reinitialize me";
         if running {
             return follower::stop_streaming(cycle, ("PG-147", "another history"), line.into())
                 .await;
@@ -191,7 +191,7 @@ async fn hand_over_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
     cycle.loop_state.leader.has_handed_over_lock = true;
     cycle.add_reason("PG-147", "I cannot follow the remote member, but another member can");
     cycle.release_lock_and_abstain().await;
-    Some(Decision::line("released leader key: my timeline parted from the remote member's"))
+    Some(Decision::line("released leader key: my timeline diverged from the remote member's"))
 }
 
 async fn on_rewind_failed(cycle: &mut Cycle<'_>, source: Upstream) -> Option<Decision> {

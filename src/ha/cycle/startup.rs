@@ -24,7 +24,7 @@ pub async fn on_server_starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let starts_as_primary = cycle.pg.is_primary;
     let is_stuck = cycle.pg.is_start_stuck();
     if is_stuck {
-        let why = "PostgreSQL is starting and has made no progress for a minute: its log says why";
+        let why = "PostgreSQL is starting and has made no progress for a minute: its log shows why";
         cycle.add_reason("HA-351", why);
     }
     match cycle.lock.clone() {
@@ -116,7 +116,9 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
             return Decision::line(format!("waiting for the promotion of {leader}"));
         }
         let Some(source) = clone_source(cycle) else {
-            return Decision::line(format!("waiting for {leader} to say where its PostgreSQL is"));
+            return Decision::line(format!(
+                "waiting for {leader} to publish the address of its PostgreSQL"
+            ));
         };
         if let Some(decision) = freshness::ensure_fresh(cycle).await {
             return decision;
@@ -150,10 +152,13 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
     let by = cycle.dcs_deadline();
     match cycle.ports.dcs.write_initialize("", expect, by).await {
         Ok(()) => {
-            cycle.add_reason("HA-030", "won the race for initialize");
+            cycle.add_reason(
+                "HA-030",
+                "this member creates the cluster: it has acquired the initialize key",
+            );
             // Its version shows later whether this member still owns it. (HA-308)
             if !cycle.reload_view().await || !cycle.view.is_bootstrapping() {
-                return Decision::line("won the race for initialize, and cannot read it");
+                return Decision::line("acquired the initialize key, and cannot read it");
             }
             if let Some(decision) = freshness::ensure_fresh(cycle).await {
                 return decision;
@@ -167,7 +172,7 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
         }
         Err(DcsError::Conflict { .. }) => {
             cycle.loop_state.needs_latest_view = true;
-            Decision::line("failed to acquire initialize lock")
+            Decision::line("another member creates the cluster")
         }
         Err(error) => {
             cycle.loop_state.needs_latest_view = true;
@@ -186,7 +191,10 @@ async fn copy_without_leader(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if let Some(decision) = freshness::ensure_fresh(cycle).await {
         return Some(decision);
     }
-    cycle.add_reason("HA-030", "empty data directory, no leader, a replica method that needs none");
+    cycle.add_reason(
+        "HA-030",
+        "empty data directory, no leader, a replica method that needs no leader",
+    );
     // The restored data belongs to this cluster, even if the cluster has no identifier yet.
     // (HA-038)
     cycle.loop_state.has_joined = true;

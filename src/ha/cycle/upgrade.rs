@@ -64,7 +64,7 @@ pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
         let line = Decision::line(why);
         return Some(if cycle.holds_lock() { line.again_at(now.plus(WAIT_POLL_MS)) } else { line });
     }
-    cycle.add_reason("PG-830", format!("the next work of the upgrade is {work:?}"));
+    cycle.add_reason("PG-830", format!("the next step of the upgrade is {work:?}"));
     let may_run_primary = matches!(
         work,
         UpgradeWork::UpgradePrimary | UpgradeWork::StartPrimary | UpgradeWork::Undo(_)

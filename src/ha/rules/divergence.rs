@@ -38,7 +38,7 @@ pub fn compare_histories(local: &LocalEnd, source: &SourceHistory) -> (Divergenc
     let switch_lsn = switches(at).min().unwrap_or_default();
     match compare_with_switch(local, switch_lsn) {
         (Divergence::Diverged(_), _) if !switches(at.saturating_sub(1)).is_sorted() => (
-            Divergence::OtherHistory("the positions in the leader's history do not rise"),
+            Divergence::OtherHistory("the positions in the leader's history do not increase"),
             "HA-383",
         ),
         verdict => verdict,
@@ -49,18 +49,21 @@ pub fn compare_histories(local: &LocalEnd, source: &SourceHistory) -> (Divergenc
 fn compare_with_switch(local: &LocalEnd, switch_lsn: Lsn) -> (Divergence, &'static str) {
     if !local.was_primary {
         return if local.lsn > switch_lsn {
-            (Divergence::Diverged("I replayed past the point where the timelines part"), "PG-148")
+            (
+                Divergence::Diverged("I replayed past the point where the timelines diverge"),
+                "PG-148",
+            )
         } else {
             (Divergence::None, "PG-148")
         };
     }
     if local.lsn >= switch_lsn {
-        return (Divergence::Diverged("my checkpoint lies past the switch"), "PG-149");
+        return (Divergence::Diverged("my checkpoint is after the timeline switch"), "PG-149");
     }
     match local.checkpoint_end {
         Some(end) if end == switch_lsn => (Divergence::None, "PG-150"),
-        Some(_) => (Divergence::Diverged("I wrote after the point of the switch"), "PG-150"),
-        None => (Divergence::Diverged("the end of my log cannot be read"), "PG-152"),
+        Some(_) => (Divergence::Diverged("I wrote WAL after the timeline switch"), "PG-150"),
+        None => (Divergence::Diverged("the end of my WAL cannot be read"), "PG-152"),
     }
 }
 

@@ -71,7 +71,7 @@ impl std::fmt::Display for Ineligible {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Lags { behind } => {
-                write!(f, "my log is {behind} bytes behind the leader's last known position")
+                write!(f, "my WAL is {behind} bytes behind the leader's last known position")
             }
             Self::OldTimeline { mine, cluster } => {
                 write!(f, "my timeline {mine} is behind the cluster's {cluster}")

@@ -436,7 +436,7 @@ fn delay_repeated_copies(state: &SlotState, now: Millis, plan: &mut PlannedSlots
         if remaining_ms > 0 {
             let (times, seconds) = (copied.attempts(), remaining_ms.div_ceil(1000));
             let why = format!(
-                "the slot {name} was copied from the leader and is of no use again ({times} times): not copied \
+                "the slot {name} was copied from the leader and is unusable again ({times} times): not copied \
                  before {seconds} s have passed"
             );
             remarks.push(("PG-273", why));

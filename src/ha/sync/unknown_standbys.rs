@@ -56,7 +56,7 @@ pub fn report_namesakes(cycle: &mut Cycle<'_>) {
         let from: Vec<&str> =
             strangers.iter().map(|it| it.address.as_deref().unwrap_or("this machine")).collect();
         lines.push(format!(
-            "{name} is no synchronous standby now: a standby at {from} replicates under its name and not by its \
+            "{name} is not a synchronous standby now: a standby at {from} replicates under its name and not by its \
              slot {slot}, and PostgreSQL cannot tell them apart; give that one another application_name",
             name = member.name,
             from = from.join(", "),

@@ -124,7 +124,7 @@ fn the_record_of_a_promotion() {
     };
     let before = promoting(Role::Promoted, standby(1000));
     assert!(before.contains(r#""role":"promoted""#), "{before}");
-    assert!(!before.contains("checkpoint_after_promote"), "it is no primary yet: {before}");
+    assert!(!before.contains("checkpoint_after_promote"), "it is not a primary yet: {before}");
     let after =
         promoting(Role::Primary, ServerStatus::Primary { timeline: Timeline(2), lsn: Lsn(1) });
     assert!(after.contains(r#""role":"primary""#), "{after}");

@@ -173,7 +173,7 @@ fn check_data_dir(settings: &PostgresSettings) -> Result<(), String> {
             if is_used && meta.mode() & 0o027 != 0 {
                 let mode = meta.mode() & 0o777;
                 return Err(format!(
-                    "postgresql.data_dir: {path_text} has mode {mode:o}, PostgreSQL wants 700 or 750"
+                    "postgresql.data_dir: {path_text} has mode {mode:o}, PostgreSQL requires 700 or 750"
                 ));
             }
             check_writable("postgresql.data_dir", path)

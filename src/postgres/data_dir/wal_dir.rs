@@ -53,7 +53,7 @@ pub(crate) fn clear_wal(
         let name = entry.file_name();
         let name = name.to_string_lossy();
         if !belongs_to_a_log(&name) {
-            return Err(in_the_way(format!("{name} is no WAL file")));
+            return Err(in_the_way(format!("{name} is not a WAL file")));
         }
         match system_id(&entry.path()).filter(|_| is_segment(&name)) {
             Some(segment_system_id) if segment_system_id == *cluster => is_known = true,

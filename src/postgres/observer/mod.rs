@@ -384,7 +384,7 @@ pub(crate) fn stop_abandoned_server(server: hathi_process::ProcessId) {
     if let Some(server) = Postmaster::open(server)
         && let Err(why) = server.signal(Signal::INT)
     {
-        tracing::warn!(target: "hathi::postgres", "a server that was left behind: {why}");
+        tracing::warn!(target: "hathi::postgres", "a server that an earlier agent started: {why}");
     }
 }
 

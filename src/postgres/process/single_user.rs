@@ -64,7 +64,7 @@ impl SingleUserMode {
         let name = settings.superuser.username.clone().unwrap_or_else(operating_system_user);
         tracing::warn!(
             target: "hathi::postgres",
-            "no superuser of the restored backup may log in: {name} is made one that may, in single-user mode"
+            "no superuser of the restored backup may log in: {name} is given that right, in single-user mode"
         );
         let command = self.single_user_command(settings).await?;
         let name = identifier(&name);

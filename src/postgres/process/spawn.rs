@@ -82,6 +82,10 @@ fn configure_command(
 ) -> io::Result<()> {
     command.args(arguments(settings, parameters)).args(more);
     command.envs(server_environment(std::env::var_os));
+    if settings.replication.password.is_some() {
+        // A standby would prefer it to its passfile. (PG-024)
+        command.env_remove("PGPASSWORD");
+    }
     if let Some((name, pid)) = dead_postmaster_variable(settings) {
         command.env(name, pid);
     }

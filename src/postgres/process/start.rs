@@ -305,9 +305,12 @@ impl Starter {
                 .filter(|file| file.pid == postmaster.id.pid)
                 .map(|file| file.status);
             // The status in postmaster.pid shows when a login can succeed. It is tried now and then all the
-            // same.
-            let should_query =
-                status.as_deref() == Some("ready") || boottime().since(last_try) > 250;
+            // same, but seldom while it must fail, because PostgreSQL logs each such attempt as FATAL.
+            let should_query = match status.as_deref() {
+                Some("ready") => true,
+                Some("starting") => boottime().since(last_try) > 5000,
+                _ => boottime().since(last_try) > 250,
+            };
             if should_query {
                 last_try = boottime();
                 match self.monitor.query_row(by.earlier(Deadline::in_ms(3000))).await {

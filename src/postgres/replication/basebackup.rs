@@ -34,7 +34,7 @@ pub(crate) fn basebackup_command(settings: &PostgresSettings, source: &Conninfo)
     command.arg("--no-password").envs(source.environment());
     command.envs(settings.kerberos_service());
     if settings.replication.password.is_some() {
-        command.env("PGPASSFILE", &settings.pgpass);
+        command.env("PGPASSFILE", &settings.pgpass).env_remove("PGPASSWORD");
     }
     command
 }

@@ -273,8 +273,8 @@ impl Bootstrapper {
                     ),
                     None => tracing::warn!(
                         target: "hathi::postgres",
-                        "{} is kept: the next start goes on with it, once the cause of a failure is mended; to begin \
-                         anew remove the directory",
+                        "{} is kept: the next start goes on with it, once \
+                         the cause of the failure is fixed; to start over, remove the directory",
                         self.server.settings().data_dir.display()
                     ),
                 }

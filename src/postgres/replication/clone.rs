@@ -246,7 +246,7 @@ impl Cloner {
                     return Err(PgError::Failed { what, why });
                 }
                 Err(why) if attempt >= 2 || why == PgError::Cancelled => return Err(why),
-                Err(why) => tracing::warn!(target: "hathi::postgres", "{why}; once more in 5 s"),
+                Err(why) => tracing::warn!(target: "hathi::postgres", "{why}; trying again in 5 s"),
             }
             tokio::select! {
                 () = tokio::time::sleep(Duration::from_secs(5)) => {}

@@ -86,7 +86,7 @@ pub(super) async fn restore_slots(
     match written {
         Some(Ok(names)) if !names.is_empty() => tracing::info!(
             target: "hathi::postgres",
-            "PG-573: pg_rewind removed the replication slots; there again: {}", names.join(", ")
+            "pg_rewind removed the replication slots; created again: {}", names.join(", ")
         ),
         Some(Err(why)) => {
             tracing::warn!(target: "hathi::postgres", "replication slots after pg_rewind: {why}");

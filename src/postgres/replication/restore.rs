@@ -64,7 +64,7 @@ impl Bootstrapper {
             Some(step) => {
                 tracing::info!(
                     target: "hathi::postgres",
-                    "{} is {}: the bootstrap goes on from there; remove the directory to begin anew",
+                    "{} is {}: the bootstrap goes on from there; remove the directory to start over",
                     settings.data_dir.display(), step.word()
                 );
                 step

@@ -69,7 +69,7 @@ impl Rewinder {
                 let timeline =
                     self.query_source_history(source, Deadline::in_ms(10_000)).await?.timeline;
                 if killed.min_recovery_timeline == timeline {
-                    tracing::info!(target: "hathi::postgres", "PG-133: no rewind, as this standby is on the timeline of {}", source.name);
+                    tracing::info!(target: "hathi::postgres", "no rewind, as this standby is on the timeline of {}", source.name);
                     return Ok(());
                 }
                 self.recover_killed_standby(source).await?;
@@ -160,7 +160,7 @@ impl Rewinder {
                 .envs(settings.kerberos_service())
                 .envs(dead_postmaster_variable(settings));
             if settings.rewind_login().password.is_some() {
-                command.env("PGPASSFILE", passfile);
+                command.env("PGPASSFILE", passfile).env_remove("PGPASSWORD");
             }
             let before = std::mem::replace(is_half_written, true);
             let result = SubprocessOptions::new(OPERATION)

@@ -130,7 +130,7 @@ impl SlotCopier {
         let names = names.join(", ");
         tracing::info!(
             target: "hathi::postgres",
-            "PG-272: PostgreSQL restarts, to have the logical slots of the leader: {names}"
+            "PostgreSQL restarts, to have the logical slots of the leader: {names}"
         );
         let _busy = self.server.mark_busy();
         self.server.set_state(State::Restarting);

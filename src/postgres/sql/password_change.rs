@@ -156,7 +156,7 @@ impl PasswordChanger {
         let names: Vec<&str> = new.keys().map(String::as_str).collect();
         tracing::info!(
             target: "hathi::postgres",
-            "PG-590: the new passwords of postgresql.authentication are in force: {}", names.join(", ")
+            "the new passwords of postgresql.authentication are in force: {}", names.join(", ")
         );
         Ok(())
     }

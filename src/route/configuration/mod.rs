@@ -37,7 +37,7 @@ pub enum PrintError {
     #[error(transparent)]
     Client(#[from] SettingsError),
     /// No member gave a usable answer; one reason for each.
-    #[error("no member tells what the cluster consists of: {0}")]
+    #[error("no member reports the members of the cluster: {0}")]
     NoAnswer(String),
 }
 
@@ -130,7 +130,7 @@ fn parse_members(body: &[u8]) -> Result<(String, Vec<Member>), String> {
     };
     let scope = document.scope.clone().ok_or("the answer is not understood: it has no scope")?;
     if scope.contains(char::is_control) {
-        return Err(format!("{scope:?} is no name of a cluster"));
+        return Err(format!("{scope:?} is not a name of a cluster"));
     }
     let mut members: Vec<Member> = listed_members(&document).iter().filter_map(to_member).collect();
     members.sort();

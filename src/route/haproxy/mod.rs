@@ -121,7 +121,7 @@ impl SocketDriver {
                 Some(why) => {
                     tracing::warn!("HAProxy at {}: {why}; its own checks decide", self.socket)
                 }
-                None => tracing::info!("HAProxy at {} is told of changes again", self.socket),
+                None => tracing::info!("HAProxy at {} receives changes again", self.socket),
             }
             self.problem = problem;
         }

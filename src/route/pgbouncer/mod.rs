@@ -369,7 +369,7 @@ impl Driver {
         if problem != self.problem {
             match &problem {
                 Some(why) => tracing::warn!("{why}"),
-                None => tracing::info!("PgBouncer is told of changes again"),
+                None => tracing::info!("PgBouncer receives changes again"),
             }
             self.problem = problem;
         }

@@ -185,7 +185,11 @@ async fn follow_consumer(major: u32, switchovers: usize) {
     read(&cluster, leader, &mut told).await;
     has_all(&cluster, &told, 0..end, "after the death of a primary");
     let log = std::fs::read_to_string(cluster.nodes[old].log()).expect("the agent's log");
-    assert!(log.contains("PG-573"), "its slots came back after pg_rewind\n{}", cluster.report());
+    assert!(
+        log.contains("pg_rewind removed the replication slots"),
+        "its slots came back after pg_rewind\n{}",
+        cluster.report()
+    );
 
     // The rewound server gets the slot again.
     until_ready(&cluster, leader, old, &mut told).await;
@@ -330,7 +334,7 @@ async fn a_declared_slot_is_synchronized() {
     for node in &cluster.nodes {
         let log = std::fs::read_to_string(node.log()).expect("the agent's log");
         assert!(
-            !log.contains("PG-272"),
+            !log.contains("to have the logical slots of the leader"),
             "{} restarted for a copy\n{}",
             node.name,
             cluster.report()

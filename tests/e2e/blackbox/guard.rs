@@ -171,7 +171,7 @@ async fn nothing_is_left_that_could_stop_postgres() {
     let frozen = all_but_postgres(&cluster).await;
     frozen.iter().copied().for_each(pause_pid);
     assert!(sql::value(cluster.nodes[0].pg(), "SELECT 1").await.is_ok(), "nothing stops it");
-    assert!(fence(&cluster).contains("stand still"));
+    assert!(fence(&cluster).contains("do not respond"));
     cluster.wait("it is stopped", down(postmaster)).await;
     frozen.iter().for_each(|pid| signal_pid(*pid, Signal::CONT));
     cluster.healthy().await;

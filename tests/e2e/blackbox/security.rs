@@ -38,7 +38,7 @@ async fn change_node_by_node(cluster: &Cluster, writers: &Writers, change: &Valu
     }
 }
 
-/// Proves DCS-332, by the steps of docs/embedded-store.md.
+/// Proves DCS-332, by the steps of docs/change-passwords.md and docs/turn-tls-on.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_store_changes_its_credentials_under_writers() {
     let mut options = options(Store::Raft);
@@ -132,4 +132,17 @@ async fn secrets_stay_with_the_agent() {
     let answer = cluster.wait("an answer", || cluster.send(1, "POST", "/reload", json!({}))).await;
     assert_eq!(answer.status, 401);
     cluster.logged(1, "/reload is refused to 127.").await;
+}
+
+/// Proves PG-024: an operator who has exported the superuser's password starts the agent of a new standby.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_password_in_the_environment_is_not_used_for_replication() {
+    let mut cluster = super::problems::two_nodes(json!({})).await;
+    cluster.start_agent(0);
+    cluster.wait("a leader", || cluster.leader()).await;
+    let mut command = cluster.agent_command(1);
+    command.env("PGPASSWORD", hathi_test_support::sql::SUPERUSER_PASSWORD);
+    let _agent = Process::start(command, &cluster.nodes[1].log());
+    super::problems::shows(&cluster, 1, "SELECT status FROM pg_stat_wal_receiver", "streaming")
+        .await;
 }

@@ -350,7 +350,7 @@ async fn an_absent_member_holds_up_no_vacuum() {
     cluster.start_agent(away);
     assert_eq!(cluster.healthy().await, leader);
     let log = std::fs::read_to_string(cluster.nodes[away].log()).expect("the agent's log");
-    assert!(!log.contains("HA-316"), "it found all WAL\n{}", cluster.report());
+    assert!(!log.contains("no longer has all WAL"), "it found all WAL\n{}", cluster.report());
     answers(&cluster, &rows, "t").await;
 }
 

@@ -86,7 +86,7 @@ pub const INTENDED: &[(&str, Difference)] = {
                 ours: "(e.g. ISO 8601): YYYY-MM-DDTHH:MM[:SS][+HH:MM], HH:MM, tomorrow HH:MM, in 2 hours, or now\n",
             },
         ),
-        ("CTL-372", Line(" is left out: it is no member of ")),
+        ("CTL-372", Line(" is left out: it is not a member of ")),
         ("CTL-372", Line("No member is reinitialized: with --force they have to be named")),
         ("CTL-372", Line("No parameter waits for a restart on these members")),
         ("CTL-392", Refusal("Error: Citus group ")),

@@ -115,7 +115,7 @@ async fn the_file_configures_the_server() {
     let refused = ask(to, "PATCH", "/config", Some(r#"{"ttl": "abc", "x": 1}"#)).await;
     let refused = refused.expect("an answer");
     assert_eq!(refused.code(), 422, "{}", refused.body);
-    assert!(refused.body.contains("ttl: is no whole number"), "{}", refused.body);
+    assert!(refused.body.contains("ttl: is not a whole number"), "{}", refused.body);
     let config = ask(to, "GET", "/config", None).await.expect("an answer").json();
     assert!(config["x"].is_null() && config["ttl"].is_number(), "{config}");
     let taken = ask(to, "PATCH", "/config", Some(r#"{"maximum_lag_on_failover": 2097152}"#)).await;

@@ -26,7 +26,7 @@ pub(super) enum Ownership {
 }
 
 fn too_many_conflicts() -> DcsError {
-    DcsError::unreachable("etcd", 0, "the leader key changed at every try")
+    DcsError::unreachable("etcd", 0, "the leader key changed at every attempt")
 }
 
 impl EtcdV2Store {

@@ -271,7 +271,7 @@ async fn without_a_leader_that_is_said() {
     let tool = tool(&[&group.addrs[0]], "geheim");
     let began = boottime();
     let line = unreachable(tool.load(Freshness::Latest, Deadline::in_ms(1_000)).await);
-    assert!(line.contains("begins when every member is there; missing: 127"), "{line}");
+    assert!(line.contains("starts when all members are running; missing: 127"), "{line}");
     unreachable(tool.write_config(&config(20), Expect::Anything, Deadline::in_ms(1_000)).await);
     let taken = boottime().since(began);
     assert!((2_000..20_000).contains(&taken), "{taken} ms");

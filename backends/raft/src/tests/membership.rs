@@ -422,7 +422,7 @@ async fn an_invitation_needs_the_secret_or_a_token() {
     for (credential, expected) in [
         ("s3\n".to_owned(), "as of today"),
         (token("s3", now + 600), "as of today"),
-        (token("s3", now - 1), "has ended"),
+        (token("s3", now - 1), "expired at"),
         (
             token("s3", now - 1).replace(&(now - 1).to_string(), &(now + 600).to_string()),
             "does not accept",

@@ -215,12 +215,12 @@ pub async fn recover(
     .is_none()
     {
         console.print_notice(format!(
-            "Error: {name} has accepted the recovery, and does not answer yet; its log says why"
+            "Error: {name} has accepted the recovery, and does not answer yet; its log shows why"
         ));
         return Ok(Outcome::Unknown);
     }
     console.print_line(format!(
-        "{name} is a store of one. When the old leader lock has ended, there is an election; `hathi ctl explain` tells \
+        "{name} is a store of one. When the old leader lock has ended, there is an election; `hathi ctl explain` shows \
          if no member may lead. Add nodes with: hathi init --join {address}"
     ));
     Ok(Outcome::Done)

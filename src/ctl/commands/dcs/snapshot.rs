@@ -112,7 +112,7 @@ pub(super) fn read_file<T: DeserializeOwned>(file: &Path, command: &str) -> Resu
     let bytes = std::fs::read(file)
         .map_err(|why| CtlError::refused(format!("{}: {why}", file.display())))?;
     serde_json::from_slice(&bytes).map_err(|why| {
-        CtlError::refused(format!("{}: is no file from `{command}`: {why}", file.display()))
+        CtlError::refused(format!("{}: is not a file from `{command}`: {why}", file.display()))
     })
 }
 

@@ -34,12 +34,12 @@ pub async fn run(
     } else {
         let answer = cluster.load_view().await.map(|_| "it answers".to_owned());
         let text = answer.clone().unwrap_or_else(|why| why.to_string());
-        (format!("{} does not tell its voters; {text}", cluster.dcs.kind()), answer.is_ok())
+        (format!("{} does not report its voters; {text}", cluster.dcs.kind()), answer.is_ok())
     };
     if arguments.format == Format::Pretty {
         console.print_line(summary);
         if !has_majority && cluster.dcs.kind() == "raft" {
-            console.print_line("Start the others. If they are lost for good, run `hathi ctl dcs recover` on a survivor.");
+            console.print_line("Start the others. If they are permanently lost, run `hathi ctl dcs recover` on a survivor.");
         }
     }
     Ok(match (has_majority, servers.iter().all(ServerStatus::takes_part)) {

@@ -83,7 +83,7 @@ fn explain_lock(
             role => reason(
                 "HA-100",
                 format!(
-                    "has held the leader lock since {since}, but is no primary yet (role: {role})"
+                    "has held the leader lock since {since}, but is not a primary yet (role: {role})"
                 ),
             ),
         };
@@ -112,7 +112,7 @@ fn explain_lock(
             (Some(true), reason("HA-304", why))
         }
         _ => {
-            let why = "does not know who the leader is: the DCS does not tell";
+            let why = "does not know who the leader is: the DCS does not say";
             (None, reason("HA-152", why))
         }
     }
@@ -213,7 +213,7 @@ pub(super) mod tests {
     fn every_state_of_the_lock_has_an_answer() {
         for (lock, role, is_leader, rule, words) in [
             ("mine", "standby_leader", Some(true), "HA-110", "leads this standby cluster"),
-            ("mine", "replica", Some(true), "HA-100", "no primary yet (role: replica)"),
+            ("mine", "replica", Some(true), "HA-100", "not a primary yet (role: replica)"),
             ("free", "replica", Some(false), "HA-080", "no member holds"),
             ("lost to a", "primary", Some(false), "HA-063", "a got the leader lock"),
             ("lost", "primary", Some(false), "HA-063", "is gone"),

@@ -31,7 +31,7 @@ pub fn explain(view: &ClusterView, name: &MemberName) -> Explanation {
 pub fn explain_past(view: &ClusterView, name: &MemberName, at: DateTime<Utc>) -> Explanation {
     let (is_leader, answer) = match promotion_before(&view.history, at) {
         None => {
-            (None, "may have been the leader: the history tells nothing of that time".to_owned())
+            (None, "may have been the leader: the history has no entry for that time".to_owned())
         }
         Some((leader, since)) => {
             let promotion = format!(
@@ -120,22 +120,22 @@ mod tests {
         assert_eq!(
             lines("p1"),
             [
-                "p1 is the leader: it holds the leader lock (HA-062)",
+                "p1 is the leader: it holds the leader lock",
                 "  its record: state running, timeline 2",
             ]
         );
         assert_eq!(
             lines("p2"),
             [
-                "p2 is not the leader: p1 holds the leader lock (HA-065)",
-                "  it could take over now (HA-076)",
+                "p2 is not the leader: p1 holds the leader lock",
+                "  it could take over now",
                 "  its record: state running, timeline 2, 1000 bytes behind the leader",
             ]
         );
         assert_eq!(
             lines("p3")[1..],
             [
-                "  it could not take over now: lags 19999000 bytes (HA-076)",
+                "  it could not take over now: lags 19999000 bytes",
                 "  its record: state running, timeline 2, 19 MB behind the leader, tags {\"zone\":\"a\"}",
             ]
         );

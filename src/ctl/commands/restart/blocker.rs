@@ -123,7 +123,7 @@ pub fn check_parameters(
         pending.retain(|parameter| !step.still_pending.contains(parameter));
         if !pending.is_empty() {
             return Err(Blocker::Permanent(format!(
-                "{name} has restarted, and waits for a restart again, for {}: its log tells why",
+                "{name} has restarted, and waits for a restart again, for {}: its log shows why",
                 pending.join(", ")
             )));
         }
@@ -138,7 +138,7 @@ fn status_of<'a>(
     match answers.iter().find(|answer| answer.member.name == *name).map(|answer| &answer.status) {
         Some(Ok(status)) => Ok(status),
         Some(Err(why)) => Err(Blocker::Transient(format!("{name} does not answer: {why}"))),
-        None => Err(Blocker::Permanent(format!("{name} is no member any more"))),
+        None => Err(Blocker::Permanent(format!("{name} is no longer a member"))),
     }
 }
 

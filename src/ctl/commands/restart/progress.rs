@@ -33,7 +33,7 @@ impl StepResult {
             Self::Done => "restarted",
             Self::Restarted => "restarted, but the check afterwards failed",
             Self::Failed => "refused or failed",
-            Self::Unknown => "asked to restart, with an unknown end",
+            Self::Unknown => "asked to restart, with an unknown result",
             Self::NotStarted => "still to restart",
         }
     }
@@ -131,7 +131,7 @@ impl<'a> Progress<'a> {
             .join(" ");
         let (command, options) = &self.command;
         lines.push(match left.is_empty() {
-            true => "  next: `doctor` and the members' logs tell the cause".to_owned(),
+            true => "  next: `doctor` and the members' logs show the cause".to_owned(),
             false => format!(
                 "  next: when `doctor` finds no error, `{command} {left} {options}` restarts the rest"
             ),
@@ -189,7 +189,7 @@ mod tests {
             [
                 "The rolling restart is not complete:".to_owned(),
                 "  restarted: b".to_owned(),
-                "  asked to restart, with an unknown end: c".to_owned(),
+                "  asked to restart, with an unknown result: c".to_owned(),
                 "  still to restart: a".to_owned(),
                 format!("{next}`restart x c a --rolling` restarts the rest"),
             ]

@@ -46,7 +46,7 @@ fn of_leader(before: &ClusterView, now: &ClusterView) -> Option<String> {
             (timeline > old).then(|| format!("{leader} leads on timeline {timeline}"))
         }
         (_, Some(leader)) => Some(format!("{leader} became the leader")),
-        (Some(old), None) => Some(format!("{old} is the leader no more")),
+        (Some(old), None) => Some(format!("{old} is no longer the leader")),
         (None, None) => None,
     }
 }
@@ -78,7 +78,7 @@ mod tests {
         let unlocked = cluster(&[("leader", None), ("members/p1", Some(down))]);
         assert_eq!(
             between(&before, &unlocked),
-            ["p1 is the leader no more", "p1: crashed, was running"]
+            ["p1 is no longer the leader", "p1: crashed, was running"]
         );
         let promoted = |timeline: u32| {
             let record = json!({"state": "running", "role": "primary", "timeline": timeline});

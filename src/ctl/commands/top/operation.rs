@@ -78,7 +78,7 @@ impl Operation {
             Self::Restart(name) => {
                 let mut replies = Replies::new(&console);
                 match view.member(name) {
-                    None => Err(CtlError::refused(format!("{name} is no member any more"))),
+                    None => Err(CtlError::refused(format!("{name} is no longer a member"))),
                     Some(member) => {
                         let body = json!({});
                         restart::restart_member(context, member, &body, false, &mut replies).await;

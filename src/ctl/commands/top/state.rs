@@ -220,7 +220,7 @@ impl TopState {
         match request {
             Ok(_) if self.ongoing.len() >= MAX_OPERATIONS => {
                 self.notice =
-                    Some("too much is under way: wait for the end of something".to_owned());
+                    Some("too many operations are in progress: wait for one to end".to_owned());
                 Step::Continue
             }
             Ok(operation) => {

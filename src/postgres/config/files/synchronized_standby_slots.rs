@@ -89,7 +89,7 @@ impl ConfigFiles {
     fn leave_list_to_operator(&self, names: Vec<String>) {
         tracing::info!(
             target: "hathi::postgres",
-            "PG-571: synchronized_standby_slots is set outside of the agent's configuration and stays '{}'",
+            "synchronized_standby_slots is set outside of the agent's configuration and stays '{}'",
             names.join(",")
         );
         self.synchronized_slots.lock().operator_list = Some(names);

@@ -66,7 +66,7 @@ impl Supervisor {
                 if logged_pids.insert(pid.to_owned()) {
                     tracing::warn!(
                         target: "hathi::postgres",
-                        "PG-546: {what} waits for the client {} (pid {pid}), which holds back the replay: \
+                        "{what} waits for the client {} (pid {pid}), which holds back the replay: \
                          ended", client_text(row)
                     );
                 }

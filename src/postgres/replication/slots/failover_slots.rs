@@ -111,7 +111,7 @@ impl SlotManager {
         }
         tracing::info!(
             target: "hathi::postgres",
-            "PG-395: dropped the failover slots {} of this server's time as a primary, so that PostgreSQL copies \
+            "dropped the failover slots {} of this server's time as a primary, so that PostgreSQL copies \
              those of {}",
             dropped.join(", "), leader.name
         );

@@ -122,7 +122,7 @@ async fn apply_plan_now(
                 (None, Some(why)) => {
                     tracing::warn!(
                         target: "hathi::postgres",
-                        "PG-266: the logical slot {name} was lost ({why}) and is created again; its consumer misses \
+                        "the logical slot {name} was lost ({why}) and is created again; its consumer misses \
                          the changes after {}",
                         slot.confirmed.unwrap_or_default()
                     );
@@ -144,7 +144,7 @@ async fn apply_plan_now(
             Some(slot) if slot.active => continue,
             Some(slot) => {
                 if let Some(why) = slot.is_useless() {
-                    tracing::info!(target: "hathi::postgres", "PG-266: the slot {name} {why}: created again");
+                    tracing::info!(target: "hathi::postgres", "the slot {name} {why}: created again");
                     defer_server_error(session.run(&drop_slot_query(name), by).await)?;
                     create_slot_query(name)
                 } else if let (Some(to), Some(restart)) = (position, slot.restart)
@@ -161,7 +161,7 @@ async fn apply_plan_now(
     }
     for name in &plan.unwanted {
         if existing.get(name).is_some_and(|slot| !slot.active) {
-            tracing::info!(target: "hathi::postgres", "PG-267: the slot {name} is not wanted any more: dropped");
+            tracing::info!(target: "hathi::postgres", "the slot {name} is no longer needed, and was dropped");
             defer_server_error(session.run(&drop_slot_query(name), by).await)?;
         }
     }

@@ -60,7 +60,7 @@ impl SlotManager {
             match standby.report_needed_rows(name, catalog, flushed, by).await {
                 Ok(()) => tracing::info!(
                     target: "hathi::postgres",
-                    "PG-457: the slot {name} has no reader and keeps no dead rows any more"
+                    "the slot {name} has no reader and keeps no dead rows any more"
                 ),
                 Err(why) if why.code() == Some(SLOT_IS_ACTIVE) => {}
                 Err(why) => return Err(why),

@@ -60,7 +60,7 @@ async fn a_copy_of_a_lost_history_is_replaced_on_19() {
     it.cluster.stop_agent(0).await;
     it.cluster.start_agent(2);
     it.leader = it.cluster.another_leader(0).await;
-    it.cluster.logged(1, "PG-641").await;
+    it.cluster.logged(1, "the delta copy is of a leader whose last WAL is lost").await;
     it.cluster.logged(1, "full copy done").await;
     it.compare(1).await;
 }

@@ -210,7 +210,7 @@ impl DeltaCopier {
             let why = match attempt.await {
                 Ok((bytes, more)) if more.is_empty() => return Ok(Some(bytes)),
                 Ok((_, more)) => {
-                    let why = format!("{} more files must come whole", more.len());
+                    let why = format!("{} more files must be copied in full", more.len());
                     plan.whole.extend(more);
                     why
                 }
