@@ -1,36 +1,39 @@
 # One node of a cluster that keeps its state in etcd.
-# Paths are those of Debian with the package postgresql-15. Copy it to each machine, change `name`
-# and the addresses, and start as the user postgres:
+# The paths are those of Debian with the package postgresql-15. Copy this file to /etc/hathi/main.yml
+# on each machine, change `name`, the addresses and the passwords, and start the agent as root:
 #
-#   sudo -u postgres hathi /etc/hathi/etcd.yml
+#   chown postgres /etc/hathi/main.yml && chmod 600 /etc/hathi/main.yml
+#   systemctl enable --now --no-block hathi@main
 #
-# It is Patroni's format: `patroni FILE` and `hathi FILE` read the same keys.
+# The file has Patroni's format: `patroni FILE` and `hathi FILE` read the same keys.
 
-# The name of the cluster, the same on every node. Keys in the DCS begin with <namespace>/<scope>/.
+# The name of the cluster, which is the same on every node. Its keys in the store begin with
+# <namespace>/<scope>/.
 scope: main
 namespace: /service/
-# The name of this node; unique in the cluster.
+# The name of this node. It must be unique in the cluster.
 name: node1
 
 restapi:
-  # The REST API: health checks for load balancers, and commands of operators.
+  # The REST API answers the health checks of load balancers and the commands of `hathi ctl`.
   listen: 0.0.0.0:8008
-  # The address at which the other nodes reach it. Not a loopback address.
+  # The address at which the other nodes reach the API. Do not use a loopback address.
   connect_address: 10.0.0.1:8008
-  # Required for requests that change something. Use the same on every node.
+  # Requests that change something need this login. Use the same one on every node.
   authentication:
     username: hathi
     password: change-me-rest
 
-# The DCS: an etcd cluster, version 3.4 or later. Needs a hathi built with: --features etcd
+# The store is an etcd cluster, version 3.4 or later.
+# If you build hathi yourself, build it with --features etcd.
 etcd3:
-  # All members. If one fails, the agent uses the next.
+  # List all members of etcd. If one of them fails, the agent uses the next.
   hosts:
   - 10.0.0.11:2379
   - 10.0.0.12:2379
   - 10.0.0.13:2379
-  # Or find them by DNS, with SRV records such as _etcd-client._tcp.example.org. `hosts` is then used
-  # only if DNS names no server:
+  # Alternatively, the agent can find them in DNS, through SRV records such as
+  # _etcd-client._tcp.example.org. It then uses `hosts` only if DNS returns no server:
   # srv: example.org
   # With TLS and a login:
   # protocol: https
@@ -41,30 +44,32 @@ etcd3:
   # password: change-me-etcd
 
 bootstrap:
-  # The cluster's first dynamic configuration. Read once, when the cluster is created; change it
-  # later with: hathi ctl -c THIS_FILE edit-config
+  # The initial settings of the whole cluster. They are read only once, when the cluster is created.
+  # To change them later, use `hathi ctl edit-config`.
   dcs:
-    # Seconds after which the leader lock expires without a renewal. A dead primary is replaced after
-    # that time. With 10 a primary survives stalls of 4 s of its machine or the DCS (docs/short-lease.md).
-    # While a member runs Patroni, 20 are in force.
+    # The leader lock expires if it is not renewed for this many seconds, and a dead primary is then
+    # replaced. With 10, the primary survives if its machine or the store stalls for 4 seconds
+    # (see docs/short-lease.md).
+    # As long as any member runs Patroni, 20 is used instead.
     ttl: 10
-    # Longest time in seconds between two cycles of the HA loop, when nothing happens.
+    # The agent checks the state of the cluster at least this often, in seconds.
     loop_wait: 2
-    # Time limit of one operation on the DCS, in seconds. loop_wait + 2 * retry_timeout <= ttl.
+    # The time limit for one operation on the store, in seconds.
+    # loop_wait + 2 * retry_timeout must not be greater than ttl.
     retry_timeout: 3
-    # The most WAL, in bytes, that a replica may lack and still be promoted automatically.
+    # A standby that is missing more than this many bytes of WAL is not promoted automatically.
     maximum_lag_on_failover: 1048576
     postgresql:
-      # Repairs a former leader with pg_rewind instead of copying it again.
+      # Repair a former primary with pg_rewind instead of copying all of its data again.
       use_pg_rewind: true
-      # One physical slot for each member.
+      # Keep a physical replication slot for each member.
       use_slots: true
-      # These must be equal in the whole cluster, and can only be set here.
+      # These parameters must be the same on all members, so a node cannot set its own values.
       parameters:
         max_connections: 100
         max_wal_senders: 10
         max_replication_slots: 10
-  # Options of initdb: a word, or a name and its value.
+  # Options for initdb. Each is either a single word, or a name with a value.
   initdb:
   - encoding: UTF8
   - locale: C.UTF-8
@@ -73,15 +78,15 @@ bootstrap:
 postgresql:
   listen: 0.0.0.0:5432
   connect_address: 10.0.0.1:5432
-  # Created by hathi, or taken over from a node that ran Patroni. Not the cluster that Debian creates
-  # by itself (15/main), because its configuration is in another directory.
+  # hathi creates this directory, or takes it over from Patroni. Do not name the one that Debian creates
+  # automatically (15/main), because that server has its configuration in another directory.
   data_dir: /var/lib/postgresql/15/hathi
   bin_dir: /usr/lib/postgresql/15/bin
   # The password file that hathi writes for replication.
   pgpass: /var/lib/postgresql/hathi.pgpass
-  # These users are created with the cluster. Use the same on every node.
-  # To change a password, write the new one into the file of each node, and reload each agent, in any order.
-  # hathi changes it in the database when all nodes have it.
+  # These users are created together with the cluster. Use the same ones on every node.
+  # To change a password, write the new one into the file of each node and reload each agent, in any
+  # order. hathi changes the password in the database once all nodes have the new one.
   authentication:
     superuser:
       username: postgres
@@ -92,25 +97,26 @@ postgresql:
     rewind:
       username: rewind_user
       password: change-me-rewind
-  # Parameters of this node. `parameters_primary` and `parameters_replica` have those of one role, and
-  # `pg_hba_primary` and `pg_hba_replica` replace the lines below.
+  # PostgreSQL's parameters for this node. Use `parameters_primary` or `parameters_replica` for
+  # parameters that apply in only one role.
   parameters:
     unix_socket_directories: /var/run/postgresql
     shared_buffers: 128MB
-  # The complete pg_hba.conf.
+  # The complete contents of pg_hba.conf. `pg_hba_primary` and `pg_hba_replica` replace these lines
+  # while the node has that role.
   pg_hba:
   - local all all peer
   - host replication replicator 10.0.0.0/24 scram-sha-256
   - host all all 10.0.0.0/24 scram-sha-256
   - host all all 127.0.0.1/32 scram-sha-256
 
-# The guard stops PostgreSQL if the agent is killed or frozen, before another node may be promoted.
-# With `off` there is no such guarantee.
+# If the agent is killed or frozen, the guard stops PostgreSQL before another node can be promoted.
+# With `mode: off` you lose this guarantee.
 guard:
   mode: required
 
 tags:
-  # true: this node is never promoted automatically.
+  # If true, this node is never promoted automatically.
   nofailover: false
-  # true: new members are preferably copied from this node.
+  # If true, new members prefer to copy their data from this node.
   clonefrom: false

@@ -1,77 +1,80 @@
-# One node of a cluster that keeps its state in the objects of Kubernetes. docker/kubernetes/ has a
+# One node of a cluster that keeps its state in Kubernetes objects. docker/kubernetes/ has a
 # complete StatefulSet, in which most of these settings come from the environment.
-# Paths are those of Debian with the package postgresql-15. `name` is the name of the node's Pod. Start
-# as the user postgres:
+# The paths are those of Debian with the package postgresql-15. Save this file as /etc/hathi/main.yml,
+# and start the agent as the user postgres:
 #
-#   sudo -u postgres hathi /etc/hathi/kubernetes.yml
+#   hathi /etc/hathi/main.yml
 #
-# It is Patroni's format: `patroni FILE` and `hathi FILE` read the same keys.
+# The file has Patroni's format: `patroni FILE` and `hathi FILE` read the same keys.
 
-# The name of the cluster, the same on every node; the objects are named after it.
+# The name of the cluster, which is the same on every node. The Kubernetes objects are named after it.
 scope: main
-# The name of this node: that of its Pod.
+# The name of this node. It must be the name of the node's Pod.
 name: node1
 
 restapi:
-  # The REST API: health checks for load balancers, and commands of operators.
+  # The REST API answers the health checks of load balancers and the commands of `hathi ctl`.
   listen: 0.0.0.0:8008
-  # The address at which the other nodes reach it. Not a loopback address.
+  # The address at which the other nodes reach the API. Do not use a loopback address.
   connect_address: 10.0.0.1:8008
-  # Required for requests that change something. Use the same on every node.
+  # Requests that change something need this login. Use the same one on every node.
   authentication:
     username: hathi
     password: change-me-rest
 
-# The DCS: objects of Kubernetes. Needs a hathi built with: --features kubernetes
+# The store is the Kubernetes API server.
+# If you build hathi yourself, build it with --features kubernetes.
 kubernetes:
   # The namespace of the Pods and objects.
   namespace: default
-  # The labels of every Pod and object of this cluster, besides <scope_label>: <scope>.
+  # The labels that every Pod and object of this cluster has, in addition to <scope_label>: <scope>.
   labels:
     application: patroni
   scope_label: cluster-name
-  # The label of the Pods by which Services select: primary or replica. It follows the leader lock.
+  # Services select Pods by this label. Its value is primary or replica, and follows the leader lock.
   role_label: role
   # leader_label_value: primary
   # follower_label_value: replica
   # standby_leader_label_value: primary
-  # true: Endpoints instead of ConfigMaps. The Service <scope> then needs no selector to find the primary.
-  # Endpoints are deprecated since Kubernetes 1.33.
+  # If true, Endpoints are used instead of ConfigMaps, and the Service <scope> needs no selector to
+  # find the primary. Endpoints are deprecated since Kubernetes 1.33.
   use_endpoints: false
-  # The address in the leader's Endpoints; by default that of the Pod.
+  # The address that the leader writes into its Endpoints. The default is the address of the Pod.
   # pod_ip: 10.0.0.1
   # ports:
   # - {name: postgresql, port: 5432}
-  # true: connects to the API servers directly, not through their Service, so that the failure of one
-  # has no effect. Needs a ClusterRole: get on endpoints kubernetes in namespace default.
+  # If true, the agent connects to the API servers directly instead of through their Service, so that
+  # the failure of one server has no effect. This needs a ClusterRole that allows `get` on the
+  # Endpoints `kubernetes` in the namespace `default`.
   bypass_api_service: false
-  # In a Pod the files of the service account are used. Elsewhere $KUBECONFIG is, with this context:
+  # Inside a Pod, the agent uses the service account. Elsewhere it uses $KUBECONFIG, with this context:
   # context: kind-kind
 
 bootstrap:
-  # The cluster's first dynamic configuration. Read once, when the cluster is created; change it
-  # later with: hathi ctl -c THIS_FILE edit-config
+  # The initial settings of the whole cluster. They are read only once, when the cluster is created.
+  # To change them later, use `hathi ctl edit-config`.
   dcs:
-    # Seconds after which the leader lock expires without a renewal. A dead primary is replaced after
-    # that time. A busy API server needs more than other stores (docs/short-lease.md).
+    # The leader lock expires if it is not renewed for this many seconds, and a dead primary is then
+    # replaced. A busy API server needs a higher value than other stores (see docs/short-lease.md).
     ttl: 30
-    # Longest time in seconds between two cycles of the HA loop, when nothing happens.
+    # The agent checks the state of the cluster at least this often, in seconds.
     loop_wait: 10
-    # Time limit of one operation on the DCS, in seconds. loop_wait + 2 * retry_timeout <= ttl.
+    # The time limit for one operation on the store, in seconds.
+    # loop_wait + 2 * retry_timeout must not be greater than ttl.
     retry_timeout: 10
-    # The most WAL, in bytes, that a replica may lack and still be promoted automatically.
+    # A standby that is missing more than this many bytes of WAL is not promoted automatically.
     maximum_lag_on_failover: 1048576
     postgresql:
-      # Repairs a former leader with pg_rewind instead of copying it again.
+      # Repair a former primary with pg_rewind instead of copying all of its data again.
       use_pg_rewind: true
-      # One physical slot for each member.
+      # Keep a physical replication slot for each member.
       use_slots: true
-      # These must be equal in the whole cluster, and can only be set here.
+      # These parameters must be the same on all members, so a node cannot set its own values.
       parameters:
         max_connections: 100
         max_wal_senders: 10
         max_replication_slots: 10
-  # Options of initdb: a word, or a name and its value.
+  # Options for initdb. Each is either a single word, or a name with a value.
   initdb:
   - encoding: UTF8
   - locale: C.UTF-8
@@ -80,15 +83,15 @@ bootstrap:
 postgresql:
   listen: 0.0.0.0:5432
   connect_address: 10.0.0.1:5432
-  # Created by hathi, or taken over from a node that ran Patroni. Not the cluster that Debian creates
-  # by itself (15/main), because its configuration is in another directory.
+  # hathi creates this directory, or takes it over from Patroni. Do not name the one that Debian creates
+  # automatically (15/main), because that server has its configuration in another directory.
   data_dir: /var/lib/postgresql/15/hathi
   bin_dir: /usr/lib/postgresql/15/bin
   # The password file that hathi writes for replication.
   pgpass: /var/lib/postgresql/hathi.pgpass
-  # These users are created with the cluster. Use the same on every node.
-  # To change a password, write the new one into the file of each node, and reload each agent, in any order.
-  # hathi changes it in the database when all nodes have it.
+  # These users are created together with the cluster. Use the same ones on every node.
+  # To change a password, write the new one into the file of each node and reload each agent, in any
+  # order. hathi changes the password in the database once all nodes have the new one.
   authentication:
     superuser:
       username: postgres
@@ -99,25 +102,26 @@ postgresql:
     rewind:
       username: rewind_user
       password: change-me-rewind
-  # Parameters of this node. `parameters_primary` and `parameters_replica` have those of one role, and
-  # `pg_hba_primary` and `pg_hba_replica` replace the lines below.
+  # PostgreSQL's parameters for this node. Use `parameters_primary` or `parameters_replica` for
+  # parameters that apply in only one role.
   parameters:
     unix_socket_directories: /var/run/postgresql
     shared_buffers: 128MB
-  # The complete pg_hba.conf.
+  # The complete contents of pg_hba.conf. `pg_hba_primary` and `pg_hba_replica` replace these lines
+  # while the node has that role.
   pg_hba:
   - local all all peer
   - host replication replicator 10.0.0.0/24 scram-sha-256
   - host all all 10.0.0.0/24 scram-sha-256
   - host all all 127.0.0.1/32 scram-sha-256
 
-# The guard stops PostgreSQL if the agent is killed or frozen, before another node may be promoted.
-# With `off` there is no such guarantee.
+# If the agent is killed or frozen, the guard stops PostgreSQL before another node can be promoted.
+# With `mode: off` you lose this guarantee.
 guard:
   mode: required
 
 tags:
-  # true: this node is never promoted automatically.
+  # If true, this node is never promoted automatically.
   nofailover: false
-  # true: new members are preferably copied from this node.
+  # If true, new members prefer to copy their data from this node.
   clonefrom: false

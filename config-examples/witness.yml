@@ -1,11 +1,12 @@
-# `hathi witness FILE`: the third vote for two machines with PostgreSQL. It joins a cluster that runs.
-# `hathi init --join MEMBER --witness` writes such a file; docs/nodes.md says more.
+# The file of a witness, which provides the third vote for a cluster of two PostgreSQL machines.
+# A witness joins a cluster that is already running, and is started with `hathi witness FILE`.
+# `hathi init --join MEMBER --witness` writes such a file for you. See docs/nodes.md.
 
-scope: main                           # the cluster
+scope: main                           # the name of the cluster
 name: witness
 raft:
   self_addr: 10.0.0.3:2222
   partner_addrs: [10.0.0.1:2222, 10.0.0.2:2222]
-  initial_cluster_state: existing     # it never begins a store
+  initial_cluster_state: existing     # a witness never creates a new store
   data_dir: /var/lib/hathi-witness/main
-  password: change-me-1               # raft.password of the other nodes
+  password: change-me-1               # the same as raft.password on the other nodes
