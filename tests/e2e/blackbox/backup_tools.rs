@@ -13,10 +13,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// The time of the page's examples.
-const MOMENT: &str = "2026-08-01T12:00:00+00:00";
-/// The section with the command.
-const RESTORE: &str = "Restore the cluster to a point in time";
 /// The data directory of the page's examples.
 const DATA_DIR: &str = "/var/lib/postgresql/hathi-main";
 
@@ -127,11 +123,9 @@ async fn label_of_copy(cluster: &Cluster, i: usize) -> String {
         .await
 }
 
-/// Runs the command of the page, and checks that the nodes have the rows from before the moment, and go on.
+/// Restores the cluster, and checks that the nodes have the rows from before the moment, and go on.
 async fn restore_to(cluster: &Cluster, moment: &str) {
-    let line = example(RESTORE, "sh", &[(MOMENT, moment.to_owned())]);
-    let arguments = line.trim().strip_prefix("hathi ctl -c /etc/hathi/main.yml restore ");
-    run(cluster, &command(cluster, arguments.expect("the command")), "y\n").await;
+    run(cluster, &command(cluster, &format!("--time {moment}")), "y\n").await;
     assert_eq!(cluster.healthy().await, 0, "{}", cluster.report());
     insert(cluster, 0, 9).await;
     has_rows(cluster, 1, "1 2 9").await;
@@ -140,7 +134,7 @@ async fn restore_to(cluster: &Cluster, moment: &str) {
 /// Starts a cluster with the example of pgBackRest. It has the rows 1 and 2, a backup, and standbys that are made from that.
 /// Returns it with the beginning of a command for the first node.
 async fn cluster_with_pgbackrest(options: ClusterOptions) -> (Cluster, String) {
-    const SECTION: &str = "pgBackRest";
+    const SECTION: &str = "Back up with pgBackRest";
     let mut cluster = Cluster::prepare(options).await;
     let repository = make_directory(&cluster, "repository").display().to_string();
     let program = |cluster: &Cluster, i: usize| {
@@ -265,7 +259,7 @@ async fn pgbackrest_follows_a_major_upgrade_from_14() {
 /// Proves PG-123 and PG-682 with the real Barman.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn barman_makes_a_standby_and_restores_a_point_in_time() {
-    const SECTION: &str = "Barman";
+    const SECTION: &str = "Back up with Barman";
     let mut options = options(Store::Etcd { members: 1 });
     options.nodes = 2;
     let mut cluster = Cluster::prepare(options).await;

@@ -1,6 +1,5 @@
 //! `hathi init` as an ordinary user, with a home directory and a loopback address for each machine.
 
-use super::runbooks::Runbook;
 use hathi_test_support::process::{Process, signal_pid, tail};
 use hathi_test_support::{Etcd, EtcdVersion, leftovers, osuser, ports, program, stall, wait, yaml};
 use rustix::process::Signal;
@@ -121,11 +120,27 @@ fn line_after<'a>(said: &'a str, heading: &str) -> &'a str {
     line.unwrap_or_else(|| panic!("no {heading:?} in\n{said}")).trim()
 }
 
-/// Proves PKG-040, PKG-041, PKG-042, PKG-043, PKG-047, PKG-048, PKG-052, with curl, psql and openssl as the clients.
+/// Fails if the agent has logged something that sounds like a fault, or has made PostgreSQL do so.
+fn assert_calm_log(agent: &Process) {
+    let log = std::fs::read_to_string(agent.log()).unwrap();
+    let is_alarming = |line: &&str| {
+        let (_, message) = line.split_once(" INFO: ").unwrap_or_default();
+        let message = message.replace("failover", "");
+        let words = ["fail", "error", "warning", "cannot", "Some(", "HA-", "PG-", "DCS-"];
+        words.iter().any(|word| message.contains(word))
+            || [" WARNING: ", " ERROR: ", "receive data from client"]
+                .iter()
+                .any(|word| line.contains(word))
+    };
+    assert_eq!(log.lines().filter(is_alarming).collect::<Vec<_>>(), [""; 0], "{log}");
+}
+
+/// Proves CFG-593, PKG-040, PKG-041, PKG-042, PKG-043, PKG-047, PKG-048, PKG-052, with curl, psql and openssl as the clients.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_commands_make_a_cluster() {
     let machines = Machines::new();
-    let _agents = machines.make_cluster("\n").await;
+    let agents = machines.make_cluster("\n").await;
+    agents.iter().for_each(assert_calm_log);
     let (api, postgres) = (machines.api_port, machines.postgres_port);
     let run = |n, line: &str| machines.run(n, line, "");
     // The authority that the first machine made is good for the certificate that the second one made.
@@ -165,37 +180,31 @@ async fn three_commands_make_a_cluster() {
     assert!(run(1, "hathi renew-certificate hathi-orders.yml").unwrap().contains("db.example.org"));
 }
 
-/// A cluster from `hathi init`, on which the commands of docs/nodes.md are run. Machine `n` has 127.0.0.`n + 1`.
+const CTL: &str = "hathi ctl -c hathi-orders.yml";
+
+/// A cluster from `hathi init`, whose nodes come and go. Machine `n` has 127.0.0.`n + 1`.
 struct Nodes {
     agents: BTreeMap<usize, Process>,
-    book: Runbook,
     /// The machine of the primary, which stays, and gives the commands.
     primary: usize,
     machines: Machines,
 }
 
 impl Nodes {
-    /// Runs a section on machine `on`, about machine `about`. There is no root and no systemd.
-    fn run(
-        &mut self,
-        heading: &str,
-        on: usize,
-        about: usize,
-        input: &str,
-    ) -> Result<String, String> {
-        let variables = format!(
-            "MEMBER=127.0.0.{}:{} ADDRESS=127.0.0.{host} NAME=node-127-0-0-{host} PATRONICTL_CONFIG_FILE=hathi-orders.yml",
-            self.primary + 1,
-            self.machines.raft_port,
-            host = about + 1,
-        );
-        let lines =
-            self.book.commands(heading).join(" && ").replace("sudo ", "").replace(" --start", "");
-        self.machines.run(on, &format!("env {variables} sh -c '{lines}'"), input)
+    /// Runs `hathi init --join` on machine `on`, with the address of machine `address`.
+    fn init(&self, on: usize, address: usize, more: &str, input: &str) -> Result<String, String> {
+        let member = format!("127.0.0.{}:{}", self.primary + 1, self.machines.raft_port);
+        let line = format!("hathi init --join {member} --address 127.0.0.{} -y", address + 1);
+        self.machines.run(on, &format!("{line} {more}"), input)
     }
 
-    fn join(&mut self, heading: &str, n: usize, credential: &str) -> String {
-        let said = self.run(heading, n, n, credential).unwrap();
+    fn remove(&self, n: usize) {
+        let line = format!("{CTL} dcs remove node-127-0-0-{} --force", n + 1);
+        self.machines.run(self.primary, &line, "").unwrap();
+    }
+
+    fn join(&mut self, n: usize, more: &str, credential: &str) -> String {
+        let said = self.init(n, n, more, credential).unwrap();
         let start = self.machines.shell(n, line_after(&said, "Start this node"));
         self.agents.insert(n, Process::start(start, &self.machines.home(n).join("log")));
         said
@@ -226,12 +235,11 @@ impl Nodes {
 /// witness, and two leave. One session of psql writes all the time, through the printed connection string.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_come_and_go_under_a_writer() {
-    const CTL: &str = "hathi ctl -c hathi-orders.yml";
     let machines = Machines::new();
     let agents = machines.make_cluster("\n").await.into_iter().enumerate().collect();
     let leader = machines.run(0, &format!("{CTL} dsn"), "").unwrap();
     let primary = (0..3).find(|n| leader.contains(&format!("127.0.0.{} ", n + 1))).unwrap();
-    let mut nodes = Nodes { agents, book: Runbook::open("nodes.md"), primary, machines };
+    let mut nodes = Nodes { agents, primary, machines };
     let [stays, lost] = [(primary + 1) % 3, (primary + 2) % 3];
     let file = nodes.machines.home(primary).join("hathi-orders.yml");
     let text = std::fs::read_to_string(&file).unwrap();
@@ -259,16 +267,16 @@ async fn nodes_come_and_go_under_a_writer() {
     )
     .unwrap();
     let secret = text.lines().find_map(|line| line.strip_prefix("# secret: ")).unwrap();
-    let token = nodes.run("Make a token", primary, 0, "").unwrap();
-    assert!(nodes.run("Add a node", 3, 3, "wrong").unwrap_err().contains("does not accept"));
+    let token = nodes.machines.run(primary, &format!("{CTL} dcs token"), "").unwrap();
+    assert!(nodes.init(3, 3, "", "wrong").unwrap_err().contains("does not accept"));
     assert!(
         nodes
-            .run("Add a node", 3, stays, secret)
+            .init(3, stays, "", secret)
             .unwrap_err()
             .contains("needs another --name and --address")
     );
-    nodes.join("Add a node", 3, secret);
-    nodes.join("Add a node", 4, &token);
+    nodes.join(3, "", secret);
+    nodes.join(4, "", &token);
     let joined = std::fs::read_to_string(nodes.machines.home(4).join("hathi-orders.yml")).unwrap();
     assert!(
         joined.contains("777") && !joined.contains("clonefrom") && joined.contains(secret),
@@ -276,7 +284,7 @@ async fn nodes_come_and_go_under_a_writer() {
     );
     nodes.shows(&format!("{CTL} health"), "4 replicas stream").await;
     nodes.shows(&format!("{CTL} dcs status"), "5 of 5 voters answer").await;
-    nodes.run("See the members", 4, 0, "").unwrap();
+    nodes.machines.run(4, &format!("{CTL} dcs status"), "").unwrap();
     let hba = nodes.shows("cat hathi-orders/pg_hba.conf", "127.0.0.5/32").await;
     assert!(hba.contains("hostssl all all 192.0.2.0/24"), "{hba}");
 
@@ -285,8 +293,8 @@ async fn nodes_come_and_go_under_a_writer() {
     nodes
         .shows(&format!("{CTL} health"), &format!("node-127-0-0-{} is gone since", lost + 1))
         .await;
-    nodes.run("Remove a node", primary, lost, "").unwrap();
-    let said = nodes.join("Add a witness", 5, &token);
+    nodes.remove(lost);
+    let said = nodes.join(5, "--witness", &token);
     let witness = std::fs::read_to_string(nodes.machines.home(5).join("hathi-orders.yml")).unwrap();
     assert!(!witness.contains(secret) && !witness.contains(password), "{witness}");
     nodes.shows(&format!("{CTL} dcs status"), "(witness)").await;
@@ -294,7 +302,7 @@ async fn nodes_come_and_go_under_a_writer() {
     wait::until("the witness votes", || async { nodes.machines.run(5, check, "") }).await.unwrap();
 
     for n in [3, 4] {
-        nodes.run("Remove a node", primary, n, "").unwrap();
+        nodes.remove(n);
         let mut agent = nodes.agents.remove(&n).unwrap();
         assert!(
             agent.ended().is_some() && tail(agent.log(), 5).contains("was removed"),
@@ -381,13 +389,13 @@ fn a_mistake_is_one_line_and_writes_nothing() {
     for (options, input, expected) in [
         ("", "", "--yes"),
         ("-y --cluster ../x", "", "letters"),
-        ("-y --others db2", "", "no IP address"),
+        ("-y --others db2", "", "neither an IP address"),
         ("-y --others 127.0.0.1", "", "twice"),
         ("-y --others 192.0.2.1", "", "loopback"),
         ("-y --others ::1", "", "IPv4 for all"),
         ("-y --name ''", "", "written: name"),
         ("-y --file /usr/hathi.yml", "", "may not write to /usr;"),
-        ("-y --clients 10.0.0.0/33", "", "no network"),
+        ("-y --clients 10.0.0.0/33", "", "not a network"),
         ("-y --tls perhaps", "", "neither yes nor no"),
         ("-y --fast-failover yes", "", "two nodes with --others"),
         ("-y --store files", "", "none of"),

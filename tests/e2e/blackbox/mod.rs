@@ -8,6 +8,7 @@
 
 mod backup_tools;
 mod bad_input;
+mod book;
 mod configuration;
 mod crashes;
 mod decisions;
@@ -21,6 +22,7 @@ mod faults;
 mod following;
 mod gate;
 mod guard;
+mod how_to;
 mod init;
 mod monitoring;
 mod operator;

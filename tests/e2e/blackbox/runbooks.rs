@@ -1,79 +1,53 @@
-//! Executes the runbooks and the pages on upgrades: each test causes the fault, runs the `sh` blocks of the page as they are
+//! Executes the runbooks: each test causes the fault, runs the `sh` blocks of the page as they are
 //! written, and checks the result. A block that no test ran is a failure.
 
+use super::book::Runbook;
 use super::options;
 use super::problems::{SmallDisk, shows, two_nodes};
-use hathi_test_support::{Cluster, Store, osuser, postgresql, sql, yaml};
+use hathi_test_support::{Cluster, Store, osuser, sql, yaml};
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
 
 const SLOT: &str = "forgotten";
-const NEW_MAJOR: u32 = 17;
-
-pub(super) struct Runbook {
-    text: String,
-    /// The commands below each heading.
-    sections: BTreeMap<String, Vec<String>>,
-    unused: BTreeSet<String>,
-}
 
 impl Runbook {
-    pub(super) fn open(page: &str) -> Self {
-        let file = crate::checkout().join("docs").join(page);
-        let text = std::fs::read_to_string(file).expect(page).replace("\\\n", "");
-        let mut sections: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        let (mut heading, mut is_command) = ("", false);
-        for line in text.lines() {
-            if line.starts_with("```") {
-                is_command = line == "```sh";
-            } else if is_command {
-                sections.entry(heading.to_owned()).or_default().push(line.to_owned());
-            } else if line.starts_with('#') {
-                heading = line.trim_start_matches(['#', ' ']);
-            }
-        }
-        Self { unused: sections.keys().cloned().collect(), sections, text }
-    }
-
-    pub(super) fn commands(&mut self, heading: &str) -> Vec<String> {
-        self.unused.remove(heading);
-        self.sections.get(heading).unwrap_or_else(|| panic!("no commands in {heading:?}")).clone()
-    }
-
     /// Runs the commands of a section once, on node `i`.
     async fn run(&mut self, cluster: &mut Cluster, i: usize, heading: &str) {
-        for line in self.commands(heading) {
-            let verb = line.strip_prefix("sudo systemctl ");
-            match verb.and_then(|rest| rest.strip_suffix(" \"hathi@$CLUSTER\"")) {
-                Some("start" | "--no-block start") => cluster.start_agent(i),
-                Some("stop") => drop(cluster.stop_agent(i).await),
-                _ => {
-                    assert_eq!(verb, None, "the test has no systemd");
-                    let result = execute(cluster, i, &line).await;
-                    result.unwrap_or_else(|why| panic!("{why}\n{}", cluster.report()));
+        for block in self.blocks(heading) {
+            let mut output = String::new();
+            for line in &block.commands {
+                let verb = line.strip_prefix("sudo ").unwrap_or(line).strip_prefix("systemctl ");
+                match verb.and_then(|rest| rest.rsplit_once(' ')).map(|(verb, _unit)| verb) {
+                    Some("start" | "--no-block start") => cluster.start_agent(i),
+                    Some("stop") => drop(cluster.stop_agent(i).await),
+                    _ => {
+                        assert_eq!(verb, None, "the test has no systemd");
+                        let result = execute(cluster, i, line).await;
+                        output +=
+                            &result.unwrap_or_else(|why| panic!("{why}\n{}", cluster.report()));
+                    }
                 }
             }
+            block.check(&output).unwrap_or_else(|why| panic!("{why}"));
         }
     }
 
-    /// Repeats the commands of a section that only reads, until their output has these words.
+    /// Repeats the commands of a section that only reads, until their output has these words and is what the page shows.
     async fn observe(&mut self, cluster: &Cluster, i: usize, heading: &str, words: &str) {
-        let commands = self.commands(heading);
+        let blocks = self.blocks(heading);
         let probe = || async {
-            let mut output = String::new();
-            for line in &commands {
-                output += &execute(cluster, i, line).await?;
+            let mut all = String::new();
+            for block in &blocks {
+                let mut output = String::new();
+                for line in &block.commands {
+                    output += &execute(cluster, i, line).await?;
+                }
+                block.check(&output)?;
+                all += &output;
             }
-            if output.contains(words) { Ok(()) } else { Err(output) }
+            if all.contains(words) { Ok(()) } else { Err(all) }
         };
         cluster.wait(&format!("{words:?} in {heading:?}"), probe).await;
-    }
-}
-
-impl Drop for Runbook {
-    fn drop(&mut self) {
-        assert!(std::thread::panicking() || self.unused.is_empty(), "not run: {:?}", self.unused);
     }
 }
 
@@ -81,9 +55,10 @@ impl Drop for Runbook {
 async fn execute(cluster: &Cluster, i: usize, line: &str) -> Result<String, String> {
     let node = &cluster.nodes[i];
     let programs = cluster.hathi().parent().expect("a directory").display();
+    let here = line.replace("/etc/hathi/main.yml", &node.yaml().display().to_string());
     let mut command = Command::new("bash");
     osuser::as_server(&mut command)
-        .args(["-euo", "pipefail", "-c", line])
+        .args(["-euo", "pipefail", "-c", &here])
         .current_dir(&node.dir)
         .stdin(Stdio::null())
         .env_clear()
@@ -97,9 +72,7 @@ async fn execute(cluster: &Cluster, i: usize, line: &str) -> Result<String, Stri
         .env("PATRONICTL_CONFIG_FILE", node.yaml())
         .env("PATRONICTL_TIME_LIMIT", "120")
         .env("API", format!("http://{}", node.rest()))
-        .env("RAFT_DIR", node.dir.join("raft"))
-        .env("OLD_BIN", yaml::bin_dir())
-        .env("NEW_BIN", postgresql::programs(NEW_MAJOR));
+        .env("RAFT_DIR", node.dir.join("raft"));
     let mut command = tokio::process::Command::from(command);
     let output = command.kill_on_drop(true).output().await.expect("bash starts");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
@@ -318,11 +291,6 @@ async fn a_lagging_standby() {
     book.run(&mut cluster, 1, "Continue the replay").await;
     shows(&cluster, 1, "TABLE later", "8").await;
     book.run(&mut cluster, 1, "End long queries").await;
-
-    let postmaster = cluster.nodes[1].postmaster();
-    Runbook::open("rebuild-replica.md").run(&mut cluster, 1, "Copy the data again").await;
-    whole(&cluster).await;
-    assert_ne!(cluster.nodes[1].postmaster(), postmaster);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -347,62 +315,4 @@ async fn a_wrong_configuration() {
         shows(&cluster, i, "SHOW work_mem", "4MB").await;
         shows(&cluster, i, "SHOW max_connections", "200").await;
     }
-}
-
-async fn upgrade_to_major_release(book: &mut Runbook, cluster: &mut Cluster) {
-    let leader = whole(cluster).await;
-    prepare(cluster, leader, "hathi ctl edit-config --force -p work_mem=7MB").await;
-    wait_for_text(cluster, leader, "/config", "7MB").await;
-    book.run(cluster, leader, "1. Stop the primary").await;
-    wait_for_free_lock(cluster).await;
-    for i in 0..2 {
-        book.run(cluster, i, "2. Stop everything else").await;
-    }
-    book.run(cluster, leader, "3. Upgrade the data").await;
-    if cluster.store() == Store::Raft {
-        for i in 0..2 {
-            book.run(cluster, i, "The embedded store").await;
-        }
-    } else {
-        book.run(cluster, leader, "An external store").await;
-    }
-
-    let keys = book.text.split("```").find_map(|block| block.strip_prefix("yaml")).expect("YAML");
-    let mut keys = hathi_config::parse_yaml("docs/manual-upgrade.md", keys).expect("YAML");
-    keys["postgresql"]["bin_dir"] = json!(postgresql::programs(NEW_MAJOR));
-    // The node without data starts first, which is the dangerous order.
-    for i in [1 - leader, leader] {
-        cluster.change_file(i, |file| yaml::merge(file, &keys));
-        book.run(cluster, i, "5. Start the new version").await;
-    }
-    book.run(cluster, leader, "6. Finish").await;
-    assert_eq!(whole(cluster).await, leader);
-    let major = "SELECT current_setting('server_version_num')::int / 10000";
-    shows(cluster, 1 - leader, major, &NEW_MAJOR.to_string()).await;
-    shows(cluster, 1 - leader, "SHOW work_mem", "7MB").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn upgrades() {
-    let mut book = Runbook::open("upgrades.md");
-    let mut cluster = pair(json!({})).await;
-    book.run(&mut cluster, 0, "A minor release").await;
-    assert_eq!(whole(&cluster).await, 1);
-    book.run(&mut cluster, 0, "A major release").await;
-    assert_eq!(whole(&cluster).await, 1);
-    shows(&cluster, 0, "SELECT current_setting('server_version_num')::int / 10000", "17").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_major_upgrade_by_hand() {
-    let mut book = Runbook::open("manual-upgrade.md");
-    let mut cluster = pair(json!({})).await;
-    upgrade_to_major_release(&mut book, &mut cluster).await;
-    drop(cluster);
-
-    let mut options = options(Store::Raft);
-    options.nodes = 2;
-    let mut cluster = Cluster::prepare(options).await;
-    start(&mut cluster).await;
-    upgrade_to_major_release(&mut book, &mut cluster).await;
 }

@@ -1,0 +1,296 @@
+//! Executes the pages under "How to run a cluster" on clusters from `hathi init`, and compares the output that they show.
+//! The faults and corner cases of each feature have tests of their own.
+
+mod machines;
+
+use super::book::{Block, Runbook};
+use hathi_test_support::EtcdVersion;
+use machines::Machines;
+
+/// The standbys first.
+const ALL: [usize; 3] = [2, 3, 1];
+
+/// Returns the blocks of a section whose steps are on different machines.
+fn steps<const N: usize>(page: &mut Runbook, heading: &str) -> [Block; N] {
+    page.blocks(heading).try_into().unwrap_or_else(|_| panic!("{heading:?} has not {N} blocks"))
+}
+
+/// Starts three members of etcd on a fourth machine, and returns their addresses.
+async fn start_etcd(machines: &mut Machines) -> String {
+    machines.boot(4);
+    let hosts = ["10.0.0.21", "10.0.0.22", "10.0.0.23"];
+    let members = hosts.map(|host| format!("{host}=http://{host}:2380")).join(",");
+    for host in hosts {
+        let line = format!(
+            "ip address add {host}/24 dev eth0; {} --name {host} --data-dir /tmp/{host} --initial-cluster {members} \
+             --listen-peer-urls http://{host}:2380 --initial-advertise-peer-urls http://{host}:2380 \
+             --listen-client-urls http://{host}:2379 --advertise-client-urls http://{host}:2379 &>>/mnt/db4.log &",
+            EtcdVersion::V35.binary().display()
+        );
+        machines.run(4, &line).await;
+    }
+    for host in hosts {
+        machines.shows(4, &format!("curl -sS http://{host}:2379/health"), "\"true\"").await;
+    }
+    hosts.map(|host| format!("{host}:2379")).join(",")
+}
+
+#[test]
+fn each_page_has_a_test() {
+    let contents = std::fs::read_to_string(crate::checkout().join("docs/SUMMARY.md")).unwrap();
+    let part = contents.split("\n# ").find(|part| part.starts_with("How to run a cluster"));
+    for link in part.unwrap().split("](").skip(1) {
+        let opened = format!("open(\"{}\")", link.split(')').next().unwrap());
+        assert!(include_str!("mod.rs").contains(&opened), "no test has {opened}");
+    }
+}
+
+/// The new nodes join a cluster whose passwords no longer follow from its secret.
+#[tokio::test(flavor = "multi_thread")]
+async fn passwords_and_nodes() {
+    let mut machines = Machines::with_cluster("").await;
+    let starts = machines.server_starts().await;
+    change_passwords(&machines).await;
+    assert_eq!(machines.server_starts().await, starts);
+
+    let mut page = Runbook::open("nodes.md");
+    machines.follow(&mut page, "Before you begin", &[1]).await;
+    (4..=6).for_each(|n| machines.boot(n));
+    let [secret, join, check] = steps(&mut page, "Add a node");
+    machines.write(1, "/mnt/secret", &machines.type_block(2, &secret).await).await;
+    machines.type_block(4, &join).await;
+    machines.has(4, "TABLE orders", "7").await;
+    machines.type_block(1, &check).await;
+
+    let [token] = steps(&mut page, "Make a token");
+    let token = machines.type_block(1, &token).await;
+    machines.write(1, "/mnt/secret", token.lines().last().unwrap()).await;
+    machines.follow(&mut page, "Add a witness", &[5]).await;
+    machines.shows(1, "hathi ctl dcs status", "5 of 5 voters").await;
+
+    for (n, block) in [1, 4, 1].into_iter().zip(steps::<3>(&mut page, "Remove a node")) {
+        machines.type_block(n, &block).await;
+    }
+    machines.shows(1, "hathi ctl dcs status", "4 of 4 voters").await;
+
+    machines.destroy(3);
+    for (n, block) in [1, 1, 6, 1].into_iter().zip(steps::<4>(&mut page, "Replace a node")) {
+        machines.type_block(n, &block).await;
+    }
+    machines.has(6, "TABLE orders", "7").await;
+
+    let [stop, change, check] = steps(&mut page, "Change the address of a node");
+    machines.type_block(2, &stop).await;
+    machines.run(2, "ip address flush dev eth0; ip address add 10.0.0.12/24 dev eth0").await;
+    machines.type_block(2, &change).await;
+    machines.shows(1, "hathi ctl dcs status", "10.0.0.12:2222").await;
+    machines.type_block(2, &check).await;
+    machines
+        .has(
+            1,
+            "SELECT state FROM pg_stat_replication WHERE client_addr = '10.0.0.12'",
+            "streaming",
+        )
+        .await;
+}
+
+async fn change_passwords(machines: &Machines) {
+    let mut page = Runbook::open("change-passwords.md");
+    machines.edit_and_follow(&mut page, "Change the PostgreSQL passwords", &ALL).await;
+    let log_in = "PGPASSWORD=NEW-REWIND-PASSWORD psql -h 10.0.0.1 -U rewind_user postgres -c ''";
+    machines.shows(2, log_in, "").await;
+    let [check] = steps(&mut page, "Check the PostgreSQL passwords");
+    machines.type_block(2, &check.with("psql", "PGPASSWORD=NEW-SUPERUSER-PASSWORD psql")).await;
+
+    machines.edit_and_follow(&mut page, "Change the password of the REST API", &ALL).await;
+    for n in ALL {
+        let ask = format!("curl -fk -u hathi:NEW-API-PASSWORD https://10.0.0.{n}:8008/settings");
+        machines.shows(n, &ask, "").await;
+    }
+    machines.follow(&mut page, "Check the password of the REST API", &[2]).await;
+
+    let old = machines.configuration(1).await["raft"]["password"].to_string();
+    let first = "Round 1: add the new password";
+    for n in ALL {
+        let keys = page.example(first, "yaml").replace("\"OLD-STORE-PASSWORD\"", &old);
+        machines.edit(n, &keys).await;
+        machines.follow(&mut page, first, &[n]).await;
+    }
+    for n in ALL {
+        machines.edit(n, "raft: {previous_password: null}").await;
+        machines.follow(&mut page, "Round 2: remove the old password", &[n]).await;
+    }
+    // This client has no certificate.
+    let list = |password: &str| {
+        format!("hathi ctl -c /dev/null -d raft://:{password}@10.0.0.1:2222 list main")
+    };
+    machines.run(1, &list("NEW-STORE-PASSWORD")).await;
+    machines.attempt(1, &list(old.trim_matches('"'))).await.unwrap_err();
+}
+
+/// None of these pages may restart a server.
+#[tokio::test(flavor = "multi_thread")]
+async fn tls_failover_and_the_store() {
+    let mut machines = Machines::with_cluster("--tls no --fast-failover no").await;
+    let starts = machines.server_starts().await;
+    turn_tls_on(&machines).await;
+
+    let mut page = Runbook::open("short-lease.md");
+    machines.follow(&mut page, "Change the lease", &[1]).await;
+    let mut page = Runbook::open("fast-failover.md");
+    machines.follow(&mut page, "Turn on fast failover", &[1]).await;
+    let mut page = Runbook::open("upgrade-hathi.md");
+    machines.follow(&mut page, "Upgrade one node at a time", &ALL).await;
+
+    let mut page = Runbook::open("embedded-store.md");
+    let [save, restore, check] = steps(&mut page, "Save and restore");
+    machines.type_block(1, &save).await;
+    machines.run(1, "hathi ctl edit-config --force -p work_mem=7MB").await;
+    machines.has(1, "SHOW work_mem", "7MB").await;
+    machines.type_block(1, &restore).await;
+    machines.type_block(1, &check).await;
+    machines.has(1, "SHOW work_mem", "4MB").await;
+
+    start_etcd(&mut machines).await;
+    let mut page = Runbook::open("change-store.md");
+    let [begin] = steps(&mut page, "1. Start the move");
+    let second_terminal = async {
+        machines.shows(1, "tr -d ' ' <hathi-main.move", "\"is_copied\":true").await;
+        for n in ALL {
+            machines.edit(n, "raft: null").await;
+            machines.edit_and_follow(&mut page, "2. Switch each node to the new store", &[n]).await;
+        }
+    };
+    tokio::join!(machines.type_block(1, &begin), second_terminal);
+    machines.follow(&mut page, "3. Check the result", &[2]).await;
+    assert_eq!(machines.server_starts().await, starts);
+}
+
+async fn turn_tls_on(machines: &Machines) {
+    let mut page = Runbook::open("turn-tls-on.md");
+    for heading in ["1. Create the certificates", "2. Turn on TLS in the servers"] {
+        machines.edit_and_follow(&mut page, heading, &ALL).await;
+    }
+    let [test] = steps(&mut page, "3. Test the servers");
+    for n in ALL {
+        machines.type_block(1, &test.with("10.0.0.2", &format!("10.0.0.{n}"))).await;
+    }
+    for heading in [
+        "4. Make the agents and the standbys verify certificates",
+        "5. Use the certificates in the embedded store",
+    ] {
+        machines.edit_and_follow(&mut page, heading, &ALL).await;
+    }
+    machines.follow(&mut page, "6. Refuse unencrypted connections", &[1]).await;
+    machines.edit_and_follow(&mut page, "The rules for the members", &ALL).await;
+    machines
+        .shows(
+            2,
+            "psql -w 'host=10.0.0.1 user=postgres sslmode=disable' # exit status 2",
+            "no encryption",
+        )
+        .await;
+    let plain = "SELECT count(*) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE NOT ssl AND client_addr IS NOT NULL";
+    machines.has(1, plain, "0").await;
+    machines.follow(&mut page, "Check the result", &[1]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_a_restore_and_a_rebuild() {
+    let machines = Machines::with_cluster("").await;
+    let mut page = Runbook::open("backups.md");
+    for n in ALL {
+        let file = page.example("1. Configure pgBackRest", "ini");
+        machines.write(n, "/etc/pgbackrest.conf", file).await;
+    }
+    machines.edit_and_follow(&mut page, "2. Configure hathi", &ALL).await;
+    for heading in [
+        "3. Create the stanza",
+        "4. Restart the servers",
+        "5. Take a backup, and check it",
+        "6. Schedule regular backups",
+    ] {
+        machines.follow(&mut page, heading, &[1]).await;
+    }
+
+    // pgBackRest takes a backup only if it ended in an earlier second.
+    machines.sql(1, "SELECT pg_sleep(1)").await;
+    let moment = machines.run(1, "date -u +%FT%T.%6N+00:00").await;
+    machines.sql(1, "DROP TABLE orders").await;
+    let mut page = Runbook::open("restore.md");
+    let [restore] = steps(&mut page, "1. Run the restore");
+    machines.type_block(2, &restore.with("2026-08-01T12:00:00+00:00", moment.trim())).await;
+    machines.follow(&mut page, "2. Check the result", &[2]).await;
+    machines.follow(&mut page, "3. Take a new backup", &[1]).await;
+    machines.follow(&mut page, "4. Delete the old data", &ALL).await;
+
+    let starts = machines.server_starts().await;
+    machines.follow(&mut Runbook::open("rebuild-replica.md"), "Copy the data again", &[1]).await;
+    machines.has(3, "TABLE orders", "7").await;
+    assert_ne!(machines.server_starts().await[2], starts[2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn upgrades_and_sites() {
+    let machines = Machines::with_cluster("").await;
+    let mut page = Runbook::open("upgrades.md");
+    let starts = machines.server_starts().await;
+    machines.follow(&mut page, "Install a minor release", &[1]).await;
+    assert!(machines.server_starts().await.iter().zip(&starts).all(|(new, old)| new != old));
+    machines.lead(1).await;
+    machines.follow(&mut page, "Upgrade to a new major version", &[1]).await;
+    have_version_17(&machines).await;
+
+    let mut page = Runbook::open("sites.md");
+    let first = "1. Name the site of each node";
+    for (n, site) in (1..).zip(["frankfurt", "dublin", "paris"]) {
+        machines.edit(n, &page.example(first, "yaml").replace("frankfurt", site)).await;
+        machines.follow(&mut page, first, &[n]).await;
+    }
+    for heading in
+        ["2. Keep each commit in two sites", "3. Check the result", "Switch over to another site"]
+    {
+        machines.follow(&mut page, heading, &[1]).await;
+    }
+    machines.has(2, "SELECT pg_is_in_recovery()", "f").await;
+}
+
+async fn have_version_17(machines: &Machines) {
+    for n in ALL {
+        machines
+            .has(
+                n,
+                "SELECT current_setting('server_version_num')::int / 10000, n FROM orders",
+                "17|7",
+            )
+            .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_major_upgrade_by_hand() {
+    let mut page = Runbook::open("manual-upgrade.md");
+    let machines = Machines::with_cluster("").await;
+    upgrade_by_hand(&machines, &mut page, "The embedded store", &ALL).await;
+    drop(machines);
+
+    let mut machines = Machines::new();
+    let hosts = start_etcd(&mut machines).await;
+    machines.make_cluster(&format!("--store etcd3 --store-hosts {hosts}")).await;
+    upgrade_by_hand(&machines, &mut page, "An external store", &[1]).await;
+}
+
+async fn upgrade_by_hand(machines: &Machines, page: &mut Runbook, store: &str, on: &[usize]) {
+    machines.run(1, "hathi ctl edit-config --force -p work_mem=7MB").await;
+    machines.has(1, "SHOW work_mem", "7MB").await;
+    machines.follow(page, "1. Stop the primary", &[1]).await;
+    machines.shows(1, "hathi ctl list | (! grep Leader)", "").await;
+    machines.follow(page, "2. Stop the agents and the standbys", &ALL).await;
+    machines.follow(page, "3. Upgrade the data", &[1]).await;
+    machines.follow(page, store, on).await;
+    // The nodes without data start first, which is the dangerous order.
+    machines.edit_and_follow(page, "5. Start the new version", &ALL).await;
+    machines.follow(page, "6. Collect statistics, and check the result", &[1]).await;
+    have_version_17(machines).await;
+    machines.has(2, "SHOW work_mem", "7MB").await;
+}
