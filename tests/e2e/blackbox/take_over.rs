@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 const DOCUMENT: &str = include_str!("../../../docs/take-over.md");
-/// Where the document keeps the files of the nodes.
-const DOCUMENTED_PLACE: &str = "/var/lib/postgresql/";
+/// The file of each node, as the document names it.
+const DOCUMENTED_FILE: &str = "/etc/hathi/main.yml";
 
 const PASSWORD: &str = "dummy-super";
 /// A superuser without settings of its own, unlike `postgres` here.
@@ -177,6 +177,15 @@ fn documented_commands() -> Vec<&'static str> {
     blocks.flat_map(str::lines).filter(|line| !line.is_empty()).collect()
 }
 
+/// Returns a command of the document for a machine without sudo and systemd, whose nodes have their files in `place`.
+fn here(documented: &str, place: &Path, node: u32) -> String {
+    let line = documented.trim_start_matches("sudo -iu postgres ").trim_start_matches("sudo ");
+    line.replace("systemctl enable --now --no-block hathi@main", "hathi /etc/hathi/main.yml")
+        .replace("hathi ctl ", "hathi ctl -c /etc/hathi/main.yml ")
+        .replace(DOCUMENTED_FILE, &format!("{}/node{node}.yml", place.display()))
+        .replace("/var/lib/postgresql", &place.display().to_string())
+}
+
 /// Replaces the first match in each line.
 fn edit(old: impl Display, new: impl Display) -> String {
     format!("s#{old}#{new}#")
@@ -191,7 +200,7 @@ async fn as_the_document_says() {
     let mut machine = Machine::new();
     let certs = Certs::own_authority(machine.dir.path());
     let settings = format!(
-        "cluster_name = 'orders'\nlisten_addresses = ''\nssl = on\nssl_cert_file = '{}'\nssl_key_file = '{}'\n\
+        "cluster_name = 'main'\nlisten_addresses = ''\nssl = on\nssl_cert_file = '{}'\nssl_key_file = '{}'\n\
          include_dir = 'conf.d'\nshop.region = 'north'\nmax_connections = 41\ntcp_keepalives_idle = 44\n",
         certs.cert.display(),
         certs.key.display()
@@ -232,10 +241,14 @@ async fn as_the_document_says() {
         (ports::free_port(), ports::free_port(), ports::free_port());
     let place = machine.path("hathi.d");
     let mut reached = Vec::new();
+    let mut node = 0;
     for documented in documented_commands() {
-        let line = documented.replace(DOCUMENTED_PLACE, &format!("{}/", place.display()));
-        match documented {
-            "$EDITOR /var/lib/postgresql/node1.yml" => {
+        // The work on each machine begins with its file.
+        let is_edit = documented.contains("EDITOR");
+        node += u32::from(is_edit);
+        let line = here(documented, &place, node.max(1));
+        match (is_edit, node) {
+            (true, 1) => {
                 let port = server.port;
                 let store = format!("etcd3: {{hosts: \"{}\"}}", etcd.hosts());
                 machine.prepare_edits(&[
@@ -251,7 +264,7 @@ async fn as_the_document_says() {
                     ),
                 ]);
             }
-            "$EDITOR /var/lib/postgresql/node2.yml" => {
+            (true, 2) => {
                 machine.run("cp hathi.d/node1.yml hathi.d/node2.yml", &server);
                 machine.prepare_edits(&[
                     edit("^name: .*", "name: node2"),
@@ -263,7 +276,7 @@ async fn as_the_document_says() {
             }
             _ => {}
         }
-        if documented.starts_with("hathi /") {
+        if line.starts_with("hathi /") {
             machine.start_agent(&line, &server);
         } else if documented.ends_with(" list") {
             // An agent needs a moment to become the leader.
