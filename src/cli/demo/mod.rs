@@ -18,6 +18,7 @@ mod watch;
 mod writer;
 
 use anyhow::Context;
+use hathi_ctl::console::Console;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -83,7 +84,8 @@ async fn demo(args: &DemoArgs) -> anyhow::Result<()> {
     };
     // The agents are stopped in any case. The first error is the one to report.
     if !args.json {
-        println!("stopping {} agents and their PostgreSQL ...", layout.nodes.len());
+        Console::default()
+            .print_line(format!("stopping {} agents and their PostgreSQL ...", layout.nodes.len()));
     }
     if let Some(balancer) = balancer {
         balancer.stop().await;

@@ -3,11 +3,12 @@
 use super::EndSignals;
 use super::watch::{ClusterWatch, POLL_INTERVAL};
 use crate::cli::demo::supervisor::Supervisor;
+use std::io::{Write, stdout};
 
 /// Prints events until a signal ends the demo.
 ///
 /// # Errors
-/// None; the signature is the same as for the view and the document.
+/// The output cannot be written, as when its reader has ended.
 pub async fn run(
     supervisor: &mut Supervisor,
     watch: &mut ClusterWatch,
@@ -16,11 +17,11 @@ pub async fn run(
     let mut was_ready = false;
     loop {
         for event in watch.observe(supervisor).await {
-            println!("{} {}", event.at, event.what);
+            writeln!(stdout(), "{} {}", event.at, event.what)?;
         }
         if !was_ready && watch.status.is_ready() {
             was_ready = true;
-            println!("ready: {} members", watch.status.members.len());
+            writeln!(stdout(), "ready: {} members", watch.status.members.len())?;
         }
         tokio::select! {
             () = signals.received() => return Ok(()),

@@ -320,6 +320,11 @@ impl Takeover {
             first.push(format!(
                 "keep the system from starting PostgreSQL as well, and leave the server running: {how}"
             ));
+            // When the present postmaster ends, systemd runs the unit's stop command, which would hit the next one.
+            first.push(format!(
+                "keep systemd from stopping a server that the agent has restarted: run `systemctl edit {unit}`, and \
+                 enter the two lines [Service] and ExecStop="
+            ));
         }
         notes.todo.splice(0..0, first);
         let admits_standbys = |rule: &String| {
@@ -584,11 +589,12 @@ mod tests {
     #[test]
     fn the_notes_name_what_matters() {
         type Change = fn(&mut Takeover);
-        let default: [(Change, &str); 15] = [
+        let default: [(Change, &str); 16] = [
             (
                 |_| {},
                 "replace #FIXME in raft.password, postgresql.authentication.replication.password",
             ),
+            (|_| {}, "[Service] and ExecStop="),
             (|_| {}, "echo manual > /etc/postgresql/17/main/start.conf"),
             (
                 |it| it.unit = Some("postgresql-17.service".into()),

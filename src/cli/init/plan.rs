@@ -150,7 +150,7 @@ impl NodePlan<'_> {
         let tls = tls
             .map(|files| format!("&sslmode=verify-full&sslrootcert={}", files.authority.display()));
         format!(
-            "postgresql://postgres@{}/postgres?target_session_attrs=read-write{}",
+            "postgresql://postgres@{}/postgres?target_session_attrs=read-write{}&connect_timeout=2",
             hosts.join(","),
             tls.unwrap_or_default()
         )

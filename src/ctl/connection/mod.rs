@@ -324,6 +324,9 @@ pub fn dcs_error(error: DcsError) -> CtlError {
                 "no answer from {store}: {why}; check that the member's agent runs and that --api-url is right"
             )
         }
+        DcsError::Unreachable { store, .. } if store == "raft" => {
+            format!("{error}; the agents are the store, so check that they run")
+        }
         // Not every client measures how long it tried.
         DcsError::Unreachable { store, tried_ms: 0, why } => {
             format!("no answer from {store}: {why}; {CHECK_DCS}")
