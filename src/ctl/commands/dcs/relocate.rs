@@ -4,7 +4,7 @@
 //! pause ─► save the records ─► copy them ─► the operator switches each agent ─► all are there ─► resume
 //! ```
 //! In a pause no agent stops or promotes a server, so it does no harm that the members are in two stores for a while.
-//! The old store stays paused for ever, in case an agent returns to it. A file has the progress, because the old store
+//! The old store stays paused permanently, in case an agent returns to it. A file has the progress, because the old store
 //! may lose its majority on the way, and an embedded new one exists only when all agents have arrived.
 
 use super::confirm;
@@ -224,7 +224,12 @@ fn is_missing(view: &ClusterView, name: &MemberName) -> bool {
 /// True if this DCS answers at once, and has a leader that is not paused.
 async fn is_resumed(cluster: &Cluster) -> bool {
     let view = cluster.dcs.load(Freshness::Latest, hathi_dcs::Deadline::in_ms(3_000)).await;
-    view.is_ok_and(|view| !view.is_unlocked() && !is_paused(&view))
+    view.is_ok_and(|view| has_unpaused_leader(&view))
+}
+
+/// In a new store the leader takes its lock before it writes `config`. Until then the store says nothing of the pause.
+fn has_unpaused_leader(view: &ClusterView) -> bool {
+    !view.is_unlocked() && view.config.is_some() && !is_paused(view)
 }
 
 async fn set_pause(cluster: &Cluster, pause: bool) -> Result<(), CtlError> {
@@ -304,5 +309,14 @@ mod tests {
         let mut views = [complete.clone(), complete.clone(), complete];
         (views[0].initialize, views[1].config, views[2].leader) = (None, None, None);
         assert!(views.iter().all(|view| super::is_missing(view, &name)));
+    }
+
+    /// Proves CTL-576 (the node's file names the new store already, whose leader has not written `config` yet).
+    #[test]
+    fn a_store_without_a_configuration_is_not_resumed() {
+        let mut view = cluster(&[]);
+        assert!(super::has_unpaused_leader(&view));
+        view.config = None;
+        assert!(!super::has_unpaused_leader(&view));
     }
 }
