@@ -283,7 +283,7 @@ async fn a_saved_store_is_restored() {
     let file = cluster.nodes[0].yaml().display().to_string();
     for command in ["save", "restore --force"] {
         let (code, said) = cluster.run_ctl(0, &format!("dcs {command} {file}")).await;
-        assert!(code == 1 && said.contains("is no file from `dcs save`"), "{said}");
+        assert!(code == 1 && said.contains("is not a file from `dcs save`"), "{said}");
     }
     succeeds(&cluster, 0, "edit-config --force -p work_mem=9MB").await;
     for i in 0..3 {
@@ -307,7 +307,7 @@ async fn a_saved_store_is_restored() {
 async fn other_stores_tell_what_they_know() {
     for (store, expected) in [
         (Store::Consul { members: 1 }, "1 of 1 voters answer"),
-        (Store::Redis, "redis does not tell its voters; it answers"),
+        (Store::Redis, "redis does not report its voters; it answers"),
     ] {
         says(&Cluster::prepare(options(store)).await, 0, "dcs status", 0, expected).await;
     }

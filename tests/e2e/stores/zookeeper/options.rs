@@ -105,6 +105,6 @@ async fn a_server_that_wants_sasl_is_named() {
         me.acquire_leader(short()).await,
     ] {
         let Err(DcsError::Refused { why, .. }) = answer else { panic!("{answer:?}") };
-        assert!(why.contains("no auth_data") && why.contains("SASL is not spoken"), "{why}");
+        assert!(why.contains("no auth_data") && why.contains("SASL is not supported"), "{why}");
     }
 }
