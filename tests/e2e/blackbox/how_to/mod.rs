@@ -62,16 +62,10 @@ async fn passwords_and_nodes() {
     machines.has(4, "TABLE orders", "7").await;
     machines.type_block(1, &check).await;
 
-    let [token] = steps(&mut page, "Make a token");
-    let token = machines.type_block(1, &token).await;
-    machines.write(1, "/mnt/secret", token.lines().last().unwrap()).await;
-    machines.follow(&mut page, "Add a witness", &[5]).await;
-    machines.shows(1, "hathi ctl dcs status", "5 of 5 voters").await;
-
     for (n, block) in [1, 4, 1].into_iter().zip(steps::<3>(&mut page, "Remove a node")) {
         machines.type_block(n, &block).await;
     }
-    machines.shows(1, "hathi ctl dcs status", "4 of 4 voters").await;
+    machines.shows(1, "hathi ctl dcs status", "3 of 3 voters").await;
 
     machines.destroy(3);
     for (n, block) in [1, 1, 6, 1].into_iter().zip(steps::<4>(&mut page, "Replace a node")) {
@@ -92,6 +86,12 @@ async fn passwords_and_nodes() {
             "streaming",
         )
         .await;
+
+    let [token] = steps(&mut page, "Make a token");
+    let token = machines.type_block(1, &token).await;
+    machines.write(1, "/mnt/secret", token.lines().last().unwrap()).await;
+    machines.follow(&mut page, "Add a witness", &[5]).await;
+    machines.shows(1, "hathi ctl dcs status", "4 of 4 voters").await;
 }
 
 async fn change_passwords(machines: &Machines) {
