@@ -29,10 +29,10 @@ cp -al %{_topdir}/files/. %{buildroot}
 
 %pre
 # The user that PostgreSQL's packages create, with their number, in case they are installed later.
-getent group postgres >/dev/null || groupadd -r -g 26 postgres || groupadd -r postgres
+getent group postgres >/dev/null || groupadd -r -g 26 postgres 2>/dev/null || groupadd -r postgres
 getent passwd postgres >/dev/null || {
     set -- -r -M -g postgres -d /var/lib/pgsql -s /bin/bash -c "PostgreSQL Server" postgres
-    useradd -u 26 "$@" || useradd "$@"
+    useradd -u 26 "$@" 2>/dev/null || useradd "$@"
 }
 
 %post
