@@ -82,7 +82,9 @@ impl Machines {
     pub async fn lead(&self, n: usize) {
         let health = self.shows(n, "hathi ctl health", "2 replicas stream").await;
         if !health.contains(&format!("db{n} leads")) {
-            self.run(n, "hathi ctl wait sync --timeout 120").await;
+            if self.run(n, "hathi ctl show-config").await.contains("synchronous_mode") {
+                self.shows(n, "hathi ctl list | grep -c 'Quorum Standby'", "2").await;
+            }
             self.run(n, &format!("hathi ctl switchover --candidate db{n} --force")).await;
             self.shows(n, "hathi ctl health", &format!("db{n} leads, 2 replicas stream")).await;
         }

@@ -121,8 +121,9 @@ async fn change_passwords(machines: &Machines) {
         machines.follow(&mut page, "Round 2: remove the old password", &[n]).await;
     }
     // This client has no certificate.
+    machines.write(1, "bare.yml", "scope: main\n").await;
     let list = |password: &str| {
-        format!("hathi ctl -c /dev/null -d raft://:{password}@10.0.0.1:2222 list main")
+        format!("hathi ctl -c bare.yml -d raft://:{password}@10.0.0.1:2222 list main")
     };
     machines.run(1, &list("NEW-STORE-PASSWORD")).await;
     machines.attempt(1, &list(old.trim_matches('"'))).await.unwrap_err();
