@@ -523,7 +523,7 @@ fn zookeeper_servers() {
     for (section, text) in [
         (json!({"use_ssl": true}), "zookeeper.hosts: is not defined"),
         (json!({"hosts": "h:port"}), "zookeeper.hosts"),
-        (json!({"hosts": "h", "set_acls": {"CN=a": ["FLY"]}}), "\"FLY\" is no right"),
+        (json!({"hosts": "h", "set_acls": {"CN=a": ["FLY"]}}), "\"FLY\" is not a permission"),
     ] {
         let wrong = with(json!({"raft": null, "zookeeper": section})).to_string();
         let message = load_text(&wrong).unwrap_err().to_string();
@@ -752,7 +752,7 @@ fn etcd_by_dns() {
         (json!({"srv": "x".repeat(64)}), "is not a domain"),
         (json!({"srv": "x", "srv_suffix": "a b", "hosts": "h"}), "etcd3.srv_suffix: "),
         (json!({"srv": ["a"]}), "etcd3.srv: "),
-        (json!({"srv": "x", "srv_suffix": "a.b"}), r#"etcd3.srv_suffix: "a.b" is no part"#),
+        (json!({"srv": "x", "srv_suffix": "a.b"}), r#"etcd3.srv_suffix: "a.b" cannot be part"#),
     ] {
         let file = with(json!({"raft": null, "etcd3": section})).to_string();
         let line = load_text(&file).unwrap_err().to_string();
