@@ -48,10 +48,10 @@ FROM postgresql
 ARG PG_MAJOR=15
 COPY --from=documents /documents /usr/share/doc/hathi
 COPY --from=build /usr/local/bin/hathi /usr/local/bin/hathi
-COPY docker/hathi.yml /etc/hathi/hathi.yml
+COPY docker/hathi.yml /etc/hathi/main.yml
 ENV PATH=/usr/lib/postgresql/$PG_MAJOR/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8
 # `hathi ctl` finds the cluster without options.
-ENV PATRONICTL_CONFIG_FILE=/etc/hathi/hathi.yml
+ENV PATRONICTL_CONFIG_FILE=/etc/hathi/main.yml
 USER postgres
 WORKDIR /var/lib/postgresql
 VOLUME /var/lib/postgresql
@@ -63,4 +63,4 @@ HEALTHCHECK --interval=5s --timeout=3s --start-period=20s CMD \
     exec 3<>/dev/tcp/127.0.0.1/8008 && printf 'GET /liveness HTTP/1.0\r\n\r\n' >&3 && grep -q ' 200 ' <&3
 # The parents of PostgreSQL and of the guard may end first. tini then collects their exit statuses.
 ENTRYPOINT ["/usr/bin/tini", "--", "/usr/local/bin/hathi"]
-CMD ["/etc/hathi/hathi.yml"]
+CMD ["/etc/hathi/main.yml"]

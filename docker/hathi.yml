@@ -1,6 +1,6 @@
 # The common configuration of all nodes of the compose files. The name, the addresses, the passwords and
 # the DCS come from the environment (docker/compose.*.yml). Mount another file over
-# /etc/hathi/hathi.yml to change more.
+# /etc/hathi/main.yml to change more.
 scope: main
 restapi:
   listen: 0.0.0.0:8008

@@ -60,7 +60,7 @@ metadata:
   name: main-file
   # Without the cluster's labels, because it is not part of the cluster's state.
 data:
-  hathi.yml: |
+  main.yml: |
     scope: main
     kubernetes:
       labels:
@@ -169,7 +169,7 @@ spec:
       containers:
       - name: hathi
         image: hathi:local
-        args: [/etc/hathi/hathi.yml]
+        args: [/etc/hathi/main.yml]
         ports:
         - {name: postgresql, containerPort: 5432}
         - {name: rest, containerPort: 8008}

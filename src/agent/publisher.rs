@@ -228,7 +228,10 @@ impl StatusLog {
     }
 
     fn write(&self, line: &str, reasons: &[Reason]) {
-        let why: Vec<&str> = reasons.iter().map(|reason| reason.why.as_str()).collect();
+        // Two steps of one cycle may give the same reason.
+        let mut seen = std::collections::HashSet::new();
+        let why = reasons.iter().map(|reason| reason.why.as_str());
+        let why: Vec<&str> = why.filter(|why| seen.insert(*why)).collect();
         let rules: Vec<&'static str> = reasons.iter().map(|reason| reason.rule).collect();
         let mut last = self.last.lock();
         let (same_line, same_rules) = (last.0 == line, last.1 == rules);

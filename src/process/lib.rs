@@ -90,7 +90,8 @@ pub struct Postmaster {
 impl Postmaster {
     /// Opens a pidfd of this process; `None` if the process has ended.
     pub fn open(id: ProcessId) -> Option<Self> {
-        let pidfd = match pidfd_open(Pid::from_raw(id.pid)?, PidfdFlags::NONBLOCK) {
+        // The pidfd is only polled, so it does not need PIDFD_NONBLOCK, which kernels before 5.10 refuse.
+        let pidfd = match pidfd_open(Pid::from_raw(id.pid)?, PidfdFlags::empty()) {
             Ok(pidfd) => Some(Arc::new(pidfd)),
             Err(Errno::SRCH) => return None,
             Err(why) => {

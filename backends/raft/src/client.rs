@@ -121,7 +121,7 @@ fn unexpected() -> DcsError {
 /// Returns the error if it is of no use to ask this member again.
 fn refusal(store: String, tried_ms: u64, error: &WireError) -> Option<DcsError> {
     match error {
-        WireError::Credentials(why) | WireError::Refused(why) => {
+        WireError::Credentials(why) | WireError::NoMember(why) | WireError::Refused(why) => {
             Some(DcsError::Refused { store, why: why.clone() })
         }
         WireError::TooLarge(_) => Some(DcsError::NotRetriable { store, why: error.to_string() }),

@@ -67,10 +67,14 @@ pub(crate) async fn accept(node: Arc<RaftNode>, listener: TcpListener) {
                 Err(why @ (WireError::Io(_) | WireError::Timeout)) => {
                     tracing::debug!("raft: {from} left: {why}")
                 }
+                // A node that joins is no member yet, and goes on with the password.
+                Err(WireError::NoMember(why)) if !node.keyring.ends().by_password.is_empty() => {
+                    tracing::debug!("raft: {from}: {why}")
+                }
                 Err(WireError::Refused(why)) => log_refusal(from, &why),
                 Err(WireError::Credentials(why)) => log_refusal(
                     from,
-                    &format!("{why}; a member or a tool tries its next credential"),
+                    &format!("{why}; it may try again with another password or certificate"),
                 ),
                 Err(why) => log_refusal(from, &why.to_string()),
             }

@@ -36,6 +36,9 @@ pub(crate) enum WireError {
     /// One side did not accept the password or the certificate of the other.
     #[error("{0}")]
     Credentials(String),
+    /// A client has a certificate of this store's authority, but for no member's host. Only a server gets this error.
+    #[error("{0}")]
+    NoMember(String),
     #[error("{0}")]
     Refused(String),
     #[error("a frame of {0} bytes")]
@@ -57,7 +60,9 @@ impl From<HandshakeError> for WireError {
         match error {
             HandshakeError::Connection(error) => error.into(),
             HandshakeError::NoTls => Self::Foreign,
-            HandshakeError::Certificate(why) => Self::Credentials(why),
+            HandshakeError::Certificate(why) | HandshakeError::OtherHost(why) => {
+                Self::Credentials(why)
+            }
             other @ HandshakeError::Other(_) => Self::Credentials(other.to_string()),
         }
     }
@@ -131,6 +136,7 @@ pub(crate) async fn server_handshake(
         HandshakeError::Other(why) => WireError::Credentials(format!(
             "it has no password or certificate of this store ({why})"
         )),
+        HandshakeError::OtherHost(why) => WireError::NoMember(why),
         other => other.into(),
     })?;
     let mut conn = Conn { stream, input: BytesMut::new() };

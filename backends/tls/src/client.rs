@@ -137,7 +137,7 @@ impl TlsClient {
         let mut stream = TlsStream::new(ssl, stream)?;
         let Err(why) = Pin::new(&mut stream).connect().await else { return Ok(stream) };
         let error = check.explain(why);
-        if matches!(error, HandshakeError::Certificate(_)) {
+        if matches!(error, HandshakeError::Certificate(_) | HandshakeError::OtherHost(_)) {
             tracing::warn!("TLS: {host}: {error}");
         }
         Err(error)

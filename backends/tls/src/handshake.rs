@@ -21,6 +21,9 @@ pub enum HandshakeError {
     /// One side refused the certificate of the other. The operator has to know.
     #[error("{0}")]
     Certificate(String),
+    /// The other side has a certificate of the right authority, but for another host.
+    #[error("{0}")]
+    OtherHost(String),
     /// The two sides have no version, cipher or key in common, or the other side broke the protocol.
     #[error("the TLS handshake failed: {0}")]
     Other(String),
@@ -41,8 +44,9 @@ impl From<HandshakeError> for io::Error {
     }
 }
 
-/// The verification of one handshake. It keeps the reason of a refusal, of which OpenSSL's error has only the kind.
-pub(crate) struct PeerCheck(Arc<OnceLock<String>>);
+/// The verification of one handshake. It keeps the reason of a refusal, of which OpenSSL's error has only the kind,
+/// and whether only the name was wrong.
+pub(crate) struct PeerCheck(Arc<OnceLock<(String, bool)>>);
 
 impl PeerCheck {
     /// `hosts`: the certificate must be valid for one of these; none: its names do not matter.
@@ -58,15 +62,19 @@ impl PeerCheck {
             let Some(why) = why else { return true };
             let own = chain.chain().and_then(|all| all.get(0)).map(names::subject);
             let own = own.unwrap_or_default();
-            shared.get_or_init(|| format!("its certificate ({own}) is refused: {why}"));
+            shared.get_or_init(|| {
+                (format!("its certificate ({own}) is refused: {why}"), is_verified)
+            });
             false
         });
         Self(refusal)
     }
 
     pub(crate) fn explain(self, error: ssl::Error) -> HandshakeError {
-        if let Some(why) = self.0.get().cloned().or_else(|| alert(&error)) {
-            return HandshakeError::Certificate(why);
+        match self.0.get().cloned().or_else(|| Some((alert(&error)?, false))) {
+            Some((why, true)) => return HandshakeError::OtherHost(why),
+            Some((why, false)) => return HandshakeError::Certificate(why),
+            None => {}
         }
         match error.ssl_error().map(reason) {
             None => HandshakeError::Connection(error.into_io_error().unwrap_or_else(|_| {

@@ -234,7 +234,7 @@ async fn accept_tls<S: Routes>(
                 serve_connection(stream, peer_label, peer, context, slot).await;
             }
             // Everything else is what strangers do to an open port. (REST-494)
-            Ok(Err(HandshakeError::Certificate(why))) => {
+            Ok(Err(HandshakeError::Certificate(why) | HandshakeError::OtherHost(why))) => {
                 tracing::warn!("REST API: {peer_label} is refused: {why}");
             }
             Ok(Err(why)) => tracing::debug!(peer = %peer_label, %why, "REST API: no TLS handshake"),

@@ -216,7 +216,9 @@ async fn is_refused(config: &RestConfig, trusts: &Certs, shows: Option<&Certs>) 
     let (far, _) = listener.accept().await.expect("a client");
     let (_, accepted) = tokio::join!(client.connect("localhost", near), tls.accept(far));
     match accepted.err()? {
-        hathi_tls::HandshakeError::Certificate(why) => Some(why),
+        hathi_tls::HandshakeError::Certificate(why) | hathi_tls::HandshakeError::OtherHost(why) => {
+            Some(why)
+        }
         other => panic!("not for the operator: {other}"),
     }
 }

@@ -205,8 +205,12 @@ fn check_absent<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> anyhow::Res
 
 fn start_service(unit: &str, file: &Path) -> anyhow::Result<()> {
     // The agent is not ready before the other members of the embedded store run.
-    systemctl(&["enable", "--now", "--no-block", unit])
-        .with_context(|| format!("{} is written, but its service is not started", file.display()))
+    systemctl(&["enable", "--now", "--no-block", unit]).with_context(|| {
+        format!("{} is written, but its service is not started", file.display())
+    })?;
+    Console::default()
+        .print_line(format!("\nStarted the service {unit}, which also starts at boot."));
+    Ok(())
 }
 
 fn write_certificates(

@@ -155,7 +155,8 @@ pub async fn wait_for_copies(
                     outcome = outcome.worst(Outcome::Failed);
                 }
                 Ok(CopyState::Ongoing(state, progress)) => {
-                    if copy.state != state && stderr().is_terminal() {
+                    // A member reports `unknown` while it has no server to ask.
+                    if copy.state != state && state != "unknown" && stderr().is_terminal() {
                         status_line.clear();
                         console.print_notice(format!("  {name}: {state}"));
                     }

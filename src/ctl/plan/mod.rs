@@ -367,7 +367,7 @@ impl Plan {
             (None, _) => "writes are stopped already: the cluster has no leader".to_owned(),
             (Some(_), []) => {
                 format!(
-                    "writes stop for an unknown time: no member remembers an earlier {}",
+                    "writes stop during the {}; there is no earlier one from which to estimate how long",
                     self.action
                 )
             }
@@ -534,7 +534,7 @@ mod tests {
                 "  d cannot lead: its tags forbid it to lead (nofailover, or failover_priority 0)",
                 "  permanent slots, kept by the next leader: audit",
                 "  connections for replication that end: audit (streaming)",
-                "  writes stop for an unknown time: no member remembers an earlier switchover",
+                "  writes stop during the switchover; there is no earlier one from which to estimate how long",
             ]
         );
         let plan = Plan::new(&view("a", &config), operation, &reports([9, 9, 9, 9]));

@@ -264,9 +264,10 @@ fn agree_on_ttl(
     ports.configuration.allow_short_ttl(is_short);
     let why = match member_with_long_ttl {
         Some(member) if settings.short_ttl => {
-            format!("{} does not support so short a ttl: 20 s are in force", member.name)
+            format!("{} does not support a ttl below 20 s, so the ttl is 20 s", member.name)
         }
-        Some(_) | None => format!("a ttl below 20 s is in force: {is_short}"),
+        Some(_) | None if is_short => "all members support a ttl below 20 s".to_owned(),
+        Some(_) | None => "a ttl below 20 s is no longer used".to_owned(),
     };
     reasons.push(Reason { rule: "HA-324", why });
 }

@@ -22,10 +22,11 @@ pub(super) fn given_recovery(postgresql_conf: &str, auto_conf: &str) -> BTreeMap
     recovery_conf
 }
 
+/// `targets` are `recovery_target*` parameters that are written instead of those of `recovery`.
 pub(super) fn write_all(
     settings: &PostgresSettings,
     recovery: &RecoverySettings,
-    target: Option<hathi_dcs::Timeline>,
+    targets: Option<BTreeMap<String, String>>,
     parameters: &BTreeMap<String, String>,
 ) -> Result<bool, String> {
     let with_path = |path: &Path, why: io::Error| format!("{}: {why}", path.display());
@@ -37,9 +38,7 @@ pub(super) fn write_all(
     }
     ensure_base(settings).map_err(|why| with_path(&settings.base_config_file(), why))?;
     let mut block = recovery_parameters(settings, recovery, major_version(data_dir));
-    if let (RecoverySettings::Standby(_), Some(target)) = (recovery, target) {
-        block.insert("recovery_target_timeline".into(), target.to_string()); // HA-380
-    }
+    block.extend(targets.into_iter().flatten());
     let text = postgresql_conf(settings, parameters, &block)?;
     let mut changed = false;
     let path = settings.config_file();

@@ -224,6 +224,17 @@ pub fn written_recovery(text: &str) -> BTreeMap<String, String> {
     values
 }
 
+/// Returns the `recovery_target*` lines of a standby's postgresql.conf that set no target. A promoted server keeps them
+/// until it stops: without them PostgreSQL reports errors at each reload, and pending restarts. (PG-224)
+pub(crate) fn empty_recovery_targets(text: &str) -> BTreeMap<String, String> {
+    let mut values = written_recovery(text);
+    values.retain(|name, value| match name.as_str() {
+        "recovery_target_timeline" => value == "latest",
+        name => name.starts_with("recovery_target") && value.is_empty(),
+    });
+    values
+}
+
 /// Returns the value of one parameter in a file that this agent or Patroni wrote.
 pub fn written_value(text: &str, parameter: &str) -> Option<String> {
     let mut lines = text.lines().filter_map(written_line);
@@ -365,6 +376,16 @@ mod tests {
         settings.parameters.insert("a\nb".into(), String::new());
         let all = settings.effective_parameters();
         assert!(postgresql_conf(&settings, &all, &BTreeMap::new()).is_err());
+    }
+
+    /// Proves PG-224 (a real target never stays, because a backup would carry it to another server).
+    #[test]
+    fn a_promoted_server_keeps_only_empty_targets() {
+        assert_eq!(empty_recovery_targets(REPLICA).len(), 6);
+        assert!(empty_recovery_targets(PRIMARY).is_empty());
+        let restored = "recovery_target = ''\nrecovery_target_name = 'latest'\n\
+                        recovery_target_timeline = '3'\nrestore_command = ''\n";
+        assert_eq!(Vec::from_iter(empty_recovery_targets(restored).keys()), ["recovery_target"]);
     }
 
     /// Proves PG-174, PG-175.

@@ -146,7 +146,7 @@ pub async fn run(
         context,
         &target,
         &progress.members,
-        "to arrive, and for the leader",
+        "to appear in the new store, and for a leader there",
         is_missing,
     )
     .await;
@@ -288,10 +288,10 @@ fn instructions(section: &DcsSection, cluster: &str) -> String {
         _ => "",
     };
     format!(
-        "The cluster is paused. Now, on each node, the standbys first:\n\
-         1. In its file, replace the section of the DCS by `{}`{particulars}.\n\
-         2. Replace its agent; PostgreSQL goes on: systemctl kill --kill-who=main -s USR2 hathi@{cluster}\n\
-         Stop a witness of the old store at the end. Change nothing else meanwhile.",
+        "The cluster is paused. Follow these steps on each node, beginning with the standbys:\n\
+         1. In the configuration file, replace the section of the old store with `{}`{particulars}.\n\
+         2. Replace the agent, which leaves PostgreSQL running: systemctl kill --kill-who=main -s USR2 hathi@{cluster}\n\
+         If the old store has a witness, stop it last. Make no other changes until the move has finished.",
         section.name()
     )
 }

@@ -13,7 +13,7 @@ use crate::config::file_operations::{copy_files, given_recovery, write_all};
 use crate::config::files::access_check::{AccessVerdict, lines_on_disk};
 use crate::config::files::synchronized_standby_slots::SynchronizedSlots;
 use crate::config::files::synchronous_standby_names::ManagedBy;
-use crate::config::postgresql_conf::RecoverySettings;
+use crate::config::postgresql_conf::{RecoverySettings, empty_recovery_targets};
 use crate::config::{PostgresSettings, client_gate};
 use crate::data_dir::directory::DataDirectory;
 use crate::data_dir::major_version;
@@ -234,12 +234,20 @@ impl ConfigFiles {
         for (name, change) in self.monitor.last_known().raised_settings {
             parameters.insert(name, change.old_value);
         }
-        let target = self.monitor.last_known().target_timeline;
+        let targets = match recovery {
+            // HA-380
+            RecoverySettings::Standby(_) => (self.monitor.last_known().target_timeline)
+                .map(|target| [("recovery_target_timeline".into(), target.to_string())].into()),
+            RecoverySettings::Primary => {
+                self.supervisor.postmaster().map(|_| empty_recovery_targets(&before))
+            }
+            RecoverySettings::Explicit(_) | RecoverySettings::Existing => None,
+        };
         let is_closed = self.is_gate_closed.load(Ordering::Acquire);
         let work = run_blocking(move || {
             let was_closed =
                 client_gate::set(&settings, false).map_err(|why| format!("pg_hba.conf: {why}"))?;
-            let changed = write_all(&settings, &recovery, target, &parameters)?;
+            let changed = write_all(&settings, &recovery, targets, &parameters)?;
             if is_closed && let Err(why) = client_gate::set(&settings, true) {
                 tracing::warn!(target: "hathi::postgres", "clients may connect before the standbys: pg_hba.conf: {why}");
             }
