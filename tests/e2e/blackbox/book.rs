@@ -18,6 +18,13 @@ impl Block {
         Self { commands, shown: self.shown.clone() }
     }
 
+    /// Returns the block with each command in a terminal of its own.
+    pub(super) fn in_terminal(&self) -> Self {
+        let commands =
+            self.commands.iter().map(|line| format!("script -qec '{line}' /dev/null </dev/null"));
+        Self { commands: commands.collect(), shown: self.shown.clone() }
+    }
+
     /// Compares what all commands of the block printed with what the page shows.
     ///
     /// The lines may come in any order, since any member may lead. Spaces and the rules of tables do not count, and a word

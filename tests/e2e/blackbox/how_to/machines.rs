@@ -10,7 +10,9 @@ use std::sync::Arc;
 
 const FILE: &str = "/etc/hathi/main.yml";
 /// A block of these commands changes nothing. It is repeated until it prints what the page shows, as a reader would do.
-const READING: [&str; 10] = [
+const READING: [&str; 12] = [
+    "systemctl status",
+    "hathi ctl wait",
     "hathi ctl list",
     "hathi ctl health",
     "hathi ctl doctor",
@@ -63,6 +65,17 @@ impl Machines {
     /// Ends all processes of a machine at once, and loses its disks.
     pub fn destroy(&mut self, n: usize) {
         self.running.remove(&n).unwrap().wait().unwrap();
+    }
+
+    /// Ends the agent and PostgreSQL of a machine at once, without a word to the others. The disks stay.
+    pub async fn cut_power(&self, n: usize) {
+        // The machine has a namespace of processes of its own.
+        self.run(n, "ip link set eth0 down; setpriv --reuid postgres bash -c 'kill -KILL -1'")
+            .await;
+    }
+
+    pub async fn power_on(&self, n: usize) {
+        self.run(n, "ip link set eth0 up; systemctl start hathi@main").await;
     }
 
     pub async fn make_cluster(&mut self, options: &str) {

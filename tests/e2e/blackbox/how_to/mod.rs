@@ -1,7 +1,8 @@
-//! Executes the pages under "How to run a cluster" on clusters from `hathi init`, and compares the output that they show.
+//! Executes the tutorial and the how-to pages on clusters from `hathi init`, and compares the output that they show.
 //! The faults and corner cases of each feature have tests of their own.
 
 mod machines;
+mod set_up;
 
 use super::book::{Block, Runbook};
 use hathi_test_support::EtcdVersion;
@@ -38,10 +39,15 @@ async fn start_etcd(machines: &mut Machines) -> String {
 #[test]
 fn each_page_has_a_test() {
     let contents = std::fs::read_to_string(crate::checkout().join("docs/SUMMARY.md")).unwrap();
-    let part = contents.split("\n# ").find(|part| part.starts_with("How to run a cluster"));
-    for link in part.unwrap().split("](").skip(1) {
-        let opened = format!("open(\"{}\")", link.split(')').next().unwrap());
-        assert!(include_str!("mod.rs").contains(&opened), "no test has {opened}");
+    // take_over.rs and stores/kubernetes/manifests.rs read their pages; scripts.rs has packages and containers.
+    let elsewhere = ["install.md", "containers.md", "kubernetes.md", "take-over.md"];
+    let tests = [include_str!("mod.rs"), include_str!("set_up.rs")].concat();
+    for title in ["Tutorial", "How to set up a cluster", "How to run a cluster"] {
+        let part = contents.split("\n# ").find(|part| part.starts_with(title));
+        for page in part.unwrap().split("](").skip(1).flat_map(|link| link.split(')').next()) {
+            let is_opened = tests.contains(&format!("open(\"{page}\")"));
+            assert!(is_opened != elsewhere.contains(&page), "no test opens {page}");
+        }
     }
 }
 
@@ -61,6 +67,7 @@ async fn passwords_and_nodes() {
     machines.type_block(4, &join).await;
     machines.has(4, "TABLE orders", "7").await;
     machines.type_block(1, &check).await;
+    machines.run(1, "grep 'raft: refused 10.0.0.4' /mnt/db?.log # exit status 1").await;
 
     for (n, block) in [1, 4, 1].into_iter().zip(steps::<3>(&mut page, "Remove a node")) {
         machines.type_block(n, &block).await;
@@ -238,6 +245,9 @@ async fn upgrades_and_sites() {
     let starts = machines.server_starts().await;
     machines.follow(&mut page, "Install a minor release", &[1]).await;
     assert!(machines.server_starts().await.iter().zip(&starts).all(|(new, old)| new != old));
+    machines
+        .run(1, "grep -E ' (INFO|WARNING|ERROR): .*failure' /mnt/db?.log # exit status 1")
+        .await;
     machines.lead(1).await;
     machines.follow(&mut page, "Upgrade to a new major version", &[1]).await;
     have_version_17(&machines).await;

@@ -1,0 +1,201 @@
+//! The tutorial, and the pages under "How to set up a cluster".
+
+use super::machines::Machines;
+use super::{ALL, Runbook, start_etcd, steps};
+use hathi_test_support::cluster::patroni_bin;
+use hathi_test_support::etcd::cache_dir;
+use serde_json::json;
+
+/// Returns a password from the file of db1.
+async fn password(machines: &Machines, pointer: &str) -> String {
+    machines.configuration(1).await.pointer(pointer).unwrap().as_str().unwrap().to_owned()
+}
+
+const SUPERUSER: &str = "/postgresql/authentication/superuser/password";
+
+/// Proves PG-224 (on a real server).
+#[tokio::test(flavor = "multi_thread")]
+async fn the_tutorial() {
+    let mut machines = Machines::new();
+    let mut page = Runbook::open("get-started.md");
+    // scripts/package-smoke installs the package, and demo.rs runs the demo.
+    let [_install, version] = steps(&mut page, "1. Install hathi and PostgreSQL");
+    page.blocks("If you have only one machine");
+    for n in ALL {
+        machines.boot(n);
+        machines.run(n, "rm -r /usr/lib/postgresql/17").await;
+        machines.type_block(n, &version).await;
+    }
+
+    // The page shows what a terminal gets.
+    let [first, join] = steps(&mut page, "2. Create the cluster");
+    let said = machines.type_block(1, &first.in_terminal()).await;
+    let secret = said.lines().skip_while(|line| !line.contains("this secret")).nth(1).unwrap();
+    machines.write(1, "/mnt/secret", secret.trim()).await;
+    machines
+        .type_block(
+            2,
+            &join.with("hathi init", "echo Secret of the cluster:; </mnt/secret hathi init"),
+        )
+        .await;
+    let third = said.lines().rfind(|line| line.contains("hathi init --join")).unwrap();
+    machines.run(3, &format!("{} </mnt/secret", third.trim())).await;
+    machines.follow(&mut page, "3. Look at the cluster", &[1]).await;
+    machines.lead(3).await;
+
+    let [show, variables, write] = steps(&mut page, "4. Connect and write a row");
+    let password = password(&machines, SUPERUSER).await;
+    machines.type_block(1, &show).await;
+    let variables = variables.with("482b329913470fb60ce599a09e5397e3", &password);
+    machines.write(1, "variables", &variables.commands.join("\n")).await;
+    let psql = ". ./variables; psql";
+    machines.type_block(1, &write.with("psql", psql)).await;
+
+    let [switch, write] = steps(&mut page, "5. Switch over to another machine");
+    let answered = r"printf '\n\ny\n' | hathi ctl switchover --candidate db2 2>&1 | sed -E 's/(db3|now)]: /&\n/g'";
+    machines.type_block(1, &switch.with("hathi ctl switchover --candidate db2", answered)).await;
+    machines.type_block(1, &write.with("psql", psql)).await;
+    machines.run(1, "hathi ctl edit-config --force -p work_mem=7MB").await;
+    machines.has(2, "SHOW work_mem", "7MB").await;
+    machines.run(2, "grep 'contains errors' /mnt/db2.log # exit status 1").await;
+    machines.has(2, "SELECT count(*) FROM pg_settings WHERE pending_restart", "0").await;
+
+    let [write, list] = steps(&mut page, "6. Cut the power of the leader");
+    machines.shows(1, "hathi ctl list", "Fast failover: on, armed").await;
+    machines.cut_power(2).await;
+    machines.shows(1, &format!("{psql} \"$DB\" -c ''"), "").await;
+    machines.type_block(1, &write.with("psql", psql)).await;
+    machines.type_block(1, &list).await;
+
+    let [wait, read] = steps(&mut page, "7. Bring the machine back");
+    machines.power_on(2).await;
+    machines.type_block(1, &wait).await;
+    machines.has(2, "SELECT count(*) FROM notes", "3").await;
+    machines.type_block(2, &read).await;
+}
+
+/// db4 has HAProxy, Prometheus and a client, and db5 has PgBouncer.
+#[tokio::test(flavor = "multi_thread")]
+async fn balancers_clients_and_monitoring() {
+    let mut machines = Machines::with_cluster("").await;
+    let superuser = password(&machines, SUPERUSER).await;
+    let api = password(&machines, "/restapi/authentication/password").await;
+    machines.run(1, "cp /etc/hathi/main.ca.crt /mnt/").await;
+
+    let mut page = Runbook::open("balancers.md");
+    let file =
+        page.example("Configure the router", "yaml").replace("PASSWORD", &format!("'{api}'"));
+    for (n, balancer) in [(4, "haproxy: {}"), (5, "pgbouncer: {}")] {
+        machines.boot(n);
+        machines.write(n, "/etc/hathi/route.yml", &file.replace("haproxy: {}", balancer)).await;
+        machines.write(n, ".pgpass", &format!("*:*:*:postgres:{superuser}\n")).await;
+        machines
+            .run(n, "chmod 600 .pgpass; cp /mnt/main.ca.crt .; cp main.ca.crt /etc/hathi/")
+            .await;
+    }
+    for block in page.blocks("Set up HAProxy") {
+        machines.type_block(4, &block.with("apt install", "hash")).await;
+    }
+    machines
+        .write(5, "/etc/pgbouncer/userlist.txt", &format!("\"postgres\" \"{superuser}\"\n"))
+        .await;
+    for (n, block) in [5, 5, 5, 1, 5].into_iter().zip(steps::<5>(&mut page, "Set up PgBouncer")) {
+        machines.type_block(n, &block.with("apt install", "hash")).await;
+    }
+    machines.lead(3).await;
+    for (n, port) in [(4, 5000), (5, 6432)] {
+        let ask = format!("psql -h localhost -p {port} -U postgres -c 'SELECT inet_server_addr()'");
+        machines.shows(n, &ask, "10.0.0.3").await;
+    }
+
+    machines.run(4, "for n in 1 2 3; do echo 10.0.0.$n db$n; done >>/etc/hosts").await;
+    machines.follow(&mut Runbook::open("clients.md"), "Write the connection string", &[4]).await;
+
+    let mut page = Runbook::open("monitoring.md");
+    machines.follow(&mut page, "Check the cluster from a script", &[1]).await;
+    machines.follow(&mut page, "Set up Prometheus", &[4]).await;
+    machines.write(4, "alerts.yml", include_str!("../../../../docs/monitoring/alerts.yml")).await;
+    machines.write(4, "prometheus.yml", page.example("Set up Prometheus", "yaml")).await;
+    let promtool = cache_dir().join("clients/usr/bin/promtool");
+    machines.run(4, &format!("{} check config prometheus.yml", promtool.display())).await;
+}
+
+/// Boots three machines on which Patroni runs with the store that `store` returns for each. db1 leads.
+async fn start_patroni(machines: &mut Machines, store: impl Fn(usize) -> serde_json::Value) {
+    for n in 1..=3 {
+        machines.boot(n);
+        let mut file = json!({
+            "scope": "main",
+            "name": format!("db{n}"),
+            "restapi": {"listen": "0.0.0.0:8008", "connect_address": format!("10.0.0.{n}:8008")},
+            "bootstrap": {"dcs": {"loop_wait": 2}},
+            "postgresql": {
+                "listen": "0.0.0.0:5432",
+                "connect_address": format!("10.0.0.{n}:5432"),
+                "data_dir": "/var/lib/postgresql/15/main",
+                "bin_dir": "/usr/lib/postgresql/15/bin",
+                "pg_hba": ["local all all peer", "host all,replication all all md5"],
+                "authentication": {
+                    "superuser": {"username": "postgres", "password": "one"},
+                    "replication": {"username": "replicator", "password": "two"},
+                },
+            },
+        });
+        hathi_test_support::yaml::merge(&mut file, &store(n));
+        let programs =
+            ["patroni", "patronictl"].map(|name| patroni_bin(name).display().to_string());
+        machines
+            .run(n, &format!("mkdir -p /etc/patroni; ln -s {} /usr/local/bin/", programs.join(" ")))
+            .await;
+        machines.write(n, "/etc/patroni/config.yml", &format!("{file:#}\n")).await;
+        machines.run(n, "systemctl start patroni").await;
+    }
+    let patronictl = "patronictl -c /etc/patroni/config.yml";
+    machines.shows(1, &format!("{patronictl} list | grep -c streaming"), "2").await;
+    if machines.attempt(1, "curl -fsS http://10.0.0.1:8008/primary").await.is_err() {
+        machines.run(1, &format!("{patronictl} switchover --candidate db1 --force")).await;
+        machines
+            .shows(1, &format!("{patronictl} list | grep -v db1 | grep -c streaming"), "2")
+            .await;
+    }
+    machines.sql(1, "CREATE TABLE orders AS SELECT 7 AS n").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn from_patroni() {
+    let mut page = Runbook::open("from-patroni.md");
+    let [validate] = steps(&mut page, "Before you begin");
+    let mut machines = Machines::new();
+    let hosts = start_etcd(&mut machines).await;
+    start_patroni(&mut machines, |_| json!({"etcd3": {"hosts": hosts}})).await;
+    machines.type_block(1, &validate.with("hathi ", "cd /; runuser -u postgres -- hathi ")).await;
+    let [replace, switch] = steps(&mut page, "Move one node at a time");
+    for n in ALL {
+        if n == 1 {
+            machines.type_block(2, &switch.with("hathi", r"printf '\ndb2\n\ny\n' | hathi")).await;
+        }
+        machines.type_block(n, &replace).await;
+    }
+    machines.shows(1, "hathi ctl health", "is healthy: db2 leads, 2 replicas stream").await;
+    machines.has(1, "TABLE orders", "7").await;
+    drop(machines);
+
+    let mut machines = Machines::new();
+    let raft = |n| {
+        let address = |n| format!("10.0.0.{n}:2222");
+        let partners = Vec::from_iter(ALL.into_iter().filter(|other| *other != n).map(address));
+        let data_dir = "/var/lib/postgresql/raft";
+        json!({"raft": {"self_addr": address(n), "partner_addrs": partners, "data_dir": data_dir, "password": "three"}})
+    };
+    start_patroni(&mut machines, raft).await;
+    let [pause, replace, resume] = steps(&mut page, "Move from Patroni's Raft");
+    machines.type_block(1, &pause).await;
+    for n in ALL {
+        machines.type_block(n, &replace).await;
+    }
+    for words in ["Leader", "db2", "db3", "Maintenance mode: on"] {
+        machines.shows(1, "hathi ctl list", words).await;
+    }
+    machines.type_block(1, &resume).await;
+    machines.shows(1, "hathi ctl health", "is healthy: db1 leads, 2 replicas stream").await;
+}
