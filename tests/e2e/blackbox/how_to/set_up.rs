@@ -52,6 +52,9 @@ async fn the_tutorial() {
     machines.type_block(1, &write.with("psql", psql)).await;
 
     let [switch, write] = steps(&mut page, "5. Switch over to another machine");
+    // A reader is slower than this test, and finds standbys that have caught up.
+    let declined = r"printf '\n\nn\n' | hathi ctl switchover --candidate db2 || true";
+    machines.shows(1, &format!("({declined}) | grep -c 'can lead: 0 bytes'"), "2").await;
     let answered = r"printf '\n\ny\n' | hathi ctl switchover --candidate db2 2>&1 | sed -E 's/(db3|now)]: /&\n/g'";
     machines.type_block(1, &switch.with("hathi ctl switchover --candidate db2", answered)).await;
     machines.type_block(1, &write.with("psql", psql)).await;
