@@ -52,11 +52,16 @@ async fn the_tutorial() {
     machines.type_block(1, &write.with("psql", psql)).await;
 
     let [switch, write] = steps(&mut page, "5. Switch over to another machine");
+    // Only a terminal gets the plan. It shows the answers when they are typed, which is before the questions here.
+    let command = "hathi ctl switchover --candidate db2";
+    let answered = |last| {
+        format!(
+            r"printf '\n\n{last}\n' | script -qc '{command}' /dev/null | sed -E 's/(db3|now)]: /&\n/g'"
+        )
+    };
     // A reader is slower than this test, and finds standbys that have caught up.
-    let declined = r"printf '\n\nn\n' | hathi ctl switchover --candidate db2 || true";
-    machines.shows(1, &format!("({declined}) | grep -c 'can lead: 0 bytes'"), "2").await;
-    let answered = r"printf '\n\ny\n' | hathi ctl switchover --candidate db2 2>&1 | sed -E 's/(db3|now)]: /&\n/g'";
-    machines.type_block(1, &switch.with("hathi ctl switchover --candidate db2", answered)).await;
+    machines.shows(1, &format!("{} | grep -c 'can lead: 0 bytes'", answered('n')), "2").await;
+    machines.type_block(1, &switch.with(command, &answered('y'))).await;
     machines.type_block(1, &write.with("psql", psql)).await;
     machines.run(1, "hathi ctl edit-config --force -p work_mem=7MB").await;
     machines.has(2, "SHOW work_mem", "7MB").await;
