@@ -34,7 +34,7 @@ async fn load_page(page: SocketAddr, profile: &Path, more: &[String]) -> String 
 }
 
 /// Proves REST-474 in a browser: the page shows the members with their roles and states, the pending
-/// switchover, the last decisions with their rules, and the timelines; light, dark, and on a telephone.
+/// switchover, the last decisions with their reasons, and the timelines; light, dark, and on a telephone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_shows_the_cluster() {
     let cluster = Cluster::start(options(Store::Raft)).await;
@@ -60,10 +60,11 @@ async fn the_page_shows_the_cluster() {
         "switchover at",
         "timeline 2",
         "promote",
-        "HA-",
+        "acquired the leader key",
     ]) {
         assert!(dom.contains(shown), "{shown} is not on the page:\n{dom}\n{}", cluster.report());
     }
+    assert!(!dom.contains("HA-"), "the page has a rule's number:\n{dom}");
     let kept = std::env::var_os("HATHI_SCREENSHOTS").map(PathBuf::from);
     let dir = kept.unwrap_or_else(|| work.path().to_owned());
     std::fs::create_dir_all(&dir).expect("a directory");
