@@ -74,3 +74,20 @@ fn no_crate_uses_what_it_promises_to_do_without() {
         }
     }
 }
+
+/// The README names the oldest Rust, and the packages for another architecture are built with an older one than the tests.
+#[test]
+fn no_locked_crate_needs_a_newer_rust_than_hathi() {
+    let minor = |version: &str| version.split('.').nth(1).and_then(|it| it.parse::<u32>().ok());
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["metadata", "--locked", "--format-version=1", "--filter-platform"]);
+    cargo.arg(format!("{}-unknown-linux-gnu", std::env::consts::ARCH));
+    let output = cargo.current_dir(crate::checkout()).output().expect("cargo runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let metadata: Value = serde_json::from_slice(&output.stdout).expect("the workspace");
+    let oldest = minor(env!("CARGO_PKG_RUST_VERSION")).expect("rust-version in Cargo.toml");
+    for package in metadata["packages"].as_array().expect("a list") {
+        let needed = package["rust_version"].as_str().and_then(minor).unwrap_or(0);
+        assert!(needed <= oldest, "{} needs Rust 1.{needed}", package["id"]);
+    }
+}
