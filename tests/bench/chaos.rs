@@ -1,5 +1,6 @@
 //! Chaos against a real cluster, seeded, for minutes or hours. The last line is the verdict: `clean`, `two
-//! writers`, or `in doubt`.
+//! writers`, or `in doubt`. The nodes run the files of `hathi init`, which only `--store`, `--mode`, `--ttl` and
+//! `--guard` change.
 //!
 //! ```text
 //! scripts/chaos --seed N --minutes M --store raft|etcd|consul|zookeeper|redis|kubernetes --mode async|sync|quorum|fast|failsafe --nodes 3
@@ -9,7 +10,7 @@
 //! permits no network namespaces: nothing was tested).
 
 use hathi_test_support::chaos::{Fault, Mode, Options, Outcome, Verdict, run};
-use hathi_test_support::{Agent, Network, Store};
+use hathi_test_support::{Agent, Network, Store, yaml};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -61,7 +62,7 @@ fn main() -> ExitCode {
         options.agent,
         options.store,
         options.mode,
-        options.ttl,
+        options.ttl.unwrap_or(yaml::INIT_TTL),
         if options.guard { "on" } else { "off" },
     );
     let started = Instant::now();
@@ -104,8 +105,8 @@ fn asked() -> Result<Asked, String> {
         seed: now,
         lasts: Duration::from_secs(600),
         store: Store::Raft,
-        mode: Mode::Async,
-        ttl: 20,
+        mode: Mode::Fast,
+        ttl: None,
         agent: Agent::Hathi,
         hathi: hathi_binary()?,
         guard: true,
@@ -125,7 +126,7 @@ fn asked() -> Result<Asked, String> {
                 options.lasts = Duration::try_from_secs_f64(minutes * 60.0).map_err(|_| wrong())?;
             }
             ("--ttl", n) => {
-                options.ttl = n.parse().ok().filter(|ttl| *ttl >= 3).ok_or_else(wrong)?
+                options.ttl = Some(n.parse().ok().filter(|ttl| *ttl >= 3).ok_or_else(wrong)?)
             }
             ("--store", name) => store = name.to_owned(),
             ("--mode", word) => {
@@ -166,6 +167,10 @@ fn asked() -> Result<Asked, String> {
     };
     if options.agent == Agent::Patroni && store != "etcd" {
         return Err("--agent patroni needs --store etcd".to_owned());
+    }
+    // Patroni has no fast failover.
+    if (options.agent, options.mode) == (Agent::Patroni, Mode::Fast) {
+        options.mode = Mode::Quorum;
     }
     Ok(Asked { options, nodes, schedule })
 }

@@ -19,7 +19,7 @@ fn ends_clean(usual_seed: u64, store: Store, mode: Mode, only: &[Fault]) {
         ),
         store,
         mode,
-        ttl: 20,
+        ttl: None,
         agent: Agent::Hathi,
         hathi: crate::hathi().to_owned(),
         guard: true,
@@ -49,6 +49,7 @@ macro_rules! runs {
 }
 
 runs! {
+    as_initialized: 23, Store::Raft, Fast;
     raft_sync: 1, Store::Raft, Sync;
     etcd_failsafe: 2, ETCD, Failsafe;
     etcd_quorum: 3, ETCD, Quorum;

@@ -37,15 +37,15 @@ pub async fn wall_clocks_jump(network: Arc<Network>, store: Store) {
     }
     test.cluster.machine(old).set_wall_clock(-24 * hour);
     test.keeps_writing(old, TTL + Duration::from_secs(3), Duration::from_secs(8)).await;
-    assert_eq!(test.cluster.healthy().await, old, "{}", test.cluster.report());
+    assert_eq!(test.ready().await, old, "{}", test.cluster.report());
 
     let killed = Instant::now();
     test.cluster.kill_node(old);
-    let (new, loss) = test.another_writes(old, killed).await;
+    let (new, _) = test.another_writes(old, killed).await;
     test.cluster.restart_members();
     test.cluster.start_agent(old);
     assert_eq!(test.cluster.healthy().await, new, "{}", test.cluster.report());
-    test.end(&[loss]).await;
+    test.end(&[]).await;
 }
 
 /// Checks that libfaketime is active in the agent and in PostgreSQL, and that the boottimes differ. Otherwise

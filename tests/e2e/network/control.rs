@@ -28,7 +28,7 @@ async fn verdict_of(network: Arc<Network>, store: Store, guard: bool) -> Verdict
         hathi: crate::hathi().to_owned(),
         guard,
         only: vec![Fault::PrimaryAgentFrozen],
-        ttl: 20,
+        ttl: Some(20),
         min_hold: Duration::from_secs(70),
         wall_clocks: false,
     };

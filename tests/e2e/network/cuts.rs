@@ -1,19 +1,31 @@
-//! Cut network links. With asynchronous replication, no other node has the rows that a cut primary
-//! acknowledged before its lease ended. That is the only permitted loss.
+//! Cut network links. With the quorum commit of `hathi init` no row may be lost. With asynchronous replication, no
+//! other node has the rows that a cut primary acknowledged before its lease ended. That is the only permitted loss.
 
 use super::network_test::{NetworkTest, PAST_THE_LEASE, TTL};
+use hathi_test_support::chaos::Mode;
 use hathi_test_support::check::Loss;
 use hathi_test_support::network::{Traffic, pair};
 use hathi_test_support::{Network, Store};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The primary stops before another member could get its lease. After another one has taken over, the old one
-/// is rewound and follows it when the link is back.
-///
-/// Proves HA-304 and INV-1 behind a real cut.
+/// After another member has taken over, the old primary is rewound and follows it when the link is back.
 pub async fn primary_cut_from_everything(network: Arc<Network>, store: Store) {
     let test = NetworkTest::new(network, store).await;
+    replace_cut_primary(&test).await;
+    test.end(&[]).await;
+}
+
+/// No standby holds the commits of this primary back, so it has to stop before another member could get its lease.
+///
+/// Proves HA-304 and INV-1 behind a real cut.
+pub async fn asynchronous_primary_cut_from_everything(network: Arc<Network>, store: Store) {
+    let test = NetworkTest::start_on(network, store, Mode::Async.dcs()).await;
+    let loss = replace_cut_primary(&test).await;
+    test.end(&[loss]).await;
+}
+
+async fn replace_cut_primary(test: &NetworkTest) -> Loss {
     let old = test.primary;
     let cut = Instant::now();
     test.network.cut(&test.network.isolation(old, Traffic::All));
@@ -21,7 +33,7 @@ pub async fn primary_cut_from_everything(network: Arc<Network>, store: Store) {
     test.gives_up(old).await;
     test.network.heal_all();
     assert_eq!(test.cluster.healthy().await, new, "{}", test.cluster.report());
-    test.end(&[loss]).await;
+    loss
 }
 
 /// The primary could serve and replicate, but it cannot renew its lease. It leaves the leader lock to the
@@ -34,9 +46,7 @@ pub async fn primary_cut_from_the_dcs_only(network: Arc<Network>, store: Store) 
     let (new, _) = test.another_writes(old, cut).await;
     assert_ne!(new, old);
     test.network.heal_all();
-    // The links of replication were never cut. Rows can only be lost at the very moment of the stop.
-    let of_old = test.writers.last_of(old).expect("a row of the old primary");
-    test.end(&[Loss::just_before(of_old.acked)]).await;
+    test.end(&[]).await;
 }
 
 /// A replica that cannot reach the DCS does not affect clients, and recovers.
@@ -57,10 +67,10 @@ pub async fn primarys_answers_are_lost(network: Arc<Network>, store: Store) {
     let old = test.primary;
     let cut = Instant::now();
     test.network.cut(&test.network.muteness(old, Traffic::All));
-    let (_, loss) = test.another_writes(old, cut).await;
+    test.another_writes(old, cut).await;
     test.gives_up(old).await;
     test.network.heal_all();
-    test.end(&[loss]).await;
+    test.end(&[]).await;
 }
 
 /// The other direction: the primary's renewals may even arrive, but it cannot know, and stops. Whichever
@@ -73,9 +83,9 @@ pub async fn primary_hears_nothing(network: Arc<Network>, store: Store) {
     test.gives_up(old).await;
     // With etcd a member that receives nothing can neither lead etcd nor serve its clients. The lease ends,
     // and another member takes the lock.
-    let (_, loss) = test.another_writes(old, cut).await;
+    test.another_writes(old, cut).await;
     test.network.heal_all();
-    test.end(&[loss]).await;
+    test.end(&[]).await;
 }
 
 /// Each replica reaches the primary and the DCS, so nothing happens, neither during the cut nor after it.
@@ -109,7 +119,7 @@ pub async fn dcs_without_a_majority(network: Arc<Network>, store: Store) {
     let node = test.writes(healed).await;
     assert_ne!(node, old, "it has no majority\n{}", test.cluster.report());
     test.network.heal_all();
-    test.end(&[Loss::just_before(last.acked)]).await;
+    test.end(&[]).await;
 }
 
 /// Replication is cut first, then the DCS. The DCS is healed first, while the link between the primary and
@@ -123,7 +133,7 @@ pub async fn two_cuts_healed_in_another_order(network: Arc<Network>, store: Stor
     test.network.cut(&first);
     test.keeps_writing(old, Duration::from_secs(5), Duration::from_secs(8)).await;
     test.network.cut(&second);
-    let (new, loss) = test.another_writes(old, cut).await;
+    let (new, _) = test.another_writes(old, cut).await;
     // The last cut is healed first. The pair is in both lists, so it is cut again.
     test.network.heal(&second);
     test.network.cut(&first);
@@ -131,17 +141,17 @@ pub async fn two_cuts_healed_in_another_order(network: Arc<Network>, store: Stor
     test.network.heal_all();
     test.cluster.healthy().await;
     assert_ne!(new, old);
-    test.end(&[loss]).await;
+    test.end(&[]).await;
 }
 
 /// A former primary may have lost more rows than its successor wrote. It must not become the leader when the
 /// successor is gone, too. The other replica has the newer timeline and becomes the leader, although its WAL
-/// is shorter, and the rows of the successor are kept. (Found by `scripts/chaos --seed 2 --store etcd`: two
+/// is shorter, and the rows of the successor are kept. (Found by `scripts/chaos --seed 2 --store etcd --mode async`: two
 /// timelines of the same number.)
 ///
 /// Proves HA-322 and, since the dead primary leaves no receiver to ask, PG-312 on a real server.
 pub async fn more_wal_on_an_older_timeline_does_not_lead(network: Arc<Network>, store: Store) {
-    let mut test = NetworkTest::new(network, store).await;
+    let mut test = NetworkTest::start_on(network, store, Mode::Async.dcs()).await;
     let old = test.primary;
     let cut = Instant::now();
     test.network.cut(&test.network.isolation(old, Traffic::All));

@@ -3,46 +3,25 @@
 //! Two servers may be out of recovery at once here. The checks at the end count confirmed rows alone: none is lost, and
 //! none that was sent after the first row of a later timeline is confirmed on an earlier one.
 
-use super::network_test::{NetworkTest, options};
+use super::network_test::NetworkTest;
 use super::{ETCD, on_machines};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use hathi_test_support::chaos::Mode;
-use hathi_test_support::fast_failover::{looks_armed, looks_protected, metric};
+use hathi_test_support::fast_failover::{looks_armed, metric};
 use hathi_test_support::haproxy::{self, WRITES};
 use hathi_test_support::network::{ETCD_CLIENT_PORT, PG_PORT, REST_PORT, Traffic, pair};
-use hathi_test_support::process::Process;
 use hathi_test_support::wait::PATIENCE;
 use hathi_test_support::writers::Accepted;
-use hathi_test_support::{
-    Cluster, ClusterOptions, Haproxy, HaproxyOptions, Network, Node, Router, Store, rest, sql, yaml,
-};
-use serde_json::{Value, json};
+use hathi_test_support::{Haproxy, HaproxyOptions, Network, Node, Router, Store, rest, sql, yaml};
+use serde_json::json;
 use std::net::SocketAddr;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const TTL: u32 = 30;
 /// Duration of a fault that outlasts `fast_failover_timeout` several times, and ends long before the lease.
 const PAST_THE_SILENCE: Duration = Duration::from_secs(4);
 /// Time before the end of its lease at which a primary begins to stop in any case. (HA-304)
 const DEMOTION_MARGIN: Duration = Duration::from_secs(5);
-
-/// Returns the options for quorum mode with `fast_failover: on`, and with these changes.
-fn fast_options(network: &Arc<Network>, store: Store, changes: &Value) -> ClusterOptions {
-    let mut options = options(network, store);
-    options.dcs = Mode::Fast.dcs();
-    yaml::merge(&mut options.dcs, &yaml::timing(TTL));
-    yaml::merge(&mut options.dcs, changes);
-    options
-}
-
-async fn start_armed(network: Arc<Network>, store: Store, changes: Value) -> NetworkTest {
-    let options = fast_options(&network, store, &changes);
-    let test = NetworkTest::with(network, options).await;
-    wait_until_armed(&test).await;
-    test
-}
 
 async fn wait_until_armed(test: &NetworkTest) {
     let leader = test.cluster.wait("an armed cluster", || looks_armed(&test.cluster)).await;
@@ -128,7 +107,7 @@ macro_rules! dead_machines {
         $(#[test]
         fn $name() {
             on_machines(3, |network| async move {
-                let test = start_armed(network, $store, json!({"synchronous_mode": $mode})).await;
+                let test = NetworkTest::start_on(network, $store, json!({"synchronous_mode": $mode})).await;
                 replace_dead_machine(test).await;
             });
         })*
@@ -150,17 +129,9 @@ dead_machines! {
 #[test]
 fn a_dead_machine_of_two_with_a_witness() {
     on_machines(3, |network| async move {
-        let mut cluster = Cluster::prepare(fast_options(&network, Store::Raft, &json!({}))).await;
-        cluster.change_file(2, |file| *file = json!({"scope": yaml::SCOPE, "raft": file["raft"]}));
-        let third = cluster.nodes.pop().expect("three nodes");
-        let mut command = Command::new(cluster.hathi());
-        command.arg("witness").arg(third.yaml()).env_clear().current_dir(&third.dir);
-        let _witness = Process::start_on(Some(&**network.machine(2)), command, &third.log());
-        cluster.start_agent(0);
-        cluster.start_agent(1);
-        cluster.healthy().await;
-        let test = NetworkTest::of(network, cluster).await;
-        wait_until_armed(&test).await;
+        // `hathi init` gives two nodes no fast failover.
+        let test = NetworkTest::start_with_witness(network, Mode::Fast.dcs()).await;
+        test.cluster.store_leader_beside(test.primary).await;
         replace_dead_machine(test).await;
     });
 }
@@ -171,10 +142,10 @@ fn a_dead_machine_of_two_with_a_witness() {
 #[test]
 fn a_dead_machine_behind_haproxy() {
     on_machines(3, |network| async move {
-        let mut test = start_armed(network, Store::Raft, json!({})).await;
+        let mut test = NetworkTest::start_on(network, Store::Raft, json!({})).await;
         let old = test.primary;
         let haproxy = Haproxy::start(&HaproxyOptions {
-            checks: "inter 1h fall 1 rise 1",
+            checks: "inter 1h fall 1 rise 1 check-ssl verify none",
             ..HaproxyOptions::new(haproxy::of_cluster(&test.cluster))
         })
         .await;
@@ -238,7 +209,7 @@ async fn replace_cut_primary(test: &NetworkTest) -> usize {
 #[test]
 fn a_cut_primary_and_a_paused_replay() {
     on_machines(3, |network| async move {
-        let test = start_armed(network, Store::Raft, json!({})).await;
+        let test = NetworkTest::start_on(network, Store::Raft, json!({})).await;
         let held = test.replica();
         execute(&test, held, "SELECT pg_wal_replay_pause()").await;
         let replay = "SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'startup'";
@@ -255,7 +226,7 @@ fn a_cut_primary_and_a_long_report() {
         let parameters =
             json!({"max_standby_streaming_delay": -1, "max_standby_archive_delay": -1});
         let changes = json!({"postgresql": {"parameters": parameters}});
-        let test = start_armed(network, ETCD, changes).await;
+        let test = NetworkTest::start_on(network, ETCD, changes).await;
         let held = test.replica();
         execute(&test, test.primary, "CREATE TABLE report ()").await;
         shows(&test, held, "SELECT count(*) FROM report", "0").await;
@@ -278,7 +249,7 @@ fn a_cut_primary_and_a_long_report() {
 #[test]
 fn a_paused_machine_is_thawed() {
     on_machines(3, |network| async move {
-        let test = start_armed(network, Store::Raft, json!({})).await;
+        let test = NetworkTest::start_on(network, Store::Raft, json!({})).await;
         let (old, lease_end) = (test.primary, lease_end(&test).await);
         test.cluster.freeze_node(old);
         test.network.cut(&test.network.isolation(old, Traffic::All));
@@ -311,7 +282,7 @@ async fn assert_unmoved(test: &NetworkTest, before: &[Option<u32>], fault: &str)
 #[test]
 fn lesser_faults_move_nothing() {
     on_machines(3, |network| async move {
-        let mut test = start_armed(network, ETCD, json!({})).await;
+        let mut test = NetworkTest::start_on(network, ETCD, json!({})).await;
         let (primary, replica, before) = (test.primary, test.replica(), postmasters(&test));
 
         test.cluster.kill_agent(primary);
@@ -346,7 +317,7 @@ fn lesser_faults_move_nothing() {
 
 /// Freezes, cuts, or freezes and cuts each node in turn, for 0.2 to 0.5 s, until `lasts` is over.
 pub async fn survives_short_stalls(network: Arc<Network>, lasts: Duration) {
-    let test = start_armed(network, Store::Raft, json!({})).await;
+    let test = NetworkTest::start_on(network, Store::Raft, json!({})).await;
     let (before, end) = (postmasters(&test), Instant::now() + lasts);
     for round in (0_usize..).take_while(|_| Instant::now() < end) {
         let node = round % 3;
@@ -380,7 +351,8 @@ pub async fn survives_short_stalls(network: Arc<Network>, lasts: Duration) {
 #[test]
 fn observe_leaves_the_failover_to_the_lease() {
     on_machines(3, |network| async move {
-        let mut test = start_armed(network, Store::Raft, json!({"fast_failover": "observe"})).await;
+        let mut test =
+            NetworkTest::start_on(network, Store::Raft, json!({"fast_failover": "observe"})).await;
         let (old, lease_end) = (test.primary, lease_end(&test).await);
         test.cluster.power_off(old);
         wait_for_event(&test, &standbys(&test), "would_revoke").await;
@@ -398,9 +370,7 @@ fn observe_leaves_the_failover_to_the_lease() {
 #[test]
 fn a_deleted_lock_costs_no_row() {
     on_machines(3, |network| async move {
-        let options = fast_options(&network, ETCD, &json!({"fast_failover": "off"}));
-        let test = NetworkTest::with(network, options).await;
-        test.cluster.wait("two voters", || looks_protected(&test.cluster)).await;
+        let test = NetworkTest::start_on(network, ETCD, Mode::Quorum.dcs()).await;
         let (old, replica) = (test.primary, test.replica());
         test.network.cut(&test.network.isolation(old, Traffic::Store));
         test.network.cut(&pair(old, replica, Traffic::Port(REST_PORT)));

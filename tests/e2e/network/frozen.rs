@@ -14,10 +14,10 @@ pub async fn whole_primary_frozen_past_its_lease(network: Arc<Network>, store: S
     let old = test.primary;
     let frozen = Instant::now();
     test.cluster.freeze_node(old);
-    let (new, loss) = test.another_writes(old, frozen).await;
+    let (new, _) = test.another_writes(old, frozen).await;
     test.cluster.thaw_node(old);
     assert_eq!(test.cluster.healthy().await, new, "{}", test.cluster.report());
-    test.end(&[loss]).await;
+    test.end(&[]).await;
 }
 
 /// The postmaster dies while the agent is frozen. The guard has nothing to do, there is another leader, and
@@ -28,10 +28,10 @@ pub async fn agent_frozen_and_its_postmaster_killed(network: Arc<Network>, store
     let frozen = Instant::now();
     test.cluster.signal_agent(old, Signal::STOP);
     test.cluster.kill_postmaster(old);
-    let (new, loss) = test.another_writes(old, frozen).await;
+    let (new, _) = test.another_writes(old, frozen).await;
     test.cluster.signal_agent(old, Signal::CONT);
     assert_eq!(test.cluster.healthy().await, new, "{}", test.cluster.report());
-    test.end(&[loss]).await;
+    test.end(&[]).await;
 }
 
 /// Only the postmaster is frozen: open sessions continue, and new ones wait. Whatever the agent does, no row
@@ -40,15 +40,12 @@ pub async fn postmaster_frozen(network: Arc<Network>, store: Store) {
     let test = NetworkTest::new(network, store).await;
     let old = test.primary;
     let postmaster = test.cluster.nodes[old].postmaster().expect("a postmaster");
-    let frozen = Instant::now();
     signal_pid(postmaster, Signal::STOP);
     tokio::time::sleep(PAST_THE_LEASE).await;
     signal_pid(postmaster, Signal::CONT);
     test.writes(Instant::now()).await;
     test.cluster.healthy().await;
-    let last = test.writers.last_of(old).expect("a row of the old primary");
-    let loss = hathi_test_support::check::Loss { to: last.acked.max(frozen), from: frozen };
-    test.end(&[loss]).await;
+    test.end(&[]).await;
 }
 
 /// A guard that died is started again. A frozen guard has no effect.

@@ -1,6 +1,6 @@
 //! Real PostgreSQL behind cut links, frozen and killed processes, and clocks that jump. Each scenario has
-//! three machines of its own (`hathi_test_support::network`), with a client writing to every node all the
-//! time, also to one that is cut from all others. At the end every acknowledged row is checked.
+//! machines of its own (`hathi_test_support::network`), which run the files of `hathi init`. A client writes on each
+//! of them all the time, also on one that is cut from all others. At the end every acknowledged row is checked.
 
 mod chaos;
 mod clocks;
@@ -8,6 +8,7 @@ mod control;
 mod cuts;
 mod fast_failover;
 mod frozen;
+mod init;
 mod modes;
 mod network_test;
 mod router;
@@ -44,6 +45,7 @@ macro_rules! on_both_stores {
 
 on_both_stores! {
     cuts::primary_cut_from_everything,
+    cuts::asynchronous_primary_cut_from_everything,
     cuts::primary_cut_from_the_dcs_only,
     cuts::replica_cut_from_the_dcs_only,
     cuts::primarys_answers_are_lost,
@@ -92,15 +94,9 @@ fn a_router_cut_from_the_cluster() {
 /// Proves PG-670 where each node has an address of its own: no other line admits replication.
 #[test]
 fn members_admit_each_other() {
-    use hathi_test_support::{Cluster, network::SUBNET};
     on_machines(3, |network| async move {
-        let mut options = network_test::options(&network, ETCD);
-        options.local = serde_json::json!({"postgresql": {
-            "pg_hba": [format!("host all all {SUBNET} scram-sha-256")],
-            "pg_hba_members": ["host replication replicator {address} scram-sha-256"],
-        }});
-        let cluster = Cluster::start(options).await;
-        let next = (cluster.healthy().await + 1) % 3;
+        let test = network_test::NetworkTest::new(network, ETCD).await;
+        let (cluster, next) = (&test.cluster, test.replica());
         let (code, said) = cluster
             .run_ctl(0, &format!("switchover --force --candidate {}", cluster.nodes[next].name))
             .await;

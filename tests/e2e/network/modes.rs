@@ -37,7 +37,7 @@ async fn faults_in_turn(network: Arc<Network>, store: Store, mode: Mode) {
     let mut losses = Vec::new();
     let mut note = |loss: Loss| losses.extend(mode.may_lose().then_some(loss));
 
-    protected(&test, mode).await;
+    test.ready().await;
     let cut = Instant::now();
     test.network.cut(&test.network.isolation(test.primary, Traffic::All));
     let (new, loss) = test.another_writes(test.primary, cut).await;
@@ -46,7 +46,7 @@ async fn faults_in_turn(network: Arc<Network>, store: Store, mode: Mode) {
     note(loss);
     test.led_by(new).await;
 
-    protected(&test, mode).await;
+    test.ready().await;
     let frozen = Instant::now();
     test.cluster.freeze_node(test.primary);
     let (new, loss) = test.another_writes(test.primary, frozen).await;
@@ -54,7 +54,7 @@ async fn faults_in_turn(network: Arc<Network>, store: Store, mode: Mode) {
     note(loss);
     test.led_by(new).await;
 
-    protected(&test, mode).await;
+    test.ready().await;
     let killed = Instant::now();
     let old = test.primary;
     test.cluster.kill_node(old);
@@ -82,7 +82,7 @@ async fn faults_in_turn(network: Arc<Network>, store: Store, mode: Mode) {
 ///
 /// Proves HA-130, HA-150 and INV-2 behind real cuts.
 pub async fn faults_in_pause(network: Arc<Network>, store: Store) {
-    let mut test = begin(network, store, json!({})).await;
+    let mut test = begin(network, store, Mode::Async.dcs()).await;
     let primary = test.primary;
     paused(&test, true).await;
 
@@ -110,24 +110,6 @@ pub async fn faults_in_pause(network: Arc<Network>, store: Store) {
     test.cluster.start_agent(primary);
     test.led_by(new).await;
     test.end(&[loss]).await;
-}
-
-/// Waits until the mode allows a standby to take over. Until then only the primary may lead, and a fault of
-/// the primary is an outage by design (HA-095).
-async fn protected(test: &NetworkTest, mode: Mode) {
-    let (role, count) = match mode {
-        Mode::Sync => ("sync_standby", 1),
-        Mode::Quorum => ("quorum_standby", 2),
-        _ => return,
-    };
-    test.cluster
-        .wait("standbys that may take over", || async {
-            let view = test.cluster.get(test.primary, "/cluster").await?.json();
-            let members = view["members"].as_array().cloned().unwrap_or_default();
-            let found = members.iter().filter(|member| member["role"] == role).count();
-            if found >= count { Ok(()) } else { Err(view.to_string()) }
-        })
-        .await;
 }
 
 async fn begin(network: Arc<Network>, store: Store, mut dcs: Value) -> NetworkTest {

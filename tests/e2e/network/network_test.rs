@@ -1,14 +1,16 @@
-//! Common parts of every scenario: a healthy cluster on its machines, writers, and the checks at the end.
+//! Common parts of every scenario: a cluster from `hathi init` on its machines, writers, and the checks at the end.
 
 use hathi_test_support::check::{self, Loss};
-use hathi_test_support::{Agent, Cluster, ClusterOptions, Network, Store, Writers, sql};
+use hathi_test_support::fast_failover::looks_ready;
+use hathi_test_support::{Agent, Cluster, ClusterOptions, Network, Store, Writers, sql, yaml};
+use serde_json::Value;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The lease of the harness's clusters (`yaml::default_dcs`).
-pub const TTL: Duration = Duration::from_secs(20);
+/// The lease that `hathi init` writes.
+pub const TTL: Duration = Duration::from_secs(yaml::INIT_TTL as u64);
 /// Duration of a fault that outlasts the lease.
-pub const PAST_THE_LEASE: Duration = Duration::from_secs(26);
+pub const PAST_THE_LEASE: Duration = Duration::from_secs(yaml::INIT_TTL as u64 + 6);
 
 pub struct NetworkTest {
     pub network: Arc<Network>,
@@ -18,17 +20,36 @@ pub struct NetworkTest {
     pub primary: usize,
 }
 
+/// Returns the options for a node on each machine, with the file that `hathi init` writes there.
 pub fn options(network: &Arc<Network>, store: Store) -> ClusterOptions {
     let agent = match std::env::var("HATHI_TEST_AGENT").as_deref() {
         Ok("patroni") => Agent::Patroni,
         Ok(_) | Err(_) => Agent::Hathi,
     };
-    let mut options = ClusterOptions::new(agent, store, crate::hathi());
-    options.network = Some(network.clone());
-    options
+    ClusterOptions::new(agent, store, crate::hathi()).initialized_on(network)
 }
 
 impl NetworkTest {
+    /// Starts the cluster that `hathi init` makes of these machines, with these changes to its dynamic configuration.
+    pub async fn start(network: Arc<Network>, dcs: Value) -> Self {
+        Self::start_on(network, Store::Raft, dcs).await
+    }
+
+    /// As [`Self::start`], with this store.
+    pub async fn start_on(network: Arc<Network>, store: Store, dcs: Value) -> Self {
+        let options = ClusterOptions { dcs, ..options(&network, store) };
+        Self::with(network, options).await
+    }
+
+    /// Starts such a cluster on all machines but the last one, on which a witness joins.
+    pub async fn start_with_witness(network: Arc<Network>, dcs: Value) -> Self {
+        let nodes = network.len() - 1;
+        let options = ClusterOptions { nodes, dcs, ..options(&network, Store::Raft) };
+        let mut cluster = Cluster::start(options).await;
+        cluster.join_witness(0).await;
+        Self::of(network, cluster).await
+    }
+
     pub async fn new(network: Arc<Network>, store: Store) -> Self {
         let options = options(&network, store);
         Self::with(network, options).await
@@ -38,13 +59,19 @@ impl NetworkTest {
         Self::of(network, Cluster::start(options).await).await
     }
 
-    /// Starts the writers on a healthy cluster.
+    /// Starts the writers, and waits until the cluster is ready for the loss of its primary.
     pub async fn of(network: Arc<Network>, cluster: Cluster) -> Self {
         let primary = cluster.leader().await.expect("the leader of a healthy cluster");
         let writers = Writers::start(&cluster).await;
         let test = Self { network, cluster, writers, primary };
+        assert_eq!(test.ready().await, primary, "{}", test.cluster.report());
         test.writes(Instant::now()).await;
         test
+    }
+
+    /// Waits until the standbys may take over, and until fast failover is armed if it is on. Returns the leader.
+    pub async fn ready(&self) -> usize {
+        self.cluster.wait("standbys that may take over", || looks_ready(&self.cluster)).await
     }
 
     pub fn replica(&self) -> usize {

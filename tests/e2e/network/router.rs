@@ -1,6 +1,7 @@
 //! `hathi route` behind cut links.
 
 use super::network_test::options;
+use hathi_test_support::fast_failover::looks_ready;
 use hathi_test_support::haproxy::{self, WRITES};
 use hathi_test_support::network::Traffic;
 use hathi_test_support::{
@@ -25,20 +26,24 @@ const PAST_THE_LAST_REPORT: Duration = Duration::from_secs(15);
 pub async fn a_router_cut_from_the_cluster(network: Arc<Network>, store: Store) {
     let cluster = Cluster::start(ClusterOptions { nodes: 3, ..options(&network, store) }).await;
     let haproxy = Haproxy::start(&HaproxyOptions {
-        checks: "inter 500ms fall 2 rise 1",
+        checks: "inter 500ms fall 2 rise 1 check-ssl verify none",
         machine: Some(network.machine(BALANCER).clone()),
         ..HaproxyOptions::new(haproxy::of_cluster(&cluster))
     })
     .await;
     // The runtime socket is a file, which every machine sees.
-    let pgbouncer = Pgbouncer::start(&PgbouncerOptions::default()).await;
+    let pgbouncer = Pgbouncer::start(&PgbouncerOptions {
+        more: "server_tls_sslmode = require",
+        ..PgbouncerOptions::default()
+    })
+    .await;
     let section = json!({"haproxy": {"socket": haproxy.socket()}, "pgbouncer": {
         "admin": {"host": pgbouncer.socket_dir(), "port": pgbouncer.port, "user": sql::SUPERUSER},
         "databases_file": pgbouncer.databases_file(),
         "databases": ["postgres"],
     }});
     let router = Router::start_on(Some(network.machine(ROUTER).clone()), &cluster, &section);
-    let old = cluster.leader().await.expect("the leader of a healthy cluster");
+    let old = cluster.wait("standbys that may take over", || looks_ready(&cluster)).await;
     let knows = async |name: &str| {
         let line = format!("writes: {name} ");
         let known = wait::until(&line, || async {

@@ -1,11 +1,13 @@
 //! A cluster of agents on one machine: each node has a directory, ports and a configuration file.
 
+mod init;
+
 use crate::leftovers::{self, Owner};
 use crate::network::{self, Machine, Network};
 use crate::ports::TestAddress;
 use crate::process::{Process, alive, belonging_to, signal_pid, tail};
 use crate::program::executable_by_servers;
-use crate::rest::{self, Answer};
+use crate::rest::{self, Answer, Api};
 use crate::{
     Consul, ConsulOptions, Etcd, EtcdOptions, EtcdVersion, Kubernetes, KubernetesOptions, Redis,
     RedisOptions, StoreServers, ZooKeeper, ZooKeeperOptions, dns, osuser, ports, postgresql, sql,
@@ -55,7 +57,9 @@ pub struct ClusterOptions {
     pub store: Store,
     /// The hathi binary under test.
     pub hathi: PathBuf,
-    /// Changes to [`yaml::default_dcs`].
+    /// True if `hathi init` writes the files (needs `network`). Otherwise they are those of [`yaml::node`].
+    pub is_from_init: bool,
+    /// Changes to `bootstrap.dcs`: to that of `hathi init`, or to [`yaml::default_dcs`].
     pub dcs: Value,
     /// Changes to every node's file.
     pub local: Value,
@@ -74,7 +78,25 @@ impl ClusterOptions {
         let hathi = PathBuf::from(hathi);
         let etcd = EtcdVersion::V35;
         let (network, name_server, wall_clocks) = (None, None, false);
-        Self { nodes: 3, agent, store, hathi, dcs, local, etcd, network, name_server, wall_clocks }
+        let (nodes, is_from_init) = (3, false);
+        Self {
+            nodes,
+            agent,
+            store,
+            hathi,
+            is_from_init,
+            dcs,
+            local,
+            etcd,
+            network,
+            name_server,
+            wall_clocks,
+        }
+    }
+
+    /// Puts a node on each machine of `network`, with the file that `hathi init` writes there.
+    pub fn initialized_on(self, network: &Arc<Network>) -> Self {
+        Self { nodes: network.len(), network: Some(network.clone()), is_from_init: true, ..self }
     }
 
     /// Uses this major version of PostgreSQL instead of the usual one.
@@ -93,6 +115,7 @@ pub struct Node {
     pub pg_port: u16,
     pub rest_port: u16,
     pub agent: Agent,
+    is_from_init: bool,
     machine: Option<Arc<Machine>>,
     process: Option<Process>,
 }
@@ -108,6 +131,20 @@ impl Node {
         (self.host, self.rest_port).into()
     }
 
+    /// Its agent's REST API, for the functions of [`rest`].
+    pub fn api(&self) -> Api {
+        Api { address: self.rest(), is_secured: self.is_from_init }
+    }
+
+    /// The certificate of the cluster's authority, if its file is from `hathi init`.
+    pub fn authority(&self) -> Option<PathBuf> {
+        self.is_from_init.then(|| self.yaml().with_extension("ca.crt"))
+    }
+
+    pub(crate) fn machine(&self) -> Option<Arc<Machine>> {
+        self.machine.clone()
+    }
+
     pub fn yaml(&self) -> PathBuf {
         self.dir.join("node.yml")
     }
@@ -117,7 +154,16 @@ impl Node {
     }
 
     pub fn data(&self) -> PathBuf {
-        self.dir.join("data")
+        self.dir.join(if self.is_from_init {
+            format!("hathi-{}", yaml::SCOPE)
+        } else {
+            "data".into()
+        })
+    }
+
+    /// The directory of its member of the embedded store.
+    pub fn store_data(&self) -> PathBuf {
+        if self.is_from_init { self.data().with_extension("raft") } else { self.dir.join("raft") }
     }
 
     /// The agent's pid, if this harness started it and has not ended it.
@@ -136,6 +182,8 @@ impl Node {
 /// A running cluster. Dropping it ends all its processes.
 pub struct Cluster {
     pub nodes: Vec<Node>,
+    /// Members of the embedded store without PostgreSQL ([`Self::join_witness`]).
+    pub witnesses: Vec<Node>,
     pub etcd: Option<Etcd>,
     pub consul: Option<Consul>,
     pub zookeeper: Option<ZooKeeper>,
@@ -216,64 +264,9 @@ impl Cluster {
                 None => ports::free_port().at(),
             })
             .collect();
-        let mut dcs = yaml::default_dcs();
-        yaml::merge(&mut dcs, &options.dcs);
-        let nodes = (0..options.nodes)
-            .map(|i| {
-                let name = format!("node{}", i + 1);
-                let at = dir.path().join(&name);
-                std::fs::create_dir(&at).expect("a node's directory");
-                osuser::give(&at);
-                let machine = options.network.as_ref().map(|n| n.machine(i).clone());
-                if let Some(machine) = machine.as_ref().filter(|_| options.wall_clocks) {
-                    machine.own_wall_clock(&at).unwrap_or_else(|e| panic!("{e}"));
-                }
-                let (host, clients, pg_port, rest_port) = match &machine {
-                    Some(m) => (m.address, network::SUBNET, network::PG_PORT, network::REST_PORT),
-                    None => {
-                        let (pg, rest) = (ports::free_port(), ports::free_port());
-                        (Ipv4Addr::LOCALHOST, "127.0.0.1/32", pg, rest)
-                    }
-                };
-                let places =
-                    yaml::Places { name: &name, dir: &at, host, clients, pg_port, rest_port };
-                let store = match (&options.store, &etcd) {
-                    // Patroni accepts only one address.
-                    (Store::Consul { members: 1 }, _) => {
-                        json!({"consul": {"host": consul_hosts[0]}})
-                    }
-                    (Store::Consul { .. }, _) => json!({"consul": {"hosts": consul_hosts}}),
-                    (Store::ZooKeeper { .. }, _) => {
-                        json!({"zookeeper": {"hosts": zookeeper_hosts}})
-                    }
-                    (Store::Kubernetes { endpoints }, _) => {
-                        let labels = json!({"application": "patroni", "cluster-name": yaml::SCOPE});
-                        let pods = kubernetes.as_ref().expect("started with this store");
-                        pods.make_pod("default", &name, &labels);
-                        json!({"kubernetes": {
-                            "context": "golden", "labels": {"application": "patroni"},
-                            "use_endpoints": endpoints,
-                            "ports": [{"name": "postgresql", "port": pg_port}],
-                        }})
-                    }
-                    (Store::Redis, _) => json!({"redis": {"hosts": redis_hosts}}),
-                    (Store::Raft, _) | (_, None) => raft_section(&at, &raft, i),
-                    (Store::Etcd { .. }, Some(etcd)) => json!({"etcd3": {"hosts": etcd.hosts()}}),
-                    (Store::EtcdV2 { .. }, Some(etcd)) => json!({"etcd": {"hosts": etcd.hosts()}}),
-                };
-                let mut whole = yaml::node(&places, &store, &dcs);
-                yaml::merge(&mut whole, &options.local);
-                let (agent, process) = (options.agent, None);
-                let node =
-                    Node { name, dir: at, host, pg_port, rest_port, agent, machine, process };
-                let text = serde_json::to_string_pretty(&whole).expect("JSON");
-                write_private(&node.yaml(), &text);
-                node
-            })
-            .collect();
-        let started = Instant::now();
-        Self {
-            nodes,
+        let mut cluster = Self {
+            nodes: Vec::new(),
+            witnesses: Vec::new(),
             etcd,
             consul,
             zookeeper,
@@ -283,8 +276,101 @@ impl Cluster {
             dir,
             _owner: owner,
             hathi,
-            started,
+            started: Instant::now(),
+        };
+        cluster.nodes = (0..cluster.options.nodes).map(|i| cluster.new_node(i)).collect();
+        let options = &cluster.options;
+        for (i, node) in cluster.nodes.iter().enumerate() {
+            let store = match (&options.store, &cluster.etcd) {
+                // Patroni accepts only one address.
+                (Store::Consul { members: 1 }, _) => json!({"consul": {"host": consul_hosts[0]}}),
+                (Store::Consul { .. }, _) => json!({"consul": {"hosts": consul_hosts}}),
+                (Store::ZooKeeper { .. }, _) => json!({"zookeeper": {"hosts": zookeeper_hosts}}),
+                (Store::Kubernetes { endpoints }, _) => {
+                    let labels = json!({"application": "patroni", "cluster-name": yaml::SCOPE});
+                    let pods = cluster.kubernetes.as_ref().expect("started with this store");
+                    pods.make_pod("default", &node.name, &labels);
+                    json!({"kubernetes": {
+                        "context": "golden", "labels": {"application": "patroni"},
+                        "use_endpoints": endpoints,
+                        "ports": [{"name": "postgresql", "port": node.pg_port}],
+                    }})
+                }
+                (Store::Redis, _) => json!({"redis": {"hosts": redis_hosts}}),
+                (Store::Raft, _) | (_, None) => raft_section(&node.dir, &raft, i),
+                (Store::Etcd { .. }, Some(etcd)) => json!({"etcd3": {"hosts": etcd.hosts()}}),
+                (Store::EtcdV2 { .. }, Some(etcd)) => json!({"etcd": {"hosts": etcd.hosts()}}),
+            };
+            if options.is_from_init {
+                cluster.initialize(i, &store);
+            } else {
+                cluster.write_plain_file(node, &store);
+            }
+            if let Some(machine) = node.machine.as_ref().filter(|_| options.wall_clocks) {
+                machine.own_wall_clock(&node.dir).unwrap_or_else(|e| panic!("{e}"));
+            }
         }
+        cluster
+    }
+
+    /// Makes the directory of node `i`, and chooses its ports.
+    fn new_node(&self, i: usize) -> Node {
+        let name = format!("node{}", i + 1);
+        if self.options.network.is_some() {
+            return self.node_on_machine(name, i);
+        }
+        assert!(!self.options.is_from_init, "`hathi init` needs a network");
+        Node {
+            dir: self.new_directory(&name),
+            name,
+            host: Ipv4Addr::LOCALHOST,
+            pg_port: ports::free_port(),
+            rest_port: ports::free_port(),
+            agent: self.options.agent,
+            is_from_init: false,
+            machine: None,
+            process: None,
+        }
+    }
+
+    /// Makes the directory of a node on this machine of the network.
+    fn node_on_machine(&self, name: String, machine: usize) -> Node {
+        let network = self.options.network.as_ref().expect("a cluster in a network");
+        let machine = network.machine(machine).clone();
+        Node {
+            dir: self.new_directory(&name),
+            name,
+            host: machine.address,
+            pg_port: network::PG_PORT,
+            rest_port: network::REST_PORT,
+            agent: self.options.agent,
+            is_from_init: self.options.is_from_init,
+            machine: Some(machine),
+            process: None,
+        }
+    }
+
+    fn new_directory(&self, name: &str) -> PathBuf {
+        let dir = self.dir().join(name);
+        std::fs::create_dir(&dir).expect("a node's directory");
+        osuser::give(&dir);
+        dir
+    }
+
+    fn write_plain_file(&self, node: &Node, store: &Value) {
+        let mut dcs = yaml::default_dcs();
+        yaml::merge(&mut dcs, &self.options.dcs);
+        let places = yaml::Places {
+            name: &node.name,
+            dir: &node.dir,
+            host: node.host,
+            clients: if node.machine.is_some() { network::SUBNET } else { "127.0.0.1/32" },
+            pg_port: node.pg_port,
+            rest_port: node.rest_port,
+        };
+        let mut whole = yaml::node(&places, store, &dcs);
+        yaml::merge(&mut whole, &self.options.local);
+        write_private(&node.yaml(), &format!("{whole:#}"));
     }
 
     /// Starts everything and waits until there is a leader and all others stream from it.
@@ -544,7 +630,7 @@ impl Cluster {
     /// # Errors
     /// No answer.
     pub async fn get(&self, i: usize, path: &str) -> Result<Answer, String> {
-        rest::get(self.nodes[i].rest(), path).await
+        rest::get(self.nodes[i].api(), path).await
     }
 
     /// Sends a request with a body to the agent of node `i`. It is sent once, and the answer is the agent's own.
@@ -558,7 +644,7 @@ impl Cluster {
         path: &str,
         body: Value,
     ) -> Result<Answer, String> {
-        rest::request(method, self.nodes[i].rest(), path, Some(&body), wait::PATIENCE).await
+        rest::request(method, self.nodes[i].api(), path, Some(&body), wait::PATIENCE).await
     }
 
     /// Waits until the last decision of node `i` was made in a pause, or outside of one. `/patroni` shows a pause
@@ -640,13 +726,9 @@ impl Cluster {
 
     /// Changes the file of node `i` atomically. A running agent reads it after a SIGHUP.
     pub fn change_file(&self, i: usize, change: impl FnOnce(&mut Value)) {
-        let file = self.nodes[i].yaml();
-        let text = std::fs::read_to_string(&file).expect("the node's file");
-        let mut whole = serde_json::from_str(&text).expect("JSON");
+        let mut whole = self.nodes[i].file();
         change(&mut whole);
-        let new = file.with_extension("new");
-        write_private(&new, &whole.to_string());
-        std::fs::rename(&new, &file).expect("the node's file");
+        self.nodes[i].write_file(&whole);
         if self.nodes[i].agent_pid().is_some() {
             self.signal_agent(i, Signal::HUP);
         }
@@ -703,7 +785,7 @@ impl Cluster {
             self.options.agent,
             self.options.store
         );
-        for node in &self.nodes {
+        for node in self.nodes.iter().chain(&self.witnesses) {
             let (agent, postmaster) = (node.agent_pid(), node.postmaster());
             text += &format!(
                 "--- {} (PostgreSQL {}, REST {}; agent {agent:?}, postmaster {postmaster:?})\n{}\n",
@@ -722,8 +804,9 @@ impl Drop for Cluster {
         if std::thread::panicking() && std::env::var_os("HATHI_TEST_KEEP").is_some() {
             eprintln!("kept: {}", self.dir.path().display());
             let _ = copy_logs(self.dir.path(), &self.nodes);
+            let _ = copy_logs(self.dir.path(), &self.witnesses);
         }
-        for node in &mut self.nodes {
+        for node in self.nodes.iter_mut().chain(&mut self.witnesses) {
             drop(node.process.take());
         }
         // Guards next, or they would act while this function does; then PostgreSQL, by SIGQUIT so that it

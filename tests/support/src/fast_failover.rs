@@ -52,3 +52,18 @@ pub async fn looks_armed(cluster: &Cluster) -> Result<usize, String> {
     }
     looks_protected(cluster).await
 }
+
+/// Checks that the cluster is as ready for the loss of its primary as its dynamic configuration can make it. Returns
+/// the leader.
+///
+/// # Errors
+/// What is still missing.
+pub async fn looks_ready(cluster: &Cluster) -> Result<usize, String> {
+    let config = cluster.get(cluster.leader().await?, "/config").await?.json();
+    let is_on = |key: &str| config.get(key).is_some_and(|it| *it != false && *it != "off");
+    match (is_on("synchronous_mode"), is_on("fast_failover")) {
+        (true, true) => looks_armed(cluster).await,
+        (true, false) => looks_protected(cluster).await,
+        (false, _) => cluster.looks_healthy(cluster.nodes.len() - 1).await,
+    }
+}

@@ -12,8 +12,8 @@
 //! same addresses side by side.
 //!
 //! A cut drops packets silently where they arrive, as a switch would. [`Cut`] is one direction between two
-//! machines. The hub always reaches all machines: its client looks for a second primary, and must see one
-//! also behind a cut.
+//! machines. The hub always reaches all machines, so that a test can look behind a cut. Each writer has its socket
+//! on the machine of its node, and goes on writing when that machine is unplugged.
 //!
 //! The servers of a DCS may be in the hub as well ([`Network::lend`]). They listen on the hub's loopback, and
 //! each machine reaches them at the same ports of its own loopback. A machine that is cut off from the DCS
@@ -275,6 +275,11 @@ impl Machine {
         let files = files.map(|name| format!("/dev/shm/{name}{}", child.id()).into());
         self.clocks.lock().unwrap_or_else(PoisonError::into_inner).extend(files);
         Ok(child)
+    }
+
+    /// Makes a socket of this machine, for a client that runs on it.
+    pub(crate) fn socket(&self) -> std::io::Result<tokio::net::TcpSocket> {
+        inside(&self.net, tokio::net::TcpSocket::new_v4)
     }
 
     /// Gives programs that are started here from now on the clock of [`Self::set_wall_clock`].

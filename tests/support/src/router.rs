@@ -2,7 +2,7 @@
 
 use crate::network::Machine;
 use crate::process::{Process, tail};
-use crate::{Cluster, osuser, yaml};
+use crate::{Cluster, osuser, rest, yaml};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -26,9 +26,15 @@ impl Router {
     /// Starts a router on `machine`.
     pub fn start_on(machine: Option<Arc<Machine>>, cluster: &Cluster, balancers: &Value) -> Self {
         static COUNT: AtomicUsize = AtomicUsize::new(0);
+        let authority = cluster.nodes[0].authority();
+        let scheme = if authority.is_some() { "https://" } else { "" };
         let members: Vec<String> =
-            cluster.nodes.iter().map(|node| node.rest().to_string()).collect();
+            cluster.nodes.iter().map(|node| format!("{scheme}{}", node.rest())).collect();
         let mut settings = json!({"scope": yaml::SCOPE, "members": members});
+        if let Some(authority) = authority {
+            let login = json!({"username": rest::USER, "password": rest::PASSWORD});
+            settings["ctl"] = json!({"cacert": authority, "authentication": login});
+        }
         yaml::merge(&mut settings, balancers);
         let name = format!("route{}.yml", COUNT.fetch_add(1, Ordering::Relaxed));
         let file = cluster.dir().join(name);

@@ -1,8 +1,12 @@
 //! SQL on one node. Each statement has a deadline.
 
+use crate::network::Machine;
 use crate::ports::TestAddress;
+use crate::tls;
+use std::net::SocketAddr;
 use std::time::Duration;
-use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
+use tokio::net::TcpSocket;
+use tokio_postgres::{Client, SimpleQueryMessage};
 
 /// The superuser that the test configuration creates.
 pub const SUPERUSER: &str = "postgres";
@@ -38,19 +42,44 @@ pub async fn connect_with(
     password: &str,
     within: Duration,
 ) -> Result<Session, String> {
+    let place = place.at();
+    let socket = if place.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
+    log_in(socket, place, &login(password), within).await
+}
+
+/// Connects as a client that runs on `machine`. The server does not log the statements that it refuses, which would
+/// fill the log of a standby.
+pub(crate) async fn connect_from(
+    machine: &Machine,
+    place: SocketAddr,
+    within: Duration,
+) -> Result<Session, String> {
+    let mut config = login(SUPERUSER_PASSWORD);
+    config.options("-c log_min_messages=log -c log_min_error_statement=panic");
+    log_in(machine.socket(), place, &config, within).await
+}
+
+fn login(password: &str) -> tokio_postgres::Config {
     let mut config = tokio_postgres::Config::new();
+    config.user(SUPERUSER).password(password).dbname("postgres").application_name("hathi-test");
     config
-        .host(place.at().ip().to_string())
-        .port(place.at().port())
-        .user(SUPERUSER)
-        .password(password)
-        .dbname("postgres")
-        .application_name("hathi-test")
-        .connect_timeout(within);
-    let (client, connection) = tokio::time::timeout(within, config.connect(NoTls))
+}
+
+async fn log_in(
+    socket: std::io::Result<TcpSocket>,
+    place: SocketAddr,
+    config: &tokio_postgres::Config,
+    within: Duration,
+) -> Result<Session, String> {
+    let session = async {
+        let unreachable = |e| format!("error connecting to server: {e}");
+        let stream = socket.map_err(unreachable)?.connect(place).await.map_err(unreachable)?;
+        stream.set_nodelay(true).map_err(unreachable)?;
+        config.connect_raw(stream, tls::IfOffered).await.map_err(|e| explain(&e))
+    };
+    let (client, connection) = tokio::time::timeout(within, session)
         .await
-        .map_err(|_| format!("no session in {within:?}"))?
-        .map_err(|e| explain(&e))?;
+        .map_err(|_| format!("no session in {within:?}"))??;
     let driver = tokio::spawn(async move {
         let _ = connection.await;
     });

@@ -1,8 +1,9 @@
 //! Clients that write all the time: one for each node, directly to that node's PostgreSQL, whether it is the
-//! primary or not. Every row has its own id. The journal keeps each acknowledged row with the times at which
+//! primary or not. In a network each of them is on the machine of its node. Every row has its own id. The journal keeps each acknowledged row with the times at which
 //! it was sent and acknowledged.
 
 use crate::cluster::Cluster;
+use crate::network::Machine;
 use crate::ports::TestAddress;
 use crate::sql::{self, Session};
 use crate::stall;
@@ -82,6 +83,9 @@ pub struct Writers {
     tasks: Vec<tokio::task::JoinHandle<()>>,
 }
 
+/// The machine of a writer, unless it is that of the test, and its server.
+type Place = (Option<Arc<Machine>>, SocketAddr);
+
 /// The table all writers share.
 pub const TABLE: &str = "hathi_rows";
 /// Time limits of a writer for its login and for each row. A row without an answer is in doubt.
@@ -105,22 +109,24 @@ impl Writers {
                 sql::query(cluster.nodes[leader].pg(), &ddl).await
             })
             .await;
-        let places: Vec<SocketAddr> = cluster.nodes.iter().map(|n| n.pg()).collect();
-        Self::on_ports(&places, pace)
+        Self::on_places(cluster.nodes.iter().map(|node| (node.machine(), node.pg())), pace)
     }
 
     /// Starts the writers alone. The table must exist.
     pub fn on_ports<P: TestAddress>(places: &[P], pace: Pace) -> Self {
+        Self::on_places(places.iter().map(|place| (None, place.at())), pace)
+    }
+
+    fn on_places(places: impl Iterator<Item = Place>, pace: Pace) -> Self {
         stall::observe();
         let stop = Arc::new(AtomicBool::new(false));
         let journal = Arc::new(Mutex::new(Journal::default()));
         let next = Arc::new(AtomicU64::new(1));
         let tasks = places
-            .iter()
             .enumerate()
             .map(|(node, place)| {
                 let (stop, journal, next) = (stop.clone(), journal.clone(), next.clone());
-                tokio::spawn(write_on(place.at(), node, pace, stop, journal, next))
+                tokio::spawn(write_on(place, node, pace, stop, journal, next))
             })
             .collect();
         Self { stop, journal, tasks }
@@ -199,7 +205,7 @@ impl Drop for Writers {
 }
 
 async fn write_on(
-    place: SocketAddr,
+    (machine, server): Place,
     node: usize,
     pace: Pace,
     stop: Arc<AtomicBool>,
@@ -209,7 +215,10 @@ async fn write_on(
     let (mut session, mut previous) = (None, None);
     while !stop.load(Ordering::Relaxed) {
         if session.is_none() {
-            session = sql::connect(place, ANSWER_LIMIT).await.ok();
+            session = match &machine {
+                Some(machine) => sql::connect_from(machine, server, ANSWER_LIMIT).await.ok(),
+                None => sql::connect(server, ANSWER_LIMIT).await.ok(),
+            };
         }
         let attempt = match &session {
             Some(open) => insert(open, node, next.fetch_add(1, Ordering::Relaxed), &journal).await,

@@ -7,6 +7,9 @@ use std::path::Path;
 
 pub const SCOPE: &str = "hathi-test";
 
+/// The lease of a cluster from `hathi init`, in seconds.
+pub const INIT_TTL: u32 = 30;
+
 /// The settings that differ between two nodes of a cluster.
 #[derive(Clone, Debug)]
 pub struct Places<'a> {

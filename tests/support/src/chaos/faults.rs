@@ -183,8 +183,7 @@ pub fn heal(cluster: &mut Cluster, network: &Network, remedy: &Remedy) {
         }
         Remedy::Join(node) => {
             cluster.kill_node(*node);
-            std::fs::remove_dir_all(cluster.nodes[*node].dir.join("raft"))
-                .expect("the node's store");
+            std::fs::remove_dir_all(cluster.nodes[*node].store_data()).expect("the node's store");
             cluster.start_agent(*node);
         }
         Remedy::Clock(node, ahead_secs) => cluster.machine(*node).set_wall_clock(*ahead_secs),

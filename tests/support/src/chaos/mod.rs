@@ -1,4 +1,4 @@
-//! Chaos: a seeded schedule of faults against a real cluster on machines of its own, with a writer on every
+//! Chaos: a seeded schedule of faults against a cluster from `hathi init` on machines of its own, with a writer on every
 //! node all the time, and a verdict at the end.
 //!
 //! ```text
@@ -31,7 +31,7 @@ pub enum Mode {
     Sync,
     /// `synchronous_mode: quorum`: no row is ever gone.
     Quorum,
-    /// As [`Self::Quorum`], with `fast_failover: on`.
+    /// As [`Self::Quorum`], with `fast_failover: on`: what `hathi init` writes.
     Fast,
     /// As [`Self::Async`], and a DCS outage alone does not demote the primary.
     Failsafe,
@@ -46,14 +46,16 @@ impl Mode {
         ("failsafe", Self::Failsafe),
     ];
 
-    /// Changes to the default dynamic configuration.
+    /// Changes to the dynamic configuration of `hathi init`. For [`Self::Fast`] they change nothing on three nodes.
     pub fn dcs(self) -> Value {
         match self {
-            Self::Async => json!({}),
-            Self::Sync => json!({"synchronous_mode": true}),
-            Self::Quorum => json!({"synchronous_mode": "quorum"}),
+            Self::Async => json!({"synchronous_mode": false, "fast_failover": "off"}),
+            Self::Sync => json!({"synchronous_mode": true, "fast_failover": "off"}),
+            Self::Quorum => json!({"synchronous_mode": "quorum", "fast_failover": "off"}),
             Self::Fast => json!({"synchronous_mode": "quorum", "fast_failover": "on"}),
-            Self::Failsafe => json!({"failsafe_mode": true}),
+            Self::Failsafe => {
+                json!({"synchronous_mode": false, "fast_failover": "off", "failsafe_mode": true})
+            }
         }
     }
 

@@ -27,8 +27,8 @@ pub struct Options {
     pub lasts: Duration,
     pub store: Store,
     pub mode: Mode,
-    /// The lease in seconds. The faults last longer or shorter with it.
-    pub ttl: u32,
+    /// The lease in seconds; `None`: the timing of `hathi init`. The faults last longer or shorter with it.
+    pub ttl: Option<u32>,
     pub agent: Agent,
     /// The hathi binary under test.
     pub hathi: String,
@@ -52,7 +52,8 @@ impl Options {
         deck.retain(|fault| {
             !fault.needs_embedded_store() || (self.store, self.agent) == (Store::Raft, Agent::Hathi)
         });
-        let (min_hold, scale) = (self.min_hold, f64::from(self.ttl) / TTL as f64);
+        let ttl = self.ttl.unwrap_or(yaml::INIT_TTL);
+        let (min_hold, scale) = (self.min_hold, f64::from(ttl) / TTL as f64);
         let possible = move |f: Fault| {
             (guarded || !f.needs_guard()) && (wall_clocks || !f.needs_wall_clocks())
         };
@@ -71,12 +72,13 @@ impl Options {
     }
 
     fn cluster(&self, network: &Arc<Network>) -> ClusterOptions {
-        let mut options = ClusterOptions::new(self.agent, self.store, &self.hathi);
-        options.nodes = network.len();
-        options.network = Some(network.clone());
+        let mut options =
+            ClusterOptions::new(self.agent, self.store, &self.hathi).initialized_on(network);
         options.wall_clocks = self.wall_clocks;
         options.dcs = self.mode.dcs();
-        yaml::merge(&mut options.dcs, &yaml::timing(self.ttl));
+        if let Some(ttl) = self.ttl {
+            yaml::merge(&mut options.dcs, &yaml::timing(ttl));
+        }
         if !self.guard && self.agent == Agent::Hathi {
             options.local = json!({"guard": {"mode": "off"}});
         }
