@@ -29,6 +29,14 @@ pub struct Accidents {
     pub unwelcome: Option<usize>,
     /// This node must not become a primary without this WAL.
     owed: Option<(usize, Tip)>,
+    /// The branch of a standby that was promoted by mistake.
+    mistake: Option<usize>,
+}
+
+impl Accidents {
+    pub fn is_mistake(&self, branch: usize) -> bool {
+        self.mistake == Some(branch)
+    }
 }
 
 /// Draws the conditions that come on top of other faults. Uses a random stream of its own, so that all other choices of
@@ -137,6 +145,7 @@ fn promoted_by_mistake(world: &mut World, primary: usize, random: &mut Random) {
     world.nodes[standby].hands_until = world.now_us + 2 * world.base.timing.ttl_ms() * MS;
     world.watched.confirmed.manual = true;
     world.pg_promoted(standby);
+    world.accidents.mistake = world.tip(standby).map(|tip| tip.branch);
     if random.percent(50) {
         world.lasts(150 * SECOND, move |world| world.lose_power(primary, 80 * SECOND));
     }

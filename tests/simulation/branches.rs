@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Mutex;
 
 /// Minimum coverage: number of seeds, and the percentage of all branches that they must reach.
-const MIN_COVERAGE: &[(u64, usize)] = &[(10_000, 72), (2_000, 70), (300, 55)];
+const MIN_COVERAGE: &[(u64, usize)] = &[(10_000, 72), (2_000, 70), (300, 55), (100, 45)];
 
 /// File below src/ha, and line number.
 type Branch = (String, u32);

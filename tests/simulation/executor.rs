@@ -57,7 +57,7 @@ impl Executor {
         }
     }
 
-    /// Runs until this moment of true time, in microseconds, or until the run has failed or ended early.
+    /// Runs until this moment of true time, in microseconds, or until the run has failed.
     pub fn run_until(&mut self, end_us: u64) {
         loop {
             self.take_in_new_tasks();
@@ -74,7 +74,7 @@ impl Executor {
                 continue;
             }
             let mut world = self.world.lock().unwrap();
-            if world.failed.is_some() || world.watched.twins {
+            if world.failed.is_some() {
                 return;
             }
             let Some(at) = world.next_event_at() else { return };

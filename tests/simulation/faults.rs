@@ -299,12 +299,17 @@ impl World {
 
     fn wipe_replica(&mut self, node: usize) {
         let server = &self.nodes[node].server;
-        let others = self.nodes.iter().filter(|node| node.server.data.is_some()).count();
+        let others = (0..self.members()).filter(|node| self.tip(*node).is_some()).count();
         let led = self.nodes.iter().any(|node| node.server.writable());
         if !server.recovering || server.data.is_none() || others < 3 || !led {
             return;
         }
         self.fault("replica's data directory wiped");
+        self.replace_disk(node);
+    }
+
+    /// Gives the machine an empty disk, with which it boots.
+    pub fn replace_disk(&mut self, node: usize) {
         self.crash_agent_silently(node, 3 * SECOND);
         self.pg_die(node, "its disk was replaced");
         self.nodes[node].server.data = None;
@@ -337,6 +342,8 @@ impl World {
         self.store.slow_ms = 0;
         self.links.iter_mut().flatten().for_each(|link| *link = true);
         self.mend_remote();
+        // A pause that had to wait for `/config` may have begun after the time of its end.
+        self.switch_pause(false);
         for node in 0..self.members() {
             let machine = &mut self.nodes[node];
             machine.slow = 1;

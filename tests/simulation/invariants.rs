@@ -1,6 +1,7 @@
 //! The invariants, checked against the true state that only the simulated world knows. (section 21 of
 //! ha-loop.md)
 
+use crate::judge::{KEPT_DATA, NO_LEADER, TWINS};
 use crate::wal::Tip;
 use crate::world::{MS, Process, SECOND, World};
 use hathi_dcs::{Lsn, Timeline};
@@ -39,11 +40,7 @@ pub struct InvariantState {
     pub revoked_lease: Option<(usize, u64)>,
     /// Time of the last change to the links of the network.
     pub network_since: u64,
-    /// The run ended without a member that the rules allow to lead. An operator must decide.
-    pub no_eligible_member: bool,
     pub promises: crate::failsafe::GivenPromises,
-    /// The run ended with two promotions that PostgreSQL itself cannot tell apart.
-    pub twins: bool,
     pub confirmed: crate::synchronous::Confirmed,
     pub pause: crate::pause::Pause,
     /// The last owner of the leader lock, if it should not have got it. It is not promoted yet.
@@ -583,7 +580,7 @@ impl World {
     }
 
     /// Two nodes wrote a timeline of the same number, and one now follows the other. If even the history
-    /// files agree, no agent can detect it: that is counted, and the run ends. Otherwise the standby's agent
+    /// files agree, no agent can detect it: that is counted, and the operator gives the standby an empty disk. Otherwise the standby's agent
     /// must detect it as soon as it can compare the histories.
     pub fn check_foreign_history(&mut self, standby: usize, upstream: usize, twins: bool) {
         let what = format!(
@@ -601,7 +598,8 @@ impl World {
             && self.last_fault_at + long < now;
         if twins {
             self.say(standby, 70, |_| format!("{what}, and nobody can know"));
-            self.watched.twins = true;
+            self.count(TWINS);
+            self.replace_disk(standby);
         } else if may_act && since + long < now && !self.any_in_operators_hands() {
             self.violation("INV-17", what);
         }
@@ -636,74 +634,37 @@ impl World {
         }
     }
 
-    /// True if the rules allow the node to win an election, whatever state the others are in. (HA-089, HA-095
-    /// a, b)
-    pub fn is_eligible(&self, node: usize) -> bool {
-        let machine = &self.nodes[node];
-        let (Some(tip), Some(agent)) = (self.tip(node), &machine.agent) else { return false };
-        let old = self.wal.timeline(tip) < self.store.history.cluster_timeline().0;
-        let behind = self.store.status.optime.0.saturating_sub(tip.lsn);
-        // A Patroni member waits for any peer with a larger LSN, on whatever timeline. (HA-322)
-        let longer = |peer: usize| {
-            let ready = self.nodes[peer].server.ready() && !self.nodes[peer].nofailover;
-            peer != node && ready && self.tip(peer).is_some_and(|theirs| theirs.lsn > tip.lsn)
+    /// Takes a member that keeps its data out of the last checks, because only an operator may discard them. That is right only
+    /// if the leader lacks some of that WAL. (HA-382)
+    fn set_aside_if_data_are_kept(&mut self, node: usize, leader: usize) {
+        let data = self.nodes[node].server.data.as_ref();
+        let Some(kept) = data.filter(|data| data.kept.is_some()).map(|data| data.tip) else {
+            return;
         };
-        // Our member waits for a peer on a later timeline. If that peer is a Patroni member, it may wait for
-        // ours.
-        let later = |peer: usize| {
-            let machine = &self.nodes[peer];
-            let may_win = self.is_patroni(peer) && machine.server.ready() && !machine.nofailover;
-            may_win
-                && self.tip(peer).is_some_and(|theirs| {
-                    let lags = self.store.status.optime.0.saturating_sub(theirs.lsn)
-                        > agent.settings.maximum_lag_on_failover;
-                    let place = |tip: Tip| (self.wal.timeline(tip), tip.lsn);
-                    !lags && place(theirs) > place(tip)
-                })
-        };
-        let waits = if self.is_patroni(node) {
-            (0..self.members()).any(longer)
-        } else {
-            (0..self.members()).any(later)
-        };
-        // The cluster may have gone on without it. (HA-374)
-        let is_outdated = !self.is_patroni(node)
-            && (0..self.members()).any(|peer| {
-                let other = &self.nodes[peer];
-                let counts =
-                    !other.foreign && other.agent.as_ref().is_some_and(|it| !it.is_diverged);
-                counts && self.timeline(peer) > self.timeline(node)
-            });
-        !machine.nofailover
-            && !waits
-            && !is_outdated
-            && agent.ineligible.is_none()
-            && !machine.foreign
-            && !self.watchdog_failed(node)
-            && machine.server.ready()
-            && self.may_be_elected(node)
-            && self.collects_votes(node, tip)
-            && !self.is_outside_the_map(node)
-            && (!old || !agent.settings.check_timeline)
-            && behind <= agent.settings.maximum_lag_on_failover
+        if self.tip(leader).is_some_and(|tip| self.wal.holds(tip, kept)) {
+            let what = format!("{} keeps data that the leader has too", self.name(node));
+            return self.violation("INV-35", what);
+        }
+        self.count(KEPT_DATA);
+        self.nodes[node].foreign = true;
     }
 
     /// Checks the end of the run, long after the last fault: there is one leader, all members follow it, and
     /// nothing is left over. (INV-33, INV-34, INV-35)
     pub fn check_end(&mut self) {
-        if self.watched.twins || self.watched.patroni_broke {
+        self.check_nobody_is_silent();
+        if !self.has_leader() {
+            // Not by `violation`, which is silent after a Patroni member has broken a rule.
+            let what =
+                format!("no leader long after the last fault; {}", self.describe_obstacles());
+            self.failed.get_or_insert((NO_LEADER.to_owned(), what));
             return;
         }
-        self.check_nobody_is_silent();
         if self.follows_another_cluster() {
             return self.check_standby_end();
         }
         let leaders: Vec<usize> =
             (0..self.members()).filter(|node| self.nodes[*node].server.writable()).collect();
-        if leaders.is_empty() && !(0..self.members()).any(|node| self.is_eligible(node)) {
-            self.watched.no_eligible_member = true;
-            return;
-        }
         let [leader] = leaders[..] else {
             let what = format!("{} writers long after the last fault", leaders.len());
             return self.violation("INV-33", what);
@@ -712,12 +673,8 @@ impl World {
             return self
                 .violation("INV-33", format!("{} writes without the key", self.name(leader)));
         }
-        let keeps_data = |node: usize| {
-            self.nodes[node].server.data.as_ref().is_some_and(|data| data.kept.is_some())
-        };
-        if (0..self.members()).any(keeps_data) {
-            // Only an operator may discard them. (HA-382)
-            return self.count(crate::many_seeds::KEPT_DATA);
+        for node in 0..self.members() {
+            self.set_aside_if_data_are_kept(node, leader);
         }
         self.check_synchronous_end(leader);
         self.check_copies_at_end(leader);

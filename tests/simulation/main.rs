@@ -26,6 +26,7 @@ mod fast_failover;
 mod faults;
 mod freshness;
 mod invariants;
+mod judge;
 mod many_seeds;
 mod mutations;
 mod operators;
@@ -67,9 +68,6 @@ struct Run {
     counted: BTreeMap<&'static str, u64>,
     /// The numbers of the planned faults that happened.
     struck: Vec<usize>,
-    /// The run ended without a member that may lead; below: with two timelines that cannot be told apart.
-    no_eligible_member: bool,
-    twins: bool,
 }
 
 fn run_seed(seed: u64, tracing: bool) -> Run {
@@ -80,7 +78,11 @@ fn run(case: &Case, tracing: bool) -> Run {
     let world = case.world(tracing);
     let mut executor = executor::Executor::new(world.clone());
     executor.run_until(plan::RUN_LENGTH);
-    if world.lock().unwrap().failed.is_none() {
+    let has_failed = || world.lock().unwrap().failed.is_some();
+    if !has_failed() && world.lock().unwrap().call_operator() {
+        executor.run_until(plan::RUN_LENGTH + plan::QUIET_TIME);
+    }
+    if !has_failed() {
         world.lock().unwrap().check_end();
     }
     drop(executor);
@@ -96,8 +98,6 @@ fn run(case: &Case, tracing: bool) -> Run {
         faults: std::mem::take(&mut world.faults),
         counted: std::mem::take(&mut world.counted),
         struck: std::mem::take(&mut world.struck),
-        no_eligible_member: world.watched.no_eligible_member,
-        twins: world.watched.twins,
     }
 }
 

@@ -1,26 +1,28 @@
 //! Runs many seeds on a few threads and sums up their results.
 
+use crate::judge::{
+    CHOSEN_LEADER, KEPT_DATA, NO_LEADER, PATRONI_BROKE, SEEDS_WITHOUT_LEADER, TWINS,
+};
 use crate::plan::Case;
 use crate::{Run, number, run_seed, shrink};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Runs in a thousand that may end without a member that may lead; below, by timelines that cannot be told
-/// apart. Both leave a cluster to its operator and must stay rare.
-const NO_LEADER_PER_MILLE: u64 = 10;
-const EQUAL_TIMELINES_PER_MILLE: u64 = 10;
-/// The same for runs that end with data that only an operator may discard.
-const KEPT_DATA_PER_MILLE: u64 = 5;
-pub const KEPT_DATA: &str = "runs that end with data left to the operator";
+/// Events that the model justifies one by one, and after which a cluster still has to get a leader. If they become more frequent,
+/// the agents lead the cluster there. The number is the usual count in 10,000 runs.
+const RARE_EVENTS: [(&str, u64); 4] =
+    [(CHOSEN_LEADER, 25), (KEPT_DATA, 30), (TWINS, 25), (PATRONI_BROKE, 40)];
+
+const STALE_PIN: &str = "it has a leader now, so remove it from SEEDS_WITHOUT_LEADER";
 
 /// Sums over all seeds.
 #[derive(Default)]
 struct Total {
     faults: BTreeMap<&'static str, u64>,
     counted: BTreeMap<&'static str, u64>,
-    no_eligible_member: Vec<u64>,
-    twins: Vec<u64>,
+    /// The seeds with each of `RARE_EVENTS`.
+    rare: BTreeMap<&'static str, Vec<u64>>,
     failed: BTreeMap<u64, (String, String)>,
 }
 
@@ -30,11 +32,22 @@ impl Total {
             *self.faults.entry(fault).or_default() += times;
         }
         for (what, times) in run.counted {
-            *self.counted.entry(what).or_default() += times;
+            if RARE_EVENTS.iter().any(|(event, _)| *event == what) {
+                self.rare.entry(what).or_default().push(seed);
+            } else {
+                *self.counted.entry(what).or_default() += times;
+            }
         }
-        self.no_eligible_member.extend(run.no_eligible_member.then_some(seed));
-        self.twins.extend(run.twins.then_some(seed));
-        self.failed.extend(run.failed.map(|why| (seed, why)));
+        let is_pinned = SEEDS_WITHOUT_LEADER.iter().any(|(pinned, _)| *pinned == seed);
+        let failure = match run.failed {
+            Some((rule, _)) if is_pinned && rule == NO_LEADER => None,
+            None if is_pinned => Some((STALE_PIN.to_owned(), String::new())),
+            failure => failure,
+        };
+        if let Some((rule, what)) = &failure {
+            println!("seed {seed}: {rule}: {what}");
+        }
+        self.failed.extend(failure.map(|why| (seed, why)));
     }
 
     fn print(&self, count: u64) {
@@ -49,14 +62,9 @@ impl Total {
         let few = |seeds: &[u64]| {
             format!("{} of {count}: {:?}", seeds.len(), &seeds[..seeds.len().min(12)])
         };
-        println!(
-            "ended with nobody whom the rules allow to lead: {}",
-            few(&self.no_eligible_member)
-        );
-        println!(
-            "ended by timelines of one number that nobody can tell apart: {}",
-            few(&self.twins)
-        );
+        for (event, seeds) in &self.rare {
+            println!("{event}: {}", few(seeds));
+        }
         let mut by_rule: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
         for (seed, (rule, _)) in &self.failed {
             by_rule.entry(rule).or_default().push(*seed);
@@ -96,20 +104,16 @@ pub fn run_all(from: u64, count: u64) {
         let told = shrink::explain(&Case::of(*seed), rule);
         panic!("{} of {count} seeds fail; the first:\n{told}", total.failed.len());
     }
-    assert_rare(
-        "nobody was allowed to lead",
-        total.no_eligible_member.len(),
-        count,
-        NO_LEADER_PER_MILLE,
-    );
-    assert_rare("twins", total.twins.len(), count, EQUAL_TIMELINES_PER_MILLE);
-    let kept = total.counted.get(KEPT_DATA).copied().unwrap_or(0);
-    assert_rare(KEPT_DATA, kept as usize, count, KEPT_DATA_PER_MILLE);
+    for (event, usual) in RARE_EVENTS {
+        let (times, most) =
+            (total.rare.get(event).map_or(0, Vec::len), most_by_chance(usual, count));
+        assert!(times <= most, "{event}: {times} of {count} seeds, more than {most}");
+    }
     crate::branches::assert_floor(count);
 }
 
-fn assert_rare(what: &str, times: usize, count: u64, per_mille: u64) {
-    // The share is not significant in a few runs.
-    let most = (count * per_mille / 1_000).max(10);
-    assert!(times as u64 <= most, "{what}: {times} of {count} seeds, more than {most}");
+/// Returns how often an event may occur in `count` runs: its expected count plus four standard deviations.
+fn most_by_chance(usual_in_10_000: u64, count: u64) -> usize {
+    let expected = (usual_in_10_000 * count) as f64 / 10_000.0;
+    (expected + 4.0 * expected.sqrt()).ceil() as usize
 }

@@ -75,7 +75,7 @@ impl World {
         }
         self.say(node, 82, |_| format!("BREAKS {rule} by the rules of Patroni: {what}"));
         if !std::mem::replace(&mut self.watched.patroni_broke, true) {
-            self.count("runs in which a member of Patroni's broke a rule by its own");
+            self.count(crate::judge::PATRONI_BROKE);
         }
     }
 

@@ -59,7 +59,7 @@ fn plan_some(world: &mut World, mut random: Random, percent: u64) {
 
 impl World {
     /// Runs `patronictl pause` or `patronictl resume`.
-    fn switch_pause(&mut self, on: bool) {
+    pub fn switch_pause(&mut self, on: bool) {
         if on && (self.quiet || !self.store.up) {
             return;
         }

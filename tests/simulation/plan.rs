@@ -12,6 +12,8 @@ const FIRST_FAULT: u64 = 25 * SECOND;
 const LAST_FAULT: u64 = 420 * SECOND;
 /// All faults have ended by then.
 const FAULTS_END: u64 = 440 * SECOND;
+/// The time that a cluster gets to become whole.
+pub const QUIET_TIME: u64 = RUN_LENGTH - FAULTS_END;
 
 /// A kind of fault. Each feature defines its own kinds in its own file.
 #[derive(Debug)]

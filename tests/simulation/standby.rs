@@ -278,14 +278,7 @@ impl World {
     pub fn check_standby_end(&mut self) {
         let Some(Remote { node: remote, .. }) = self.remote else { return };
         let holder = self.store.leader.as_ref().and_then(|held| self.node_of(&held.name));
-        let Some(leader) = holder else {
-            if (0..self.members()).any(|node| self.is_eligible(node)) {
-                self.violation("INV-33", "nobody leads the standby cluster");
-            } else {
-                self.watched.no_eligible_member = true;
-            }
-            return;
-        };
+        let Some(leader) = holder else { return };
         if self.store.failover.as_ref().is_some_and(|(request, _)| !request.is_empty()) {
             return self.violation("INV-24", "a request was never answered");
         }
@@ -309,7 +302,11 @@ impl World {
             };
             if self.wal.only_share_the_number(far, mine) {
                 // A new copy across sites is the operator's decision. (PG-147, HA-047)
-                return self.count("standby clusters with a member left to the operator");
+                self.count("members of standby clusters that are left to the operator");
+                if node == leader {
+                    return;
+                }
+                continue;
             }
             let same = self.wal.holds(far, mine) && mine.branch == far.branch;
             let behind = far.lsn.saturating_sub(mine.lsn);

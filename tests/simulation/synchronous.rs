@@ -64,7 +64,7 @@ impl World {
         }
     }
 
-    fn record(&self) -> Option<&SyncState> {
+    pub fn record(&self) -> Option<&SyncState> {
         self.store.sync.as_ref().map(|(record, _)| record).filter(|record| record.leader.is_some())
     }
 
@@ -72,31 +72,6 @@ impl World {
     pub fn may_be_elected(&self, node: usize) -> bool {
         let record = self.record().filter(|_| self.is_synchronous());
         record.is_none_or(|record| record.names(&self.nodes[node].name))
-    }
-
-    /// HA-095 g: true if the reachable members would elect the node.
-    pub fn collects_votes(&self, node: usize, tip: Tip) -> bool {
-        let Some(record) = self.record().filter(|_| self.is_synchronous()) else { return true };
-        if self.base.synchronous.mode != SynchronousMode::Quorum {
-            return true;
-        }
-        let timeline = self.wal.timeline(tip);
-        let (mut votes, mut ahead) = (if record.names(&self.nodes[node].name) { 0 } else { -1 }, 0);
-        for (peer, machine) in
-            self.nodes[..self.members()].iter().enumerate().filter(|(peer, _)| *peer != node)
-        {
-            let Some(theirs) = self.tip(peer).filter(|_| machine.server.ready()) else { continue };
-            let counts = !machine.nofailover && !self.watchdog_failed(peer);
-            let behind = match self.wal.timeline(theirs).cmp(&timeline) {
-                std::cmp::Ordering::Less => true,
-                std::cmp::Ordering::Equal => theirs.lsn <= tip.lsn,
-                std::cmp::Ordering::Greater => false,
-            };
-            ahead += u32::from(!behind);
-            votes += i64::from(counts && behind && record.names(&machine.name));
-        }
-        let leads = record.leader.as_ref() == Some(&self.nodes[node].name);
-        votes >= i64::try_from(record.quorum).unwrap_or(i64::MAX) || (leads && ahead == 0)
     }
 
     fn receives_from(&self, standby: usize, node: usize) -> bool {

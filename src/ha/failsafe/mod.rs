@@ -40,12 +40,16 @@ fn wanted_map(settings: &HaSettings, view: &ClusterView) -> Failsafe {
     Failsafe(map)
 }
 
-/// Writes `/failsafe`, in failsafe mode and if it changed. (HA-066)
+/// Writes `/failsafe` if it has changed. Without failsafe mode the leader empties it, because a map that is not kept up would
+/// later exclude the members that have joined since, and even the last leader. (HA-066)
 pub async fn write_map(cycle: &mut Cycle<'_>) {
-    if !cycle.settings.failsafe_mode {
+    let wanted = if cycle.settings.failsafe_mode {
+        wanted_map(&cycle.settings, &cycle.view)
+    } else if cycle.view.failsafe.is_some() {
+        Failsafe::default()
+    } else {
         return;
-    }
-    let wanted = wanted_map(&cycle.settings, &cycle.view);
+    };
     if cycle.view.failsafe.as_ref() == Some(&wanted) {
         cycle.loop_state.failsafe.unconfirmed.clear();
         return;

@@ -166,7 +166,12 @@ fn the_leader_keeps_the_map() {
         "without an address nobody can be asked: {came:?}"
     );
     let mut off = scene.set(|script| script.settings.failsafe_mode = false);
-    assert!(!off.cycle().did("failsafe"), "only in failsafe mode");
+    assert!(!off.cycle().did("failsafe"), "no map is begun without failsafe mode");
+    let mut off =
+        in_failsafe_mode(Scenario::leader()).set(|script| script.settings.failsafe_mode = false);
+    assert!(off.cycle().did("failsafe {}"), "a map that would grow old is emptied");
+    let mut off = off.set(|script| script.view.failsafe = Some(Default::default()));
+    assert!(!off.cycle().did("failsafe"), "once");
     let mut replica =
         in_failsafe_mode(Scenario::replica()).set(|script| script.view.failsafe = None);
     assert!(!replica.cycle().did("failsafe"), "only the leader");
