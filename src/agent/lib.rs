@@ -21,6 +21,7 @@ mod gone_members;
 mod instrumented_dcs;
 mod known_members_file;
 mod member_addresses;
+mod namesakes;
 mod password_change;
 pub mod peers;
 mod problem_monitor;

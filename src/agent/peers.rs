@@ -5,6 +5,7 @@ use futures::future::{BoxFuture, Either};
 use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
 use hathi_dcs::{Deadline, Lsn, MemberData, MemberName};
 use hathi_model::heartbeat::{Heartbeat, Ping};
+use hathi_model::namesake::NamesakeNotice;
 use hathi_model::peers::Probe;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest};
 use hathi_model::ports::Peers;
@@ -64,6 +65,21 @@ impl HttpPeers {
             return None;
         }
         Some(serde_json::from_slice::<RefusedSettings>(&answer.body).ok()?.refused)
+    }
+}
+
+impl HttpPeers {
+    /// Tells a member that the name of this agent is taken. True: an agent has answered. (HA-444)
+    pub async fn announce_namesake(
+        &self,
+        url: &str,
+        notice: &NamesakeNotice,
+        by: Deadline,
+    ) -> bool {
+        match (endpoint(url, "namesake"), serde_json::to_value(notice)) {
+            (Some(url), Ok(body)) => self.client().post(&url, &body, by).await.is_ok(),
+            (None, _) | (_, Err(_)) => false,
+        }
     }
 }
 

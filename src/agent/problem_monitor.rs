@@ -51,6 +51,7 @@ pub async fn run(
         if let Some(view) = latest.valid_view(hathi_dcs::boottime()) {
             problems.extend(gone_members.problems(view, chrono::Utc::now().timestamp()));
         }
+        problems.extend(crate::namesakes::problem(&latest, hathi_dcs::boottime()));
         let lacks_tablespace = latest.postgres.storage.missing_tablespace.is_some();
         let ineligible =
             |why: &String| Problem::ineligible(why, lacks_tablespace, latest.is_diverged);

@@ -16,7 +16,7 @@ use crate::publisher::Publisher;
 use crate::replacement::{self, Replacement};
 use crate::routers::FollowingRouters;
 use crate::systemd_watchdog;
-use crate::{problem_monitor, startup_checks};
+use crate::{namesakes, problem_monitor, startup_checks};
 use hathi_api::{self as api, Snapshot};
 use hathi_config::LogControl;
 use hathi_config::{self as config, GuardMode, Local};
@@ -26,6 +26,7 @@ use hathi_ha::events::Events;
 use hathi_ha::heartbeat::{self, Heartbeats};
 use hathi_ha::lease::{self, Lease};
 use hathi_model::event::{Event, LoopExit};
+use hathi_model::namesake::NamesakeNotice;
 use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
 use hathi_model::ports::{Fence, Ports};
 use hathi_model::settings::ConfigSource;
@@ -93,6 +94,10 @@ pub async fn run(
     let server = server.await.map_err(|why| system("REST API")(why.into()))??;
     let (events, queue) = Events::new();
 
+    let data_dir_lock = tokio::select! {
+        lock = startup_checks::lock_data_dir(&local.postgresql.data_dir) => lock.map_err(AgentError::Fatal)?,
+        () = signals.end() => return Ok(()),
+    };
     let (fence, guard) = start_guard(&local)?;
     let systemd_fence = systemd_watchdog::SystemdFence::new(fence.clone());
     let fence =
@@ -116,6 +121,7 @@ pub async fn run(
         Arc::new(postgres::PostgresSettings::with_members(&local, &settings, &member_addresses)),
         postmaster_hooks(guard, systemd_fence.clone(), publisher.clone(), events.clone()),
     );
+    postgres.data_dir.hold_lock(data_dir_lock);
     let dcs = hathi_stores::open(
         &local.dcs,
         file.as_deref(),
@@ -127,7 +133,8 @@ pub async fn run(
     let dcs_failures = Arc::new(DcsFailures::default());
     let dcs = InstrumentedDcs::of(dcs, agent_metrics, dcs_failures.clone());
     let leases = active_config::LeaseLimits::of(&*dcs);
-    let ha_settings = active_config::ha_settings(&local, &settings, leases, ConfigSource::Read);
+    let ha_settings =
+        active_config::ha_settings(&local, &settings, leases, ConfigSource::Read, None);
     publisher.change(|snapshot| snapshot.set_settings(&ha_settings, dynamic.clone()));
     let watchdog = create_watchdog(&local, settings.timing);
     let peers = Arc::new(HttpPeers::new(client.clone(), local.scope.scope()));
@@ -206,7 +213,7 @@ pub async fn run(
     };
     let handler = CommandHandler {
         ports: ports.clone(),
-        peers,
+        peers: peers.clone(),
         events: events.clone(),
         postgres: postgres.clone(),
         publisher: publisher.clone(),
@@ -226,9 +233,15 @@ pub async fn run(
         why = dcs.wait_for_removal() => return Err(leave_cluster(&ports, why).await),
         () = signals.end() => return Ok(()),
     };
+    let notice = NamesakeNotice {
+        scope: local.scope.scope().to_owned(),
+        name: local.name.clone(),
+        api_url: local.api_url(),
+    };
     if let Some(line) =
         startup_checks::check_duplicate_member(&local, &view, &client, is_taken).await
     {
+        namesakes::announce(&peers, &view, &notice, true).await;
         return Err(AgentError::Fatal(line));
     }
     if let Some(line) = startup_checks::check_identity(&local, &view, &observation, source) {
@@ -251,6 +264,7 @@ pub async fn run(
         tokio::spawn(crate::known_members_file::save_changes(data_dir, snapshot.clone()));
     let upgrade_task =
         tokio::spawn(crate::upgrade_service::run(upgrader, dcs.clone(), snapshot.clone()));
+    let namesake_task = tokio::spawn(namesakes::run(peers, notice, snapshot.clone()));
     let password_task = tokio::spawn(password_change.serve());
     let addresses_task =
         tokio::spawn(crate::member_addresses::follow(dcs.clone(), active_config.clone()));
@@ -306,6 +320,7 @@ pub async fn run(
         heartbeat_task,
         leader_task,
         password_task,
+        namesake_task,
         signal_task,
         command_task,
         reload_task,

@@ -5,6 +5,8 @@ use hathi_config::{self as config, Local};
 use hathi_dcs::{ClusterView, Dcs, DcsError, Deadline, Freshness};
 use hathi_model::observation::Observation;
 use hathi_model::settings::ConfigSource;
+use hathi_process::directory_lock::{DirectoryLock, InUse};
+use hathi_process::systemd::notify;
 use hathi_rest::client::{HttpClient, endpoint};
 use serde_json::{Map, Value};
 use std::path::Path;
@@ -43,6 +45,39 @@ pub fn check_move_from_patroni_raft(
          failover until hathi runs on all nodes and you run `hathi ctl resume`; do not resume the cluster in Patroni"
     );
     Ok(true)
+}
+
+/// Time in milliseconds for which the children of an agent that was just killed may still have its lock.
+const LOCK_GRACE_MS: u64 = 2_000;
+
+/// Locks the data directory. Waits while another container uses it, because that one is usually about to end. (PG-860)
+///
+/// # Errors
+/// The line for the operator: another agent of this container has the directory.
+pub async fn lock_data_dir(data_dir: &Path) -> Result<DirectoryLock, String> {
+    let (grace, mut has_waited) = (Deadline::in_ms(LOCK_GRACE_MS), false);
+    loop {
+        let path = data_dir.to_owned();
+        let attempt = tokio::task::spawn_blocking(move || DirectoryLock::acquire(&path)).await;
+        match attempt.map_err(|why| why.to_string())? {
+            Ok(lock) => {
+                if has_waited {
+                    notify(&[sd_notify::NotifyState::Status("")]);
+                }
+                return Ok(lock);
+            }
+            Err(InUse::ByAgent) if grace.left().is_zero() => {
+                return Err(format!("another hathi manages {} already", data_dir.display()));
+            }
+            Err(why @ InUse::Elsewhere) if !std::mem::replace(&mut has_waited, true) => {
+                let line = format!("waiting for the data directory {}: {why}", data_dir.display());
+                tracing::warn!("{line}; this agent starts when that one has ended");
+                notify(&[sd_notify::NotifyState::Status(&line)]);
+            }
+            Err(InUse::ByAgent | InUse::Elsewhere) => {}
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// Time limit in milliseconds for the records of the other members in a store that has just begun.

@@ -107,6 +107,10 @@ pub struct Snapshot {
     pub ineligible: Option<String>,
     /// The leader lacks WAL of this member, and is on no later timeline. (HA-382)
     pub is_diverged: bool,
+    /// Another agent that uses the name of this member. (HA-441)
+    pub namesake: Option<hathi_model::namesake::Namesake>,
+    /// The last `POST /namesake`, and when it arrived; shared by all snapshots. (HA-444)
+    pub namesake_notice: Arc<parking_lot::Mutex<Option<(Problem, Millis)>>>,
     /// What the HA loop has been waiting for too long. It becomes one of `problems`. (HA-385)
     pub overdue: Option<Problem>,
     /// The accepted request for a scheduled restart, as the status document shows it. (REST-099)
@@ -176,6 +180,8 @@ impl Snapshot {
             abandoned_timeline: None,
             ineligible: None,
             is_diverged: false,
+            namesake: None,
+            namesake_notice: Arc::default(),
             overdue: None,
             scheduled_restart: None,
             awaited_passwords: Vec::new(),
@@ -243,6 +249,7 @@ impl Snapshot {
         self.abandoned_timeline = status.abandoned_timeline;
         self.ineligible.clone_from(&status.ineligible);
         self.is_diverged = status.is_diverged;
+        self.namesake.clone_from(&status.namesake);
         self.overdue.clone_from(&status.overdue);
         self.unknown_slots.clone_from(&status.unknown_slots);
         self.scheduled_restart = status.scheduled_restart.clone().map(without_start_time);

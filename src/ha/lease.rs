@@ -353,8 +353,15 @@ impl Lease {
         if let Some(recorder) = &self.recorder {
             return recorder.release(status, by).await;
         }
+        let now = ports.clock.now();
+        let has_run_out = self.state.lock().end().is_some_and(|until| until <= now);
         self.end_locally();
         self.state.lock().is_released = true;
+        if has_run_out {
+            // The DCS compares only the name, and a namesake may own the lock by now. The next cycle finds out whose it
+            // is. (HA-326, HA-441)
+            return Err(DcsError::NotOwner { holder: None });
+        }
         let _operation = self.lock_operations(ports, by).await?;
         // A renewal that was under way may have been confirmed in between.
         self.end_locally();

@@ -7,6 +7,7 @@ use crate::cycle::state::election::ElectionState;
 use crate::cycle::state::follower::FollowerState;
 use crate::cycle::state::gate::GateState;
 use crate::cycle::state::leader::LeaderState;
+use crate::cycle::state::name::NameState;
 use crate::cycle::state::recovery::RecoveryState;
 use crate::cycle::state::rewind::{RewindAttempts, RewindState};
 use crate::cycle::state::{LastSeen, PauseState, RestoreState, SlotMaintenance};
@@ -66,6 +67,7 @@ pub struct LoopState {
     pub upgrade_idle_since: Option<Millis>,
 
     pub last_seen: LastSeen,
+    pub name: NameState,
     pub pause: PauseState,
     pub restore: RestoreState,
     pub recovery: RecoveryState,
@@ -103,6 +105,7 @@ impl LoopState {
             needs_latest_view,
             published_record,
             last_seen,
+            name,
             command,
             restore,
             upgrade_idle_since,
@@ -113,6 +116,7 @@ impl LoopState {
             needs_latest_view,
             published_record,
             last_seen,
+            name,
             command,
             restore,
             upgrade_idle_since,
@@ -197,11 +201,11 @@ impl LoopState {
             }
             TaskKind::Promote => self.origin.on_promotion_ended(has_succeeded),
             TaskKind::CopySlots => self.slots.on_copy_ended(has_succeeded, now),
+            TaskKind::Restart { .. } => self.gate.on_server_ended(),
             TaskKind::StartAsPrimary
             | TaskKind::Follow
             | TaskKind::SingleUser
-            | TaskKind::Upgrade { .. }
-            | TaskKind::Restart { .. } => {}
+            | TaskKind::Upgrade { .. } => {}
         }
     }
 }

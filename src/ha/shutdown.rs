@@ -105,7 +105,9 @@ async fn stop_postgres(
         }
     } else if pg.alive {
         loop_state.is_withdrawn_from_sync = true;
-        member_record::withdraw_from_sync(ports).await; // HA-197
+        if loop_state.name.may_publish() {
+            member_record::withdraw_from_sync(ports).await; // HA-197
+        }
         let how = fast_stop_without_successor();
         let mut steps = ports.postgres.stop(how);
         while let Some(step) = steps.next().await {

@@ -14,6 +14,7 @@ pub mod event;
 pub mod fast_failover;
 pub mod handover;
 pub mod heartbeat;
+pub mod namesake;
 pub mod observation;
 pub mod peers;
 pub mod ports;

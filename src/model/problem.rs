@@ -24,6 +24,8 @@ pub enum ProblemKind {
     Script,
     /// A standby has a failover slot that the leader lacks.
     Slot,
+    /// Two agents have one name.
+    Namesake,
     /// The data here lack something that a leader must have.
     Ineligible,
     /// The cluster has had no leader for long.
@@ -53,6 +55,7 @@ impl ProblemKind {
             Self::Archive => "archive",
             Self::Script => "script",
             Self::Slot => "slot",
+            Self::Namesake => "namesake",
             Self::Ineligible => "ineligible",
             Self::Election => "election",
             Self::Promotion => "promotion",
@@ -87,6 +90,9 @@ impl ProblemKind {
             }
             Self::Script => {
                 "end its process; postgresql.script_timeout limits pre_promote and before_stop"
+            }
+            Self::Namesake => {
+                "give one of the two another name; if the other agent is gone for good, restart the one that stays out"
             }
             Self::Ineligible => {
                 "start a member that has the missing WAL, so that it can lead; if there is none, `hathi ctl failover \

@@ -3,7 +3,7 @@
 use crate::cluster_settings::ClusterSettings;
 use crate::slots::Slot;
 use crate::upstream::Upstream;
-use hathi_dcs::{MemberName, Timing, is_truthy};
+use hathi_dcs::{AgentId, MemberName, Timing, is_truthy};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -13,6 +13,12 @@ use std::ops::{Deref, DerefMut};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct HaSettings {
     pub me: MemberName,
+    /// Tells this agent from another one of that name; `None`: only its addresses do. (HA-440)
+    #[serde(default)]
+    pub agent: Option<AgentId>,
+    /// The DCS keeps the record of an agent that has ended, as Kubernetes does. (HA-441)
+    #[serde(default)]
+    pub member_records_stay: bool,
     /// The name of the cluster.
     #[serde(default)]
     pub scope: String,

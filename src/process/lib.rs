@@ -8,6 +8,7 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+pub mod directory_lock;
 pub mod memory_trim;
 pub mod private_file;
 pub mod spawn;

@@ -28,7 +28,7 @@ pub struct Accidents {
     /// This node may not open a replication connection.
     pub unwelcome: Option<usize>,
     /// This node must not become a primary without this WAL.
-    owed: Option<(usize, Tip)>,
+    pub owed: Option<(usize, Tip)>,
     /// The branch of a standby that was promoted by mistake.
     mistake: Option<usize>,
 }
@@ -170,12 +170,12 @@ fn stranger_takes_address(world: &mut World, primary: usize, _: &mut Random) {
 }
 
 impl World {
-    fn primary(&self) -> Option<usize> {
+    pub fn primary(&self) -> Option<usize> {
         (0..self.members()).find(|node| self.nodes[*node].server.writable())
     }
 
     /// Ends everything on this machine, which boots after `away` microseconds.
-    fn lose_power(&mut self, node: usize, away: u64) {
+    pub fn lose_power(&mut self, node: usize, away: u64) {
         self.crash_agent_silently(node, away);
         self.pg_die(node, "power");
         self.nodes[node].fence = None;

@@ -40,6 +40,8 @@ pub struct AgentPorts {
 pub fn base_settings() -> HaSettings {
     HaSettings {
         me: MemberName::from(""),
+        agent: None,
+        member_records_stay: false,
         scope: "herd".into(),
         site: None,
         timing: Timing::default(),
@@ -148,15 +150,18 @@ impl World {
         if machine.nosync {
             tags.insert("nosync".into(), true.into());
         }
+        let (host, agent) = self.identity_of(node);
         let settings = HaSettings {
-            me: name.clone(),
+            me: name,
+            agent: (!machine.patroni).then_some(agent),
+            member_records_stay: self.store.kind.row.members_stay,
             nosync: machine.nosync,
             site: machine.site.clone(),
             tags,
             nofailover: machine.nofailover,
             failover_priority: machine.priority,
-            conn_url: format!("postgres://{name}:5432/postgres"),
-            api_url: format!("http://{name}:8008/patroni"),
+            conn_url: format!("postgres://{host}:5432/postgres"),
+            api_url: format!("http://{host}:8008/patroni"),
             ..self.base.clone()
         };
         // The settings that the last agent process saved, until this one has read `/config`. (HA-019)
@@ -527,7 +532,8 @@ impl Publish for AgentPorts {
         agent.abandoned_timeline = seen.abandoned_timeline;
         agent.ineligible.clone_from(&seen.ineligible);
         agent.is_diverged = seen.is_diverged;
-        agent.has_problem = seen.overdue.is_some() || seen.ineligible.is_some();
+        agent.has_problem =
+            seen.overdue.is_some() || seen.namesake.is_some() || seen.ineligible.is_some();
         let promised = std::mem::replace(&mut agent.promised_until, seen.failsafe_until);
         // A shorter ttl only shortens the promised time. That is not a new promise.
         if let Some(until) = seen.failsafe_until.filter(|_| seen.failsafe_until > promised) {

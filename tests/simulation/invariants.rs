@@ -123,6 +123,7 @@ impl World {
         self.check_watchdogs();
         self.check_standby_tick();
         self.check_step_back();
+        self.check_namesakes();
     }
 
     fn check_belief(&mut self, node: usize) {

@@ -333,6 +333,7 @@ impl World {
 
     pub fn op_member(&mut self, me: &RequestSender, data: MemberData) -> Result<(), DcsError> {
         self.store.keep_session(me.session, self.now_us, me.ttl_us);
+        self.note_record_writer(me.node);
         let value = (data, me.session);
         if self.store.members.get(&me.name) != Some(&value) {
             self.store.members.insert(me.name.clone(), value);

@@ -181,6 +181,7 @@ pub struct World {
     pub late: crate::freshness::DelayedRequests,
     pub lost_sources: crate::rewinds::LostSources,
     pub accidents: crate::accidents::Accidents,
+    pub namesakes: crate::namesakes::Namesakes,
     pub routers: crate::routers::RouterModel,
     pub fast_failover: crate::fast_failover::FastFailoverModel,
     /// The options every node starts with.
@@ -224,6 +225,7 @@ impl World {
                 late: Default::default(),
                 lost_sources: Default::default(),
                 accidents: Default::default(),
+                namesakes: Default::default(),
                 routers: Default::default(),
                 fast_failover: Default::default(),
                 base: crate::agent::base_settings(),
@@ -399,7 +401,7 @@ impl World {
     }
 
     pub fn node_of(&self, name: &MemberName) -> Option<usize> {
-        self.nodes.iter().position(|node| node.name == *name)
+        self.recorded_namesake(name).or(self.nodes.iter().position(|node| node.name == *name))
     }
 
     // The trace.

@@ -198,6 +198,7 @@ macro_rules! tests {
 
 tests! {
     lock::one_of_32_contenders_wins,
+    lock::one_of_two_namesakes_wins,
     lock::a_renewal_keeps_the_lock_and_wakes_no_member,
     lock::only_the_owner_renews_and_releases,
     lock::an_abandoned_lock_is_free_after_ttl,

@@ -70,7 +70,7 @@ pub use admin::{EmbeddedStore, Invitation, ServerStatus};
 pub use error::{DcsError, with_causes};
 pub use names::{Lsn, MemberName, Scope, SystemId, Timeline, Version};
 pub use records::{
-    CopyProgress, CopyStep, Failover, Failsafe, FastFailoverRecord, HandoverAnnouncement,
+    AgentId, CopyProgress, CopyStep, Failover, Failsafe, FastFailoverRecord, HandoverAnnouncement,
     HandoverPart, History, HistoryEntry, MemberData, PendingChange, Role, State, Status,
     StoreRecord, StoreServer, SyncState, Voters,
 };

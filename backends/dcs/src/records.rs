@@ -18,8 +18,8 @@ pub use failover::Failover;
 pub use failsafe::Failsafe;
 pub use history::{History, HistoryEntry};
 pub use member::{
-    CopyProgress, CopyStep, FastFailoverRecord, HandoverAnnouncement, HandoverPart, MemberData,
-    PendingChange,
+    AgentId, CopyProgress, CopyStep, FastFailoverRecord, HandoverAnnouncement, HandoverPart,
+    MemberData, PendingChange,
 };
 pub use state::{Role, State};
 pub use status::Status;

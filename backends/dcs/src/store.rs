@@ -129,7 +129,8 @@ pub trait Dcs: Send + std::marker::Sync {
     /// the moment before the call, so that its own idea of the lease never outlives the lease.
     ///
     /// # Errors
-    /// * `NotOwner`: another member holds the lock; follow that member.
+    /// * `NotOwner`: another member holds the lock; follow that member. It may be another process
+    ///   with the name of this one. (DCS-380)
     /// * others: the outcome is unknown; load before the next attempt.
     async fn acquire_leader(&self, by: Deadline) -> Result<(), DcsError>;
 

@@ -12,6 +12,7 @@ use hathi_dcs::kv::LeaderKey;
 use hathi_dcs::kv::watch_cache::KeyValue;
 use hathi_dcs::{DcsError, Deadline, MemberName, Status, Version};
 use serde_json::{Value, json};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Pause between two attempts on an object that changed meanwhile. Some controllers change Endpoints often.
@@ -79,13 +80,20 @@ impl KubernetesStore {
         let ttl = self.timing().ttl;
         let changes = record(current).claim_changes(self.me.as_str(), ttl, now());
         let subsets = self.subsets(current);
-        match current {
+        let may_have_owned = self.may_own_lock.swap(true, Ordering::AcqRel);
+        let result = match current {
             Some(object) => {
                 let current = Precondition::Version(object.version);
                 self.patch(ClusterObject::Leader, &changes, subsets, current, true, by).await
             }
             None => self.create(ClusterObject::Leader, &changes, subsets, true, by).await,
+        }?;
+        if let WriteResult::Conflict { was_retried: false }
+        | WriteResult::Absent { was_retried: false } = result
+        {
+            self.may_own_lock.store(may_have_owned, Ordering::Release);
         }
+        Ok(result)
     }
 
     async fn read_leader(&self, by: Deadline) -> Result<Option<Object>, DcsError> {
@@ -99,9 +107,12 @@ impl LeaderKey for KubernetesStore {
         for _ in 0..MAX_ATTEMPTS {
             let stored = self.read_leader(by).await?;
             // Based on the object just read, or on a newer one. The claim names the version that was read.
-            if let Some(holder) = self.cache.lock_holder(self.timing().ttl)
-                && !holder.expired
-                && holder.name != self.me.as_str()
+            let holder = self.cache.lock_holder(self.timing().ttl).filter(|holder| !holder.expired);
+            if holder.as_ref().is_none_or(|holder| holder.name != self.me.as_str()) {
+                self.may_own_lock.store(false, Ordering::Release);
+            }
+            if let Some(holder) = holder
+                && !self.may_own_lock.load(Ordering::Acquire)
             {
                 return Err(not_owner(Some(holder.name)));
             }
@@ -197,6 +208,7 @@ impl LeaderKey for KubernetesStore {
                 .await?
             {
                 WriteResult::Written(_) => {
+                    self.may_own_lock.store(false, Ordering::Release);
                     if let Some(status) = status {
                         let value = status.to_wire();
                         self.own_writes

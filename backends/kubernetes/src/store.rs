@@ -34,6 +34,8 @@ pub struct KubernetesStore {
     pub(crate) bootstrap_mark: String,
     /// Notified when something was seen, so that the watcher need not wait for its event.
     pub(crate) changed: Notify,
+    /// True if a write of this process may have put its name into the leader's object. (DCS-380)
+    pub(crate) may_own_lock: AtomicBool,
     /// True after the rights were checked.
     pub(crate) are_rights_checked: AtomicBool,
     /// True if the headless Service exists, or if this member cannot create it. (DCS-152)
@@ -68,6 +70,7 @@ pub fn open(
         servers,
         timing: Mutex::new(timing),
         changed: Notify::new(),
+        may_own_lock: AtomicBool::new(false),
         are_rights_checked: AtomicBool::new(false),
         is_service_ensured: AtomicBool::new(!config.use_endpoints),
         config,

@@ -209,8 +209,17 @@ impl Dcs for RaftStore {
         work.await
     }
 
+    /// `Hold` would take the key of another process with this name. (DCS-380)
     async fn acquire_leader(&self, by: Deadline) -> Result<(), DcsError> {
-        to_lock_result(self.claim_leader(false, false, by).await?)
+        let (key, value) = (self.key("leader"), self.me.0.clone());
+        let (cond, lease) = (Condition::Absent, Some(self.lease_request()));
+        match self.run(StateOperation::Put { key, value, cond, lease }, by).await? {
+            Reply::Done(_) => Ok(()),
+            // A renewal succeeds only if an earlier attempt of this process has won the key.
+            Reply::Held(_) | Reply::Refused => {
+                to_lock_result(self.claim_leader(false, true, by).await?)
+            }
+        }
     }
 
     async fn take_leader(&self, by: Deadline) -> Result<(), DcsError> {

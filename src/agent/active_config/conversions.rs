@@ -2,7 +2,7 @@
 
 use super::lease_limits::LeaseLimits;
 use hathi_config::{self as config, Local};
-use hathi_dcs::Timing;
+use hathi_dcs::{AgentId, Timing};
 use hathi_model::settings::{ConfigSource, HaSettings, RemotePrimary};
 use hathi_watchdog::WatchdogSettings;
 
@@ -12,10 +12,13 @@ pub fn ha_settings(
     settings: &config::Settings,
     leases: LeaseLimits,
     config_source: ConfigSource,
+    agent: Option<AgentId>,
 ) -> HaSettings {
     let database = &settings.postgresql.database;
     HaSettings {
         me: local.name.clone(),
+        agent,
+        member_records_stay: matches!(local.dcs, config::DcsSection::Kubernetes(_)),
         scope: local.scope.scope().to_owned(),
         site: local.site.clone(),
         timing: leases.timing(settings),
@@ -154,7 +157,7 @@ mod tests {
         let (mut settings, _) = config::effective(&node, &Map::new());
         let urls = |node: &Local, settings: &config::Settings| {
             let leases = LeaseLimits { short: false, shortest: 20, longest: None };
-            let for_loop = ha_settings(node, settings, leases, ConfigSource::Read);
+            let for_loop = ha_settings(node, settings, leases, ConfigSource::Read, None);
             (for_loop.conn_url, for_loop.proxy_url)
         };
         assert_eq!(urls(&node, &settings), ("postgres://127.0.0.1:5432/postgres".into(), None));

@@ -125,7 +125,8 @@ impl ActiveConfig {
             tracing::warn!("{error}");
         }
         let leases = LeaseLimits::of(&*consumers.dcs);
-        let settings = Arc::new(ha_settings(&local, &configured, leases, source));
+        let agent = consumers.postgres.data_dir.agent_id();
+        let settings = Arc::new(ha_settings(&local, &configured, leases, source, agent));
         let state =
             ActiveState { local, dynamic, source, leases, configured, settings, cached: None };
         Self {
@@ -178,7 +179,8 @@ impl ActiveConfig {
             // After a change of `ttl`, the DCS reports again what it supports.
             leases.longest = None;
         }
-        let for_loop = Arc::new(ha_settings(&local, settings, leases, source));
+        let agent = self.consumers.postgres.data_dir.agent_id();
+        let for_loop = Arc::new(ha_settings(&local, settings, leases, source, agent));
         let of_postgres =
             PostgresSettings::with_members(&local, settings, &self.member_addresses());
         self.consumers.watchdog.configure(watchdog_settings(&local, for_loop.timing));
@@ -227,8 +229,9 @@ impl ActiveConfig {
         let (for_loop, dynamic, of_watchdog, longest) = {
             let mut state = self.state.lock();
             change(&mut state.leases);
+            let (source, agent) = (state.source, state.settings.agent.clone());
             let for_loop =
-                Arc::new(ha_settings(&state.local, &state.configured, state.leases, state.source));
+                Arc::new(ha_settings(&state.local, &state.configured, state.leases, source, agent));
             if for_loop.timing == state.settings.timing {
                 return;
             }

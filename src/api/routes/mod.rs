@@ -10,6 +10,7 @@ pub mod health;
 pub mod heartbeat;
 pub mod history;
 pub mod mpp;
+pub mod namesake;
 pub mod openapi;
 pub mod page_lsns;
 pub mod probes;
@@ -58,6 +59,7 @@ const ROUTE_GROUPS: &[RouteGroup] = &[
         routes: switchover::routes,
     },
     RouteGroup { reads: &[], writes: &["restart", "reinitialize"], routes: restart::routes },
+    RouteGroup { reads: &[], writes: &["namesake"], routes: namesake::routes },
     RouteGroup { reads: &[], writes: &["page_lsns"], routes: page_lsns::routes },
     RouteGroup { reads: &[], writes: &["upgrade_bundle"], routes: upgrade_bundle::routes },
     RouteGroup { reads: &[], writes: &["citus", "mpp"], routes: mpp::routes },

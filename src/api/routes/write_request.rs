@@ -51,8 +51,16 @@ pub enum BodyPolicy {
 }
 
 /// Endpoints behind the access checks that only read, or that members and routers call by themselves.
-const UNAUDITED_ENDPOINTS: [&str; 7] =
-    ["settings", "failsafe", "page_lsns", "upgrade_bundle", "citus", "mpp", PAUSED_ENDPOINT];
+const UNAUDITED_ENDPOINTS: [&str; 8] = [
+    "settings",
+    "failsafe",
+    "namesake",
+    "page_lsns",
+    "upgrade_bundle",
+    "citus",
+    "mpp",
+    PAUSED_ENDPOINT,
+];
 
 /// Logs a change when it is dropped, so that there is a line even if the client does not wait. (REST-552)
 struct AuditLine {

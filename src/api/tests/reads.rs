@@ -298,6 +298,7 @@ fn a_later_read_is_not_replaced_by_an_earlier_one() {
             abandoned_timeline: None,
             ineligible: None,
             is_diverged: false,
+            namesake: None,
             overdue: None,
         });
         let (view, _) = snapshot.view.as_ref().expect("a view");

@@ -21,6 +21,8 @@ use std::process::{Command, Output};
 
 /// The directory in which `hathi@.service` expects its file.
 const SYSTEM_FILES: &str = "/etc/hathi";
+/// The directory of the units that an administrator has added or changed.
+const SYSTEM_UNITS: &str = "/etc/systemd/system";
 /// The directory in which the distributions' psql looks for sockets.
 const SYSTEM_SOCKETS: &str = "/var/run/postgresql";
 /// What `ProtectSystem` and `ProtectHome` of `hathi@.service` make read-only.
@@ -186,6 +188,9 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
                 .with_context(|| data[1].display().to_string())
         });
     written.inspect_err(|_| certificates.for_each(|path| drop(std::fs::remove_file(path))))?;
+    if args.file.is_none() && user.is_some() {
+        require_mounts(&plan, &data);
+    }
     show_next_steps(&plan, &secret, &file, user.as_ref());
     if plan.starts_service {
         start_service(&format!("hathi@{}", plan.cluster), &file)?;
@@ -201,6 +206,36 @@ fn check_absent<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> anyhow::Res
         ),
         None => Ok(()),
     }
+}
+
+/// Makes the service wait for the volume of its data, unless the unit names that directory already. (PG-864)
+fn require_mounts(plan: &NodePlan<'_>, data: &[PathBuf]) {
+    let units = Path::new(SYSTEM_UNITS);
+    if !units.is_dir() || plan.directory == program::system_data(Path::new("/")) {
+        return;
+    }
+    let folder = units.join(format!("hathi@{}.service.d", plan.cluster));
+    let file = folder.join("mounts.conf");
+    let written =
+        std::fs::create_dir_all(folder).and_then(|()| std::fs::write(&file, mounts_drop_in(data)));
+    if let Err(why) = written {
+        let file = file.display();
+        Console::default().print_line(format!(
+            "{file}: {why}; add RequiresMountsFor for the data directory to the service yourself"
+        ));
+    }
+    // systemd loads an instance when it is first used. This is for one that it knows already.
+    let _ = systemctl(&["daemon-reload"]);
+}
+
+fn mounts_drop_in(directories: &[PathBuf]) -> String {
+    let line = |path: &PathBuf| {
+        format!("RequiresMountsFor=\"{}\"\n", path.to_string_lossy().replace('%', "%%"))
+    };
+    format!(
+        "# Written by `hathi init`.\n[Unit]\n{}",
+        directories.iter().map(line).collect::<String>()
+    )
 }
 
 fn start_service(unit: &str, file: &Path) -> anyhow::Result<()> {
@@ -371,5 +406,24 @@ fn show_next_steps(plan: &NodePlan<'_>, secret: &ClusterSecret, file: &Path, use
         console.print_line(format!(
             "\nOnly the nodes may log in so far. To admit applications, add their network to postgresql.pg_hba:\n  hathi ctl -c {file} edit-config"
         ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves PG-864.
+    #[test]
+    fn the_units_wait_for_their_volumes() {
+        let text = mounts_drop_in(&["/srv/my pg/100%".into()]);
+        assert!(text.ends_with("[Unit]\nRequiresMountsFor=\"/srv/my pg/100%%\"\n"), "{text}");
+        for unit in [
+            include_str!("../../../docker/systemd/hathi.service"),
+            include_str!("../../../docker/systemd/hathi@.service"),
+        ] {
+            let (section, _) = unit.split_once("[Service]").unwrap();
+            assert!(section.contains("\nRequiresMountsFor=/var/lib/postgresql"), "{section}");
+        }
     }
 }

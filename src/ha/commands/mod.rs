@@ -67,11 +67,16 @@ pub fn refuse_without_dcs(cycle: &mut Cycle<'_>) -> Option<CommandReply> {
 
 /// Refuses a command while a restore or an upgrade of the cluster, as `work` says, controls PostgreSQL. (HA-396, PG-830)
 pub fn refuse_during(cycle: &mut Cycle<'_>, work: &str) -> Option<CommandReply> {
-    cycle.loop_state.command.take()?;
-    reply_now(
-        503,
-        format!("this member waits for the {work} of the cluster: see `hathi ctl {work}`"),
+    refuse(
+        cycle,
+        &format!("this member waits for the {work} of the cluster: see `hathi ctl {work}`"),
     )
+}
+
+/// Refuses the command of this cycle, if there is one.
+pub fn refuse(cycle: &mut Cycle<'_>, why: &str) -> Option<CommandReply> {
+    cycle.loop_state.command.take()?;
+    reply_now(503, why.to_owned())
 }
 
 /// Schedules a restart, or refuses to. (REST-220, rows 2, 4 and 5)

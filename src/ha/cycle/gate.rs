@@ -42,6 +42,13 @@ pub fn judge_own_data(cycle: &mut Cycle<'_>) {
     let gate = &mut cycle.loop_state.gate;
     let is_other = |checked_end: WalEnd| Some(checked_end) != end && !cycle.pg.storage.is_unread;
     gate.lost_wal.take_if(|(checked_end, _)| cycle.pg.alive || is_other(*checked_end));
+    if cycle.pg.data_dir != DataDirContent::Present && cycle.pg.alive {
+        gate.hidden_wal = end.or(gate.hidden_wal);
+    } else if let Some(end) = end {
+        gate.hidden_wal.take_if(|hidden| {
+            is_leader || (end.timeline, end.reach) >= (hidden.timeline, hidden.lsn)
+        });
+    }
     let own_timeline = end.filter(|_| is_leader).map(|end| end.timeline).unwrap_or_default();
     gate.cluster_timeline =
         gate.cluster_timeline.max(cycle.view.history.cluster_timeline()).max(own_timeline);
@@ -75,6 +82,9 @@ fn own_ineligibility(cycle: &Cycle<'_>) -> Option<String> {
     if let Some(why) = loss.or(gate.diverged.as_ref().map(|data| &data.why)) {
         return Some(why.clone());
     }
+    if let Some(why) = hidden_wal_reason(cycle) {
+        return Some(why);
+    }
     // The position of a server that writes or streams may be older than the view.
     let is_at_rest = match &cycle.pg.server {
         ServerStatus::Standby(standby) => !standby.streaming,
@@ -97,6 +107,29 @@ fn own_ineligibility(cycle: &Cycle<'_>) -> Option<String> {
     let confirmed =
         view.status.slots.get(&me.slot_name()).filter(|lsn| is_voter && **lsn > end.reach)?;
     Some(format!("I have confirmed WAL up to {confirmed}, and my WAL ends at {}", end.lsn))
+}
+
+/// Returns the evidence that the data here are older than those in which the last server ran. (HA-446)
+fn hidden_wal_reason(cycle: &Cycle<'_>) -> Option<String> {
+    let hidden = cycle.loop_state.gate.hidden_wal.filter(|_| is_in_force(cycle))?;
+    (cycle.pg.data_dir == DataDirContent::Present).then(|| {
+        format!(
+            "my server had timeline {} up to {}, in a directory that data_dir does not name any more",
+            hidden.timeline, hidden.lsn
+        )
+    })
+}
+
+/// Returns the evidence that the control file of a stopped primary is older than its WAL. A crash recovery stays on the
+/// timeline of the control file. (HA-445)
+fn old_control_file_reason(control: &ControlData, end: WalEnd) -> Option<String> {
+    let recovered = control.checkpoint_timeline.max(control.min_recovery_timeline);
+    (recovered < end.timeline).then(|| {
+        format!(
+            "my WAL is on timeline {}, and my control file is back on {recovered}",
+            end.timeline
+        )
+    })
 }
 
 fn is_led_by_another(cycle: &Cycle<'_>) -> bool {
@@ -270,6 +303,8 @@ pub async fn check_before_start(
     let mut evidence = PeerEvidence::default();
     let mut loss = cycle.loop_state.gate.lost_wal.take().map(|(_, why)| why);
     loss = loss.or_else(|| wal_loss_in_dcs(&cycle.view, cycle.my_name(), end));
+    loss = loss.or_else(|| hidden_wal_reason(cycle));
+    loss = loss.or_else(|| old_control_file_reason(control?, end));
     // After the crash recovery the members are asked again at the promotion.
     if loss.is_none() && !is_led_by_another(cycle) && !cycle.loop_state.recovery.ran_single_user {
         evidence = probe_members(cycle).await;

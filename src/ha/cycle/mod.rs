@@ -12,6 +12,7 @@ pub mod follower;
 pub mod freshness;
 pub mod gate;
 pub mod leader;
+pub mod name;
 pub mod pause;
 pub mod recovery;
 pub mod replication_slots;
@@ -145,18 +146,24 @@ async fn run_with_view(
         cycle.add_reason("HA-103", promise);
     }
     cycle.loop_state.gate.is_admitted &= lease.until(cycle.now()).is_some();
-    cycle.lock = cycle.resolve_lock().await;
+    cycle.lock = match name::judge(&mut cycle).await {
+        Some(lock) => lock,
+        None => cycle.resolve_lock().await,
+    };
     gate::judge_own_data(&mut cycle);
     if cycle.loop_state.upgrade_idle_since.is_none() {
         target_timeline::update(&mut cycle);
     }
     standby_cluster::update(&mut cycle);
-    let (decision, reply) = match restore::decide(&mut cycle).await {
-        Some(decision) => (decision, commands::refuse_during(&mut cycle, "restore")),
-        None => match upgrade::decide(&mut cycle).await {
-            Some(decision) => (decision, commands::refuse_during(&mut cycle, "upgrade")),
-            None => commands::decide_with_command(&mut cycle).await,
-        },
+    let (decision, reply) = if let Some(decision) = name::stand_by(&mut cycle).await {
+        let reply = commands::refuse(&mut cycle, &decision.line);
+        (decision, reply)
+    } else if let Some(decision) = restore::decide(&mut cycle).await {
+        (decision, commands::refuse_during(&mut cycle, "restore"))
+    } else if let Some(decision) = upgrade::decide(&mut cycle).await {
+        (decision, commands::refuse_during(&mut cycle, "upgrade"))
+    } else {
+        commands::decide_with_command(&mut cycle).await
     };
     progress::update(&mut cycle, &decision);
     crate::sync::standby_fence::withdraw_if_over(&mut cycle);
@@ -409,8 +416,10 @@ impl Cycle<'_> {
         if self.is_lease_running_out() && decision.start.is_none() {
             return decision.again_at(self.now());
         }
-        let idle =
-            self.loop_state.task.is_none() && decision.start.is_none() && decision.exit.is_none();
+        let idle = self.loop_state.task.is_none()
+            && decision.start.is_none()
+            && decision.exit.is_none()
+            && self.loop_state.name.is_held();
         // In an upgrade the positions in `/status` may be those of the other version.
         if !idle || !self.pg.alive || self.loop_state.upgrade_idle_since.is_some() {
             self.loop_state.slot_maintenance.announces_copy = false;

@@ -67,6 +67,9 @@ async fn recover_server(cycle: &mut Cycle<'_>) -> Decision {
         cycle.ports.postgres.set_state(State::Crashed);
         cycle.pg.state = State::Crashed;
     }
+    if crashed {
+        cycle.loop_state.gate.on_server_ended();
+    }
     if cycle.loop_state.recovery.must_release_lock && cycle.holds_lock() {
         return release_lock_for_failover(cycle, "stopped the crash recovery to fail over").await; // HA-160
     }

@@ -1,9 +1,10 @@
 //! The member record: what this member publishes about itself in the DCS. (HA-121)
 
+use crate::cycle::name::{Writer, record_writer};
 use crate::cycle::state::leader::PromotionCheckpoint;
 use crate::loop_state::LoopState;
 use crate::sync::withdraw;
-use hathi_dcs::{Deadline, MemberData, Millis, Role};
+use hathi_dcs::{Deadline, Freshness, MemberData, Millis, Role};
 use hathi_model::command::ScheduledRestart;
 use hathi_model::fast_failover::Obstacle;
 use hathi_model::observation::{Observation, ServerStatus};
@@ -38,6 +39,7 @@ pub fn build_record(
         fast_failover: crate::heartbeat::own_record(settings, pg),
         failover_slots: pg.replication.failover.ready.clone(),
         copy_progress: pg.copy_progress,
+        agent: settings.agent.clone(),
         ..MemberData::default()
     };
     if !(with_positions && pg.state.can_report_lsn()) {
@@ -111,6 +113,9 @@ pub async fn publish(
     with_positions: bool,
     by: Deadline,
 ) {
+    if !loop_state.name.may_publish() {
+        return;
+    }
     let now = ports.clock.now();
     let pending = match pg.role {
         Role::Primary => loop_state.leader.checkpoint != PromotionCheckpoint::Done,
@@ -162,7 +167,19 @@ pub async fn publish_now(ports: &Ports) {
     let data = build_record(&settings, &pg, false, false, None);
     let by = Deadline(now.plus(settings.timing.retry_timeout_ms() / 2));
     // The next cycle publishes again; here it only has to be early.
-    let _ = ports.dcs.write_member(&data, by).await;
+    write_beside_cycles(ports, &settings, &data, by).await;
+}
+
+/// Writes the record unless another agent has the name, which a task does not learn from the cycles. (HA-441)
+async fn write_beside_cycles(
+    ports: &Ports,
+    settings: &HaSettings,
+    data: &MemberData,
+    by: Deadline,
+) -> bool {
+    let Ok(view) = ports.dcs.load(Freshness::Watched, by).await else { return false };
+    !matches!(record_writer(&view, settings, false), Writer::Other(_))
+        && ports.dcs.write_member(data, by).await.is_ok()
 }
 
 /// Publishes that commits must not wait for this standby, and waits until they do not. (HA-197)
@@ -188,7 +205,7 @@ async fn publish_withdrawal(ports: &Ports, complete: fn(MemberData) -> MemberDat
     let data = withdraw::exclude_from_sync(build_record(&settings, &pg, false, true, None));
     let data = complete(data);
     let by = Deadline(now.plus(settings.timing.retry_timeout_ms() / 2));
-    if ports.dcs.write_member(&data, by).await.is_ok() {
+    if write_beside_cycles(ports, &settings, &data, by).await {
         withdraw::wait_until_unlisted(ports).await;
     }
 }

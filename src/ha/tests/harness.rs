@@ -287,6 +287,8 @@ impl Scenario {
         };
         let settings = HaSettings {
             me: ME.into(),
+            agent: None,
+            member_records_stay: false,
             scope: "batman".into(),
             timing: Timing::default(),
             cluster: ClusterSettings { use_slots: false, ..ClusterSettings::default() },

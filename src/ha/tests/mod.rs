@@ -16,6 +16,7 @@ mod ha_loop;
 mod handover;
 pub mod harness;
 mod life_of_a_server;
+mod name;
 mod pause;
 mod recordings;
 mod requests;

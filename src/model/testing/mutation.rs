@@ -102,6 +102,12 @@ pub enum Mutation {
     PositionIsReplayed,
     /// A member that finds the leader lock in its name becomes the primary without any comparison. (HA-372)
     GateIsOpen,
+    /// A record or a lock in my name is mine. (HA-440)
+    NameIsIdentity,
+    /// An agent takes the name of a namesake that is gone, although `/sync` names it. (HA-443)
+    NamesakeInheritsVote,
+    /// A leader that has passed the gate is not checked again after a crash. (HA-445)
+    AdmissionOutlivesCrash,
     /// Takes any answer from a member's address for that member's. (HA-376)
     StrangerCounts,
     /// Follows only if the user for pg_rewind can log in. (HA-375)

@@ -29,7 +29,7 @@ use hathi_model::observation::{
     DataDirContent, Observation, ReplicationStatus, ServerStatus, StorageStatus,
 };
 use hathi_pgclient::session::SqlError;
-use hathi_process::Postmaster;
+use hathi_process::{Postmaster, directory_lock};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
@@ -68,7 +68,7 @@ pub struct Observer {
 impl Observer {
     pub(crate) async fn observe_server(self: &Arc<Self>, by: Deadline) -> Observation {
         let settings = self.server.settings();
-        let disk = self.data_dir.read_state(&settings, by).await;
+        let mut disk = self.data_dir.read_state(&settings, by).await;
         let tracked = match (self.supervisor.postmaster(), disk.postmaster) {
             (Some(tracked), _) => Some(tracked),
             (None, Some(left))
@@ -79,6 +79,15 @@ impl Observer {
             }
             (None, pid_file_process) => pid_file_process.and_then(|id| self.adopt_postmaster(id)),
         };
+        if let Some(postmaster) = &tracked
+            && self.is_displaced(postmaster, &disk, by).await
+        {
+            let why = format!(
+                "{} is not the directory in which PostgreSQL runs; was a volume mounted there?",
+                settings.data_dir.display()
+            );
+            disk = DataDirState::of(DataDirContent::Inaccessible(why));
+        }
         let server = match &tracked {
             None => ServerStatus::Down,
             Some(postmaster) if postmaster.is_frozen() => {
@@ -179,6 +188,26 @@ impl Observer {
             storage,
             ..self.build_observation(&settings, &disk, server, alive)
         }
+    }
+
+    /// True if `data_dir` names other data than those of this postmaster, after a mount or a rename. A postmaster that a
+    /// task has just started may not have entered its directory yet. (PG-863)
+    async fn is_displaced(
+        &self,
+        postmaster: &Postmaster,
+        disk: &DataDirState,
+        by: Deadline,
+    ) -> bool {
+        let pid = postmaster.id.pid;
+        if disk.postmaster == Some(postmaster.id)
+            || disk.data_dir != DataDirContent::Present
+            || self.server.is_busy()
+        {
+            return false;
+        }
+        let data_dir = self.server.settings().data_dir.clone();
+        let read = run_blocking(move || directory_lock::works_elsewhere(pid, &data_dir));
+        tokio::time::timeout(by.left(), read).await == Ok(Some(true))
     }
 
     /// Updates the state after the server has ended although the agent did not stop it.

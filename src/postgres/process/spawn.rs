@@ -81,6 +81,7 @@ fn configure_command(
     more: &[String],
 ) -> io::Result<()> {
     command.args(arguments(settings, parameters)).args(more);
+    hathi_process::directory_lock::mark_for_server(command, &settings.data_dir);
     command.envs(server_environment(std::env::var_os));
     if settings.replication.password.is_some() {
         // A standby would prefer it to its passfile. (PG-024)

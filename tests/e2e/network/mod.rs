@@ -8,6 +8,7 @@ mod control;
 mod cuts;
 mod fast_failover;
 mod frozen;
+mod identity;
 mod init;
 mod modes;
 mod network_test;

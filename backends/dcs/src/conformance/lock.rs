@@ -155,6 +155,22 @@ pub async fn an_abandoned_lock_is_free_after_ttl(harness: &dyn Harness) -> Outco
     Ok(())
 }
 
+/// Proves DCS-380: the lock has only a name, and yet it is given to one process.
+pub async fn one_of_two_namesakes_wins(harness: &dyn Harness) -> Outcome {
+    let case = TestStore::healthy(harness).await;
+    let (first, second) = (case.member("a").await, case.member("a").await);
+    for (winner, loser) in [(&first, &second), (&second, &first)] {
+        winner.acquire_leader(soon()).await.expect("a free lock");
+        // The second request must not take the first one for its own success.
+        for _ in 0..2 {
+            let refusal = DcsError::NotOwner { holder: Some("a".into()) };
+            assert_eq!(loser.acquire_leader(soon()).await, Err(refusal));
+        }
+        winner.release_leader(None, soon()).await.expect("the owner");
+    }
+    Ok(())
+}
+
 /// Proves DCS-003 (re-bound to a new lease): after an agent restart under the same name, the member
 /// keeps its lock beyond the lease from before the restart.
 pub async fn a_restarted_owner_renews_on_its_new_lease(harness: &dyn Harness) -> Outcome {

@@ -77,6 +77,15 @@ pub struct FastFailoverRecord {
     pub obstacle: Option<String>,
 }
 
+/// Tells an agent from another one with the same name. A restarted agent has the same value. (HA-440)
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AgentId {
+    /// The place of the data directory. It outlasts a reboot and a new copy of the data, and a copy of the files has another.
+    pub volume: String,
+    /// The running kernel, and the device as which it knows the volume. A snapshot of the disk has another.
+    pub mount: String,
+}
+
 /// The value of `members/<name>`, its fields in the order in which they are written. (HA-121)
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -166,6 +175,9 @@ pub struct MemberData {
     /// Only hathi writes this: the member takes part in fast failover. (HA-420)
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fast_failover: Option<FastFailoverRecord>,
+    /// Only hathi writes this: the agent that has written the record. (HA-440)
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub agent: Option<AgentId>,
 }
 
 impl MemberData {
@@ -221,6 +233,7 @@ impl MemberData {
             fast_failover: map
                 .get("fast_failover")
                 .and_then(|value| FastFailoverRecord::deserialize(value).ok()),
+            agent: map.get("agent").and_then(|value| AgentId::deserialize(value).ok()),
             tags: match map.remove("tags") {
                 Some(Value::Object(tags)) => tags,
                 _ => Map::new(),
@@ -315,6 +328,7 @@ mod tests {
             r#"{"conn_url":"postgres://127.0.0.1:22433/postgres","api_url":"http://127.0.0.1:22009/patroni","state":"running","role":"replica","version":"4.1.5","xlog_location":67108864,"replay_lsn":67108864,"receive_lsn":67108864,"replication_state":"streaming","timeline":1}"#,
             r#"{"state":"creating replica","copy_progress":{"copied_bytes":7,"total_bytes":20,"remaining_seconds":3}}"#,
             r#"{"state":"creating replica","copy_progress":{"copied_bytes":7}}"#,
+            r#"{"state":"running","agent":{"volume":"1f","mount":"2e"}}"#,
             r#"{"state":"stopping","handover":{"announced":{"id":"1-a","reason":"switchover","at":"2026-12-22T08:30:00+00:00"},"optime":7,"steps_ms":{"writes_stopped":9}}}"#,
             r#"{"conn_url":"postgres://h:1/postgres","api_url":"http://h:2/patroni","state":"stopped","role":"demoted","version":"4.1.5","checkpoint_after_promote":false,"tags":{"datacenter":"dc1","rack":7},"pending_restart":true,"pending_restart_reason":{"max_connections":{"old_value":"40","new_value":"60"}},"pause":true}"#,
         ] {

@@ -3,6 +3,7 @@
 use crate::rules::divergence::Divergence;
 use hathi_dcs::Timeline;
 use hathi_model::observation::{DivergedData, WalEnd};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 use hathi_model::upstream::{LocalEnd, SourceHistory, Upstream};
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +16,8 @@ pub struct GateState {
     pub ineligible: Option<String>,
     /// The stopped primary whose WAL has this end has lost WAL, and the evidence. The witness may go away.
     pub(in crate::cycle) lost_wal: Option<(WalEnd, String)>,
+    /// The end of the WAL of a server whose directory was hidden or moved, until the data here have as much. (HA-446)
+    pub(in crate::cycle) hidden_wal: Option<WalEnd>,
     pub(in crate::cycle) diverged: Option<DivergedData>,
     /// The note of an earlier agent process about kept data has been read.
     pub(in crate::cycle) has_read_note: bool,
@@ -67,6 +70,11 @@ impl GateState {
     /// Forgets the divergence, because the data were rewound or replaced.
     pub fn forget_divergence(&mut self) {
         self.diverged = None;
+    }
+
+    /// Sends the leader through the gate again: the next server may find other files than the last one left. (HA-445)
+    pub fn on_server_ended(&mut self) {
+        self.is_admitted &= is_mutated(Mutation::AdmissionOutlivesCrash);
     }
 
     /// Admits the member that has created the cluster.

@@ -7,6 +7,7 @@ pub mod election;
 pub mod follower;
 pub mod gate;
 pub mod leader;
+pub mod name;
 pub mod recovery;
 pub mod rewind;
 

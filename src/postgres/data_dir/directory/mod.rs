@@ -16,17 +16,18 @@ use crate::replication::delta::stage::Stage;
 use crate::replication::delta::unused_copy;
 use crate::replication::unfinished_copy;
 use crate::state::ServerState;
-use hathi_dcs::{Deadline, State};
+use hathi_dcs::{AgentId, Deadline, State};
 use hathi_model::delta_copy::PendingStep;
 use hathi_model::observation::{
     ControlData, ControlState, DataDirContent, DivergedData, UnfinishedRewind,
 };
 use hathi_model::restore::RestoreMarks;
 use hathi_process::ProcessId;
+use hathi_process::directory_lock::DirectoryLock;
 use parking_lot::Mutex;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// Maximum age of data that counts as read in this cycle.
@@ -102,6 +103,8 @@ pub struct DataDirectory {
     wal_reader: Arc<tokio::sync::Mutex<()>>,
     tablespace_reader: Arc<tokio::sync::Mutex<()>>,
     pub(crate) health: Arc<DiskHealth>,
+    /// The lock of the agent, and the identity that it gave when it was acquired. (PG-860)
+    lock: OnceLock<(Mutex<DirectoryLock>, Option<AgentId>)>,
 }
 
 impl DataDirectory {
@@ -114,7 +117,19 @@ impl DataDirectory {
             wal_reader: Arc::default(),
             tablespace_reader: Arc::default(),
             health: Arc::default(),
+            lock: OnceLock::new(),
         }
+    }
+
+    /// Holds this lock from now on, and moves it to each directory that takes the place of this one. (PG-862)
+    pub fn hold_lock(&self, lock: DirectoryLock) {
+        let id = lock.identity().map(|(volume, mount)| AgentId { volume, mount });
+        self.lock.get_or_init(|| (Mutex::new(lock), id));
+    }
+
+    /// Returns what tells the agent of this data directory from others. (HA-440)
+    pub fn agent_id(&self) -> Option<AgentId> {
+        self.lock.get()?.1.clone()
     }
 
     /// Reads the state of the data directory. If the disk does not answer by `by`, returns the last known
@@ -143,7 +158,13 @@ impl DataDirectory {
         let (data_dir, passfile) = (settings.data_dir.clone(), settings.pgpass.clone());
         let directory = self.clone();
         let work = run_blocking(move || {
-            let disk = read_disk(&data_dir, &passfile);
+            let disk = match directory.lock.get().map(|(lock, _)| lock.lock().refresh(&data_dir)) {
+                Some(Err(why)) => {
+                    let why = format!("{}: {why}", data_dir.display());
+                    (DataDirState::of(DataDirContent::Inaccessible(why)), None)
+                }
+                Some(Ok(())) | None => read_disk(&data_dir, &passfile),
+            };
             directory.cache_state(&disk.0);
             directory.is_reading.store(false, Ordering::Release);
             disk

@@ -1,0 +1,25 @@
+//! `POST /namesake`: an agent whose name is taken makes itself known. Only a problem follows from it. (HA-444)
+
+use crate::context::ApiContext;
+use crate::render::response;
+use crate::routes::write_request::{BodyPolicy, route};
+use hathi_dcs::boottime;
+use hathi_model::namesake::NamesakeNotice;
+use http::{Method, StatusCode};
+use warp::filters::BoxedFilter;
+use warp::reply::Response;
+
+pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
+    route(context, Method::POST, "namesake", BodyPolicy::Document, |context, body| async move {
+        let Ok(notice) = serde_json::from_value::<NamesakeNotice>(body.into()) else {
+            return response::text(StatusCode::BAD_REQUEST, "scope, name and api_url are required");
+        };
+        let now = boottime();
+        let rendered = context.responses.at(now);
+        if notice.scope != rendered.snapshot.scope {
+            return response::text(StatusCode::OK, "Ignored: this is another cluster");
+        }
+        *rendered.snapshot.namesake_notice.lock() = Some((notice.problem(), now));
+        response::text(StatusCode::OK, "Accepted")
+    })
+}

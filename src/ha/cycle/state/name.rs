@@ -1,0 +1,91 @@
+//! The evidence that this agent, and no other one, is the member of its name.
+
+use hathi_dcs::{MemberData, Millis};
+use hathi_model::namesake::Namesake;
+use serde::{Deserialize, Serialize};
+
+/// The right of this agent to act under its name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NameClaim {
+    #[default]
+    Held,
+    /// The leader lock has the name, and nothing shows yet whose it is. (HA-442)
+    UnprovenLock { has_own_record: bool },
+    /// Another agent has the member record. (HA-441)
+    Taken,
+    /// That agent is gone, and commits may depend on what only it had. (HA-443)
+    Vacant,
+}
+
+/// The record of another agent in this member's name.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Sighting {
+    pub record: MemberData,
+    /// The first and the last view with this content.
+    pub since: Millis,
+    pub last_at: Millis,
+    /// The last view had it.
+    pub is_shown: bool,
+    pub is_living: bool,
+}
+
+/// What an agent remembers of the use of its name. (HA-440 … HA-443)
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct NameState {
+    /// As of the last view.
+    pub claim: NameClaim,
+    /// The first view, or the last one with the record of another agent.
+    pub(in crate::cycle) uncontested_since: Option<Millis>,
+    /// No other agent can be acting under this name, so a leader lock with the name is this member's.
+    pub(in crate::cycle) is_established: bool,
+    /// A view has shown the record of this agent, so none from before a reboot can follow.
+    pub(in crate::cycle) has_seen_own_record: bool,
+    pub(in crate::cycle) other: Option<Sighting>,
+}
+
+impl NameState {
+    pub fn is_held(&self) -> bool {
+        self.claim == NameClaim::Held
+    }
+
+    /// True if this agent may write the member record.
+    pub fn may_publish(&self) -> bool {
+        match self.claim {
+            NameClaim::Held => true,
+            NameClaim::UnprovenLock { has_own_record } => has_own_record,
+            NameClaim::Taken | NameClaim::Vacant => false,
+        }
+    }
+
+    pub fn namesake(&self) -> Option<Namesake> {
+        self.other.as_ref().map(|other| Namesake {
+            api_url: other.record.api_url.clone().unwrap_or_default(),
+            is_living: other.is_living,
+            has_the_name: !self.is_held(),
+        })
+    }
+
+    /// Notes the record of another agent. A store may keep the record of an agent that has ended for twice the ttl.
+    pub(in crate::cycle) fn on_other_record(
+        &mut self,
+        record: &MemberData,
+        now: Millis,
+        expires_after_ms: Option<u64>,
+    ) -> Sighting {
+        let before = self.other.take();
+        let unchanged =
+            before.as_ref().filter(|before| before.is_shown && before.record == *record);
+        let since = unchanged.map_or(now, |before| before.since);
+        let is_living = match unchanged {
+            Some(before) => {
+                before.is_living || expires_after_ms.is_some_and(|limit| now.since(since) > limit)
+            }
+            None => before.is_some(),
+        };
+        (self.uncontested_since, self.is_established) = (Some(now), false);
+        let record = record.clone();
+        self.other
+            .insert(Sighting { record, since, last_at: now, is_shown: true, is_living })
+            .clone()
+    }
+}

@@ -1,0 +1,208 @@
+//! Two agents with one name, and a leader whose files were exchanged. (HA-440 … HA-446)
+
+use crate::cycle::name::{Writer, record_writer};
+use crate::tests::harness::{ME, Scenario, TestWorld, down, running};
+use hathi_dcs::{AgentId, History, Leader, Lsn, Role, Stored, SyncState, Timeline, Version};
+use hathi_model::observation::{DataDirContent, WalEnd};
+use hathi_model::settings::SynchronousMode;
+use hathi_model::task::{Demotion, Task};
+
+const TTL_MS: u64 = 30_000;
+const STOP: Option<Task> = Some(Task::Demote(Demotion::LostLock));
+
+fn id(volume: &str, mount: &str) -> Option<AgentId> {
+    Some(AgentId { volume: volume.into(), mount: mount.into() })
+}
+
+fn remove_record(script: &mut TestWorld) {
+    script.view.members.retain(|member| member.name.as_str() != ME);
+}
+
+/// Puts the record of an agent on another machine in the place of this member's.
+fn twin_writes(role: &'static str) -> impl FnOnce(&mut TestWorld) {
+    move |script| {
+        script.settings.agent = id("mine", "1");
+        let mut twin = running("twin", role);
+        (twin.name, twin.data.agent) = (ME.into(), id("other", "2"));
+        remove_record(script);
+        script.view.members.insert(0, twin);
+    }
+}
+
+fn lock_has_my_name(script: &mut TestWorld) {
+    script.view.leader = Some(Leader { name: ME.into(), version: Version(7) });
+}
+
+/// Proves HA-440.
+#[test]
+fn the_writer_of_a_record() {
+    let scene = Scenario::replica();
+    let (mut settings, _) = scene.facts();
+    settings.agent = id("v", "m");
+    for (case, agent, has_my_addresses, has_seen_own, is_mine) in [
+        ("the last agent of this directory", id("v", "m"), true, false, true),
+        ("the same in another Pod", id("v", "m"), false, true, true),
+        ("before a reboot", id("v", "earlier"), true, false, true),
+        ("a snapshot with a copied file", id("v", "other"), true, true, false),
+        ("a snapshot", id("v", "other"), false, false, false),
+        ("copied data with a copied file", id("w", "m"), true, false, false),
+        ("Patroni here", None, true, false, true),
+        ("Patroni elsewhere", None, false, false, false),
+    ] {
+        let mut member = running("twin", "replica");
+        (member.name, member.data.agent) = (ME.into(), agent);
+        if has_my_addresses {
+            member.data.api_url = Some(settings.api_url.clone());
+        }
+        let view = hathi_dcs::ClusterView { members: vec![member], ..scene.view() };
+        assert_eq!(record_writer(&view, &settings, has_seen_own) == Writer::Me, is_mine, "{case}");
+    }
+}
+
+/// Proves HA-441: it neither leads, renews, releases nor overwrites, and its server stops confirming commits.
+#[test]
+fn an_agent_whose_name_is_taken_stays_out() {
+    for (case, scene) in [
+        ("another member leads", Scenario::replica()),
+        ("no member leads", Scenario::leaderless()),
+        ("the namesake leads", Scenario::replica().set(lock_has_my_name)),
+    ] {
+        let mut scene = scene.set(twin_writes("replica"));
+        let came = scene.cycle();
+        assert_eq!((&came.task, came.done.as_slice()), (&STOP, &[][..]), "{case}: {came:?}");
+        let came = scene.set(|script| down(&mut script.pg)).later(3 * TTL_MS).cycle();
+        assert!(came.task.is_none() && came.done.is_empty(), "{case}: {came:?}");
+    }
+    let came =
+        Scenario::replica().set(twin_writes("replica")).set(|it| it.settings.pause = true).cycle();
+    assert!(came.task.is_none() && came.fired("HA-441") && !came.did("member"), "{came:?}");
+}
+
+/// Proves HA-441: a lease decides, unless the other agent goes on saying that it is the primary.
+#[test]
+fn a_leader_keeps_its_name() {
+    for (role, goes_on) in [("replica", true), ("primary", false)] {
+        let mut scene = Scenario::leader().set(twin_writes(role));
+        let came = scene.cycle();
+        assert!(came.task.is_none() && came.did("member"), "{came:?}");
+        assert!(scene.loop_state.name.namesake().is_some_and(|it| !it.has_the_name));
+        let mut scene = scene
+            .set(twin_writes(role))
+            .set(|script| script.view.members[0].data.xlog_location = Some(Lsn(4711)));
+        let came = scene.cycle();
+        assert_eq!((came.task != STOP, came.did("release")), (goes_on, false), "{role}: {came:?}");
+    }
+}
+
+/// Proves HA-441: on Kubernetes only the silence of an agent shows that it has ended.
+#[test]
+fn a_record_that_stays_is_replaced_when_its_agent_is_silent() {
+    let mut scene = Scenario::replica().set(twin_writes("replica")).set(|script| {
+        script.settings.member_records_stay = true;
+        script.probes.insert(ME, crate::tests::harness::replica_at(1));
+    });
+    assert!(scene.cycle().fired("HA-441"));
+    let mut scene = scene.later(TTL_MS);
+    assert!(scene.cycle().fired("HA-441"), "it answers");
+    let came = scene.set(|script| script.probes.clear()).cycle();
+    assert!(!came.fired("HA-441") && came.did("member"), "{came:?}");
+}
+
+/// Proves HA-442.
+#[test]
+fn a_lock_that_was_not_asked_for_needs_proof() {
+    let mut newcomer = Scenario::replica().set(remove_record);
+    newcomer.cycle();
+    let mut newcomer = newcomer.set(lock_has_my_name).later(TTL_MS - 1);
+    let came = newcomer.cycle();
+    assert!(came.fired("HA-442") && came.task.is_none() && !came.did("renew"), "{came:?}");
+    assert!(newcomer.later(1).cycle().did("renew"), "no other agent has written the record");
+
+    for (case, has_record, role, records_stay, is_mine) in [
+        ("a restarted agent", true, Role::Replica, false, true),
+        ("no record", false, Role::Demoted, false, false),
+        ("a new Pod with the data of a primary", false, Role::Demoted, true, true),
+        ("a new Pod without data", false, Role::Uninitialized, true, false),
+    ] {
+        let mut scene = Scenario::replica().set(lock_has_my_name).set(|script| {
+            remove_record(script);
+            script.view.members.extend(has_record.then(|| running(ME, "primary")));
+            down(&mut script.pg);
+            (script.pg.role, script.settings.member_records_stay) = (role, records_stay);
+        });
+        let came = scene.cycle();
+        assert_eq!((came.did("renew"), came.fired("HA-442")), (is_mine, !is_mine), "{case}");
+    }
+}
+
+/// Proves HA-443.
+#[test]
+fn a_vacant_name_is_taken_when_no_commit_depends_on_it() {
+    for (case, has_leader, voter, has_data, takes_it) in [
+        ("not synchronous", true, "c", true, true),
+        ("synchronous", true, ME, true, false),
+        ("synchronous, and a new copy follows", true, ME, false, true),
+        ("no leader", false, "c", true, false),
+    ] {
+        let mut scene = Scenario::replica().set(twin_writes("replica"));
+        scene.cycle();
+        let mut scene = scene.set(remove_record).set(|script| {
+            down(&mut script.pg);
+            script.pg.data_dir =
+                if has_data { DataDirContent::Present } else { DataDirContent::Empty };
+            script.view.leader.take_if(|_| !has_leader);
+            script.settings.synchronous.mode = SynchronousMode::Priority;
+            let value = SyncState::parse(&format!(r#"{{"leader":"b","sync_standby":"{voter}"}}"#));
+            script.view.sync = Some(Stored { value, version: Version(3) });
+        });
+        let came = scene.cycle();
+        assert_eq!((came.task.is_some(), came.fired("HA-443")), (takes_it, !takes_it), "{case}");
+    }
+}
+
+fn wal_ends(timeline: u32, lsn: u64) -> impl FnOnce(&mut TestWorld) {
+    let end = WalEnd { timeline: Timeline(timeline), lsn: Lsn(lsn), reach: Lsn(lsn) };
+    move |script| {
+        script.pg.storage.wal_end = Some(end);
+        script.probes.clear();
+    }
+}
+
+/// Proves HA-445: the lease has never ended, and the cluster is on timeline 2.
+#[test]
+fn a_leader_whose_files_went_back_does_not_start_in_place() {
+    for (case, wal, checkpoint, promoted_to, starts) in [
+        ("all on the last timeline", 2, 2, 0, true),
+        ("no checkpoint since the promotion", 2, 1, 2, true),
+        ("all on the old timeline", 1, 1, 0, false),
+        ("the control file alone", 2, 1, 0, false),
+    ] {
+        let mut scene = Scenario::crashed_leader().set(wal_ends(wal, 5000)).set(|script| {
+            script.view.history = History::parse(r#"[[1,500,"why","when","a"]]"#);
+            let control = script.control.as_mut().unwrap();
+            control.checkpoint_timeline = Timeline(checkpoint);
+            control.min_recovery_timeline = Timeline(promoted_to);
+        });
+        let came = scene.cycle();
+        let has_started = matches!(came.task, Some(Task::StartAsPrimary { .. }));
+        assert_eq!((has_started, came.did("release")), (starts, !starts), "{case}: {came:?}");
+    }
+}
+
+/// Proves HA-446.
+#[test]
+fn the_data_of_a_late_mount_must_catch_up() {
+    let mut scene = Scenario::replica()
+        .set(|script| script.pg.data_dir = DataDirContent::Inaccessible("mounted".into()));
+    assert_eq!(scene.cycle().task, STOP);
+    let had = scene.facts().1.wal_end().unwrap().lsn.0;
+    for (lsn, is_ineligible) in [(had - 1, true), (had, false)] {
+        scene = scene.set(|script| {
+            down(&mut script.pg);
+            script.pg.data_dir = DataDirContent::Present;
+            wal_ends(1, lsn)(script);
+        });
+        scene.cycle();
+        assert_eq!(scene.loop_state.gate.ineligible.is_some(), is_ineligible, "{lsn}");
+    }
+}
