@@ -3,7 +3,7 @@
 
 use crate::load::{self, Load, Outcome};
 use crate::table::Table;
-use crate::{CONTENDERS, Contender, options};
+use crate::{BASELINES, CONTENDERS, options};
 use hathi_test_support::certs::Certs;
 use hathi_test_support::{Cluster, Flood};
 use serde_json::json;
@@ -50,8 +50,7 @@ fn checks_by_curl(cluster: &Cluster, node: usize) -> f64 {
 /// Both builds run at the same time, and are measured in turn.
 pub async fn compare(rounds: usize, hathi: &str, baseline: Option<&str>) {
     let mut table = Table::new(rounds);
-    let builds =
-        baseline.map(|program| (Contender { name: "baseline-raft", ..CONTENDERS[0] }, program));
+    let builds = baseline.map(|program| (BASELINES[0], program));
     let mut clusters = Vec::new();
     for (who, program) in builds.into_iter().chain([(CONTENDERS[0], hathi)]) {
         let cluster = Cluster::start(options(who, program)).await;

@@ -1,20 +1,17 @@
-//! The death of the primary's machine in quorum mode: hathi with `fast_failover: on`, beside Patroni. docs/speed.md
+//! The death of the primary's machine with the files of `hathi init`, beside Patroni in quorum mode. docs/speed.md
 //! describes the parts.
 
 use crate::balancers::{RETRIES, switch_over};
 use crate::measure::{agents_of, percent_of_core};
 use crate::table::Table;
-use crate::{CONTENDERS, Contender, hathi_binary, options};
+use crate::{Contender, init_options, on_machines};
 use hathi_test_support::fast_failover::{looks_armed, looks_protected};
-use hathi_test_support::ports::TestAddress;
 use hathi_test_support::writers::{Pace, TABLE};
 use hathi_test_support::{
-    Agent, Cluster, ClusterOptions, Haproxy, HaproxyOptions, Network, Node, Router, Store,
-    StoreServers, Writers, haproxy, sql,
+    Agent, Cluster, ClusterOptions, Haproxy, HaproxyOptions, Router, Store, StoreServers, Writers,
+    haproxy, sql,
 };
 use serde_json::json;
-use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const PAUSE: Duration = Duration::from_millis(20);
@@ -38,16 +35,13 @@ const CASES: [(Case, &str, &str); 4] = [
 ];
 
 /// Measures the wanted parts, and prints their medians.
-pub async fn compare(rounds: usize, only: &[String], is_wanted: impl Fn(&str) -> bool) {
+pub fn compare(rounds: usize, builds: &[(Contender, String)], is_wanted: impl Fn(&str) -> bool) {
     let cases: Vec<_> = CASES.into_iter().filter(|(_, part, _)| is_wanted(part)).collect();
     if cases.is_empty() && !is_wanted("fast-idle") {
         return;
     }
     let mut table = Table::new(rounds);
-    for who in CONTENDERS {
-        if !only.is_empty() && !only.iter().any(|name| name == who.name) {
-            continue;
-        }
+    for &(who, ref program) in builds {
         for &(case, _, row) in &cases {
             let applies = match case {
                 Case::Direct | Case::Haproxy => true,
@@ -58,31 +52,23 @@ pub async fn compare(rounds: usize, only: &[String], is_wanted: impl Fn(&str) ->
             if !applies {
                 continue;
             }
-            // The thread enters the network for good, and has a runtime of its own.
-            let measuring = std::thread::spawn(move || {
-                let nodes = if case == Case::NineMembers { 9 } else { 3 };
-                let network = Network::lay(nodes).unwrap_or_else(|why| panic!("{why}"));
-                network.observe(deaths(network.clone(), who, case, rounds))
-            });
-            for seconds in measuring.join().expect("the measurement") {
+            let nodes = if case == Case::NineMembers { 9 } else { 3 };
+            let measure =
+                async |network| deaths(init_options(who, program, &network), case, rounds).await;
+            for seconds in on_machines(nodes, measure) {
                 table.add(who, row, seconds);
             }
         }
         if is_wanted("fast-idle") && who.agent == Agent::Hathi {
-            idle(who, "off", &mut table).await;
-            idle(who, "on", &mut table).await;
+            for mode in ["off", "on"] {
+                on_machines(3, async |network| {
+                    idle(init_options(who, program, &network), who, mode, &mut table).await;
+                });
+            }
         }
     }
-    println!("\nquorum mode, ttl 30; hathi with fast_failover");
+    println!("\nthe files of hathi init: TLS, quorum commit, ttl 30, and for hathi fast failover");
     table.print();
-}
-
-/// Patroni ignores `fast_failover`.
-fn quorum_options(who: Contender, mode: &str) -> ClusterOptions {
-    let mut options = options(who, &hathi_binary());
-    options.dcs["synchronous_mode"] = json!("quorum");
-    options.dcs["fast_failover"] = json!(mode);
-    options
 }
 
 /// Waits until the standbys may take over, and returns the primary.
@@ -94,34 +80,36 @@ async fn ready(cluster: &Cluster, is_armed: bool) -> usize {
 }
 
 /// Returns for each round the seconds from the death to the first confirmed row of a later timeline.
-async fn deaths(network: Arc<Network>, who: Contender, case: Case, rounds: usize) -> Vec<f64> {
-    let is_hathi = who.agent == Agent::Hathi;
-    let mut options = quorum_options(who, "on");
-    options.nodes = network.len();
-    options.network = Some(network);
-    // Eight copies at once take two senders each.
-    options.dcs["postgresql"] =
-        json!({"parameters": {"max_wal_senders": 24, "max_replication_slots": 24}});
-    if who.store != Store::Raft {
+async fn deaths(mut options: ClusterOptions, case: Case, rounds: usize) -> Vec<f64> {
+    let is_hathi = options.agent == Agent::Hathi;
+    if case == Case::NineMembers {
+        // Eight copies at once take two senders each.
+        options.dcs["postgresql"] =
+            json!({"parameters": {"max_wal_senders": 24, "max_replication_slots": 24}});
+    }
+    if options.store != Store::Raft {
         options.store = Store::Etcd { members: 3 };
     }
     let mut cluster = Cluster::start(options).await;
-    let primary = cluster.nodes[ready(&cluster, is_hathi).await].pg();
-    let table = format!("CREATE TABLE {TABLE} (id bigint PRIMARY KEY, node int)");
-    sql::query(primary, &table).await.expect("the writers' table");
+    ready(&cluster, is_hathi).await;
 
-    let mut places: Vec<SocketAddr> = cluster.nodes.iter().map(Node::pg).collect();
+    let mut writers = Writers::start_at(&cluster, Pace::Constant(PAUSE)).await;
     let _balancer = if case == Case::Haproxy {
+        // The rows of the direct writers have the ids that the new writer begins with.
+        writers.stop().await;
+        let primary = cluster.nodes[cluster.healthy().await].pg();
+        sql::query(primary, &format!("TRUNCATE {TABLE}")).await.expect("an empty table");
         let more = if is_hathi { RETRIES } else { "" };
-        let options = HaproxyOptions { more, ..HaproxyOptions::new(haproxy::of_cluster(&cluster)) };
-        let haproxy = Haproxy::start(&options).await;
+        let checks = "inter 3s fall 3 rise 2 check-ssl verify none";
+        let servers = haproxy::of_cluster(&cluster);
+        let haproxy =
+            Haproxy::start(&HaproxyOptions { more, checks, ..HaproxyOptions::new(servers) }).await;
         let section = json!({"haproxy": {"socket": haproxy.socket()}});
-        places = vec![haproxy.ports[0].at()];
+        writers = Writers::on_ports(&[haproxy.ports[0]], Pace::Constant(PAUSE));
         Some((is_hathi.then(|| Router::start(&cluster, &section)), haproxy))
     } else {
         None
     };
-    let writers = Writers::on_ports(&places, Pace::Constant(PAUSE));
 
     let mut seconds = Vec::new();
     for round in 0..rounds {
@@ -129,7 +117,10 @@ async fn deaths(network: Arc<Network>, who: Contender, case: Case, rounds: usize
             let primary = ready(&cluster, is_hathi).await;
             // The leader of the embedded store moves away meanwhile, and each round meets another phase of the renewals.
             tokio::time::sleep(LOOP_WAIT.mul_f64(1.0 + round as f64 / rounds as f64)).await;
-            let Some(etcd) = &cluster.etcd else { break primary };
+            let Some(etcd) = &cluster.etcd else {
+                cluster.store_leader_beside(primary).await;
+                break primary;
+            };
             if (etcd.leader().await == Some(primary)) == (case == Case::StoreLeader) {
                 break primary;
             }
@@ -150,8 +141,9 @@ async fn deaths(network: Arc<Network>, who: Contender, case: Case, rounds: usize
     seconds
 }
 
-async fn idle(who: Contender, mode: &str, table: &mut Table) {
-    let cluster = Cluster::start(quorum_options(who, mode)).await;
+async fn idle(mut options: ClusterOptions, who: Contender, mode: &str, table: &mut Table) {
+    options.dcs["fast_failover"] = json!(mode);
+    let cluster = Cluster::start(options).await;
     let primary = ready(&cluster, mode == "on").await;
     tokio::time::sleep(LOOP_WAIT).await;
     let pids = [primary, (primary + 1) % 3].map(|node| agents_of(&cluster, node));

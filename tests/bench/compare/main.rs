@@ -19,9 +19,10 @@ mod restart;
 mod table;
 mod upgrade;
 
-use hathi_test_support::{Agent, Cluster, ClusterOptions, Store};
+use hathi_test_support::{Agent, Cluster, ClusterOptions, Network, Store};
 use serde_json::json;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 /// One column of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,8 +37,11 @@ const CONTENDERS: [Contender; 3] = [
     Contender { name: "hathi-etcd", agent: Agent::Hathi, store: Store::Etcd { members: 1 } },
     Contender { name: "patroni-etcd", agent: Agent::Patroni, store: Store::Etcd { members: 1 } },
 ];
-/// Another build of hathi, for the parts `idle`, `failover` and `switchover`.
-const BASELINE: Contender = Contender { name: "baseline-etcd", ..CONTENDERS[1] };
+/// Another build of hathi on the same stores, for the parts `idle`, `failover`, `switchover` and `fast…`.
+const BASELINES: [Contender; 2] = [
+    Contender { name: "baseline-raft", ..CONTENDERS[0] },
+    Contender { name: "baseline-etcd", ..CONTENDERS[1] },
+];
 
 #[tokio::main]
 async fn main() {
@@ -59,16 +63,18 @@ async fn main() {
     }
     let wanted = |part: &str| parts.is_empty() || parts.iter().any(|p| p == part);
     let hathi = hathi_binary();
+    let builds = builds(&only, &hathi, baseline.as_deref());
     let mut table = table::Table::new(rounds);
     if ["idle", "failover", "switchover"].into_iter().any(wanted) {
-        let chosen = CONTENDERS
-            .into_iter()
-            .filter(|it| only.is_empty() || only.iter().any(|name| name == it.name));
-        let builds = baseline.iter().map(|program| (BASELINE, program));
-        for (contender, program) in builds.chain(chosen.map(|it| (it, &hathi))) {
-            eprintln!("{}: bootstrap", contender.name);
-            let mut cluster = Cluster::start(options(contender, program)).await;
-            measure::all(&mut cluster, contender, rounds, &parts, &mut table).await;
+        for (who, program) in &builds {
+            eprintln!("{}: bootstrap", who.name);
+            on_machines(3, async |network| {
+                let mut options = init_options(*who, program, &network);
+                // Otherwise a crashed PostgreSQL is restarted in place, and no failover is measured.
+                options.dcs["primary_start_timeout"] = json!(0);
+                let mut cluster = Cluster::start(options).await;
+                measure::all(&mut cluster, *who, rounds, &parts, &mut table).await;
+            });
         }
         table.print();
     }
@@ -96,7 +102,7 @@ async fn main() {
     if wanted("balancers") {
         balancers::compare(rounds).await;
     }
-    fast_failover::compare(rounds, &only, wanted).await;
+    fast_failover::compare(rounds, &builds, wanted);
     if wanted("lease") {
         lease::costs(rounds).await;
     }
@@ -105,7 +111,35 @@ async fn main() {
     }
 }
 
-/// The timing of a default installation. A crash of the primary fails over at once.
+/// Returns the chosen contenders with their programs, each build of hathi after its baseline.
+fn builds(only: &[String], hathi: &str, baseline: Option<&str>) -> Vec<(Contender, String)> {
+    let mut builds = Vec::new();
+    for (at, who) in CONTENDERS.into_iter().enumerate() {
+        if only.is_empty() || only.iter().any(|name| name == who.name) {
+            builds.extend(BASELINES.get(at).copied().zip(baseline.map(str::to_owned)));
+            builds.push((who, hathi.to_owned()));
+        }
+    }
+    builds
+}
+
+/// Runs a measurement on so many machines. Its thread enters their network for good, and has a runtime of its own.
+fn on_machines<T: Send>(count: usize, measure: impl AsyncFnOnce(Arc<Network>) -> T + Send) -> T {
+    std::thread::scope(|threads| {
+        let measuring = threads.spawn(|| {
+            let network = Network::lay(count).unwrap_or_else(|why| panic!("{why}"));
+            network.observe(measure(network.clone()))
+        });
+        measuring.join().expect("the measurement")
+    })
+}
+
+/// The files that `hathi init` writes, for the main rows. Patroni gets the same TLS and quorum commit.
+fn init_options(contender: Contender, hathi: &str, network: &Arc<Network>) -> ClusterOptions {
+    ClusterOptions::new(contender.agent, contender.store, hathi).initialized_on(network)
+}
+
+/// The timing of a default installation, without TLS and with asynchronous replication. A crash of the primary fails over at once.
 fn options(contender: Contender, hathi: &str) -> ClusterOptions {
     let mut options = ClusterOptions::new(contender.agent, contender.store, hathi);
     options.dcs = json!({
@@ -114,7 +148,7 @@ fn options(contender: Contender, hathi: &str) -> ClusterOptions {
     options
 }
 
-/// Path of the release binary: beside this program.
+/// Path of the program under test: beside this program.
 fn hathi_binary() -> String {
     let own = std::env::current_exe().expect("our own path");
     let beside: Option<PathBuf> = own.parent().map(|p| p.join("hathi"));

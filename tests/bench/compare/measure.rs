@@ -2,6 +2,8 @@
 
 use crate::Contender;
 use crate::table::Table;
+use hathi_test_support::chaos::Mode;
+use hathi_test_support::fast_failover::looks_protected;
 use hathi_test_support::process::{belonging_to, cpu_seconds, resident_kb};
 use hathi_test_support::writers::Pace;
 use hathi_test_support::{Agent, Cluster, Writers, check, sql};
@@ -27,15 +29,36 @@ pub async fn all(
         idle(cluster, who, table).await;
     }
     for _ in 0..if wanted("failover") || wanted("switchover") { rounds } else { 0 } {
+        protected(cluster).await;
         primarys_postmaster(cluster, who, table).await;
+        protected(cluster).await;
         switchover(cluster, who, table).await;
         if !wanted("failover") {
             continue;
         }
+        protected(cluster).await;
         planned_stop(cluster, who, table).await;
         replicas_postmaster(cluster, who, table).await;
-        node_death(cluster, who, table).await;
     }
+    if wanted("failover") {
+        // The part `fast` measures a death with the settings of `hathi init`.
+        let leader = cluster.healthy().await;
+        let answer = cluster.send(leader, "PATCH", "/config", Mode::Async.dcs()).await;
+        assert_eq!(answer.expect("an answer").status, 200);
+        let is_asynchronous = || async {
+            let names = "SHOW synchronous_standby_names";
+            let names = sql::value(cluster.nodes[leader].pg(), names).await?;
+            if names.is_empty() { Ok(()) } else { Err(names) }
+        };
+        cluster.wait("asynchronous replication", is_asynchronous).await;
+        for _ in 0..rounds {
+            node_death(cluster, who, table).await;
+        }
+    }
+}
+
+async fn protected(cluster: &Cluster) {
+    cluster.wait("standbys that may take over", || looks_protected(cluster)).await;
 }
 
 /// Returns the leader of the healthy cluster, and clients that have written their first row.
@@ -100,7 +123,7 @@ async fn node_death(cluster: &mut Cluster, who: Contender, table: &mut Table) {
     let killed = Instant::now();
     cluster.kill_node(leader);
     let took = first_write_elsewhere(&writers, leader, killed).await;
-    table.add(who, "primary's node dies (ttl 30): first write, s", took);
+    table.add(who, "primary's node dies, asynchronous: first write, s", took);
     drop(writers);
     cluster.start_agent(leader);
     cluster.healthy().await;
@@ -113,7 +136,7 @@ async fn replicas_postmaster(cluster: &mut Cluster, who: Contender, table: &mut 
     let walsender = format!(
         "SELECT pid FROM pg_stat_replication WHERE application_name = '{name}' AND state = 'streaming'"
     );
-    let port = cluster.nodes[leader].pg_port;
+    let port = cluster.nodes[leader].pg();
     let within = Duration::from_secs(5);
     let session = sql::connect(port, within).await.expect("a session");
     let before = session.rows(&walsender, within).await.expect("an answer");

@@ -32,12 +32,16 @@ impl Table {
         }
     }
 
-    /// Prints the table. The ratio is Patroni's median divided by that of the column before it.
+    /// Prints the table. The ratio is Patroni's median divided by that of hathi with etcd. Each baseline adds a column
+    /// with hathi's median divided by that of the baseline.
     pub fn print(&self) {
         println!("medians; times from {} rounds", self.rounds);
         print!("{:52}", "");
         self.columns.iter().for_each(|c| print!("{c:>14}"));
-        println!("{:>10}", "ratio");
+        print!("{:>10}", "ratio");
+        let stores = self.columns.iter().filter_map(|column| column.strip_prefix("baseline-"));
+        stores.clone().for_each(|store| print!("{:>22}", format!("hathi/baseline, {store}")));
+        println!();
         for (what, cells) in &self.rows {
             print!("{what:52}");
             let of = |column: &str| {
@@ -49,10 +53,15 @@ impl Table {
                     None => print!("{:>14}", "-"),
                 }
             }
-            match (of("patroni-etcd"), of("hathi-etcd")) {
-                (Some(theirs), Some(ours)) if ours > 0.0 => println!("{:>10.2}", theirs / ours),
-                _ => println!(),
+            let ratio = |one: &str, other: &str| match (of(one), of(other)) {
+                (Some(one), Some(other)) if other > 0.0 => format!("{:.2}", one / other),
+                _ => String::new(),
+            };
+            print!("{:>10}", ratio("patroni-etcd", "hathi-etcd"));
+            for store in stores.clone() {
+                print!("{:>22}", ratio(&format!("hathi-{store}"), &format!("baseline-{store}")));
             }
+            println!();
         }
     }
 }
