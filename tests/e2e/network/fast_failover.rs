@@ -174,7 +174,8 @@ fn a_dead_machine_behind_haproxy() {
 }
 
 /// Cuts the primary from everything. It reaches the standbys again as soon as one is promoted, and the DCS only after it
-/// has stopped. Returns its successor.
+/// has stopped. Returns its successor. The cluster needs a short `loop_wait`: with an old lease, the end of that lease
+/// could explain the stop too.
 ///
 /// Proves HA-410, HA-411, HA-425 and PG-700 behind a real cut.
 async fn replace_cut_primary(test: &NetworkTest) -> usize {
@@ -209,7 +210,7 @@ async fn replace_cut_primary(test: &NetworkTest) -> usize {
 #[test]
 fn a_cut_primary_and_a_paused_replay() {
     on_machines(3, |network| async move {
-        let test = NetworkTest::start_on(network, Store::Raft, json!({})).await;
+        let test = NetworkTest::start_on(network, Store::Raft, yaml::timing(yaml::INIT_TTL)).await;
         let held = test.replica();
         execute(&test, held, "SELECT pg_wal_replay_pause()").await;
         let replay = "SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'startup'";
@@ -225,7 +226,8 @@ fn a_cut_primary_and_a_long_report() {
     on_machines(3, |network| async move {
         let parameters =
             json!({"max_standby_streaming_delay": -1, "max_standby_archive_delay": -1});
-        let changes = json!({"postgresql": {"parameters": parameters}});
+        let mut changes = yaml::timing(yaml::INIT_TTL);
+        changes["postgresql"] = json!({"parameters": parameters});
         let test = NetworkTest::start_on(network, ETCD, changes).await;
         let held = test.replica();
         execute(&test, test.primary, "CREATE TABLE report ()").await;
