@@ -22,6 +22,7 @@ mod instrumented_dcs;
 mod known_members_file;
 mod member_addresses;
 mod namesakes;
+mod node_count;
 mod password_change;
 pub mod peers;
 mod problem_monitor;

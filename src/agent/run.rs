@@ -265,6 +265,7 @@ pub async fn run(
     let upgrade_task =
         tokio::spawn(crate::upgrade_service::run(upgrader, dcs.clone(), snapshot.clone()));
     let namesake_task = tokio::spawn(namesakes::run(peers, notice, snapshot.clone()));
+    let node_count_task = tokio::spawn(crate::node_count::adjust(dcs.clone(), snapshot.clone()));
     let password_task = tokio::spawn(password_change.serve());
     let addresses_task =
         tokio::spawn(crate::member_addresses::follow(dcs.clone(), active_config.clone()));
@@ -330,6 +331,7 @@ pub async fn run(
         members_task,
         addresses_task,
         upgrade_task,
+        node_count_task,
     ];
     for task in tasks.into_iter().chain(systemd_task) {
         task.abort();

@@ -143,6 +143,8 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
             default.fast_failover_timeout_ms,
         ),
     };
+    // Only checked here: the rule that uses it changes the document itself. (CFG-606)
+    root.get(super::node_count::AUTOMATIC).integer_u32(0);
     let mut settings = Settings {
         timing: requested_timing.within_patroni_limits(),
         requested_timing,

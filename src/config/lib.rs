@@ -42,6 +42,7 @@ mod load;
 mod local;
 mod log_control;
 mod masking;
+pub mod node_count;
 mod numbers;
 mod open_doors;
 mod options;

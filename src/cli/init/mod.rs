@@ -52,7 +52,7 @@ pub struct InitArgs {
     /// Networks from which clients may log in, besides the nodes
     #[arg(long, value_name = "IP/BITS,...")]
     clients: Option<String>,
-    /// With three nodes or more: replace a dead primary without waiting for its lease; each commit then waits for one standby [default: yes]
+    /// With three nodes or more: replace a dead primary without waiting for its lease; each commit then waits for one standby, or for two with five nodes [default: yes]
     #[arg(long, value_name = "yes|no")]
     fast_failover: Option<String>,
     /// Name of this node [default: its host name, or made of its address]

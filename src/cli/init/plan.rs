@@ -16,7 +16,7 @@ pub const RAFT_PORT: u16 = 2222;
 pub const FAST_FAILOVER_NODES: usize = 3;
 /// The lines of `bootstrap.dcs` for fast failover. Without its quotes, `on` is a boolean in YAML 1.1.
 const FAST_FAILOVER: &str = r#"
-    # Each commit waits for one standby.
+    # Each commit waits for one standby, or for more in a cluster of five or more nodes.
     synchronous_mode: quorum
     # The standbys replace a dead primary without waiting for the ttl.
     fast_failover: "on""#;
@@ -100,6 +100,7 @@ impl NodePlan<'_> {
                 "\n    ssl: \"on\"\n    ssl_cert_file: {node}\n    ssl_key_file: {node}"
             )),
             fast_failover = if self.has_fast_failover { FAST_FAILOVER } else { "" },
+            node_count = self.node_count(),
             data_dir = path(&self.path("")),
             pgpass = path(&self.path(".pgpass")),
             bin_dir = path(&self.bin_dir),
@@ -111,6 +112,22 @@ impl NodePlan<'_> {
             pg_hba = self.pg_hba(host).join("\n      - "),
             host = host,
         )
+    }
+
+    /// Returns the lines of `bootstrap.dcs` for the number of standbys that confirm a commit. A cluster that is
+    /// asynchronous gets them too, because it may become synchronous later. (CFG-605)
+    fn node_count(&self) -> String {
+        let nodes = self.nodes().count();
+        let count = hathi_config::node_count::for_size(nodes, nodes);
+        let automatic = format!(
+            "\n    # The leader adjusts synchronous_node_count when nodes join or leave, unless you set another value.\n    automatic_node_count: {count}"
+        );
+        match count {
+            1 => automatic,
+            _ => format!(
+                "\n    # With synchronous_mode, so many standbys confirm a commit, and so many nodes may fail together.\n    synchronous_node_count: {count}{automatic}"
+            ),
+        }
     }
 
     fn store_section(&self, secret: &ClusterSecret, tls: &str) -> String {

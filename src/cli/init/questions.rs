@@ -74,10 +74,16 @@ async fn has_fast_failover(args: &InitArgs, nodes: usize) -> anyhow::Result<bool
         );
         return Ok(false);
     }
-    let question = "With fast failover each commit waits for one standby, and a primary that is only cut off may \
-                    answer stale reads for about ten seconds beside its successor.\n\
-                    Replace a dead primary without waiting for its lease";
-    option_or_prompt(args, &args.fast_failover, question, "yes", parse).await
+    let standbys = match hathi_config::node_count::for_size(nodes, nodes) {
+        1 => "one standby".to_owned(),
+        count => format!("{count} standbys"),
+    };
+    let question = format!(
+        "With fast failover each commit waits for {standbys}, and a primary that is only cut off may \
+         answer stale reads for about ten seconds beside its successor.\n\
+         Replace a dead primary without waiting for its lease"
+    );
+    option_or_prompt(args, &args.fast_failover, &question, "yes", parse).await
 }
 
 pub async fn own_address(args: &InitArgs) -> anyhow::Result<String> {
@@ -282,6 +288,19 @@ mod tests {
         };
         let file = plan.configuration(&ClusterSecret::generate()?, Path::new("/run"), None);
         Ok((file, plan.command_for("10.0.0.2")))
+    }
+
+    /// Proves CFG-605.
+    #[tokio::test]
+    async fn five_nodes_wait_for_two_standbys() {
+        for (nodes, count, automatic) in
+            [(1, None, 1), (4, None, 1), (5, Some(2), 2), (7, Some(3), 3)]
+        {
+            let (file, _) = texts(nodes, &[]).await.unwrap();
+            let dcs = &hathi_config::parse_yaml("", &file).unwrap()["bootstrap"]["dcs"];
+            assert_eq!(dcs["synchronous_node_count"].as_u64(), count, "{file}");
+            assert_eq!(dcs["automatic_node_count"], automatic, "{file}");
+        }
     }
 
     /// Proves PKG-052.

@@ -33,6 +33,7 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
                 let advice = "commits are safe on fewer members, or wait: bring replicas back";
                 let missing = synchronous_standbys(view).err();
                 findings.extend(missing.map(|what| warning(what, advice)));
+                findings.extend(check_node_count(view));
             }
             if findings.is_empty() {
                 let what = match view.members.len().saturating_sub(1) {
@@ -53,6 +54,17 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
     }
     findings.extend(check_slots(view));
     findings
+}
+
+/// Warns if fewer failures stop the election of a leader than the number of nodes suggests. (CTL-620)
+fn check_node_count(view: &ClusterView) -> Option<Finding> {
+    let current = dynamic_settings::read(view).synchronous.node_count.max(1);
+    let count = hathi_config::node_count::recommended(view).filter(|count| *count > current)?;
+    let what = format!(
+        "synchronous_node_count is {current}, so there may be no failover if {count} nodes fail together"
+    );
+    let advice = format!("hathi ctl edit-config -s synchronous_node_count={count}");
+    Some(Finding::warning(Check::Replication, "cluster", what, advice))
 }
 
 /// Judges the slots that the leader publishes: those of members and the permanent ones. A lost slot is not among them.
@@ -120,6 +132,21 @@ mod tests {
         ] {
             assert_findings(&check_cluster(&cluster(&changes)), &expected);
         }
+    }
+
+    /// Proves CTL-620.
+    #[test]
+    fn a_node_count_that_is_too_low_is_told() {
+        let findings = |count: u32| {
+            let config = json!({"synchronous_mode": "quorum", "synchronous_node_count": count});
+            let standby = || Some(json!({"state": "running"}));
+            let keys =
+                [("config", Some(config)), ("members/p4", standby()), ("members/p5", standby())];
+            Vec::from_iter(check_node_count(&cluster(&keys)))
+        };
+        assert_findings(&findings(1), &[(Severity::Warning, "no failover if 2 nodes fail")]);
+        assert_findings(&findings(2), &[]);
+        assert_findings(&findings(3), &[]);
     }
 
     /// Proves CTL-386 (slots).

@@ -190,7 +190,7 @@ impl Cluster {
 /// The changes that give Patroni the nearest equal of the file: it knows neither `pg_hba_members` nor fast failover.
 fn for_patroni() -> Value {
     json!({
-        "bootstrap": {"dcs": {"fast_failover": null}},
+        "bootstrap": {"dcs": {"fast_failover": null, "automatic_node_count": null}},
         "postgresql": {"pg_hba_members": null, "pg_hba": [
             "local all all peer",
             format!("hostssl replication replicator {SUBNET} scram-sha-256"),

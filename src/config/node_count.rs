@@ -1,0 +1,153 @@
+//! The `synchronous_node_count` that fits the size of a cluster. (CFG-605, CFG-606)
+//!
+//! A successor has to show that it has every confirmed commit. If the primary fails together with `n - 1` standbys, that
+//! is possible only if each commit has waited for `n` standbys.
+
+use super::effective::read_dynamic;
+use hathi_dcs::{ClusterView, Member, MemberName, State, StoreServer};
+use hathi_model::settings::CrossSiteMode;
+use serde_json::{Map, Value};
+
+const COUNT: &str = "synchronous_node_count";
+/// The count that hathi chose last. Another count beside it is the operator's.
+pub(super) const AUTOMATIC: &str = "automatic_node_count";
+
+/// Returns the count for so many nodes with PostgreSQL and so many voters of the store, witnesses included.
+///
+/// It is the number of failures that the store survives. It is at most half of the nodes, so that no single standby is
+/// needed for every commit.
+pub fn for_size(nodes: usize, voters: usize) -> u32 {
+    let count = (voters.saturating_sub(1) / 2).min(nodes / 2).max(1);
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+/// Returns the count that the cluster should have in place of `current`, if that is another one.
+///
+/// The count rises only for nodes that are seen to run, and falls only for nodes that are known not to count. So a
+/// failure never changes it. Only the embedded store knows of absent nodes; with another store the count never falls.
+fn fitting(view: &ClusterView, current: u32) -> Option<u32> {
+    let is_running = |member: &&Member| member.data.state == Some(State::Running);
+    let seen = view.members.iter().filter(is_running).filter(|it| is_full_member(it)).count();
+    let count = match &view.store {
+        None => current.max(for_size(seen, seen)),
+        Some(store) => {
+            let voters = store.servers.iter().filter(|server| server.is_voter);
+            let may_count = |server: &&StoreServer| {
+                let member = view.member(&MemberName::from(server.name.as_str()));
+                !server.is_witness && member.is_none_or(is_full_member)
+            };
+            let (nodes, voters) = (voters.clone().filter(may_count).count(), voters.count());
+            current.max(for_size(seen, voters)).min(for_size(nodes, voters))
+        }
+    };
+    (count != current).then_some(count)
+}
+
+/// False if its tags keep a member from confirming commits or from taking over.
+fn is_full_member(member: &Member) -> bool {
+    let data = &member.data;
+    !(data.nosync()
+        || data.nofailover()
+        || data.replicatefrom().is_some()
+        || data.tag_is_truthy("nostream"))
+}
+
+/// Returns the count that the size of the cluster calls for, if the one in force differs.
+///
+/// `None` also with `synchronous_cross_site`: the count then decides which sites a commit waits for, and only the operator
+/// can weigh that.
+pub fn recommended(view: &ClusterView) -> Option<u32> {
+    let settings = read_dynamic(&view.config.as_ref()?.value).synchronous;
+    fitting(view, settings.node_count.max(1)).filter(|_| settings.cross_site == CrossSiteMode::Any)
+}
+
+/// Returns `/config` with the recommended count, if it has another one and that is not the operator's.
+pub fn adjusted_config(view: &ClusterView) -> Option<Map<String, Value>> {
+    let config = &view.config.as_ref()?.value;
+    let chosen = config.get(AUTOMATIC).filter(|chosen| chosen.is_u64())?;
+    // hathi never writes a count of 1, so an operator can insist on it.
+    let current = match config.get(COUNT) {
+        None => 1,
+        Some(count) if count == chosen && *count != 1 => count.as_u64()?.try_into().ok()?,
+        Some(_) => return None,
+    };
+    // The settings are parsed only after this check, because the leader asks in every cycle.
+    fitting(view, current)?;
+    let count = recommended(view).filter(|_| !read_dynamic(config).cluster.pause)?;
+    let mut config = config.clone();
+    config.insert(AUTOMATIC.to_owned(), count.into());
+    match count {
+        1 => config.shift_remove(COUNT),
+        _ => config.insert(COUNT.to_owned(), count.into()),
+    };
+    Some(config)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hathi_dcs::{StoreRecord, Version, ViewBuilder};
+    use serde_json::json;
+
+    /// Makes a cluster of one node for each letter: it `r`uns, is `d`ead, `c`opies the data, has the tag `n`osync, is a
+    /// `l`earner, or is a `w`itness.
+    fn cluster(nodes: &str, config: &Value) -> ClusterView {
+        let mut builder = ViewBuilder::default();
+        builder.put("config", &config.to_string(), Version(1));
+        let mut store = StoreRecord::default();
+        for (n, kind) in nodes.chars().enumerate() {
+            let (name, is_voter, is_witness) = (format!("m{n}"), kind != 'l', kind == 'w');
+            let state = if kind == 'c' { "creating replica" } else { "running" };
+            let record = json!({"state": state, "tags": {"nosync": kind == 'n'}});
+            if "rcn".contains(kind) {
+                builder.put(&format!("members/{name}"), &record.to_string(), Version(1));
+            }
+            store.servers.push(StoreServer { name, is_voter, is_witness, ..Default::default() });
+        }
+        ClusterView { store: Some(store), ..builder.build() }
+    }
+
+    /// Proves CFG-605.
+    #[test]
+    fn the_count_is_the_number_of_failures_that_the_store_survives() {
+        assert_eq!([1, 2, 3, 4, 5, 6, 7].map(|n| for_size(n, n)), [1, 1, 1, 1, 2, 2, 3]);
+        assert_eq!([2, 3, 4, 5, 6].map(|n| for_size(n, n + 1)), [1, 1, 2, 2, 3]);
+        assert_eq!([2, 3, 4, 5].map(|n| for_size(n, n + 2)), [1, 1, 2, 2]);
+    }
+
+    /// Proves CFG-606.
+    #[test]
+    fn joins_and_removals_change_the_count_and_failures_do_not() {
+        let (one, two) = (json!({AUTOMATIC: 1}), json!({AUTOMATIC: 2, COUNT: 2}));
+        for (nodes, before, after) in [
+            ("rrrr", &one, None),
+            ("rrrrr", &one, Some(&two)),
+            ("rrrrw", &one, Some(&two)),
+            ("rrrww", &one, None),
+            ("rrrrl", &one, None),
+            ("rrrcc", &one, None),
+            ("rrrnn", &one, None),
+            ("rrrdd", &one, None),
+            ("rrrdd", &two, None),
+            ("rrrnn", &two, Some(&one)),
+            ("rrrr", &two, Some(&one)),
+            ("r", &two, Some(&one)),
+            // The operator has removed the count.
+            ("rrrrr", &json!({AUTOMATIC: 2}), Some(&two)),
+            // The count is the operator's, or the cluster is not from `hathi init`.
+            ("rrrrr", &json!({AUTOMATIC: 1, COUNT: 1}), None),
+            ("rrrrr", &json!({AUTOMATIC: 2, COUNT: 1}), None),
+            ("rrr", &json!({AUTOMATIC: 1, COUNT: 2}), None),
+            ("rrrrr", &json!({}), None),
+            ("rrrrr", &json!({AUTOMATIC: 1, "synchronous_cross_site": "prefer_local"}), None),
+            ("rrrrr", &json!({AUTOMATIC: 1, "pause": true}), None),
+        ] {
+            let adjusted = adjusted_config(&cluster(nodes, before)).map(Value::Object);
+            assert_eq!(adjusted.as_ref(), after, "{nodes} {before}");
+        }
+        for (nodes, before, after) in [("rrrrr", &one, Some(&two)), ("rrr", &two, None)] {
+            let external = ClusterView { store: None, ..cluster(nodes, before) };
+            assert_eq!(adjusted_config(&external).map(Value::Object).as_ref(), after, "{nodes}");
+        }
+    }
+}
