@@ -61,7 +61,7 @@ impl NetworkTest {
 
     /// Starts the writers, and waits until the cluster is ready for the loss of its primary.
     pub async fn of(network: Arc<Network>, cluster: Cluster) -> Self {
-        let primary = cluster.leader().await.expect("the leader of a healthy cluster");
+        let primary = cluster.healthy().await;
         let writers = Writers::start(&cluster).await;
         let test = Self { network, cluster, writers, primary };
         assert_eq!(test.ready().await, primary, "{}", test.cluster.report());
