@@ -144,7 +144,7 @@ pub async fn is_own_address_taken(local: &Local, client: &HttpClient) -> bool {
 }
 
 /// Detects another agent with this agent's name, and returns the error message. Any HTTP answer at
-/// the address in the member record proves that the name is taken. `answered`: the result of
+/// the address in the member record proves that the name is taken, unless it has another name in it. `answered`: the result of
 /// [`is_own_address_taken`]. (REST-345)
 pub async fn check_duplicate_member(
     local: &Local,
@@ -158,6 +158,7 @@ pub async fn check_duplicate_member(
     } else {
         let url = endpoint(&recorded, "/liveness")?;
         client.get(&url, Deadline::in_ms(3_000)).await.is_ok()
+            && !has_another_name(local, &recorded, client).await
     };
     is_taken.then(|| {
         format!(
@@ -166,6 +167,14 @@ pub async fn check_duplicate_member(
             local.name
         )
     })
+}
+
+/// True if the agent at this address says that it is another member. The record of a namesake outlives its new name.
+async fn has_another_name(local: &Local, api_url: &str, client: &HttpClient) -> bool {
+    let Ok(answer) = client.get(api_url, Deadline::in_ms(3_000)).await else { return false };
+    let status: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+    let name = status.pointer("/patroni/name").and_then(Value::as_str);
+    name.is_some_and(|name| name != local.name.as_str())
 }
 
 /// Detects that a running server, which no agent managed before, is taken over under the name of another cluster, and

@@ -72,6 +72,7 @@ impl Container {
                 file[section][key] = json!(format!("{}:{port}", node.host));
             }
         }
+        file["raft"]["bind_addr"] = json!(format!("{}:12222", node.host));
         let [yaml, log] = ["yml", "log"].map(|kind| node.dir.join(format!("{name}.{kind}")));
         fs::write(&yaml, file.to_string()).expect("a file");
         let user = osuser::servers_run_as().expect("a test as root");
