@@ -94,7 +94,7 @@ impl LoopState {
         if view.leader.is_some() || self.last_leader_view.is_none() {
             self.last_leader_view = Some(view.clone());
         }
-        self.election.on_view(view);
+        self.election.on_view(view, self.view.as_ref().map(|(before, _)| &**before));
         self.view = Some((view.clone(), now));
     }
 

@@ -19,10 +19,13 @@ pub fn probe_members(
 ) -> BoxStream<'static, (MemberName, Probe)> {
     let (settings, system_id) = (ports.configuration.settings(), view.system_id());
     let min_lsn = view.status.optime.0.saturating_sub(settings.maximum_lag_on_failover);
+    // A member of `/sync` may be elected however far it lags. (HA-461)
+    let record = crate::sync::active_record(&settings, view).map(|stored| stored.value.clone());
     let check = move |(name, mut probe): (MemberName, Probe)| {
         // A member that the leader has left far behind may not know that it has diverged, or may not say so. (HA-374)
         if let Probe::Answered(status) | Probe::Stopped(status) = &mut probe {
-            status.is_diverged |= status.lsn.0 < min_lsn;
+            let is_named = record.as_ref().is_some_and(|record| record.names(&name));
+            status.is_diverged |= status.lsn.0 < min_lsn && !is_named;
         }
         let system_id = system_id.as_ref().map(|id| id.as_str());
         let mismatch = probe.status().and_then(|status| {

@@ -9,6 +9,7 @@ use crate::rules::member_record;
 use crate::switchover::announcement;
 use crate::switchover::announcement::HandoverReason;
 use crate::switchover::handover_progress::HandoverProgress;
+use crate::sync::witness;
 use crate::task::context::TaskContext;
 use crate::task::demotion::stop_and_release;
 use crate::task::stop::{disarm_watchdog, fast_stop_without_successor, stop_limit};
@@ -76,7 +77,7 @@ pub async fn stop_after_fatal_error(
     exit
 }
 
-/// `planned`: there is time for the routers. (REST-503)
+/// `planned`: there is time for the routers and for a successor. (REST-503, HA-465)
 async fn stop_postgres(
     ports: &Ports,
     lease: &Arc<Lease>,
@@ -130,6 +131,9 @@ async fn stop_postgres(
     loop_state.published_record = None;
     let by = Deadline(now.plus(settings.timing.retry_timeout_ms()));
     member_record::publish(ports, loop_state, &settings, &pg, false, by).await;
+    if let (true, Some((view, _)), Some(end)) = (planned, &loop_state.view, pg.wal_end()) {
+        witness::wait_for_successor(ports, (**view).clone(), end).await;
+    }
     Ok(())
 }
 

@@ -297,6 +297,7 @@ impl RemotePrimary {
             conn_url: self.conn_url.clone().unwrap_or_default(),
             remote: true,
             alias: false,
+            lacks_slot: false,
         }
     }
 }

@@ -15,6 +15,8 @@ pub struct Upstream {
     /// It knows another standby with this member's name, so this member streams under its alias.
     /// (HA-341)
     pub alias: bool,
+    /// It keeps no slot for this member, which streams from it only during an election. (HA-462)
+    pub lacks_slot: bool,
 }
 
 impl Upstream {

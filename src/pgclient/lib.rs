@@ -8,6 +8,7 @@
 pub mod client_parameters;
 pub mod conninfo;
 mod login;
+mod pending_logins;
 pub mod session;
 pub mod statements;
 mod tls;

@@ -6,8 +6,12 @@
 
 use crate::Login;
 use crate::conninfo::ServerAddress;
+use crate::pending_logins::LoginKind;
 use crate::tls::{Connector, TlsOptions};
+use crate::wire::{KEEPALIVE_COUNT, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL};
+use futures::FutureExt;
 use hathi_dcs::Deadline;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio_postgres::error::SqlState;
@@ -78,10 +82,16 @@ pub struct Session {
     /// TLS for the cancel request, which opens a new connection.
     tls: Connector,
     driver: JoinHandle<()>,
+    /// The last query has no answer, and was not cancelled.
+    is_busy: AtomicBool,
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
+        // A query that waits for a lock would keep its connection of the server. (PG-870)
+        if *self.is_busy.get_mut() {
+            self.cancel_query();
+        }
         self.driver.abort();
     }
 }
@@ -165,6 +175,9 @@ impl Session {
             .dbname(&target.dbname)
             .application_name("hathi")
             .connect_timeout(Duration::from_secs(3))
+            .keepalives_idle(KEEPALIVE_IDLE)
+            .keepalives_interval(KEEPALIVE_INTERVAL)
+            .keepalives_retries(KEEPALIVE_COUNT)
             .options(&target.options);
         match &target.login.username {
             Some(user) => config.user(user),
@@ -176,7 +189,11 @@ impl Session {
         let tls = TlsOptions::new(&target.host, &target.login).map_err(SqlError::Other)?;
         config.ssl_mode(tls.mode).channel_binding(tls.channel_binding);
         let timeout = by.left();
-        let connect = config.connect(tls.connector.clone());
+        let (kind, connector) = (LoginKind::of(target, false), tls.connector.clone());
+        let connect = async {
+            kind.wait_for_turn().await;
+            kind.run(async move { config.connect(connector).await }.boxed()).await
+        };
         let timed = tokio::time::timeout(timeout, connect).await;
         let (client, connection) = timed.map_err(|_| timed_out(timeout))??;
         let lift_limits = without_time_limits(connection.parameter("server_version"));
@@ -184,7 +201,7 @@ impl Session {
             // The next query reports the error.
             let _ = connection.await;
         });
-        let session = Self { client, tls: tls.connector, driver };
+        let session = Self { client, tls: tls.connector, driver, is_busy: AtomicBool::new(false) };
         if !lift_limits.is_empty() {
             session.run(&lift_limits, by).await?;
         }
@@ -199,9 +216,10 @@ impl Session {
     /// answer, the session must be dropped.
     pub async fn rows(&self, sql: &str, by: Deadline) -> Result<Vec<SimpleQueryRow>, SqlError> {
         let timeout = by.left();
-        let cancel = self.client.cancel_token();
-        let tls = self.tls.clone();
-        match tokio::time::timeout(timeout, self.client.simple_query(sql)).await {
+        self.is_busy.store(true, Ordering::Relaxed);
+        let answer = tokio::time::timeout(timeout, self.client.simple_query(sql)).await;
+        self.is_busy.store(false, Ordering::Relaxed);
+        match answer {
             Ok(messages) => Ok(messages?
                 .into_iter()
                 .filter_map(|message| match message {
@@ -210,15 +228,20 @@ impl Session {
                 })
                 .collect()),
             Err(_) => {
-                tokio::spawn(async move {
-                    // A frozen server does not accept the cancel request either, so that is limited to one
-                    // second.
-                    let limit = Duration::from_secs(1);
-                    let _ = tokio::time::timeout(limit, cancel.cancel_query(tls)).await;
-                });
+                self.cancel_query();
                 Err(timed_out(timeout))
             }
         }
+    }
+
+    /// Cancels the running query in the background.
+    fn cancel_query(&self) {
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+        let (cancel, tls) = (self.client.cancel_token(), self.tls.clone());
+        runtime.spawn(async move {
+            // A frozen server does not accept the cancel request either, so that is limited to one second.
+            let _ = tokio::time::timeout(Duration::from_secs(1), cancel.cancel_query(tls)).await;
+        });
     }
 
     /// Returns the first row.

@@ -3,10 +3,12 @@
 //!
 //! It logs in, and then sends and reads single messages. The caller limits the time.
 
+use crate::pending_logins::LoginKind;
 use crate::session::{ConnectTarget, SqlError};
 use crate::tls::TlsOptions;
 use bytes::{Buf, BytesMut};
 use fallible_iterator::FallibleIterator;
+use futures::FutureExt;
 use hathi_dcs::Deadline;
 use hathi_tls::ByteStream;
 use postgres_protocol::authentication::md5_hash;
@@ -23,11 +25,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_postgres::config::{ChannelBinding as BindingMode, SslMode};
 
 /// Silence after which the network is asked whether the server's machine is still there.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
+pub(crate) const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 /// Time between two such questions.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Unanswered questions after which the connection is lost.
-const KEEPALIVE_COUNT: u32 = 3;
+pub(crate) const KEEPALIVE_COUNT: u32 = 3;
 /// Tag of the message CopyBothResponse.
 const COPY_BOTH_RESPONSE: u8 = b'W';
 
@@ -73,7 +75,28 @@ impl WireConnection {
         parameters: &[(&str, &str)],
         limit: usize,
     ) -> Result<Self, SqlError> {
-        let (mut stream, peer) = connect(&target.host, target.port).await?;
+        let kind = LoginKind::of(target, parameters.contains(&("replication", "true")));
+        kind.wait_for_turn().await;
+        let (stream, peer) = connect(&target.host, target.port).await?;
+        let target = target.clone();
+        let owned: Vec<_> =
+            parameters.iter().map(|it| (it.0.to_owned(), it.1.to_owned())).collect();
+        let login = async move {
+            let parameters: Vec<_> =
+                owned.iter().map(|it| (it.0.as_str(), it.1.as_str())).collect();
+            Self::start(stream, peer, &target, &parameters, limit).await
+        };
+        kind.run(login.boxed()).await
+    }
+
+    /// Agrees on TLS over a new connection, and logs in.
+    async fn start(
+        mut stream: Box<dyn ByteStream>,
+        peer: PeerAddress,
+        target: &ConnectTarget,
+        parameters: &[(&str, &str)],
+        limit: usize,
+    ) -> Result<Self, SqlError> {
         let tls = TlsOptions::new(&target.host, &target.login).map_err(SqlError::Other)?;
         let mut end_point = None;
         if tls.mode != SslMode::Disable {

@@ -57,6 +57,14 @@ pub fn stat(pid: i32) -> Option<ProcessStat> {
     parse_stat(&String::from_utf8_lossy(buffer.get(..length)?))
 }
 
+/// Returns how often the process has gone to sleep by itself; `None` if there is no such process.
+pub fn sleep_count(pid: i32) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    status
+        .lines()
+        .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:")?.trim().parse().ok())
+}
+
 fn parse_stat(text: &str) -> Option<ProcessStat> {
     // The process name is in parentheses, and may itself contain parentheses.
     let rest = text.get(text.rfind(')')? + 1..)?;

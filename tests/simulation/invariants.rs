@@ -42,6 +42,7 @@ pub struct InvariantState {
     pub network_since: u64,
     pub promises: crate::failsafe::GivenPromises,
     pub confirmed: crate::synchronous::Confirmed,
+    pub fit_standbys: crate::electable::FitStandbys,
     pub pause: crate::pause::Pause,
     /// The last owner of the leader lock, if it should not have got it. It is not promoted yet.
     pub unfit: Option<(usize, &'static str)>,
@@ -116,6 +117,7 @@ impl World {
     pub fn check_tick(&mut self) {
         self.check_writers();
         self.check_order();
+        self.note_fit_standbys();
         for node in 0..self.members() {
             self.check_belief(node);
             self.check_may_write(node);
@@ -306,7 +308,9 @@ impl World {
         let manual = self.store.failover.as_ref().is_some_and(|(request, _)| !request.is_empty());
         let behind = self.store.status.optime.0.saturating_sub(tip.lsn);
         let most = agent.settings.maximum_lag_on_failover;
-        if behind > most && !manual {
+        // Under `/sync` no confirmed commit may be missing, which INV-6 and INV-7 check. (HA-461)
+        let is_bound = self.is_synchronous() && self.store.sync.is_some() && !self.is_patroni(node);
+        if behind > most && !manual && !is_bound {
             let what = format!(
                 "{} gets the key {behind} bytes behind the leader's last position; {most} are allowed",
                 self.name(node)

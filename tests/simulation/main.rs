@@ -20,6 +20,7 @@ mod branches;
 mod clocks;
 mod consumer;
 mod dcs_port;
+mod electable;
 mod executor;
 mod failsafe;
 mod fast_failover;

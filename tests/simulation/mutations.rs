@@ -32,6 +32,7 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::NamesShrinkFirst, true, 1),
     (Mutation::RecordGrowsFirst, true, 1),
     (Mutation::QuorumOffByOne, true, 1),
+    (Mutation::RecordPassesUnelectable, true, 1),
     (Mutation::VotesAreIgnored, true, 102),
     (Mutation::AnybodyIsSynchronous, true, 12),
     (Mutation::PromoteUnprepared, true, 36),

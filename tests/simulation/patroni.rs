@@ -835,7 +835,7 @@ impl PatroniMember {
 /// Connection to a member's PostgreSQL, if its member record has one.
 fn upstream(view: &ClusterView, name: &MemberName) -> Option<Upstream> {
     let conn_url = view.member(name)?.data.conn_url.clone()?;
-    Some(Upstream { name: name.clone(), conn_url, remote: false, alias: false })
+    Some(Upstream { name: name.clone(), conn_url, remote: false, alias: false, lacks_slot: false })
 }
 
 async fn start_standby(it: &AgentPorts, leader: Option<Upstream>) {

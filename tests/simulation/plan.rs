@@ -130,6 +130,7 @@ impl Case {
         crate::stalls::plan(world, self.seed);
         crate::rewinds::plan(world, self.seed);
         crate::sites::plan(world, self.seed);
+        crate::electable::plan(world, self.seed);
         crate::fast_failover::plan(world, self.seed);
     }
 }

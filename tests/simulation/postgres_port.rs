@@ -329,7 +329,10 @@ impl Postgres for AgentPorts {
         let Some(data) = &server.data else { return FollowChange::Nothing };
         if server.alive() && !server.recovering {
             FollowChange::Restart
-        } else if data.conninfo == wanted {
+        } else if data.conninfo == wanted
+            && server.slotless_upstream
+                == wanted.filter(|_| upstream.is_some_and(|it| it.lacks_slot))
+        {
             FollowChange::Nothing
         } else {
             FollowChange::Reload
@@ -343,7 +346,9 @@ impl Postgres for AgentPorts {
     ) -> Result<(), PgError> {
         let wanted = self.upstream_node(upstream);
         let node = self.process.node;
+        let slotless = wanted.filter(|_| upstream.is_some_and(|upstream| upstream.lacks_slot));
         self.query(by, "reload", move |world| {
+            world.server(node).slotless_upstream = slotless;
             world.change_upstream(node, wanted);
             world.say(node, 28, |world| {
                 let name = wanted.map_or("nobody", |upstream| world.nodes[upstream].name.as_str());

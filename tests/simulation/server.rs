@@ -55,6 +55,8 @@ pub struct Server {
     pub joins: bool,
     /// An operator promoted or started the server in its current epoch.
     pub by_hand: bool,
+    /// The upstream from which the standby was told to stream without a slot. (HA-462)
+    pub slotless_upstream: Option<usize>,
     pub streaming: bool,
     /// The WAL receiver has run since the start.
     pub received: bool,
@@ -219,6 +221,7 @@ impl World {
             server.streaming = false;
             server.received = false;
             server.waiting = None;
+            server.slotless_upstream = None;
             if !as_primary {
                 server.written_names.clear(); // as a standby (PG-288)
             }

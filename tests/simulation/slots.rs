@@ -242,6 +242,9 @@ impl World {
             return true;
         }
         let Some(data) = &self.nodes[upstream].server.data else { return false };
+        if self.nodes[standby].server.slotless_upstream == Some(upstream) {
+            return data.slots.oldest <= from;
+        }
         if data.slots.oldest > from {
             self.check_removed_wal(upstream, standby, from);
             return false;

@@ -423,6 +423,9 @@ impl World {
             self.note_record(me.node);
             self.check_record_writer(me.node);
         }
+        if let Some(record) = value.as_ref().filter(|_| own && was.as_ref() == Some(&me.name)) {
+            self.check_electable(me.node, record);
+        }
         if value.is_none() {
             self.check_forgotten_record(me.node);
         }

@@ -207,7 +207,7 @@ impl World {
 
     /// QS: true if every set of standbys that can confirm a commit under these names overlaps every set of
     /// members that can elect a leader under this record.
-    fn holds_record(&self, record: &SyncState, node: usize) -> bool {
+    pub fn holds_record(&self, record: &SyncState, node: usize) -> bool {
         let me = &self.nodes[node].name;
         let (sync, num) = match StandbyNames::parse(&self.nodes[node].server.names) {
             StandbyNames::List { num, names, .. } => (names, u64::from(num)),
@@ -295,7 +295,14 @@ impl World {
         }
         let name = self.nodes[node].name.clone();
         let priority = self.base.synchronous.mode == SynchronousMode::Priority;
-        if priority && self.record().is_some_and(|record| !record.names(&name)) {
+        // A member of ours outside `/sync` may lead with all WAL of a member of it. (HA-460)
+        let has_witness = !self.is_patroni(node)
+            && (0..self.members()).filter(|peer| self.may_be_elected(*peer)).any(|peer| {
+                self.tip(node).zip(self.tip(peer)).is_some_and(|(mine, theirs)| {
+                    self.wal.holds(mine, theirs) || self.timeline(peer) < self.timeline(node)
+                })
+            });
+        if priority && !has_witness && self.record().is_some_and(|record| !record.names(&name)) {
             // The node may have used old answers. It reads the record again before the promotion.
             self.watched.unfit = Some((node, "a synchronous member"));
         }

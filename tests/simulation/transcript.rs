@@ -5,6 +5,7 @@ use crate::executor::Executor;
 use crate::slots::LogicalSlots;
 use crate::world::{MS, SECOND, Shared, World};
 use hathi_dcs::{Failover, MemberName, Timing};
+use hathi_model::settings::SynchronousMode;
 
 /// Runs the commands and returns what happened, one line for each event.
 fn play(commands: &str) -> Result<String, String> {
@@ -70,6 +71,8 @@ fn cluster(shared: &Shared, executor: &mut Executor, words: &[&str]) -> Result<u
             "postgresql" if value < 17 => world.turn_slots_on(LogicalSlots::Copied),
             "postgresql" => world.turn_slots_on(LogicalSlots::Synchronized),
             "maximum_lag_on_failover" => world.base.maximum_lag_on_failover = value.into(),
+            "synchronous_mode" => world.base.synchronous.mode = SynchronousMode::Priority,
+            "quorum_commit" => world.base.synchronous.mode = SynchronousMode::Quorum,
             other => return Err(format!("unknown option {other}")),
         }
     }

@@ -16,6 +16,7 @@ use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName, Role, State, Tim
 use hathi_ha::rules::eligibility;
 use hathi_ha::rules::sites::SitePreference;
 use hathi_ha::switchover::request::{OTHER_SITE, is_in_site, overrule_gate};
+use hathi_ha::sync;
 use hathi_model::command::SwitchoverRequest;
 use hathi_model::peers::{PeerStatus, Probe};
 use hathi_rest::client::HttpAnswer;
@@ -421,6 +422,9 @@ fn candidates(
         } else {
             let probe =
                 if is_forced { &overrule_gate(report.probe.clone(), view) } else { &report.probe };
+            let is_lag_harmless = !dynamic_settings::is_standby_cluster(view)
+                && record.is_some_and(|record| sync::is_lag_harmless(view, &record.value, name));
+            let maximum_lag = if is_lag_harmless { u64::MAX } else { maximum_lag }; // HA-461
             eligibility::can_take_over(probe, head, maximum_lag, timeline).err()
         };
         let lag = lsn_of(report).map(|Lsn(lsn)| head.0.saturating_sub(lsn));

@@ -372,7 +372,7 @@ impl Cycle<'_> {
             .data;
         let conn_url = data.conn_url.clone()?;
         let alias = data.namesakes.iter().any(|namesake| is_same_name(namesake, self.my_name()));
-        Some(Upstream { name: name.clone(), conn_url, remote: false, alias })
+        Some(Upstream { name: name.clone(), conn_url, remote: false, alias, lacks_slot: false })
     }
 }
 

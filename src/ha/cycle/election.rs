@@ -10,15 +10,18 @@ use crate::rules::sites::SitePreference;
 use crate::rules::{eligibility, race_backoff, schedule, timeline_origin};
 use crate::switchover::request;
 use crate::switchover::request::PROBE_LIMIT_MS;
-use crate::sync::election_votes::SyncConstraint;
-use crate::sync::{self, active_record, standby_fence};
+use crate::sync::election_votes::{Proof, SyncConstraint, VoteCount};
+use crate::sync::{self, active_record, standby_fence, witness};
 use crate::{failsafe, peers};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::StreamExt;
-use hathi_dcs::{ClusterView, DcsError, Deadline, Expect, Failover, Lsn, MemberName, Millis};
+use hathi_dcs::{
+    ClusterView, DcsError, Deadline, Expect, Failover, Lsn, MemberName, Millis, Timeline,
+};
 use hathi_model::decision::{Decision, Lock};
-use hathi_model::observation::ServerStatus;
+use hathi_model::observation::{ServerStatus, SynchronousCommit};
+use hathi_model::peers::Probe;
 use hathi_model::task::{Demotion, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use std::collections::BTreeSet;
@@ -313,9 +316,6 @@ pub async fn check_manual_race(
     cycle: &mut Cycle<'_>,
     request: &Failover,
 ) -> Result<(), RaceRefusal> {
-    if request.leader.is_some() && !is_named_in_sync(cycle) {
-        return Err(("HA-090", "a switchover, and I am not among the synchronous members".into()));
-    }
     if let Some(at) = &request.scheduled_at {
         match schedule::state(cycle, at) {
             ScheduleState::Now => {}
@@ -324,6 +324,12 @@ pub async fn check_manual_race(
                 return compare_with_peers(cycle, None).await;
             }
         }
+    }
+    if request.leader.is_some() && !is_named_in_sync(cycle) {
+        if !cycle.settings.pause && is_leaderless_for_ttl(cycle) {
+            return compare_with_peers(cycle, None).await; // HA-466
+        }
+        return Err(("HA-090", "a switchover, and I am not among the synchronous members".into()));
     }
     // A promotion from an old timeline creates a second timeline with the same number. (INV-17)
     let timeline = eligibility::required_timeline(&cycle.settings, &cycle.view);
@@ -345,11 +351,11 @@ pub async fn check_manual_race(
             }
             if !cycle.settings.pause {
                 check_last_leader_demoted(cycle).await?;
+                if request.leader.is_some() {
+                    check_switchover_votes(cycle).await?;
+                }
             }
             return check_failsafe_primaries(cycle).await;
-        }
-        if let Some(constraint) = sync_constraint(cycle) {
-            constraint.may_race(cycle.my_name()).map_err(|why| ("HA-075", why))?;
         }
         let criteria = request::CandidateCriteria {
             candidate: Some(candidate),
@@ -360,6 +366,7 @@ pub async fn check_manual_race(
             record: None,
             quorum: None,
             overrules_gate: request.leader.is_none(),
+            accepts_unnamed: false,
         };
         // In a switchover the others do not wait for a candidate that `/sync` excludes. (HA-090)
         let may_race = request.leader.is_none()
@@ -503,20 +510,7 @@ async fn compare_with_peers(
     request: Option<&Failover>,
 ) -> Result<(), RaceRefusal> {
     let constraint = sync_constraint(cycle);
-    if let Some(constraint) = &constraint {
-        constraint.may_race(cycle.my_name()).map_err(|why| ("HA-094", why))?;
-    }
-    let ServerStatus::Standby(standby) = &cycle.pg.server else {
-        return Err(("HA-085", "PostgreSQL does not answer here".into()));
-    };
-    let abandoned =
-        timeline_origin::abandoned_timeline(&cycle.loop_state.origin, &cycle.view, &cycle.pg);
-    let me = LocalCandidate {
-        lsn: standby.lsn(),
-        timeline: timeline_origin::shared_timeline(standby.timeline, abandoned),
-        failover_priority: cycle.settings.failover_priority,
-        site: cycle.settings.site.clone(),
-    };
+    let me = local_candidate(cycle)?;
     let mut sites = SitePreference::of(&cycle.view, request);
     // A member of the preferred site may answer, and yet be cut off from the DCS. (HA-404)
     if sites != SitePreference::default() && is_leaderless_for_ttl(cycle) {
@@ -524,8 +518,16 @@ async fn compare_with_peers(
     }
     let old_view = cycle.loop_state.last_leader_view.clone();
     let lag = cycle.settings.maximum_lag_on_failover;
+    let lag_limit = request.is_none().then_some((cycle.view.status.optime, lag));
+    // Then the votes show what a failover loses, and the lag does not. (HA-461)
+    let do_votes_decide = constraint.is_some()
+        && cycle.settings.standby_cluster.is_none()
+        && sync::do_commits_wait(&cycle.view)
+        && cycle.pg.replication.commit != SynchronousCommit::Local;
+    // The better member may be cut off from the DCS, or may run Patroni and refuse. (HA-466)
+    let is_overdue = do_votes_decide && is_leaderless_for_ttl(cycle);
     let criteria = RaceCriteria {
-        leader_lsn_and_lag: request.is_none().then_some((cycle.view.status.optime, lag)),
+        leader_lsn_and_lag: lag_limit.filter(|_| !do_votes_decide),
         cluster_timeline: eligibility::required_timeline(&cycle.settings, &cycle.view),
         former_leader: match &constraint {
             Some(constraint) => constraint.record.leader.clone(),
@@ -566,7 +568,8 @@ async fn compare_with_peers(
     let compared: BTreeSet<MemberName> = may_win.cloned().collect();
     let by = Deadline(cycle.now().plus(PROBE_LIMIT_MS));
     let mut answers = peers::probe_members(cycle.ports, &cycle.view, members, by);
-    let mut count = constraint.as_ref().map(|constraint| constraint.count(cycle.my_name()));
+    let mut count = constraint.as_ref().map(|it| it.count(cycle.my_name(), &me, &cycle.view));
+    let mut passed_over = None;
     while let Some((peer, probe)) = answers.next().await {
         if compared.contains(&peer) {
             let checked = match eligibility::check_peer(&me, &criteria, &peer, &probe) {
@@ -574,15 +577,18 @@ async fn compare_with_peers(
                     let me = refresh_own_position(cycle, &me, lsn).await;
                     eligibility::check_peer(&me, &criteria, &peer, &probe)
                 }
+                Ok(()) => check_last_resort(cycle, &criteria, &peer, &probe),
                 checked => checked,
             };
-            checked.map_err(refusal)?;
+            match checked {
+                Err(why) if is_overdue && why.is_preference() => passed_over = Some(why),
+                checked => checked.map_err(refusal)?,
+            }
         } else {
             eligibility::check_no_newer_leader(me.timeline, &peer, &probe).map_err(refusal)?;
         }
         // Its position counts as a vote whether or not it may win. (HA-095 g)
-        if outgoing_leader != Some(&peer)
-            && let (Some(constraint), Some(count)) = (&constraint, &mut count)
+        if let (Some(constraint), Some(count)) = (&constraint, &mut count)
             && (constraint.record.names(&peer) || failsafe_map.contains_key(&peer))
         {
             constraint.add(count, &me, &peer, &probe);
@@ -595,8 +601,100 @@ async fn compare_with_peers(
         }
     }
     if let (Some(constraint), Some(count)) = (&constraint, &count) {
-        constraint.verdict(count, cycle.my_name()).map_err(|why| ("HA-095", why))?;
+        match (check_votes(cycle, constraint, count).await?, passed_over) {
+            (Proof::Voters, None) => {}
+            (Proof::Voters, Some(why)) => {
+                cycle.add_reason("HA-466", format!("{why}, but no member has led for a ttl"));
+            }
+            (Proof::Leader, Some(why @ Ineligible::Behind { .. })) => return Err(refusal(why)),
+            (Proof::Leader, Some(_) | None) => {
+                let leader_lsn_and_lag = lag_limit.filter(|_| may_be_own_status(cycle, &me));
+                let criteria = RaceCriteria { leader_lsn_and_lag, ..criteria };
+                eligibility::check_self(&me, &criteria).map_err(refusal)?;
+            }
+        }
     }
     cycle.add_reason("HA-095", format!("I am the healthiest at {}", me.lsn));
     Ok(())
+}
+
+/// Returns this standby as a candidate.
+fn local_candidate(cycle: &Cycle<'_>) -> Result<LocalCandidate, RaceRefusal> {
+    let ServerStatus::Standby(standby) = &cycle.pg.server else {
+        return Err(("HA-085", "PostgreSQL does not answer here".into()));
+    };
+    let abandoned =
+        timeline_origin::abandoned_timeline(&cycle.loop_state.origin, &cycle.view, &cycle.pg);
+    Ok(LocalCandidate {
+        lsn: standby.lsn(),
+        timeline: timeline_origin::shared_timeline(standby.timeline, abandoned),
+        failover_priority: cycle.settings.failover_priority,
+        site: cycle.settings.site.clone(),
+    })
+}
+
+/// False if `/status` is known to be that of a predecessor of the leader of `/sync`. Otherwise a lag behind it shows that this
+/// leader has lost WAL. (HA-461)
+fn may_be_own_status(cycle: &Cycle<'_>, me: &LocalCandidate) -> bool {
+    let history = &cycle.view.history;
+    let last_promoted = history.entries.last().and_then(|row| row.new_leader.as_ref());
+    let is_other = |name| sync_constraint(cycle).is_some_and(|it| !it.is_leader(name));
+    me.timeline <= history.cluster_timeline().max(Timeline(1))
+        && !last_promoted.is_some_and(is_other)
+}
+
+/// Lets a member outside `/sync` give way to one that is named, can lead, and is not about to stop. (HA-094)
+fn check_last_resort(
+    cycle: &Cycle<'_>,
+    criteria: &RaceCriteria,
+    peer: &MemberName,
+    probe: &Probe,
+) -> Result<(), Ineligible> {
+    let gives_way =
+        criteria.constraint.as_ref().is_some_and(|it| it.is_last_resort(cycle.my_name()))
+            && eligibility::can_take_over(probe, Lsn(0), u64::MAX, criteria.cluster_timeline)
+                .is_ok()
+            && !cycle.view.member(peer).is_some_and(|member| member.data.nosync());
+    if gives_way { Err(Ineligible::NotSynchronous(peer.clone())) } else { Ok(()) }
+}
+
+/// Checks that the votes prove that this member has every confirmed commit. If they do not, it fetches what a witness has.
+/// (HA-460, HA-462)
+async fn check_votes(
+    cycle: &mut Cycle<'_>,
+    constraint: &SyncConstraint,
+    count: &VoteCount,
+) -> Result<Proof, RaceRefusal> {
+    let why = match constraint.verdict(count) {
+        Ok(proof) => return Ok(proof),
+        Err(why) => why,
+    };
+    if let Some(source) = &count.wal_source {
+        witness::catch_up(cycle, source).await;
+    }
+    match constraint.record.names(cycle.my_name()) {
+        true => Err(("HA-095", why)),
+        false => Err(("HA-094", format!("I am not among the synchronous members, with {why}"))),
+    }
+}
+
+/// Checks that the candidate of a switchover has every confirmed commit. As one voter of a quorum it may lack some, if its
+/// stream broke before the leader had stopped. (HA-461)
+async fn check_switchover_votes(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
+    let Some(constraint) = sync_constraint(cycle) else { return Ok(()) };
+    let me = local_candidate(cycle)?;
+    let mut count = constraint.count(cycle.my_name(), &me, &cycle.view);
+    if constraint.verdict(&count).is_ok() {
+        return Ok(());
+    }
+    let named = gate::known_members(cycle).into_iter().filter(|it| constraint.record.names(&it.0));
+    let by = Deadline(cycle.now().plus(PROBE_LIMIT_MS));
+    let mut answers = peers::probe_members(cycle.ports, &cycle.view, named, by);
+    while let Some((peer, probe)) = answers.next().await {
+        constraint.add(&mut count, &me, &peer, &probe);
+        if constraint.verdict(&count).is_ok() {
+            return Ok(());
+        }
+    }
+    check_votes(cycle, &constraint, &count).await.map(drop)
 }

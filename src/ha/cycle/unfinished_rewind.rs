@@ -168,6 +168,7 @@ mod tests {
                 conn_url: "postgres://h:1/postgres".into(),
                 remote: false,
                 alias: false,
+                lacks_slot: false,
             };
             let (unfinished, source, history) = (&unfinished, &source, history.as_ref());
             choose_repair(&RepairFacts { unfinished, source, history, can_rewind, failed })

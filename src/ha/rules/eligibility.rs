@@ -50,14 +50,31 @@ pub enum Ineligible {
     LowerPriority(MemberName),
     /// Another member has the same position, and its site goes first. (HA-404)
     OtherSite { peer: MemberName, site: String },
+    /// A member of `/sync` can lead, and this one is none. (HA-094)
+    NotSynchronous(MemberName),
 }
 
 impl Ineligible {
+    /// True if the reason is only that another member is the better choice. (HA-466)
+    pub fn is_preference(&self) -> bool {
+        match self {
+            Self::Behind { .. }
+            | Self::LowerPriority(_)
+            | Self::OtherSite { .. }
+            | Self::NotSynchronous(_) => true,
+            Self::Lags { .. }
+            | Self::OldTimeline { .. }
+            | Self::PrimaryAlive(_)
+            | Self::NewerTimeline { .. } => false,
+        }
+    }
+
     /// The rule that excludes the member.
     pub fn rule(&self) -> &'static str {
         match self {
             Self::NewerTimeline { .. } => "HA-322",
             Self::OtherSite { .. } => "HA-404",
+            Self::NotSynchronous(_) => "HA-094",
             Self::Lags { .. }
             | Self::OldTimeline { .. }
             | Self::PrimaryAlive(_)
@@ -83,6 +100,9 @@ impl std::fmt::Display for Ineligible {
             Self::Behind { peer, lsn } => write!(f, "{peer} is ahead of me at {lsn}"),
             Self::OtherSite { peer, site } => {
                 write!(f, "{peer} has the same position, and its site {site:.64} goes first")
+            }
+            Self::NotSynchronous(peer) => {
+                write!(f, "I am not among the synchronous members, and {peer} is")
             }
             Self::LowerPriority(peer) => {
                 write!(f, "{peer} has the same position and a higher failover priority")

@@ -193,7 +193,8 @@ pub async fn report_lost_slots(
         return None;
     }
     let conn_url = view.member(leader)?.data.conn_url.clone()?;
-    let server = Upstream { name: leader.clone(), conn_url, remote: false, alias: false };
+    let server =
+        Upstream { name: leader.clone(), conn_url, remote: false, alias: false, lacks_slot: false };
     let by = Deadline(ports.clock.now().plus(ANSWER_LIMIT_MS));
     let ready = ports.postgres.ready_failover_slots(&server, by).await.ok()?;
     let lost: Vec<&str> =

@@ -82,6 +82,7 @@ async fn reject_request(cycle: &mut Cycle<'_>, rule: &'static str, why: &str) ->
 pub async fn can_any_member_take_over(cycle: &mut Cycle<'_>) -> bool {
     let me = cycle.my_name().clone();
     let criteria = request::candidate_criteria(&cycle.settings, &cycle.view, None, cycle.my_lsn());
+    let criteria = request::CandidateCriteria { accepts_unnamed: true, ..criteria };
     let search = request::find_candidate(cycle.ports, &cycle.view, Some(&me), criteria).await;
     if search.candidate.is_none() {
         cycle.add_reason("HA-076", format!("no member can take over ({})", search.reasons()));

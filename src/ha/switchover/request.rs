@@ -32,10 +32,12 @@ pub struct CandidateCriteria<'a> {
     pub timeline: Timeline,
     /// Only a member that this `/sync` names. (section 12)
     pub record: Option<&'a SyncState>,
-    /// Number of members that must be eligible besides it, because an election has to see them.
+    /// Number of members of `record` that must answer besides one, because an election has to see them.
     pub quorum: Option<u64>,
     /// The request is a failover to a named member, which overrules what that member says against itself. (HA-371)
     pub overrules_gate: bool,
+    /// A member outside `record` will do, if the members of the record that answer can vouch for it. (HA-460)
+    pub accepts_unnamed: bool,
 }
 
 /// The result of a search for a member that can take over.
@@ -73,12 +75,12 @@ pub async fn find_candidate(
         {
             continue;
         }
-        let named = criteria.record.is_none_or(|record| record.names(&member.name));
+        let is_witness = criteria.record.is_some_and(|record| record.names(&member.name));
         match &member.data.api_url {
-            _ if !named => {
+            _ if criteria.record.is_some() && !is_witness && !criteria.accepts_unnamed => {
                 search.refused.push((member.name.clone(), "not a synchronous member".into()));
             }
-            Some(_) if member.data.nofailover() => {
+            Some(_) if member.data.nofailover() && !is_witness => {
                 search.refused.push((member.name.clone(), "not allowed to promote".into()));
             }
             Some(url) => members.push((member.name.clone(), url.clone())),
@@ -87,30 +89,38 @@ pub async fn find_candidate(
     }
     let by = Deadline(ports.clock.now().plus(PROBE_LIMIT_MS));
     let mut answers = peers::probe_members(ports, view, members, by);
-    let (mut eligible_count, mut found) = (0_u64, None);
+    let judge = |probe: &Probe| {
+        eligibility::can_take_over(probe, criteria.lsn, criteria.maximum_lag, criteria.timeline)
+    };
+    let (mut votes, mut found) = (0_u64, None);
     while let Some((name, probe)) = answers.next().await {
         let probe = if criteria.overrules_gate { overrule_gate(probe, view) } else { probe };
-        match eligibility::can_take_over(
-            &probe,
-            criteria.lsn,
-            criteria.maximum_lag,
-            criteria.timeline,
-        ) {
-            Ok(()) => {
-                eligible_count += 1;
-                if view.member(&name).is_some_and(|member| is_in_site(member, criteria.site)) {
-                    found = Some(name);
-                } else {
-                    search.refused.push((name, OTHER_SITE.into()));
-                }
-                if found.is_some() && eligible_count > criteria.quorum.unwrap_or(0) {
-                    search.candidate = found;
-                    return search;
-                }
-            }
+        // A member that may not lead still votes. (HA-460)
+        let as_witness = probe.running().ok().map(|answer| {
+            Probe::Answered(PeerStatus {
+                nofailover: false,
+                watchdog_failed: false,
+                ..answer.clone()
+            })
+        });
+        let is_named = criteria.record.is_none_or(|record| record.names(&name));
+        votes += u64::from(is_named && as_witness.is_some_and(|probe| judge(&probe).is_ok()));
+        let member = view.member(&name);
+        match judge(&probe) {
             Err(why) => search.refused.push((name, why)),
+            Ok(()) if member.is_some_and(|member| member.data.nofailover()) => {
+                search.refused.push((name, "not allowed to promote".into()));
+            }
+            Ok(()) if member.is_some_and(|it| is_in_site(it, criteria.site)) => found = Some(name),
+            Ok(()) => search.refused.push((name, OTHER_SITE.into())),
+        }
+        if found.is_some() && votes > criteria.quorum.unwrap_or(0) {
+            search.candidate = found;
+            return search;
         }
     }
+    let why = "too few synchronous members can show that it has every commit";
+    search.refused.extend(found.map(|name| (name, why.to_owned())));
     search
 }
 
@@ -207,15 +217,22 @@ pub fn candidate_criteria<'a>(
     let timeline = eligibility::required_timeline(settings, view);
     let record = sync::active_record(settings, view).map(|sync| &sync.value);
     let votes = record.filter(|record| candidate.is_none() && sync::needs_votes(settings, record));
+    // HA-461
+    let is_lag_harmless = settings.standby_cluster.is_none()
+        && record.is_some_and(|record| match candidate {
+            Some(candidate) => sync::is_lag_harmless(view, record, candidate),
+            None => sync::do_commits_wait(view),
+        });
     CandidateCriteria {
         candidate,
         site: None,
         lsn,
-        maximum_lag: settings.maximum_lag_on_failover,
+        maximum_lag: if is_lag_harmless { u64::MAX } else { settings.maximum_lag_on_failover },
         timeline,
         record,
         quorum: votes.map(|record| record.quorum),
         overrules_gate: false,
+        accepts_unnamed: false,
     }
 }
 
@@ -352,6 +369,7 @@ pub async fn submit(
                 .filter(|_| settings.synchronous.mode == SynchronousMode::Priority),
             quorum: None,
             overrules_gate: is_manual_failover(failover),
+            accepts_unnamed: false,
         };
         // If the candidate is the leader itself, it is asked as well, and its HA loop deletes the
         // request. (REST-193)

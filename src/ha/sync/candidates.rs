@@ -38,6 +38,7 @@ pub fn choose(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> Ve
         if is_same_name(&member.name, &settings.me)
             || !running
             || member.data.nosync()
+            || is_left_over(view, member, sender)
             || cascades(member, &pg.replication.senders)
             || !unknown_standbys::foreign_senders(pg, &member.name).is_empty()
             || candidates.iter().any(|other| other.member.name == member.name)
@@ -98,6 +99,37 @@ pub fn may_stay_voter(view: &ClusterView, pg: &Observation, voter: &MemberName) 
         sender.streaming && is_same_name(&sender.name, voter) && !is_known
     };
     !view.members.iter().any(is_copying) && !pg.replication.senders.iter().any(may_be_stranger)
+}
+
+/// Returns the members that must not stay in `/sync` while others catch up: they replace their data, another standby confirms
+/// commits in their name, or they may run Patroni, which ignores a quorum in priority mode. (HA-463)
+pub fn unfit_members(
+    settings: &HaSettings,
+    view: &ClusterView,
+    pg: &Observation,
+) -> Vec<MemberName> {
+    let Some(record) = view.sync.as_ref().map(|stored| &stored.value) else { return Vec::new() };
+    let has_old_quorum =
+        settings.synchronous.mode == SynchronousMode::Priority && record.quorum > 0;
+    let by_record = view.members.iter().filter(|member| {
+        let data = &member.data;
+        let is_hathi = data.fast_failover.is_some() || data.short_ttl || member.name == settings.me;
+        data.state == Some(State::CreatingReplica) || (has_old_quorum && !is_hathi)
+    });
+    let has_namesake =
+        |voter: &&MemberName| !unknown_standbys::foreign_senders(pg, voter).is_empty();
+    let by_senders = record.voters.iter().filter(has_namesake);
+    by_record.map(|member| &member.name).chain(by_senders).cloned().collect()
+}
+
+/// True if this WAL sender probably dates from before the member's machine died. It ends only with `wal_sender_timeout`, and
+/// keeps the member from its slot until then, so commits must not begin to wait for it. (HA-467)
+fn is_left_over(view: &ClusterView, member: &Member, sender: &WalSender) -> bool {
+    // Older versions of Patroni publish neither of the two.
+    member.data.replay_lsn.is_some()
+        && member.data.replication_state.as_deref() != Some("streaming")
+        && sender.flushed < view.status.optime
+        && !view.sync.as_ref().is_some_and(|record| record.value.names(&member.name))
 }
 
 /// True if it should stream from another member that is connected, and soon will.

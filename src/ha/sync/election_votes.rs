@@ -1,8 +1,12 @@
-//! The requirements of `/sync` for a candidate in an election. (HA-090, HA-094, HA-095 e … g)
+//! The requirements of `/sync` for a candidate in an election. (HA-090, HA-094, HA-095 e … g, HA-460)
+//!
+//! Each confirmed commit is on the leader of `/sync`, and on all but `quorum` of its voters. A candidate has them all if it
+//! is behind none of `quorum` + 1 voters, or not behind that leader. It need not be named itself, and a member that may not
+//! lead, or whose PostgreSQL is down, is as good a witness as any other.
 
 use crate::rules::eligibility::LocalCandidate;
 use crate::sync::is_same_name;
-use hathi_dcs::{MemberName, SyncState, Timeline};
+use hathi_dcs::{ClusterView, Lsn, MemberName, SyncState, Timeline};
 use hathi_model::peers::{PeerStatus, Probe};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
@@ -13,11 +17,31 @@ pub struct SyncConstraint {
     pub needs_votes: bool,
 }
 
+/// What shows that a candidate has every confirmed commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Proof {
+    /// The positions of `quorum` + 1 voters. How far the primary was ahead of them does not matter. (HA-461)
+    Voters,
+    /// The position of the leader of `/sync`, which holds only if that member has lost none of its WAL.
+    Leader,
+}
+
 /// The votes so far.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VoteCount {
-    votes: i64,
+    /// The voters that are not ahead of the candidate, which may be one of them.
+    voters: u64,
+    /// The leader of `/sync` counts like one more voter, as it does for Patroni.
+    has_leaders_vote: bool,
+    /// The candidate has all WAL of the leader of `/sync`, and the DCS shows no more than that.
+    has_leaders_wal: bool,
     is_another_ahead: bool,
+    /// The candidate is outside `/sync`, and `/history` lacks its timeline, which may have left the cluster's anywhere.
+    is_stray: bool,
+    /// The last position that a leader has published.
+    optime: Lsn,
+    /// A running member of `/sync` that has more of the candidate's timeline. (HA-462)
+    pub wal_source: Option<MemberName>,
 }
 
 impl SyncConstraint {
@@ -29,19 +53,24 @@ impl SyncConstraint {
         self.record.voters.iter().any(|voter| is_same_name(voter, member))
     }
 
-    /// Checks this member before the others are asked. In priority mode only the voters may lead,
-    /// because each of them has all confirmed commits. (HA-094)
-    pub fn may_race(&self, me: &MemberName) -> Result<(), String> {
-        if self.needs_votes || self.record.names(me) || is_mutated(Mutation::AnybodyIsSynchronous) {
-            return Ok(());
-        }
-        Err("I am not among the synchronous members".into())
+    /// True if this member leads only when no member of `/sync` can. That is so in priority mode, where the operator has
+    /// chosen the successors. (HA-094)
+    pub fn is_last_resort(&self, me: &MemberName) -> bool {
+        !self.needs_votes && !self.record.names(me) && !is_mutated(Mutation::AnybodyIsSynchronous)
     }
 
-    /// The count before the others are asked. A candidate that `/sync` does not name needs one vote
-    /// more.
-    pub fn count(&self, me: &MemberName) -> VoteCount {
-        VoteCount { votes: if self.record.names(me) { 0 } else { -1 }, is_another_ahead: false }
+    /// The count before the others are asked.
+    pub fn count(&self, name: &MemberName, me: &LocalCandidate, view: &ClusterView) -> VoteCount {
+        let is_leader = self.is_leader(name);
+        VoteCount {
+            voters: u64::from(self.is_voter(name) && !is_leader),
+            has_leaders_vote: is_leader,
+            has_leaders_wal: is_leader,
+            is_stray: !self.record.names(name)
+                && me.timeline > view.history.cluster_timeline().max(Timeline(1)),
+            optime: view.status.optime,
+            ..VoteCount::default()
+        }
     }
 
     /// Counts one answer. A member is a vote for this candidate if its position is not ahead of the
@@ -55,31 +84,47 @@ impl SyncConstraint {
         peer: &MemberName,
         probe: &Probe,
     ) {
-        let Probe::Answered(answer) = probe else { return };
+        let Some(answer) = probe.status() else { return };
         let PeerStatus { lsn, timeline, .. } = answer;
+        let is_running = probe.running().is_ok();
         let older = *timeline != Timeline(0) && *timeline < me.timeline;
         let later = me.timeline != Timeline(0) && *timeline > me.timeline;
-        let ahead = *lsn > me.lsn && !older;
-        if ahead || later {
-            count.is_another_ahead = true;
-        }
-        let counts = !answer.abstains() && lsn.0 > 0 && !ahead && !later;
-        if counts && self.record.names(peer) {
-            count.votes += 1;
+        let is_ahead = later || (*lsn > me.lsn && !older);
+        let is_witness = self.record.names(peer) && answer.ineligible.is_none() && lsn.0 > 0;
+        if is_ahead {
+            let has_more = is_witness && answer.in_recovery && *timeline == me.timeline;
+            count.is_another_ahead |= is_running || has_more;
+            if has_more && is_running {
+                count.wal_source = Some(peer.clone());
+            }
+        } else if !is_witness || (older && count.is_stray) {
+            // No vote.
+        } else if self.is_leader(peer) {
+            count.has_leaders_vote = is_running && self.needs_votes && self.record.quorum > 0;
+            count.has_leaders_wal = *lsn >= count.optime;
+        } else {
+            count.voters += 1;
         }
     }
 
-    /// Checks whether the votes are enough. (HA-095 g)
-    pub fn verdict(&self, count: &VoteCount, me: &MemberName) -> Result<(), String> {
-        let needed = i64::try_from(self.record.quorum).unwrap_or(i64::MAX);
-        if !self.needs_votes
-            || count.votes >= needed
-            || (!count.is_another_ahead && self.is_leader(me))
-            || is_mutated(Mutation::VotesAreIgnored)
-        {
-            return Ok(());
+    /// Checks whether the votes are enough. (HA-095 g, HA-460)
+    ///
+    /// # Errors
+    /// What is missing, for the operator.
+    pub fn verdict(&self, count: &VoteCount) -> Result<Proof, String> {
+        let quorum = if self.needs_votes { self.record.quorum } else { 0 };
+        let is_waived = is_mutated(match self.needs_votes {
+            true => Mutation::VotesAreIgnored,
+            false => Mutation::AnybodyIsSynchronous,
+        });
+        if count.voters > quorum || is_waived {
+            return Ok(Proof::Voters);
         }
-        let votes = count.votes;
+        let votes = count.voters + u64::from(count.has_leaders_vote);
+        if votes > quorum || (count.has_leaders_wal && !count.is_another_ahead) {
+            return Ok(Proof::Leader);
+        }
+        let needed = quorum.saturating_add(1);
         Err(format!("{votes} of {needed} votes: the last commits may be elsewhere"))
     }
 }
@@ -87,54 +132,86 @@ impl SyncConstraint {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hathi_dcs::Lsn;
+    use hathi_dcs::{History, Status};
+
+    fn at(timeline: u32, lsn: u64) -> PeerStatus {
+        let (timeline, lsn) = (Timeline(timeline), Lsn(lsn));
+        PeerStatus { in_recovery: true, lsn, timeline, ..PeerStatus::default() }
+    }
+
+    /// Judges the member `name` at position 100 of timeline `mine`. a is the leader of `/sync`, b and c are its voters, the
+    /// cluster is on timeline 2, and the DCS knows the position 50.
+    fn judge(quorum: u64, name: &str, mine: u32, answers: &[(&str, Probe)]) -> Option<Proof> {
+        let voters = vec!["b".into(), "c".into()];
+        let record = SyncState { leader: Some("a".into()), quorum, voters };
+        let constraint = SyncConstraint { record, needs_votes: quorum > 0 };
+        let view = ClusterView {
+            history: History::parse(r#"[[1,10,"no recovery target specified"]]"#),
+            status: Status { optime: Lsn(50), ..Status::default() },
+            ..ClusterView::default()
+        };
+        let timeline = Timeline(mine);
+        let me = LocalCandidate { lsn: Lsn(100), timeline, failover_priority: 1, site: None };
+        let mut count = constraint.count(&name.into(), &me, &view);
+        for (peer, probe) in answers {
+            constraint.add(&mut count, &me, &(*peer).into(), probe);
+        }
+        constraint.verdict(&count).ok()
+    }
 
     /// Proves HA-095 (step g) with HA-322: a member on an older timeline counts as a vote, however
     /// long its WAL is. One on a later timeline does not, and is ahead. (the simulator, seed 9046:
     /// the member with the newest timeline had too few votes, and the others waited for it)
     #[test]
     fn votes_are_counted_by_timelines_first() {
-        let bound = SyncConstraint {
-            record: SyncState { leader: Some("a".into()), quorum: 1, voters: vec!["b".into()] },
-            needs_votes: true,
-        };
-        let at = |timeline: u32, lsn: u64| PeerStatus {
-            in_recovery: true,
-            lsn: Lsn(lsn),
-            timeline: Timeline(timeline),
-            nofailover: false,
-            failover_priority: 1,
-            ..PeerStatus::default()
-        };
-        let me = LocalCandidate {
-            lsn: Lsn(100),
-            timeline: Timeline(5),
-            failover_priority: 1,
-            site: None,
-        };
-        for (what, mine, answer, votes, ahead) in [
-            ("behind me", 5, at(5, 99), 1, false),
-            ("equal", 5, at(5, 100), 1, false),
-            ("ahead of me", 5, at(5, 101), 0, true),
-            ("longer, on an older timeline", 5, at(4, 900), 1, false),
-            ("shorter, on an older timeline", 5, at(4, 9), 1, false),
-            ("shorter, on a later timeline", 5, at(6, 9), 0, true),
-            ("its timeline is unknown", 5, at(0, 99), 1, false),
-            ("its timeline is unknown, longer", 5, at(0, 101), 0, true),
-            ("mine is unknown", 0, at(4, 99), 1, false),
-            ("mine is unknown, longer", 0, at(4, 101), 0, true),
-            ("nothing yet", 5, at(4, 0), 0, false),
-            ("never promoted", 5, PeerStatus { nofailover: true, ..at(4, 9) }, 0, false),
+        for (what, mine, answer, is_vote) in [
+            ("behind me", 5, at(5, 99), true),
+            ("equal", 5, at(5, 100), true),
+            ("ahead of me", 5, at(5, 101), false),
+            ("longer, on an older timeline", 5, at(4, 900), true),
+            ("shorter, on an older timeline", 5, at(4, 9), true),
+            ("shorter, on a later timeline", 5, at(6, 9), false),
+            ("its timeline is unknown", 5, at(0, 99), true),
+            ("its timeline is unknown, longer", 5, at(0, 101), false),
+            ("mine is unknown", 0, at(4, 99), true),
+            ("mine is unknown, longer", 0, at(4, 101), false),
+            ("nothing yet", 5, at(4, 0), false),
         ] {
-            let me = LocalCandidate { timeline: Timeline(mine), ..me.clone() };
-            let mut count = bound.count(&"a".into());
-            bound.add(&mut count, &me, &"b".into(), &Probe::Answered(answer));
-            assert_eq!(count, VoteCount { votes, is_another_ahead: ahead }, "{what}");
+            let proof = judge(1, "b", mine, &[("c", Probe::Answered(answer))]);
+            assert_eq!(proof.is_some(), is_vote, "{what}");
         }
-        let enough = VoteCount { votes: 1, is_another_ahead: true };
-        assert!(bound.verdict(&enough, &"c".into()).is_ok());
-        let alone = VoteCount { votes: 0, is_another_ahead: false };
-        assert!(bound.verdict(&alone, &"a".into()).is_ok(), "who led holds everything");
-        assert!(bound.verdict(&alone, &"b".into()).is_err());
+    }
+
+    /// Proves HA-460.
+    #[test]
+    fn any_member_with_the_wal_of_enough_witnesses_has_a_proof() {
+        let runs = |lsn| Probe::Answered(at(2, lsn));
+        let stopped = |lsn| Probe::Stopped(at(2, lsn));
+        let tagged = Probe::Answered(PeerStatus { nofailover: true, ..at(2, 100) });
+        let damaged = Probe::Answered(PeerStatus { ineligible: Some("lost".into()), ..at(2, 90) });
+        let (voters, leader) = (Some(Proof::Voters), Some(Proof::Leader));
+        for (what, quorum, name, answers, expected) in [
+            ("a voter of priority mode", 0, "b", vec![], voters),
+            ("outside, alone", 0, "x", vec![], None),
+            ("outside, beside another such member", 0, "x", vec![("y", runs(90))], None),
+            ("outside, a voter may not lead", 0, "x", vec![("b", tagged.clone())], voters),
+            ("outside, a voter is stopped", 0, "x", vec![("b", stopped(100))], voters),
+            ("outside, behind the voter", 0, "x", vec![("b", stopped(101))], None),
+            ("outside, the voter has lost WAL", 0, "x", vec![("b", damaged)], None),
+            ("outside, one of two voters", 1, "x", vec![("b", runs(90))], None),
+            ("outside, both voters", 1, "x", vec![("b", tagged.clone()), ("c", runs(9))], voters),
+            ("a voter alone", 1, "b", vec![], None),
+            ("the other voter may not lead", 1, "b", vec![("c", tagged)], voters),
+            ("the leader has stopped", 1, "x", vec![("a", stopped(100))], leader),
+            ("the leader had more", 1, "b", vec![("a", stopped(101))], None),
+            ("the DCS knows more than the leader", 0, "x", vec![("a", stopped(49))], None),
+            ("a voter has more than it", 1, "x", vec![("a", stopped(90)), ("b", runs(101))], None),
+            ("the leader itself", 1, "a", vec![], leader),
+            ("the leader, behind a voter", 1, "a", vec![("b", runs(101))], None),
+        ] {
+            assert_eq!(judge(quorum, name, 2, &answers), expected, "{what}");
+        }
+        assert_eq!(judge(0, "x", 2, &[("b", Probe::Answered(at(1, 900)))]), voters);
+        assert_eq!(judge(0, "x", 3, &[("b", runs(90))]), None, "promoted by hand");
     }
 }

@@ -1,7 +1,8 @@
 //! Test of every state of a small cluster, with every change and every interruption.
 //!
 //! The check does not use the formula of the code. For each set of members that may have a
-//! confirmed commit it tests whether an election could miss that commit.
+//! confirmed commit it tests whether an election could miss that commit. After each change it also
+//! tests that the loss of the primary blocks no election that it did not block before.
 
 use crate::sync::member_set::MemberSet;
 use crate::sync::quorum::{QuorumFacts, QuorumState, QuorumStep, is_safe};
@@ -46,6 +47,11 @@ impl ModelCluster {
     }
 }
 
+/// True if these standbys can elect a leader without the primary.
+fn can_elect(state: QuorumState, living: MemberSet) -> bool {
+    state.voters.intersection(living).len() > state.quorum
+}
+
 struct StateCounts {
     states: u64,
     steps: u64,
@@ -78,6 +84,7 @@ fn follow(
         counts.steps += 1;
         assert!(count <= 8, "{start:?} {facts:?} does not come to an end");
         counts.longest = counts.longest.max(count);
+        let before = state;
         match step {
             QuorumStep::Record { voters, quorum } => {
                 state = QuorumState { leader: state.me, voters, quorum, ..state };
@@ -86,6 +93,7 @@ fn follow(
                 past |= cluster.confirmed_under(state.sync, state.num);
                 state = QuorumState { sync, num, ..state };
                 facts.confirmed = MemberSet::EMPTY;
+                waited = false;
             }
             QuorumStep::Wait => {
                 assert!(!waited, "{start:?} {facts:?} waits for ever, {state:?}");
@@ -104,6 +112,14 @@ fn follow(
             !cluster.election_misses(state.voters, state.quorum, all),
             "an election may miss a commit: {start:?} {facts:?}: {step:?} leads to {state:?}"
         );
+        // INV-49, if only the chosen standbys live, and if all do.
+        let everybody = MemberSet(cluster.me().0 - 1);
+        for living in [facts.active, everybody] {
+            assert!(
+                facts.active.is_empty() || !can_elect(before, living) || can_elect(state, living),
+                "{living:?} can elect no leader: {start:?} {facts:?}: {step:?} leads to {state:?}"
+            );
+        }
         assert!(state.quorum <= state.voters.len(), "{start:?}: {state:?}");
         assert!(state.sync.is_empty() == (state.num == 0), "{start:?}: {state:?}");
         assert!(state.num <= state.sync.len(), "{start:?}: {state:?}");
@@ -146,7 +162,7 @@ fn everything(
         for active in cluster.sets() {
             for confirmed in cluster.sets().filter(|set| set.is_subset(state.sync)) {
                 for wanted in 1..=3 {
-                    let facts = QuorumFacts { active, confirmed, wanted };
+                    let facts = QuorumFacts { active, confirmed, wanted, unfit: MemberSet::EMPTY };
                     if !is_quorum && active.len() > wanted {
                         continue;
                     }
@@ -170,7 +186,7 @@ fn everything(
     counts
 }
 
-/// Proves HA-200 … HA-211, HA-309, INV-10, INV-11: with three or four standbys no state has a
+/// Proves HA-200 … HA-211, HA-309, HA-463, INV-10, INV-11, INV-49: with three or four standbys no state has a
 /// change after which an election could miss a commit, and every state reaches its target.
 #[test]
 fn quorum_mode_is_total_and_safe() {
@@ -182,13 +198,13 @@ fn quorum_mode_is_total_and_safe() {
     }
 }
 
-/// Proves HA-098, INV-9 (voters are always among the names), INV-11.
+/// Proves HA-098, HA-463, INV-9 (voters are always among the names), INV-11, INV-49.
 #[test]
 fn priority_mode_is_total_and_safe() {
     for standbys in [3, 4] {
         let counts = everything(standbys, priority::next, false);
         assert!(counts.states > 3_264);
-        assert!(counts.longest <= 6);
+        assert!(counts.longest <= 7);
     }
 }
 
@@ -198,7 +214,7 @@ fn priority_mode_is_total_and_safe() {
 fn keeping_the_last_voters_is_total_and_safe() {
     let cluster = ModelCluster { standbys: 3 };
     let none = MemberSet::EMPTY;
-    let alone = QuorumFacts { active: none, confirmed: none, wanted: 1 };
+    let alone = QuorumFacts { active: none, confirmed: none, wanted: 1, unfit: MemberSet::EMPTY };
     for start in states(&cluster, cluster.me()) {
         for unfit in cluster.sets() {
             for (next, is_quorum) in
@@ -246,7 +262,10 @@ fn no_change_is_made_twice_in_a_row() {
         for active in cluster.sets() {
             for confirmed in cluster.sets().filter(|set| set.is_subset(state.sync)) {
                 for wanted in 1..=3 {
-                    let all = changes(state, QuorumFacts { active, confirmed, wanted });
+                    let all = changes(
+                        state,
+                        QuorumFacts { active, confirmed, wanted, unfit: MemberSet::EMPTY },
+                    );
                     for pair in all.windows(2) {
                         pairs += 1;
                         let same =
@@ -276,13 +295,22 @@ fn a_successor_takes_the_record_over() {
                         let mut state = QuorumState { me, leader: old, voters, quorum, sync, num };
                         let step = quorum::next(
                             state,
-                            QuorumFacts { active: sync, confirmed: MemberSet::EMPTY, wanted: 1 },
+                            QuorumFacts {
+                                active: sync,
+                                confirmed: MemberSet::EMPTY,
+                                wanted: 1,
+                                unfit: MemberSet::EMPTY,
+                            },
                         );
                         if let QuorumStep::Names { sync, num } = step {
                             (state.sync, state.num) = (sync, num);
                         }
-                        let facts =
-                            QuorumFacts { active: sync, confirmed: MemberSet::EMPTY, wanted: 1 };
+                        let facts = QuorumFacts {
+                            active: sync,
+                            confirmed: MemberSet::EMPTY,
+                            wanted: 1,
+                            unfit: MemberSet::EMPTY,
+                        };
                         let QuorumStep::Record { voters: new, quorum: q } =
                             quorum::next(state, facts)
                         else {
@@ -325,7 +353,12 @@ fn an_unconfirmed_record_is_corrected() {
                             sync,
                             num,
                         };
-                        let facts = QuorumFacts { active: sync, confirmed, wanted: 1 };
+                        let facts = QuorumFacts {
+                            active: sync,
+                            confirmed,
+                            wanted: 1,
+                            unfit: MemberSet::EMPTY,
+                        };
                         for next in [quorum::next, priority::next] {
                             if let QuorumStep::Record { voters, quorum } = next(state, facts) {
                                 assert!(quorum <= voters.len(), "{state:?}");
@@ -376,14 +409,22 @@ fn the_order_of_the_changes() {
                 wanted: u32| {
         let me = MemberSet(8);
         let state = QuorumState { me, leader: me, voters, quorum, sync, num };
-        changes(state, QuorumFacts { active, confirmed: sync.intersection(active), wanted })
+        changes(
+            state,
+            QuorumFacts {
+                active,
+                confirmed: sync.intersection(active),
+                wanted,
+                unfit: MemberSet::EMPTY,
+            },
+        )
     };
     let wait = QuorumStep::Wait;
     let table: Vec<(&str, Vec<QuorumStep>, Vec<QuorumStep>)> = vec![
         (
             "HA-203: fewer names than voters",
             from(bcd, 2, b, 1, bc, 1),
-            vec![names(bc, 1), record(bc, 2), wait, record(bc, 1)],
+            vec![names(bc, 1), wait, record(bc, 1)],
         ),
         (
             "HA-204: more names than voters",
@@ -396,7 +437,7 @@ fn the_order_of_the_changes() {
         (
             "HA-207: some go, the quorum allows it",
             from(bc, 1, bc, 1, b, 1),
-            vec![names(b, 1), record(b, 1), wait, record(b, 0)],
+            vec![names(b, 1), wait, record(b, 0)],
         ),
         (
             "HA-207: some go, the record first",
@@ -427,4 +468,19 @@ fn the_order_of_the_changes() {
     for (what, came, expected) in table {
         assert_eq!(came, expected, "{what}");
     }
+}
+
+/// Proves HA-463 (the exception): `/sync` does not go on naming an unfit voter while its successor catches up.
+#[test]
+fn an_unfit_voter_goes_at_once() {
+    let (b, c, me, none) = (MemberSet(1), MemberSet(2), MemberSet(8), MemberSet::EMPTY);
+    let fit = QuorumFacts { active: c, confirmed: none, wanted: 1, unfit: none };
+    let unfit = QuorumFacts { unfit: b, ..fit };
+    let alone = QuorumState { me, leader: me, voters: b, quorum: 0, sync: b, num: 1 };
+    assert_eq!(priority::next(alone, fit), QuorumStep::Names { sync: b.union(c), num: 2 });
+    assert_eq!(priority::next(alone, unfit), QuorumStep::Record { voters: none, quorum: 0 });
+    let both = QuorumState { voters: b.union(c), quorum: 1, sync: c, ..alone };
+    assert_eq!(quorum::next(both, fit), QuorumStep::Wait);
+    assert_eq!(quorum::next(both, unfit), QuorumStep::Record { voters: c, quorum: 1 });
+    assert_eq!(priority::next(both, unfit), QuorumStep::Record { voters: none, quorum: 0 });
 }

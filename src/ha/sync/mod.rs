@@ -14,6 +14,7 @@
 //! standby_names     the text of synchronous_standby_names
 //! promotion         /sync, before a standby becomes a primary
 //! election_votes    what /sync demands of a candidate
+//! witness           members that may not lead help another one to: with their WAL, or with the end of it
 //! standby_fence     the standbys detach from a primary that may still run, before another member is promoted
 //! unknown_standbys  connections under a member's name that are not the member's
 //! withdraw          takes a standby out of all this before it stops or restarts
@@ -32,6 +33,7 @@ pub mod standby_names;
 pub(crate) mod state;
 pub mod unknown_standbys;
 pub mod withdraw;
+pub mod witness;
 
 #[cfg(test)]
 mod exhaustive;
@@ -69,6 +71,27 @@ pub fn needs_votes(settings: &HaSettings, record: &SyncState) -> bool {
         SynchronousMode::Quorum => true,
         SynchronousMode::Priority | SynchronousMode::Off => record.quorum > 0,
     }
+}
+
+/// False if `/config` lets commits return before a standby has them. `/sync` then says nothing about what a failover loses.
+/// (HA-461)
+pub fn do_commits_wait(view: &ClusterView) -> bool {
+    let value =
+        view.config_value("postgresql").and_then(|it| it.pointer("/parameters/synchronous_commit"));
+    let text = value.map(|it| it.as_str().map_or_else(|| it.to_string(), str::to_owned));
+    let is_local = |text: String| {
+        ["local", "off", "false", "no", "0"].iter().any(|word| text.eq_ignore_ascii_case(word))
+    };
+    !text.is_some_and(is_local)
+}
+
+/// True if a change of the leader to this member loses no confirmed commit, however far it lags: it has them all, or it
+/// streams and gets them before the leader has stopped. (HA-461)
+pub fn is_lag_harmless(view: &ClusterView, record: &SyncState, name: &MemberName) -> bool {
+    let state = view.member(name).and_then(|member| member.data.replication_state.as_deref());
+    do_commits_wait(view)
+        && record.voters.iter().any(|voter| is_same_name(voter, name))
+        && (record.quorum == 0 || state == Some("streaming"))
 }
 
 /// Compares two names without regard to case, as PostgreSQL does.

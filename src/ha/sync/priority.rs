@@ -1,8 +1,9 @@
 //! Priority mode: every voter has every confirmed commit. So `/sync` shrinks before
-//! `synchronous_standby_names` does, and grows after it. (HA-098)
+//! `synchronous_standby_names` does, and grows after it. It becomes empty only if no standby
+//! can be chosen. (HA-098, HA-463)
 
 use crate::sync::member_set::MemberSet;
-use crate::sync::quorum::{QuorumFacts, QuorumState, QuorumStep, is_safe};
+use crate::sync::quorum::{self, QuorumFacts, QuorumState, QuorumStep, is_safe, may_keep_voters};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Returns the next change towards `voters = sync = active`, where each commit waits for all of
@@ -11,9 +12,12 @@ pub fn next(state: QuorumState, facts: QuorumFacts) -> QuorumStep {
     if state.leader != state.me {
         return QuorumStep::Record { voters: MemberSet::EMPTY, quorum: 0 }; // steps 1 and 2
     }
-    // This `/sync` dates from quorum mode, so not every voter has all commits. Members that know of
-    // priority mode would assume that.
+    // This `/sync` dates from quorum mode, so not every voter has all commits. Patroni's members
+    // would assume that, and are therefore unfit. Without them the quorum is lowered step by step.
     if state.quorum > 0 {
+        if facts.unfit.is_empty() && !facts.active.is_empty() {
+            return quorum::next(state, QuorumFacts { wanted: facts.active.len(), ..facts });
+        }
         return QuorumStep::Record { voters: MemberSet::EMPTY, quorum: 0 };
     }
     if !is_safe(state.voters, 0, state.sync, state.num) {
@@ -40,5 +44,22 @@ pub fn next(state: QuorumState, facts: QuorumFacts) -> QuorumStep {
     if state.voters.is_subset(sync) || is_mutated(Mutation::NamesShrinkFirst) {
         return QuorumStep::Names { sync, num }; // steps 6 and 7
     }
-    QuorumStep::Record { voters: state.voters.intersection(sync), quorum: 0 } // step 5
+    let staying = state.voters.intersection(sync);
+    if staying.is_empty() && !sync.is_empty() && may_keep_voters(state, facts) {
+        return replace_all_voters(state, facts);
+    }
+    QuorumStep::Record { voters: staying, quorum: 0 } // step 5
+}
+
+/// Lets commits wait for the old voters and the new ones, until a new one has every commit. (HA-463)
+fn replace_all_voters(state: QuorumState, facts: QuorumFacts) -> QuorumStep {
+    let ready = facts.active.intersection(facts.confirmed);
+    let both = state.voters.union(facts.active);
+    if !ready.is_empty() {
+        QuorumStep::Record { voters: ready, quorum: 0 }
+    } else if state.sync == both {
+        QuorumStep::Wait
+    } else {
+        QuorumStep::Names { sync: both, num: both.len() }
+    }
 }

@@ -54,7 +54,9 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> PromotionReadiness {
         (SynchronousMode::Quorum, Some(_)) => take_over_voters(cycle).await,
         // HA-402. Under a `/sync` from quorum mode, not every voter has all commits.
         (SynchronousMode::Priority, Some(record))
-            if cycle.settings.synchronous.strict && record.value.quorum == 0 =>
+            if record.value.quorum == 0
+                && (cycle.settings.synchronous.strict
+                    || has_lost_no_member(cycle, &record.value)) =>
         {
             take_over_voters(cycle).await
         }
@@ -69,6 +71,13 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> PromotionReadiness {
     }
     cycle.loop_state.sync.promoted_at = Some(cycle.now());
     PromotionReadiness::Ready
+}
+
+/// True after a switchover, and if the leader of the record is promoted again. The members of the record then connect in a
+/// moment, and without them the loss of this primary would leave no member that can be elected. (HA-464)
+fn has_lost_no_member(cycle: &Cycle<'_>, record: &SyncState) -> bool {
+    cycle.loop_state.election.was_switchover()
+        || record.leader.as_ref().is_some_and(|leader| is_same_name(leader, cycle.my_name()))
 }
 
 /// True if the record names another member for which `synchronous_cross_site` lets no commit here wait.

@@ -11,6 +11,9 @@
 //!   voters remain, and the standbys that were seen to have all WAL from before.
 //!
 //! Without voters only the leader itself can be elected, and it has everything.
+//!
+//! A third invariant is about availability: while a standby can be chosen, no change replaces a record under which the
+//! voters alone can elect a leader by one under which they cannot. (HA-463, INV-49)
 
 use crate::sync::member_set::MemberSet;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -40,6 +43,8 @@ pub struct QuorumFacts {
     pub confirmed: MemberSet,
     /// The number of confirmations that a commit should wait for; at least one.
     pub wanted: u32,
+    /// The members for which `/sync` must not vouch a moment longer, even if no standby can be elected then.
+    pub unfit: MemberSet,
 }
 
 impl QuorumFacts {
@@ -47,7 +52,7 @@ impl QuorumFacts {
     /// voters, as many as before. Then those still have every commit, and may still lead. (HA-400)
     pub fn with_last_voters(self, state: QuorumState, unfit: MemberSet) -> Self {
         let wanted = state.voters.len().saturating_sub(state.quorum).max(1);
-        Self { active: state.voters.without(unfit), wanted, ..self }
+        Self { active: state.voters.without(unfit), wanted, unfit, ..self }
     }
 }
 
@@ -153,9 +158,9 @@ fn adjust_record(state: QuorumState, facts: QuorumFacts) -> QuorumStep {
     if is_mutated(Mutation::QuorumOffByOne) {
         quorum = quorum.saturating_sub(1);
     }
-    let is_first_record = state.voters.is_empty() && quorum == voters.len();
-    if is_first_record && !voters.is_empty() {
-        return QuorumStep::Wait; // HA-211: not worth a write
+    // No voter is known to have the earlier commits yet. The old record still describes them. (HA-211, HA-463)
+    if quorum == voters.len() && !voters.is_empty() && may_keep_voters(state, facts) {
+        return QuorumStep::Wait;
     }
     if (state.voters, state.quorum) != (voters, quorum) {
         return QuorumStep::Record { voters, quorum };
@@ -163,12 +168,18 @@ fn adjust_record(state: QuorumState, facts: QuorumFacts) -> QuorumStep {
     if quorum > target { QuorumStep::Wait } else { QuorumStep::Done }
 }
 
+/// True if the present voters may stay in `/sync` until others can take their place. (HA-463)
+pub fn may_keep_voters(state: QuorumState, facts: QuorumFacts) -> bool {
+    state.voters.intersection(facts.unfit).is_empty()
+        && (state.voters.is_empty() || !is_mutated(Mutation::RecordPassesUnelectable))
+}
+
 /// Changes `/sync` first, because the names cannot change safely under it. Among the records that
-/// allow the change it chooses the one that tolerates the loss of most voters. (HA-204, HA-207,
-/// HA-209)
+/// allow the change it prefers those under which the chosen standbys alone can elect a leader, and then
+/// the one that tolerates the loss of most voters. (HA-204, HA-207, HA-209, HA-463)
 fn relax_record(state: QuorumState, facts: QuorumFacts, sync: MemberSet, num: u32) -> QuorumStep {
     let all_named = state.voters.union(state.sync).union(sync);
-    let mut best = (MemberSet::EMPTY, 0, 0);
+    let mut best = (MemberSet::EMPTY, 0, (false, 0));
     for voters in [sync, state.voters.intersection(sync), state.voters.union(sync), all_named] {
         let Some(least) = min_quorum(state, facts, voters) else { continue };
         let after = voters.union(sync).len().saturating_sub(num);
@@ -176,9 +187,9 @@ fn relax_record(state: QuorumState, facts: QuorumFacts, sync: MemberSet, num: u3
         if quorum > voters.len() {
             continue;
         }
-        let may_miss = voters.len() - quorum;
-        if may_miss > best.2 {
-            best = (voters, quorum, may_miss);
+        let rank = (voters.intersection(sync).len() > quorum, voters.len() - quorum);
+        if rank > best.2 {
+            best = (voters, quorum, rank);
         }
     }
     QuorumStep::Record { voters: best.0, quorum: best.1 }

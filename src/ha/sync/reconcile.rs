@@ -3,14 +3,14 @@
 //! HA-201 … HA-214)
 
 use crate::cycle::context::Cycle;
-use crate::sync::quorum::QuorumState;
+use crate::sync::quorum::{QuorumFacts, QuorumState};
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::standby_names::{PLACEHOLDER, StandbyNames};
 use crate::sync::state::SyncTracking;
 use crate::sync::{candidates, is_configured, is_requested, standby_fence, unknown_standbys};
 use hathi_dcs::{DcsError, Expect, Lsn, Millis, SyncState};
 use hathi_model::observation::ServerStatus;
-use hathi_model::settings::{HaSettings, SynchronousMode};
+use hathi_model::settings::HaSettings;
 
 /// Time limit for one change of the names to be in force.
 const NAMES_LIMIT_MS: u64 = 3_000;
@@ -105,18 +105,18 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
     Some(cycle.now().plus(200))
 }
 
-/// True while the standbys still connect after a promotion. Until then nothing is taken back.
-/// (HA-200)
+/// True while the standbys still connect after a promotion or a start. Until then nothing is taken back.
+/// (HA-200, HA-464)
 fn awaits_standbys_after_promotion(cycle: &mut Cycle<'_>, snapshot: &SyncSnapshot) -> bool {
-    let quorum = cycle.settings.synchronous.mode == SynchronousMode::Quorum;
     let QuorumState { me, leader, sync, .. } = snapshot.state;
     let now = cycle.now();
     let loop_wait = cycle.settings.timing.loop_wait_ms();
-    let is_just_promoted =
-        cycle.loop_state.sync.promoted_at.is_some_and(|at| now.since(at) < loop_wait);
-    let has_no_common = snapshot.facts.active.intersection(sync).is_empty();
-    let is_waiting =
-        quorum && is_just_promoted && leader == me && !sync.is_empty() && has_no_common;
+    let began_at = cycle.loop_state.sync.promoted_at.unwrap_or_default().max(cycle.pg.state_since);
+    let QuorumFacts { active, unfit, .. } = snapshot.facts;
+    let is_waiting = now.since(began_at) < loop_wait
+        && leader == me
+        && !sync.is_subset(unfit)
+        && active.is_empty();
     if is_waiting {
         cycle.add_reason("HA-200", "the standbys have not connected yet");
     }

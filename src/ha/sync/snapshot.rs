@@ -60,8 +60,9 @@ impl SyncSnapshot {
             directory.set_of_all(&candidates::confirmed_standbys(pg, mark))?.intersection(sync);
         let quorum = u32::try_from(record.quorum).unwrap_or(u32::MAX);
         let state = QuorumState { me, leader, voters, quorum, sync, num };
-        let mut facts =
-            QuorumFacts { active, confirmed, wanted: candidates::wanted_count(settings) };
+        let unfit = directory.set_of_all(&candidates::unfit_members(settings, view, pg))?;
+        let wanted = candidates::wanted_count(settings);
+        let mut facts = QuorumFacts { active, confirmed, wanted, unfit };
         if settings.synchronous.strict && active.is_empty() {
             let unfit = record.voters.iter().filter(|voter| {
                 !candidates::may_stay_voter(view, pg, voter)

@@ -42,7 +42,9 @@ pub struct FenceState {
 /// Returns `/sync` and its leader, if that is another member which may still confirm commits under it. The record counts
 /// even if `/config` has the mode off, because that member may not know. (F5)
 fn former_primary(cycle: &Cycle<'_>) -> Option<(MemberName, Stored<SyncState>)> {
-    let record = cycle.view.sync.as_ref().filter(|record| !record.value.voters.is_empty())?;
+    // Under a record without voters, only the word of its leader is a fence. (HA-460)
+    let binds = active_record(&cycle.settings, &cycle.view).is_some();
+    let record = cycle.view.sync.as_ref().filter(|it| binds || !it.value.voters.is_empty())?;
     let primary =
         record.value.leader.as_ref().filter(|leader| !is_same_name(leader, cycle.my_name()))?;
     let applies = !cycle.settings.pause && !standby_cluster::is_in_force(cycle);
@@ -64,7 +66,7 @@ fn ask(
 /// Detaches this standby before an election. `Some`: it has just done so, and ends the cycle to let the others know.
 /// (HA-410)
 pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
-    let (primary, _) = former_primary(cycle)?;
+    let (primary, _) = former_primary(cycle).filter(|(_, it)| !it.value.voters.is_empty())?;
     if !matches!(cycle.pg.server, ServerStatus::Standby(_)) || is_detached_from(cycle, &primary) {
         return None;
     }

@@ -42,6 +42,7 @@ pub async fn run(task: Task, context: TaskContext) -> TaskReport {
                 conn_url: String::new(),
                 remote: false,
                 alias: false,
+                lacks_slot: false,
             };
             reinitialize::clone(&context, &no_source, None, CloneMethod::WithoutLeader).await
         }

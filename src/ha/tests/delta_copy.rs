@@ -69,7 +69,13 @@ fn a_reinitialize_chooses_its_way_and_its_source() {
 /// Proves HA-360 and INV-20: the server stops only after the check, and the data go only with a permission.
 #[test]
 fn a_refusal_removes_data_only_where_a_full_copy_may_follow() {
-    let leader = Upstream { name: "b".into(), conn_url: "x".into(), remote: false, alias: false };
+    let leader = Upstream {
+        name: "b".into(),
+        conn_url: "x".into(),
+        remote: false,
+        alias: false,
+        lacks_slot: false,
+    };
     let full = || Err(DeltaRefusal::UseFullCopy("why".into()));
     for (results, has_fallback, expected) in [
         ([Ok(()), Ok(())], true, "delta stop delta start"),

@@ -179,6 +179,7 @@ fn useless_repetitions_become_rare() {
         conn_url: "postgres://b:5432/postgres".into(),
         remote: false,
         alias: false,
+        lacks_slot: false,
     };
     let renewal = |why| Task::Reinitialize { source: source(), follow: source(), why };
     for (task, expected) in [

@@ -18,7 +18,7 @@ use hathi_model::upstream::Upstream;
 
 fn upstream(name: &str) -> Upstream {
     let conn_url = format!("postgres://{name}:5432/postgres");
-    Upstream { name: name.into(), conn_url, remote: false, alias: false }
+    Upstream { name: name.into(), conn_url, remote: false, alias: false, lacks_slot: false }
 }
 
 /// Returns the place of the first call that begins with each of these texts. Fails if one is missing.

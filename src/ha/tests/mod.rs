@@ -32,3 +32,4 @@ mod tasks;
 mod timeline_origin;
 mod unfinished_rewind;
 mod watchdog;
+mod witnesses;

@@ -75,7 +75,13 @@ fn a_crash_recovery_that_takes_too_long() {
 
 fn standby_of_b() -> StartMode {
     let conn_url = "postgres://b:5432/postgres".into();
-    StartMode::AsStandby(Some(Upstream { name: "b".into(), conn_url, remote: false, alias: false }))
+    StartMode::AsStandby(Some(Upstream {
+        name: "b".into(),
+        conn_url,
+        remote: false,
+        alias: false,
+        lacks_slot: false,
+    }))
 }
 
 /// Proves PG-060 (the steps of a restart), REST-220 (rows 8 … 10), INV-19 (not after the lease ended).
@@ -113,6 +119,7 @@ fn what_reinitialize_does() {
         conn_url: "x".into(),
         remote: false,
         alias: false,
+        lacks_slot: false,
     };
     for (why, expected) in [
         (

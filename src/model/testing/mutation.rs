@@ -80,8 +80,10 @@ pub enum Mutation {
     QuorumOffByOne,
     /// An election in quorum mode does not count votes. (HA-095 g)
     VotesAreIgnored,
-    /// A member that `/sync` does not name may lead. (HA-094)
+    /// A member that `/sync` does not name may lead without a proof. (HA-094)
     AnybodyIsSynchronous,
+    /// A change of `/sync` passes through a record under which no standby can be elected. (HA-463, INV-49)
+    RecordPassesUnelectable,
     /// Promotes with the `/sync` of the former leader. (HA-099)
     PromoteUnprepared,
     /// Promotes the leader of a standby cluster. (HA-110)

@@ -72,6 +72,7 @@ pub fn recovery_parameters(
                 values.insert("primary_conninfo".into(), info.to_text(major));
                 let slot = match remote {
                     Some(remote) => remote.primary_slot_name.clone(), // PG-215
+                    None if upstream.as_ref().is_some_and(|it| it.lacks_slot) => None, // HA-462
                     None => Some(settings.name.to_string()),
                 };
                 if let Some(slot) = slot.filter(|_| settings.use_slots) {
@@ -304,6 +305,7 @@ mod tests {
         let upstream = |name: &str, port: u16| Upstream {
             remote: false,
             alias: false,
+            lacks_slot: false,
             name: MemberName::from(name),
             conn_url: format!("postgres://127.0.0.1:{port}/postgres"),
         };
@@ -330,7 +332,13 @@ mod tests {
         });
         let follow = |settings: &PostgresSettings, conn_url: &str, remote: bool| {
             let name = MemberName::from("x");
-            let upstream = Upstream { name, conn_url: conn_url.into(), remote, alias: false };
+            let upstream = Upstream {
+                name,
+                conn_url: conn_url.into(),
+                remote,
+                alias: false,
+                lacks_slot: false,
+            };
             recovery_parameters(settings, &RecoverySettings::Standby(Some(upstream)), 15)
         };
         let block = follow(&settings, "postgres://127.0.0.1:22432/postgres", true);

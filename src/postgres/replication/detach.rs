@@ -9,6 +9,7 @@ use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
 use hathi_model::observation::ServerStatus;
 use hathi_pgclient::session::SqlError;
+use hathi_process::ProcessId;
 use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,6 +17,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Time in milliseconds after which a login or a query is taken to wait for a lock of the dead primary.
+const QUERY_LIMIT_MS: u64 = 500;
+/// Number of times that the startup process has to answer a signal, where no query can tell what it does.
+const QUIET_ROUNDS: u32 = 3;
 /// Time in milliseconds after which a standby that does not stream gets its archive back.
 const STREAM_LIMIT_MS: u64 = 5_000;
 
@@ -37,7 +42,6 @@ impl Follower {
     pub(crate) async fn detach(self: &Arc<Self>, by: Deadline) -> Result<(), PgError> {
         self.reload_to_follow(None).await?;
         self.is_detached.store(true, Ordering::Release);
-        let failed = |why: SqlError| PgError::failed("detach", why.to_string());
         let postmaster = self
             .supervisor
             .postmaster()
@@ -46,34 +50,17 @@ impl Follower {
         // The postmaster passes the reload on as well, but nothing shows when it has done so.
         let signal_startup = move || {
             hathi_process::startup_process(postmaster)
-                .map(|it| hathi_process::kill(it, Signal::HUP))
+                .inspect(|it| hathi_process::kill(*it, Signal::HUP))
         };
-        run_blocking(signal_startup)
+        let startup = run_blocking(signal_startup)
             .await
             .flatten()
             .ok_or_else(|| PgError::failed("detach", "it is no standby"))?;
         let end_receiver = async {
-            let session = self.supervisor.connect(0, by).await.map_err(failed)?;
-            let mut positions = BTreeSet::new();
-            loop {
-                // In this order: a receiver that was started with the old configuration is found afterwards.
-                let rows = session.rows(STARTUP_QUERY, by).await.map_err(failed)?;
-                let column =
-                    |name: &str| rows.first().and_then(|row| row.try_get(name).ok().flatten());
-                positions.extend(column("replayed").map(str::to_owned));
-                let has_reloaded =
-                    column("rests") == Some("t") || positions.len() >= PROGRESS_POSITIONS;
-                match self.supervisor.wal_receiver().await {
-                    // `pg_terminate_backend` refuses this process.
-                    Some(receiver) => hathi_process::kill(receiver, Signal::TERM),
-                    None if has_reloaded
-                        && session.rows(RECEIVER_QUERY, by).await.map_err(failed)?.is_empty() =>
-                    {
-                        return Ok(());
-                    }
-                    None => {}
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
+            match self.end_receiver_by_queries(by).await {
+                Ok(()) => Ok(()),
+                Err(_) if !by.left().is_zero() => self.end_receiver_by_signals(startup).await,
+                Err(why) => Err(PgError::failed("detach", why.to_string())),
             }
         };
         tokio::select! {
@@ -81,6 +68,58 @@ impl Follower {
             never = self.supervisor.end_replay_conflicts("the end of the stream") => match never {},
         }
         self.monitor.expire_row();
+        Ok(())
+    }
+
+    /// Ends receivers until queries show that the startup process has read the configuration.
+    async fn end_receiver_by_queries(&self, by: Deadline) -> Result<(), SqlError> {
+        let soon = || by.earlier(Deadline::in_ms(QUERY_LIMIT_MS));
+        let session = self.supervisor.connect(0, soon()).await?;
+        let mut positions = BTreeSet::new();
+        loop {
+            // In this order: a receiver that was started with the old configuration is found afterwards.
+            let rows = session.rows(STARTUP_QUERY, soon()).await?;
+            let column = |name: &str| rows.first().and_then(|row| row.try_get(name).ok().flatten());
+            positions.extend(column("replayed").map(str::to_owned));
+            let has_reloaded =
+                column("rests") == Some("t") || positions.len() >= PROGRESS_POSITIONS;
+            match self.supervisor.wal_receiver().await {
+                // `pg_terminate_backend` refuses this process.
+                Some(receiver) => hathi_process::kill(receiver, Signal::TERM),
+                None if has_reloaded && session.rows(RECEIVER_QUERY, soon()).await?.is_empty() => {
+                    return Ok(());
+                }
+                None => {}
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Does the same on a standby that serves no query, because its catalogs are locked or its connections are taken. The
+    /// startup process has read the configuration when it has woken up for the signal and gone to sleep again, unless it
+    /// waits for a session, which its title shows. (PG-871)
+    async fn end_receiver_by_signals(&self, startup: ProcessId) -> Result<(), PgError> {
+        let look = move || {
+            startup.alive()?;
+            let sleeps = hathi_process::sleep_count(startup.pid)?;
+            hathi_process::kill(startup, Signal::HUP);
+            Some((sleeps, hathi_process::title(startup.pid).trim_end().ends_with(" waiting")))
+        };
+        let (mut quiet_rounds, mut before) = (0, None);
+        while quiet_rounds < QUIET_ROUNDS {
+            let (sleeps, is_held) = run_blocking(look)
+                .await
+                .flatten()
+                .ok_or_else(|| PgError::failed("detach", "the startup process is gone"))?;
+            let receiver = self.supervisor.wal_receiver().await;
+            if let Some(receiver) = receiver {
+                hathi_process::kill(receiver, Signal::TERM);
+            }
+            let has_slept = before.replace(sleeps).is_some_and(|before| sleeps > before);
+            let is_quiet = receiver.is_none() && !is_held;
+            quiet_rounds = if is_quiet { quiet_rounds + u32::from(has_slept) } else { 0 };
+            tokio::time::sleep(3 * POLL_INTERVAL).await;
+        }
         Ok(())
     }
 

@@ -188,6 +188,7 @@ impl Node for LocalUpgrader {
             conn_url: conn_url.to_owned(),
             remote: false,
             alias: false,
+            lacks_slot: false,
         };
         let followed =
             self.postgres.follow_by_reload(Some(&upstream), Deadline::in_ms(STREAM_LIMIT_MS)).await;

@@ -154,12 +154,14 @@ async fn no_leader() {
     book.run(&mut cluster, 1, "End the pause").await;
     assert_eq!(whole(&cluster).await, 0);
 
-    cluster.stop_agent(0).await;
+    // After a clean stop the standby would take over.
+    cluster.kill_node(0);
+    wait_for_free_lock(&cluster).await;
     book.observe(&cluster, 1, "Find the cause", "not among the synchronous").await;
     book.run(&mut cluster, 0, "Bring the former primary back").await;
     assert_eq!(whole(&cluster).await, 0);
 
-    cluster.stop_agent(0).await;
+    cluster.kill_node(0);
     wait_for_free_lock(&cluster).await;
     book.run(&mut cluster, 1, "Promote a standby").await;
     shows(&cluster, 1, "SELECT pg_is_in_recovery() FROM kept", "f").await;

@@ -148,6 +148,7 @@ impl Node {
         Upstream {
             remote: false,
             alias: false,
+            lacks_slot: false,
             name: MemberName::from(self.name),
             conn_url: format!("postgres://127.0.0.1:{port}/postgres"),
         }

@@ -6,6 +6,7 @@ mod chaos;
 mod clocks;
 mod control;
 mod cuts;
+mod election;
 mod fast_failover;
 mod frozen;
 mod identity;

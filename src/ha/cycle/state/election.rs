@@ -42,10 +42,18 @@ pub struct ElectionState {
 }
 
 impl ElectionState {
-    /// Ends the waits that a new view makes needless.
-    pub fn on_view(&mut self, view: &ClusterView) {
-        self.leaderless.take_if(|_| view.leader.is_some());
+    /// Ends the waits that a new view makes needless. `before`: the view that was read last.
+    pub fn on_view(&mut self, view: &ClusterView, before: Option<&ClusterView>) {
+        // Only a leader writes these records. It may have come and gone between the two reads.
+        let was_led = before.is_some_and(|it| it.status != view.status || it.sync != view.sync);
+        self.leaderless.take_if(|_| view.leader.is_some() || was_led);
         self.idle_initialize.take_if(|_| view.leader.is_some() || !view.is_bootstrapping());
+    }
+
+    /// True if this member has won its last race in a switchover.
+    pub fn was_switchover(&self) -> bool {
+        let request = self.race_view.as_ref().and_then(|view| view.pending_failover());
+        request.is_some_and(|it| it.value.leader.is_some())
     }
 
     /// Keeps this member out of elections for a ttl from now. (HA-083)

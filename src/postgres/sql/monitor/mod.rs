@@ -27,6 +27,8 @@ pub(crate) struct LastKnown {
     /// The time of that answer; `None` if the agent has changed the reported state since.
     pub row_at: Option<Instant>,
     pub is_primary: Option<bool>,
+    /// The last monitoring query took so long that it may have waited for a lock. (PG-652)
+    pub is_query_overdue: bool,
     /// The newest timeline that a standby reported, and the start time of that server. (PG-312)
     pub timeline: Option<(String, Timeline)>,
     /// `recovery_target_timeline` of the last start, and below that of the next one; `None`: `latest`. (HA-380)

@@ -23,6 +23,8 @@ use tokio_postgres::error::SqlState;
 const QUERY_LIMIT_MS: u64 = 500;
 /// Time after which a monitoring query without an answer may be waiting for a lock.
 const LOCK_SUSPICION_DELAY: Duration = Duration::from_millis(400);
+/// The same after a query that did wait. Another member gives this one half a second to tell its position.
+const LOCK_RECHECK_DELAY: Duration = Duration::from_millis(150);
 
 /// What a server has said about itself.
 pub(crate) enum ServerAnswer {
@@ -47,7 +49,10 @@ impl Monitor {
     /// and clients may hold all connections. Neither must keep the standby out of the election. (PG-652)
     pub(crate) async fn query_status(&self, by: Deadline) -> Result<ServerAnswer, SqlError> {
         let instead = async {
-            tokio::time::sleep(LOCK_SUSPICION_DELAY).await;
+            let was_locked = self.last_known.lock().is_query_overdue;
+            tokio::time::sleep(if was_locked { LOCK_RECHECK_DELAY } else { LOCK_SUSPICION_DELAY })
+                .await;
+            self.last_known.lock().is_query_overdue = true;
             self.query_status_by_replication(by).await
         };
         let queried = tokio::select! {
@@ -56,7 +61,10 @@ impl Monitor {
             Some(standby) = instead => return Ok(ServerAnswer::Standby(standby)),
         };
         let mut row = match queried {
-            Ok(row) => self.complete_timeline(row, by).await,
+            Ok(row) => {
+                self.last_known.lock().is_query_overdue = false;
+                self.complete_timeline(row, by).await
+            }
             Err(why) if why.code() == Some(SqlState::TOO_MANY_CONNECTIONS.code()) => {
                 return self
                     .query_status_by_replication(by)
@@ -144,7 +152,11 @@ impl Monitor {
         let ServerStatus::Standby(standby) = &mut row.server else { return row };
         let replayed = match row.received_timeline {
             Some(_) => None,
-            None => self.replayed_timeline(by.earlier(Deadline::in_ms(QUERY_LIMIT_MS))).await,
+            // Even this login waits for a lock on `pg_authid`, and the row must still be in time.
+            None => {
+                let limit = (by.left() * 2 / 3).min(Duration::from_millis(QUERY_LIMIT_MS));
+                tokio::time::timeout(limit, self.replayed_timeline(by)).await.ok().flatten()
+            }
         };
         let reported = row.received_timeline.max(replayed);
         let started = &row.details.postmaster_start_time;

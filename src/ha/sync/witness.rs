@@ -1,0 +1,63 @@
+//! Witnesses: members of `/sync` that do not lead themselves, and help another member to. (HA-462, HA-465)
+
+use crate::cycle::context::Cycle;
+use crate::peers;
+use crate::rules::eligibility;
+use crate::switchover::request::PROBE_LIMIT_MS;
+use crate::sync::{active_record, is_same_name};
+use futures::stream::StreamExt;
+use hathi_dcs::{ClusterView, Deadline, Freshness, MemberName, Timeline};
+use hathi_model::observation::WalEnd;
+use hathi_model::ports::Ports;
+use hathi_model::upstream::{FollowChange, Upstream};
+
+/// Time limit in milliseconds for a change of the upstream, and for one read of the DCS.
+const STEP_LIMIT_MS: u64 = 2_000;
+/// Time between two looks for a successor, in milliseconds.
+const POLL_INTERVAL_MS: u64 = 100;
+
+/// Streams from a standby that may have confirmed commits which this candidate lacks. That confirms nothing to a primary, so
+/// a detachment still holds. (HA-462)
+pub async fn catch_up(cycle: &mut Cycle<'_>, source: &MemberName) {
+    let settings = &cycle.settings;
+    let may_stream = !settings.pause && !settings.nostream && settings.standby_cluster.is_none();
+    let Some(upstream) = cycle.upstream(source).filter(|_| may_stream) else { return };
+    let upstream = Upstream { lacks_slot: true, ..upstream };
+    let by = cycle.deadline(STEP_LIMIT_MS);
+    match cycle.ports.postgres.follow_change(Some(&upstream), by).await {
+        FollowChange::Nothing | FollowChange::Restart => {}
+        FollowChange::Reload => {
+            let result = cycle.ports.postgres.follow_by_reload(Some(&upstream), by).await;
+            let failure = result.err().map(|error| format!(": {error}")).unwrap_or_default();
+            cycle.add_reason("HA-462", format!("fetching the last WAL from {source}{failure}"));
+        }
+    }
+}
+
+/// Keeps the agent of a stopped leader alive until another member has taken over `/sync`, for at most half a ttl. Its answers
+/// show where the WAL ends, so a successor needs no voter, which may be stopping as well. (HA-465)
+pub async fn wait_for_successor(ports: &Ports, mut view: ClusterView, end: WalEnd) {
+    let settings = ports.configuration.settings();
+    let until = ports.clock.now().plus(settings.timing.ttl_ms() / 2);
+    let deadline = |limit_ms| Deadline(ports.clock.now().plus(limit_ms).min(until));
+    while ports.clock.now() < until {
+        let leader = active_record(&settings, &view).and_then(|it| it.value.leader.as_ref());
+        if !leader.is_some_and(|leader| is_same_name(leader, &settings.me)) {
+            return;
+        }
+        let others = view.members.iter().filter(|member| member.name != settings.me);
+        let others = others.filter_map(|it| Some((it.name.clone(), it.data.api_url.clone()?)));
+        let answers = peers::probe_members(ports, &view, others, deadline(PROBE_LIMIT_MS));
+        let has_successor = answers.any(|(_, probe)| {
+            std::future::ready(eligibility::can_take_over(&probe, end.lsn, 0, Timeline(0)).is_ok())
+        });
+        if !has_successor.await {
+            return;
+        }
+        ports.clock.sleep_until(deadline(POLL_INTERVAL_MS).0).await;
+        // The embedded store may be choosing a leader, because other members stop, too.
+        if let Ok(newer) = ports.dcs.load(Freshness::Latest, deadline(STEP_LIMIT_MS)).await {
+            view = newer;
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! Synchronous elections in which the usual successor cannot lead, or all standbys lag. (HA-460 … HA-467)
+
+use crate::switchover::request::candidate_criteria;
+use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, member, replica_at};
+use crate::tests::synchronous::{leader, recorded, records};
+use hathi_dcs::{Failover, Failsafe, Lsn, Stored, Timeline, Version};
+use hathi_model::heartbeat::{Detachment, Heartbeat};
+use hathi_model::observation::SynchronousCommit;
+use hathi_model::peers::PeerStatus;
+use hathi_model::settings::SynchronousMode;
+use hathi_model::settings::SynchronousMode::{Priority, Quorum};
+
+/// a is at position 1000, the primary b is dead, and c has detached at `lsn`.
+fn after_death(mode: SynchronousMode, voters: &[&str], quorum: u64, lsn: u64) -> Scenario {
+    Scenario::leaderless().set(|script| {
+        script.settings.synchronous.mode = mode;
+        script.view.sync = Some(recorded("b", voters, quorum, 7));
+        script.probes.remove("b");
+        script.probes.insert("c", replica_at(lsn));
+        let detachment =
+            Some(Detachment { from: "b".into(), timeline: Timeline(1), lsn: Lsn(lsn) });
+        script.heartbeats.insert("c", Heartbeat { detachment, ..Heartbeat::default() });
+    })
+}
+
+fn forbid_c(script: &mut TestWorld) {
+    let status = script.probes["c"].clone();
+    script.probes.insert("c", PeerStatus { nofailover: true, ..status });
+}
+
+/// Runs the cycle in which a detaches, and returns the next one.
+fn race(scene: &mut Scenario) -> CycleOutcome {
+    assert!(scene.cycle().did("detach"));
+    scene.cycle()
+}
+
+/// Proves HA-460 and HA-094.
+#[test]
+fn a_member_outside_sync_leads_if_the_voter_may_not() {
+    for mode in [Priority, Quorum] {
+        let came = race(&mut after_death(mode, &["c"], 0, 1000).set(forbid_c));
+        assert!(came.did("acquire"), "{mode:?}: {came:?}");
+        let mut unfenced = after_death(mode, &["c"], 0, 1000)
+            .set(forbid_c)
+            .set(|script| drop(script.heartbeats.insert("c", Heartbeat::default())));
+        let came = race(&mut unfenced);
+        assert!(came.fired("HA-411") && !came.did("acquire"), "{mode:?}: {came:?}");
+    }
+    let came = race(&mut after_death(Priority, &["c"], 0, 900));
+    assert!(came.fired("HA-094") && !came.did("acquire"), "the voter goes first: {came:?}");
+}
+
+/// Proves HA-460: under a record without voters, the former primary must say that it has stopped.
+#[test]
+fn the_former_leader_is_a_witness_only_if_it_writes_no_more() {
+    for may_write in [true, false] {
+        let mut scene = after_death(Quorum, &[], 0, 900).set(|script| {
+            script.probes.insert("b", replica_at(1000));
+            script.heartbeats.insert("b", Heartbeat { may_write, ..Heartbeat::default() });
+        });
+        let came = scene.cycle();
+        assert_eq!(came.did("acquire"), !may_write, "{came:?}");
+    }
+}
+
+/// Proves HA-461 (the election).
+#[test]
+fn the_lag_binds_only_where_sync_proves_nothing() {
+    let far = |script: &mut TestWorld| script.view.status.optime = Lsn(900_000_000);
+    for (mode, voters, quorum) in [(Priority, &["a"][..], 0), (Quorum, &["a", "c"][..], 1)] {
+        let came = race(&mut after_death(mode, voters, quorum, 900).set(far));
+        assert!(came.did("acquire"), "{mode:?}: {came:?}");
+        let mut local = after_death(mode, voters, quorum, 900)
+            .set(far)
+            .set(|script| script.pg.replication.commit = SynchronousCommit::Local);
+        assert!(!race(&mut local).did("acquire"), "{mode:?}: commits did not wait");
+    }
+    let mut restored = after_death(Priority, &[], 0, 900)
+        .set(far)
+        .set(|script| script.view.sync = Some(recorded("a", &[], 0, 7)));
+    let came = restored.cycle();
+    assert!(came.fired("HA-095") && !came.did("acquire"), "it has lost its own WAL: {came:?}");
+}
+
+/// Proves HA-461 (a request).
+#[test]
+fn a_switchover_to_a_voter_depends_on_votes_and_not_on_the_lag() {
+    for (quorum, name, state, is_bound) in [
+        (0, "c", "", false),
+        (1, "c", "streaming", false),
+        (1, "c", "", true),
+        (0, "d", "streaming", true),
+    ] {
+        let scene = leader(Quorum, &[]);
+        let (mut view, (settings, _)) = (scene.view(), scene.facts());
+        view.sync = Some(recorded("a", &["b", "c"], quorum, 7));
+        view.members = vec![member(name, &format!(r#"{{"replication_state":"{state}"}}"#))];
+        let name = name.into();
+        let limit = candidate_criteria(&settings, &view, Some(&name), Lsn(0)).maximum_lag;
+        assert_eq!(limit < u64::MAX, is_bound, "{quorum} {name} {state}");
+    }
+    for (lsn, leads) in [(1000, true), (1001, false)] {
+        let mut scene = after_death(Quorum, &["a", "c"], 1, lsn).set(|script| {
+            let (leader, candidate) = (Some("b".into()), Some("a".into()));
+            let value = Failover { leader, candidate, ..Failover::default() };
+            script.view.failover = Some(Stored { value, version: Version(3) });
+            script.heartbeats.insert("b", Heartbeat::default());
+        });
+        let came = scene.cycle();
+        assert_eq!(came.did("acquire"), leads, "{came:?}");
+    }
+}
+
+/// Proves HA-462.
+#[test]
+fn a_candidate_fetches_what_a_witness_has_more() {
+    let mut scene = after_death(Priority, &["c"], 0, 1200)
+        .set(forbid_c)
+        .set(|script| script.follow = hathi_model::upstream::FollowChange::Reload);
+    let came = race(&mut scene);
+    assert!(came.fired("HA-462") && !came.did("acquire"), "{came:?}");
+    let mut scene = scene.set(|script| script.pg.server = crate::tests::harness::standby(1200));
+    assert!(scene.cycle().did("acquire"));
+}
+
+/// Proves HA-464.
+#[test]
+fn a_primary_that_has_just_started_keeps_its_voters() {
+    for (mode, names) in [(Priority, "b"), (Quorum, "ANY 1 (b)")] {
+        let mut scene = leader(mode, &[]).set(|script| {
+            script.view.sync = Some(recorded("a", &["b"], 0, 7));
+            script.pg.replication.names = names.into();
+            script.pg.state_since = script.now;
+        });
+        assert!(scene.cycle().fired("HA-200"));
+        assert_eq!(records(&scene), (Some(recorded("a", &["b"], 0, 7).value), names.into()));
+        let mut scene = scene.later(10_000);
+        scene.cycle();
+        assert_eq!(records(&scene).0, Some(recorded("a", &[], 0, 7).value), "after loop_wait");
+    }
+}
+
+/// Proves HA-466.
+#[test]
+fn a_better_member_that_does_not_lead_is_passed_over_after_a_ttl() {
+    let mut scene = after_death(Priority, &["a", "c"], 0, 1200);
+    assert!(!race(&mut scene).did("acquire"));
+    let came = scene.later(30_001).cycle();
+    assert!(came.fired("HA-466") && came.did("acquire"), "{came:?}");
+    let mut scene = after_death(Quorum, &["a", "c"], 1, 1200);
+    assert!(!race(&mut scene).did("acquire"));
+    assert!(!scene.later(30_001).cycle().did("acquire"), "never without a proof");
+}
+
+/// Proves HA-467.
+#[test]
+fn a_dead_wal_sender_makes_no_synchronous_standby() {
+    for (state, sent, names) in [("", 900, ""), ("", 1000, "b"), ("streaming", 900, "b")] {
+        let record =
+            format!(r#"{{"state":"running","replay_lsn":900,"replication_state":"{state}"}}"#);
+        let mut scene = leader(Priority, &[("b", sent)]).set(|script| {
+            script.view.members.retain(|member| member.name.as_str() != "b");
+            script.view.members.push(member("b", &record));
+        });
+        scene.cycle();
+        assert_eq!(records(&scene).1, names, "{state} {sent}");
+    }
+}
+
+/// Proves HA-066 (without failsafe mode).
+#[test]
+fn the_leader_empties_failsafe_when_the_mode_is_off() {
+    let map = Failsafe([("a".to_owned(), "http://a:8008/patroni".to_owned())].into());
+    let came = Scenario::leader().set(|script| script.view.failsafe = Some(map)).cycle();
+    assert!(came.did("failsafe"), "{came:?}");
+    assert!(!Scenario::leader().cycle().did("failsafe"));
+}

@@ -1,0 +1,192 @@
+//! A synchronous cluster elects a leader whenever its living members can show that one of them has every commit.
+
+use super::network_test::{NetworkTest, TTL};
+use super::{ETCD, on_machines};
+use hathi_test_support::fast_failover::looks_armed;
+use hathi_test_support::network::{PG_PORT, Traffic, pair};
+use hathi_test_support::sql;
+use hathi_test_support::wait::PATIENCE;
+use rustix::process::Signal;
+use serde_json::json;
+use std::time::Instant;
+
+/// Waits until a query on this node returns `expected`.
+async fn shows(test: &NetworkTest, node: usize, query: &str, expected: &str) {
+    let probe = || async {
+        let value = sql::value(test.cluster.nodes[node].pg(), query).await?;
+        if value == expected { Ok(()) } else { Err(value) }
+    };
+    test.cluster.wait(query, probe).await;
+}
+
+/// Waits until commits wait for this standby alone.
+async fn waits_only_for(test: &NetworkTest, standby: usize) {
+    let query = "SELECT string_agg(application_name, ',') FROM pg_stat_replication \
+                 WHERE sync_state IN ('quorum', 'sync')";
+    shows(test, test.primary, query, &test.cluster.nodes[standby].name).await;
+}
+
+/// Waits until `/sync` names this many standbys, and returns them.
+async fn voters(test: &NetworkTest, count: usize) -> Vec<usize> {
+    let probe = || async {
+        let view = test.cluster.get(test.primary, "/cluster").await?.json();
+        let members = view["members"].as_array().cloned().unwrap_or_default();
+        let voters = members
+            .iter()
+            .filter(|it| it["role"] == "sync_standby" || it["role"] == "quorum_standby")
+            .filter_map(|it| Some(test.cluster.index(it["name"].as_str()?)));
+        Some(voters.collect::<Vec<_>>()).filter(|all| all.len() == count).ok_or(view.to_string())
+    };
+    test.cluster.wait("the voters of /sync", probe).await
+}
+
+fn hold_stream(test: &NetworkTest, standby: usize) {
+    test.network.cut(&pair(test.primary, standby, Traffic::Port(PG_PORT)));
+}
+
+/// Kills the primary's machine, and checks that another node takes over without the loss of a row. Returns that node, and the
+/// time at which it acknowledged its first row at the latest.
+async fn lose_primary(mut test: NetworkTest) -> (usize, std::time::Duration) {
+    let (old, lost) = (test.primary, Instant::now());
+    test.cluster.power_off(old);
+    let (new, _) = test.another_writes(old, lost).await;
+    let took = lost.elapsed();
+    test.network.heal_all();
+    test.cluster.power_on(old);
+    test.led_by(new).await;
+    test.end(&[]).await;
+    (new, took)
+}
+
+/// Proves HA-461 on real servers.
+#[test]
+fn unconfirmed_wal_of_the_dead_primary_blocks_no_election() {
+    on_machines(3, |network| async move {
+        let dcs = json!({"synchronous_mode": true, "maximum_lag_on_failover": 50_000});
+        let test = NetworkTest::start(network, dcs).await;
+        let standby = test.replica();
+        hold_stream(&test, standby);
+        hold_stream(&test, test.other_replica());
+        let load = "SET synchronous_commit TO local; \
+                    CREATE TABLE bulk AS SELECT generate_series(1, 10000)";
+        sql::query(test.cluster.nodes[test.primary].pg(), load).await.expect(load);
+        // The health check compares the standby with the position that the primary has published.
+        let lags = || async {
+            let status = test.cluster.get(standby, "/replica?lag=300000").await?.status;
+            if status == 503 { Ok(()) } else { Err(status.to_string()) }
+        };
+        test.cluster.wait("the published lag", lags).await;
+        lose_primary(test).await;
+    });
+}
+
+/// The standby that remains cannot catch up, so the change of `/sync` stays half done.
+///
+/// Proves HA-463 on real servers.
+#[test]
+fn the_primary_dies_while_a_voter_leaves() {
+    on_machines(3, |network| async move {
+        let test = NetworkTest::start(network, json!({})).await;
+        let (stays, leaves) = (test.replica(), test.other_replica());
+        hold_stream(&test, stays);
+        test.writes(Instant::now()).await;
+        test.cluster.tag(leaves, &json!({"nosync": true})).await;
+        waits_only_for(&test, stays).await;
+        test.cluster.logged(test.primary, "to catch up").await;
+        let (new, _) = lose_primary(test).await;
+        assert_eq!(new, leaves, "only it has the last rows");
+    });
+}
+
+/// Proves HA-460 and HA-462 on real servers.
+#[test]
+fn a_standby_outside_sync_gets_the_last_rows_from_a_witness() {
+    on_machines(3, |network| async move {
+        let test = NetworkTest::start(network, json!({"synchronous_mode": true})).await;
+        let witness = voters(&test, 1).await[0];
+        let outside = 3 - test.primary - witness;
+        test.cluster.tag(outside, &json!({"nosync": true})).await;
+        test.cluster.tag(witness, &json!({"nofailover": true})).await;
+        hold_stream(&test, outside);
+        assert_eq!(test.writes(Instant::now()).await, test.primary);
+        assert_eq!(lose_primary(test).await.0, outside);
+    });
+}
+
+/// Stops the primary and all voters but `staying` at the same moment.
+async fn scale_down(mut test: NetworkTest, voter_count: usize, staying: usize) {
+    let mut stopped = voters(&test, voter_count).await.split_off(staying);
+    stopped.push(test.primary);
+    let began = Instant::now();
+    for node in &stopped {
+        test.cluster.signal_agent(*node, Signal::TERM);
+    }
+    for node in &stopped {
+        test.cluster.await_end(*node).await;
+    }
+    let (new, _) = test.another_writes(test.primary, began).await;
+    for node in stopped {
+        test.cluster.start_agent(node);
+    }
+    test.led_by(new).await;
+    test.end(&[]).await;
+}
+
+/// Proves HA-465 on real servers.
+#[test]
+fn the_primary_stops_together_with_its_synchronous_standby() {
+    on_machines(5, |network| async move {
+        scale_down(
+            NetworkTest::start(
+                network,
+                json!({"synchronous_mode": true, "synchronous_node_count": 1}),
+            )
+            .await,
+            1,
+            0,
+        )
+        .await;
+    });
+}
+
+/// Proves HA-465 on real servers.
+#[test]
+fn the_primary_stops_together_with_one_of_two_voters() {
+    on_machines(3, |network| async move {
+        scale_down(NetworkTest::start_on(network, ETCD, json!({})).await, 2, 1).await;
+    });
+}
+
+/// Proves PG-652 and PG-871 on real servers, for a standby that has a standby of its own.
+#[test]
+fn locked_catalogs_do_not_delay_a_fast_failover() {
+    on_machines(3, |network| async move {
+        let test = NetworkTest::start(network, json!({})).await;
+        let (upstream, cascading) = (test.replica(), test.other_replica());
+        let name = &test.cluster.nodes[upstream].name;
+        test.cluster.tag(cascading, &json!({"replicatefrom": name})).await;
+        test.streams(cascading, upstream).await;
+        assert_eq!(voters(&test, 1).await, [upstream]);
+        test.cluster.wait("an armed cluster", || looks_armed(&test.cluster)).await;
+
+        let connect = |node: usize| sql::connect(test.cluster.nodes[node].pg(), PATIENCE);
+        let holder = connect(test.primary).await.expect("a session");
+        // The switch flushes the record of the lock.
+        let lock = "BEGIN; LOCK TABLE pg_index IN ACCESS EXCLUSIVE MODE; SELECT pg_switch_wal()";
+        let watcher = connect(upstream).await.expect("a session");
+        let held =
+            "SELECT FROM pg_lock_status() WHERE relation = 2610 AND mode = 'AccessExclusiveLock'";
+        // Afterwards this session could not read the catalogs that the query needs.
+        watcher.rows(held, PATIENCE).await.expect("the locks");
+        holder.rows(lock, PATIENCE).await.expect("the lock");
+        let is_held = || async {
+            let rows = watcher.rows(held, PATIENCE).await?;
+            if rows.is_empty() { Err("no lock".to_owned()) } else { Ok(()) }
+        };
+        test.cluster.wait("the lock on the standby", is_held).await;
+
+        let (new, took) = lose_primary(test).await;
+        assert_eq!(new, upstream);
+        assert!(took < TTL, "the fence was waived after {took:?}");
+    });
+}
