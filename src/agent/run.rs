@@ -242,6 +242,15 @@ pub async fn run(
         startup_checks::check_duplicate_member(&local, &view, &client, is_taken).await
     {
         namesakes::announce(&peers, &view, &notice, true).await;
+        // A standby would go on confirming commits under the name. The other agent may also be Patroni, on this server.
+        let recorded = view.member(&local.name).and_then(|member| member.data.conn_url.as_ref());
+        let is_paused = view.config_value("pause").and_then(config::boolean) == Some(true);
+        if matches!(observation.server, ServerStatus::Standby(_))
+            && recorded != Some(&ha_settings.conn_url)
+            && !is_paused
+        {
+            return Err(leave_cluster(&ports, line).await);
+        }
         return Err(AgentError::Fatal(line));
     }
     if let Some(line) = startup_checks::check_identity(&local, &view, &observation, source) {
