@@ -47,10 +47,14 @@ pub(crate) const LEADER_LEASE_MS: u64 = 2_400;
 /// to repeat a packet that was lost twice.
 const MISSED_HEARTBEAT_MS: u64 = 1_200;
 
+/// Number of the longest election timeouts that fit into a ttl. A primary that hears neither its standbys nor the store
+/// stops after a third of the ttl, and the shortest lease leaves as much for one renewal. (HA-425, HA-304)
+const ELECTIONS_PER_TTL: u64 = 5;
+
 impl RaftConfig {
     /// A member with the default timing: a heartbeat every 2.2 seconds. A silent leader is replaced after 3.5
     /// to 4.7 seconds, a dead one (its connections break) within 2.7 seconds. The timing determines what an
-    /// idle agent costs: see the README.
+    /// idle agent costs: see the README. A short ttl shortens all these times.
     pub fn new(self_addr: impl Into<String>, data_dir: impl Into<PathBuf>) -> Self {
         Self {
             name: String::new(),
@@ -99,6 +103,14 @@ impl RaftConfig {
         self.min_timeout_ms = self.min_timeout_ms.max(least);
         self.max_timeout_ms = self.max_timeout_ms.max(self.min_timeout_ms + 300);
         Ok(self)
+    }
+
+    /// Shortens a time in the ratio that makes the longest election timeout a fifth of the ttl, if it is longer. All in
+    /// milliseconds. (DCS-391)
+    pub(crate) fn fit_to_ttl(&self, ms: u64, ttl_ms: u64) -> u64 {
+        let ttl_ms = ttl_ms.max(u64::from(hathi_dcs::Timing::SHORTEST_TTL) * 1_000);
+        let longest = (ttl_ms / ELECTIONS_PER_TTL).min(self.max_timeout_ms);
+        (ms.saturating_mul(longest) / self.max_timeout_ms).max(1)
     }
 
     /// The socket to listen on.
@@ -182,6 +194,23 @@ mod tests {
             assert!(error.contains("raft.self_addr") && error.contains(bad), "{error}");
         }
         assert!(RaftConfig::new("[::1]:2222", "/x").checked().is_ok());
+    }
+
+    /// Proves DCS-391.
+    #[test]
+    fn an_election_takes_a_fifth_of_the_ttl_at_most() {
+        let config = RaftConfig::new("a:1", "/x");
+        for (ttl_ms, period_ms, longest_ms) in [
+            (60_000, 2_200, 4_700),
+            (30_000, 2_200, 4_700),
+            (20_000, 1_872, 4_000),
+            (10_000, 936, 2_000),
+            (3_000, 280, 600),
+            (1, 280, 600),
+        ] {
+            let times = [config.append_entries_period_ms, config.max_timeout_ms];
+            assert_eq!(times.map(|ms| config.fit_to_ttl(ms, ttl_ms)), [period_ms, longest_ms]);
+        }
     }
 
     #[test]

@@ -6,20 +6,24 @@
 
 use crate::config::LEADER_LEASE_MS;
 use crate::formation;
+use crate::network::Link;
 use crate::node::{LeaderHeartbeat, RaftNode, VotingPhase};
 use crate::rpc::{PeerRequest, PeerResponse};
 use crate::state_machine::StateOperation;
 use crate::types::{LogId, Vote};
+use futures::stream::{FuturesUnordered, StreamExt};
 use hathi_dcs::{BoottimeTimer, Deadline, Millis, boottime};
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::timeout;
 
-/// Time for which a member leads before it hands over because the primary runs beside it, and the pause
-/// between two attempts, milliseconds. Longer than [`LEADER_LEASE_MS`]: until then a new leader's own vote
-/// is still bound to itself.
-const HANDOVER_DELAY_MS: u64 = 5_000;
+/// Time for which a member leads beside the owner of the leader lock before it hands over, and the pause between two
+/// attempts, milliseconds. A promotion needs the store, and is over by then.
+const HANDOVER_DELAY_MS: u64 = 2_000;
+/// Time limit for each step of a handover, milliseconds.
+const HANDOVER_STEP_MS: u64 = 600;
 
 /// Returns a random number from `least` to below `most`.
 fn random_between(least: u64, most: u64) -> u64 {
@@ -33,7 +37,7 @@ pub(crate) fn record_leader_message(node: &RaftNode, leader: u64) {
     *node.heartbeat.lock() = LeaderHeartbeat { at: now, leader: Some(leader), broken: false };
     // Moves the timer of `watch_leader` to the first moment at which the leader may count as silent. If this
     // fails, that task only wakes up too early.
-    let _ = node.election_timer.set(now.plus(node.config.min_timeout_ms));
+    let _ = node.election_timer.set(now.plus(node.fit_to_leases(node.config.min_timeout_ms)));
 }
 
 /// Answers a heartbeat: whether this member follows that leader, and whether it has applied as much.
@@ -104,20 +108,42 @@ pub(crate) async fn hand_over(node: &RaftNode) {
     let Some(vote) = node.log.vote() else { return };
     let applied = node.state.copy().applied.map_or(0, |id| id.index);
     let limit = Duration::from_millis(300);
-    for (_, peer) in node.other_members() {
+    let ask = |(_, peer): (u64, Link)| async move {
         let alive = peer.request(PeerRequest::Alive { vote, applied }, limit).await;
-        if !matches!(alive, Ok(PeerResponse::Alive { follows: true, complete: true })) {
-            continue;
-        }
-        if matches!(peer.request(PeerRequest::TakeOver, limit).await, Ok(PeerResponse::TakeOver)) {
-            let mut metrics = node.engine.server_metrics();
-            let other = metrics.wait_for(|m| m.current_leader.is_some_and(|id| id != node.id));
-            if tokio::time::timeout(limit, other).await.is_ok() {
-                tracing::info!("raft: {} leads the store from now on", peer.addr());
-                return;
-            }
+        matches!(alive, Ok(PeerResponse::Alive { follows: true, .. })).then_some(peer)
+    };
+    let mut followers: FuturesUnordered<_> = node.other_members().into_iter().map(ask).collect();
+    while let Some(follower) = followers.next().await {
+        let Some(peer) = follower else { continue };
+        if hand_over_to(node, &peer).await.is_some() {
+            tracing::info!("raft: {} leads the store from now on", peer.addr());
+            return;
         }
     }
+}
+
+/// Holds reads and writes back until this follower leads. With one more entry in this member's log it would depose this
+/// member, and lose the election. `None`: it does not lead. (DCS-392)
+async fn hand_over_to(node: &RaftNode, peer: &Link) -> Option<()> {
+    let limit = Duration::from_millis(node.fit_to_leases(HANDOVER_STEP_MS));
+    let _alone = timeout(limit, node.handover.write()).await.ok()?;
+    let has_whole_log = async {
+        loop {
+            // Also lets the last commit reach the other voters before the request for their votes.
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            match peer.request(PeerRequest::LastLogId, limit).await {
+                Ok(PeerResponse::LastLogId(last)) if last == node.log.last_log_id() => return true,
+                Ok(PeerResponse::LastLogId(_)) => {}
+                Ok(_) | Err(_) => return false,
+            }
+        }
+    };
+    timeout(limit, has_whole_log).await.ok().filter(|has| *has && node.is_leader())?;
+    let answer = peer.request(PeerRequest::TakeOver, limit).await;
+    matches!(answer, Ok(PeerResponse::TakeOver)).then_some(())?;
+    let mut metrics = node.engine.server_metrics();
+    let other = metrics.wait_for(|m| m.current_leader.is_some_and(|id| id != node.id));
+    timeout(limit, other).await.ok().map(drop)
 }
 
 /// Stands for election at the request of the leader. `Err`: this member may not lead, or should not, because it is to
@@ -144,13 +170,14 @@ pub(crate) fn would_vote(node: &RaftNode, last: Option<LogId>, now: Millis) -> b
     if !formation::may_vote_for(node, last) || last < node.log.last_log_id() {
         return false;
     }
+    let lease_ms = node.fit_to_leases(LEADER_LEASE_MS);
     if node.is_leader() {
-        return node
-            .quorum_acked_at()
-            .is_none_or(|acked_at| now.since(acked_at) >= LEADER_LEASE_MS);
+        return node.quorum_acked_at().is_none_or(|acked_at| now.since(acked_at) >= lease_ms);
     }
+    // After an election that was not won, this member follows its last leader no more.
+    let follows = node.log.vote().is_some_and(|vote| vote.committed);
     let heartbeat = *node.heartbeat.lock();
-    heartbeat.leader.is_none() || now.since(heartbeat.at) > LEADER_LEASE_MS
+    !follows || heartbeat.leader.is_none() || now.since(heartbeat.at) > lease_ms
 }
 
 /// Stands for election when the leader has been silent for too long.
@@ -166,6 +193,8 @@ pub(crate) async fn watch_leader(node: Arc<RaftNode>, mut timer: BoottimeTimer) 
             if ended.await.is_err() {
                 return;
             }
+            // This member has heard no leader for long. Its successor needs a moment to win, and must not be deposed.
+            tokio::time::sleep(Duration::from_millis(random_between(700, 1_000))).await;
             continue;
         }
         if !may_stand(&node) {
@@ -179,8 +208,10 @@ pub(crate) async fn watch_leader(node: Arc<RaftNode>, mut timer: BoottimeTimer) 
         let due = match (heartbeat.leader, heartbeat.broken) {
             (_, _) if node.other_voters().is_empty() => started_at,
             (None, _) => started_at.plus(first),
-            (Some(_), true) => heartbeat.at.plus(LEADER_LEASE_MS + 20 + round.1 % 300),
-            (Some(_), false) => heartbeat.at.plus(round.1),
+            (Some(_), true) => {
+                heartbeat.at.plus(node.fit_to_leases(LEADER_LEASE_MS + 20 + round.1 % 300))
+            }
+            (Some(_), false) => heartbeat.at.plus(node.fit_to_leases(round.1)),
         };
         if boottime() < due {
             tokio::select! {
@@ -189,15 +220,17 @@ pub(crate) async fn watch_leader(node: Arc<RaftNode>, mut timer: BoottimeTimer) 
             }
             continue;
         }
-        if majority_would_vote(&node).await {
+        let pause_ms = if majority_would_vote(&node).await {
             tracing::info!("raft: no leader, starting an election");
             if node.engine.trigger().elect().await.is_err() {
                 return;
             }
-            tokio::time::sleep(Duration::from_millis(random_between(500, 1_500))).await;
+            // The votes must reach the disks, however short the ttl is.
+            random_between(500, 1_500)
         } else {
-            tokio::time::sleep(Duration::from_millis(random_between(150, 500))).await;
-        }
+            node.fit_to_leases(random_between(150, 500))
+        };
+        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
     }
 }
 
@@ -208,16 +241,17 @@ fn may_stand(node: &RaftNode) -> bool {
 
 async fn majority_would_vote(node: &Arc<RaftNode>) -> bool {
     let last = node.log.last_log_id();
-    let limit = Duration::from_millis(node.config.connection_timeout_ms.min(1_000));
+    let limit =
+        Duration::from_millis(node.fit_to_leases(node.config.connection_timeout_ms.min(1_000)));
     let others = node.other_voters();
     let needed = others.len().div_ceil(2);
     let peers = node.other_members().into_iter().filter(|(id, _)| others.contains(id));
     let requests = peers
         .map(|(_, peer)| async move { peer.request(PeerRequest::WouldVote(last), limit).await });
-    let mut requests: futures::stream::FuturesUnordered<_> = requests.collect();
+    let mut requests: FuturesUnordered<_> = requests.collect();
     let mut granted = 0;
     while granted < needed {
-        match futures::StreamExt::next(&mut requests).await {
+        match requests.next().await {
             None => return false,
             Some(Ok(PeerResponse::WouldVote(true))) => granted += 1,
             Some(_) => {}
@@ -240,28 +274,32 @@ pub(crate) async fn send_heartbeats_while_leading(node: Arc<RaftNode>, mut timer
         let since = boottime();
         let mut heartbeat = since;
         node.maintenance_due.notify_one();
-        let (mut sending, mut last_handover_at, mut was_skipped) = (None, boottime(), false);
+        let (mut sending, mut handover_at, mut was_skipped) = (None, None, false);
         while node.is_leader() {
             let next = next_expiry(&node, since);
+            let period = node.fit_to_leases(node.config.append_entries_period_ms);
+            // The ttl may just have become shorter.
+            heartbeat = heartbeat.min(boottime().plus(period));
             let alone = node.membership().nodes().count() <= 1;
             tokio::select! {
                 () = finish_sending(&mut sending) => {
                     sending = None;
                     node.maintenance_due.notify_one();
-                    let is_handover_due = boottime().since(last_handover_at) > HANDOVER_DELAY_MS;
-                    if is_handover_due && node.hosts_primary() {
-                        last_handover_at = boottime();
+                    let first = boottime().plus(HANDOVER_DELAY_MS);
+                    handover_at = node.hosts_primary().then(|| handover_at.unwrap_or(first));
+                    if handover_at.take_if(|at| *at <= boottime()).is_some() {
                         hand_over(&node).await;
                     }
                 }
                 () = timer.at(heartbeat), if !alone && sending.is_none() => {
-                    let period = node.config.append_entries_period_ms;
                     let acked_at = node.network.all_acked_at(&node.other_members()).filter(|_| !was_skipped);
                     let next = next_if_skipped(acked_at, boottime(), period);
                     was_skipped = next.is_some();
                     heartbeat = next.unwrap_or_else(|| boottime().plus(period));
                     if next.is_none() {
-                        sending = Some(Box::pin(send_heartbeats(&node, node.connection_timeout())));
+                        // A dead member must not delay the next heartbeat to the others.
+                        let limit_ms = node.fit_to_leases(node.config.connection_timeout_ms);
+                        sending = Some(Box::pin(send_heartbeats(&node, Duration::from_millis(limit_ms))));
                     }
                 }
                 () = sleep_until(next.map(|(at, _, _)| at)) => {

@@ -1,15 +1,18 @@
 //! openraft's network traits, implemented over this crate's connections.
 
+use crate::relay::Route;
 use crate::rpc::{Caller, Envelope, Peer, PeerRequest, PeerResponse};
+use crate::runtime::MIN_RPC_TIMEOUT;
 use crate::types::{Append, AppendReply, Chunk, ChunkReply, Raft, VoteReply, VoteRequest};
 use crate::wire::WireError;
 use hathi_dcs::{Millis, boottime};
 use openraft::BasicNode;
 use openraft::error::{InstallSnapshotError, RPCError, RaftError, Unreachable};
+use openraft::metrics::RaftServerMetrics;
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -28,6 +31,9 @@ struct Shared {
     /// The address from which each member last sent a request. It may be newer than the one in the membership.
     addresses: Mutex<HashMap<u64, String>>,
     acks: Mutex<HashMap<u64, Millis>>,
+    routes: Mutex<HashMap<u64, Arc<Route>>>,
+    /// The source of the membership. It is set once the engine runs.
+    metrics: OnceLock<watch::Receiver<RaftServerMetrics<u64, BasicNode>>>,
     /// Set when another member answers that this one was removed.
     removal: watch::Sender<Option<String>>,
 }
@@ -44,17 +50,38 @@ impl Link {
         &self.peer.addr
     }
 
+    pub(crate) fn network(&self) -> &Network {
+        &self.network
+    }
+
+    pub(crate) fn envelope(&self) -> Envelope {
+        Envelope { from: self.network.0.own_id, to: self.to, store_id: self.network.store_id() }
+    }
+
+    /// Sends a request, through another member if the direct link is broken. (DCS-390)
     pub(crate) async fn request(
         &self,
         ask: PeerRequest,
         limit: Duration,
     ) -> Result<PeerResponse, WireError> {
-        let envelope = Envelope {
-            from: self.network.0.own_id,
-            to: self.to,
-            store_id: self.network.store_id(),
-        };
-        match self.peer.request(ask, Some(envelope), limit).await? {
+        let Some(to) = self.to else { return self.send(ask, limit).await };
+        let route = self.network.0.routes.lock().entry(to).or_default().clone();
+        let response = tokio::time::timeout(limit, route.request(self, to, ask, limit));
+        response.await.unwrap_or(Err(WireError::Timeout))
+    }
+
+    /// Sends a request over the direct link only.
+    pub(crate) async fn send(
+        &self,
+        ask: PeerRequest,
+        limit: Duration,
+    ) -> Result<PeerResponse, WireError> {
+        self.accept(self.peer.request(ask, Some(self.envelope()), limit).await?)
+    }
+
+    /// Acts on the answers that concern this member as a whole.
+    pub(crate) fn accept(&self, response: PeerResponse) -> Result<PeerResponse, WireError> {
+        match response {
             PeerResponse::Removed(why) => {
                 self.network.0.removal.send_replace(Some(why.clone()));
                 Err(WireError::Refused(why))
@@ -99,6 +126,8 @@ impl Network {
             peers: Mutex::default(),
             addresses: Mutex::default(),
             acks: Mutex::default(),
+            routes: Mutex::default(),
+            metrics: OnceLock::new(),
             removal: watch::Sender::new(None),
         }))
     }
@@ -121,6 +150,25 @@ impl Network {
     pub(crate) fn link(&self, id: u64, listed: &str) -> Link {
         let latest = self.0.addresses.lock().get(&id).cloned();
         Link { to: Some(id), ..self.link_to_address(latest.as_deref().unwrap_or(listed)) }
+    }
+
+    pub(crate) fn own_addr(&self) -> &str {
+        &self.0.caller.from
+    }
+
+    pub(crate) fn follow_membership(
+        &self,
+        metrics: watch::Receiver<RaftServerMetrics<u64, BasicNode>>,
+    ) {
+        self.0.metrics.get_or_init(|| metrics);
+    }
+
+    /// The other voters and learners. Must be called on the raft runtime.
+    pub(crate) fn other_members(&self) -> Vec<(u64, Link)> {
+        let Some(metrics) = self.0.metrics.get() else { return Vec::new() };
+        let membership = metrics.borrow().membership_config.clone();
+        let others = membership.nodes().filter(|(id, _)| **id != self.0.own_id);
+        others.map(|(id, node)| (*id, self.link(*id, &node.addr))).collect()
     }
 
     pub(crate) fn record_address(&self, id: u64, addr: &str) {
@@ -197,7 +245,8 @@ impl PeerConnection {
         request: PeerRequest,
         option: &RPCOption,
     ) -> Result<PeerResponse, Failure<E>> {
-        match self.network.link(self.target, &self.addr).request(request, option.hard_ttl()).await {
+        let limit = option.hard_ttl().max(MIN_RPC_TIMEOUT);
+        match self.network.link(self.target, &self.addr).request(request, limit).await {
             Ok(PeerResponse::No(why)) => {
                 Err(RPCError::Unreachable(Unreachable::new(&WireError::Refused(why))))
             }

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::error::Elapsed;
 
 /// Time limit for one request to the leader, before the request is sent again.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -82,6 +83,10 @@ pub(crate) struct RaftNode {
     pub(crate) maintenance_due: Notify,
     /// Held by the leader while it changes the members or the roster.
     pub(crate) membership_change: tokio::sync::Mutex<()>,
+    /// Shared by the leader's reads and writes. A handover holds it alone, so that the successor's log stays complete.
+    pub(crate) handover: tokio::sync::RwLock<()>,
+    /// The places of the requests that this member passes on for others.
+    pub(crate) relay_places: tokio::sync::Semaphore,
     pub(crate) heartbeat: Mutex<LeaderHeartbeat>,
     /// Wakes `election::watch_leader` at once, because the leader's connection broke.
     pub(crate) leader_lost: Notify,
@@ -131,9 +136,14 @@ impl RaftNode {
 
     /// The other voters and learners. Must be called on the raft runtime.
     pub(crate) fn other_members(&self) -> Vec<(u64, Link)> {
-        let membership = self.membership();
-        let others = membership.nodes().filter(|(id, _)| **id != self.id);
-        others.map(|(id, node)| (*id, self.network.link(*id, &node.addr))).collect()
+        self.network.other_members()
+    }
+
+    /// Shortens a time of heartbeats and elections, in milliseconds, so that an election fits into every lease. Must not
+    /// be called with the state locked. (DCS-391)
+    pub(crate) fn fit_to_leases(&self, ms: u64) -> u64 {
+        let shortest = self.state.copy().machine.leases.values().map(|lease| lease.ttl_ms).min();
+        shortest.map_or(ms, |ttl_ms| self.config.fit_to_ttl(ms, ttl_ms))
     }
 
     pub(crate) fn connection_timeout(&self) -> Duration {
@@ -198,7 +208,7 @@ impl RaftNode {
         if let Some(renewed) = lease_renewal::renew_without_log_entry(self, &command.op).await {
             return Ok(renewed);
         }
-        match tokio::time::timeout(ATTEMPT_TIMEOUT, self.engine.client_write(command)).await {
+        match self.run_outside_handover(self.engine.client_write(command)).await {
             Err(_) => Err(no_majority()),
             Ok(Err(error)) => Err(error.to_string()),
             Ok(Ok(written)) => match written.data {
@@ -211,7 +221,7 @@ impl RaftNode {
     /// Returns the index up to which a reader must have applied the log, to see everything that was
     /// acknowledged before this call.
     pub(crate) async fn read_index_as_leader(&self) -> Result<u64, String> {
-        match tokio::time::timeout(ATTEMPT_TIMEOUT, self.engine.ensure_linearizable()).await {
+        match self.run_outside_handover(self.engine.ensure_linearizable()).await {
             Err(_) => Err(no_majority()),
             Ok(Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))) => {
                 Err(no_majority())
@@ -219,6 +229,15 @@ impl RaftNode {
             Ok(Err(error)) => Err(error.to_string()),
             Ok(Ok(at)) => Ok(at.map_or(0, |id: LogId| id.index)),
         }
+    }
+
+    /// Runs work of the engine when no handover is under way, within [`ATTEMPT_TIMEOUT`]. (DCS-392)
+    async fn run_outside_handover<T>(&self, work: impl Future<Output = T>) -> Result<T, Elapsed> {
+        let work = async {
+            let _shared = self.handover.read().await;
+            work.await
+        };
+        tokio::time::timeout(ATTEMPT_TIMEOUT, work).await
     }
 
     /// Sends a `Write`, a `Remove` or a `ReadIndex` to the leader, once.
@@ -250,7 +269,17 @@ impl RaftNode {
         }
         let peer = self.network.link(leader, &listed.addr);
         let limit = ATTEMPT_TIMEOUT + Duration::from_millis(300);
-        match peer.request(request, limit).await {
+        let mut metrics = self.engine.server_metrics();
+        let has_successor = async {
+            metrics.wait_for(|it| it.current_leader.is_some_and(|id| id != leader)).await.is_ok()
+        };
+        let response = tokio::select! {
+            biased;
+            response = peer.request(request, limit) => response,
+            // A dead leader is not waited for beyond the election.
+            true = has_successor => return Err("the store has just elected a leader".to_owned()),
+        };
+        match response {
             Ok(PeerResponse::No(why)) => Err(why),
             Ok(response) => Ok(response),
             Err(error) => {

@@ -3,10 +3,11 @@
 use crate::credentials::Keyring;
 use crate::formation::Listing;
 use crate::membership::Applicant;
+use crate::relay::RelayedRequest;
 use crate::state_machine::{Command, Reply};
 use crate::types::{Append, AppendReply, Chunk, ChunkReply, LogId, Vote, VoteReply, VoteRequest};
 use crate::wire::{self, Conn, Hello, WireError};
-use hathi_dcs::{Deadline, boottime};
+use hathi_dcs::{Deadline, Millis, boottime};
 use hathi_tls::TlsClient;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -20,7 +21,7 @@ const MAX_WAITING_REQUESTS: usize = 256;
 /// Pause after a failed connection, milliseconds. Requests during the pause fail.
 const RECONNECT_PAUSE_MS: u64 = 100;
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum PeerRequest {
     Append(Append),
     Vote(VoteRequest),
@@ -53,6 +54,14 @@ pub(crate) enum PeerRequest {
     Join(Applicant),
     /// Asks the leader to remove this member.
     Remove(hathi_dcs::StoreServer),
+    /// Tests a link.
+    Ping,
+    /// Asks whether the receiver can relay requests to this member.
+    Reaches(u64),
+    /// Asks the receiver to pass a request on, under the offer that it gave in `Reaches`.
+    Relay(Millis, Box<RelayedRequest>),
+    /// The request of another member, which the sender passes on.
+    Relayed(Box<RelayedRequest>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -92,6 +101,11 @@ pub(crate) enum PeerResponse {
     Verdict(Result<(), String>),
     /// The answer to any request of a member that was removed, with the reason.
     Removed(String),
+    Pong,
+    /// An offer to relay until this time, on the clock of the answering member.
+    Reaches(Millis),
+    /// The answer for the first sender of a relayed request.
+    Relayed(Box<PeerResponse>),
     /// Refused or failed. After a `Write` the outcome may be unknown: repeat it under the same identity.
     No(String),
 }

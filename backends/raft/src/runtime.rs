@@ -3,6 +3,12 @@
 use openraft::{AsyncRuntime, OptionalSend, TokioInstant, TokioRuntime};
 use std::time::Duration;
 
+/// Least time limit for a request of openraft.
+///
+/// openraft takes these limits from its timings of elections. Those are next to zero, because openraft would otherwise
+/// refuse votes for a time that cannot follow the ttl. The pre-vote protects a living leader instead. (DCS-391)
+pub(crate) const MIN_RPC_TIMEOUT: Duration = Duration::from_millis(2_200);
+
 /// tokio, without the ticks of openraft's clock.
 ///
 /// openraft 0.9 waits for its next tick even if ticks are disabled (`enable_tick`), which would wake every
@@ -44,7 +50,7 @@ impl AsyncRuntime for RuntimeWithoutTicks {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration, future)
+        TokioRuntime::timeout(duration.max(MIN_RPC_TIMEOUT), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

@@ -3,10 +3,11 @@
 
 use crate::config::{StartError, node_id};
 use crate::node::RaftNode;
+use crate::relay::RelayedRequest;
 use crate::rpc::{Envelope, PeerRequest, PeerResponse, RequestFrame, ResponseFrame};
 use crate::types::{AppendReply, VoteReply};
 use crate::wire::{self, Conn, Hello, WireError};
-use crate::{client_requests, election, formation, membership};
+use crate::{client_requests, election, formation, membership, relay};
 use hathi_dcs::boottime;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -198,7 +199,12 @@ async fn serve_peer(node: Arc<RaftNode>, addr: Arc<str>, mut conn: Conn) -> Wire
                 let (node, done) = (node.clone(), done.clone());
                 tokio::spawn(async move {
                     let _permit = permit;
-                    let answer = handle_request(&node, envelope, ask).await;
+                    let answer = match ask {
+                        PeerRequest::Reaches(to) => relay::offer(&node, to).await,
+                        PeerRequest::Relay(offer, request) => relay::forward(&node, envelope.from, offer, request).await,
+                        PeerRequest::Relayed(request) => handle_relayed(&node, *request).await,
+                        ask => handle_request(&node, envelope, ask).await,
+                    };
                     // Fails if the connection is gone. Then nothing waits for the answer.
                     let _ = done.send(ResponseFrame { id, answer }).await;
                 });
@@ -236,6 +242,17 @@ fn handle_heartbeat(
         node.adopt_store_id(envelope.store_id);
     }
     Some(response)
+}
+
+/// Answers a relayed request as if its first sender had called. (DCS-390)
+async fn handle_relayed(node: &Arc<RaftNode>, request: RelayedRequest) -> PeerResponse {
+    let RelayedRequest { envelope, addr, ask } = request;
+    let inline_response = membership::refuse_request(node, envelope, &addr)
+        .or_else(|| handle_heartbeat(node, envelope, &ask));
+    PeerResponse::Relayed(Box::new(match inline_response {
+        Some(response) => response,
+        None => handle_request(node, envelope, ask).await,
+    }))
 }
 
 async fn handle_request(
@@ -287,6 +304,10 @@ async fn handle_request(
         PeerRequest::Alive { .. } | PeerRequest::Keep { .. } | PeerRequest::Who => {
             PeerResponse::No("the connection itself answers this request".to_owned())
         }
+        PeerRequest::Reaches(_) | PeerRequest::Relay(..) | PeerRequest::Relayed(_) => {
+            PeerResponse::No("a relayed request is not relayed again".to_owned())
+        }
+        PeerRequest::Ping => PeerResponse::Pong,
         PeerRequest::Join(applicant) => membership::admit(node, from, &applicant)
             .await
             .map_or_else(PeerResponse::No, PeerResponse::Verdict),

@@ -1,6 +1,6 @@
 //! Starts a member: opens its storage and its port, and spawns its tasks.
 
-use crate::config::{LEADER_LEASE_MS, RaftConfig, StartError};
+use crate::config::{RaftConfig, StartError};
 use crate::credentials::Keyring;
 use crate::disk::DataDir;
 use crate::formation::Sightings;
@@ -11,12 +11,12 @@ use crate::node::{LeaderHeartbeat, OwnLeaderKey, RaftNode, VotingPhase};
 use crate::rpc::Caller;
 use crate::state_storage::{StateEvent, StateStorage};
 use crate::types::Engine;
-use crate::{election, formation, membership, recovery, serve, wire};
+use crate::{election, formation, membership, recovery, relay, serve, wire};
 use hathi_dcs::{BoottimeTimer, boottime};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use tokio::sync::{Notify, broadcast};
+use tokio::sync::{Notify, Semaphore, broadcast};
 
 impl RaftNode {
     /// Starts the member. Must be called on the runtime on which the member is to run.
@@ -61,9 +61,10 @@ impl RaftNode {
         let failed = |error: &dyn std::fmt::Display| StartError::Runtime(error.to_string());
         let engine_config = openraft::Config {
             cluster_name: cluster.clone(),
-            heartbeat_interval: LEADER_LEASE_MS - 200,
-            election_timeout_min: LEADER_LEASE_MS - 100,
-            election_timeout_max: LEADER_LEASE_MS,
+            // The least valid values: see `runtime::MIN_RPC_TIMEOUT`.
+            heartbeat_interval: 0,
+            election_timeout_min: 1,
+            election_timeout_max: 2,
             install_snapshot_timeout: 5_000,
             max_payload_entries: 64,
             replication_lag_threshold: 1_500,
@@ -91,6 +92,7 @@ impl RaftNode {
                 .map_err(|error| failed(&error))?;
         // The engine publishes the membership of its log from its own task, and an empty one means "alone".
         engine.with_raft_state(|_| ()).await.map_err(|error| failed(&error))?;
+        network.follow_membership(engine.server_metrics());
         let new_timer = || BoottimeTimer::new().map_err(|error| failed(&error));
         let (election_timer, heartbeat_timer) = (new_timer()?, new_timer()?);
         let node = Arc::new(Self {
@@ -109,6 +111,8 @@ impl RaftNode {
             restart: Notify::new(),
             maintenance_due: Notify::new(),
             membership_change: tokio::sync::Mutex::default(),
+            handover: tokio::sync::RwLock::default(),
+            relay_places: Semaphore::new(relay::MAX_RELAYED),
             heartbeat: Mutex::new(LeaderHeartbeat { at: boottime(), leader: None, broken: false }),
             leader_lost: Notify::new(),
             own_leader_key,

@@ -116,13 +116,13 @@ async fn a_missing_member_makes_it_an_entry() {
     store.acquire_leader(soon()).await.expect("a free lock");
     settled(&group).await;
     let node = group.node(leader);
-    node.network.cut_to(&group.addrs[away], true);
+    group.cut_off(away, true);
     for _ in 0..3 {
         let before = last(&group, leader);
         store.renew_leader(soon()).await.expect("two of three are enough");
         assert!(the_lease(&group, leader).1 > before, "one of three does not know of it");
     }
-    node.network.cut_to(&group.addrs[away], false);
+    group.cut_off(away, false);
     settled(&group).await;
     until("no entry any more", || {
         (node.has_recent_quorum() && node.state.copy().store_record().problem().is_none())

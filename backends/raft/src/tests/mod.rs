@@ -6,6 +6,7 @@ mod conformance;
 mod credentials;
 mod damage;
 mod keeping;
+mod links;
 mod membership;
 mod processes;
 
@@ -252,6 +253,17 @@ impl Group {
         if self.threads[n].node().is_err() {
             self.threads[n].run().expect("its own data");
         }
+    }
+
+    /// Drops all requests between two members, or ends that.
+    pub(crate) fn cut_link(&self, one: usize, other: usize, cut: bool) {
+        self.node(one).network.cut_to(&self.addrs[other], cut);
+        self.node(other).network.cut_to(&self.addrs[one], cut);
+    }
+
+    /// Drops all requests to and from this member, or ends that.
+    pub(crate) fn cut_off(&self, n: usize, cut: bool) {
+        (0..self.threads.len()).for_each(|other| self.cut_link(n, other, cut));
     }
 
     pub(crate) fn hold_answers(&self, n: usize, hold: bool) {

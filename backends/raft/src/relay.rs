@@ -1,0 +1,215 @@
+//! Reaches a member through another one while the link to it is broken. (DCS-390)
+//!
+//! ```text
+//!  sender ──────────────── ✕ ────────────────► receiver
+//!     └── Reaches, Relay ──► any other member ── Ping, Relayed ──┘
+//! ```
+//! This lies below all requests between members. So the leader's entries and heartbeats take the same detour as the
+//! writes of the member, whose copy stays current, and which has no reason to stand for election.
+//!
+//! Each hop is an ordinary connection with its own TLS and credentials, and the receiver checks the first sender as if it
+//! had called itself. A relay sends only over its own link, so a request takes two hops at most. A request may arrive
+//! both ways, as any request may be repeated.
+
+use crate::network::Link;
+use crate::node::RaftNode;
+use crate::rpc::{Envelope, PeerRequest, PeerResponse};
+use crate::wire::WireError;
+use futures::stream::{FuturesUnordered, StreamExt};
+use hathi_dcs::{Millis, boottime};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Time without an answer after which a detour is looked for. A primary must have written its objection within three
+/// fifths of `fast_failover_timeout`, and the store's leader needs this time once more for the way back. (HA-422)
+const SUSPICION_DELAY: Duration = Duration::from_millis(60);
+/// Time limit for one search.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which a detour is used before the direct link is tried again, milliseconds.
+const DETOUR_MS: u64 = 1_000;
+/// Time for which a relay honours its offer, milliseconds. A relay that has stood still for longer must not pass on a
+/// command that the store no longer remembers.
+const OFFER_MS: u64 = 5_000;
+/// Longest time for which a relay waits for the receiver.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of requests that a member relays at the same time. They leave room on each connection for its own requests.
+pub(crate) const MAX_RELAYED: usize = 32;
+
+/// A request as its first sender has sent it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct RelayedRequest {
+    pub(crate) envelope: Envelope,
+    /// The address of the first sender.
+    pub(crate) addr: String,
+    pub(crate) ask: PeerRequest,
+}
+
+/// A member that has offered to relay.
+#[derive(Clone, Debug)]
+struct Detour {
+    relay: u64,
+    addr: String,
+    /// The end of the offer, on the relay's clock.
+    offer: Millis,
+}
+
+/// The result of the last search.
+#[derive(Clone, Debug, Default)]
+struct Finding {
+    detour: Option<Detour>,
+    /// A request that has asked before this time needs no search of its own.
+    valid_until: Millis,
+}
+
+/// What is known of the way to one member.
+#[derive(Default)]
+pub(crate) struct Route {
+    finding: Mutex<Finding>,
+    /// Allows one search at a time.
+    search: tokio::sync::Mutex<()>,
+}
+
+impl Route {
+    /// Sends a request to the member `to`, over `link` or around it. The caller limits the time.
+    pub(crate) async fn request(
+        &self,
+        link: &Link,
+        to: u64,
+        ask: PeerRequest,
+        limit: Duration,
+    ) -> Result<PeerResponse, WireError> {
+        if self.finding.lock().detour.is_some() {
+            return match self.find_detour(link, to).await {
+                Some(detour) => self.send_around(link, detour, ask, limit).await,
+                None => link.send(ask, limit).await,
+            };
+        }
+        let has_failed = tokio::sync::Notify::new();
+        let mut direct = std::pin::pin!(link.send(ask.clone(), limit));
+        let mut relayed = std::pin::pin!(async {
+            let _ = timeout(SUSPICION_DELAY, has_failed.notified()).await;
+            let detour = self.find_detour(link, to).await?;
+            self.send_around(link, detour, ask, limit).await.ok()
+        });
+        tokio::select! {
+            biased;
+            result = &mut direct => match result {
+                Err(error @ (WireError::Io(_) | WireError::Timeout)) => {
+                    has_failed.notify_one();
+                    relayed.await.ok_or(error)
+                }
+                // A member that refuses this one is not asked through another.
+                result => result,
+            },
+            response = &mut relayed => match response {
+                Some(response) => Ok(response),
+                None => direct.await,
+            },
+        }
+    }
+
+    /// Returns a member that reaches `to`. `None`: the direct link works, or no member reaches it.
+    async fn find_detour(&self, link: &Link, to: u64) -> Option<Detour> {
+        let asked_at = boottime();
+        let _search = self.search.lock().await;
+        let known = self.finding.lock().clone();
+        if asked_at < known.valid_until {
+            return known.detour;
+        }
+        let detour = search(link, to).await;
+        if let (None, Some(detour)) = (&known.detour, &detour) {
+            tracing::info!("raft: member {} is reached through {}", link.addr(), detour.addr);
+        }
+        let valid_until = boottime().plus(if detour.is_some() { DETOUR_MS } else { 0 });
+        *self.finding.lock() = Finding { detour: detour.clone(), valid_until };
+        detour
+    }
+
+    async fn send_around(
+        &self,
+        link: &Link,
+        detour: Detour,
+        ask: PeerRequest,
+        limit: Duration,
+    ) -> Result<PeerResponse, WireError> {
+        let network = link.network();
+        let addr = network.own_addr().to_owned();
+        let request = Box::new(RelayedRequest { envelope: link.envelope(), addr, ask });
+        let relay = network.link(detour.relay, &detour.addr);
+        let error = match relay.send(PeerRequest::Relay(detour.offer, request), limit).await {
+            Ok(PeerResponse::Relayed(response)) => return link.accept(*response),
+            Ok(PeerResponse::No(why)) => WireError::Io(format!("through {}: {why}", detour.addr)),
+            Ok(_) => WireError::Malformed,
+            Err(error) => error,
+        };
+        self.finding.lock().valid_until = Millis::default();
+        Err(error)
+    }
+}
+
+/// Asks `to` itself and all other members at once. The first sign of `to` decides, so a member that is merely slow is not
+/// asked twice.
+async fn search(link: &Link, to: u64) -> Option<Detour> {
+    let others = link.network().other_members().into_iter().filter(|(id, _)| *id != to);
+    let mut offers: FuturesUnordered<_> = others
+        .map(|(relay, peer)| async move {
+            match peer.send(PeerRequest::Reaches(to), SEARCH_TIMEOUT).await {
+                Ok(PeerResponse::Reaches(offer)) => {
+                    Some(Detour { relay, addr: peer.addr().to_owned(), offer })
+                }
+                Ok(_) | Err(_) => None,
+            }
+        })
+        .collect();
+    let first_offer = async {
+        loop {
+            if let Some(detour) = offers.next().await? {
+                return Some(detour);
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        Ok(_) = link.send(PeerRequest::Ping, SEARCH_TIMEOUT) => None,
+        detour = first_offer => detour,
+    }
+}
+
+/// Answers `Reaches`: offers to relay if the member `to` answers over this member's own link.
+pub(crate) async fn offer(node: &RaftNode, to: u64) -> PeerResponse {
+    match send_directly(node, Some(to), PeerRequest::Ping, SEARCH_TIMEOUT).await {
+        Ok(PeerResponse::Pong) => PeerResponse::Reaches(boottime().plus(OFFER_MS)),
+        Ok(_) => PeerResponse::No("that member accepts no relayed requests".to_owned()),
+        Err(why) => PeerResponse::No(why),
+    }
+}
+
+/// Answers `Relay` of the member `from`.
+pub(crate) async fn forward(
+    node: &RaftNode,
+    from: u64,
+    offer: Millis,
+    request: Box<RelayedRequest>,
+) -> PeerResponse {
+    if boottime() > offer || request.envelope.from != from {
+        return PeerResponse::No("this member has not offered to relay that".to_owned());
+    }
+    let to = request.envelope.to;
+    send_directly(node, to, PeerRequest::Relayed(request), FORWARD_TIMEOUT)
+        .await
+        .unwrap_or_else(PeerResponse::No)
+}
+
+async fn send_directly(
+    node: &RaftNode,
+    to: Option<u64>,
+    ask: PeerRequest,
+    limit: Duration,
+) -> Result<PeerResponse, String> {
+    let _place = node.relay_places.try_acquire().map_err(|_| "it relays too many requests")?;
+    let receiver = node.other_members().into_iter().find(|(id, _)| Some(*id) == to);
+    let (_, link) = receiver.ok_or("it does not know that member")?;
+    link.send(ask, limit).await.map_err(|error| error.to_string())
+}

@@ -1,0 +1,131 @@
+//! Broken links between members, and changes of the store's leader under a short lease.
+
+use super::{Group, scope, soon, undisturbed, until};
+use crate::relay::RelayedRequest;
+use crate::rpc::{Envelope, PeerRequest, PeerResponse};
+use crate::{ClientConfig, election};
+use futures::StreamExt;
+use hathi_dcs::{Change, Dcs, Deadline, Expect, Freshness, Lsn, Millis, Status, Timing, boottime};
+use std::time::Duration;
+
+fn status(n: u64) -> Status {
+    Status { optime: Lsn(n), ..Status::default() }
+}
+
+fn timing(ttl: u32) -> Timing {
+    Timing { ttl, loop_wait: 1, retry_timeout: 1 }
+}
+
+/// Proves DCS-390: a member without a link to the leader renews, writes, reads and watches, and so does its client. The
+/// leader and the term stay.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_reaches_the_leader_through_another() {
+    undisturbed(works_around_a_broken_link).await;
+}
+
+async fn works_around_a_broken_link() -> bool {
+    let group = Group::start(3).await;
+    let leader = group.leader().await;
+    let (cut, term) = ((leader + 1) % 3, group.term(leader));
+    let (store, other) = (group.store(cut, "a", timing(30)), group.store(leader, "b", timing(30)));
+    store.acquire_leader(soon()).await.expect("a free lock");
+    let mut changes = store.watch();
+    group.cut_link(cut, leader, true);
+    // For longer than the election timeout.
+    let end = Deadline::in_ms(4_000);
+    while !end.left().is_zero() {
+        store.rewrite_leader(soon()).await.expect("through the third member");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    other.write_status(&status(7), Expect::Anything, soon()).await.expect("written");
+    let is_seen = async { while changes.next().await != Some(Change::Status) {} };
+    tokio::time::timeout(soon().left(), is_seen).await.expect("the watch goes on");
+    assert_eq!(store.load(Freshness::Watched, soon()).await.expect("read").status, status(7));
+    let addrs = vec![group.addrs[cut].clone()];
+    let config = ClientConfig { addrs, credentials: super::passwords(&["geheim"]) };
+    let client = crate::connect(config, scope()).expect("a client");
+    assert_eq!(client.load(Freshness::Latest, soon()).await.expect("read").status, status(7));
+    let is_undisturbed = group.leader_now() == Some(leader) && group.term(cut) == term;
+    // The detour ends with the repair, also if its member is gone.
+    group.cut_link(cut, leader, false);
+    group.kill((leader + 2) % 3).await;
+    store.rewrite_leader(soon()).await.expect("directly");
+    is_undisturbed
+}
+
+/// Proves DCS-390: no second hop, no old offer, no request in another member's name, and the receiver's own checks.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_relay_passes_on_only_what_it_has_offered() {
+    let group = Group::start(3).await;
+    let (node, relay, to) = (group.node(0), group.node(1).id, group.node(2).id);
+    let (relay_addr, own_addr) = (group.addrs[1].clone(), group.addrs[0].clone());
+    let work = node.runtime.clone().spawn(async move {
+        let link = node.network.link(relay, &relay_addr);
+        let envelope = Envelope { to: Some(to), ..link.envelope() };
+        let (valid, limit) = (Millis(u64::MAX), soon().left());
+        let other_store = envelope.store_id.map(|id| id ^ 1);
+        for (offer, envelope, ask, expected) in [
+            (valid, envelope, PeerRequest::Ping, "Relayed(Pong)"),
+            (Millis(1), envelope, PeerRequest::Ping, "has not offered"),
+            (valid, Envelope { from: relay, ..envelope }, PeerRequest::Ping, "has not offered"),
+            (valid, envelope, PeerRequest::Reaches(relay), "not relayed again"),
+            (
+                valid,
+                Envelope { store_id: other_store, ..envelope },
+                PeerRequest::Ping,
+                "two stores",
+            ),
+        ] {
+            let request = Box::new(RelayedRequest { envelope, addr: own_addr.clone(), ask });
+            let answer: PeerResponse =
+                link.send(PeerRequest::Relay(offer, request), limit).await.expect("an answer");
+            assert!(format!("{answer:?}").contains(expected), "{answer:?} lacks {expected}");
+        }
+    });
+    work.await.expect("all answers are as expected");
+}
+
+/// Proves DCS-391: with the shortest ttl, a renewal that begins when the store's leader falls silent ends before the
+/// primary would have to stop.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_election_fits_into_the_shortest_lease() {
+    undisturbed(|| async {
+        let group = Group::start(3).await;
+        let store = group.store(group.follower().await, "a", timing(3));
+        store.acquire_leader(soon()).await.expect("a free lock");
+        // This write tells all members that the lease is committed.
+        store.write_status(&status(1), Expect::Anything, soon()).await.expect("written");
+        group.cut_off(group.leader().await, true);
+        store.renew_leader(Deadline::in_ms(1_000)).await.is_ok()
+    })
+    .await;
+}
+
+/// Proves DCS-392: a handover between two of three members succeeds while the store is being written to.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_handover_succeeds_under_writes() {
+    undisturbed(hands_over_ten_times).await;
+}
+
+async fn hands_over_ten_times() -> bool {
+    let group = Group::start(3).await;
+    let first = group.leader().await;
+    group.kill((first + 1) % 3).await;
+    let store = group.store(first, "a", timing(30));
+    let writer = tokio::spawn(async move {
+        loop {
+            let _ = store.write_status(&status(boottime().0), Expect::Anything, soon()).await;
+        }
+    });
+    let mut has_succeeded = true;
+    for _ in 0..10 {
+        let leader = group.leader().await;
+        let (node, term) = (group.node(leader), group.term(leader));
+        let runtime = node.runtime.clone();
+        runtime.spawn(async move { election::hand_over(&node).await }).await.expect("done");
+        let next = until("a leader", || group.leader_now()).await;
+        has_succeeded &= next != leader && group.term(next) == term + 1;
+    }
+    writer.abort();
+    has_succeeded
+}
