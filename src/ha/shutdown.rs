@@ -3,6 +3,7 @@
 //! The keeper continues to renew the lease while PostgreSQL shuts down, so a slow shutdown does not
 //! lose the lock. The lock is released only when nothing can be written here any more.
 
+use crate::cycle::hang;
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
 use crate::rules::member_record;
@@ -92,8 +93,13 @@ async fn stop_postgres(
         let handover = HandoverProgress::default();
         let context = TaskContext { ports: ports.clone(), lease: lease.clone(), view, handover };
         let announced = planned && pg.is_primary;
-        let handed_over =
-            run_reporting_progress(ports, lease, hand_over(&context, announced)).await;
+        let work = async {
+            futures::select_biased! {
+                result = hand_over(&context, announced).fuse() => result,
+                never = hang::supervise_shutdown(ports).fuse() => never,
+            }
+        };
+        let handed_over = run_reporting_progress(ports, lease, work).await;
         loop_state.switchover.handover =
             context.handover.take_update().or(loop_state.switchover.handover.take());
         if let Err(why) = handed_over {

@@ -52,6 +52,9 @@ pub enum StopProgress {
         checkpoint: Lsn,
         previous: Lsn,
     },
+    /// Every process has got SIGKILL, so none runs its program again. The kernel still holds the postmaster, as on a disk
+    /// that hangs. (PG-876)
+    Killed,
     Stopped,
     Failed(String),
 }

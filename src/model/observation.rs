@@ -141,6 +141,16 @@ pub struct UnfinishedRewind {
     pub timeline: Timeline,
 }
 
+/// Whether a server that is [`ServerStatus::Unresponsive`] hangs. An error, a refusal, a late reply and a wait for a lock
+/// are answers, so overload is no hang. (PG-875)
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HangStatus {
+    /// No new session gets an answer, whatever the old ones get.
+    pub ignores_logins: bool,
+    /// Milliseconds for which it has answered neither an old nor a new session.
+    pub silent_ms: u64,
+}
+
 /// Time without progress after which a start counts as stuck.
 const STUCK_START_MS: u64 = 60_000;
 
@@ -194,6 +204,8 @@ pub struct Observation {
     /// Milliseconds for which a starting server has shown no progress; 0: it makes progress, or it is
     /// not starting. (PG-611)
     pub start_stalls_ms: u64,
+    #[serde(default)]
+    pub hang: HangStatus,
     pub storage: StorageStatus,
 }
 

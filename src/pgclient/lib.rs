@@ -9,6 +9,7 @@ pub mod client_parameters;
 pub mod conninfo;
 mod login;
 mod pending_logins;
+pub mod ping;
 pub mod session;
 pub mod statements;
 mod tls;

@@ -32,6 +32,7 @@ fn primary() -> Snapshot {
         copy_progress: None,
         unfinished_rewind: None,
         start_stalls_ms: 0,
+        hang: Default::default(),
         copy_failure: None,
         copy_choice: None,
         tries_delta_copy: false,

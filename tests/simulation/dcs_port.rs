@@ -108,6 +108,7 @@ impl AgentPorts {
         let delay = world.random.between(1, 4 + slow) * MS;
         // All requests use one connection, so they arrive in the order in which they were sent.
         let arrives = (world.now_us + delay).max(world.nodes[node].last_request_at);
+        let arrives = arrives.max(world.single_faults.store_elects_until);
         world.nodes[node].last_request_at = arrives;
         world.at(arrives, move |world| {
             let slow = world.store.slow_ms;

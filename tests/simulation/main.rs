@@ -44,6 +44,7 @@ mod rewinds;
 mod routers;
 mod server;
 mod shrink;
+mod single_faults;
 mod sites;
 mod slots;
 mod stalls;

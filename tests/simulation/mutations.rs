@@ -3,6 +3,7 @@
 
 use crate::plan::Case;
 use crate::run;
+use crate::single_faults::FIRST_SEED;
 use hathi_model::testing::mutation::{Mutation, set_mutation};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -75,6 +76,11 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::OverwritesSuccessor, true, 1),
     (Mutation::NeverObjects, true, 18),
     (Mutation::NeverStepsDown, true, 326),
+    (Mutation::HungPrimaryStays, true, FIRST_SEED),
+    (Mutation::HangIgnoresTheTtl, true, FIRST_SEED + 1),
+    (Mutation::RevokesAlone, true, FIRST_SEED + 3),
+    (Mutation::StepsDownAtOnce, true, FIRST_SEED + 4),
+    (Mutation::FailoverWaitsForServer, true, FIRST_SEED + 5),
 ];
 
 fn seed_fails(seed: u64, guarded: bool) -> Option<(String, String)> {
@@ -106,8 +112,9 @@ fn every_mutation_is_found() {
                     }
                     set_mutation(Some(*mutation));
                     // After a change of the simulator another seed may be needed; write it into the list.
+                    let first = if *last >= FIRST_SEED { FIRST_SEED } else { 1 };
                     let found = std::iter::once(*last)
-                        .chain(1..=2_000)
+                        .chain(first..first + 2_000)
                         .find_map(|seed| Some((seed, seed_fails(seed, *guarded)?)));
                     set_mutation(None);
                     match found {

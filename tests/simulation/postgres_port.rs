@@ -160,6 +160,7 @@ impl AgentPorts {
         let now = world.local(node);
         let can_rewind = world.watched.can_rewind;
         let storage = world.storage_status(node);
+        let hang = if silent { world.observe_hang(self.process) } else { Default::default() };
         let answers = matches!(seen, ServerStatus::Primary { .. } | ServerStatus::Standby(_));
         let joins = answers && std::mem::take(&mut world.nodes[node].server.joins);
         let mut seen_role = None;
@@ -206,6 +207,7 @@ impl AgentPorts {
             copy_progress: None,
             unfinished_rewind: unfinished_rewind.filter(|_| !is_primary),
             start_stalls_ms: 0,
+            hang,
             copy_failure: None,
             copy_choice: None,
             tries_delta_copy: false,
@@ -257,7 +259,8 @@ impl Postgres for AgentPorts {
             let server = &world.nodes[node].server;
             server.ready() && !server.clients
         };
-        self.observation(asked.is_err() && (frozen || sent_away))
+        let is_overloaded = self.world().single_faults.overloaded == Some(node);
+        self.observation(is_overloaded || asked.is_err() && (frozen || sent_away))
     }
 
     async fn control(&self, _by: Deadline) -> Option<ControlData> {

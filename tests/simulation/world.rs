@@ -184,6 +184,7 @@ pub struct World {
     pub namesakes: crate::namesakes::Namesakes,
     pub routers: crate::routers::RouterModel,
     pub fast_failover: crate::fast_failover::FastFailoverModel,
+    pub single_faults: crate::single_faults::SingleFaults,
     /// The options every node starts with.
     pub base: HaSettings,
     pub failed: Option<(String, String)>,
@@ -228,6 +229,7 @@ impl World {
                 namesakes: Default::default(),
                 routers: Default::default(),
                 fast_failover: Default::default(),
+                single_faults: Default::default(),
                 base: crate::agent::base_settings(),
                 failed: None,
                 tracing: false,

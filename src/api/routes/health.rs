@@ -137,12 +137,13 @@ impl NodeRoles {
 }
 
 /// True if PostgreSQL would accept writes. The lease alone is not enough: PostgreSQL must run as a
-/// primary, and stay one. A query that timed out does not prove the opposite. (REST-455, REST-490)
+/// primary, and stay one. A query that timed out does not prove the opposite, but a server that lets no client in
+/// does. (REST-455, REST-490, REST-585)
 fn serves_writes(snapshot: &Snapshot) -> bool {
     let observation = &snapshot.postgres;
     let is_primary = match &observation.server {
         ServerStatus::Primary { .. } => true,
-        ServerStatus::Unresponsive(_) => observation.is_primary,
+        ServerStatus::Unresponsive(_) => observation.is_primary && !observation.hang.ignores_logins,
         ServerStatus::Down | ServerStatus::Starting | ServerStatus::Standby(_) => false,
     };
     // The last observation may be older than the stop.

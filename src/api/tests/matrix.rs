@@ -352,6 +352,8 @@ fn primary_means_that_writes_are_served() {
     frozen.postgres.is_primary = true;
     assert_eq!(both(&frozen), (200, 200), "one slow query says nothing against the primary");
     assert_eq!(code(&frozen, "/health", ""), 503);
+    frozen.postgres.hang.ignores_logins = true;
+    assert_eq!(both(&frozen), (503, 200), "REST-585");
 }
 
 /// Proves HA-312: a primary whose HA loop has hung since before its lease ended shows its old state for a ttl

@@ -3,7 +3,7 @@
 
 use crate::cycle::context::Cycle;
 use crate::cycle::state::leader::PromotionCheckpoint;
-use crate::cycle::{config_source, freshness, gate, standby_cluster};
+use crate::cycle::{config_source, freshness, gate, hang, standby_cluster};
 use crate::failsafe;
 use crate::lease::DemotionMargins;
 use crate::loop_state::RunningTask;
@@ -58,6 +58,9 @@ pub async fn run_as_leader(cycle: &mut Cycle<'_>) -> Decision {
         return decision;
     }
     if let Some(decision) = on_leader::handle_request(cycle).await {
+        return decision;
+    }
+    if let Some(decision) = hang::replace_hung_server(cycle).await {
         return decision;
     }
     if standby_cluster::is_in_force(cycle) {

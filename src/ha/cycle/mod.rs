@@ -11,6 +11,7 @@ pub mod election;
 pub mod follower;
 pub mod freshness;
 pub mod gate;
+pub mod hang;
 pub mod leader;
 pub mod name;
 pub mod pause;
@@ -371,6 +372,7 @@ impl Cycle<'_> {
     pub async fn supervise_task(&mut self) -> Decision {
         let Some(task) = self.loop_state.task else { return Decision::line("no task") };
         let line = Decision::line(format!("{} in progress", task.name));
+        hang::supervise_stop(self, task.kind).await;
         leader::supervise_task(self, task, line).await
     }
 

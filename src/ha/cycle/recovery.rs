@@ -118,8 +118,11 @@ async fn fail_over(cycle: &mut Cycle<'_>, crashed: bool) -> Option<Decision> {
     let settings = cycle.settings.clone();
     // A PostgreSQL that was stopped to demote it to a standby leader did not crash.
     let may_fail_over = crashed || settings.standby_cluster.is_none();
+    // After the crash recovery only the start is left, which is quicker than a failover. (HA-473)
+    let has_recovered = cycle.loop_state.recovery.ran_single_user;
     if settings.primary_start_timeout == 0
         && may_fail_over
+        && !has_recovered
         && on_leader::can_any_member_take_over(cycle).await
     {
         cycle.add_reason("HA-042", "primary_start_timeout is 0 and another member can take over");

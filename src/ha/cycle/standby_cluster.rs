@@ -248,7 +248,7 @@ pub async fn demote_cluster(context: &TaskContext) -> TaskOutcome {
                     request::wait_for_caught_up_member(ports, &context.view, checkpoint).boxed(),
                 );
             }
-            StopProgress::SafePoint | StopProgress::ShutDown { .. } => {}
+            StopProgress::SafePoint | StopProgress::ShutDown { .. } | StopProgress::Killed => {}
             StopProgress::Stopped => break Ok(()),
             // The lock stays until it expires, and the guard stays armed. (INV-23)
             StopProgress::Failed(why) => break Err(why),

@@ -2,7 +2,7 @@
 //! this cluster. (sections 4 and 6 of docs/spec/ha-loop.md)
 
 use crate::cycle::context::Cycle;
-use crate::cycle::{config_source, freshness, standby_cluster};
+use crate::cycle::{config_source, freshness, hang, standby_cluster};
 use crate::switchover::on_leader;
 use hathi_dcs::{DcsError, Expect, Member, Millis, Role, State, Version};
 use hathi_model::decision::{Decision, Lock};
@@ -44,6 +44,18 @@ pub async fn on_server_starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
             return Some(Decision::line("starting as a secondary in progress"));
         }
     }
+    // A server that was found running keeps the state `starting` until its first answer, which overload may delay. The rule
+    // for a hung server decides about it. (HA-473)
+    if matches!(cycle.pg.server, ServerStatus::Unresponsive(_))
+        && !cycle.loop_state.recovery.is_start_pending
+    {
+        let line = || Decision::line("waiting for the first answer of PostgreSQL");
+        let decision = match on_leader::handle_request(cycle).await {
+            Some(decision) => Some(decision),
+            None => hang::replace_hung_server(cycle).await,
+        };
+        return Some(decision.unwrap_or_else(line));
+    }
     let configured = u64::from(cycle.settings.primary_start_timeout) * 1000;
     let timeout_ms = cycle.loop_state.recovery.start_timeout_ms.unwrap_or(configured);
     let waited_ms = cycle.now().since(cycle.pg.state_since);
@@ -59,6 +71,12 @@ pub async fn on_server_starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if on_leader::can_any_member_take_over(cycle).await {
         if let Some(decision) = freshness::ensure_fresh(cycle).await {
             return Some(decision);
+        }
+        // Asking the members took time.
+        cycle.observe_again().await;
+        if matches!(cycle.pg.server, ServerStatus::Primary { .. } | ServerStatus::Standby(_)) {
+            cycle.add_reason("HA-473", "the start has succeeded meanwhile");
+            return Some(Decision::line("PostgreSQL has started").again_at(cycle.now()));
         }
         cycle.add_reason("HA-058", format!("not ready after {timeout_ms} ms"));
         let line = "demoting self because PostgreSQL takes too long to start";

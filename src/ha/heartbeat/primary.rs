@@ -93,8 +93,11 @@ pub async fn watch_standbys(
 }
 
 /// The silence after which the primary stops, in milliseconds. It outlasts an election of the DCS, which takes up to a
-/// sixth of the ttl in the embedded store.
+/// fifth of the ttl in the embedded store. (DCS-391)
 fn stop_after_ms(settings: &HaSettings) -> u64 {
+    if is_mutated(Mutation::StepsDownAtOnce) {
+        return settings.fast_failover_timeout_ms;
+    }
     (settings.timing.ttl_ms() / 3).max(2 * settings.fast_failover_timeout_ms)
 }
 

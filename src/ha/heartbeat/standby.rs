@@ -8,6 +8,7 @@ use hathi_dcs::{ClusterView, Deadline, Freshness, Leader, Member, MemberName, Mi
 use hathi_model::fast_failover::{FastFailoverMode, check_armed};
 use hathi_model::heartbeat::{Heartbeat, HeartbeatEvent, Ping};
 use hathi_model::ports::Ports;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// What a standby knows of the present silence of its primary.
 #[derive(Default)]
@@ -99,7 +100,7 @@ async fn run_round(
         // A primary without an address cannot be watched.
         Some((_, Some(_))) | None => *silence = Silence::default(),
     }
-    is_agreed(view, &me, &others)
+    is_agreed(view, &me, &others) || is_mutated(Mutation::RevokesAlone)
 }
 
 /// True if every member that answers finds the primary silent, and these members include a fence set. Without one no

@@ -9,6 +9,10 @@ use crate::switchover::{failover_slots, request};
 use hathi_model::decision::Decision;
 use hathi_model::task::{Demotion, Task};
 
+/// Why a switchover is refused. It promises that no commit is lost, which needs a clean stop. (HA-472)
+const NO_CLEAN_STOP: &str =
+    "PostgreSQL does not answer, so it cannot stop cleanly; a failover does not need that";
+
 /// Handles an operator's request on the owner of the leader lock. `None`: there is nothing to do.
 /// (HA-070)
 pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
@@ -42,6 +46,9 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
     }
     if cycle.settings.pause && request.candidate.is_none() {
         return reject_request(cycle, "HA-070", "in pause only to a named candidate").await;
+    }
+    if cycle.pg.hang.ignores_logins && !request::is_manual_failover(&request) {
+        return reject_request(cycle, "HA-472", NO_CLEAN_STOP).await;
     }
     let criteria =
         request::requested_criteria(&cycle.settings, &cycle.view, &request, cycle.my_lsn());

@@ -19,6 +19,22 @@ use hathi_model::observation::ControlState;
 use hathi_model::task::{Demotion, TaskOutcome};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
+/// Time in milliseconds that an operator's failover gives to the checkpoint, and again to the fast stop. (HA-472)
+const FAILOVER_STEP_MS: u64 = 10_000;
+
+/// Returns the end of a step that begins `now`. A failover must not depend on the server that it replaces. (HA-472)
+fn bound_failover_step(
+    reason: HandoverReason,
+    limit: Option<Millis>,
+    now: Millis,
+) -> Option<Millis> {
+    if reason != HandoverReason::Failover || is_mutated(Mutation::FailoverWaitsForServer) {
+        return limit;
+    }
+    let latest = now.plus(FAILOVER_STEP_MS);
+    Some(limit.map_or(latest, |limit| limit.min(latest)))
+}
+
 pub async fn demote(context: &TaskContext, how: Demotion) -> TaskOutcome {
     let ports = &context.ports;
     match how {
@@ -28,7 +44,11 @@ pub async fn demote(context: &TaskContext, how: Demotion) -> TaskOutcome {
                 true => HandoverReason::Failover,
                 false => HandoverReason::Switchover,
             };
-            let limit = match announcement::prepare(context, reason, stop_limit(ports)).await {
+            let bounded = |limit| bound_failover_step(reason, limit, ports.clock.now());
+            let configured = stop_limit(ports);
+            let limit = match announcement::prepare(context, reason, bounded(configured)).await {
+                // The time that the checkpoint took is not the stop's.
+                Ok(_) if reason == HandoverReason::Failover => bounded(configured),
                 Ok(limit) => limit,
                 Err(why) => return TaskOutcome::Failed(why),
             };
@@ -169,7 +189,7 @@ pub async fn stop_and_release(
                 };
                 side_event = Some(successor.boxed());
             }
-            StopProgress::Stopped => {
+            StopProgress::Killed | StopProgress::Stopped => {
                 if is_lock_released {
                     return Ok(());
                 }

@@ -16,7 +16,10 @@ pub const ON_STOP_DELAY_MS: u64 = 1_000;
 /// it armed. (HA-104, HA-140, HA-174)
 pub fn disarm_watchdog(ports: &Ports, step: &StopProgress) {
     match step {
-        StopProgress::SafePoint | StopProgress::ShutDown { .. } | StopProgress::Stopped => {
+        StopProgress::SafePoint
+        | StopProgress::ShutDown { .. }
+        | StopProgress::Killed
+        | StopProgress::Stopped => {
             ports.watchdog.disable();
         }
         StopProgress::Failed(_) => {}
@@ -34,6 +37,11 @@ pub fn stop_limit(ports: &Ports) -> Option<Millis> {
 
 /// Stops PostgreSQL. `None`: it is gone; `Some`: why it is not.
 pub async fn stop_server(ports: &Ports, how: StopRequest) -> Option<String> {
+    stop_until(ports, how, &[StopProgress::Stopped]).await
+}
+
+/// Stops PostgreSQL. `None`: it has reached one of the steps `enough`; `Some`: why it has not.
+async fn stop_until(ports: &Ports, how: StopRequest, enough: &[StopProgress]) -> Option<String> {
     let mut steps = ports.postgres.stop(how);
     if is_mutated(Mutation::WatchdogOffTooEarly) {
         ports.watchdog.disable();
@@ -41,8 +49,11 @@ pub async fn stop_server(ports: &Ports, how: StopRequest) -> Option<String> {
     while let Some(step) = steps.next().await {
         disarm_watchdog(ports, &step);
         match step {
-            StopProgress::SafePoint | StopProgress::ShutDown { .. } => {}
-            StopProgress::Stopped => return None,
+            step if enough.contains(&step) => return None,
+            StopProgress::SafePoint
+            | StopProgress::ShutDown { .. }
+            | StopProgress::Killed
+            | StopProgress::Stopped => {}
             StopProgress::Failed(why) => return Some(why),
         }
     }
@@ -50,9 +61,11 @@ pub async fn stop_server(ports: &Ports, how: StopRequest) -> Option<String> {
 }
 
 /// Like [`stop_server`], for a primary that may soon have a successor. If the stop takes long, the
-/// callbacks run before its end, because they may hold an address. (PG-089)
+/// callbacks run before its end, because they may hold an address. A server that was killed can write no more, so the
+/// kernel's removal of its processes is not waited for. (PG-089, PG-876)
 pub async fn stop_or_report(ports: &Ports, how: StopRequest) -> Option<String> {
-    let mut stop = std::pin::pin!(stop_server(ports, how).fuse());
+    let enough = [StopProgress::Killed, StopProgress::Stopped];
+    let mut stop = std::pin::pin!(stop_until(ports, how, &enough).fuse());
     let mut late = ports.clock.sleep_until(ports.clock.now().plus(ON_STOP_DELAY_MS)).fuse();
     futures::select_biased! {
         failed = stop => return failed,

@@ -278,6 +278,7 @@ impl Scenario {
             copy_progress: None,
             unfinished_rewind: None,
             start_stalls_ms: 0,
+            hang: Default::default(),
             copy_failure: None,
             copy_choice: None,
             tries_delta_copy: false,

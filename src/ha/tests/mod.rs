@@ -14,6 +14,7 @@ mod freshness;
 mod gate;
 mod ha_loop;
 mod handover;
+mod hang;
 pub mod harness;
 mod life_of_a_server;
 mod name;

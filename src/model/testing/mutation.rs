@@ -130,6 +130,16 @@ pub enum Mutation {
     NeverObjects,
     /// A primary that hears nothing goes on until its lease ends. (HA-425)
     NeverStepsDown,
+    /// A primary does not wait for an election of the DCS. (HA-425)
+    StepsDownAtOnce,
+    /// A standby revokes the lock although another one hears the primary. (HA-423)
+    RevokesAlone,
+    /// A primary that hangs keeps its lock. (HA-470)
+    HungPrimaryStays,
+    /// A silence that is shorter than the ttl counts as a hang. (HA-470)
+    HangIgnoresTheTtl,
+    /// An operator's failover waits for a clean stop. (HA-471, HA-472)
+    FailoverWaitsForServer,
     /// Reports no wait, however long it lasts. (HA-385)
     WaitsInSilence,
 }

@@ -1,5 +1,6 @@
 //! Observation of the local server. (PG-004 … PG-016, PG-300 … PG-312, PG-450)
 
+mod hang;
 pub mod pending_restart;
 pub mod start_progress;
 
@@ -47,6 +48,8 @@ pub(crate) struct ObserverMemory {
     shared_observation: Mutex<Option<SharedObservation>>,
     /// What the running start showed last. (PG-611)
     start_progress: Mutex<Option<StartProgress>>,
+    /// The login that waits for a server which has not answered. (PG-875)
+    login_probe: Mutex<Option<hang::LoginProbe>>,
 }
 
 /// Combines what the other parts know into one observation, and updates the state by it.
@@ -181,10 +184,12 @@ impl Observer {
             }
             Some(_) | None => 0,
         };
+        let hang = self.detect_hang(tracked.as_ref(), &server, by).await;
         let target = self.monitor.last_known().target_timeline;
         let storage = self.data_dir.storage_status(&settings, &disk, &server, target, by).await;
         Observation {
             start_stalls_ms,
+            hang,
             storage,
             ..self.build_observation(&settings, &disk, server, alive)
         }
@@ -279,6 +284,7 @@ impl Observer {
             copy_progress: self.copy_status.progress(published.state),
             unfinished_rewind: disk.unfinished_rewind.clone().filter(|_| !is_primary),
             start_stalls_ms: 0,
+            hang: Default::default(),
             storage: StorageStatus::default(),
             copy_failure: self.copy_status.failure(),
             pending_step: disk.pending_step,

@@ -14,7 +14,9 @@ use futures::stream::BoxStream;
 use hathi_dcs::{Deadline, Millis, State, boottime};
 use hathi_model::effects::{StopMode, StopProgress, StopRequest};
 use hathi_model::observation::ControlState;
-use hathi_process::{PidFile, Postmaster, children, descendants, is_auxiliary, title};
+use hathi_process::{
+    PidFile, Postmaster, ProcessId, children, descendants, is_auxiliary, is_one_of, title,
+};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use std::collections::{BTreeSet, VecDeque};
@@ -37,6 +39,14 @@ const FIRST_VERSION_WITH_FLUSH_UNLOGGED: u32 = 190_000;
 const MAX_CHECKPOINTS: u32 = 3;
 /// Duration in milliseconds of a checkpoint after which no other one is worth its time.
 const SHORT_CHECKPOINT_MS: u64 = 1_000;
+
+/// Time in milliseconds after which an immediate stop kills the server. The postmaster itself kills its children after five
+/// seconds, so it does not work by then. (PG-876)
+const KILL_DELAY_MS: u64 = 7_000;
+/// Time in milliseconds after which a killed postmaster that still exists is reported.
+const KILLED_REPORT_MS: u64 = 2_000;
+/// Time for which the WAL senders outlive the rest of a killed server.
+const SENDER_GRACE: Duration = Duration::from_millis(200);
 
 /// Number of fast stops whose duration is kept.
 const MAX_FAST_STOPS: usize = 8;
@@ -81,7 +91,7 @@ impl Stopper {
         self: &Arc<Self>,
         how: StopRequest,
     ) -> BoxStream<'static, StopProgress> {
-        // At most three steps are ever sent.
+        // At most four steps are ever sent.
         let (steps, reader) = mpsc::channel(4);
         let stopper = self.clone();
         tokio::spawn(async move {
@@ -104,7 +114,7 @@ impl Stopper {
         let restarting = self.server.state() == State::Restarting;
         let single = PidFile::read(&settings.data_dir).filter(|file| file.pid < 0);
         if let Some(file) = single
-            && hathi_process::ProcessId::of(-file.pid).is_some()
+            && ProcessId::of(-file.pid).is_some()
         {
             return StopProgress::Failed(
                 "a single-user backend works on the data directory".into(),
@@ -152,8 +162,12 @@ impl Stopper {
         let mut signalled = how.mode;
         let mut kill_at = match how.mode {
             StopMode::Fast => None,
-            StopMode::Immediate => how.immediate_at,
+            StopMode::Immediate => {
+                let latest = boottime().plus(KILL_DELAY_MS);
+                Some(how.immediate_at.map_or(latest, |at| at.min(latest)))
+            }
         };
+        let mut report_kill_at = None;
         let mut tick = POLL_INTERVAL;
         let exit = wait_for_exit(&postmaster);
         tokio::pin!(exit);
@@ -176,16 +190,20 @@ impl Stopper {
                 tracing::warn!(target: "hathi::postgres", "the stop takes too long; stopping immediately");
                 signalled = StopMode::Immediate;
                 // Wait for the same time again, then kill. (PG-046)
-                kill_at = Some(now.plus(now.since(began).max(500)));
+                kill_at = Some(now.plus(now.since(began).clamp(500, KILL_DELAY_MS)));
                 if let Err(why) = postmaster.signal(Signal::QUIT) {
                     self.server.set_state(State::StopFailed);
                     return StopProgress::Failed(why);
                 }
             }
-            if kill_at.is_some_and(|at| now >= at) {
+            // A postmaster that is stopped by a signal acts on no other one but SIGKILL. (PG-876)
+            if kill_at.take_if(|at| now >= *at || postmaster.is_frozen()).is_some() {
                 tracing::warn!(target: "hathi::postgres", "the immediate stop takes too long; killing");
                 kill_tree(&postmaster).await;
-                kill_at = Some(Millis(u64::MAX));
+                report_kill_at = Some(now.plus(KILLED_REPORT_MS));
+            }
+            if report_kill_at.take_if(|at| now >= *at).is_some() {
+                let _ = steps.send(StopProgress::Killed).await;
             }
         }
         *self.waits_for.lock() = None;
@@ -327,7 +345,9 @@ impl Stopper {
     /// Runs the script `before_stop` and waits for it. Its exit code is only logged. (PG-080)
     async fn run_before_stop(&self, how: &StopRequest, postmaster: &Postmaster) {
         let Some(text) = self.server.settings().before_stop.clone() else { return };
-        let by = how.immediate_at.map_or_else(|| Deadline::in_ms(NO_LIMIT_MS), Deadline);
+        // The script may wait for the server, which an immediate stop must not do. (PG-876)
+        let limit_ms = if how.mode == StopMode::Immediate { KILL_DELAY_MS } else { NO_LIMIT_MS };
+        let by = how.immediate_at.map_or_else(|| Deadline::in_ms(limit_ms), Deadline);
         let script = self.callbacks.run_script(&text, SubprocessOptions::new("before_stop").by(by));
         tokio::select! {
             // A script that fails does not prevent the stop.
@@ -389,6 +409,20 @@ async fn kill_tree(postmaster: &Postmaster) {
     let _ = postmaster.signal(Signal::STOP);
     let pid = postmaster.id.pid;
     let family = run_blocking(move || descendants(pid)).await.unwrap_or_default();
+    // The WAL senders go last, so that every standby gets the commits which one of them has confirmed. Reading a title
+    // waits for a process that hangs in a page fault.
+    let all = family.clone();
+    let senders = run_blocking(move || {
+        let is_sender = |it: &ProcessId| is_one_of(&title(it.pid), &["walsender"]);
+        all.into_iter().filter(is_sender).collect::<Vec<_>>()
+    });
+    let senders = tokio::time::timeout(SENDER_GRACE, senders).await.ok().flatten();
+    if let Some(senders) = senders.filter(|senders| !senders.is_empty()) {
+        for member in family.iter().filter(|member| !senders.contains(member)) {
+            hathi_process::kill(*member, Signal::KILL);
+        }
+        tokio::time::sleep(SENDER_GRACE).await;
+    }
     let _ = postmaster.signal(Signal::KILL);
     for member in &family {
         hathi_process::kill(*member, Signal::KILL);

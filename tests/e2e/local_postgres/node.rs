@@ -248,8 +248,12 @@ impl Node {
         self.signal(self.postmaster_pid(), Signal::KILL);
     }
 
-    pub fn freeze(&self) {
+    pub fn freeze_postmaster(&self) {
         self.signal(self.postmaster_pid(), Signal::STOP);
+    }
+
+    pub fn freeze(&self) {
+        self.freeze_postmaster();
         self.freeze_backends();
     }
 

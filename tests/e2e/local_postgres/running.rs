@@ -3,7 +3,7 @@
 use super::node::{Node, eventually, soon, stop};
 use hathi_dcs::{Deadline, Role, State};
 use hathi_model::effects::{CloneMethod, PgError, StartMode, StartOutcome, StopMode, StopProgress};
-use hathi_model::observation::{ControlState, ServerStatus};
+use hathi_model::observation::{ControlState, HangStatus, ServerStatus};
 use hathi_model::ports::Postgres;
 use hathi_model::upstream::FollowChange;
 use hathi_test_support::stall;
@@ -370,4 +370,46 @@ async fn a_promotion_ends_sessions_that_delay_the_replay() {
     assert_eq!(beta.sql("SELECT x FROM last").await, "7");
     assert!(report.is_closed() && reader.is_closed());
     assert!(idle.simple_query("SELECT 1").await.is_ok(), "one that holds back nothing stays");
+}
+
+/// Observes every half second for five seconds, and returns the last verdict on a hang.
+async fn watch_for_a_hang(node: &Node) -> HangStatus {
+    let end = Deadline::in_ms(5_000);
+    loop {
+        let seen = node.pg.observe(Deadline::in_ms(500)).await;
+        assert!(matches!(seen.server, ServerStatus::Unresponsive(_)), "{seen:?}");
+        if end.left().is_zero() {
+            return seen.hang;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Proves PG-875: a lock that holds every login is no hang, a stopped postmaster ignores logins, and only a server whose
+/// sessions are stopped too is silent. Proves PG-876: an immediate stop ends such a server.
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_server_that_answers_no_session_hangs() {
+    let node = Node::primary("alpha").await;
+    let client = node.client().await;
+    let lock = "BEGIN; LOCK pg_authid; \
+                SELECT pg_terminate_backend(pid) FROM pg_stat_get_activity(NULL) \
+                WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
+    client.simple_query(lock).await.unwrap();
+    let hang = watch_for_a_hang(&node).await;
+    assert!(hang.silent_ms < 3_000 && !hang.ignores_logins, "{hang:?}");
+    client.simple_query("COMMIT").await.unwrap();
+    eventually("it answers again", async || {
+        matches!(node.observe().await.server, ServerStatus::Primary { .. })
+    })
+    .await;
+
+    node.freeze_postmaster();
+    let hang = watch_for_a_hang(&node).await;
+    assert!(hang.silent_ms < 1_000 && hang.ignores_logins, "{hang:?}");
+    node.freeze_backends();
+    let hang = watch_for_a_hang(&node).await;
+    assert!(hang.silent_ms >= 4_000 && hang.ignores_logins, "{hang:?}");
+    let steps = stop(&node, StopMode::Immediate, false, None).await;
+    assert_eq!(steps.last(), Some(&StopProgress::Stopped));
+    assert_eq!(node.server_processes(), 0);
 }

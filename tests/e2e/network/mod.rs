@@ -14,6 +14,7 @@ mod init;
 mod modes;
 mod network_test;
 mod router;
+mod single_faults;
 
 use hathi_test_support::{Network, Store};
 use std::sync::Arc;

@@ -1,0 +1,119 @@
+//! A leader whose PostgreSQL hangs. (HA-470 … HA-472)
+//!
+//! A hung server is ended by signals that need no help from it. What follows is the same as after a crash, so the leader
+//! lock is released only when the server is gone.
+
+use crate::cycle::context::{Cycle, OBSERVATION_LIMIT_MS};
+use crate::cycle::freshness;
+use crate::switchover::{on_leader, request};
+use crate::task::stop::immediate_stop;
+use hathi_dcs::Deadline;
+use hathi_model::decision::Decision;
+use hathi_model::observation::HangStatus;
+use hathi_model::ports::Ports;
+use hathi_model::settings::HaSettings;
+use hathi_model::task::{Demotion, Task, TaskKind};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
+
+/// The silence after which a server counts as crashed, in milliseconds. A machine that stands still as a whole keeps its
+/// lock for a ttl, so its server alone gets no less. (HA-470)
+pub fn limit_ms(settings: &HaSettings) -> u64 {
+    let configured = u64::from(settings.primary_start_timeout) * 1000;
+    if is_mutated(Mutation::HangIgnoresTheTtl) {
+        return configured.max(1);
+    }
+    configured.max(settings.timing.ttl_ms())
+}
+
+fn is_hung(settings: &HaSettings, hang: HangStatus) -> bool {
+    !settings.pause
+        && hang.silent_ms >= limit_ms(settings)
+        && !is_mutated(Mutation::HungPrimaryStays)
+}
+
+/// True if the server counts as crashed. Otherwise a cycle follows when it would.
+fn is_overdue(cycle: &mut Cycle<'_>) -> bool {
+    let hang = cycle.pg.hang;
+    // Each kill is for one silence.
+    cycle.loop_state.leader.is_killing_server &= hang.ignores_logins;
+    let left_ms = limit_ms(&cycle.settings).saturating_sub(hang.silent_ms);
+    if hang.silent_ms > 0 && left_ms > 0 {
+        cycle.wake_at(cycle.now().plus(left_ms));
+    }
+    is_hung(&cycle.settings, hang)
+}
+
+/// Replaces the hung server of the owner of the leader lock: by another member, or else by a new start. `None`: it is not
+/// hung. (HA-470)
+pub async fn replace_hung_server(cycle: &mut Cycle<'_>) -> Option<Decision> {
+    if !is_overdue(cycle) {
+        return None;
+    }
+    let has_successor = on_leader::can_any_member_take_over(cycle).await;
+    if let Some(decision) = freshness::ensure_fresh(cycle).await {
+        return Some(decision);
+    }
+    if !is_overdue(cycle) {
+        return None;
+    }
+    let silent_ms = cycle.pg.hang.silent_ms;
+    cycle.add_reason("HA-470", format!("PostgreSQL has answered no session for {silent_ms} ms"));
+    if !has_successor {
+        kill_server(cycle);
+        return Some(Decision::line("stopping PostgreSQL, which hangs, to start it again"));
+    }
+    cycle.loop_state.rewind.request_check();
+    let line = "demoting self because PostgreSQL hangs";
+    Some(Decision::task(line, Task::Demote(Demotion::Immediate)))
+}
+
+/// Ends the leader's server if a planned stop waits for it in vain. The task then goes on. An operator's failover does
+/// not wait for the limit. (HA-471)
+pub async fn supervise_stop(cycle: &mut Cycle<'_>, task: TaskKind) {
+    let is_overdue = is_overdue(cycle);
+    if !matches!(task, TaskKind::Demote | TaskKind::Restart { .. })
+        || cycle.lease.until(cycle.now()).is_none()
+        || cycle.loop_state.leader.is_killing_server
+    {
+        return;
+    }
+    let pending = cycle.view.pending_failover().map(|stored| &stored.value);
+    let pending = pending.filter(|request| request.scheduled_at.is_none());
+    let is_failover = pending.is_some_and(request::is_manual_failover);
+    let is_switchover = pending.is_some() && !is_failover;
+    let is_requested = is_failover
+        && cycle.pg.hang.ignores_logins
+        && !is_mutated(Mutation::FailoverWaitsForServer);
+    if !is_overdue && !is_requested {
+        return;
+    }
+    cycle.add_reason("HA-471", "PostgreSQL does not answer, so it is stopped immediately");
+    // The candidate of a switchover is elected without a comparison, which is safe only after a clean stop.
+    if is_switchover
+        && request::clear(cycle.ports, &cycle.view, cycle.dcs_deadline()).await.is_err()
+    {
+        return;
+    }
+    kill_server(cycle);
+}
+
+fn kill_server(cycle: &mut Cycle<'_>) {
+    if !std::mem::replace(&mut cycle.loop_state.leader.is_killing_server, true) {
+        // The signals are sent whether or not the stream is read. The end of the server starts a cycle.
+        drop(cycle.ports.postgres.stop(immediate_stop()));
+    }
+}
+
+/// Does for the shutdown of the leader's agent, in which no cycle runs, what [`supervise_stop`] does for a task. Never
+/// ends. (HA-471)
+pub async fn supervise_shutdown<T>(ports: &Ports) -> T {
+    loop {
+        let settings = ports.configuration.settings();
+        ports.clock.sleep_until(ports.clock.now().plus(settings.timing.loop_wait_ms())).await;
+        let by = Deadline(ports.clock.now().plus(OBSERVATION_LIMIT_MS));
+        if is_hung(&settings, ports.postgres.observe(by).await.hang) {
+            drop(ports.postgres.stop(immediate_stop()));
+            return futures::future::pending().await;
+        }
+    }
+}
