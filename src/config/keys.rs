@@ -22,7 +22,7 @@ restapi.strict_config restapi.force_config restapi.unix_socket restapi.auth
 ctl.authentication.username ctl.authentication.password ctl.insecure ctl.cacert ctl.certfile
 ctl.keyfile ctl.keyfile_password ctl.auth
 bootstrap.dcs.** bootstrap.method bootstrap.initdb.** bootstrap.post_bootstrap bootstrap.post_init
-bootstrap.pg_hba bootstrap.users.**
+bootstrap.pg_hba bootstrap.permit_file bootstrap.users.**
 citus.group citus.database
 watchdog.mode watchdog.device watchdog.safety_margin watchdog.driver
 guard.mode

@@ -198,6 +198,8 @@ pub struct BootstrapSection {
     pub post_bootstrap: Option<String>,
     /// Lines that the bootstrap adds to `pg_hba.conf`. (CFG-136, PG-107)
     pub pg_hba: Vec<String>,
+    /// This node creates a cluster only while this file exists. (CFG-600)
+    pub permit_file: Option<PathBuf>,
 }
 
 /// The method that creates the first data directory. (CFG-132, PG-101)

@@ -190,6 +190,7 @@ pub(super) fn bootstrap(section: &Reader<'_>) -> Option<BootstrapSection> {
         initdb,
         post_bootstrap: section.first_given(&["post_bootstrap", "post_init"]).command(),
         pg_hba: section.get("pg_hba").lines(),
+        permit_file: section.get("permit_file").file(),
     })
 }
 

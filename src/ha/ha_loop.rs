@@ -518,7 +518,9 @@ fn publish_status(
         // The timeline of old data says nothing about the restored cluster. (HA-399)
         is_diverged: loop_state.gate.is_diverged() || loop_state.restore.has_part,
         namesake: loop_state.name.namesake(),
-        overdue: loop_state.progress.problem(),
+        overdue: (loop_state.records.problem())
+            .or_else(|| loop_state.progress.problem())
+            .or_else(|| loop_state.records.recent_problem()),
     });
 }
 

@@ -21,6 +21,7 @@
 //!
 //! ```text
 //!  cycle ─┬─ restore          the whole cluster is restored from a backup
+//!         ├─ outdated_dcs     the DCS is older than the members, or empty
 //!         ├─ pause            the operator controls PostgreSQL, the agent does not
 //!         ├─ leader           a task runs: it goes on, or is cancelled because the lock was lost
 //!         ├─ dcs_outage       the DCS does not answer (failsafe: go on if all members agree)
@@ -33,6 +34,7 @@
 //!  used by several of them:
 //!            rewind           the data here diverged from the leader's
 //!            gate             the checks before a member becomes a primary
+//!            creation         a member that knows of data creates no cluster unasked
 //!            standby_cluster  the cluster follows another one
 //!            freshness        an irreversible step needs a recent observation
 //!            config_source    a member that does not know the configuration must not lead

@@ -8,6 +8,7 @@ use crate::cycle::state::follower::FollowerState;
 use crate::cycle::state::gate::GateState;
 use crate::cycle::state::leader::LeaderState;
 use crate::cycle::state::name::NameState;
+use crate::cycle::state::records::RecordsState;
 use crate::cycle::state::recovery::RecoveryState;
 use crate::cycle::state::rewind::{RewindAttempts, RewindState};
 use crate::cycle::state::{LastSeen, PauseState, RestoreState, SlotMaintenance};
@@ -76,6 +77,7 @@ pub struct LoopState {
     pub follower: FollowerState,
     pub election: ElectionState,
     pub gate: GateState,
+    pub records: RecordsState,
     pub leader: LeaderState,
     pub switchover: SwitchoverState,
     pub failsafe: FailsafeState,

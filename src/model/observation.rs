@@ -1,5 +1,6 @@
 //! The result of one observation of the local PostgreSQL. It contains no decisions.
 
+use crate::cluster_notes::{CreationMarks, RecordsNote};
 use crate::delta_copy::PendingStep;
 use crate::restore::RestoreMarks;
 use crate::slots::Slot;
@@ -107,6 +108,9 @@ pub struct StorageStatus {
     pub is_unread: bool,
     /// The note that these data must be kept. (HA-382)
     pub kept_data: Option<DivergedData>,
+    /// The newest records of the DCS that an agent has seen with these data. (HA-450)
+    pub records: Option<RecordsNote>,
+    pub creation: CreationMarks,
     /// The directory of a tablespace that is not there. (PG-651)
     pub missing_tablespace: Option<String>,
     /// Only while the server neither is a primary nor streams.

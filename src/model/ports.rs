@@ -4,6 +4,7 @@
 //! Nothing here names a runtime, a socket, a file or a clock. Every call with a deadline returns by
 //! then; a call without one returns at once.
 
+use crate::cluster_notes::RecordsNote;
 use crate::delta_copy::{DeltaRefusal, DeltaRequest};
 use crate::effects::{CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest};
 use crate::handover::AnnouncedHandover;
@@ -235,6 +236,13 @@ pub trait Postgres: Send + Sync {
     /// Notes in the data directory that its data must be kept, for the next agent process; `None` removes the note. Returns
     /// at once. The next observations show whether it was written. (HA-382)
     fn note_kept_data(&self, data: Option<&DivergedData>);
+
+    /// Notes in the data directory which records of the DCS this member has seen, in the same way. (HA-450)
+    fn note_records(&self, note: &RecordsNote);
+
+    /// Notes beside the data directory that the cluster has data, and removes the permit for a new one, in the same way.
+    /// (HA-456)
+    fn note_cluster_seen(&self);
 
     /// Sets [`Observation::state`].
     fn set_state(&self, state: State);

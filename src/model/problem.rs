@@ -36,6 +36,10 @@ pub enum ProblemKind {
     Replication,
     /// The DCS does not answer, or refuses writes.
     Dcs,
+    /// The DCS is older than the members, or empty.
+    DcsOutdated,
+    /// Neither this member nor the DCS has anything of the cluster, and no new one was asked for.
+    NoData,
     /// A member of the embedded store does not answer.
     DcsVoters,
     /// Another member has lost its record.
@@ -61,6 +65,8 @@ impl ProblemKind {
             Self::Promotion => "promotion",
             Self::Replication => "replication",
             Self::Dcs => "dcs",
+            Self::DcsOutdated => "dcs_outdated",
+            Self::NoData => "no_data",
             Self::DcsVoters => "dcs_voters",
             Self::MemberGone => "member_gone",
         }
@@ -107,6 +113,13 @@ impl ProblemKind {
             }
             Self::Replication => {
                 "remove the cause, the agent tries again; `hathi ctl reinit` replaces these data by a copy of the leader"
+            }
+            Self::DcsOutdated => {
+                "start all members, above all the last primary, which writes the records again; then check `hathi ctl \
+                 show-config`; `hathi ctl failover --candidate NAME` chooses a leader, and may lose commits"
+            }
+            Self::NoData => {
+                "mount the volume and restart the agent, or start a member that has the data"
             }
             Self::DcsVoters => {
                 "start it, or if it is permanently lost, run `hathi ctl dcs remove NAME`"

@@ -5,6 +5,7 @@ use crate::server::LocalPostgres;
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 use hathi_dcs::{Deadline, Role, State, Timeline};
+use hathi_model::cluster_notes::RecordsNote;
 use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
 use hathi_model::effects::{
     CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
@@ -36,6 +37,14 @@ impl Postgres for LocalPostgres {
 
     fn note_kept_data(&self, data: Option<&DivergedData>) {
         self.data_dir.write_diverged_data_note(data);
+    }
+
+    fn note_records(&self, note: &RecordsNote) {
+        self.data_dir.write_records_note(note.clone());
+    }
+
+    fn note_cluster_seen(&self) {
+        self.data_dir.mark_cluster_seen();
     }
 
     fn set_state(&self, state: State) {

@@ -10,7 +10,8 @@ use crate::server::Data;
 use crate::store::Store;
 use crate::wal::Tip;
 use crate::world::{MS, SECOND, World};
-use hathi_dcs::{Change, Lsn, Timeline};
+use hathi_dcs::{Lsn, Timeline};
+use hathi_model::cluster_notes::CreationMarks;
 use hathi_model::observation::{LaterTimeline, StandbyStatus, StorageStatus, WalEnd};
 
 /// Bytes of the last WAL of a primary that may not have reached any standby.
@@ -121,20 +122,9 @@ fn store_goes_back(world: &mut World, primary: usize, random: &mut Random) {
     let boots = 150 * SECOND;
     world.lose_power(primary, boots + random.below(3_000) * MS);
     world.lasts(boots, move |world| {
-        let (Some(successor), Some(held)) = (world.primary(), backup.leader.clone()) else {
-            return;
-        };
+        let Some(successor) = world.primary() else { return };
         world.accidents.owed = world.tip(successor).map(|tip| (primary, tip));
-        world.break_lease();
-        let (now, store) = (world.now_us, &mut world.store);
-        store.keep_session(held.session, now, world.base.timing.ttl_ms() * MS);
-        let version = store.revision + 1;
-        store.leader = Some(crate::store::Held { version, ..held });
-        store.sync = backup.sync.map(|(record, _)| (record, version));
-        (store.status, store.history) = (backup.status, backup.history);
-        store.status_version = Some(version);
-        store.members.extend(backup.members);
-        world.changed(Change::Everything);
+        world.restore_store(backup);
     });
 }
 
@@ -213,7 +203,13 @@ impl World {
     /// What the files of this node show.
     pub fn storage_status(&self, node: usize) -> StorageStatus {
         let server = &self.nodes[node].server;
-        let Some(data) = &server.data else { return StorageStatus::default() };
+        let creation = CreationMarks {
+            has_seen_data: self.nodes[node].has_seen_data,
+            ..CreationMarks::default()
+        };
+        let Some(data) = &server.data else {
+            return StorageStatus { creation, ..StorageStatus::default() };
+        };
         let (timeline, lsn) = (Timeline(self.timeline(node)), Lsn(data.tip.lsn));
         let has_own_wal = !server.ready() && !data.backup_label && data.half_written.is_none();
         let newest =
@@ -226,6 +222,8 @@ impl World {
         StorageStatus {
             wal_end: has_own_wal.then_some(WalEnd { timeline, lsn, reach: lsn }),
             kept_data: data.kept.clone(),
+            records: data.records.clone(),
+            creation,
             later_timeline: later,
             target_timeline: server.target_timeline.map(Timeline),
             has_archive: self.wal.is_archived,

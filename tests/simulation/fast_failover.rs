@@ -147,6 +147,9 @@ impl World {
 
     /// Notes that a standby deletes the leader lock. Its owner may be a primary beside the next one for a while.
     pub fn note_revocation(&mut self) {
+        if self.has_old_lock() {
+            return self.count("old leader locks deleted");
+        }
         self.count("leader locks revoked by a standby");
         let owner = self.store.leader.as_ref().and_then(|held| self.node_of(&held.name));
         if self.base.fast_failover != FastFailoverMode::On {

@@ -124,6 +124,7 @@ impl World {
         }
         self.check_watchdogs();
         self.check_standby_tick();
+        self.check_undisturbed();
         self.check_step_back();
         self.check_namesakes();
     }

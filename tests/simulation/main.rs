@@ -31,6 +31,7 @@ mod judge;
 mod many_seeds;
 mod mutations;
 mod namesakes;
+mod old_store;
 mod operators;
 mod patroni;
 mod patroni_failsafe;

@@ -1,6 +1,7 @@
 //! Checks that the simulator detects faults: each mutation of the core must be found within the default
 //! seeds. (docs/style.md, 2.8)
 
+use crate::old_store::FIRST_SEED as OLD_STORE;
 use crate::plan::Case;
 use crate::run;
 use crate::single_faults::FIRST_SEED;
@@ -66,6 +67,10 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::NameIsIdentity, true, 11),
     (Mutation::NamesakeInheritsVote, true, 147),
     (Mutation::AdmissionOutlivesCrash, true, 54),
+    (Mutation::BelievesOldRecords, true, OLD_STORE),
+    (Mutation::OldLockDemotes, true, OLD_STORE),
+    (Mutation::OldRecordsJustifyRewind, true, OLD_STORE),
+    (Mutation::CreatesSecondCluster, true, OLD_STORE),
     (Mutation::StrangerCounts, true, 20),
     (Mutation::FollowingNeedsRewindLogin, true, 17),
     (Mutation::ArchiveChoosesTimeline, true, 253),
@@ -112,7 +117,11 @@ fn every_mutation_is_found() {
                     }
                     set_mutation(Some(*mutation));
                     // After a change of the simulator another seed may be needed; write it into the list.
-                    let first = if *last >= FIRST_SEED { FIRST_SEED } else { 1 };
+                    let first = [1, FIRST_SEED, OLD_STORE]
+                        .into_iter()
+                        .filter(|first| first <= last)
+                        .max()
+                        .unwrap_or(1);
                     let found = std::iter::once(*last)
                         .chain(first..first + 2_000)
                         .find_map(|seed| Some((seed, seed_fails(seed, *guarded)?)));

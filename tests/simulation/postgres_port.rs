@@ -292,6 +292,16 @@ impl Postgres for AgentPorts {
         }
     }
 
+    fn note_records(&self, note: &hathi_model::cluster_notes::RecordsNote) {
+        if let Some(data) = &mut self.world().server(self.process.node).data {
+            data.records = Some(note.clone());
+        }
+    }
+
+    fn note_cluster_seen(&self) {
+        self.world().nodes[self.process.node].has_seen_data = true;
+    }
+
     fn note_kept_data(&self, kept: Option<&DivergedData>) {
         if let Some(data) = &mut self.world().server(self.process.node).data {
             data.kept = kept.cloned();
@@ -549,6 +559,7 @@ impl Postgres for AgentPorts {
         let takes = {
             let mut world = self.world();
             world.check_bootstrap(node);
+            world.check_first_cluster(node);
             world.takes(node, 1_000, 3_000)
         };
         self.state(State::Initdb);
@@ -616,6 +627,7 @@ impl Postgres for AgentPorts {
                 conninfo: None,
                 half_written: None,
                 slots: from.slots.of_copy(from.tip.lsn),
+                records: None,
                 ..from
             });
             Ok(())
@@ -769,6 +781,7 @@ impl Postgres for AgentPorts {
         let node = self.process.node;
         let mut world = self.world();
         world.check_removal(node, "removed");
+        world.check_commits_are_kept(node);
         if world.nodes[node].server.alive() {
             return Err(failed("remove", "a postmaster runs in it"));
         }

@@ -61,6 +61,7 @@ impl World {
         if self.fails(node) {
             return Err(failed("pg_rewind", "could not find previous WAL record"));
         }
+        self.check_commits_are_kept(node);
         let name = self.nodes[source].name.clone();
         let rewind = UnfinishedRewind { source: name, timeline: Timeline(self.timeline(source)) };
         let marks = !self.is_patroni(node);

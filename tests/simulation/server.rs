@@ -31,6 +31,8 @@ pub struct Data {
     pub half_written: Option<HalfWritten>,
     /// The agent's note that these data must be kept.
     pub kept: Option<DivergedData>,
+    /// The agent's note of the newest records.
+    pub records: Option<hathi_model::cluster_notes::RecordsNote>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -572,6 +574,7 @@ impl World {
             slots: Default::default(),
             half_written: None,
             kept: None,
+            records: None,
         }
     }
 }

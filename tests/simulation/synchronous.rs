@@ -65,7 +65,8 @@ impl World {
     }
 
     pub fn record(&self) -> Option<&SyncState> {
-        self.store.sync.as_ref().map(|(record, _)| record).filter(|record| record.leader.is_some())
+        let record = self.store.sync.as_ref().filter(|_| !self.has_old_sync());
+        record.map(|(record, _)| record).filter(|record| record.leader.is_some())
     }
 
     /// True if `/sync` names the node, or if there is no such record.
@@ -164,7 +165,7 @@ impl World {
         self.check_commit_sites(node, commit);
         let name = self.nodes[node].name.clone();
         let mine = self.record().is_some_and(|record| record.leader.as_ref() == Some(&name));
-        if mine {
+        if mine || self.has_old_sync() && !self.nodes[node].server.names.is_empty() {
             self.watched.confirmed.count += 1;
             self.watched.confirmed.commits.insert(commit.branch, commit.lsn);
         } else if !StandbyNames::parse(&self.nodes[node].server.names).eq(&StandbyNames::Empty) {
@@ -181,11 +182,8 @@ impl World {
         }
         // The guard trusts a revoked lease to its end. To the other members the lease has expired.
         let revoked = self.watched.revoked_lease;
-        // Patroni's members do not detach, an operator's failover waits for no fence (HA-411), and a DCS from a backup has
-        // the record of a predecessor.
-        let writer = record.leader.as_ref().and_then(|name| self.node_of(name));
-        let is_outdated = writer.is_some_and(|writer| self.timeline(writer) < self.timeline(node));
-        let is_unfenced = self.is_mixed() || self.watched.confirmed.manual || is_outdated;
+        // Patroni's members do not detach, and an operator's failover waits for no fence. (HA-411)
+        let is_unfenced = self.is_mixed() || self.watched.confirmed.manual;
         if is_unfenced && revoked.is_some_and(|(owner, until)| owner == node && self.now_us < until)
         {
             return self.count("commits confirmed under a revoked lease");
@@ -337,7 +335,10 @@ impl World {
             .filter(|(branch, lsn)| lost(branch, lsn))
             .map(|(branch, lsn)| (*branch, *lsn))
             .collect();
-        let Some((branch, lsn)) = missing.first() else { return };
+        let Some((branch, lsn)) = missing.first().filter(|_| !self.is_rollback_unwitnessed())
+        else {
+            return;
+        };
         let beside = |branch: &usize| self.wal.holds(at, Tip { branch: *branch, lsn: 0 });
         if self.watched.confirmed.manual || self.watched.pause.branches.iter().any(beside) {
             for (branch, _) in missing {

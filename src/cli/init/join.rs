@@ -16,8 +16,9 @@ use std::path::{Path, PathBuf};
 const WITNESS_DATA: &str = "/var/lib/hathi-witness";
 
 /// The settings that belong to one machine. They have the values of a new file, and all others those of the member.
-const OWN_SETTINGS: [&str; 11] = [
+const OWN_SETTINGS: [&str; 12] = [
     "/name",
+    "/bootstrap/permit_file",
     "/restapi/listen",
     "/restapi/connect_address",
     "/raft/self_addr",

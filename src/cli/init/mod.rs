@@ -25,6 +25,9 @@ const SYSTEM_FILES: &str = "/etc/hathi";
 const SYSTEM_UNITS: &str = "/etc/systemd/system";
 /// The directory in which the distributions' psql looks for sockets.
 const SYSTEM_SOCKETS: &str = "/var/run/postgresql";
+/// The content of `bootstrap.permit_file`, for an operator who finds it.
+const PERMIT_TEXT: &str =
+    "While this file exists, hathi may create a new cluster here. The agent removes it.\n";
 /// What `ProtectSystem` and `ProtectHome` of `hathi@.service` make read-only.
 const READ_ONLY_FOR_THE_SERVICE: [&str; 6] =
     ["/usr", "/boot", "/etc", "/home", "/root", "/run/user"];
@@ -183,9 +186,14 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
                 plan.store == plan::EMBEDDED && plan.others.is_empty() && invitation.is_none();
             let prepared =
                 if is_alone { hathi_stores::prepare_first_member(&data[1], owner) } else { Ok(()) };
-            prepared
+            // A node that joins a running cluster never creates one. (CFG-601)
+            let permit = || match invitation {
+                Some(_) => Ok(()),
+                None => configuration_file::write(&plan.permit_file(), PERMIT_TEXT, true, owner),
+            };
+            (prepared.with_context(|| data[1].display().to_string()))
+                .and_then(|()| permit())
                 .inspect_err(|_| drop(std::fs::remove_file(&file)))
-                .with_context(|| data[1].display().to_string())
         });
     written.inspect_err(|_| certificates.for_each(|path| drop(std::fs::remove_file(path))))?;
     if args.file.is_none() && user.is_some() {

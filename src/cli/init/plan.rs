@@ -67,6 +67,11 @@ impl NodePlan<'_> {
         self.directory.join(format!("hathi-{}{suffix}", self.cluster))
     }
 
+    /// Returns the file that allows the first start. It lies on the volume of the data. (CFG-601)
+    pub fn permit_file(&self) -> PathBuf {
+        self.path("_cluster.create")
+    }
+
     /// Returns the commented configuration. Values are written as JSON, which YAML reads unchanged. (PKG-041)
     pub fn configuration(
         &self,
@@ -103,6 +108,7 @@ impl NodePlan<'_> {
             node_count = self.node_count(),
             data_dir = path(&self.path("")),
             pgpass = path(&self.path(".pgpass")),
+            permit_file = path(&self.permit_file()),
             bin_dir = path(&self.bin_dir),
             sockets = path(sockets),
             api_password = secret.password("restapi"),

@@ -112,7 +112,7 @@ fn keys_of_log_restapi_and_ctl() {
     ]);
 }
 
-/// Proves CFG-130, CFG-131, CFG-146, CFG-153, CFG-154, CFG-155, CFG-156.
+/// Proves CFG-130, CFG-131, CFG-600, CFG-146, CFG-153, CFG-154, CFG-155, CFG-156.
 #[test]
 fn keys_of_bootstrap_watchdog_and_tags() {
     check_local_keys(&[
@@ -124,6 +124,13 @@ fn keys_of_bootstrap_watchdog_and_tags() {
             |it| Value::Object(it.first_dynamic()).to_string(),
             "{}",
             r#"{"ttl":25,"mine":[1,"x"]}"#,
+        ),
+        // CFG-600
+        (
+            "bootstrap: {permit_file: /volume/new}",
+            |it| format!("{:?}", it.bootstrap.as_ref().and_then(|it| it.permit_file.as_ref())),
+            "None",
+            r#"Some("/volume/new")"#,
         ),
         // CFG-146
         (

@@ -5,7 +5,7 @@ use crate::console::Console;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::Format;
 use crate::output::cluster_table;
-use hathi_dcs::{DcsError, MemberName};
+use hathi_dcs::{DcsError, History, MemberName};
 
 /// What the operator has to type. (CTL-220)
 const CONFIRMATION_PHRASE: &str = "Yes I am aware";
@@ -59,7 +59,13 @@ pub async fn run(context: &Context<'_>, arguments: &RemoveArguments) -> Result<O
             )));
         }
     }
-    match cluster.dcs.delete_cluster(cluster.deadline()).await {
+    let remove = async {
+        cluster.dcs.delete_cluster(cluster.deadline()).await?;
+        // It tells the members that the records were not lost, so that they may create a new cluster. (HA-457)
+        let no_rows = History { entries: Vec::new(), readable: true };
+        cluster.dcs.write_history(&no_rows, cluster.deadline()).await
+    };
+    match remove.await {
         Ok(()) => {
             console.set_json_field("removed", name.as_str());
             Ok(Outcome::Done)

@@ -281,6 +281,9 @@ async fn check_eligibility(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal> {
         withdraw_candidacy(cycle).await;
         return Err(("HA-092", "I am not in /failsafe".into()));
     }
+    if let Some(verdict) = super::outdated_dcs::check_candidate(cycle).await {
+        return verdict;
+    }
     match cycle.view.pending_failover().map(|stored| stored.value.clone()) {
         Some(request) => check_manual_race(cycle, &request).await,
         None if cycle.settings.pause_is_unclear => {

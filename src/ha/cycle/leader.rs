@@ -147,6 +147,9 @@ pub async fn write_status(cycle: &mut Cycle<'_>) {
 
 /// Makes PostgreSQL a primary, or keeps it one, with the watchdog armed. (HA-100)
 pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
+    if let Some(decision) = super::outdated_dcs::replace_records(cycle).await {
+        return decision;
+    }
     if let Err(why) = arm_watchdog(cycle) {
         return on_watchdog_failure(cycle, &why).await;
     }

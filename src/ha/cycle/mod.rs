@@ -6,6 +6,7 @@
 
 pub mod config_source;
 pub mod context;
+mod creation;
 pub mod dcs_outage;
 pub mod election;
 pub mod follower;
@@ -14,6 +15,7 @@ pub mod gate;
 pub mod hang;
 pub mod leader;
 pub mod name;
+mod outdated_dcs;
 pub mod pause;
 pub mod recovery;
 pub mod replication_slots;
@@ -285,6 +287,10 @@ impl Cycle<'_> {
     pub async fn decide(&mut self) -> Decision {
         if is_mutated(Mutation::HiddenInput) {
             self.add_reason("INV-32", format!("turn {} of this program", hidden()));
+        }
+        creation::observe(self); // HA-456
+        if let Some(decision) = outdated_dcs::decide(self).await {
+            return decision; // HA-451
         }
         if self.settings.pause {
             return pause::run_paused(self).await;

@@ -10,8 +10,8 @@
 //! Two agents may both find no record and write one. Then the later write decides, unless the other agent has a lease.
 
 use crate::cycle::context::Cycle;
-use crate::cycle::follower;
 use crate::cycle::state::name::{NameClaim, Sighting};
+use crate::cycle::{follower, outdated_dcs};
 use crate::lease::LockStatus;
 use crate::switchover::request::PROBE_LIMIT_MS;
 use crate::{peers, sync};
@@ -63,7 +63,13 @@ pub fn record_writer<'a>(
 pub async fn judge(cycle: &mut Cycle<'_>) -> Option<Lock> {
     let (view, settings) = (cycle.view.clone(), cycle.settings.clone());
     let writer = record_writer(&view, &settings, cycle.loop_state.name.has_seen_own_record);
+    let has_name = cycle.loop_state.name.is_held() && cycle.loop_state.name.is_established;
     let claim = match writer {
+        // A backup of the DCS has the record from before a reboot, or that of an earlier machine. (HA-452)
+        Writer::Other(_) if has_name && outdated_dcs::is_view_outdated(cycle) => {
+            cycle.loop_state.published_record = None;
+            NameClaim::Held
+        }
         Writer::Other(record) => contest_record(cycle, record).await,
         Writer::Me | Writer::Nobody => {
             let own = view.member(&settings.me).is_some_and(|it| it.data.agent == settings.agent);

@@ -254,6 +254,7 @@ async fn check_divergence(cycle: &mut Cycle<'_>, source: &Upstream) -> bool {
         };
     if !standby_cluster {
         cycle.loop_state.gate.record_divergence(divergence, &local, source, &history);
+        super::outdated_dcs::keep_diverged_data(cycle, divergence, &source.name);
     }
     match divergence {
         Divergence::None => {

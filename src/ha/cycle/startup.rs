@@ -2,7 +2,7 @@
 //! this cluster. (sections 4 and 6 of docs/spec/ha-loop.md)
 
 use crate::cycle::context::Cycle;
-use crate::cycle::{config_source, freshness, hang, standby_cluster};
+use crate::cycle::{config_source, creation, freshness, hang, standby_cluster};
 use crate::switchover::on_leader;
 use hathi_dcs::{DcsError, Expect, Member, Millis, Role, State, Version};
 use hathi_model::decision::{Decision, Lock};
@@ -14,6 +14,8 @@ use hathi_model::upstream::Upstream;
 
 /// Time until a starting server is observed again.
 const START_POLL_MS: u64 = 500;
+/// Time until a member that may not create a cluster looks for the permit again.
+const PERMIT_POLL_MS: u64 = 1_000;
 
 /// Decides while the server does not accept connections yet. `None`: the cycle goes on as if it
 /// ran. (section 6)
@@ -163,6 +165,12 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
         },
         None | Some(_) => return copy_without_leader(cycle).await.unwrap_or(wait_decision),
     };
+    if let Err(why) = creation::check(cycle) {
+        cycle.add_reason("HA-456", why.clone());
+        // No event reports the operator's file.
+        let again = cycle.now().plus(PERMIT_POLL_MS);
+        return Decision::line(format!("not creating a cluster: {why}")).again_at(again);
+    }
     if let Some(why) = config_source::unknown_reason(cycle) {
         cycle.add_reason("CFG-494", why);
         return Decision::line(format!("not creating a cluster: {why}"));

@@ -10,6 +10,7 @@ use hathi_dcs::{
     MemberData, MemberName, Millis, Role, State, Status, SyncState as SyncRecord, Timeline, Timing,
     Version,
 };
+use hathi_model::cluster_notes::RecordsNote;
 use hathi_model::delta_copy::{DeltaRefusal, DeltaRequest};
 use hathi_model::effects::{
     CloneMethod, PgError, StartMode, StartOutcome, StopProgress, StopRequest,
@@ -348,6 +349,8 @@ recorded_port! {
         set_role(role: Role);
         set_target_timeline(timeline: Option<Timeline>);
         note_kept_data(data: Option<&DivergedData>);
+        note_records(note: &RecordsNote);
+        note_cluster_seen();
         set_state(state: State);
         report_role_change();
         report_demotion();

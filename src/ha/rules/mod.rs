@@ -9,6 +9,7 @@ pub mod eligibility;
 pub mod failover_slots;
 pub mod fencing;
 pub mod member_record;
+pub mod outdated_records;
 pub mod progress;
 pub mod race_backoff;
 pub mod repeat_backoff;

@@ -6,6 +6,9 @@ use hathi_model::upstream::TimelineEnd;
 /// What PostgreSQL writes for every ordinary promotion.
 const NO_TARGET: &str = "no recovery target specified";
 
+/// The cause of a promotion that may lose confirmed commits. Other members read it in `/history`. (HA-455)
+pub const BY_OPERATOR: &str = "failover by an operator";
+
 /// Returns why there was no leader, from the view in which this member acquired the lock. (HA-390)
 pub fn election_cause(view: &ClusterView) -> &'static str {
     let handovers = view.members.iter().filter_map(|member| member.data.handover.as_ref());
@@ -16,7 +19,7 @@ pub fn election_cause(view: &ClusterView) -> &'static str {
         request.value.scheduled_at.is_none() || announced.clone().next().is_some()
     }) {
         Some(request) if request.value.leader.is_some() => "switchover",
-        Some(_) => "failover by an operator",
+        Some(_) => BY_OPERATOR,
         None if announced.any(|it| it.reason == "shutdown") => "the leader's agent was stopped",
         None => "failover after the loss of the leader",
     }

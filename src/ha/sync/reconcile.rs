@@ -145,7 +145,7 @@ fn wait_for_standby(cycle: &mut Cycle<'_>, snapshot: &SyncSnapshot) -> Millis {
 }
 
 /// Writes `/sync`, if it is still the one that was read. (HA-310)
-pub(super) async fn write_record(
+pub(crate) async fn write_record(
     cycle: &mut Cycle<'_>,
     record: &SyncState,
 ) -> Result<(), DcsError> {

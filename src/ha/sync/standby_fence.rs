@@ -47,7 +47,10 @@ fn former_primary(cycle: &Cycle<'_>) -> Option<(MemberName, Stored<SyncState>)> 
     let record = cycle.view.sync.as_ref().filter(|it| binds || !it.value.voters.is_empty())?;
     let primary =
         record.value.leader.as_ref().filter(|leader| !is_same_name(leader, cycle.my_name()))?;
-    let applies = !cycle.settings.pause && !standby_cluster::is_in_force(cycle);
+    // An outdated record names another primary and other voters. Its election waits for the end of every lease. (HA-454)
+    let applies = !cycle.settings.pause
+        && !standby_cluster::is_in_force(cycle)
+        && !cycle.loop_state.records.is_outdated();
     applies.then(|| (primary.clone(), record.clone()))
 }
 

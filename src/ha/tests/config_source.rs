@@ -34,6 +34,7 @@ fn a_member_without_the_configuration_does_not_lead() {
                 script.pg.role = Role::Uninitialized;
                 script.view.leader = None;
                 script.view.initialize = None;
+                script.view.members.clear();
             })
             .set(unknown)
             .cycle();

@@ -48,6 +48,7 @@ fn an_empty_data_directory() {
         scene.set(|script| {
             script.view.leader = None;
             script.view.initialize = None;
+            script.view.members.clear();
         })
     };
     let came = new(empty()).cycle();

@@ -1008,6 +1008,17 @@ impl Postgres for TestPorts {
         self.note(format!("target timeline {:?}", timeline.map(|timeline| timeline.0)));
     }
 
+    fn note_records(&self, note: &hathi_model::cluster_notes::RecordsNote) {
+        self.with(|script| script.pg.storage.records = Some(note.clone()));
+    }
+
+    fn note_cluster_seen(&self) {
+        self.with(|script| {
+            let marks = &mut script.pg.storage.creation;
+            (marks.has_seen_data, marks.has_permit) = (true, false);
+        });
+    }
+
     fn note_kept_data(&self, data: Option<&hathi_model::observation::DivergedData>) {
         self.with(|script| script.pg.storage.kept_data = data.cloned());
     }

@@ -18,6 +18,7 @@ mod hang;
 pub mod harness;
 mod life_of_a_server;
 mod name;
+mod outdated_dcs;
 mod pause;
 mod recordings;
 mod requests;

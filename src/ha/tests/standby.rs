@@ -466,6 +466,7 @@ fn the_first_node() {
             script.pg.role = Role::Uninitialized;
             script.view.leader = None;
             script.view.initialize = None;
+            script.view.members.clear();
         })
     };
     let came = empty().cycle();

@@ -124,6 +124,14 @@ pub enum Mutation {
     FenceIsNotConfirmed,
     /// A detached standby follows its former primary without a new read. (HA-413, F2)
     AttachesByOldView,
+    /// Believes records that are older than those which the member has seen. (HA-451)
+    BelievesOldRecords,
+    /// The running primary stops for a leader lock from a backup. (HA-452)
+    OldLockDemotes,
+    /// Rewinds to a leader that old records have chosen. (HA-455)
+    OldRecordsJustifyRewind,
+    /// Creates a cluster whenever the DCS has none. (HA-456)
+    CreatesSecondCluster,
     /// A primary takes over a `/sync` that its successor wrote. (HA-414, F4)
     OverwritesSuccessor,
     /// A primary that is cut from its standbys does not write its lock. (HA-422)

@@ -3,6 +3,7 @@
 pub mod archive_backlog;
 pub mod atomic_files;
 pub mod backup_label;
+pub mod cluster_notes;
 pub mod control_file;
 pub mod directory;
 pub mod disk_health;

@@ -1,5 +1,7 @@
 //! `hathi init` as an ordinary user, with a home directory and a loopback address for each machine.
 
+mod old_store;
+
 use hathi_test_support::process::{Process, signal_pid, tail};
 use hathi_test_support::{Etcd, EtcdVersion, leftovers, osuser, ports, program, stall, wait, yaml};
 use rustix::process::Signal;

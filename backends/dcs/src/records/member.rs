@@ -143,6 +143,9 @@ pub struct MemberData {
     /// The accepted restart request, as Patroni stores it. This crate only reads and shows it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scheduled_restart: Option<Value>,
+    /// Only hathi writes this: the member has seen newer records than the DCS has now. (HA-451)
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub outdated_records: bool,
     /// The member has observed that the cluster is paused.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub pause: bool,
@@ -203,6 +206,7 @@ impl MemberData {
             proxy_url: text_of(map.get("proxy_url")),
             checkpoint_after_promote: map.get("checkpoint_after_promote").and_then(Value::as_bool),
             pending_restart: map.get("pending_restart").and_then(Value::as_bool).unwrap_or(false),
+            outdated_records: map.get("outdated_records").and_then(Value::as_bool).unwrap_or(false),
             pending_restart_reason: reason,
             xlog_location: lsn_of(map.get("xlog_location")),
             replay_lsn: lsn_of(map.get("replay_lsn")),

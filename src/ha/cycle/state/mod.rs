@@ -8,6 +8,7 @@ pub mod follower;
 pub mod gate;
 pub mod leader;
 pub mod name;
+pub mod records;
 pub mod recovery;
 pub mod rewind;
 

@@ -5,6 +5,7 @@ pub mod storage;
 
 use crate::blocking::run_blocking;
 use crate::config::PostgresSettings;
+use crate::data_dir::cluster_notes::{self, CreationFiles};
 use crate::data_dir::control_file::{ControlFile, ControlFileError};
 use crate::data_dir::disk_health::DiskHealth;
 use crate::data_dir::{
@@ -17,6 +18,7 @@ use crate::replication::delta::unused_copy;
 use crate::replication::unfinished_copy;
 use crate::state::ServerState;
 use hathi_dcs::{AgentId, Deadline, State};
+use hathi_model::cluster_notes::{CreationMarks, RecordsNote};
 use hathi_model::delta_copy::PendingStep;
 use hathi_model::observation::{
     ControlData, ControlState, DataDirContent, DivergedData, UnfinishedRewind,
@@ -60,6 +62,8 @@ pub(crate) struct DataDirState {
     pub unfinished_rewind: Option<UnfinishedRewind>,
     pub has_tablespaces: bool,
     pub kept_data: Option<DivergedData>,
+    pub records: Option<RecordsNote>,
+    pub creation: CreationMarks,
     pub restore: RestoreMarks,
     pub begun_upgrade: Option<String>,
     /// The time of this observation; `None` if the agent has changed files since.
@@ -84,6 +88,8 @@ impl DataDirState {
             unfinished_rewind: None,
             has_tablespaces: false,
             kept_data: None,
+            records: None,
+            creation: CreationMarks::default(),
             restore: RestoreMarks::default(),
             begun_upgrade: None,
             read_at: None,
@@ -102,6 +108,10 @@ pub struct DataDirectory {
     /// Held while `pg_wal` is read, and below while the tablespaces are looked at. (PG-650, PG-651)
     wal_reader: Arc<tokio::sync::Mutex<()>>,
     tablespace_reader: Arc<tokio::sync::Mutex<()>>,
+    /// Held while a note about the cluster is written. (HA-450, HA-456)
+    note_writer: Arc<tokio::sync::Mutex<()>>,
+    /// The log has said that such a note cannot be written.
+    has_note_failed: AtomicBool,
     pub(crate) health: Arc<DiskHealth>,
     /// The lock of the agent, and the identity that it gave when it was acquired. (PG-860)
     lock: OnceLock<(Mutex<DirectoryLock>, Option<AgentId>)>,
@@ -116,6 +126,8 @@ impl DataDirectory {
             pg_controldata_output: Mutex::default(),
             wal_reader: Arc::default(),
             tablespace_reader: Arc::default(),
+            note_writer: Arc::default(),
+            has_note_failed: AtomicBool::default(),
             health: Arc::default(),
             lock: OnceLock::new(),
         }
@@ -156,15 +168,17 @@ impl DataDirectory {
             }
         }
         let (data_dir, passfile) = (settings.data_dir.clone(), settings.pgpass.clone());
-        let directory = self.clone();
+        let (directory, creation_files) = (self.clone(), CreationFiles::of(settings));
         let work = run_blocking(move || {
-            let disk = match directory.lock.get().map(|(lock, _)| lock.lock().refresh(&data_dir)) {
-                Some(Err(why)) => {
-                    let why = format!("{}: {why}", data_dir.display());
-                    (DataDirState::of(DataDirContent::Inaccessible(why)), None)
-                }
-                Some(Ok(())) | None => read_disk(&data_dir, &passfile),
-            };
+            let mut disk =
+                match directory.lock.get().map(|(lock, _)| lock.lock().refresh(&data_dir)) {
+                    Some(Err(why)) => {
+                        let why = format!("{}: {why}", data_dir.display());
+                        (DataDirState::of(DataDirContent::Inaccessible(why)), None)
+                    }
+                    Some(Ok(())) | None => read_disk(&data_dir, &passfile),
+                };
+            disk.0.creation = creation_files.read();
             directory.cache_state(&disk.0);
             directory.is_reading.store(false, Ordering::Release);
             disk
@@ -346,6 +360,8 @@ fn read_disk(data_dir: &Path, passfile: &Path) -> (DataDirState, Option<ControlF
         major: major_version(data_dir),
         has_tablespaces: storage::has_tablespaces(data_dir),
         kept_data: storage::read_diverged_data_note(data_dir),
+        records: cluster_notes::read_records(data_dir),
+        creation: CreationMarks::default(),
         restore: old_data::read_marks(data_dir),
         begun_upgrade: old_data::begun_upgrade(data_dir).map(|(id, _)| id),
         has_standby_signal: is_standby_mode || has("recovery.signal"),

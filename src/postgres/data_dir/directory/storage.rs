@@ -5,12 +5,15 @@ use crate::config::PostgresSettings;
 use crate::config::last_start::RESTORE_COMMAND;
 use crate::data_dir::atomic_files::replace_if_changed;
 use crate::data_dir::backup_label::WalPosition;
+use crate::data_dir::cluster_notes::{self, CreationFiles};
 use crate::data_dir::directory::{DataDirState, DataDirectory};
 use crate::replication::wal_end;
 use hathi_dcs::{Deadline, Timeline};
+use hathi_model::cluster_notes::RecordsNote;
 use hathi_model::observation::{DivergedData, ServerStatus, StorageStatus};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tokio::sync::Mutex;
 
 /// The file in the data directory that says why its data are kept. (HA-382)
@@ -68,6 +71,8 @@ impl DataDirectory {
             is_unread: missing.is_none(),
             missing_tablespace: missing.flatten().map(|path| path.display().to_string()),
             kept_data: disk.kept_data.clone(),
+            records: disk.records.clone(),
+            creation: disk.creation.clone(),
             restore: disk.restore.clone(),
             begun_upgrade: disk.begun_upgrade.clone(),
             target_timeline,
@@ -114,6 +119,37 @@ impl DataDirectory {
                 None => std::fs::remove_file(&file).is_ok(),
             };
             read_in_turn(&directory.wal_reader, Deadline::in_ms(10_000), write).await
+        });
+    }
+
+    /// Writes the note about the records of the DCS in the background. (HA-450)
+    pub(crate) fn write_records_note(self: &Arc<Self>, note: RecordsNote) {
+        let data_dir = self.server.settings().data_dir.clone();
+        self.write_cluster_note(move || {
+            cluster_notes::write_records(&data_dir, &note)
+                .map_err(|why| format!("{}: {why}", data_dir.display()))
+        });
+    }
+
+    /// Notes in the background that the cluster has data. (HA-456)
+    pub(crate) fn mark_cluster_seen(self: &Arc<Self>) {
+        let files = CreationFiles::of(&self.server.settings());
+        self.write_cluster_note(move || files.mark_seen());
+    }
+
+    /// The next cycle repeats a failure, so only the first one is logged.
+    fn write_cluster_note(
+        self: &Arc<Self>,
+        write: impl FnOnce() -> Result<(), String> + Send + 'static,
+    ) {
+        let directory = self.clone();
+        tokio::spawn(async move {
+            let by = Deadline::in_ms(10_000);
+            if let Some(Err(why)) = read_in_turn(&directory.note_writer, by, write).await
+                && !directory.has_note_failed.swap(true, Ordering::Relaxed)
+            {
+                tracing::warn!(target: "hathi::postgres", "{why}; after a restart this agent may not notice that the DCS has lost its records");
+            }
         });
     }
 

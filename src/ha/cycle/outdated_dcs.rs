@@ -1,0 +1,322 @@
+//! The DCS is older than the members, or empty. (HA-450 … HA-455)
+//!
+//! ```text
+//!  the running primary   deletes the old lock, acquires its own, and writes the records again
+//!  the old lock's owner  releases it
+//!  a standby             leads only if the members show that it has every commit
+//!  data that the next leader lacks are kept
+//! ```
+//! A follower needs no rule of its own, because it asks the leader's PostgreSQL before it streams or rewinds.
+
+use crate::cycle::context::Cycle;
+use crate::cycle::election::{self, RaceRefusal};
+use crate::cycle::gate;
+use crate::cycle::state::records::Outdated;
+use crate::cycle::state::rewind::RewindState;
+use crate::rules::divergence::Divergence;
+use crate::rules::outdated_records::{self, Candidate, sync_record};
+use crate::switchover::request::{PROBE_LIMIT_MS, is_manual_failover};
+use crate::{peers, sync};
+use futures::stream::StreamExt;
+use hathi_dcs::{DcsError, Expect, Failover, Lsn, MemberName, Role, SyncState, Timeline};
+use hathi_model::cluster_notes::RecordsNote;
+use hathi_model::decision::{Decision, Lock};
+use hathi_model::observation::{DataDirContent, DivergedData, ServerStatus};
+use hathi_model::peers::Probe;
+use hathi_model::task::{Demotion, Task};
+use hathi_model::testing::mutation::{Mutation, is_mutated};
+
+/// Times in milliseconds: until a write is tried again, the limit for the deletion of an old lock, and how long a primary
+/// tries to get the lock back.
+const RETRY_MS: u64 = 200;
+const REVOKE_LIMIT_MS: u64 = 1_500;
+const RECLAIM_LIMIT_MS: u64 = 5_000;
+
+/// Compares the DCS with what this member has seen before, and acts on outdated records. `None`: the cycle goes on.
+pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
+    let (now, ttl_ms) = (cycle.now(), cycle.settings.timing.ttl_ms());
+    cycle.loop_state.records.replaced.take_if(|(at, _)| now.since(*at) > ttl_ms);
+    let mut note = own_note(cycle)?;
+    if !cycle.loop_state.records.is_witness()
+        && outdated_records::detect(&note, &cycle.view, false).is_some()
+    {
+        // The copy that a watch keeps may be older than an earlier read.
+        let before = cycle.view.clone();
+        if !cycle.reload_view().await
+            || before.leader_name() != cycle.view.leader_name()
+            || outdated_records::detect(&note, &cycle.view, false).is_none()
+        {
+            cycle.loop_state.needs_latest_view = true;
+            return Some(
+                Decision::line("looking again: the DCS has changed").again_at(cycle.now()),
+            );
+        }
+    }
+    judge_records(cycle, &mut note);
+    // A task may be replacing the data directory.
+    if cycle.loop_state.task.is_none() && cycle.pg.storage.records.as_ref() != Some(&note) {
+        cycle.ports.postgres.note_records(&note);
+    }
+    let timeline = note.timeline;
+    cycle.loop_state.records.note = Some(note);
+    if cycle.loop_state.task.is_some() || !cycle.loop_state.records.is_outdated() {
+        return None;
+    }
+    match (cycle.lock.clone(), cycle.pg.server.clone()) {
+        (Lock::Mine { .. }, _) => on_own_lock(cycle).await,
+        (Lock::Unseen { .. }, _) => None,
+        (_, ServerStatus::Primary { timeline: mine, .. })
+            if mine == timeline && !cycle.settings.pause =>
+        {
+            reclaim_lock(cycle).await
+        }
+        (Lock::Free | Lock::Other { .. } | Lock::Lost { .. }, _) => None,
+    }
+}
+
+/// True if the view is older than what this member has seen before. For the steps that come before [`decide`].
+pub fn is_view_outdated(cycle: &mut Cycle<'_>) -> bool {
+    let was_outdated = cycle.loop_state.records.is_witness();
+    own_note(cycle)
+        .is_some_and(|note| outdated_records::detect(&note, &cycle.view, was_outdated).is_some())
+}
+
+/// Returns the note for the present data. `None`: there are no data of this cluster, or its records are not about them.
+fn own_note(cycle: &mut Cycle<'_>) -> Option<RecordsNote> {
+    let (settings, pg, state) = (&cycle.settings, &cycle.pg, &mut cycle.loop_state.records);
+    let is_foreign =
+        cycle.view.system_id().zip(pg.system_id.as_ref()).is_some_and(|(a, b)| a != *b);
+    if pg.data_dir == DataDirContent::Empty || is_foreign || settings.standby_cluster.is_some() {
+        (state.note, state.outdated) = (None, None);
+        // The timelines of a standby cluster are those of another cluster, and may go back with that.
+        if settings.standby_cluster.is_some() && cycle.loop_state.task.is_none() {
+            let blank = RecordsNote::default();
+            if pg.storage.records.as_ref().is_some_and(|note| *note != blank) {
+                cycle.ports.postgres.note_records(&blank);
+            }
+        }
+        return None;
+    }
+    let system_id = pg.system_id.as_ref().filter(|_| !pg.storage.restore.is_unread)?;
+    let restore = pg.storage.restore.origin.as_deref().unwrap_or_default();
+    let owner = format!("{}/{}/{system_id}/{restore}", settings.scope, settings.me);
+    let known =
+        [&state.note, &pg.storage.records].into_iter().flatten().find(|it| it.owner == owner);
+    Some(known.cloned().unwrap_or(RecordsNote { owner, ..RecordsNote::default() }))
+}
+
+/// The timeline of the owner of the leader lock, if that is a primary.
+fn leader_timeline(cycle: &Cycle<'_>) -> Option<Timeline> {
+    if cycle.view.leader_name() == Some(cycle.my_name()) {
+        let ServerStatus::Primary { timeline, .. } = cycle.pg.server else { return None };
+        return (cycle.holds_lock() && cycle.loop_state.gate.is_admitted).then_some(timeline);
+    }
+    let leader = &cycle.view.leader_member()?.data;
+    let is_current = |timeline: &Timeline| *timeline >= cycle.view.history.cluster_timeline();
+    leader.timeline.filter(is_current).filter(|_| leader.role == Some(Role::Primary))
+}
+
+/// Decides whether the records are outdated, and learns from them if they are not. (HA-450, HA-451)
+fn judge_records(cycle: &mut Cycle<'_>, note: &mut RecordsNote) {
+    let (view, me, leader) = (cycle.view.clone(), cycle.my_name().clone(), leader_timeline(cycle));
+    let (optime, sync) = (view.status.optime, sync_record(&view).map(|(_, version)| version));
+    let was_witness = cycle.loop_state.records.is_witness();
+    let before = cycle.loop_state.records.outdated.take();
+    // What a primary has written under the lock since then is the present, whatever was before.
+    let is_rewritten = leader.is_some()
+        && before.as_ref().is_some_and(|it| (it.optime, it.sync) != (optime, sync))
+        && !outdated_records::is_empty(&view);
+    let own = outdated_records::detect(note, &view, was_witness);
+    let is_hearsay = own.is_none();
+    // A member that was away may know no more than the old records do.
+    let may_race = view.is_unlocked() || before.is_some() && cycle.holds_lock();
+    let witness = view.members.iter().find(|it| it.name != me && it.data.outdated_records);
+    let hearsay = witness
+        .filter(|_| may_race)
+        .map(|it| format!("{} has seen newer records in the DCS", it.name));
+    let why =
+        own.or(hearsay).filter(|_| !is_rewritten && !is_mutated(Mutation::BelievesOldRecords));
+    let is_current = cycle.pg.wal_end().is_none_or(|end| end.timeline >= note.timeline);
+    let Some(why) = why else {
+        note.has_seen_rollback |= is_current && outdated_records::has_forked(note, &view);
+        outdated_records::learn(note, &view, &me, leader);
+        note.has_seen_rollback &= !is_at_work(cycle, leader);
+        return;
+    };
+    if before.is_none() {
+        cycle.add_reason("HA-451", why.clone());
+    }
+    note.has_seen_rollback |= is_current && !is_hearsay;
+    let first = Outdated {
+        why: String::new(),
+        is_hearsay,
+        since: cycle.now(),
+        optime,
+        sync,
+        request: view.pending_failover().map(|request| request.version),
+        refusal: None,
+    };
+    cycle.loop_state.records.outdated =
+        Some(Outdated { why, is_hearsay, ..before.unwrap_or(first) });
+}
+
+/// True if this member is the leader on this timeline, or follows it.
+fn is_at_work(cycle: &Cycle<'_>, leader: Option<Timeline>) -> bool {
+    let rewind = cycle.loop_state.rewind;
+    match &cycle.pg.server {
+        ServerStatus::Primary { .. } => leader.is_some() && cycle.holds_lock(),
+        ServerStatus::Standby(standby) => {
+            Some(standby.timeline) == leader
+                && (rewind == RewindState::NotNeeded || standby.streaming && rewind.may_follow())
+        }
+        ServerStatus::Down | ServerStatus::Starting | ServerStatus::Unresponsive(_) => false,
+    }
+}
+
+/// Releases a lock that has come back with the old records. A member that has earned its lock replaces them. (HA-453)
+async fn on_own_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
+    let may_write = cycle.pg.alive && cycle.pg.may_become_primary();
+    if may_write && let Some(decision) = gate::confirm_claim(cycle).await {
+        return Some(decision);
+    }
+    if cycle.loop_state.gate.is_admitted {
+        return replace_records(cycle).await;
+    }
+    if may_write || cycle.settings.pause {
+        return None;
+    }
+    cycle.add_reason("HA-453", "the leader lock in my name is one of the old records");
+    cycle.ports.watchdog.disable();
+    cycle.release_lock().await;
+    Some(Decision::line("released leader key: it is from the past").again_at(cycle.now()))
+}
+
+/// Gets the leader lock back for the running primary of the cluster's last timeline. Its guard still has the deadline of
+/// its last lease. `None`: it has to stop as any primary without the lock. (HA-452)
+async fn reclaim_lock(cycle: &mut Cycle<'_>) -> Option<Decision> {
+    let outdated = cycle.loop_state.records.outdated.as_ref().filter(|it| !it.is_hearsay)?;
+    let limit = outdated.since.plus(RECLAIM_LIMIT_MS);
+    if is_mutated(Mutation::OldLockDemotes) {
+        return None;
+    }
+    if let Some(why) = gate::check_running_server(cycle).await {
+        cycle.add_reason("HA-452", format!("the records of the DCS are old, but {why}"));
+        cycle.loop_state.rewind.request_check();
+        let line = format!("demoting self: {why}");
+        return Some(Decision::task(line, Task::Demote(Demotion::LostLock)));
+    }
+    // The old lock's owner may have renewed or released it while the members were asked.
+    let has_same_records = |cycle: &Cycle<'_>| {
+        let outdated = cycle.loop_state.records.outdated.as_ref();
+        outdated.is_some_and(|it| it.optime == cycle.view.status.optime)
+    };
+    if !cycle.reload_view().await || !has_same_records(cycle) {
+        return None;
+    }
+    if let Some(lock) = cycle.view.leader.clone() {
+        cycle.add_reason("HA-452", format!("the lock of {} is one of the old records", lock.name));
+        let by = cycle.deadline(REVOKE_LIMIT_MS);
+        if let Err(error) = cycle.ports.dcs.revoke_leader(lock.version, by).await {
+            cycle.add_reason("HA-452", format!("it was not deleted: {error}"));
+        }
+        if !cycle.reload_view().await || !cycle.view.is_unlocked() {
+            cycle.loop_state.needs_latest_view = true;
+            let line = Decision::line("taking the leader lock back from the old records");
+            return (cycle.now() < limit).then(|| line.again_at(cycle.now().plus(RETRY_MS)));
+        }
+    }
+    Some(election::acquire_lock(cycle).await)
+}
+
+/// Replaces the old `/sync` and `/failover`, before the ordinary steps of a leader build on them. Those write `/status` and
+/// `/history`. `Some`: a write has failed, and the cycle ends. (HA-453)
+pub async fn replace_records(cycle: &mut Cycle<'_>) -> Option<Decision> {
+    let outdated = cycle.loop_state.records.outdated.clone()?;
+    if outdated.optime > Lsn(0) {
+        cycle.loop_state.records.replaced = Some((cycle.now(), outdated.why.clone()));
+    }
+    let error = write_records(cycle, &outdated).await.err()?;
+    cycle.add_failure("HA-453", format!("the old records were not replaced: {error}"));
+    cycle.loop_state.needs_latest_view = true;
+    let line = "I own the leader lock, and the old records are not replaced yet";
+    Some(Decision::line(line).again_at(cycle.now().plus(RETRY_MS)))
+}
+
+async fn write_records(cycle: &mut Cycle<'_>, outdated: &Outdated) -> Result<(), DcsError> {
+    let request = cycle.view.pending_failover().map(|request| request.version);
+    if let Some(version) = request.filter(|version| Some(*version) == outdated.request) {
+        let (empty, by) = (Failover::default(), cycle.dcs_deadline());
+        cycle.ports.dcs.write_failover(&empty, Expect::Version(version), by).await?;
+        cycle.reload_view().await;
+    }
+    let me = Some(cycle.my_name().clone());
+    let is_old =
+        |(record, version): (&SyncState, _)| record.leader != me || Some(version) == outdated.sync;
+    if sync_record(&cycle.view).is_some_and(is_old) {
+        // The old voters need not have the commits since.
+        let alone = SyncState { leader: me, quorum: 0, voters: Vec::new() };
+        sync::reconcile::write_record(cycle, &alone).await?;
+    }
+    Ok(())
+}
+
+/// Checks whether this standby may lead although the records are outdated. `None`: they are not, or an operator has named
+/// this member since. (HA-454)
+pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRefusal>> {
+    let state = &cycle.loop_state.records;
+    let (outdated, note) = (state.outdated.clone()?, state.note.clone()?);
+    let is_named = cycle.view.pending_failover().is_some_and(|request| {
+        Some(request.version) != outdated.request
+            && is_manual_failover(&request.value)
+            && request.value.candidate.as_ref() == Some(cycle.my_name())
+    });
+    if is_named {
+        return None;
+    }
+    if cycle.settings.pause_is_unclear {
+        return Some(Err(("CFG-495", "pause in /config is neither on nor off".into())));
+    }
+    let end = cycle.pg.wal_end()?;
+    let is_recent = cycle.now().since(outdated.since) <= cycle.settings.timing.ttl_ms();
+    let me = Candidate {
+        timeline: end.timeline,
+        lsn: end.lsn,
+        failover_priority: cycle.settings.failover_priority,
+        is_synchronous: sync::is_requested(&cycle.settings),
+        is_strict: cycle.settings.synchronous.strict,
+        // A cluster that moves to a new DCS begins with its leader.
+        is_early: is_recent && !(note.was_leader && outdated_records::is_empty(&cycle.view)),
+    };
+    let (addresses, by) = (gate::known_members(cycle), cycle.deadline(PROBE_LIMIT_MS));
+    let without_address =
+        |name: &&MemberName| *name != cycle.my_name() && !addresses.contains_key(*name);
+    let mut answers: Vec<(MemberName, Probe)> = (note.members.iter().filter(without_address))
+        .map(|name| (name.clone(), Probe::Unreachable("it has no record".to_owned())))
+        .collect();
+    let asked = peers::probe_members(cycle.ports, &cycle.view, addresses, by);
+    answers.extend(asked.collect::<Vec<_>>().await);
+    let verdict = outdated_records::check_candidate(me, &note, &answers);
+    if let Some(outdated) = &mut cycle.loop_state.records.outdated {
+        outdated.refusal = verdict.clone().err();
+    }
+    Some(verdict.map_err(|why| ("HA-454", why)))
+}
+
+/// Keeps data that have diverged from a leader which may have been chosen by old records. (HA-455)
+pub fn keep_diverged_data(cycle: &mut Cycle<'_>, divergence: Divergence, leader: &MemberName) {
+    let is_diverged = matches!(divergence, Divergence::Diverged(_) | Divergence::OtherHistory(_));
+    let note = cycle.loop_state.records.note.as_ref();
+    let gate = &mut cycle.loop_state.gate;
+    if !is_diverged
+        || !note.is_some_and(|note| note.has_seen_rollback)
+        || gate.diverged.as_ref().is_some_and(|data| data.is_kept)
+        || is_mutated(Mutation::OldRecordsJustifyRewind)
+    {
+        return;
+    }
+    let why = format!(
+        "I have WAL that {leader} lacks, which became the leader after the DCS had lost records"
+    );
+    gate.ineligible = Some(why.clone());
+    gate.diverged = Some(DivergedData { leader: leader.clone(), why, is_kept: true });
+}

@@ -1,0 +1,146 @@
+//! A DCS that is older than the members, or empty. (HA-451 … HA-456)
+
+use crate::tests::harness::{Scenario, TestWorld, down, replica_at, running};
+use hathi_dcs::{
+    ClusterView, Failover, History, Leader, Lsn, Role, Stored, SyncState, Timeline, Version,
+};
+use hathi_model::fast_failover::FastFailoverMode;
+use hathi_model::observation::{DataDirContent, ServerStatus};
+use hathi_model::peers::PeerStatus;
+use hathi_model::settings::SynchronousMode;
+use hathi_model::task::{Demotion, Task};
+
+fn on_second_timeline(lsn: u64) -> PeerStatus {
+    PeerStatus { timeline: Timeline(2), ..replica_at(lsn) }
+}
+
+fn sync(leader: &str, voter: &str, version: u64) -> Option<Stored<SyncState>> {
+    let value = SyncState { leader: Some(leader.into()), quorum: 0, voters: vec![voter.into()] };
+    Some(Stored { value, version: Version(version) })
+}
+
+/// The scenario after one cycle on timeline 2, whose leader has c as its synchronous standby.
+fn after_failover(scene: Scenario) -> Scenario {
+    let mut scene = scene.set(|script| {
+        let leader = script.view.leader_name().unwrap().clone();
+        script.settings.synchronous.mode = SynchronousMode::Priority;
+        script.view.history = History::parse(&format!(r#"[[1,500,"why","when","{leader}"]]"#));
+        script.view.sync = sync(leader.as_str(), "c", 9);
+        script.view.members.iter_mut().for_each(|it| it.data.timeline = Some(Timeline(2)));
+        script.probes = [("b", on_second_timeline(900)), ("c", on_second_timeline(900))].into();
+        match &mut script.pg.server {
+            ServerStatus::Primary { timeline, .. } => *timeline = Timeline(2),
+            ServerStatus::Standby(standby) => standby.timeline = Timeline(2),
+            _ => unreachable!(),
+        }
+    });
+    scene.cycle();
+    scene
+}
+
+/// Puts back the records of the time at which `leader` led timeline 1.
+fn restore(lock: Option<&'static str>, leader: &'static str) -> impl FnOnce(&mut TestWorld) {
+    move |script| {
+        script.view.leader = lock.map(|name| Leader { name: name.into(), version: Version(1) });
+        script.view.history = History::default();
+        script.view.status.optime = Lsn(400);
+        script.view.sync = sync(leader, "b", 2);
+        script.view.members = ["a", "b", "c"].map(|name| running(name, "replica")).into();
+    }
+}
+
+/// Proves HA-452, HA-453.
+#[test]
+fn the_primary_takes_its_lock_back_and_replaces_the_records() {
+    let restored = || {
+        let scene = after_failover(Scenario::leader()).set(restore(Some("c"), "c")).set(|script| {
+            script.settings.cluster.fast_failover = FastFailoverMode::On;
+            let value = Failover { candidate: Some("b".into()), ..Failover::default() };
+            script.view.failover = Some(Stored { value, version: Version(3) });
+        });
+        scene.lease().end_locally();
+        scene
+    };
+    let mut scene = restored().meanwhile("revoke", |script| script.view.leader = None);
+    let came = scene.cycle();
+    assert!(came.task.is_none() && came.did("revoke") && came.did("acquire"), "{came:?}");
+    assert!(came.did(r#"sync {"leader":"a","quorum":0,"sync_standby":null}"#), "{came:?}");
+    assert!(came.did("failover"), "{came:?}");
+
+    let second_primary = PeerStatus { in_recovery: false, ..replica_at(500) };
+    let came = restored().set(|script| drop(script.probes.insert("c", second_primary))).cycle();
+    assert!(came.task == Some(Task::Demote(Demotion::LostLock)) && !came.did("revoke"), "{came:?}");
+
+    let mut scene = restored();
+    assert_eq!(scene.cycle().task, None, "the lock is still there");
+    assert_eq!(scene.later(5_000).cycle().task, Some(Task::Demote(Demotion::LostLock)));
+}
+
+/// Proves HA-452: a higher timeline is no licence.
+#[test]
+fn a_standby_that_was_promoted_by_hand_takes_no_lock() {
+    let scene = after_failover(Scenario::replica()).set(restore(Some("c"), "c"));
+    let came = scene
+        .set(|script| {
+            script.pg.server = ServerStatus::Primary { timeline: Timeline(3), lsn: Lsn(1000) };
+            (script.pg.role, script.pg.is_primary) = (Role::Primary, true);
+        })
+        .cycle();
+    assert!(came.task == Some(Task::Demote(Demotion::LostLock)) && !came.did("revoke"), "{came:?}");
+}
+
+/// Proves HA-450, HA-453, HA-454.
+#[test]
+fn old_records_elect_no_standby_even_after_a_restart_of_its_agent() {
+    let mut scene = after_failover(Scenario::replica())
+        .remember(|state| *state = Default::default())
+        .set(restore(Some("a"), "a"))
+        .set(|script| drop(script.probes.insert("c", on_second_timeline(1001))));
+    let came = scene.cycle();
+    assert!(came.did("release") && came.task.is_none(), "{came:?}");
+    let mut scene = scene.set(|script| script.view.leader = None);
+    let came = scene.cycle();
+    assert!(came.fired("HA-454") && !came.did("acquire"), "{came:?}");
+    let problem = scene.loop_state.records.problem().unwrap();
+    assert!(problem.what.contains("c has timeline 2"), "{problem:?}");
+    let mut scene = scene.set(|script| {
+        let value = Failover { candidate: Some("a".into()), ..Failover::default() };
+        script.view.failover = Some(Stored { value, version: Version(3) });
+    });
+    assert!(scene.cycle().did("acquire"), "an operator overrules it");
+}
+
+/// Proves HA-451 (the word of another member), HA-454.
+#[test]
+fn a_member_that_was_away_believes_a_witness() {
+    for (has_witness, leads) in [(false, true), (true, false)] {
+        let came = Scenario::leaderless()
+            .set(|script| {
+                script.settings.synchronous.mode = SynchronousMode::Priority;
+                script.view.sync = sync("b", "a", 2);
+                script.view.members[2].data.outdated_records = has_witness;
+                script.probes = [("c", replica_at(1001))].into();
+                script.heartbeats.insert("b", Default::default());
+            })
+            .cycle();
+        assert_eq!(came.fired("HA-454"), !leads, "{came:?}");
+    }
+}
+
+/// Proves HA-456.
+#[test]
+fn a_member_that_has_seen_data_creates_a_cluster_only_when_asked() {
+    let mut scene = Scenario::leaderless().set(|script| {
+        down(&mut script.pg);
+        (script.pg.data_dir, script.pg.system_id) = (DataDirContent::Empty, None);
+    });
+    scene.cycle();
+    let mut scene = scene
+        .remember(|state| *state = Default::default())
+        .set(|script| script.view = ClusterView::default());
+    let came = scene.cycle();
+    assert!(came.fired("HA-456") && !came.did("initialize"), "{came:?}");
+    assert!(scene.loop_state.records.problem().is_some());
+    let came = scene.set(|script| script.pg.storage.creation.has_permit = true).cycle();
+    assert!(came.did("initialize"), "{came:?}");
+}

@@ -1,0 +1,39 @@
+//! What a member keeps on its own disk about its cluster, because the DCS may lose it. (HA-450, HA-456)
+
+use hathi_dcs::{HistoryEntry, Lsn, MemberName, SyncState, Timeline, Version};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The newest records of the DCS that this member has seen. It lies in the data directory, and backups leave it out.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RecordsNote {
+    /// The cluster, the member and the data for which the note was made. A restore and a major upgrade change it.
+    pub owner: String,
+    /// The timeline that `/history` had reached.
+    pub history: Timeline,
+    /// The leader's timeline. It is higher than `history` if the promotion has skipped a number.
+    pub timeline: Timeline,
+    /// The last row of `/history`.
+    pub beginning: Option<HistoryEntry>,
+    /// The position in `/status` when `history` or `sync` last changed. Writes alone do not change the note.
+    pub optime: Lsn,
+    pub sync: Option<(SyncState, Version)>,
+    pub members: BTreeSet<MemberName>,
+    /// This member was the last leader that it has seen.
+    pub was_leader: bool,
+    /// The DCS has gone back in time while the data here were on `timeline`, and they have not followed a leader since.
+    pub has_seen_rollback: bool,
+}
+
+/// The files beside the data directory that say whether this member may create a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreationMarks {
+    /// An agent of this member has seen that the cluster has data.
+    pub has_seen_data: bool,
+    /// The configuration allows a new cluster only with the permit. (CFG-600)
+    pub needs_permit: bool,
+    pub has_permit: bool,
+    /// The path of the file with which an operator asks for a new cluster.
+    pub permit_file: String,
+}

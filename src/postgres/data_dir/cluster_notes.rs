@@ -1,0 +1,110 @@
+//! The files in which a member remembers its cluster. Every function here blocks on the disk. (HA-450, HA-456)
+//!
+//! ```text
+//!  DATA/pgsql_tmp.hathi.records   the newest records of the DCS that this member has seen
+//!  DATA_cluster.seen              the name of the cluster, once it is known to have data
+//!  DATA_cluster.create            an operator's permit for a new cluster, unless bootstrap.permit_file names another file
+//! ```
+//! The last two lie beside the data directory, because they matter when that is empty.
+
+use crate::config::PostgresSettings;
+use crate::data_dir::atomic_files::{remove, replace_if_changed};
+use hathi_model::cluster_notes::{CreationMarks, RecordsNote};
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// PostgreSQL's tools leave out files with this prefix, so no copy and no backup has the note.
+const RECORDS_FILE: &str = "pgsql_tmp.hathi.records";
+
+/// Returns the note; `None` if it is missing or damaged.
+pub(crate) fn read_records(data_dir: &Path) -> Option<RecordsNote> {
+    serde_json::from_slice(&std::fs::read(data_dir.join(RECORDS_FILE)).ok()?).ok()
+}
+
+/// Writes the note, but not into a directory that has been emptied since the cycle.
+pub(crate) fn write_records(data_dir: &Path, note: &RecordsNote) -> io::Result<()> {
+    if data_dir.join("global/pg_control").exists() {
+        replace_if_changed(&data_dir.join(RECORDS_FILE), &serde_json::to_vec(note)?, 0o600)?;
+    }
+    Ok(())
+}
+
+/// The places of the [`CreationMarks`].
+pub(crate) struct CreationFiles {
+    seen: PathBuf,
+    permit: PathBuf,
+    needs_permit: bool,
+    /// The content of `seen`. The mark of another cluster does not count.
+    scope_line: String,
+}
+
+impl CreationFiles {
+    pub(crate) fn of(settings: &PostgresSettings) -> Self {
+        Self::new(&settings.data_dir, settings.bootstrap.permit_file.clone(), &settings.scope)
+    }
+
+    fn new(data_dir: &Path, permit_file: Option<PathBuf>, scope: &str) -> Self {
+        let beside = |suffix: &str| {
+            let mut name = data_dir.file_name().unwrap_or_default().to_owned();
+            name.push(suffix);
+            data_dir.with_file_name(name)
+        };
+        Self {
+            seen: beside("_cluster.seen"),
+            needs_permit: permit_file.is_some(),
+            permit: permit_file.unwrap_or_else(|| beside("_cluster.create")),
+            scope_line: format!("{scope}\n"),
+        }
+    }
+
+    pub(crate) fn read(&self) -> CreationMarks {
+        let is_own = |text: String| text == self.scope_line;
+        let permit = std::path::absolute(&self.permit).unwrap_or_else(|_| self.permit.clone());
+        CreationMarks {
+            has_seen_data: std::fs::read_to_string(&self.seen).is_ok_and(is_own),
+            needs_permit: self.needs_permit,
+            has_permit: self.permit.exists(),
+            permit_file: permit.display().to_string(),
+        }
+    }
+
+    /// Removes the permit and writes the mark.
+    ///
+    /// # Errors
+    /// The first file that could not be changed, and why.
+    pub(crate) fn mark_seen(&self) -> Result<(), String> {
+        let failed = |path: &Path, why: io::Error| format!("{}: {why}", path.display());
+        let removed = match self.permit.exists() {
+            true => remove(&self.permit).map_err(|why| failed(&self.permit, why)),
+            false => Ok(()),
+        };
+        let written = replace_if_changed(&self.seen, self.scope_line.as_bytes(), 0o600);
+        removed.and(written.map(drop).map_err(|why| failed(&self.seen, why)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proves HA-456 (the files), CFG-600.
+    #[test]
+    fn a_cluster_that_was_seen_uses_the_permit_up() {
+        let root = tempfile::tempdir().unwrap();
+        let data = root.path().join("data/");
+        let state = |files: &CreationFiles| {
+            let marks = files.read();
+            (marks.has_seen_data, marks.needs_permit, marks.has_permit)
+        };
+        for permit_file in [None, Some(root.path().join("permit"))] {
+            let needs_permit = permit_file.is_some();
+            let files = CreationFiles::new(&data, permit_file, &format!("is {needs_permit}"));
+            assert_eq!(state(&files), (false, needs_permit, false), "the mark of another cluster");
+            std::fs::write(files.read().permit_file, "").unwrap();
+            assert_eq!(state(&files), (false, needs_permit, true));
+            files.mark_seen().unwrap();
+            assert_eq!(state(&files), (true, needs_permit, false));
+        }
+        assert!(root.path().join("data_cluster.seen").exists() && !data.exists());
+    }
+}
