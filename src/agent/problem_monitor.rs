@@ -3,6 +3,7 @@
 //! The monitor wakes with the snapshots that the cycles publish, so it needs no timer in an idle agent. No cycle waits
 //! for the monitor.
 
+use crate::background_tasks::BackgroundTasks;
 use crate::dcs_failures::DcsFailures;
 use crate::gone_members::GoneMembers;
 use crate::publisher::Publisher;
@@ -23,6 +24,7 @@ const REASON_INTERVAL: Duration = Duration::from_secs(10);
 pub async fn run(
     postgres: LocalPostgres,
     dcs: Arc<DcsFailures>,
+    tasks: Arc<BackgroundTasks>,
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
     publisher: Arc<Publisher>,
 ) {
@@ -47,6 +49,7 @@ pub async fn run(
         let latest = snapshots.borrow_and_update().clone();
         let mut problems = postgres.known_problems(&latest.postgres);
         problems.extend_from_slice(&of_disk);
+        problems.extend(tasks.problem());
         problems.extend(dcs.problem(hathi_dcs::boottime(), latest.timing.ttl_ms()));
         if let Some(view) = latest.valid_view(hathi_dcs::boottime()) {
             problems.extend(gone_members.problems(view, chrono::Utc::now().timestamp()));
@@ -75,6 +78,15 @@ pub async fn run(
             publisher.change(|snapshot| snapshot.problems = problems);
         }
     }
+}
+
+/// Shows a problem without the monitor, which may be the task that has ended.
+pub fn show(publisher: &Publisher, problem: Problem) {
+    log_changes(&[], std::slice::from_ref(&problem));
+    publisher.change(|snapshot| {
+        snapshot.problems.retain(|other| other.kind != problem.kind);
+        snapshot.problems.push(problem);
+    });
 }
 
 /// Logs the beginning and the end of each kind of problem.

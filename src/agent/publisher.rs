@@ -311,7 +311,7 @@ impl Publish for Publisher {
         self.log_warnings(&status.reasons);
         self.status_log.write(&status.line, &status.reasons);
         if let Some(configuration) = self.configuration.lock().upgrade() {
-            configuration.write_cache();
+            configuration.update_cache();
         }
     }
 

@@ -2,6 +2,7 @@
 
 use crate::active_config;
 use crate::active_config::{ActiveConfig, ConfigConsumers, OnReload, StartConfig};
+use crate::background_tasks::BackgroundTasks;
 use crate::clock::{RealClock, TaskSpawner};
 use crate::command_handler;
 use crate::command_handler::CommandHandler;
@@ -188,22 +189,28 @@ pub async fn run(
     let began = hathi_dcs::boottime();
     let observation = ports.postgres.observe(Deadline::in_ms(2_000)).await;
     publisher.set_observation(&observation, began);
-    let problem_task = tokio::spawn(problem_monitor::run(
-        postgres.clone(),
-        dcs_failures,
-        snapshot.clone(),
-        publisher.clone(),
-    ));
+    let of_tasks = publisher.clone();
+    let tasks = BackgroundTasks::new(move |problem| problem_monitor::show(&of_tasks, problem));
+    tasks.spawn(
+        "problem monitor",
+        problem_monitor::run(
+            postgres.clone(),
+            dcs_failures,
+            tasks.clone(),
+            snapshot.clone(),
+            publisher.clone(),
+        ),
+    );
 
     let (command, commands) = mpsc::channel(64);
     let (end_api, api_ends) = oneshot::channel::<()>();
     let (snapshots, first_due) = (snapshot.clone(), snapshot.borrow().next_cycle);
-    let serving = serving.spawn(async move {
+    let serving = serving.spawn(tasks.report_panic("REST API", async move {
         if is_replacement {
             replacement::first_cycle(snapshots.clone(), first_due).await;
         }
         server.run(snapshots, command, async move { api_ends.await.unwrap_or_default() }).await;
-    });
+    }));
     let password_change = PasswordChange {
         me: local.name.clone(),
         postgres: postgres.clone(),
@@ -221,12 +228,15 @@ pub async fn run(
         upgrader: upgrader.clone(),
         reload_requests: Arc::default(),
     };
-    let reload_task = tokio::spawn(serve_reload_requests(
-        handler.reload_requests.clone(),
-        active_config.clone(),
-        events.clone(),
-    ));
-    let command_task = tokio::spawn(command_handler::serve(commands, handler));
+    tasks.spawn(
+        "reloads",
+        serve_reload_requests(
+            handler.reload_requests.clone(),
+            active_config.clone(),
+            events.clone(),
+        ),
+    );
+    tasks.spawn("commands", command_handler::serve(commands, handler));
 
     let view = tokio::select! {
         view = startup_checks::wait_for_dcs(&dcs, &local.postgresql.data_dir) => view,
@@ -262,23 +272,31 @@ pub async fn run(
     if matches!(observation.server, ServerStatus::Standby(_)) {
         postgres.delta_copier.discard_earlier_fetch().await;
     }
-    let keeper = start_lease_keeper(ports.clone(), lease.clone(), events.clone())?;
-    let heartbeat_task =
-        tokio::spawn(heartbeat::run(ports.clone(), heartbeats.clone(), events.clone()));
-    let watch_task = tokio::spawn(watch_dcs(dcs.clone(), events.clone()));
-    let leader_task = tokio::spawn(publish_leaders(dcs.clone(), publisher, active_config.clone()));
-    let reconnect_task =
-        tokio::spawn(reconnect_standby(dcs.clone(), postgres.clone(), local.name.clone()));
-    let members_task =
-        tokio::spawn(crate::known_members_file::save_changes(data_dir, snapshot.clone()));
-    let upgrade_task =
-        tokio::spawn(crate::upgrade_service::run(upgrader, dcs.clone(), snapshot.clone()));
-    let namesake_task = tokio::spawn(namesakes::run(peers, notice, snapshot.clone()));
-    let node_count_task = tokio::spawn(crate::node_count::adjust(dcs.clone(), snapshot.clone()));
-    let password_task = tokio::spawn(password_change.serve());
-    let addresses_task =
-        tokio::spawn(crate::member_addresses::follow(dcs.clone(), active_config.clone()));
-    let signal_task = tokio::spawn(signals.serve(events.clone(), active_config));
+    let keeper = lease::run_keeper(ports.clone(), lease.clone(), events.clone());
+    let keeper = start_lease_keeper(tasks.report_panic("lease keeper", keeper))?;
+    tasks.spawn("heartbeats", heartbeat::run(ports.clone(), heartbeats.clone(), events.clone()));
+    tasks.spawn("DCS watch", watch_dcs(dcs.clone(), events.clone()));
+    tasks.spawn("leader events", publish_leaders(dcs.clone(), publisher, active_config.clone()));
+    tasks.spawn(
+        "reconnection",
+        reconnect_standby(dcs.clone(), postgres.clone(), local.name.clone()),
+    );
+    tasks.spawn(
+        "known members",
+        crate::known_members_file::save_changes(data_dir, snapshot.clone()),
+    );
+    tasks.spawn(
+        "upgrade service",
+        crate::upgrade_service::run(upgrader, dcs.clone(), snapshot.clone()),
+    );
+    tasks.spawn("password change", password_change.serve());
+    tasks.spawn(
+        "member addresses",
+        crate::member_addresses::follow(dcs.clone(), active_config.clone()),
+    );
+    tasks.spawn("signals", signals.serve(events.clone(), active_config));
+    tasks.spawn("namesakes", namesakes::run(peers, notice, snapshot.clone()));
+    tasks.spawn("node count", crate::node_count::adjust(dcs.clone(), snapshot.clone()));
     let replacement = Replacement {
         file,
         environment,
@@ -288,17 +306,18 @@ pub async fn run(
         events: events.clone(),
         snapshot,
     };
-    let replacement_task = tokio::spawn(replacement.serve(replace_requests));
-    let trim_task = tokio::spawn(async {
+    let replacement_task = tasks.spawn("replacement", replacement.serve(replace_requests));
+    tokio::spawn(async {
         tokio::time::sleep(MEMORY_TRIM_DELAY).await;
         let bytes = memory_trim::release_program_text();
         tracing::debug!("{bytes} bytes of program text are only read again when they are needed");
     });
     notify(&[sd_notify::NotifyState::Ready]);
-    let systemd_task = systemd_fence.map(|systemd_fence| {
+    if let Some(systemd_fence) = systemd_fence {
         let (lease, configuration) = (lease.clone(), ports.configuration.clone());
-        tokio::spawn(systemd_fence.send_keepalives(lease, move || configuration.settings().timing))
-    });
+        let timing = move || configuration.settings().timing;
+        tasks.spawn("systemd keepalives", systemd_fence.send_keepalives(lease, timing));
+    }
     tracing::info!("starting as the member {} of the cluster {}", local.name, local.scope.scope());
 
     let mut ha_loop = std::pin::pin!(hathi_ha::ha_loop::run_loop(
@@ -322,29 +341,11 @@ pub async fn run(
     postgres.callbacks.detach_callbacks().await;
     startup_checks::wait_for_successor(&dcs, &local).await;
     lease.close();
+    tasks.expect_ends();
     let _ = end_api.send(());
     // The API ends within its own grace period, and has delayed nothing before this line.
     let _ = serving.await;
-    let tasks = [
-        watch_task,
-        heartbeat_task,
-        leader_task,
-        password_task,
-        namesake_task,
-        signal_task,
-        command_task,
-        reload_task,
-        trim_task,
-        reconnect_task,
-        problem_task,
-        members_task,
-        addresses_task,
-        upgrade_task,
-        node_count_task,
-    ];
-    for task in tasks.into_iter().chain(systemd_task) {
-        task.abort();
-    }
+    tasks.abort_all();
     let _ = tokio::task::spawn_blocking(move || keeper.join()).await;
     match exit {
         LoopExit::Stopped => Ok(()),
@@ -448,16 +449,14 @@ fn postmaster_hooks(
 
 /// Starts the lease keeper on a thread and a runtime that nothing else can delay. (HA-303)
 fn start_lease_keeper(
-    ports: Ports,
-    lease: Arc<Lease>,
-    events: Events,
+    keeper: impl Future<Output = ()> + Send + 'static,
 ) -> Result<std::thread::JoinHandle<()>, AgentError> {
     let system = |why: std::io::Error| AgentError::System { what: "keeper", why: why.to_string() };
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
     std::thread::Builder::new()
         .name("hathi-lease".into())
-        .spawn(move || runtime.block_on(lease::run_keeper(ports, lease, events)))
+        .spawn(move || runtime.block_on(keeper))
         .map_err(system)
 }
 

@@ -1,9 +1,9 @@
 //! Fencing without an agent: run by a service manager after the agent has ended.
 
-use crate::guard_process::{fence, is_working};
+use crate::guard_process::is_working;
 use crate::shared_state::{SharedState, SharedStateError, path_for};
+use crate::stop::Target;
 use hathi_dcs::boottime;
-use hathi_process::Postmaster;
 use std::path::Path;
 
 /// The result of `hathi fence`: what was found, and what was done about it.
@@ -33,14 +33,14 @@ pub fn fence_after_agent(data_dir: &Path) -> Result<FenceOutcome, SharedStateErr
     if is_working(state.agent()) {
         return Ok(FenceOutcome::Agent);
     }
-    let postmaster = state.postmaster().and_then(Postmaster::open);
-    let (Some(deadline), Some(postmaster)) = (state.deadline(), postmaster) else {
+    let target = state.postmaster().and_then(Target::open);
+    let (Some(deadline), Some(target)) = (state.deadline(), target) else {
         return Ok(FenceOutcome::Nothing);
     };
     let is_guarded = [state.guard(), state.parent()].into_iter().any(is_working);
     if is_guarded && boottime() < deadline {
         return Ok(FenceOutcome::Guarded);
     }
-    fence(&postmaster, true);
-    Ok(FenceOutcome::Stopped(postmaster.id.pid))
+    target.stop(|| true);
+    Ok(FenceOutcome::Stopped(target.postmaster.id.pid))
 }

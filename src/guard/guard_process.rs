@@ -5,11 +5,11 @@ use crate::mlock;
 use crate::process_title;
 use crate::process_title::GuardRole;
 use crate::shared_state::SharedState;
+use crate::stop::{Target, log};
 use crate::wakeup::Wakeup;
 use hathi_dcs::boottime;
-use hathi_process::{Postmaster, ProcessId, spawn, stat};
+use hathi_process::{Postmaster, ProcessId, spawn};
 use nix::sys::signal::{SigHandler, signal};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Signal;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -21,8 +21,6 @@ use std::process::{Child, Command, ExitCode, Stdio};
 const MAX_SLEEP_MS: u64 = 60_000;
 /// Maximum sleep otherwise.
 const MAX_POLLING_SLEEP_MS: u64 = 10_000;
-/// Time between SIGQUIT and SIGKILL. The agent's deadline leaves twice this at the shortest ttl.
-const SIGKILL_DELAY_MS: u64 = 300;
 /// Time after which a guard process ends that has never had a living agent.
 const AGENT_WAIT_LIMIT_MS: u64 = 10_000;
 
@@ -31,7 +29,7 @@ const AGENT_WAIT_LIMIT_MS: u64 = 10_000;
 /// parent.
 pub fn main(mut args: impl Iterator<Item = OsString>) -> ExitCode {
     let Some(path) = args.next().map(PathBuf::from) else {
-        eprintln!("hathi guard: started by the agent only");
+        log("started by the agent only");
         return ExitCode::from(2);
     };
     let server: Vec<OsString> = args.collect();
@@ -42,7 +40,7 @@ pub fn main(mut args: impl Iterator<Item = OsString>) -> ExitCode {
     match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
-            eprintln!("hathi guard: {why}");
+            log(&why);
             ExitCode::FAILURE
         }
     }
@@ -70,16 +68,16 @@ fn run_guard(path: PathBuf) -> Result<(), String> {
 /// Uses everything once that must not wait for a disk later, and locks it in memory.
 fn preload(me: ProcessId, logs: bool) -> Wakeup {
     let (mut wakeup, wakeup_result) = Wakeup::new();
-    let _ = children_of(me);
-    if let Some(me) = Postmaster::open(me) {
-        wait_briefly(1, &me);
+    if let Some(me) = Target::open(me) {
+        me.await_end(boottime().plus(1));
+        let _ = me.postmaster.signal(Signal::CONT);
     }
     wakeup.sleep(boottime().plus(1), &[]);
     // The same limits apply to every guard process, so only one of them reports them.
     for why in
         [wakeup_result, mlock::lock_memory()].into_iter().filter_map(Result::err).filter(|_| logs)
     {
-        eprintln!("hathi guard: {why}");
+        log(&why);
     }
     wakeup
 }
@@ -148,9 +146,8 @@ pub(super) fn is_working(guard: Option<ProcessId>) -> bool {
 fn watch(state: &SharedState, mut wakeup: Wakeup, mut server: Option<GuardedServer>) {
     let started = boottime();
     let mut agent: Option<Postmaster> = None;
-    let mut postmaster: Option<Postmaster> = None;
+    let mut target: Option<Target> = None;
     loop {
-        track_process(&mut agent, state.agent());
         let deadline = state.deadline();
         if let Some(server) = &mut server {
             if !matches!(server.process.try_wait(), Ok(None)) {
@@ -158,21 +155,23 @@ fn watch(state: &SharedState, mut wakeup: Wakeup, mut server: Option<GuardedServ
             }
             // A standby, and any server in a pause, may outlive this process.
             server.death.arm(deadline.is_some());
-            track_process(&mut postmaster, server.id);
+            track_target(&mut target, server.id);
         } else {
-            track_process(&mut postmaster, state.postmaster());
+            track_target(&mut target, state.postmaster());
         }
         let now = boottime();
-        if let (Some(deadline), Some(postmaster)) = (deadline, &postmaster)
+        if let (Some(deadline), Some(target)) = (deadline, &target)
             && now >= deadline
-            && postmaster.is_alive()
+            && target.postmaster.is_alive()
             && state.deadline() == Some(deadline)
         {
             // Both guard processes stop PostgreSQL; only one of them logs it.
-            fence(postmaster, server.is_none() || !is_working(state.guard()));
+            target.stop(|| server.is_none() || !is_working(state.guard()));
             continue;
         }
-        let armed = deadline.is_some() && postmaster.as_ref().is_some_and(Postmaster::is_alive);
+        track_process(&mut agent, state.agent());
+        let postmaster = target.as_ref().map(|target| &target.postmaster);
+        let armed = deadline.is_some() && postmaster.is_some_and(Postmaster::is_alive);
         let attached = agent.as_ref().is_some_and(Postmaster::is_alive);
         let unused =
             !attached && !armed && (agent.is_some() || now.since(started) > AGENT_WAIT_LIMIT_MS);
@@ -182,7 +181,7 @@ fn watch(state: &SharedState, mut wakeup: Wakeup, mut server: Option<GuardedServ
         let is_child = server.is_some();
         let watched = [
             agent.as_ref().filter(|_| attached),
-            postmaster.as_ref().filter(|postmaster| armed || is_child && postmaster.is_alive()),
+            postmaster.filter(|postmaster| armed || is_child && postmaster.is_alive()),
         ];
         let has_pidfds = attached && watched.iter().flatten().all(|one| one.pidfd().is_some());
         let latest = now.plus(if has_pidfds { MAX_SLEEP_MS } else { MAX_POLLING_SLEEP_MS });
@@ -211,68 +210,12 @@ fn detach() {
 
 /// Holds the process that the shared state names. While it names none, the last one stays held.
 fn track_process(tracked: &mut Option<Postmaster>, named_id: Option<ProcessId>) {
-    match named_id {
-        Some(id) if tracked.as_ref().is_none_or(|known| known.id != id) => {
-            if let Some(new) = Postmaster::open(id) {
-                *tracked = Some(new);
-            }
-        }
-        Some(_) | None => {}
-    }
+    let new_id = named_id.filter(|id| tracked.as_ref().is_none_or(|known| known.id != *id));
+    *tracked = new_id.and_then(Postmaster::open).or(tracked.take());
 }
 
-/// Waits for the given time, or until the process ends.
-fn wait_briefly(ms: u64, process: &Postmaster) {
-    let timeout =
-        Timespec { tv_sec: 0, tv_nsec: i64::try_from(ms).unwrap_or(1).min(999) * 1_000_000 };
-    let pidfd = process.pidfd();
-    let mut watched: Vec<PollFd<'_>> =
-        pidfd.iter().map(|fd| PollFd::new(fd.as_ref(), PollFlags::IN)).collect();
-    let _ = poll(&mut watched, Some(&timeout));
-}
-
-/// Stops PostgreSQL at the end of the lease. On return the postmaster and all its children are gone, unless
-/// the kernel cannot kill them.
-pub(super) fn fence(postmaster: &Postmaster, logs: bool) {
-    let started_at = boottime();
-    if logs {
-        eprintln!(
-            "hathi guard: the lease ends and the agent did not renew it; stopping PostgreSQL (pid {})",
-            postmaster.id.pid
-        );
-    }
-    let mut tree = children_of(postmaster.id);
-    let _ = postmaster.signal(Signal::QUIT);
-    while postmaster.is_alive() && boottime().since(started_at) < SIGKILL_DELAY_MS {
-        wait_briefly(5, postmaster);
-    }
-    if postmaster.is_alive() {
-        // Stopped first, so that it cannot start another child while its children are listed.
-        let _ = postmaster.signal(Signal::STOP);
-        tree.extend(children_of(postmaster.id));
-        let _ = postmaster.signal(Signal::KILL);
-    }
-    for child in tree.iter().filter_map(|id| Postmaster::open(*id)) {
-        let _ = child.signal(Signal::KILL);
-    }
-    while postmaster.is_alive() && boottime().since(started_at) < 10 * SIGKILL_DELAY_MS {
-        wait_briefly(5, postmaster);
-    }
-    if logs && !postmaster.is_alive() {
-        eprintln!("hathi guard: PostgreSQL is down after {} ms", boottime().since(started_at));
-    }
-}
-
-/// Returns the living children of a process. A backend is always a direct child of its postmaster.
-fn children_of(parent: ProcessId) -> Vec<ProcessId> {
-    let Ok(entries) = std::fs::read_dir("/proc") else { return Vec::new() };
-    entries
-        .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok())
-        .filter_map(|pid| {
-            let process =
-                stat(pid).filter(|process| process.parent == parent.pid && !process.is_dead())?;
-            Some(ProcessId { pid, start_time: process.start_time })
-        })
-        .collect()
+/// Does the same for the postmaster.
+fn track_target(tracked: &mut Option<Target>, named_id: Option<ProcessId>) {
+    let new_id = named_id.filter(|id| tracked.as_ref().is_none_or(|it| it.postmaster.id != *id));
+    *tracked = new_id.and_then(Target::open).or(tracked.take());
 }

@@ -23,6 +23,7 @@ mod guard_process;
 mod mlock;
 mod process_title;
 mod shared_state;
+mod stop;
 mod volume;
 mod wakeup;
 

@@ -114,6 +114,7 @@ pub async fn run_loop(
             loop_state.switchover.handover = Some(part);
         }
         loop_state.fence.silent_primary = heartbeats.silent_primary();
+        loop_state.fence.has_no_heartbeats = heartbeats.has_ended();
         let urgent = std::mem::replace(&mut why.urgency, Urgency::None) == Urgency::Now;
         let urgent = urgent || command.is_some();
         let (result, recording) = recorded_cycle(&ports, &lease, &mut loop_state, urgent).await;
@@ -229,9 +230,7 @@ async fn wait_for_next_cycle(
             WakeSource::Event(event) => why.add_event(event, &me),
             WakeSource::Task(report) => {
                 background.task = None;
-                let lost = TaskOutcome::Failed("the task was dropped".to_owned());
-                let lost = TaskReport { kind: TaskKind::Follow, outcome: lost };
-                return Some(BackgroundResult::Task(report.unwrap_or(lost)));
+                return report.map(BackgroundResult::Task);
             }
             WakeSource::Checkpoint(done) => {
                 background.checkpoint = None;
@@ -428,14 +427,36 @@ pub(super) fn start_task(
         view: view.unwrap_or_default(),
         handover: background.handover.clone(),
     };
-    ports.spawn.spawn(
-        task.name(),
-        async move {
-            let _ = done.send(task::run(task, context).await);
-        }
-        .boxed(),
-    );
+    let reporter = Reporter { kind, done: Some(done) };
+    ports
+        .spawn
+        .spawn(task.name(), async move { reporter.send(task::run(task, context).await) }.boxed());
     background.task = Some(report);
+}
+
+/// Sends the report of a task. A task that ends without one, as by a panic, has failed as what it was. (HA-432)
+struct Reporter {
+    kind: TaskKind,
+    done: Option<oneshot::Sender<TaskReport>>,
+}
+
+impl Reporter {
+    fn send(mut self, report: TaskReport) {
+        let _ = self.done.take().map(|done| done.send(report));
+    }
+}
+
+impl Drop for Reporter {
+    fn drop(&mut self) {
+        let Some(done) = self.done.take() else { return };
+        let why = "the task has ended without a result, which is a fault of hathi";
+        // Every bootstrap that fails ends the agent, which lets another member create the cluster. (HA-032)
+        let outcome = match self.kind == TaskKind::Bootstrap {
+            true => TaskOutcome::Fatal(format!("failed to bootstrap the cluster: {why}")),
+            false => TaskOutcome::Failed(why.to_owned()),
+        };
+        let _ = done.send(TaskReport { kind: self.kind, outcome });
+    }
 }
 
 /// Starts the checkpoint after a promotion. It runs beside the HA loop, because only the rewinds of
@@ -604,6 +625,26 @@ mod tests {
         assert_eq!(after(failed()), RewindState::Needed, "it counts anew");
         assert_eq!(after(TaskOutcome::Done), RewindState::Succeeded);
         assert_eq!(after(failed()), RewindState::Needed, "not in a row");
+    }
+
+    /// Proves HA-432: a task that ends without a report is handled as a failure of its own kind.
+    #[test]
+    fn a_task_without_a_report_has_failed_as_what_it_was() {
+        let scene = crate::tests::harness::Scenario::leader();
+        let (ports, lease) = (scene.ports(), scene.shared_lease());
+        for kind in [TaskKind::Demote, TaskKind::Promote, TaskKind::Bootstrap] {
+            let (done, report) = oneshot::channel();
+            let mut background = BackgroundWork { task: Some(report), ..Default::default() };
+            let mut loop_state = LoopState::default();
+            drop(Reporter { kind, done: Some(done) });
+            let ended = background.poll_ended().expect("a report");
+            let end = on_background_end(&ports, &lease, &mut loop_state, &mut background, ended);
+            let exit = futures::executor::block_on(end);
+            assert_eq!(exit.is_some(), kind == TaskKind::Bootstrap, "{kind:?}");
+            assert_eq!(background.failed.map(|failed| failed.kind), Some(kind));
+            let checks_rewind = loop_state.rewind != RewindState::default();
+            assert_eq!(checks_rewind, kind == TaskKind::Demote, "{kind:?}");
+        }
     }
 
     /// Proves REST-225 (commands wait in a bounded queue; if it is full, the client gets an answer

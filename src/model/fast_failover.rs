@@ -50,6 +50,7 @@ pub enum Obstacle {
     SynchronousCommit,
     RaceBackoff,
     RecentFailover,
+    NoHeartbeats,
     Member,
     NoPrimary,
     Switchover,
@@ -58,7 +59,7 @@ pub enum Obstacle {
 
 impl Obstacle {
     /// Each obstacle, with its name in member records and metrics, and its description.
-    const ALL: [(Self, &str, &str); 10] = [
+    const ALL: [(Self, &str, &str); 11] = [
         (Self::Pause, "pause", "the cluster is paused"),
         (Self::StandbyCluster, "standby_cluster", "a standby cluster has no commits to fence"),
         (Self::Asynchronous, "asynchronous", "synchronous_mode is off"),
@@ -69,6 +70,7 @@ impl Obstacle {
         ),
         (Self::RaceBackoff, "race_backoff", "primary_race_backoff is set"),
         (Self::RecentFailover, "recent_failover", "the last primary was lost less than a ttl ago"),
+        (Self::NoHeartbeats, "no_heartbeats", "the heartbeats of a member have ended"),
         (
             Self::Member,
             "member",

@@ -250,8 +250,12 @@ impl Observation {
 /// The WAL senders of a primary, its synchronous replication and its failover slots. (PG-308)
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationStatus {
-    /// `synchronous_standby_names` in force.
+    /// `synchronous_standby_names`, as a session sees it.
     pub names: String,
+    /// There are names, and commits have not been proved to wait for them. Otherwise each commit that did not wait ends
+    /// before the position in this observation. (PG-850)
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unproven: bool,
     pub commit: SynchronousCommit,
     /// Rows of pg_stat_replication.
     pub senders: Vec<WalSender>,

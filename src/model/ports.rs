@@ -279,8 +279,9 @@ pub trait Postgres: Send + Sync {
     async fn detach(&self, by: Deadline) -> Result<(), PgError>;
 
     /// Applies `synchronous_standby_names`, and keeps it through every later reload; `None`: the
-    /// user's own value again. `Ok`: every WAL sender uses it, and on a primary new WAL was
-    /// written, so that standbys confirm soon. (PG-280, PG-282)
+    /// user's own value again. `Ok`: every process has been told, and on a primary new WAL was
+    /// written, so that standbys confirm soon. Only an observation shows whether commits wait for
+    /// the names; one attempt to prove that has been made. (PG-280, PG-282, PG-850)
     ///
     /// # Errors
     /// Not in force by `by`, or unknown; it may take effect later. Ask for the same value again.

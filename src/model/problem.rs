@@ -34,6 +34,10 @@ pub enum ProblemKind {
     Promotion,
     /// This member has not streamed for long.
     Replication,
+    /// Commits do not wait for the standbys that the agent has named, or may not.
+    Synchronous,
+    /// A background task of the agent has ended.
+    AgentTask,
     /// The DCS does not answer, or refuses writes.
     Dcs,
     /// The DCS is older than the members, or empty.
@@ -64,6 +68,8 @@ impl ProblemKind {
             Self::Election => "election",
             Self::Promotion => "promotion",
             Self::Replication => "replication",
+            Self::Synchronous => "synchronous",
+            Self::AgentTask => "agent_task",
             Self::Dcs => "dcs",
             Self::DcsOutdated => "dcs_outdated",
             Self::NoData => "no_data",
@@ -113,6 +119,12 @@ impl ProblemKind {
             }
             Self::Replication => {
                 "remove the cause, the agent tries again; `hathi ctl reinit` replaces these data by a copy of the leader"
+            }
+            Self::Synchronous => {
+                "see whether a checkpoint is slow or the disk hangs, and remove a value that ALTER SYSTEM has set"
+            }
+            Self::AgentTask => {
+                "restart the agent, and report this fault of hathi with the agent's log"
             }
             Self::DcsOutdated => {
                 "start all members, above all the last primary, which writes the records again; then check `hathi ctl \

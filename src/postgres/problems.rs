@@ -39,6 +39,9 @@ impl LocalPostgres {
         if let Some(what) = self.callbacks.scripts.describe_slow() {
             add(ProblemKind::Script, what);
         }
+        if matches!(observation.server, ServerStatus::Primary { .. }) {
+            problems.extend(self.config_files.sync_names_problem(&observation.replication.names));
+        }
         problems
     }
 

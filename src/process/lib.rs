@@ -14,6 +14,7 @@ pub mod private_file;
 pub mod spawn;
 pub mod systemd;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -117,8 +118,15 @@ impl Postmaster {
         self.pidfd.clone()
     }
 
+    /// With a pidfd this opens and allocates nothing, so no shortage makes a living process look dead.
     pub fn is_alive(&self) -> bool {
-        self.id.alive().is_some()
+        let has_ended = |pidfd: &Arc<OwnedFd>| {
+            poll(&mut [PollFd::new(pidfd, PollFlags::IN)], Some(&Timespec::default())).ok()
+        };
+        self.pidfd
+            .as_ref()
+            .and_then(has_ended)
+            .map_or_else(|| self.id.alive().is_some(), |n| n == 0)
     }
 
     /// True if a signal has stopped the process: it does not respond, whatever its children do.
@@ -265,6 +273,17 @@ pub fn children(pid: i32) -> Vec<ProcessId> {
 /// The process that replays WAL for this postmaster, if there is one.
 pub fn startup_process(postmaster: ProcessId) -> Option<ProcessId> {
     children(postmaster.pid).into_iter().find(|child| is_one_of(&title(child.pid), &["startup"]))
+}
+
+/// The checkpointer of this postmaster. The session of a user with that name has the same title, and is younger.
+pub fn checkpointer(postmaster: ProcessId) -> Option<ProcessId> {
+    let is_checkpointer = |child: &ProcessId| is_one_of(&title(child.pid), &["checkpointer"]);
+    children(postmaster.pid).into_iter().filter(is_checkpointer).min_by_key(|it| it.start_time)
+}
+
+/// True if the kernel shows that the process sleeps until an event, as a process of PostgreSQL does at its latch.
+pub fn is_polling(id: ProcessId) -> bool {
+    std::fs::read_to_string(format!("/proc/{}/wchan", id.pid)).is_ok_and(|it| it.contains("poll"))
 }
 
 /// The process that receives WAL for the postmaster with this pid, if there is one.

@@ -162,6 +162,52 @@ async fn a_sleeping_guard_is_woken_in_time() {
     end(client, &page);
 }
 
+/// Proves PG-856: a log that is closed or full delays no signal, also to a server that ignores the first one. The guard
+/// outlives that, and does its work again.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_guard_needs_no_log() {
+    use rustix::fs::{Mode, OFlags};
+    let _only = ONE_CLIENT.lock().await;
+    for is_full in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let (log, program) = (dir.path().join("log"), dir.path().join("program"));
+        assert!(Command::new("mkfifo").arg(&log).status().unwrap().success());
+        let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let reader = rustix::fs::open(&log, flags, Mode::empty()).unwrap();
+        let script = format!("#!/bin/sh\nexec '{}' \"$@\" 2>'{}'\n", crate::hathi(), log.display());
+        std::fs::write(&program, script).unwrap();
+        std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755))
+            .unwrap();
+        let client = GuardClient::start_program(&program, dir.path()).unwrap();
+        let page = own_page();
+        let guard = guard_of(&page);
+        while rustix::io::write(&reader, &[0]).is_ok() {}
+        let _reader = is_full.then_some(reader);
+        for _ in 0..2 {
+            client.disarm();
+            let mut server =
+                Command::new("sh").args(["-c", "trap '' QUIT; sleep 600 & wait"]).spawn().unwrap();
+            let id = ProcessId::of(server.id().cast_signed()).unwrap();
+            let backend = wait::until("a backend", || async move {
+                hathi_process::children(id.pid).pop().ok_or_else(|| "none".to_owned())
+            })
+            .await
+            .unwrap();
+            client.postmaster(Some(id));
+            client.protect_until(boottime().plus(50));
+            let ended = wait::until("the end of both", || async move {
+                id.alive().or(backend.alive()).map_or(Ok(()), |stat| Err(format!("{stat:?}")))
+            })
+            .await;
+            [id, backend].into_iter().for_each(|it| kill(it, rustix::process::Signal::KILL));
+            server.wait().unwrap();
+            ended.unwrap_or_else(|why| panic!("full: {is_full}: {why}"));
+        }
+        assert_eq!(guard_of(&page), guard, "full: {is_full}");
+        end(client, &page);
+    }
+}
+
 /// Proves PG-495: if the postmaster's parent is killed during a lease, the kernel stops the server, whatever
 /// the server is. Without a lease, on a standby and in a pause, the server goes on.
 #[tokio::test(flavor = "multi_thread")]

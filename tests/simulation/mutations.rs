@@ -38,6 +38,7 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::VotesAreIgnored, true, 102),
     (Mutation::AnybodyIsSynchronous, true, 12),
     (Mutation::PromoteUnprepared, true, 36),
+    (Mutation::NamesCountAtOnce, true, 1),
     (Mutation::HiddenInput, true, 60),
     (Mutation::KeepAliveWithoutLock, true, 4),
     (Mutation::WatchdogOffTooEarly, true, 2),

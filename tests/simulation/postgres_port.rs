@@ -145,7 +145,9 @@ impl AgentPorts {
         let replication = if matches!(seen, ServerStatus::Primary { .. }) {
             world.replication(node)
         } else if matches!(seen, ServerStatus::Standby(_)) {
-            ReplicationStatus { failover: world.failover_slots(node), ..Default::default() }
+            let (failover, is_unproven) =
+                (world.failover_slots(node), world.has_unread_names(node));
+            ReplicationStatus { failover, is_unproven, ..Default::default() }
         } else {
             Default::default()
         };

@@ -76,6 +76,8 @@ pub struct Server {
     /// The value in the file, which every reload and every start reads. A delayed write of an earlier value
     /// restores nothing.
     pub written_names: String,
+    /// The checkpointer has not read names that were empty before, and does so at this time. No commit waits until then.
+    pub names_read_at: Option<u64>,
     /// A client's commit that waits for its confirmation by standbys.
     pub waiting: Option<Tip>,
     /// Time since which its upstream has sent another history under the same timeline number.
@@ -228,6 +230,7 @@ impl World {
                 server.written_names.clear(); // as a standby (PG-288)
             }
             server.names.clone_from(&server.written_names);
+            server.names_read_at = None;
             let Some(data) = &mut server.data else { return 0 };
             data.standby_signal = !as_primary;
             data.conninfo = if as_primary { None } else { upstream };

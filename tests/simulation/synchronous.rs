@@ -25,6 +25,8 @@ pub struct Confirmed {
     pub manual: bool,
     pub count: u64,
     pub waited: u64,
+    /// Draws the delays of checkpointers, in the runs that have them.
+    checkpointer_delays: Option<Random>,
 }
 
 /// Chooses the mode. It is off in most runs, so that the other rules are tested without it too.
@@ -47,6 +49,7 @@ pub fn draw(world: &mut World, seed: u64) {
     if world.members() > 3 && random.percent(20) {
         world.nodes[2].nosync = true;
     }
+    world.watched.confirmed.checkpointer_delays = random.percent(25).then_some(random);
 }
 
 impl Confirmed {
@@ -73,6 +76,57 @@ impl World {
     pub fn may_be_elected(&self, node: usize) -> bool {
         let record = self.record().filter(|_| self.is_synchronous());
         record.is_none_or(|record| record.names(&self.nodes[node].name))
+    }
+
+    /// True if the server shows names that its checkpointer has not read.
+    pub fn has_unread_names(&self, node: usize) -> bool {
+        self.nodes[node].server.names_read_at.is_some_and(|at| self.now_us < at)
+    }
+
+    /// The names that a commit waits for.
+    fn effective_names(&self, node: usize) -> StandbyNames {
+        match self.has_unread_names(node) {
+            true => StandbyNames::Empty,
+            false => StandbyNames::parse(&self.nodes[node].server.names),
+        }
+    }
+
+    /// Puts names in force. A busy checkpointer reads them late, which matters if there were none before.
+    fn reload_names(&mut self, node: usize, names: &str) {
+        let is_first = self.nodes[node].server.names.is_empty();
+        names.clone_into(&mut self.server(node).names);
+        if names.is_empty() {
+            self.server(node).names_read_at = None;
+        } else if is_first
+            && !self.quiet
+            && let Some(random) = &mut self.watched.confirmed.checkpointer_delays
+            && random.percent(50)
+        {
+            let delay = random.between(SECOND / 5, 15 * SECOND);
+            self.server(node).names_read_at = Some(self.now_us + delay);
+            self.count("checkpointers that read late");
+            self.say(node, 34, |_| format!("the checkpointer is busy for {} ms", delay / 1000));
+        }
+    }
+
+    /// INV-46: while the checkpointer has not read the names, a commit is confirmed only outside strict mode, and under a
+    /// record that lets no other member be elected.
+    fn check_unread_names(&mut self, node: usize) {
+        let name = &self.nodes[node].name;
+        let has_voters = self
+            .record()
+            .is_some_and(|it| it.leader.as_ref() == Some(name) && !it.voters.is_empty());
+        let (server, is_strict) = (&self.nodes[node].server, self.base.synchronous.strict);
+        // The first primary of a cluster has no names during its bootstrap.
+        let is_promoted = self.timeline(node) > 1;
+        if self.has_unread_names(node)
+            && !server.by_hand
+            && (has_voters || is_strict && is_promoted)
+        {
+            let what =
+                format!("{name} confirms a commit that has not waited for '{}'", server.names);
+            self.violation("INV-46", what);
+        }
     }
 
     fn receives_from(&self, standby: usize, node: usize) -> bool {
@@ -112,6 +166,7 @@ impl World {
         let senders = rows.map(sender).collect();
         ReplicationStatus {
             names: server.names.clone(),
+            is_unproven: self.has_unread_names(node),
             commit: SynchronousCommit::Flushed,
             senders,
             failover: self.failover_slots(node),
@@ -125,7 +180,7 @@ impl World {
                 && self.tip(standby).is_some_and(|tip| self.wal.holds(tip, commit))
         };
         let mut all = (0..self.members()).filter(|standby| *standby != node);
-        match StandbyNames::parse(&self.nodes[node].server.names) {
+        match self.effective_names(node) {
             StandbyNames::Empty => true,
             StandbyNames::All => all.any(has),
             StandbyNames::Placeholder => false,
@@ -162,13 +217,14 @@ impl World {
         if !self.is_synchronous() {
             return;
         }
+        self.check_unread_names(node);
         self.check_commit_sites(node, commit);
         let name = self.nodes[node].name.clone();
         let mine = self.record().is_some_and(|record| record.leader.as_ref() == Some(&name));
-        if mine || self.has_old_sync() && !self.nodes[node].server.names.is_empty() {
+        if mine || self.has_old_sync() && self.effective_names(node) != StandbyNames::Empty {
             self.watched.confirmed.count += 1;
             self.watched.confirmed.commits.insert(commit.branch, commit.lsn);
-        } else if !StandbyNames::parse(&self.nodes[node].server.names).eq(&StandbyNames::Empty) {
+        } else if self.effective_names(node) != StandbyNames::Empty {
             self.check_foreign_record(node);
         }
     }
@@ -207,7 +263,7 @@ impl World {
     /// members that can elect a leader under this record.
     pub fn holds_record(&self, record: &SyncState, node: usize) -> bool {
         let me = &self.nodes[node].name;
-        let (sync, num) = match StandbyNames::parse(&self.nodes[node].server.names) {
+        let (sync, num) = match self.effective_names(node) {
             StandbyNames::List { num, names, .. } => (names, u64::from(num)),
             StandbyNames::All | StandbyNames::Empty | StandbyNames::Placeholder => (Vec::new(), 0),
         };
@@ -430,7 +486,7 @@ impl AgentPorts {
                 let changed = world.nodes[node].server.names != names;
                 if changed {
                     world.say(node, 34, |_| format!("synchronous_standby_names = '{names}'"));
-                    world.server(node).names.clone_from(&names);
+                    world.reload_names(node, &names);
                     world.check_names(node);
                     world.client_hears(node);
                 }

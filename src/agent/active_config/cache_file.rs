@@ -1,11 +1,13 @@
 //! The copy of the last `/config` in the data directory, for a start without the DCS. (CFG-007, PG-357)
 
-use super::ActiveConfig;
+use super::{ActiveConfig, ActiveState};
 use hathi_config::Local;
 use hathi_model::settings::ConfigSource;
+use hathi_postgres::data_dir::atomic_files::replace;
 use serde_json::{Map, Value};
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::sync::Arc;
 
 const DYNAMIC_CONFIG_FILE: &str = "patroni.dynamic.json";
 
@@ -40,39 +42,44 @@ pub fn document_at_start(local: &Local) -> (Map<String, Value>, Option<PathBuf>)
 }
 
 impl ActiveConfig {
+    /// Writes the cache file beside the caller, if it is outdated. The disk must not delay the HA loop.
+    pub fn update_cache(self: Arc<Self>) {
+        let is_outdated = self.state.lock().is_cache_outdated();
+        if is_outdated && !self.cache_writer.is_locked() {
+            tokio::task::spawn_blocking(move || self.write_cache());
+        }
+    }
+
     /// Writes the cache file if its content differs from the document in force and the data
-    /// directory exists.
+    /// directory exists. The file survives a loss of power. Blocks on the disk.
     pub fn write_cache(&self) {
-        let (path, document) = {
-            let mut state = self.state.lock();
-            let data_dir = state.local.postgresql.data_dir.clone();
-            let is_cached = state.cached.as_ref() == Some(&state.dynamic);
-            // An assumed document must not pass for a copy of `/config` after a restart. (CFG-494)
-            let is_from_dcs = state.source == ConfigSource::Read;
-            if is_cached || !is_from_dcs || !data_dir.join("global/pg_control").exists() {
-                return;
-            }
-            state.cached = Some(state.dynamic.clone());
-            let mut document = state.dynamic.clone();
+        let _writer = self.cache_writer.lock();
+        let data_dir = self.state.lock().local.postgresql.data_dir.clone();
+        while data_dir.join("global/pg_control").exists() {
+            let mut document = {
+                let mut state = self.state.lock();
+                if !state.is_cache_outdated() {
+                    return;
+                }
+                state.cached = Some(state.dynamic.clone());
+                state.dynamic.clone()
+            };
             // An empty DCS gets this copy, perhaps from data that were set aside. (HA-398)
             document.retain(|key, _| !hathi_model::records::PENDING_KEYS.contains(&key.as_str()));
-            (data_dir.join(DYNAMIC_CONFIG_FILE), document)
-        };
-        if let Err(why) = replace_file(&path, &Value::Object(document).to_string()) {
-            tracing::warn!("{}: {why}", path.display());
+            let path = data_dir.join(DYNAMIC_CONFIG_FILE);
+            if let Err(why) = replace(&path, Value::Object(document).to_string().as_bytes(), 0o600)
+            {
+                tracing::warn!("{}: {why}", path.display());
+            }
         }
     }
 }
 
-fn replace_file(path: &Path, text: &str) -> std::io::Result<()> {
-    use std::io::Write;
-    use std::os::unix::fs::PermissionsExt;
-    let directory = path.parent().unwrap_or(Path::new("."));
-    let mut file = tempfile::NamedTempFile::new_in(directory)?;
-    file.write_all(text.as_bytes())?;
-    file.as_file().set_permissions(std::fs::Permissions::from_mode(0o600))?;
-    file.persist(path)?;
-    Ok(())
+impl ActiveState {
+    /// An assumed document must not pass for a copy of `/config` after a restart. (CFG-494)
+    fn is_cache_outdated(&self) -> bool {
+        self.source == ConfigSource::Read && self.cached.as_ref() != Some(&self.dynamic)
+    }
 }
 
 #[cfg(test)]

@@ -77,6 +77,8 @@ struct ActiveState {
 /// The agent's implementation of the port [`Configuration`].
 pub struct ActiveConfig {
     state: Mutex<ActiveState>,
+    /// Held while the cache file is written.
+    cache_writer: Mutex<()>,
     member_addresses: Mutex<BTreeSet<IpAddr>>,
     /// Notified when `postgresql.pg_hba_members` has changed.
     pub member_lines_changed: tokio::sync::Notify,
@@ -131,6 +133,7 @@ impl ActiveConfig {
             ActiveState { local, dynamic, source, leases, configured, settings, cached: None };
         Self {
             state: Mutex::new(state),
+            cache_writer: Mutex::default(),
             member_addresses: Mutex::new(member_addresses),
             member_lines_changed: Default::default(),
             path,

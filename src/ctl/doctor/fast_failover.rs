@@ -33,6 +33,7 @@ fn advice(obstacle: Obstacle) -> Option<&'static str> {
         Obstacle::SynchronousCommit => Some("set the parameter synchronous_commit to on"),
         Obstacle::RaceBackoff => Some("remove primary_race_backoff, or set fast_failover to off"),
         Obstacle::Member => Some("run this version of hathi there, or read its agent's log"),
+        Obstacle::NoHeartbeats => Some("restart the agent that reports the problem agent_task"),
         Obstacle::NoPrimary => Some("hathi ctl explain shows why no member leads"),
         Obstacle::NoSynchronousStandby => {
             Some("bring replicas back, or add one without the tags nosync and nofailover")

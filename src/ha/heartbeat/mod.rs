@@ -24,6 +24,7 @@ use crate::loop_state::LoopState;
 use crate::sync;
 use futures::channel::oneshot;
 use hathi_dcs::{ClusterView, FastFailoverRecord, MemberName, Millis};
+use hathi_model::event::Event;
 use hathi_model::fast_failover::{FastFailoverMode, Obstacle, check_armed};
 use hathi_model::heartbeat::{Detachment, Heartbeat, Ping};
 use hathi_model::observation::{Observation, SynchronousCommit};
@@ -76,6 +77,8 @@ struct SharedState {
     silent_primary: Option<MemberName>,
     /// The time of the last ping of each member that had missed no answer.
     pinged_at: BTreeMap<MemberName, Millis>,
+    /// [`run`] has ended, as by a panic.
+    has_ended: bool,
 }
 
 impl Heartbeats {
@@ -137,6 +140,10 @@ impl Heartbeats {
         self.state.lock().silent_primary.clone()
     }
 
+    pub(crate) fn has_ended(&self) -> bool {
+        self.state.lock().has_ended
+    }
+
     fn pinged_since(&self, since: Millis) -> Vec<MemberName> {
         self.state
             .lock()
@@ -169,8 +176,20 @@ impl Heartbeats {
     }
 }
 
+/// Notes the end of [`run`], however that ends, and starts the cycle that publishes it. (HA-433)
+struct Running<'a>(&'a Heartbeats, &'a Events);
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        let mut state = self.0.state.lock();
+        (state.has_ended, state.silent_primary) = (true, None);
+        self.1.post(Event::Poke("the end of the heartbeats"));
+    }
+}
+
 /// Takes this member's part whenever the cluster is armed. Runs until it is dropped.
 pub async fn run(ports: Ports, heartbeats: Arc<Heartbeats>, events: Events) {
+    let _running = Running(&heartbeats, &events);
     let mut revoked_at = None;
     loop {
         let leader = heartbeats.armed_leader().await;

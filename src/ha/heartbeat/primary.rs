@@ -7,6 +7,7 @@ use crate::task::stop::{immediate_stop, stop_or_report};
 use futures::FutureExt;
 use futures::future::{Fuse, FusedFuture};
 use hathi_dcs::{Deadline, MemberName, Role};
+use hathi_model::effects::StopRequest;
 use hathi_model::event::Event;
 use hathi_model::fast_failover::FastFailoverMode;
 use hathi_model::heartbeat::HeartbeatEvent;
@@ -105,10 +106,11 @@ fn stop_after_ms(settings: &HaSettings) -> u64 {
 ///
 /// The stop is immediate, and `synchronous_standby_names` stays as it is: with an empty one every waiting commit would
 /// succeed (F6). A fast stop would wait for the standbys, and would archive the segment in which the timelines part.
+/// Like the guard's stop, it does not wait for the script `before_stop`. (HA-425)
 async fn step_down(ports: &Ports, heartbeats: &Heartbeats) {
     ports.publish.report(HeartbeatEvent::SteppedDown);
     heartbeats.lease.end_locally();
     ports.postgres.set_role(Role::Demoted);
     // If the stop fails, the guard is still armed.
-    let _ = stop_or_report(ports, immediate_stop()).await;
+    let _ = stop_or_report(ports, StopRequest { prepared: true, ..immediate_stop() }).await;
 }

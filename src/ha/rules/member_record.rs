@@ -140,6 +140,10 @@ pub async fn publish(
     {
         record.obstacle.get_or_insert(Obstacle::RecentFailover.as_str().to_owned());
     }
+    if let Some(record) = data.fast_failover.as_mut().filter(|_| loop_state.fence.has_no_heartbeats)
+    {
+        record.obstacle = Some(Obstacle::NoHeartbeats.as_str().to_owned());
+    }
     data.outdated_records = loop_state.records.is_witness();
     data.handover.clone_from(&loop_state.switchover.handover);
     if loop_state.is_withdrawn_from_sync && crate::sync::is_requested(settings) {

@@ -12,6 +12,7 @@
 //! candidates        the standbys that the primary would choose now
 //! priority, quorum  the next single change, for every state: pure functions
 //! standby_names     the text of synchronous_standby_names
+//! proof             what may be written while commits may not wait for the names
 //! promotion         /sync, before a standby becomes a primary
 //! election_votes    what /sync demands of a candidate
 //! witness           members that may not lead help another one to: with their WAL, or with the end of it
@@ -25,6 +26,7 @@ pub mod election_votes;
 mod member_set;
 mod priority;
 pub mod promotion;
+mod proof;
 mod quorum;
 pub mod reconcile;
 mod snapshot;

@@ -5,7 +5,7 @@ use crate::sync::member_set::MemberSet;
 use crate::sync::quorum::{QuorumStep, handover};
 use crate::sync::reconcile::{apply_names, disable_synchronous_mode, initial_names, write_record};
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
-use crate::sync::{active_record, candidates, is_requested, is_same_name, standby_fence};
+use crate::sync::{active_record, candidates, is_requested, is_same_name, proof, standby_fence};
 use hathi_dcs::{Lsn, SyncState};
 use hathi_model::settings::SynchronousMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -66,7 +66,7 @@ pub async fn prepare(cycle: &mut Cycle<'_>) -> PromotionReadiness {
             apply_names(cycle, first).await
         }
     };
-    if !prepared {
+    if !prepared || !allow_for_missing_proof(cycle).await {
         return PromotionReadiness::Postponed;
     }
     cycle.loop_state.sync.promoted_at = Some(cycle.now());
@@ -89,17 +89,31 @@ fn names_excluded_site(cycle: &Cycle<'_>, record: &SyncState) -> bool {
         .any(|name| candidates::is_excluded_by_site(settings, view, settings.site.as_deref(), name))
 }
 
+/// Returns whether the promotion may go on, if the first commits may not wait for the names. Strict mode allows no such
+/// commit. Otherwise the member begins like a primary without standbys. (HA-431)
+async fn allow_for_missing_proof(cycle: &mut Cycle<'_>) -> bool {
+    if !proof::is_missing(&cycle.pg) {
+        return true;
+    }
+    cycle.add_failure("HA-431", proof::UNPROVEN.to_owned());
+    !cycle.settings.synchronous.strict && write_sole_record(cycle).await
+}
+
 /// Allows no other member to be elected until a standby has what is written here.
 async fn take_over_alone(cycle: &mut Cycle<'_>) -> bool {
-    let mine = SyncState { leader: Some(cycle.my_name().clone()), quorum: 0, voters: Vec::new() };
-    let is_written = cycle.view.sync.as_ref().is_some_and(|stored| stored.value == mine);
+    let first = initial_names(&cycle.settings).unwrap_or_default();
+    write_sole_record(cycle).await && apply_names(cycle, first).await
+}
+
+async fn write_sole_record(cycle: &mut Cycle<'_>) -> bool {
+    let mine = proof::sole_record(cycle.my_name());
+    let is_written = proof::stands_alone(&cycle.view, cycle.my_name());
     if !is_written && let Err(error) = write_record(cycle, &mine).await {
         cycle.add_reason("HA-099", format!("/sync was not written: {error}"));
         cycle.loop_state.needs_latest_view = true;
         return false;
     }
-    let first = initial_names(&cycle.settings).unwrap_or_default();
-    apply_names(cycle, first).await
+    true
 }
 
 /// Quorum mode and strict mode: lets commits wait for so many standbys that every election includes one of them.

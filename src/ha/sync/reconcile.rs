@@ -7,7 +7,9 @@ use crate::sync::quorum::{QuorumFacts, QuorumState};
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::standby_names::{PLACEHOLDER, StandbyNames};
 use crate::sync::state::SyncTracking;
-use crate::sync::{candidates, is_configured, is_requested, standby_fence, unknown_standbys};
+use crate::sync::{
+    candidates, is_configured, is_requested, proof, standby_fence, unknown_standbys,
+};
 use hathi_dcs::{DcsError, Expect, Lsn, Millis, SyncState};
 use hathi_model::observation::ServerStatus;
 use hathi_model::settings::HaSettings;
@@ -36,9 +38,13 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
     let started_at = cycle.now();
     let timing = cycle.settings.timing;
     let end = started_at.plus(timing.loop_wait_ms().min(timing.ttl_ms() / 4));
-    if cycle.loop_state.sync.is_change_pending {
+    // A new agent or a new postmaster gets one attempt at the proof before the voters are given up. (HA-430)
+    let has_unproven_voters = |cycle: &Cycle<'_>| {
+        proof::is_missing(&cycle.pg) && !proof::stands_alone(&cycle.view, cycle.my_name())
+    };
+    if cycle.loop_state.sync.is_change_pending || has_unproven_voters(cycle) {
         let again = cycle.pg.replication.names.clone();
-        if !apply_names(cycle, &again).await {
+        if !apply_names(cycle, &again).await && !has_unproven_voters(cycle) {
             return Some(cycle.now().plus(500));
         }
     }
@@ -58,10 +64,18 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
             cycle.add_reason("HA-212", "more members than synchronous replication can manage");
             return None;
         };
-        if awaits_standbys_after_promotion(cycle, &snapshot) {
+        if !has_unproven_voters(cycle) && awaits_standbys_after_promotion(cycle, &snapshot) {
             return Some(cycle.now().plus(500));
         }
-        match snapshot.next(&cycle.settings) {
+        let mut change = snapshot.next(&cycle.settings);
+        if proof::is_missing(&cycle.pg) {
+            cycle.add_reason("HA-430", proof::UNPROVEN);
+            let Some(allowed) = proof::restrict(cycle, change) else {
+                return Some(cycle.now().plus(500));
+            };
+            change = allowed;
+        }
+        match change {
             SyncChange::Record(record) => match write_record(cycle, &record).await {
                 Ok(()) => {}
                 Err(DcsError::Conflict { .. }) if !read_once => {
@@ -126,7 +140,10 @@ fn awaits_standbys_after_promotion(cycle: &mut Cycle<'_>, snapshot: &SyncSnapsho
 /// Notes the end of the WAL when the names change: all commits confirmed before end there. (HA-097)
 fn record_wal_mark(cycle: &mut Cycle<'_>, lsn: Lsn) {
     let tracking = &mut cycle.loop_state.sync;
-    if tracking.names.as_ref() != Some(&cycle.pg.replication.names) {
+    if proof::is_missing(&cycle.pg) {
+        // Commits that have not waited may follow. (HA-430)
+        tracking.names = None;
+    } else if tracking.names.as_ref() != Some(&cycle.pg.replication.names) {
         tracking.names = Some(cycle.pg.replication.names.clone());
         tracking.mark = lsn;
     }
@@ -170,7 +187,7 @@ async fn change_names(cycle: &mut Cycle<'_>, names: &StandbyNames) -> bool {
 }
 
 /// Applies `synchronous_standby_names`, and observes PostgreSQL afterwards. Only after this do
-/// commits wait for these names, and only for these.
+/// commits wait for no other names; the observation shows whether they wait at all.
 pub(super) async fn apply_names(cycle: &mut Cycle<'_>, text: &str) -> bool {
     cycle.loop_state.sync.is_change_pending = true;
     let by = cycle.deadline(NAMES_LIMIT_MS);

@@ -35,6 +35,8 @@ pub struct FenceState {
     pub detached_at: Option<Millis>,
     /// The primary that did not answer the last pings, when the cycle began. No cycle waits for it. (HA-424)
     pub silent_primary: Option<MemberName>,
+    /// The heartbeats of this member have ended, so the cluster is not armed. (HA-433)
+    pub has_no_heartbeats: bool,
     /// The version of `/sync` under which the last election needed no fence.
     waived_for: Option<Version>,
 }

@@ -5,10 +5,11 @@
 
 use crate::sync::standby_names::PLACEHOLDER;
 use crate::tests::harness::{CycleOutcome, Scenario, member, replica_at};
-use hathi_dcs::{Failover, Leader, Lsn, Stored, SyncState, Version};
-use hathi_model::observation::WalSender;
+use hathi_dcs::{Failover, Leader, Lsn, Stored, SyncState, Timeline, Version};
+use hathi_model::observation::{ServerStatus, WalSender};
 use hathi_model::settings::SynchronousMode;
 use hathi_model::settings::SynchronousMode::{Priority, Quorum};
+use hathi_model::task::Task;
 
 /// A leader in this mode, with these standbys streaming at these positions. Its own WAL ends at 1000.
 pub(super) fn leader(mode: SynchronousMode, standbys: &[(&str, u64)]) -> Scenario {
@@ -273,6 +274,62 @@ fn a_strict_successor_keeps_the_former_leader() {
         assert!(came.did("acquire"), "{came:?}");
         assert_eq!(records(&scene).0, Some(recorded("a", voters, 0, 0).value), "{came:?}");
         assert!(written(&came).contains(&format!("names {names}").as_str()), "{came:?}");
+    }
+}
+
+/// Proves HA-430: while commits may not wait, `/sync` has no voters. Afterwards a standby needs the WAL up to the proof.
+#[test]
+fn unproven_names_give_no_voters() {
+    let alone = Some(recorded("a", &[], 0, 0).value);
+    for (mode, names) in [(Priority, "b"), (Quorum, "ANY 1 (b)")] {
+        for (voters, first_names) in [(&[][..], ""), (&["b"][..], names)] {
+            let mut scene = leader(mode, &[("b", 1000)]).set(|script| {
+                script.view.sync = Some(recorded("a", voters, 0, 7));
+                script.pg.replication.names = first_names.into();
+                script.pg.replication.is_unproven = true;
+            });
+            let came = scene.cycle();
+            assert_eq!(records(&scene), (alone.clone(), names.into()), "{came:?}");
+            assert!(came.fired("HA-430") && came.again_at.is_some(), "{came:?}");
+            assert!(written(&scene.cycle()).is_empty(), "it only waits");
+
+            let mut scene = scene.set(|script| {
+                script.pg.replication.is_unproven = false;
+                script.pg.server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(2000) };
+            });
+            let came = scene.cycle();
+            assert_eq!(records(&scene).0, alone, "b lacks commits that did not wait: {came:?}");
+            let mut scene =
+                scene.set(|script| script.pg.replication.senders[0].flushed = Lsn(2000));
+            let came = scene.cycle();
+            assert_eq!(records(&scene).0, Some(recorded("a", &["b"], 0, 0).value), "{came:?}");
+        }
+    }
+}
+
+/// Proves HA-431: without the proof a standby is promoted alone, and in strict mode not yet.
+#[test]
+fn a_promotion_does_not_rely_on_unproven_names() {
+    for (mode, strict, is_unproven, voters, promotes) in [
+        (Quorum, false, false, &["b", "c"][..], true),
+        (Quorum, false, true, &[][..], true),
+        (Quorum, true, true, &["b", "c"][..], false),
+        (Priority, true, false, &["b", "c"][..], true),
+        (Priority, true, true, &["b", "c"][..], false),
+    ] {
+        let mut scene = Scenario::leaderless().set(|script| {
+            script.settings.synchronous.mode = mode;
+            script.settings.synchronous.strict = strict;
+            script.view.sync = Some(recorded("b", &["a", "c"], 0, 7));
+            script.probes.remove("b");
+            script.probes.insert("c", replica_at(900));
+            script.pg.replication.is_unproven = is_unproven;
+        });
+        assert!(scene.cycle().did("detach"));
+        let came = scene.cycle();
+        assert_eq!(records(&scene).0, Some(recorded("a", voters, 0, 0).value), "{came:?}");
+        assert_eq!(came.task == Some(Task::Promote), promotes, "{came:?}");
+        assert_eq!(came.fired("HA-431"), is_unproven, "{came:?}");
     }
 }
 

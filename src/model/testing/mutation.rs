@@ -148,6 +148,8 @@ pub enum Mutation {
     HangIgnoresTheTtl,
     /// An operator's failover waits for a clean stop. (HA-471, HA-472)
     FailoverWaitsForServer,
+    /// Relies on names that the checkpointer may not have read. (HA-430, HA-431)
+    NamesCountAtOnce,
     /// Reports no wait, however long it lasts. (HA-385)
     WaitsInSilence,
 }

@@ -68,6 +68,13 @@ impl PostgresSettings {
             is_cascading: local.tags.replicatefrom.is_some(),
             watch_disk: settings.primary_disk_timeout > 0,
             synchronous: settings.synchronous.mode != config::SynchronousMode::Off,
+            waits_after_promotion: match settings.synchronous.mode {
+                config::SynchronousMode::Off => false,
+                config::SynchronousMode::Priority => settings.synchronous.strict,
+                config::SynchronousMode::Quorum => true,
+            },
+            waits_after_start: settings.synchronous.mode != config::SynchronousMode::Off
+                && settings.synchronous.strict,
             bootstrap: local.bootstrap.clone().unwrap_or_default(),
             server_output: None,
             last_restore: settings.last_restore.clone(),

@@ -64,6 +64,10 @@ pub struct PostgresSettings {
     pub watch_disk: bool,
     /// Synchronous mode is on: the agent sets `synchronous_standby_names`, not the user. (PG-198, PG-280)
     pub synchronous: bool,
+    /// The first commit after a promotion has to wait for a standby: in quorum mode and in strict mode. (PG-855)
+    pub waits_after_promotion: bool,
+    /// Synchronous mode is on and strict: the first commit after a start has to wait, too. (PG-855)
+    pub waits_after_start: bool,
     pub bootstrap: BootstrapSection,
     /// File for the output of the postmaster before its logging collector starts; `None`: the agent's own
     /// standard output and error, as in Patroni. (PG-023)
@@ -149,6 +153,8 @@ impl PostgresSettings {
             is_cascading: false,
             watch_disk: false,
             synchronous: false,
+            waits_after_promotion: false,
+            waits_after_start: false,
             bootstrap: BootstrapSection::default(),
             server_output: None,
             last_restore: None,

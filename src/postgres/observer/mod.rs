@@ -91,6 +91,8 @@ impl Observer {
             );
             disk = DataDirState::of(DataDirContent::Inaccessible(why));
         }
+        // A proof counts only if it is older than the position that the query returns.
+        let was_unproven = self.config_files.commit_wait.is_unproven();
         let server = match &tracked {
             None => ServerStatus::Down,
             Some(postmaster) if postmaster.is_frozen() => {
@@ -187,12 +189,10 @@ impl Observer {
         let hang = self.detect_hang(tracked.as_ref(), &server, by).await;
         let target = self.monitor.last_known().target_timeline;
         let storage = self.data_dir.storage_status(&settings, &disk, &server, target, by).await;
-        Observation {
-            start_stalls_ms,
-            hang,
-            storage,
-            ..self.build_observation(&settings, &disk, server, alive)
-        }
+        let mut observation = self.build_observation(&settings, &disk, server, alive);
+        observation.replication.is_unproven =
+            alive && (was_unproven || self.config_files.commit_wait.is_unproven());
+        Observation { start_stalls_ms, hang, storage, ..observation }
     }
 
     /// True if `data_dir` names other data than those of this postmaster, after a mount or a rename. A postmaster that a
@@ -319,6 +319,7 @@ impl Observer {
     pub(crate) fn update_from_row(self: &Arc<Self>, row: &MonitoringRow) {
         let is_primary = matches!(row.server, ServerStatus::Primary { .. });
         self.monitor.record_row(row);
+        self.config_files.note_sync_names(row);
         if self.server.is_busy() {
             return;
         }

@@ -112,8 +112,9 @@ impl Stopper {
         self.supervisor.record_stop();
         let settings = self.server.settings();
         let restarting = self.server.state() == State::Restarting;
-        let single = PidFile::read(&settings.data_dir).filter(|file| file.pid < 0);
-        if let Some(file) = single
+        // The signal to a known postmaster must not wait for the disk.
+        if self.supervisor.postmaster().is_none()
+            && let Some(file) = PidFile::read(&settings.data_dir).filter(|file| file.pid < 0)
             && ProcessId::of(-file.pid).is_some()
         {
             return StopProgress::Failed(

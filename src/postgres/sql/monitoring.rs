@@ -161,7 +161,7 @@ pub fn parse(row: &SimpleQueryRow, known: Option<&MonitoringRow>) -> Option<Moni
         is_copying_off: text("syncs_slots") == Some("off"),
     };
     let names = owned("sync_names");
-    let synchronous = ReplicationStatus { names, commit, senders, failover };
+    let synchronous = ReplicationStatus { names, is_unproven: false, commit, senders, failover };
     let details = ServerDetails {
         postmaster_start_time: trim_fraction(text("started_at")?),
         server_version: text("version")?.parse().ok()?,

@@ -4,6 +4,7 @@
 //! it is started as root.
 
 mod cluster;
+mod commit_wait;
 mod copy_progress;
 mod detach;
 mod monitoring;

@@ -3,6 +3,7 @@
 //! of them all the time, also on one that is cut from all others. At the end every acknowledged row is checked.
 
 mod chaos;
+mod checkpointer;
 mod clocks;
 mod control;
 mod cuts;

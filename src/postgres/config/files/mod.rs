@@ -1,6 +1,7 @@
 //! Writes the configuration files, and puts changed settings in force. (PG-170 … PG-177, PG-240 …)
 
 pub mod access_check;
+pub(crate) mod commit_wait;
 pub mod passfile;
 pub mod start_record;
 pub mod synchronized_standby_slots;
@@ -11,6 +12,7 @@ use crate::callbacks::CallbackRunner;
 use crate::config::accepted_settings::ParameterChecker;
 use crate::config::file_operations::{copy_files, given_recovery, write_all};
 use crate::config::files::access_check::{AccessVerdict, lines_on_disk};
+use crate::config::files::commit_wait::CommitWait;
 use crate::config::files::synchronized_standby_slots::SynchronizedSlots;
 use crate::config::files::synchronous_standby_names::ManagedBy;
 use crate::config::postgresql_conf::{RecoverySettings, empty_recovery_targets};
@@ -20,7 +22,7 @@ use crate::data_dir::major_version;
 use crate::process::supervisor::Supervisor;
 use crate::sql::monitor::Monitor;
 use crate::state::ServerState;
-use hathi_dcs::{Deadline, State};
+use hathi_dcs::{Deadline, Millis, State};
 use hathi_model::effects::PgError;
 use hathi_model::problem::ProblemKind;
 use parking_lot::Mutex;
@@ -44,6 +46,9 @@ pub struct ConfigFiles {
     /// The recovery settings that were written last; `None`: an earlier agent wrote them.
     recovery: Mutex<Option<RecoverySettings>>,
     sync_names_managed_by: Mutex<ManagedBy>,
+    /// The names that the server kept in spite of the last change that failed, and the time of that.
+    kept_sync_names: Mutex<Option<(String, Millis)>>,
+    pub(crate) commit_wait: Arc<CommitWait>,
     synchronized_slots: Mutex<SynchronizedSlots>,
     /// An operator has asked for a reload, and the server has not got it yet.
     is_reload_requested: AtomicBool,
@@ -63,6 +68,8 @@ impl ConfigFiles {
         parameter_checker: Arc<ParameterChecker>,
     ) -> Self {
         Self {
+            commit_wait: Arc::new(CommitWait::new(server.clone(), supervisor.clone())),
+            kept_sync_names: Mutex::default(),
             server,
             callbacks,
             data_dir,
@@ -229,7 +236,7 @@ impl ConfigFiles {
         let file = settings.config_file();
         let before = run_blocking(move || std::fs::read_to_string(file)).await;
         let before = before.and_then(Result::ok).unwrap_or_default();
-        self.insert_sync_names(&recovery, settings.synchronous, &before, &mut parameters);
+        self.insert_sync_names(&recovery, &settings, &before, &mut parameters);
         self.insert_synchronized_slots(&recovery, &before, &mut parameters);
         for (name, change) in self.monitor.last_known().raised_settings {
             parameters.insert(name, change.old_value);

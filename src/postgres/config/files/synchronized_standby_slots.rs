@@ -64,7 +64,8 @@ impl ConfigFiles {
         loop {
             let (now, loaded_now) = query_list(session, by).await.map_err(failed)?;
             if now == slot_names(&list) {
-                return Ok(());
+                // A logical WAL sender handles a reload before it sends more. (PG-854)
+                return self.supervisor.await_reload_passed_on(by).await;
             }
             // The server has read the file, and another source has a higher priority.
             if loaded_now != loaded {

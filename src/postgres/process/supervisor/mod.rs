@@ -206,6 +206,16 @@ impl Supervisor {
         Ok(())
     }
 
+    /// Waits until the postmaster has passed a reload on to all its children, after one of them has shown the effect. It
+    /// signals one after the other, and does not sleep in between. (PG-854)
+    pub(crate) async fn await_reload_passed_on(&self, by: Deadline) -> Result<(), PgError> {
+        match self.postmaster() {
+            Some(postmaster) if await_sleep(postmaster.id, by).await => Ok(()),
+            Some(_) => Err(PgError::failed("reload", "it may not have reached all processes")),
+            None => Err(PgError::failed("reload", "PostgreSQL does not run")),
+        }
+    }
+
     pub(crate) async fn wal_receiver(&self) -> Option<ProcessId> {
         let postmaster = self.postmaster()?.id.pid;
         run_blocking(move || hathi_process::wal_receiver(postmaster)).await?
@@ -273,6 +283,18 @@ impl Supervisor {
 
     pub(crate) fn stop_count(&self) -> usize {
         self.stops.load(Ordering::Acquire)
+    }
+}
+
+/// Waits until the process sleeps. A signal ends a sleep before its sender returns, so the process has then handled the
+/// signals that were sent before. False: it has ended, or has not slept by `by`.
+pub(crate) async fn await_sleep(process: ProcessId, by: Deadline) -> bool {
+    loop {
+        match process.alive().map(|stat| stat.state) {
+            Some('S') => return true,
+            Some(_) if !by.left().is_zero() => tokio::time::sleep(Duration::from_millis(1)).await,
+            Some(_) | None => return false,
+        }
     }
 }
 
