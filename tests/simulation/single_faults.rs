@@ -48,6 +48,7 @@ pub fn plan(world: &mut World, seed: u64) -> bool {
     world.base.primary_race_backoff = 0;
     let modes = [SynchronousMode::Off, SynchronousMode::Priority, SynchronousMode::Quorum];
     world.base.synchronous.mode = *random.pick(&modes);
+    world.base.synchronous.node_count = world.base.synchronous.node_count.max(1);
     // Not every kind of store has the short leases.
     world.store.kind = Default::default();
     world.base.fast_failover = FastFailoverMode::On;
