@@ -5,7 +5,9 @@
 
 use crate::cycle::context::{Cycle, OBSERVATION_LIMIT_MS};
 use crate::cycle::freshness;
+use crate::loop_state::RunningTask;
 use crate::switchover::{on_leader, request};
+use crate::task::demotion::FAILOVER_STEP_MS;
 use crate::task::stop::immediate_stop;
 use hathi_dcs::Deadline;
 use hathi_model::decision::Decision;
@@ -69,25 +71,36 @@ pub async fn replace_hung_server(cycle: &mut Cycle<'_>) -> Option<Decision> {
 
 /// Ends the leader's server if a planned stop waits for it in vain. The task then goes on. An operator's failover does
 /// not wait for the limit. (HA-471)
-pub async fn supervise_stop(cycle: &mut Cycle<'_>, task: TaskKind) {
+pub async fn supervise_stop(cycle: &mut Cycle<'_>, task: RunningTask) {
     let is_overdue = is_overdue(cycle);
-    if !matches!(task, TaskKind::Demote | TaskKind::Restart { .. })
+    if !matches!(task.kind, TaskKind::Demote | TaskKind::Restart { .. })
         || cycle.lease.until(cycle.now()).is_none()
         || cycle.loop_state.leader.is_killing_server
     {
         return;
     }
     let pending = cycle.view.pending_failover().map(|stored| &stored.value);
-    let pending = pending.filter(|request| request.scheduled_at.is_none());
+    let pending = pending.filter(|request| {
+        request.scheduled_at.is_none() && request.candidate.as_ref() != Some(cycle.my_name())
+    });
     let is_failover = pending.is_some_and(request::is_manual_failover);
     let is_switchover = pending.is_some() && !is_failover;
+    // The stop may be that of an earlier switchover or restart, which has no limit of its own.
+    let end = task.since.plus(2 * FAILOVER_STEP_MS);
+    let is_late = cycle.now() >= end;
+    if is_failover && !is_late {
+        cycle.wake_at(end);
+    }
     let is_requested = is_failover
-        && cycle.pg.hang.ignores_logins
+        && (cycle.pg.hang.ignores_logins || is_late)
         && !is_mutated(Mutation::FailoverWaitsForServer);
     if !is_overdue && !is_requested {
         return;
     }
-    cycle.add_reason("HA-471", "PostgreSQL does not answer, so it is stopped immediately");
+    cycle.add_reason(
+        "HA-471",
+        "PostgreSQL does not answer or does not stop, so it is stopped immediately",
+    );
     // The candidate of a switchover is elected without a comparison, which is safe only after a clean stop.
     if is_switchover
         && request::clear(cycle.ports, &cycle.view, cycle.dcs_deadline()).await.is_err()

@@ -378,7 +378,7 @@ impl Cycle<'_> {
     pub async fn supervise_task(&mut self) -> Decision {
         let Some(task) = self.loop_state.task else { return Decision::line("no task") };
         let line = Decision::line(format!("{} in progress", task.name));
-        hang::supervise_stop(self, task.kind).await;
+        hang::supervise_stop(self, task).await;
         leader::supervise_task(self, task, line).await
     }
 

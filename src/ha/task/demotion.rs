@@ -20,7 +20,7 @@ use hathi_model::task::{Demotion, TaskOutcome};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Time in milliseconds that an operator's failover gives to the checkpoint, and again to the fast stop. (HA-472)
-const FAILOVER_STEP_MS: u64 = 10_000;
+pub const FAILOVER_STEP_MS: u64 = 10_000;
 
 /// Returns the end of a step that begins `now`. A failover must not depend on the server that it replaces. (HA-472)
 fn bound_failover_step(

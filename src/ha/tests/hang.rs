@@ -1,7 +1,7 @@
 //! A leader whose PostgreSQL hangs, and a restart that must not be given up. (HA-470 … HA-473)
 
 use crate::tests::harness::{Scenario, TestWorld, control, running_task};
-use hathi_dcs::{Failover, MemberName, Millis, State, Stored, Version};
+use hathi_dcs::{Failover, MemberName, State, Stored, Version};
 use hathi_model::effects::StopProgress;
 use hathi_model::observation::{ControlState, HangStatus, ServerStatus};
 use hathi_model::task::{Demotion, Task, TaskKind, TaskOutcome};
@@ -22,8 +22,9 @@ fn ask(leader: Option<&'static str>) -> impl FnOnce(&mut TestWorld) {
     }
 }
 
-fn during(scene: Scenario, kind: TaskKind) -> Scenario {
-    scene.remember(|state| state.task = Some(running_task("a stop", kind, Millis(900_000))))
+fn during(scene: Scenario, kind: TaskKind, for_ms: u64) -> Scenario {
+    let since = scene.now().minus(for_ms);
+    scene.remember(|state| state.task = Some(running_task("a stop", kind, since)))
 }
 
 /// Proves HA-470. The ttl is 30 s.
@@ -87,7 +88,7 @@ fn a_planned_stop_does_not_wait_for_a_hung_server() {
         (3_000, restart, None, false),
         (300_000, restart, None, true),
     ] {
-        let mut scene = during(silent_for(silent_ms, 300), kind);
+        let mut scene = during(silent_for(silent_ms, 300), kind, 5_000);
         if let Some(leader) = request {
             scene = scene.set(ask(leader));
         }
@@ -95,6 +96,11 @@ fn a_planned_stop_does_not_wait_for_a_hung_server() {
         assert_eq!(came.did("stop Immediate"), is_killed, "{silent_ms} {kind:?}: {came:?}");
         let is_switchover = request.flatten().is_some();
         assert_eq!(came.did("failover"), is_killed && is_switchover, "{came:?}");
+    }
+    // The server answers, and a failover is requested during its restart.
+    for (for_ms, is_killed) in [(19_999, false), (20_000, true)] {
+        let came = during(Scenario::leader(), restart, for_ms).set(ask(None)).cycle();
+        assert_eq!(came.did("stop Immediate"), is_killed, "{for_ms}: {came:?}");
     }
 }
 
