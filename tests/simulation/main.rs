@@ -10,7 +10,7 @@
 //! SIM_THREADS=2                                number of threads
 //! SIM_REPLAY=1                                 records and replays every cycle of every seed
 //! SIM_UNGUARDED=1                              without the guard, as some mutations run
-//! SIM_MUTATION=Restart                         only the mutations with this in their name
+//! SIM_MUTATION=Restart                         only the mutations with this in their name; SIM_SEED runs with the first
 //! UPDATE_TRANSCRIPTS=1                         rewrites tests/simulation/transcripts
 //! ```
 
@@ -133,6 +133,9 @@ fn replay_one(seed: u64) {
     let keep =
         keep.map(|text| text.split(',').filter_map(|word| word.trim().parse().ok()).collect());
     let guarded = std::env::var_os("SIM_UNGUARDED").is_none();
+    if let Ok(name) = std::env::var("SIM_MUTATION") {
+        mutations::switch_on(&name);
+    }
     let run = run(&Case { keep, guarded, ..Case::of(seed) }, true);
     println!("{}", run.trace.join("\n"));
     assert_eq!(run.failed, None, "seed {seed}");

@@ -89,6 +89,12 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::FailoverWaitsForServer, true, FIRST_SEED + 5),
 ];
 
+/// Switches on the first mutation with this in its name.
+pub fn switch_on(name: &str) {
+    let found = MUTATIONS.iter().find(|(mutation, ..)| format!("{mutation:?}").contains(name));
+    set_mutation(Some(found.expect("a mutation of the list").0));
+}
+
 fn seed_fails(seed: u64, guarded: bool) -> Option<(String, String)> {
     run(&Case { guarded, ..Case::of(seed) }, false).failed
 }

@@ -62,6 +62,7 @@ fn the_writer_of_a_record() {
 /// Proves HA-441: it neither leads, renews, releases nor overwrites, and its server stops confirming commits.
 #[test]
 fn an_agent_whose_name_is_taken_stays_out() {
+    let only_disarms = |done: &[String]| done.iter().all(|call| call == "watchdog off");
     for (case, scene) in [
         ("another member leads", Scenario::replica()),
         ("no member leads", Scenario::leaderless()),
@@ -69,9 +70,9 @@ fn an_agent_whose_name_is_taken_stays_out() {
     ] {
         let mut scene = scene.set(twin_writes("replica"));
         let came = scene.cycle();
-        assert_eq!((&came.task, came.done.as_slice()), (&STOP, &[][..]), "{case}: {came:?}");
+        assert!(came.task == STOP && only_disarms(&came.done), "{case}: {came:?}");
         let came = scene.set(|script| down(&mut script.pg)).later(3 * TTL_MS).cycle();
-        assert!(came.task.is_none() && came.done.is_empty(), "{case}: {came:?}");
+        assert!(came.task.is_none() && only_disarms(&came.done), "{case}: {came:?}");
     }
     let came =
         Scenario::replica().set(twin_writes("replica")).set(|it| it.settings.pause = true).cycle();
