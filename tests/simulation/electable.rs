@@ -86,6 +86,7 @@ impl World {
             record.is_some_and(|record| record.state == Some(State::CreatingReplica))
         };
         let is_old_true = self.holds_record(old, node)
+            && !self.has_unread_names(node)
             && !self.in_hands(node)
             && !old.voters.iter().any(is_copying)
             && (old.quorum == 0 || self.base.synchronous.mode == SynchronousMode::Quorum);

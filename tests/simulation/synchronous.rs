@@ -427,7 +427,7 @@ impl World {
             })
             .filter(|node| self.standby_place(leader, *node) != StandbyPlace::Excluded)
             .collect();
-        let wanted = self.base.synchronous.node_count as usize;
+        let wanted = self.base.synchronous.node_count.max(1) as usize;
         let is_preferred =
             |node: usize| self.standby_place(leader, node) == StandbyPlace::Preferred;
         let good = others

@@ -25,6 +25,8 @@ const STRICT_NAMES: &str = "__patroni_strict_sync_replica_placeholder__";
 const FAILURE_REPORT_MS: u64 = 15_000;
 /// Time before its deadline at which the wait for a value ends, so that the last query still has an answer.
 const LAST_LOOK: Duration = Duration::from_millis(200);
+/// Time between two questions over the long-lived session, while a new login has not shown the value.
+const OLD_SESSION_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The component that sets the parameter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -130,7 +132,21 @@ impl ConfigFiles {
             }
             Some(())
         };
-        tokio::time::timeout(by.left() / 2, wait).await.is_ok_and(|done| done.is_some())
+        // A lock on `pg_authid` blocks that login, too. The long-lived session is older than the lock.
+        let by_old_session = async {
+            loop {
+                tokio::time::sleep(OLD_SESSION_INTERVAL).await;
+                let Ok(row) = self.monitor.query_row(by).await else { continue };
+                let is_standby = matches!(row.server, ServerStatus::Standby(_));
+                if !is_standby || names.is_none_or(|names| row.replication.names == names) {
+                    return is_standby;
+                }
+            }
+        };
+        tokio::select! {
+            done = tokio::time::timeout(by.left() / 2, wait) => done.is_ok_and(|it| it.is_some()),
+            is_standby = by_old_session => is_standby,
+        }
     }
 
     /// Replaces the configured value in the parameters that are about to be written.
