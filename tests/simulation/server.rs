@@ -302,6 +302,7 @@ impl World {
             data.tip.lsn += CHECKPOINT_RECORD;
             data.checkpoint_end = data.tip.lsn;
             data.checkpoint_timeline = timeline;
+            data.min_recovery = None;
         }
     }
 
@@ -433,6 +434,8 @@ impl World {
         server.offered = None;
         if let Some(data) = &mut server.data {
             data.tip = Tip { branch, lsn: at.lsn + 0x50 };
+            // Until the next checkpoint, this is how a crash recovery finds the new timeline.
+            data.min_recovery = Some(data.tip);
             data.control = ControlState::InProduction;
             data.standby_signal = false;
             data.conninfo = None;

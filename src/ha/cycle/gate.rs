@@ -121,10 +121,10 @@ fn hidden_wal_reason(cycle: &Cycle<'_>) -> Option<String> {
 }
 
 /// Returns the evidence that the control file of a stopped primary is older than its WAL. A crash recovery stays on the
-/// timeline of the control file. (HA-445)
-fn old_control_file_reason(control: &ControlData, end: WalEnd) -> Option<String> {
+/// timeline of the control file. A promotion that was cut short leaves the same, on a timeline beyond `served`. (HA-445)
+fn old_control_file_reason(control: &ControlData, end: WalEnd, served: Timeline) -> Option<String> {
     let recovered = control.checkpoint_timeline.max(control.min_recovery_timeline);
-    (recovered < end.timeline).then(|| {
+    (recovered < end.timeline.min(served)).then(|| {
         format!(
             "my WAL is on timeline {}, and my control file is back on {recovered}",
             end.timeline
@@ -304,7 +304,8 @@ pub async fn check_before_start(
     let mut loss = cycle.loop_state.gate.lost_wal.take().map(|(_, why)| why);
     loss = loss.or_else(|| wal_loss_in_dcs(&cycle.view, cycle.my_name(), end));
     loss = loss.or_else(|| hidden_wal_reason(cycle));
-    loss = loss.or_else(|| old_control_file_reason(control?, end));
+    let served = cycle.loop_state.gate.cluster_timeline;
+    loss = loss.or_else(|| old_control_file_reason(control?, end, served));
     // After the crash recovery the members are asked again at the promotion.
     if loss.is_none() && !is_led_by_another(cycle) && !cycle.loop_state.recovery.ran_single_user {
         evidence = probe_members(cycle).await;

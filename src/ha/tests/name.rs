@@ -175,6 +175,7 @@ fn a_leader_whose_files_went_back_does_not_start_in_place() {
     for (case, wal, checkpoint, promoted_to, starts) in [
         ("all on the last timeline", 2, 2, 0, true),
         ("no checkpoint since the promotion", 2, 1, 2, true),
+        ("a promotion that was cut short", 3, 2, 0, true),
         ("all on the old timeline", 1, 1, 0, false),
         ("the control file alone", 2, 1, 0, false),
     ] {
