@@ -165,7 +165,8 @@ fn locked_catalogs_do_not_delay_a_fast_failover() {
         let (upstream, cascading) = (test.replica(), test.other_replica());
         let name = &test.cluster.nodes[upstream].name;
         test.cluster.tag(cascading, &json!({"replicatefrom": name})).await;
-        test.streams(cascading, upstream).await;
+        let senders = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'";
+        shows(&test, upstream, senders, "1").await;
         assert_eq!(voters(&test, 1).await, [upstream]);
         test.cluster.wait("an armed cluster", || looks_armed(&test.cluster)).await;
 
