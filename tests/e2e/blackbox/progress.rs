@@ -125,7 +125,7 @@ async fn a_promotion_that_never_ends_gives_way() {
 
 /// The page of the guard outlives the processes, as `/dev/shm` of a pod outlives its container.
 ///
-/// Proves HA-388 on a real server.
+/// Proves HA-388 and HA-456 on a real server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deadline_of_an_earlier_life_stops_no_bootstrap() {
     let mut cluster = prepare(2, yaml::timing(8)).await;
@@ -138,6 +138,8 @@ async fn a_deadline_of_an_earlier_life_stops_no_bootstrap() {
     fs::remove_dir_all(cluster.nodes[0].data()).expect("the data");
 
     cluster.start_agent(0);
+    reports(&cluster, 0, "no_data", "the cluster has had data").await;
+    fs::write(cluster.nodes[0].dir.join("data_cluster.create"), "").expect("the permit");
     leads(&cluster, 0).await;
     shows(&cluster, 0, "SELECT to_regclass('marks') IS NULL", "t").await;
     assert_never_logged(&cluster, 0, "failed to bootstrap");
