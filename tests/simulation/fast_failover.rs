@@ -23,7 +23,7 @@ pub struct FastFailoverModel {
     /// A primary that was cut from its standbys alone in a calm cluster, and when.
     cut_from_standbys: Option<(usize, u64)>,
     /// The node whose leader lock was revoked last.
-    revoked: Option<usize>,
+    pub revoked: Option<usize>,
 }
 
 /// Turns fast failover on in some synchronous clusters, and plans its faults. Uses a random stream of its own, so that all

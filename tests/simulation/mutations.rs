@@ -83,9 +83,9 @@ const MUTATIONS: &[(Mutation, bool, u64)] = &[
     (Mutation::NeverObjects, true, 18),
     (Mutation::NeverStepsDown, true, 326),
     (Mutation::HungPrimaryStays, true, FIRST_SEED),
-    (Mutation::HangIgnoresTheTtl, true, FIRST_SEED + 1),
+    (Mutation::HangIgnoresTheTtl, true, FIRST_SEED + 7),
     (Mutation::RevokesAlone, true, FIRST_SEED + 3),
-    (Mutation::StepsDownAtOnce, true, FIRST_SEED + 4),
+    (Mutation::StepsDownAtOnce, true, FIRST_SEED + 10),
     (Mutation::FailoverWaitsForServer, true, FIRST_SEED + 5),
 ];
 

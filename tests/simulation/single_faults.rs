@@ -134,13 +134,14 @@ fn failover_from_hung_primary(world: &mut World, primary: usize, _: &mut Random)
 }
 
 impl World {
-    /// INV-50: this primary runs without a restart for so long, and then still has its lock.
+    /// INV-50: this primary runs without a restart for so long, and its lock is not even revoked for a moment.
     fn expect_primary_stays(&mut self, primary: usize, us: u64) {
         let epoch = self.nodes[primary].server.epoch;
         self.after(us, move |world| {
             let node = &world.nodes[primary];
             let has_lock = world.store.leader.as_ref().is_some_and(|held| held.name == node.name);
-            if node.server.epoch != epoch || node.server.stopping || !has_lock {
+            let has_kept_lock = has_lock && world.fast_failover.revoked.is_none();
+            if node.server.epoch != epoch || node.server.stopping || !has_kept_lock {
                 let what = format!("{} is not the primary for {} ms more", node.name, us / MS);
                 world.violation("INV-50", what);
             }
