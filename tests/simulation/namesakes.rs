@@ -59,7 +59,8 @@ fn copy_of_primary(world: &mut World, primary: usize, _: usize, random: &mut Ran
 fn copy_of_standby(world: &mut World, primary: usize, standby: usize, random: &mut Random) {
     let twin = world.clone_machine(standby, true);
     world.start_agent(twin);
-    world.lasts(random.between(2, 60) * SECOND, move |world| {
+    // After one second `/status` rarely shows yet that the standby has confirmed more than its copy has.
+    world.lasts(*random.pick(&[1, 40]) * SECOND, move |world| {
         world.lose_power(primary, 150 * SECOND);
         world.lose_power(standby, 150 * SECOND);
     });
