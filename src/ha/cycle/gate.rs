@@ -42,9 +42,11 @@ pub fn judge_own_data(cycle: &mut Cycle<'_>) {
     let gate = &mut cycle.loop_state.gate;
     let is_other = |checked_end: WalEnd| Some(checked_end) != end && !cycle.pg.storage.is_unread;
     gate.lost_wal.take_if(|(checked_end, _)| cycle.pg.alive || is_other(*checked_end));
+    // During a task the server may be the one that is being stopped, or that of a restore.
+    let settled_end = end.filter(|_| cycle.loop_state.task.is_none());
     if cycle.pg.data_dir != DataDirContent::Present && cycle.pg.alive {
-        gate.hidden_wal = end.or(gate.hidden_wal);
-    } else if let Some(end) = end {
+        gate.hidden_wal = settled_end.or(gate.hidden_wal);
+    } else if let Some(end) = settled_end {
         gate.hidden_wal.take_if(|hidden| {
             is_leader || (end.timeline, end.reach) >= (hidden.timeline, hidden.lsn)
         });

@@ -1,11 +1,11 @@
 //! Two agents with one name, and a leader whose files were exchanged. (HA-440 … HA-446)
 
 use crate::cycle::name::{Writer, record_writer};
-use crate::tests::harness::{ME, Scenario, TestWorld, down, running};
+use crate::tests::harness::{ME, Scenario, TestWorld, down, running, running_task};
 use hathi_dcs::{AgentId, History, Leader, Lsn, Role, Stored, SyncState, Timeline, Version};
 use hathi_model::observation::{DataDirContent, WalEnd};
 use hathi_model::settings::SynchronousMode;
-use hathi_model::task::{Demotion, Task};
+use hathi_model::task::{Demotion, Task, TaskKind};
 
 const TTL_MS: u64 = 30_000;
 const STOP: Option<Task> = Some(Task::Demote(Demotion::LostLock));
@@ -197,6 +197,13 @@ fn the_data_of_a_late_mount_must_catch_up() {
     let mut scene = Scenario::replica()
         .set(|script| script.pg.data_dir = DataDirContent::Inaccessible("mounted".into()));
     assert_eq!(scene.cycle().task, STOP);
+    // The stop has begun, and the hidden server still answers.
+    let stop = running_task("demote", TaskKind::Demote, scene.now());
+    let mut scene = scene
+        .remember(|state| state.task = Some(stop))
+        .set(|script| script.pg.data_dir = DataDirContent::Present);
+    scene.cycle();
+    scene.loop_state.task = None;
     let had = scene.facts().1.wal_end().unwrap().lsn.0;
     for (lsn, is_ineligible) in [(had - 1, true), (had, false)] {
         scene = scene.set(|script| {
