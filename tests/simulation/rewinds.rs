@@ -113,6 +113,8 @@ impl World {
             data.half_written = None;
             if needed {
                 data.tip = from;
+                // The last checkpoint may have been in the WAL that is gone now.
+                data.checkpoint = data.checkpoint.min(from.lsn);
                 data.control = ControlState::InArchiveRecovery;
                 data.min_recovery = Some(from);
                 data.backup_label = true;
