@@ -18,7 +18,7 @@ macro_rules! on_each_release {
             node.pg.post_bootstrap().await.unwrap();
             node.change(|settings| settings.synchronous = true);
             names_count_when_commits_wait(&node).await;
-            a_standby_needs_no_wait(&node).await;
+            a_standby_needs_no_wait(&node, $major).await;
         })*
     };
 }
@@ -124,7 +124,7 @@ async fn names_count_when_commits_wait(node: &Node) {
 }
 
 /// Proves PG-855.
-async fn a_standby_needs_no_wait(node: &Node) {
+async fn a_standby_needs_no_wait(node: &Node, major: u32) {
     node.change(|settings| settings.waits_after_promotion = true);
     let restart_as_standby = async || {
         stop(node, StopMode::Fast, false, None).await;
@@ -135,6 +135,8 @@ async fn a_standby_needs_no_wait(node: &Node) {
     let busy = BusyCheckpointer::of(node).await;
     node.pg.set_sync_names(Some("beta"), soon()).await.unwrap();
     assert!(!node.observe().await.replication.is_unproven);
+    // The promotion of PostgreSQL 19 does not end while that process is stopped.
+    let busy = (major < 19).then_some(busy);
     node.pg.promote(soon()).await.unwrap();
     assert!(does_commit_wait(node).await);
     drop(busy);
