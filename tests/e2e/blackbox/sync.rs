@@ -300,7 +300,7 @@ pub async fn strict_waits_for_a_standby(store: Store) {
 
 /// The mode is turned on, changed to quorum and turned off while clients write, with one document each.
 ///
-/// Before and after it the user's own value is in force. A standby has an empty value meanwhile.
+/// Before and after it the user's own value is in force. A standby has none in priority mode, and a placeholder in quorum mode.
 ///
 /// Proves HA-196, HA-202, PG-198, PG-280, PG-288, PG-391 and PG-287 (do better: the text changes with the mode at once)
 /// on real servers.
@@ -316,11 +316,19 @@ pub async fn switched_on_and_off(store: Store) {
     synchronous(&cluster, Kind::Priority, 1).await;
     patch(&cluster, leader, json!({"synchronous_node_count": 2})).await;
     synchronous(&cluster, Kind::Priority, 2).await;
+    let standbys_have = async |expected: &str| {
+        for i in (0..3).filter(|i| *i != leader) {
+            let probe = || async {
+                let names = names_of(i).await?;
+                if names == expected { Ok(()) } else { Err(names) }
+            };
+            cluster.wait("the value of a standby", probe).await;
+        }
+    };
+    standbys_have("").await;
     patch(&cluster, leader, json!({"synchronous_mode": "quorum"})).await;
     synchronous(&cluster, Kind::Quorum, 2).await;
-    for i in (0..3).filter(|i| *i != leader) {
-        assert_eq!(names_of(i).await.as_deref(), Ok(""), "who follows holds up no commits");
-    }
+    standbys_have("1 (__patroni_strict_sync_replica_placeholder__)").await;
     patch(&cluster, leader, json!({"synchronous_mode": null})).await;
     cluster
         .wait("the user's own value again", || async {
