@@ -43,6 +43,8 @@ pub(crate) struct RelayedRequest {
     pub(crate) envelope: Envelope,
     /// The address of the first sender.
     pub(crate) addr: String,
+    /// The address at which the first sender knows the receiver.
+    pub(crate) to_addr: String,
     pub(crate) ask: PeerRequest,
 }
 
@@ -135,8 +137,8 @@ impl Route {
         limit: Duration,
     ) -> Result<PeerResponse, WireError> {
         let network = link.network();
-        let addr = network.own_addr().to_owned();
-        let request = Box::new(RelayedRequest { envelope: link.envelope(), addr, ask });
+        let (addr, to_addr) = (network.own_addr().to_owned(), link.addr().to_owned());
+        let request = Box::new(RelayedRequest { envelope: link.envelope(), addr, to_addr, ask });
         let relay = network.link(detour.relay, &detour.addr);
         let error = match relay.send(PeerRequest::Relay(detour.offer, request), limit).await {
             Ok(PeerResponse::Relayed(response)) => return link.accept(*response),
@@ -155,7 +157,8 @@ async fn search(link: &Link, to: u64) -> Option<Detour> {
     let others = link.network().other_members().into_iter().filter(|(id, _)| *id != to);
     let mut offers: FuturesUnordered<_> = others
         .map(|(relay, peer)| async move {
-            match peer.send(PeerRequest::Reaches(to), SEARCH_TIMEOUT).await {
+            match peer.send(PeerRequest::Reaches(to, link.addr().to_owned()), SEARCH_TIMEOUT).await
+            {
                 Ok(PeerResponse::Reaches(offer)) => {
                     Some(Detour { relay, addr: peer.addr().to_owned(), offer })
                 }
@@ -178,8 +181,8 @@ async fn search(link: &Link, to: u64) -> Option<Detour> {
 }
 
 /// Answers `Reaches`: offers to relay if the member `to` answers over this member's own link.
-pub(crate) async fn offer(node: &RaftNode, to: u64) -> PeerResponse {
-    match send_directly(node, Some(to), PeerRequest::Ping, SEARCH_TIMEOUT).await {
+pub(crate) async fn offer(node: &RaftNode, to: u64, addr: &str) -> PeerResponse {
+    match send_directly(node, Some(to), addr, PeerRequest::Ping, SEARCH_TIMEOUT).await {
         Ok(PeerResponse::Pong) => PeerResponse::Reaches(boottime().plus(OFFER_MS)),
         Ok(_) => PeerResponse::No("that member accepts no relayed requests".to_owned()),
         Err(why) => PeerResponse::No(why),
@@ -196,20 +199,24 @@ pub(crate) async fn forward(
     if boottime() > offer || request.envelope.from != from {
         return PeerResponse::No("this member has not offered to relay that".to_owned());
     }
-    let to = request.envelope.to;
-    send_directly(node, to, PeerRequest::Relayed(request), FORWARD_TIMEOUT)
+    let (to, addr) = (request.envelope.to, request.to_addr.clone());
+    send_directly(node, to, &addr, PeerRequest::Relayed(request), FORWARD_TIMEOUT)
         .await
         .unwrap_or_else(PeerResponse::No)
 }
 
+/// Sends a request only if this member knows the receiver at the same address as the first sender. Otherwise a member that
+/// has moved would seem to answer at its old address, and a copy of a member could answer for the original. (DCS-342)
 async fn send_directly(
     node: &RaftNode,
     to: Option<u64>,
+    addr: &str,
     ask: PeerRequest,
     limit: Duration,
 ) -> Result<PeerResponse, String> {
     let _place = node.relay_places.try_acquire().map_err(|_| "it relays too many requests")?;
-    let receiver = node.other_members().into_iter().find(|(id, _)| Some(*id) == to);
-    let (_, link) = receiver.ok_or("it does not know that member")?;
+    let receiver =
+        node.other_members().into_iter().find(|(id, link)| Some(*id) == to && link.addr() == addr);
+    let (_, link) = receiver.ok_or("it knows no such member at that address")?;
     link.send(ask, limit).await.map_err(|error| error.to_string())
 }

@@ -56,8 +56,8 @@ pub(crate) enum PeerRequest {
     Remove(hathi_dcs::StoreServer),
     /// Tests a link.
     Ping,
-    /// Asks whether the receiver can relay requests to this member.
-    Reaches(u64),
+    /// Asks whether the receiver can relay requests to this member at this address.
+    Reaches(u64, String),
     /// Asks the receiver to pass a request on, under the offer that it gave in `Reaches`.
     Relay(Millis, Box<RelayedRequest>),
     /// The request of another member, which the sender passes on.

@@ -200,7 +200,7 @@ async fn serve_peer(node: Arc<RaftNode>, addr: Arc<str>, mut conn: Conn) -> Wire
                 tokio::spawn(async move {
                     let _permit = permit;
                     let answer = match ask {
-                        PeerRequest::Reaches(to) => relay::offer(&node, to).await,
+                        PeerRequest::Reaches(to, addr) => relay::offer(&node, to, &addr).await,
                         PeerRequest::Relay(offer, request) => relay::forward(&node, envelope.from, offer, request).await,
                         PeerRequest::Relayed(request) => handle_relayed(&node, *request).await,
                         ask => handle_request(&node, envelope, ask).await,
@@ -246,7 +246,7 @@ fn handle_heartbeat(
 
 /// Answers a relayed request as if its first sender had called. (DCS-390)
 async fn handle_relayed(node: &Arc<RaftNode>, request: RelayedRequest) -> PeerResponse {
-    let RelayedRequest { envelope, addr, ask } = request;
+    let RelayedRequest { envelope, addr, to_addr: _, ask } = request;
     let inline_response = membership::refuse_request(node, envelope, &addr)
         .or_else(|| handle_heartbeat(node, envelope, &ask));
     PeerResponse::Relayed(Box::new(match inline_response {
@@ -304,7 +304,7 @@ async fn handle_request(
         PeerRequest::Alive { .. } | PeerRequest::Keep { .. } | PeerRequest::Who => {
             PeerResponse::No("the connection itself answers this request".to_owned())
         }
-        PeerRequest::Reaches(_) | PeerRequest::Relay(..) | PeerRequest::Relayed(_) => {
+        PeerRequest::Reaches(..) | PeerRequest::Relay(..) | PeerRequest::Relayed(_) => {
             PeerResponse::No("a relayed request is not relayed again".to_owned())
         }
         PeerRequest::Ping => PeerResponse::Pong,

@@ -58,7 +58,7 @@ async fn works_around_a_broken_link() -> bool {
 async fn a_relay_passes_on_only_what_it_has_offered() {
     let group = Group::start(3).await;
     let (node, relay, to) = (group.node(0), group.node(1).id, group.node(2).id);
-    let (relay_addr, own_addr) = (group.addrs[1].clone(), group.addrs[0].clone());
+    let [own_addr, relay_addr, to_addr] = [0, 1, 2].map(|n| group.addrs[n].clone());
     let work = node.runtime.clone().spawn(async move {
         let link = node.network.link(relay, &relay_addr);
         let envelope = Envelope { to: Some(to), ..link.envelope() };
@@ -68,7 +68,7 @@ async fn a_relay_passes_on_only_what_it_has_offered() {
             (valid, envelope, PeerRequest::Ping, "Relayed(Pong)"),
             (Millis(1), envelope, PeerRequest::Ping, "has not offered"),
             (valid, Envelope { from: relay, ..envelope }, PeerRequest::Ping, "has not offered"),
-            (valid, envelope, PeerRequest::Reaches(relay), "not relayed again"),
+            (valid, envelope, PeerRequest::Reaches(relay, relay_addr.clone()), "not relayed again"),
             (
                 valid,
                 Envelope { store_id: other_store, ..envelope },
@@ -76,7 +76,8 @@ async fn a_relay_passes_on_only_what_it_has_offered() {
                 "two stores",
             ),
         ] {
-            let request = Box::new(RelayedRequest { envelope, addr: own_addr.clone(), ask });
+            let (addr, to_addr) = (own_addr.clone(), to_addr.clone());
+            let request = Box::new(RelayedRequest { envelope, addr, to_addr, ask });
             let answer: PeerResponse =
                 link.send(PeerRequest::Relay(offer, request), limit).await.expect("an answer");
             assert!(format!("{answer:?}").contains(expected), "{answer:?} lacks {expected}");
