@@ -264,7 +264,7 @@ async fn write_records(cycle: &mut Cycle<'_>, outdated: &Outdated) -> Result<(),
 /// this member since. (HA-454)
 pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRefusal>> {
     let state = &cycle.loop_state.records;
-    let (outdated, note) = (state.outdated.clone()?, state.note.clone()?);
+    let (outdated, mut note) = (state.outdated.clone()?, state.note.clone()?);
     let is_named = cycle.view.pending_failover().is_some_and(|request| {
         Some(request.version) != outdated.request
             && is_manual_failover(&request.value)
@@ -295,6 +295,14 @@ pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRef
         .collect();
     let asked = peers::probe_members(cycle.ports, &cycle.view, addresses, by);
     answers.extend(asked.collect::<Vec<_>>().await);
+    if outdated.is_hearsay {
+        // The own note knows no more than the records do, so the data of the witnesses show the cluster's timeline.
+        let is_witness =
+            |name: &MemberName| cycle.view.member(name).is_some_and(|it| it.data.outdated_records);
+        let witnesses = answers.iter().filter(|(name, _)| is_witness(name));
+        let timelines = witnesses.filter_map(|(_, probe)| Some(probe.status()?.timeline));
+        note.timeline = timelines.fold(note.timeline, Timeline::max);
+    }
     let verdict = outdated_records::check_candidate(me, &note, &answers);
     if let Some(outdated) = &mut cycle.loop_state.records.outdated {
         outdated.refusal = verdict.clone().err();
@@ -314,9 +322,8 @@ pub fn keep_diverged_data(cycle: &mut Cycle<'_>, divergence: Divergence, leader:
     {
         return;
     }
-    let why = format!(
-        "I have WAL that {leader} lacks, which became the leader after the DCS had lost records"
-    );
+    let why =
+        format!("I have WAL that {leader} lacks, and the DCS has shown that WAL as the cluster's");
     gate.ineligible = Some(why.clone());
     gate.diverged = Some(DivergedData { leader: leader.clone(), why, is_kept: true });
 }
