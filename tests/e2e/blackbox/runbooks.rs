@@ -146,7 +146,10 @@ fn each_runbook_has_a_test() {
 async fn no_leader() {
     let mut book = Runbook::open("runbooks/no-leader.md");
     let mut cluster = two_nodes(json!({"synchronous_mode": true})).await;
-    cluster.change_file(1, |file| file["tags"] = json!({"nosync": true}));
+    // Without `nofailover` the standby could win the election as soon as the agent of the stopped primary answers.
+    let (asynchronous, passive) =
+        (json!({"nosync": true}), json!({"nosync": true, "nofailover": true}));
+    cluster.change_file(1, |file| file["tags"] = passive.clone());
     start(&mut cluster).await;
 
     prepare(&cluster, 0, "hathi ctl pause --wait; pg_ctl stop").await;
@@ -154,13 +157,15 @@ async fn no_leader() {
     book.run(&mut cluster, 1, "End the pause").await;
     assert_eq!(whole(&cluster).await, 0);
 
-    // After a clean stop the standby would take over.
+    cluster.tag(1, &asynchronous).await;
     cluster.kill_node(0);
     wait_for_free_lock(&cluster).await;
     book.observe(&cluster, 1, "Find the cause", "not among the synchronous").await;
+    cluster.tag(1, &passive).await;
     book.run(&mut cluster, 0, "Bring the former primary back").await;
     assert_eq!(whole(&cluster).await, 0);
 
+    cluster.tag(1, &asynchronous).await;
     cluster.kill_node(0);
     wait_for_free_lock(&cluster).await;
     book.run(&mut cluster, 1, "Promote a standby").await;
