@@ -2,7 +2,7 @@
 
 use super::network_test::{NetworkTest, TTL};
 use super::{ETCD, on_machines};
-use hathi_test_support::fast_failover::looks_armed;
+use hathi_test_support::fast_failover::metric;
 use hathi_test_support::network::{PG_PORT, Traffic, pair};
 use hathi_test_support::sql;
 use hathi_test_support::wait::PATIENCE;
@@ -44,8 +44,8 @@ fn hold_stream(test: &NetworkTest, standby: usize) {
     test.network.cut(&pair(test.primary, standby, Traffic::Port(PG_PORT)));
 }
 
-/// Kills the primary's machine, and checks that another node takes over without the loss of a row. Returns that node, and the
-/// time at which it acknowledged its first row at the latest.
+/// Kills the primary's machine, and checks that another node takes over without the loss of a row. Returns that node, and how
+/// long it took.
 async fn lose_primary(mut test: NetworkTest) -> (usize, std::time::Duration) {
     let (old, lost) = (test.primary, Instant::now());
     test.cluster.power_off(old);
@@ -168,15 +168,18 @@ fn locked_catalogs_do_not_delay_a_fast_failover() {
         let senders = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'";
         shows(&test, upstream, senders, "1").await;
         assert_eq!(voters(&test, 1).await, [upstream]);
-        test.cluster.wait("an armed cluster", || looks_armed(&test.cluster)).await;
+        let is_armed = || async {
+            let armed = metric(&test.cluster, upstream, "hathi_fast_failover_armed", "").await?;
+            if armed > 0.0 { Ok(()) } else { Err("it is not".to_owned()) }
+        };
+        test.cluster.wait("an armed cluster", is_armed).await;
 
         let connect = |node: usize| sql::connect(test.cluster.nodes[node].pg(), PATIENCE);
         let holder = connect(test.primary).await.expect("a session");
         // The switch flushes the record of the lock.
-        let lock = "BEGIN; LOCK TABLE pg_index IN ACCESS EXCLUSIVE MODE; SELECT pg_switch_wal()";
+        let lock = "BEGIN; LOCK TABLE pg_database IN ACCESS EXCLUSIVE MODE; SELECT pg_switch_wal()";
         let watcher = connect(upstream).await.expect("a session");
-        let held =
-            "SELECT FROM pg_lock_status() WHERE relation = 2610 AND mode = 'AccessExclusiveLock'";
+        let held = "SELECT FROM pg_lock_status() WHERE relation = 'pg_database'::regclass AND mode = 'AccessExclusiveLock'";
         // Afterwards this session could not read the catalogs that the query needs.
         watcher.rows(held, PATIENCE).await.expect("the locks");
         holder.rows(lock, PATIENCE).await.expect("the lock");
