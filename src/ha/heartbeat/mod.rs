@@ -200,3 +200,29 @@ pub async fn run(ports: Ports, heartbeats: Arc<Heartbeats>, events: Events) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::harness::Scenario;
+    use futures::FutureExt;
+
+    /// Proves HA-433: the end of the heartbeats starts a cycle, which shows it in the member's record.
+    #[test]
+    fn a_member_without_heartbeats_is_not_armed() {
+        let scene = || {
+            Scenario::replica().set(|script| script.settings.fast_failover = FastFailoverMode::On)
+        };
+        let (heartbeats, (events, mut queue)) = (Arc::new(Heartbeats::default()), Events::new());
+        let mut running = Box::pin(run(scene().ports(), heartbeats.clone(), events));
+        assert!(running.as_mut().now_or_never().is_none() && !heartbeats.has_ended());
+        drop(running);
+        assert!(heartbeats.has_ended() && queue.try_recv().is_ok());
+        for has_ended in [false, true] {
+            let mut scene = scene().remember(|state| state.fence.has_no_heartbeats = has_ended);
+            let came = scene.cycle();
+            let is_shown = came.done.iter().any(|done| done.contains("no_heartbeats"));
+            assert_eq!(is_shown, has_ended, "{came:?}");
+        }
+    }
+}
