@@ -164,7 +164,7 @@ fn locked_catalogs_do_not_delay_a_fast_failover() {
         let test = NetworkTest::start(network, json!({})).await;
         let (upstream, cascading) = (test.replica(), test.other_replica());
         let name = &test.cluster.nodes[upstream].name;
-        test.cluster.tag(cascading, &json!({"replicatefrom": name})).await;
+        test.cluster.tag(cascading, &json!({"replicatefrom": name, "nofailover": true})).await;
         let senders = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'";
         shows(&test, upstream, senders, "1").await;
         assert_eq!(voters(&test, 1).await, [upstream]);
