@@ -73,6 +73,7 @@ impl World {
 
     /// INV-49: checks the record with which a primary replaces its own.
     pub fn check_electable(&mut self, node: usize, new: &SyncState) {
+        self.note_fit_standbys();
         let Some((old, _)) = &self.store.sync else { return };
         if !has_electable_standby(old) || has_electable_standby(new) || self.is_patroni(node) {
             return;

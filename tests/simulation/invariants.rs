@@ -359,7 +359,10 @@ impl World {
             let answers = other.server.recovering && other.server.clients;
             // In a standby cluster the peers receive WAL without a leader, also after they were probed.
             let stands_still = self.remote.is_none();
-            let waits = ahead && may_win && !other.nofailover && answers && stands_still;
+            // With every confirmed commit it does not wait for ever for a peer that cannot win. (HA-466)
+            let is_stuck = self.is_synchronous() && !self.sees_store(peer);
+            let waits =
+                ahead && may_win && !other.nofailover && answers && stands_still && !is_stuck;
             if waits && !other.server.streaming {
                 self.violation_by(
                     node,

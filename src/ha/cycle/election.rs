@@ -506,6 +506,10 @@ async fn refresh_own_position(
     }
 }
 
+/// Number of races in a row, about a second apart, that a member with a proof still leaves to a better one after a ttl without a
+/// leader. (HA-466)
+const RACES_TO_YIELD: u32 = 5;
+
 /// Compares this member with all others, which are asked at the same time. The first answer that
 /// forbids this member to lead decides. (section 8.3; HA-095, HA-311)
 async fn compare_with_peers(
@@ -529,6 +533,7 @@ async fn compare_with_peers(
         && cycle.pg.replication.commit != SynchronousCommit::Local;
     // The better member may be cut off from the DCS, or may run Patroni and refuse. (HA-466)
     let is_overdue = do_votes_decide && is_leaderless_for_ttl(cycle);
+    let yielded_races = std::mem::take(&mut cycle.loop_state.election.yielded_races);
     let criteria = RaceCriteria {
         leader_lsn_and_lag: lag_limit.filter(|_| !do_votes_decide),
         cluster_timeline: eligibility::required_timeline(&cycle.settings, &cycle.view),
@@ -606,6 +611,11 @@ async fn compare_with_peers(
     if let (Some(constraint), Some(count)) = (&constraint, &count) {
         match (check_votes(cycle, constraint, count).await?, passed_over) {
             (Proof::Voters, None) => {}
+            // What kept both members from leading may have ended only now.
+            (Proof::Voters, Some(why)) if yielded_races < RACES_TO_YIELD => {
+                cycle.loop_state.election.yielded_races = yielded_races + 1;
+                return Err(refusal(why));
+            }
             (Proof::Voters, Some(why)) => {
                 cycle.add_reason("HA-466", format!("{why}, but no member has led for a ttl"));
             }

@@ -27,6 +27,11 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
     }
     cycle.loop_state.sync.is_user_value_restored = false;
     unknown_standbys::report_namesakes(cycle);
+    // In a long outage of the DCS the records of the standbys have expired with that of this member. (HA-464)
+    let has_senders = cycle.pg.replication.senders.iter().any(|sender| sender.streaming);
+    if has_senders && cycle.view.member(cycle.my_name()).is_none() {
+        cycle.loop_state.sync.promoted_at = Some(cycle.now());
+    }
     if cycle.settings.synchronous.strict
         && candidates::choose(&cycle.settings, &cycle.view, &cycle.pg).is_empty()
     {

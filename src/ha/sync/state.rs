@@ -17,8 +17,8 @@ pub struct SyncTracking {
     pub(super) waiting_since: Option<Millis>,
     /// The version of `/sync` by which this member was found eligible.
     pub(super) race_version: Option<Version>,
-    /// Time of this member's promotion; in quorum mode the standbys then need time to connect.
-    /// (HA-200)
+    /// Time of this member's promotion, or of the loss of its record; the standbys then need time to connect, or
+    /// to write theirs. (HA-200, HA-464)
     pub(super) promoted_at: Option<Millis>,
     /// The user's own `synchronous_standby_names` is in force again. (HA-196)
     pub(super) is_user_value_restored: bool,

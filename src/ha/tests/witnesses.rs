@@ -140,16 +140,33 @@ fn a_primary_that_has_just_started_keeps_its_voters() {
     }
 }
 
+/// Proves HA-464 (after a long outage of the DCS).
+#[test]
+fn voters_stay_while_all_records_are_written_again() {
+    let mut scene = leader(Priority, &[("b", 1000)]).set(|script| {
+        script.view.sync = Some(recorded("a", &["b"], 0, 7));
+        script.pg.replication.names = "b".into();
+        script.view.members.clear();
+    });
+    assert!(scene.cycle().fired("HA-200"));
+    assert_eq!(records(&scene).0, Some(recorded("a", &["b"], 0, 7).value));
+}
+
 /// Proves HA-466.
 #[test]
 fn a_better_member_that_does_not_lead_is_passed_over_after_a_ttl() {
     let mut scene = after_death(Priority, &["a", "c"], 0, 1200);
     assert!(!race(&mut scene).did("acquire"));
-    let came = scene.later(30_001).cycle();
+    let mut scene = scene.later(30_001);
+    for _ in 0..5 {
+        assert!(!scene.cycle().did("acquire"), "the other one gets a last chance");
+    }
+    let came = scene.cycle();
     assert!(came.fired("HA-466") && came.did("acquire"), "{came:?}");
     let mut scene = after_death(Quorum, &["a", "c"], 1, 1200);
     assert!(!race(&mut scene).did("acquire"));
-    assert!(!scene.later(30_001).cycle().did("acquire"), "never without a proof");
+    let mut scene = scene.later(30_001);
+    assert!((0..9).all(|_| !scene.cycle().did("acquire")), "never without a proof");
 }
 
 /// Proves HA-467.
