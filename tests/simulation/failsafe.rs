@@ -162,10 +162,13 @@ impl World {
     }
 
     fn switch_failsafe_mode(&mut self, on: bool) {
-        let Some((mut config, _)) = self.store.config.clone() else { return };
-        if self.quiet || !self.store.up {
-            return;
+        if !self.quiet && self.store.up {
+            self.set_failsafe_mode(on);
         }
+    }
+
+    pub fn set_failsafe_mode(&mut self, on: bool) {
+        let Some((mut config, _)) = self.store.config.clone() else { return };
         self.fault("failsafe mode switched");
         self.watched.promises.mode_changed_at = self.now_us;
         config.insert("failsafe_mode".into(), on.into());

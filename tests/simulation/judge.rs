@@ -14,7 +14,16 @@ use hathi_dcs::{Expect, Failover, SyncState};
 use hathi_model::settings::SynchronousMode;
 
 /// The seeds that end without a leader although the operator has followed the runbook, each with the reason.
-pub const SEEDS_WITHOUT_LEADER: &[(u64, &str)] = &[];
+pub const SEEDS_WITHOUT_LEADER: &[(u64, &str)] = &[
+    (2121, NEVER_CREATED),
+    (3040, NEVER_CREATED),
+    (
+        4309,
+        "all members of a standby cluster have left the remote primary's history, and need a new copy",
+    ),
+];
+const NEVER_CREATED: &str = "the DCS failed after it had got the system identifier, so the bootstrap was undone but for that \
+    record; no member has data, and the operator has to remove the cluster";
 
 /// The rule that a run breaks if it ends without a leader.
 pub const NO_LEADER: &str = "INV-33, no leader";
@@ -79,7 +88,10 @@ impl World {
             SynchronousMode::Quorum => record.quorum,
             SynchronousMode::Priority | SynchronousMode::Off => 0,
         };
-        named.len() as u64 > quorum || record.leader.as_ref().is_some_and(|it| named.contains(&it))
+        let has_leader = record.leader.as_ref().is_some_and(|it| named.contains(&it));
+        // If `/status` is far ahead, the leader of the record has lost WAL, and its position shows nothing.
+        let is_leader_whole = has_leader && !self.lags(tip);
+        is_leader_whole || (named.len() - usize::from(has_leader)) as u64 > quorum
     }
 
     /// A Patroni member waits for any peer with a larger LSN, on whatever timeline. Our member waits for a Patroni member on a
@@ -103,7 +115,9 @@ impl World {
         let is_standby_cluster = self.follows_another_cluster();
         // A standby that was promoted by mistake has a later timeline too, but the cluster has never been there.
         let is_outdated = self.other_tips(node).any(|(_, theirs)| {
-            self.wal.timeline(theirs) > timeline && !self.accidents.is_mistake(theirs.branch)
+            // Branches are numbered in the order of the promotions.
+            let is_later = self.wal.timeline(theirs) > timeline || theirs.branch > tip.branch;
+            is_later && !self.accidents.is_mistake(theirs.branch)
         });
         let is_behind_history = self.base.check_timeline
             && !is_standby_cluster
@@ -145,7 +159,8 @@ impl World {
     }
 
     /// Follows the runbook, if the cluster has no leader and no member may lead. The operator takes the member with the newest
-    /// data, gives it a watchdog, removes its tag `nofailover`, and requests a failover to it. False: the operator does nothing.
+    /// data, gives it a watchdog, removes its tag `nofailover`, turns failsafe mode off if that excludes the member, and requests
+    /// a failover to it. False: the operator does nothing.
     pub fn call_operator(&mut self) -> bool {
         let members = 0..self.members();
         if self.has_leader() || members.clone().any(|node| self.obstacle(node).is_none()) {
@@ -159,6 +174,9 @@ impl World {
         self.count(CHOSEN_LEADER);
         self.nodes[node].nofailover = false;
         self.watchdogs.devices[node].missing = false;
+        if self.is_outside_the_map(node) {
+            self.set_failsafe_mode(false);
+        }
         self.kill_agent(node);
         self.start_agent(node);
         self.after(10 * SECOND, move |world| {
