@@ -91,8 +91,10 @@ impl World {
     pub fn check_commit_sites(&mut self, node: usize, commit: Tip) {
         let settings = self.base.synchronous;
         let Some(site) = &self.nodes[node].site else { return };
-        // The server of a bootstrap has its names only when the bootstrap ends. (HA-031)
+        // The server of a bootstrap has its names only when the bootstrap ends, and its commits wait only when its
+        // checkpointer has read them. (HA-031, INV-46)
         if !settings.strict
+            || self.timeline(node) == 1 && self.has_unread_names(node)
             || self.store.initialize.as_ref().is_none_or(|(id, _)| id.is_empty())
             || settings.cross_site != CrossSiteMode::RemoteOnly
             || self.nodes[node].server.by_hand

@@ -71,9 +71,13 @@ fn slots_of_successors<'a>(
                 pg.replication.senders.iter().filter(|it| it.name.as_str() != "pg_basebackup");
             senders.any(|sender| sender.streaming && sender.slot.as_ref() == Some(&slot))
         };
-        // A member that `/sync` names may lead even if it does not stream at this moment.
-        let is_successor = record.map_or_else(streams, |record| record.names(&member.name));
-        member.name != settings.me && !member.data.nofailover() && is_successor
+        // A member that `/sync` names may lead even if it does not stream at this moment. If it has the tag `nofailover`,
+        // another member may lead with no more than its WAL. (HA-460)
+        let is_successor = match record {
+            Some(record) => record.names(&member.name),
+            None => !member.data.nofailover() && streams(),
+        };
+        member.name != settings.me && is_successor
     };
     view.members.iter().filter(may_take_over).map(|member| member.name.slot_name())
 }

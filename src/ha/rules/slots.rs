@@ -134,7 +134,7 @@ pub fn record_wanted_slots(
     // A member that never becomes the leader keeps slots only for members that stream from it.
     // (PG-261)
     let published: BTreeSet<&String> =
-        view.status.retain_slots.iter().filter(|_| !settings.nofailover).collect();
+        view.status.retain_slots.iter().filter(|_| !never_leads(settings, view)).collect();
     for name in &published {
         let at = last_wanted.entry((*name).clone()).or_insert(now);
         if !is_leader {
@@ -155,12 +155,18 @@ pub fn record_wanted_slots(
     });
 }
 
+/// True if this member needs none of a leader's slots. A member with the tag `nofailover` leads all the same if it got
+/// the tag as the leader, or was promoted by hand. (PG-261, PG-269)
+fn never_leads(settings: &HaSettings, view: &ClusterView) -> bool {
+    settings.nofailover && view.leader_name() != Some(&settings.me)
+}
+
 /// True if this member may stream from this server. (PG-261)
 fn may_stream_from_here(settings: &HaSettings, view: &ClusterView, member: &Member) -> bool {
     let upstream = member.data.replicatefrom();
     let from_me = upstream.as_ref() == Some(&settings.me);
     // Without retention each upstream keeps only the slots of the members that stream from it.
-    let reads = if settings.nofailover {
+    let reads = if never_leads(settings, view) {
         from_me
     } else if settings.member_slots_ttl == 0 {
         let is_leader = view.leader_name() == Some(&settings.me);
@@ -327,7 +333,8 @@ fn plan_permanent_slots(
     plan: &mut PlannedSlots,
 ) -> BTreeSet<String> {
     let mut declared = BTreeSet::new();
-    if settings.nofailover {
+    // A primary whose leader key has vanished for a moment must not drop the slots of its consumers.
+    if never_leads(settings, view) && !matches!(pg.server, ServerStatus::Primary { .. }) {
         return declared;
     }
     let is_leader = view.leader_name() == Some(&settings.me);

@@ -52,7 +52,7 @@ fn consumers_wait_for_possible_successors() {
         let list = wanted_synchronized_slots(&settings, &scene.view(), &pg);
         list.map(|slots| slots.into_iter().collect::<Vec<_>>().join(","))
     };
-    let table: [(&str, Change, Option<&str>); 9] = [
+    let table: [(&str, Change, Option<&str>); 10] = [
         ("both stream", |_| {}, Some("b,c")),
         (
             "it is so already",
@@ -86,6 +86,18 @@ fn consumers_wait_for_possible_successors() {
                 let value = SyncState { leader, quorum: 0, voters };
                 script.view.sync = Some(Stored { value, version: Version(1) });
                 script.pg.replication.senders[1].streaming = false;
+            },
+            Some("c"),
+        ),
+        (
+            "c never leads, but b may take over with the WAL of c",
+            |script| {
+                script.settings.synchronous.mode = SynchronousMode::Priority;
+                let (leader, voters) = (Some("a".into()), vec!["c".into()]);
+                let value = SyncState { leader, quorum: 0, voters };
+                script.view.sync = Some(Stored { value, version: Version(1) });
+                let tags = &mut script.view.members[2].data.tags;
+                tags.insert("nofailover".into(), true.into());
             },
             Some("c"),
         ),

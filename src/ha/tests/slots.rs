@@ -447,7 +447,10 @@ fn a_slot_goes_with_its_declaration() {
         let mut scene = declared().set(|script| script.settings.use_slots = false);
         assert_eq!(drops(&scene.cycle()), ["b", "c", "keep", "cdc"]);
         let mut scene = declared().set(|script| script.settings.nofailover = true);
-        assert_eq!(drops(&scene.cycle()), ["b", "c", "keep", "cdc"]);
+        // The standbys and the consumers of a leader need their slots, whatever its tags are.
+        let leads = scene.view().leader_name().is_some_and(|name| name.as_str() == "a");
+        let expected = if leads { Vec::new() } else { vec!["b", "c", "keep", "cdc"] };
+        assert_eq!(drops(&scene.cycle()), expected);
     }
 }
 
