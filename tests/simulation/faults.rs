@@ -340,6 +340,10 @@ impl World {
         self.store.lose_requests = 0;
         self.store.lose_answers = 0;
         self.store.slow_ms = 0;
+        // A probe that was sent over a cut link still fails.
+        if self.links.iter().flatten().any(|link| !*link) {
+            self.watched.network_since = self.now_us;
+        }
         self.links.iter_mut().flatten().for_each(|link| *link = true);
         self.mend_remote();
         // A pause that had to wait for `/config` may have begun after the time of its end.

@@ -52,16 +52,25 @@ pub async fn on_pause_ended(cycle: &mut Cycle<'_>) {
 }
 
 /// Takes the role of a server that does not answer from its data directory. An operator may have
-/// promoted the server since its last answer, and no guard is armed for it. (HA-138, INV-2; the
-/// simulator, seed 81)
+/// promoted the server since its last answer, or started it as a primary, and no guard is armed for
+/// it. (HA-138, INV-2; the simulator, seeds 81, 4987)
 async fn detect_unobserved_promotion(cycle: &mut Cycle<'_>) {
-    let is_silent = matches!(cycle.pg.server, ServerStatus::Unresponsive(_));
+    let is_silent =
+        matches!(cycle.pg.server, ServerStatus::Starting | ServerStatus::Unresponsive(_));
     if !is_silent || cycle.pg.is_primary || cycle.loop_state.task.is_some() {
         return;
     }
     let by = cycle.deadline(1_000);
     let Some(control) = cycle.ports.postgres.control(by).await else { return };
-    if control.state == ControlState::InProduction && !control.has_standby_signal {
+    // A server that starts without a signal file accepts writes as soon as its recovery has ended.
+    let is_primary = matches!(
+        control.state,
+        ControlState::InProduction
+            | ControlState::InCrashRecovery
+            | ControlState::StartingUp
+            | ControlState::ShutDown
+    );
+    if is_primary && !control.has_standby_signal {
         cycle.add_reason("HA-138", "PostgreSQL does not answer, and pg_control shows a primary");
         cycle.ports.postgres.set_role(Role::Primary);
         cycle.pg.role = Role::Primary;

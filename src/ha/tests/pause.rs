@@ -409,6 +409,8 @@ fn a_resume_demotes_a_silent_primary() {
         scene.set(|script| script.settings.pause = false).cycle().task
     };
     assert_eq!(resumed(ControlState::InProduction, false), Some(Task::Demote(Demotion::LostLock)));
+    let started_by_hand = resumed(ControlState::InCrashRecovery, false);
+    assert_eq!(started_by_hand, Some(Task::Demote(Demotion::LostLock)));
     assert_eq!(resumed(ControlState::InArchiveRecovery, true), None);
     assert_eq!(resumed(ControlState::InProduction, true), None, "a new copy of a primary");
 }
