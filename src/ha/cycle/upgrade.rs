@@ -6,6 +6,7 @@
 use crate::cycle::context::Cycle;
 use crate::cycle::{dcs_outage, freshness};
 use hathi_dcs::Role;
+use hathi_model::cluster_notes::RecordsNote;
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::task::{Task, TaskKind};
 use hathi_model::upgrade::{MemberFacts, UpgradeWork, next_work};
@@ -61,6 +62,11 @@ pub async fn decide(cycle: &mut Cycle<'_>) -> Option<Decision> {
         ));
     }
     if let UpgradeWork::Wait(why) = work {
+        // A rollback resets the records, which the member that was held back must not take for their loss. (HA-450)
+        let blank = RecordsNote::default();
+        if !cycle.pg.alive && cycle.pg.storage.records.as_ref().is_some_and(|it| *it != blank) {
+            cycle.ports.postgres.note_records(&blank);
+        }
         let line = Decision::line(why);
         return Some(if cycle.holds_lock() { line.again_at(now.plus(WAIT_POLL_MS)) } else { line });
     }
