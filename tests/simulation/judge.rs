@@ -17,11 +17,11 @@ use hathi_model::settings::SynchronousMode;
 pub const SEEDS_WITHOUT_LEADER: &[(u64, &str)] = &[
     (2121, NEVER_CREATED),
     (3040, NEVER_CREATED),
-    (
-        4309,
-        "all members of a standby cluster have left the remote primary's history, and need a new copy",
-    ),
+    (4309, LEFT_THE_REMOTE),
+    (6085, LEFT_THE_REMOTE),
+    (6090, NEVER_CREATED),
 ];
+const LEFT_THE_REMOTE: &str = "all members of a standby cluster have left the history of the remote primary, and need a new copy";
 const NEVER_CREATED: &str = "the DCS failed after it had got the system identifier, so the bootstrap was undone but for that \
     record; no member has data, and the operator has to remove the cluster";
 
@@ -115,8 +115,9 @@ impl World {
         let is_standby_cluster = self.follows_another_cluster();
         // A standby that was promoted by mistake has a later timeline too, but the cluster has never been there.
         let is_outdated = self.other_tips(node).any(|(_, theirs)| {
-            // Branches are numbered in the order of the promotions.
-            let is_later = self.wal.timeline(theirs) > timeline || theirs.branch > tip.branch;
+            // Branches are numbered in the order of the promotions. Of two timelines with one number, neither is the earlier.
+            let is_later = theirs.branch > tip.branch
+                || (theirs.branch != tip.branch && self.wal.timeline(theirs) >= timeline);
             is_later && !self.accidents.is_mistake(theirs.branch)
         });
         let is_behind_history = self.base.check_timeline

@@ -81,7 +81,8 @@ fn own_ineligibility(cycle: &Cycle<'_>) -> Option<String> {
     }
     // A new leader writes `/status` before `/history`, so beside one the evidence is only a reason to ask it.
     let loss = gate.lost_wal.as_ref().filter(|_| !is_led_by_another(cycle)).map(|(_, why)| why);
-    if let Some(why) = loss.or(gate.diverged.as_ref().map(|data| &data.why)) {
+    let diverged = gate.diverged.as_ref().filter(|_| !is_last_leader_of_records(cycle));
+    if let Some(why) = loss.or(diverged.map(|data| &data.why)) {
         return Some(why.clone());
     }
     if let Some(why) = hidden_wal_reason(cycle) {
@@ -132,6 +133,17 @@ fn old_control_file_reason(control: &ControlData, end: WalEnd, served: Timeline)
             end.timeline
         )
     })
+}
+
+/// True if no other member leads, and `/history` and `/sync` both show this member as the last leader. Then the member from
+/// which it has diverged was a deposed primary that held the lock again for a moment. (HA-382; the simulator, seed 5925)
+fn is_last_leader_of_records(cycle: &Cycle<'_>) -> bool {
+    let (view, me) = (&*cycle.view, Some(cycle.my_name()));
+    let record = sync::active_record(&cycle.settings, view);
+    !is_led_by_another(cycle)
+        && last_leader(view) == me
+        && record.is_some_and(|record| record.value.leader.as_ref() == me)
+        && cycle.pg.wal_end().is_some_and(|end| end.timeline == view.history.cluster_timeline())
 }
 
 fn is_led_by_another(cycle: &Cycle<'_>) -> bool {
