@@ -16,6 +16,9 @@ pub struct HaSettings {
     /// Tells this agent from another one of that name; `None`: only its addresses do. (HA-440)
     #[serde(default)]
     pub agent: Option<AgentId>,
+    /// The identities that this process had before its locks moved to other files. (HA-440, PG-862)
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_agents: Vec<AgentId>,
     /// The DCS keeps the record of an agent that has ended, as Kubernetes does. (HA-441)
     #[serde(default)]
     pub member_records_stay: bool,

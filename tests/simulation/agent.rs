@@ -41,6 +41,7 @@ pub fn base_settings() -> HaSettings {
     HaSettings {
         me: MemberName::from(""),
         agent: None,
+        former_agents: Vec::new(),
         member_records_stay: false,
         scope: "herd".into(),
         site: None,

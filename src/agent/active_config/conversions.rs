@@ -18,6 +18,7 @@ pub fn ha_settings(
     HaSettings {
         me: local.name.clone(),
         agent,
+        former_agents: Vec::new(),
         member_records_stay: matches!(local.dcs, config::DcsSection::Kubernetes(_)),
         scope: local.scope.scope().to_owned(),
         site: local.site.clone(),

@@ -266,12 +266,15 @@ impl Configuration for ActiveConfig {
             self.change_lease_limits(|leases| leases.longest = longest);
         }
         let port = self.consumers.postgres.data_dir.port_in_force();
+        let mut former_agents = self.consumers.postgres.data_dir.agent_ids();
+        let agent = former_agents.pop();
         let state = self.state.lock();
         let conn_url = url_in_force(&state.local, &state.configured.postgresql.database, port);
-        if conn_url == state.settings.conn_url {
+        let has_moved = agent != state.settings.agent || !former_agents.is_empty();
+        if conn_url == state.settings.conn_url && !has_moved {
             return state.settings.clone();
         }
-        Arc::new(HaSettings { conn_url, ..(*state.settings).clone() })
+        Arc::new(HaSettings { conn_url, agent, former_agents, ..(*state.settings).clone() })
     }
 
     fn dynamic(&self) -> Map<String, Value> {

@@ -194,6 +194,7 @@ async fn run_without_dcs(
     let view = loop_state.view.as_ref().map(|(view, _)| view.clone());
     let settings = ports.configuration.settings();
     timeline_origin::record_own_timeline(&mut loop_state.origin, &pg, &settings.me);
+    loop_state.name.on_unreadable_dcs(observed_at.dcs_answered);
     let until = lease.until(ports.clock.now());
     let mut cycle = Cycle {
         ports,

@@ -50,6 +50,8 @@ pub fn record_writer<'a>(
     let is_mine = match (&record.agent, &settings.agent) {
         // The lock on the data directory shows that an earlier agent of this mount has ended.
         (Some(writer), Some(me)) if writer == me => true,
+        // This process wrote it before its locks moved.
+        (Some(writer), Some(_)) if has_my_api && settings.former_agents.contains(writer) => true,
         // Either this machine before its reboot, or a snapshot of its disk on another one.
         (Some(writer), Some(me)) => writer.volume == me.volume && has_my_api && !has_seen_own,
         // Patroni, or an earlier release.
@@ -120,9 +122,14 @@ async fn is_answering(cycle: &mut Cycle<'_>, record: &MemberData) -> bool {
 fn judge_without_other_record(cycle: &mut Cycle<'_>, has_own_record: bool) -> NameClaim {
     let (now, ttl) = (cycle.now(), cycle.settings.timing.ttl_ms());
     let has_lease = cycle.lease.until(now).is_some();
-    let is_inherited = cycle.loop_state.name.uncontested_since.is_none()
-        && (has_own_record || (is_lock_in_my_name(cycle) && has_data_of_leader(cycle)));
+    let is_first_view = cycle.loop_state.name.uncontested_since.is_none();
+    // The first observation may be too early to show the role of the server.
+    let is_lock_from_start =
+        is_lock_in_my_name(cycle) && (is_first_view || cycle.loop_state.name.is_lock_from_start);
+    let is_inherited =
+        (is_first_view && has_own_record) || (is_lock_from_start && has_data_of_leader(cycle));
     let name = &mut cycle.loop_state.name;
+    name.is_lock_from_start = is_lock_from_start;
     let since = *name.uncontested_since.get_or_insert(now);
     // The owner of a lease writes its record in each cycle, and loses the lease without cycles.
     name.is_established |= is_inherited || has_lease || now.since(since) >= ttl;

@@ -289,6 +289,7 @@ impl Scenario {
         let settings = HaSettings {
             me: ME.into(),
             agent: None,
+            former_agents: Vec::new(),
             member_records_stay: false,
             scope: "batman".into(),
             timing: Timing::default(),

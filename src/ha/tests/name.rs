@@ -1,9 +1,9 @@
 //! Two agents with one name, and a leader whose files were exchanged. (HA-440 … HA-446)
 
 use crate::cycle::name::{Writer, record_writer};
-use crate::tests::harness::{ME, Scenario, TestWorld, down, running, running_task};
+use crate::tests::harness::{ME, Scenario, TestWorld, down, running, running_task, unreachable};
 use hathi_dcs::{AgentId, History, Leader, Lsn, Role, Stored, SyncState, Timeline, Version};
-use hathi_model::observation::{DataDirContent, WalEnd};
+use hathi_model::observation::{DataDirContent, ServerStatus, WalEnd};
 use hathi_model::settings::SynchronousMode;
 use hathi_model::task::{Demotion, Task, TaskKind};
 
@@ -39,6 +39,7 @@ fn the_writer_of_a_record() {
     let scene = Scenario::replica();
     let (mut settings, _) = scene.facts();
     settings.agent = id("v", "m");
+    settings.former_agents.extend(id("former", "m"));
     for (case, agent, has_my_addresses, has_seen_own, is_mine) in [
         ("the last agent of this directory", id("v", "m"), true, false, true),
         ("the same in another Pod", id("v", "m"), false, true, true),
@@ -46,6 +47,8 @@ fn the_writer_of_a_record() {
         ("a snapshot with a copied file", id("v", "other"), true, true, false),
         ("a snapshot", id("v", "other"), false, false, false),
         ("copied data with a copied file", id("w", "m"), true, false, false),
+        ("this agent before its locks moved", id("former", "m"), true, true, true),
+        ("another agent in the directory that it left", id("former", "m"), false, true, false),
         ("Patroni here", None, true, false, true),
         ("Patroni elsewhere", None, false, false, false),
     ] {
@@ -133,6 +136,51 @@ fn a_lock_that_was_not_asked_for_needs_proof() {
         });
         let came = scene.cycle();
         assert_eq!((came.did("renew"), came.fired("HA-442")), (is_mine, !is_mine), "{case}");
+    }
+}
+
+/// Proves HA-442: the record has expired, the lock has not, and the first observation does not show the role.
+#[test]
+fn a_primary_that_is_observed_late_inherits_its_lock() {
+    for (case, has_lock_at_start, has_twin, inherits) in [
+        ("a restarted agent", true, false, true),
+        ("the lock came later", false, false, false),
+        ("a namesake was seen", true, true, false),
+    ] {
+        let mut scene = Scenario::replica().set(remove_record).set(|script| {
+            script.pg.server = ServerStatus::Unresponsive("slow".into());
+            if has_lock_at_start {
+                lock_has_my_name(script);
+            }
+        });
+        assert!(!scene.cycle().did("renew"), "{case}");
+        if has_twin {
+            // It has the same volume, so HA-443 does not keep this agent out.
+            scene = scene
+                .set(twin_writes("primary"))
+                .set(|script| script.view.members[0].data.agent = id("mine", "2"));
+            scene.cycle();
+        }
+        let mut scene = scene.set(remove_record).set(lock_has_my_name).set(|script| {
+            script.pg.server = ServerStatus::Primary { timeline: Timeline(1), lsn: Lsn(1000) };
+            (script.pg.role, script.pg.is_primary) = (Role::Primary, true);
+        });
+        let came = scene.cycle();
+        assert_eq!(scene.loop_state.name.is_held(), inherits, "{case}: {came:?}");
+    }
+}
+
+/// Proves HA-443: only the time in which the DCS was readable shows that an agent keeps its record alive.
+#[test]
+fn a_record_does_not_age_while_the_dcs_is_down() {
+    let mut scene = Scenario::replica().set(twin_writes("replica"));
+    scene.cycle();
+    let mut scene = scene.set(|script| script.load = Err(unreachable())).later(3 * TTL_MS);
+    scene.cycle();
+    for (wait_ms, is_living) in [(TTL_MS, false), (TTL_MS + 1, true)] {
+        scene = scene.set(|script| script.load = Ok(())).later(wait_ms);
+        scene.cycle();
+        assert_eq!(scene.loop_state.name.namesake().map(|it| it.is_living), Some(is_living));
     }
 }
 

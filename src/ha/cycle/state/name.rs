@@ -21,7 +21,7 @@ pub enum NameClaim {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Sighting {
     pub record: MemberData,
-    /// The first and the last view with this content.
+    /// The first and the last view with this content. Both are moved forward while the DCS cannot be read.
     pub since: Millis,
     pub last_at: Millis,
     /// The last view had it.
@@ -40,6 +40,9 @@ pub struct NameState {
     pub(in crate::cycle) is_established: bool,
     /// A view has shown the record of this agent, so none from before a reboot can follow.
     pub(in crate::cycle) has_seen_own_record: bool,
+    /// Each view so far had the lock in this name, and none had the record of another agent.
+    #[serde(default)]
+    pub(in crate::cycle) is_lock_from_start: bool,
     pub(in crate::cycle) other: Option<Sighting>,
 }
 
@@ -65,6 +68,15 @@ impl NameState {
         })
     }
 
+    /// Takes the time since the last cycle out of the age of the other agent's record: a DCS that is down lets no record
+    /// expire. (HA-443)
+    pub(in crate::cycle) fn on_unreadable_dcs(&mut self, now: Millis) {
+        if let Some(other) = self.other.as_mut().filter(|other| other.is_shown) {
+            other.since = other.since.plus(now.since(other.last_at));
+            other.last_at = now;
+        }
+    }
+
     /// Notes the record of another agent. A store may keep the record of an agent that has ended for twice the ttl.
     pub(in crate::cycle) fn on_other_record(
         &mut self,
@@ -83,6 +95,7 @@ impl NameState {
             None => before.is_some(),
         };
         (self.uncontested_since, self.is_established) = (Some(now), false);
+        self.is_lock_from_start = false;
         let record = record.clone();
         self.other
             .insert(Sighting { record, since, last_at: now, is_shown: true, is_living })

@@ -25,7 +25,7 @@ use hathi_model::observation::{
 };
 use hathi_model::restore::RestoreMarks;
 use hathi_process::ProcessId;
-use hathi_process::directory_lock::DirectoryLock;
+use hathi_process::directory_lock::{DirectoryLock, InUse};
 use parking_lot::Mutex;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -113,8 +113,10 @@ pub struct DataDirectory {
     /// The log has said that such a note cannot be written.
     has_note_failed: AtomicBool,
     pub(crate) health: Arc<DiskHealth>,
-    /// The lock of the agent, and the identity that it gave when it was acquired. (PG-860)
-    lock: OnceLock<(Mutex<DirectoryLock>, Option<AgentId>)>,
+    /// The lock of the agent. (PG-860)
+    lock: OnceLock<Mutex<DirectoryLock>>,
+    /// The identities that the lock has given, the current one last. They can be read while the disk hangs. (HA-440)
+    agent_ids: Mutex<Vec<AgentId>>,
 }
 
 impl DataDirectory {
@@ -130,18 +132,42 @@ impl DataDirectory {
             has_note_failed: AtomicBool::default(),
             health: Arc::default(),
             lock: OnceLock::new(),
+            agent_ids: Mutex::default(),
         }
     }
 
     /// Holds this lock from now on, and moves it to each directory that takes the place of this one. (PG-862)
     pub fn hold_lock(&self, lock: DirectoryLock) {
-        let id = lock.identity().map(|(volume, mount)| AgentId { volume, mount });
-        self.lock.get_or_init(|| (Mutex::new(lock), id));
+        self.note_identity(&lock);
+        self.lock.get_or_init(|| Mutex::new(lock));
+    }
+
+    /// Moves the lock, and the identity with it, because the next agent derives its own from the new files. Blocks on
+    /// the disk. (PG-862)
+    fn refresh_lock(&self, data_dir: &Path) -> Result<(), InUse> {
+        let Some(lock) = self.lock.get() else { return Ok(()) };
+        let mut lock = lock.lock();
+        lock.refresh(data_dir)?;
+        self.note_identity(&lock);
+        Ok(())
+    }
+
+    fn note_identity(&self, lock: &DirectoryLock) {
+        let Some((volume, mount)) = lock.identity() else { return };
+        let current = AgentId { volume, mount };
+        let mut ids = self.agent_ids.lock();
+        ids.retain(|id| *id != current);
+        ids.push(current);
+    }
+
+    /// Returns each identity that this agent has had, the current one last. (HA-440)
+    pub fn agent_ids(&self) -> Vec<AgentId> {
+        self.agent_ids.lock().clone()
     }
 
     /// Returns what tells the agent of this data directory from others. (HA-440)
     pub fn agent_id(&self) -> Option<AgentId> {
-        self.lock.get()?.1.clone()
+        self.agent_ids.lock().last().cloned()
     }
 
     /// Reads the state of the data directory. If the disk does not answer by `by`, returns the last known
@@ -170,14 +196,13 @@ impl DataDirectory {
         let (data_dir, passfile) = (settings.data_dir.clone(), settings.pgpass.clone());
         let (directory, creation_files) = (self.clone(), CreationFiles::of(settings));
         let work = run_blocking(move || {
-            let mut disk =
-                match directory.lock.get().map(|(lock, _)| lock.lock().refresh(&data_dir)) {
-                    Some(Err(why)) => {
-                        let why = format!("{}: {why}", data_dir.display());
-                        (DataDirState::of(DataDirContent::Inaccessible(why)), None)
-                    }
-                    Some(Ok(())) | None => read_disk(&data_dir, &passfile),
-                };
+            let mut disk = match directory.refresh_lock(&data_dir) {
+                Err(why) => {
+                    let why = format!("{}: {why}", data_dir.display());
+                    (DataDirState::of(DataDirContent::Inaccessible(why)), None)
+                }
+                Ok(()) => read_disk(&data_dir, &passfile),
+            };
             disk.0.creation = creation_files.read();
             directory.cache_state(&disk.0);
             directory.is_reading.store(false, Ordering::Release);
