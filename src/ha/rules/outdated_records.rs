@@ -4,7 +4,9 @@
 //! too. So each member notes which timeline the DCS has once shown as the cluster's, and compares the DCS with that.
 
 use crate::rules::timeline_history;
-use hathi_dcs::{ClusterView, Lsn, MemberName, SyncState, Timeline, Version};
+use hathi_dcs::{
+    ClusterView, HistoryEntry, Lsn, MemberName, SyncState, Timeline, Version, timestamp,
+};
 use hathi_model::cluster_notes::RecordsNote;
 use hathi_model::peers::Probe;
 
@@ -24,13 +26,22 @@ pub fn is_empty(view: &ClusterView) -> bool {
     view.status.optime == Lsn(0)
 }
 
+/// True if `/history` ends with a promotion after the noted one. A leader that an operator has chosen, or one without
+/// `check_timeline`, may be on a lower timeline, so a shorter `/history` need not be an older one. The times are those of the
+/// two leaders' wall clocks. (HA-451; the simulator, seed 8186)
+fn has_later_promotion(note: &RecordsNote, view: &ClusterView) -> bool {
+    let time = |row: Option<&HistoryEntry>| timestamp::epoch(row?.at.as_deref()?);
+    let times = time(view.history.entries.last()).zip(time(note.beginning.as_ref()));
+    times.is_some_and(|(shown, noted)| shown > noted)
+}
+
 /// Returns what shows that the records are older than the note. `was_outdated`: the last view was. (HA-451)
 pub fn detect(note: &RecordsNote, view: &ClusterView, was_outdated: bool) -> Option<String> {
     let (history, optime) = (history_timeline(view), view.status.optime);
     if is_empty(view) && note.optime > Lsn(0) {
         return Some("the DCS has lost the records of the leader".to_owned());
     }
-    if history < note.history {
+    if history < note.history && !has_later_promotion(note, view) {
         return Some(format!(
             "the DCS knows the cluster only up to timeline {history}, and it has reached timeline {}",
             note.timeline
@@ -217,6 +228,22 @@ mod tests {
         let expired = view("", 3, 400, ("b", "a", 9));
         assert!(detect(&note, &expired, true).is_some(), "the end of the old lock changes nothing");
         assert_eq!(detect(&RecordsNote::default(), &ClusterView::default(), false), None);
+    }
+
+    /// Proves HA-451 (a leader on a lower timeline).
+    #[test]
+    fn a_shorter_history_with_a_later_promotion_is_not_outdated() {
+        let promoted = |timeline: u32, minute: u32| {
+            let rows =
+                format!(r#"[[{},10,"why","2026-01-01T00:{minute}:00+00:00","b"]]"#, timeline - 1);
+            ClusterView {
+                history: hathi_dcs::History::parse(&rows),
+                ..view("b", timeline, 500, ("b", "c", 7))
+            }
+        };
+        let note = note_of(&promoted(5, 30));
+        assert!(detect(&note, &promoted(3, 29), false).is_some());
+        assert_eq!(detect(&note, &promoted(3, 31), false), None);
     }
 
     /// Proves HA-455 (a member that was away).
