@@ -37,7 +37,12 @@ pub(crate) fn record_leader_message(node: &RaftNode, leader: u64) {
     *node.heartbeat.lock() = LeaderHeartbeat { at: now, leader: Some(leader), broken: false };
     // Moves the timer of `watch_leader` to the first moment at which the leader may count as silent. If this
     // fails, that task only wakes up too early.
-    let _ = node.election_timer.set(now.plus(node.fit_to_leases(node.config.min_timeout_ms)));
+    let timeout_ms = node.fit_to_leases(node.config.min_timeout_ms);
+    let _ = node.election_timer.set(now.plus(timeout_ms));
+    // That task may still wait for a moment that it has computed before the ttl became short. (DCS-391)
+    if timeout_ms < node.config.min_timeout_ms {
+        node.leader_lost.notify_one();
+    }
 }
 
 /// Answers a heartbeat: whether this member follows that leader, and whether it has applied as much.

@@ -94,9 +94,13 @@ async fn an_election_fits_into_the_shortest_lease() {
         let group = Group::start(3).await;
         let store = group.store(group.follower().await, "a", timing(3));
         store.acquire_leader(soon()).await.expect("a free lock");
-        // This write tells all members that the lease is committed.
-        store.write_status(&status(1), Expect::Anything, soon()).await.expect("written");
-        group.cut_off(group.leader().await, true);
+        // A follower sets its timer at each message of the leader, by the leases that it has applied by then.
+        let knows_lease = |n| group.node(n).fit_to_leases(4_700) < 4_700;
+        until("the lease on all members", || (0..3).all(knows_lease).then_some(())).await;
+        let (applied_at, leader) = (boottime(), group.leader().await);
+        let has_timer = |n| n == leader || group.node(n).heartbeat.lock().at > applied_at;
+        until("a later message of the leader", || (0..3).all(has_timer).then_some(())).await;
+        group.cut_off(leader, true);
         store.renew_leader(Deadline::in_ms(1_000)).await.is_ok()
     })
     .await;
