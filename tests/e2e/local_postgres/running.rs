@@ -374,6 +374,12 @@ async fn a_promotion_ends_sessions_that_delay_the_replay() {
 
 /// Observes every half second for five seconds, and returns the last verdict on a hang.
 async fn watch_for_a_hang(node: &Node) -> HangStatus {
+    // A signal takes effect only when its process has run.
+    eventually("it does not answer", async || {
+        let seen = node.pg.observe(Deadline::in_ms(500)).await;
+        matches!(seen.server, ServerStatus::Unresponsive(_))
+    })
+    .await;
     let end = Deadline::in_ms(5_000);
     loop {
         let seen = node.pg.observe(Deadline::in_ms(500)).await;
