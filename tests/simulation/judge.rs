@@ -15,19 +15,14 @@ use hathi_model::settings::SynchronousMode;
 
 /// The seeds that end without a leader although the operator has followed the runbook, each with the reason.
 pub const SEEDS_WITHOUT_LEADER: &[(u64, &str)] = &[
-    (2121, NEVER_CREATED),
-    (3040, NEVER_CREATED),
     (4309, LEFT_THE_REMOTE),
     (6085, LEFT_THE_REMOTE),
-    (6090, NEVER_CREATED),
     (6297, LOST_THE_TIMELINE),
     (9136, LOST_THE_TIMELINE),
     (9365, LEFT_THE_REMOTE),
 ];
 const LEFT_THE_REMOTE: &str = "all members of a standby cluster have left the history of the remote primary, and need a new copy";
 const LOST_THE_TIMELINE: &str = "no member has the last timeline of /history any more, and check_timeline forbids even a requested failover";
-const NEVER_CREATED: &str = "the DCS failed after it had got the system identifier, so the bootstrap was undone but for that \
-    record; no member has data, and the operator has to remove the cluster";
 
 /// The rule that a run breaks if it ends without a leader.
 pub const NO_LEADER: &str = "INV-33, no leader";

@@ -5,7 +5,7 @@ use crate::rules::member_record;
 use crate::sync;
 use crate::task::context::{TaskContext, dcs_deadline, start_deadline};
 use crate::task::stop::{immediate_stop, stop_server};
-use hathi_dcs::{DcsError, Deadline, Expect, Freshness, Role, State, SystemId};
+use hathi_dcs::{DcsError, Deadline, Expect, Freshness, Role, State};
 use hathi_model::effects::{CloneMethod, StartMode, StopRequest};
 use hathi_model::ports::Postgres;
 use hathi_model::task::TaskOutcome;
@@ -17,26 +17,25 @@ pub async fn bootstrap(context: &TaskContext) -> TaskOutcome {
     // The guard may still have the deadline of a server that was here before. (HA-388)
     ports.fence.disarm();
     if let Err(error) = ports.postgres.bootstrap().await {
-        return cancel_bootstrap(context, &error.to_string(), None).await;
+        return cancel_bootstrap(context, &error.to_string()).await;
     }
     ports.postgres.set_role(Role::Primary);
     if let Err(error) = ports.postgres.post_bootstrap().await {
-        return cancel_bootstrap(context, &error.to_string(), None).await;
+        return cancel_bootstrap(context, &error.to_string()).await;
     }
     if let Some(names) = sync::reconcile::initial_names(&ports.configuration.settings()) {
         let by = Deadline(ports.clock.now().plus(5_000));
         if let Err(error) = ports.postgres.set_sync_names(Some(names), by).await {
-            return cancel_bootstrap(context, &error.to_string(), None).await;
+            return cancel_bootstrap(context, &error.to_string()).await;
         }
     }
     if let Some(why) = ports.fence.failure_reason() {
-        return cancel_bootstrap(context, &format!("the guard does not work: {why}"), None).await;
+        return cancel_bootstrap(context, &format!("the guard does not work: {why}")).await;
     }
     // This member takes the leader lock in a moment, and no other can before. (PG-112)
     let until = ports.clock.now().plus(lease_duration_ms(ports.configuration.settings().timing));
     if let Err(why) = ports.watchdog.activate(until) {
-        return cancel_bootstrap(context, &format!("the watchdog does not work: {why}"), None)
-            .await;
+        return cancel_bootstrap(context, &format!("the watchdog does not work: {why}")).await;
     }
     register_cluster(context).await
 }
@@ -50,12 +49,12 @@ pub async fn bootstrap_standby_leader(context: &TaskContext, remote: &Upstream) 
     if let Err(error) =
         Postgres::clone_from(&*ports.postgres, remote, CloneMethod::ConfiguredMethods).await
     {
-        return cancel_bootstrap(context, &error.to_string(), None).await;
+        return cancel_bootstrap(context, &error.to_string()).await;
     }
     ports.postgres.set_role(Role::StandbyLeader);
     let start = StartMode::AsStandby(Some(remote.clone()));
     if let Err(error) = ports.postgres.start(start, start_deadline(context)).await {
-        return cancel_bootstrap(context, &error.to_string(), None).await;
+        return cancel_bootstrap(context, &error.to_string()).await;
     }
     // Nothing can be written here, so there is nothing to fence when the lease ends. (HA-110)
     context.lease.disable_fencing(ports, true);
@@ -67,7 +66,7 @@ async fn register_cluster(context: &TaskContext) -> TaskOutcome {
     let ports = &context.ports;
     let pg = ports.postgres.observe(Deadline(ports.clock.now().plus(2_000))).await;
     let Some(system_id) = pg.system_id else {
-        return cancel_bootstrap(context, "the new cluster has no system identifier", None).await;
+        return cancel_bootstrap(context, "the new cluster has no system identifier").await;
     };
     let finished: Result<(), DcsError> = async {
         let by = dcs_deadline(context);
@@ -89,19 +88,20 @@ async fn register_cluster(context: &TaskContext) -> TaskOutcome {
             clear_bootstrap(context).await;
             TaskOutcome::Fatal(format!("failed to bootstrap the cluster: {why}"))
         }
-        Err(error) => cancel_bootstrap(context, &error.to_string(), Some(&system_id)).await,
+        // The DCS may have the system identifier, and then no other data can become this cluster's. The server has no lock,
+        // so it stops, and the next cycles elect it as any former primary. (HA-032)
+        Err(error) => {
+            stop_bootstrapped_server(context).await;
+            TaskOutcome::Failed(format!("the new cluster is not registered in the DCS: {error}"))
+        }
     }
 }
 
 /// Gives up a failed bootstrap, so that another member can create the cluster. `initialize` is
 /// deleted only after PostgreSQL is gone. (HA-032)
-async fn cancel_bootstrap(
-    context: &TaskContext,
-    why: &str,
-    created_id: Option<&SystemId>,
-) -> TaskOutcome {
+async fn cancel_bootstrap(context: &TaskContext, why: &str) -> TaskOutcome {
     clear_bootstrap(context).await;
-    if owns_initialize(context, created_id).await {
+    if owns_initialize(context).await {
         let _ = context.ports.dcs.delete_initialize(dcs_deadline(context)).await;
     }
     TaskOutcome::Fatal(format!("failed to bootstrap the cluster: {why}"))
@@ -109,21 +109,22 @@ async fn cancel_bootstrap(
 
 /// True if `initialize` still has the value that this member wrote. What another member wrote since
 /// must not be deleted. (HA-308)
-async fn owns_initialize(context: &TaskContext, created_id: Option<&SystemId>) -> bool {
+async fn owns_initialize(context: &TaskContext) -> bool {
     let loaded = context.ports.dcs.load(Freshness::Latest, dcs_deadline(context)).await;
-    let Ok(view) = loaded else { return false };
-    match view.initialize.as_deref() {
-        None => false,
-        Some("") => view.initialize_version == context.view.initialize_version,
-        Some(text) => created_id.is_some_and(|created_id| created_id.as_str() == text),
-    }
+    loaded.is_ok_and(|view| {
+        view.is_bootstrapping() && view.initialize_version == context.view.initialize_version
+    })
 }
 
-async fn clear_bootstrap(context: &TaskContext) {
+async fn stop_bootstrapped_server(context: &TaskContext) {
     let ports = &context.ports;
     let retry = ports.configuration.settings().timing.retry_timeout_ms();
     let immediate_at = Some(ports.clock.now().plus(retry));
     stop_server(ports, StopRequest { immediate_at, ..immediate_stop() }).await;
+}
+
+async fn clear_bootstrap(context: &TaskContext) {
+    stop_bootstrapped_server(context).await;
     // Best effort at the end: each failure can be seen in the DCS or on the disk.
-    let _ = ports.postgres.set_data_dir_aside().await;
+    let _ = context.ports.postgres.set_data_dir_aside().await;
 }

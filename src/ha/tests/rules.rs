@@ -355,6 +355,20 @@ fn a_bootstrap_that_was_taken_over_ends() {
     assert!(did("set aside") && !did("delete initialize") && !did("take"), "{done:?}");
 }
 
+/// Proves HA-032: the data stay if the DCS may have their system identifier. (the simulator, seed 2121)
+#[test]
+fn a_bootstrap_keeps_its_data_if_the_dcs_fails() {
+    let mut scene = created("stopped").set(|script| {
+        let (store, why) = ("etcd".into(), "the answer was lost".into());
+        script.initialize = Err(DcsError::Unreachable { store, tried_ms: 1_000, why });
+        script.pg.system_id = hathi_dcs::SystemId::parse("7711467298858918990");
+    });
+    let (outcome, done) = scene.perform(Task::Bootstrap);
+    assert!(matches!(outcome, TaskOutcome::Failed(_)), "{outcome:?}");
+    let did = |what: &str| done.iter().any(|done| done.starts_with(what));
+    assert!(did("stop Immediate") && !did("set aside") && !did("delete initialize"), "{done:?}");
+}
+
 /// Proves HA-324: a short ttl is in force while every member reports that it supports one.
 #[test]
 fn a_short_ttl_is_agreed_on() {
