@@ -9,7 +9,7 @@ use crate::loop_state::RunningTask;
 use crate::switchover::{on_leader, request};
 use crate::task::demotion::FAILOVER_STEP_MS;
 use crate::task::stop::immediate_stop;
-use hathi_dcs::Deadline;
+use hathi_dcs::{Deadline, State};
 use hathi_model::decision::Decision;
 use hathi_model::observation::HangStatus;
 use hathi_model::ports::Ports;
@@ -33,11 +33,16 @@ fn is_hung(settings: &HaSettings, hang: HangStatus) -> bool {
         && !is_mutated(Mutation::HungPrimaryStays)
 }
 
+fn is_planned_stop(task: RunningTask) -> bool {
+    matches!(task.kind, TaskKind::Demote | TaskKind::Restart { .. })
+}
+
 /// True if the server counts as crashed. Otherwise a cycle follows when it would.
 fn is_overdue(cycle: &mut Cycle<'_>) -> bool {
     let hang = cycle.pg.hang;
-    // Each kill is for one silence.
-    cycle.loop_state.leader.is_killing_server &= hang.ignores_logins;
+    // Each kill is for one silence, or for one planned stop.
+    let is_stopping = cycle.loop_state.task.is_some_and(is_planned_stop);
+    cycle.loop_state.leader.is_killing_server &= hang.ignores_logins || is_stopping;
     let left_ms = limit_ms(&cycle.settings).saturating_sub(hang.silent_ms);
     if hang.silent_ms > 0 && left_ms > 0 {
         cycle.wake_at(cycle.now().plus(left_ms));
@@ -55,6 +60,8 @@ pub async fn replace_hung_server(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if let Some(decision) = freshness::ensure_fresh(cycle).await {
         return Some(decision);
     }
+    // The server may have answered while the members were asked. (The simulator, seed 7698)
+    cycle.observe_again().await;
     if !is_overdue(cycle) {
         return None;
     }
@@ -73,17 +80,19 @@ pub async fn replace_hung_server(cycle: &mut Cycle<'_>) -> Option<Decision> {
 /// not wait for the limit. (HA-471)
 pub async fn supervise_stop(cycle: &mut Cycle<'_>, task: RunningTask) {
     let is_overdue = is_overdue(cycle);
-    if !matches!(task.kind, TaskKind::Demote | TaskKind::Restart { .. })
+    // A restart that has reached its start waits for no stop.
+    if !is_planned_stop(task)
+        || cycle.pg.state == State::Starting
         || cycle.lease.until(cycle.now()).is_none()
         || cycle.loop_state.leader.is_killing_server
     {
         return;
     }
-    let pending = cycle.view.pending_failover().map(|stored| &stored.value);
+    let pending = cycle.view.pending_failover().map(|stored| stored.value.clone());
     let pending = pending.filter(|request| {
         request.scheduled_at.is_none() && request.candidate.as_ref() != Some(cycle.my_name())
     });
-    let is_failover = pending.is_some_and(request::is_manual_failover);
+    let is_failover = pending.as_ref().is_some_and(request::is_manual_failover);
     let is_switchover = pending.is_some() && !is_failover;
     // The stop may be that of an earlier switchover or restart, which has no limit of its own.
     let end = task.since.plus(2 * FAILOVER_STEP_MS);
@@ -95,6 +104,12 @@ pub async fn supervise_stop(cycle: &mut Cycle<'_>, task: RunningTask) {
         && (cycle.pg.hang.ignores_logins || is_late)
         && !is_mutated(Mutation::FailoverWaitsForServer);
     if !is_overdue && !is_requested {
+        return;
+    }
+    // A demotion has checked its request. A restart has not, and the request may be rejected after it.
+    if let Some(request) = pending.filter(|_| !is_overdue && task.kind != TaskKind::Demote)
+        && on_leader::find_requested_candidate(cycle, &request).await.candidate.is_none()
+    {
         return;
     }
     cycle.add_reason(

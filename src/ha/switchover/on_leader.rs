@@ -5,7 +5,9 @@ use crate::cycle::context::Cycle;
 use crate::cycle::freshness;
 use crate::rules::schedule;
 use crate::rules::schedule::ScheduleState;
+use crate::switchover::request::CandidateSearch;
 use crate::switchover::{failover_slots, request};
+use hathi_dcs::Failover;
 use hathi_model::decision::Decision;
 use hathi_model::task::{Demotion, Task};
 
@@ -50,10 +52,7 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
     if cycle.pg.hang.ignores_logins && !request::is_manual_failover(&request) {
         return reject_request(cycle, "HA-472", NO_CLEAN_STOP).await;
     }
-    let criteria =
-        request::requested_criteria(&cycle.settings, &cycle.view, &request, cycle.my_lsn());
-    let me = cycle.my_name().clone();
-    let search = request::find_candidate(cycle.ports, &cycle.view, Some(&me), criteria).await;
+    let search = find_requested_candidate(cycle, &request).await;
     if let Some(target) = &search.candidate {
         if !failover_slots::may_begin_switchover(cycle, &stored, target).await {
             return None;
@@ -72,6 +71,17 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
     }
     let why = format!("no member can take over ({})", search.reasons());
     reject_request(cycle, "HA-070", &why).await
+}
+
+/// Asks the members that the request allows whether one of them could take over now. (HA-070)
+pub async fn find_requested_candidate(
+    cycle: &mut Cycle<'_>,
+    request: &Failover,
+) -> CandidateSearch {
+    let criteria =
+        request::requested_criteria(&cycle.settings, &cycle.view, request, cycle.my_lsn());
+    let me = cycle.my_name().clone();
+    request::find_candidate(cycle.ports, &cycle.view, Some(&me), criteria).await
 }
 
 /// Deletes the request, and lets the cycle go on.

@@ -102,6 +102,13 @@ fn a_planned_stop_does_not_wait_for_a_hung_server() {
         let came = during(Scenario::leader(), restart, for_ms).set(ask(None)).cycle();
         assert_eq!(came.did("stop Immediate"), is_killed, "{for_ms}: {came:?}");
     }
+    let late = || during(Scenario::leader(), restart, 20_000).set(ask(None));
+    let mut scene = late();
+    assert!(scene.cycle().did("stop Immediate") && !scene.cycle().did("stop Immediate"), "once");
+    let came = late().set(|script| script.pg.state = State::Starting).cycle();
+    assert!(!came.did("stop Immediate"), "the new server: {came:?}");
+    let came = late().set(|script| script.probes.clear()).cycle();
+    assert!(!came.did("stop Immediate"), "the candidate does not answer: {came:?}");
 }
 
 /// Proves HA-472.

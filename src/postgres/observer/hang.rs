@@ -2,7 +2,7 @@
 //!
 //! A failed monitoring query proves little: its time limit is short, and the fault may be the agent's own login. So one
 //! connection then asks to log in, and waits for as long as it takes. Whatever comes back is an answer. That connection
-//! needs no password and no TLS, so no mistake in the configuration can make a healthy server look hung.
+//! needs no password and no TLS, so no mistake in the credentials can make a healthy server look hung.
 
 use crate::blocking::run_blocking;
 use crate::observer::Observer;

@@ -149,6 +149,9 @@ impl Observer {
                     why
                     @ (SqlError::TimedOut { .. } | SqlError::Server { .. } | SqlError::Other(_)),
                 ) => {
+                    if matches!(why, SqlError::Server { .. }) {
+                        *self.memory.login_probe.lock() = None; // An error is an answer. (PG-875)
+                    }
                     if why.is_wrong_password() {
                         self.server
                             .active_settings
