@@ -88,7 +88,7 @@ pub(crate) struct RaftNode {
     /// The places of the requests that this member passes on for others.
     pub(crate) relay_places: tokio::sync::Semaphore,
     pub(crate) heartbeat: Mutex<LeaderHeartbeat>,
-    /// Wakes `election::watch_leader` at once, because the leader's connection broke.
+    /// Wakes `election::watch_leader` at once: the leader's connection broke, or a short ttl has shortened its timeout.
     pub(crate) leader_lost: Notify,
     /// Sets the timer of `election::watch_leader`: when the leader may count as silent.
     pub(crate) election_timer: TimerHandle,

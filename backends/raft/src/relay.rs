@@ -32,8 +32,6 @@ const DETOUR_MS: u64 = 1_000;
 /// Time for which a relay honours its offer, milliseconds. A relay that has stood still for longer must not pass on a
 /// command that the store no longer remembers.
 const OFFER_MS: u64 = 5_000;
-/// Longest time for which a relay waits for the receiver.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of requests that a member relays at the same time. They leave room on each connection for its own requests.
 pub(crate) const MAX_RELAYED: usize = 32;
 
@@ -200,7 +198,9 @@ pub(crate) async fn forward(
         return PeerResponse::No("this member has not offered to relay that".to_owned());
     }
     let (to, addr) = (request.envelope.to, request.to_addr.clone());
-    send_directly(node, to, &addr, PeerRequest::Relayed(request), FORWARD_TIMEOUT)
+    // The answer must come before the sender takes its connection to this member for dead (`rpc::serve`).
+    let limit = 2 * node.connection_timeout();
+    send_directly(node, to, &addr, PeerRequest::Relayed(request), limit)
         .await
         .unwrap_or_else(PeerResponse::No)
 }

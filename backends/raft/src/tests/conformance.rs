@@ -77,6 +77,11 @@ impl Running {
         found.or_else(|| others().next()).expect("more than one member")
     }
 
+    /// A start waits for the disk. The cases that share this thread measure their deadlines meanwhile.
+    fn revive(&self, n: usize) {
+        tokio::task::block_in_place(|| self.group.revive(n));
+    }
+
     fn all(&self) -> std::ops::Range<usize> {
         0..self.group.threads.len()
     }
@@ -172,7 +177,7 @@ impl Store for Running {
                 }
                 let struck = self.struck.load(Ordering::SeqCst);
                 if struck < self.group.threads.len() {
-                    self.group.revive(struck);
+                    self.revive(struck);
                 }
                 self.group.leader().await;
             }
@@ -188,7 +193,7 @@ impl Store for Running {
             }
             Fault::StartAll => {
                 for n in self.all() {
-                    self.group.revive(n);
+                    self.revive(n);
                 }
                 self.group.leader().await;
                 self.run(StateOperation::Nothing).await;
@@ -219,7 +224,7 @@ impl Store for Running {
                     node.engine.trigger().purge_log(upto).await.expect("it runs");
                 }
                 self.group.kill(self.home).await;
-                self.group.revive(self.home);
+                self.revive(self.home);
                 self.group.leader().await;
                 self.run(StateOperation::Nothing).await;
             }

@@ -161,13 +161,10 @@ impl Group {
     pub(crate) async fn of(n: usize, running: usize) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let addrs = free_addrs(n);
-        let threads = (0..running)
-            .map(|n| {
-                Arc::new(
-                    RaftThread::start(config(&addrs, n, dir.path()), "/c/".into()).expect("up"),
-                )
-            })
-            .collect();
+        let configs: Vec<_> = (0..running).map(|n| config(&addrs, n, dir.path())).collect();
+        let start = |config| Arc::new(RaftThread::start(config, "/c/".into()).expect("up"));
+        let started = tokio::task::spawn_blocking(move || configs.into_iter().map(start).collect());
+        let threads = started.await.expect("started");
         Self { threads, addrs, paused: Mutex::default(), dir }
     }
 
