@@ -183,7 +183,8 @@ impl LoopState {
                 self.restore.failure = failure.map(str::to_owned);
                 self.gate.on_bootstrap_ended(has_succeeded);
             }
-            TaskKind::Clone if matches!(report.outcome, TaskOutcome::DataKept(_)) => {}
+            TaskKind::Clone | TaskKind::Rewind
+                if matches!(report.outcome, TaskOutcome::DataKept(_)) => {}
             TaskKind::Clone => {
                 self.follower.forget_missing_wal();
                 self.gate.forget_divergence();

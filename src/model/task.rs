@@ -234,7 +234,7 @@ pub enum TaskOutcome {
     StillStarting,
     /// It failed, and why. The next cycle observes and decides anew.
     Failed(String),
-    /// No copy was made, and why. The data directory is as before. (HA-360)
+    /// No copy or rewind was made, and why. The data directory is as before. (HA-360)
     DataKept(String),
     /// The user's script forbade the promotion. (HA-100, step 2)
     PromotionRefused(String),

@@ -9,25 +9,26 @@ use hathi_model::ports::Ports;
 use hathi_model::task::TaskOutcome;
 use hathi_model::upstream::Upstream;
 
-/// Time limit for the checkpoint of a remote primary that was promoted meanwhile, before a rewind.
-const REMOTE_CHECKPOINT_LIMIT_MS: u64 = 60_000;
+/// Time limit for the checkpoint of a source that was promoted meanwhile, before a rewind.
+const SOURCE_CHECKPOINT_LIMIT_MS: u64 = 60_000;
 
-/// Waits for the first checkpoint of the remote primary. The remote cluster may have failed over
-/// while the local server stopped. Until that checkpoint the remote control file names the old
-/// timeline, which pg_rewind relies on. (PG-154, INV-30)
-async fn wait_for_remote_checkpoint(ports: &Ports, source: &Upstream) {
-    let end = ports.clock.now().plus(REMOTE_CHECKPOINT_LIMIT_MS);
-    while source.remote && ports.clock.now() < end {
+/// Waits for the first checkpoint of the source, which may have been promoted again while the local server stopped. Until
+/// that checkpoint its control file names the old timeline, which pg_rewind relies on. False: the checkpoint is still
+/// missing. (PG-154, INV-30; the simulator, seed 9919)
+async fn wait_for_source_checkpoint(ports: &Ports, source: &Upstream) -> bool {
+    let end = ports.clock.now().plus(SOURCE_CHECKPOINT_LIMIT_MS);
+    while ports.clock.now() < end {
         let by = Deadline(ports.clock.now().plus(3_000));
         let history = ports.postgres.source_history(source, by).await;
         let is_pending = history.is_ok_and(|history| {
             history.checkpoint_timeline.is_some_and(|timeline| timeline < history.timeline)
         });
         if !is_pending {
-            return;
+            return true;
         }
         ports.clock.sleep_until(ports.clock.now().plus(500)).await;
     }
+    false
 }
 
 pub async fn rewind(
@@ -42,7 +43,12 @@ pub async fn rewind(
         if let Some(why) = stop_server(ports, how).await {
             return TaskOutcome::Failed(why);
         }
-        wait_for_remote_checkpoint(ports, source).await;
+        if !wait_for_source_checkpoint(ports, source).await {
+            return TaskOutcome::DataKept(format!(
+                "{} has not finished its checkpoint",
+                source.name
+            ));
+        }
     }
     ports.postgres.report_demotion(); // PG-089
     if let Err(error) = ports.postgres.rewind(source).await {
