@@ -388,7 +388,11 @@ pub fn bounded_deadline(
     match lease.until(now) {
         Some(until) => {
             let at = fencing::first_action_at(settings, until);
-            by.earlier(Deadline(at.max(now.plus(min_step_ms(settings.timing)))))
+            let step_end = now.plus(min_step_ms(settings.timing));
+            // Two late steps must not use up the time for an immediate stop. (The simulator, seed 8943)
+            let immediate_at = until.minus(DemotionMargins::of(settings.timing).immediate);
+            let step_end = if now < immediate_at { step_end.min(immediate_at) } else { step_end };
+            by.earlier(Deadline(at.max(step_end)))
         }
         None => by,
     }
