@@ -29,7 +29,8 @@ const STAND_BY_POLL_MS: u64 = 1_000;
 /// The writer of the record in this member's name.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Writer<'a> {
-    Nobody,
+    /// There is no such record.
+    Absent,
     /// This agent, or an earlier one of this data directory.
     Me,
     Other(&'a MemberData),
@@ -44,7 +45,7 @@ pub fn record_writer<'a>(
     let record = view.member(&settings.me).map(|member| &member.data);
     // Every agent writes an address.
     let Some(record) = record.filter(|record| record.api_url.is_some()) else {
-        return Writer::Nobody;
+        return Writer::Absent;
     };
     let has_my_api = record.api_url.as_ref() == Some(&settings.api_url);
     let is_mine = match (&record.agent, &settings.agent) {
@@ -73,7 +74,7 @@ pub async fn judge(cycle: &mut Cycle<'_>) -> Option<Lock> {
             NameClaim::Held
         }
         Writer::Other(record) => contest_record(cycle, record).await,
-        Writer::Me | Writer::Nobody => {
+        Writer::Me | Writer::Absent => {
             let own = view.member(&settings.me).is_some_and(|it| it.data.agent == settings.agent);
             cycle.loop_state.name.has_seen_own_record |= own && writer == Writer::Me;
             judge_without_other_record(cycle, writer == Writer::Me)

@@ -73,7 +73,8 @@ pub fn has_forked(note: &RecordsNote, view: &ClusterView) -> bool {
             row.timeline == noted.timeline
                 && (row.switch_lsn < noted.switch_lsn || leaders.is_some_and(|(a, b)| a != b))
         });
-        is_other_beginning
+        // Without a quorum, each member that the record names has every commit.
+        is_other_beginning && (is_unnamed || record.quorum > 0 || row.new_leader.is_none())
             || row.timeline == note.timeline && row.switch_lsn < note.optime && is_unnamed
     })
 }
@@ -261,6 +262,7 @@ mod tests {
             ),
             ("a former voter", r#"[1,10,"why"],[2,400,"why","at","a"]"#, true),
             ("a former leader", r#"[1,9,"why","at","a"]"#, true),
+            ("a voter that has missed the promotion", r#"[1,9,"why","at","c"]"#, false),
             ("the same after a clean stop", r#"[1,10,"why","at","a"]"#, true),
         ] {
             let history = hathi_dcs::History::parse(&format!("[{rows}]"));

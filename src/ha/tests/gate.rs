@@ -1,9 +1,10 @@
 //! The gate before a primary, and the data that a member keeps. (HA-371 … HA-374, HA-378, HA-382)
 
 use crate::tests::harness::{Scenario, TestWorld, down, replica_at, running};
-use hathi_dcs::{Failover, History, Lsn, Stored, Timeline, Version};
-use hathi_model::observation::{DataDirContent, WalEnd};
+use hathi_dcs::{Failover, History, Lsn, Stored, SyncState, Timeline, Version};
+use hathi_model::observation::{DataDirContent, DivergedData, ServerStatus, WalEnd};
 use hathi_model::peers::PeerStatus;
+use hathi_model::settings::SynchronousMode;
 use hathi_model::task::{Demotion, Task};
 
 /// A crashed leader that had published the position 1000, and whose WAL now ends here.
@@ -86,7 +87,7 @@ fn a_member_that_began_a_later_timeline_does_not_run_without_it() {
         let mut scene = Scenario::leaderless().set(|script| {
             script.view.history = history;
             script.probes.clear();
-            if let hathi_model::observation::ServerStatus::Standby(it) = &mut script.pg.server {
+            if let ServerStatus::Standby(it) = &mut script.pg.server {
                 it.streaming = false;
             }
         });
@@ -95,6 +96,29 @@ fn a_member_that_began_a_later_timeline_does_not_run_without_it() {
     assert!(race("b").did("acquire"), "check_timeline is off");
     let came = race("a");
     assert!(came.fired("HA-371") && !came.did("acquire"), "{came:?}");
+}
+
+/// Proves HA-382: a deposed primary that held the lock again for a moment does not bar the last leader. (The simulator,
+/// seed 5925)
+#[test]
+fn the_last_leader_of_the_records_may_lead_although_it_has_diverged() {
+    for (began, leads) in [("a", true), ("b", false)] {
+        let mut scene = Scenario::leaderless().set(|script| {
+            script.settings.synchronous.mode = SynchronousMode::Priority;
+            script.view.history = History::parse(&format!(r#"[[1,500,"why","when","{began}"]]"#));
+            let value = SyncState { leader: Some("a".into()), quorum: 0, voters: Vec::new() };
+            script.view.sync = Some(Stored { value, version: Version(3) });
+            let why = "I am on timeline 2, and the leader b was on 1".to_owned();
+            script.pg.storage.kept_data =
+                Some(DivergedData { leader: "b".into(), why, is_kept: true });
+            script.probes.clear();
+            if let ServerStatus::Standby(it) = &mut script.pg.server {
+                (it.timeline, it.streaming) = (Timeline(2), false);
+            }
+        });
+        let came = scene.cycle();
+        assert_eq!(came.did("acquire"), leads, "{began}: {came:?}");
+    }
 }
 
 /// Proves HA-378.
