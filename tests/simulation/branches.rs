@@ -65,7 +65,8 @@ fn is_branch(line: &str) -> bool {
 
 /// True for the files and lines that define the marks. They are no branches.
 fn is_the_marker(file: &str, line: &str) -> bool {
-    file == "context.rs" && line.contains("branch_coverage::mark_reached()")
+    const MARKERS: [&str; 2] = ["branch_coverage::mark_reached()", "self.add_reason(rule, why)"];
+    file == "context.rs" && MARKERS.iter().any(|marker| line.contains(marker))
 }
 
 fn share() -> (usize, usize, Vec<String>) {

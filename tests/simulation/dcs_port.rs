@@ -99,6 +99,15 @@ impl AgentPorts {
             session: agent.session,
             ttl_us: agent.settings.timing.ttl_ms() * MS,
         };
+        if world.tracing && std::env::var_os("SIM_REQUESTS").is_some() {
+            let ms = world.now_us / MS;
+            world.trace.push(format!(
+                "t={:>3}.{:03} {:>2}  requests {what}",
+                ms / 1000,
+                ms % 1000,
+                request_sender.name
+            ));
+        }
         let lost = world.store.lose_requests;
         if world.random.percent(lost) {
             world.say(node, 50, |_| format!("NET loses the request {what}"));

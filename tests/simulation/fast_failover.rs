@@ -147,11 +147,17 @@ impl World {
 
     /// Notes that a standby deletes the leader lock. Its owner may be a primary beside the next one for a while.
     pub fn note_revocation(&mut self) {
-        if self.has_old_lock() {
+        // A leader that was started by hand on a lower timeline writes records that look like old ones. (HA-452)
+        let is_behind = |owner: usize| {
+            (0..self.members()).any(|it| {
+                self.nodes[it].server.writable() && self.timeline(it) > self.timeline(owner)
+            })
+        };
+        let owner = self.store.leader.as_ref().and_then(|held| self.node_of(&held.name));
+        if self.has_old_lock() || owner.is_some_and(|it| self.in_hands(it) && is_behind(it)) {
             return self.count("old leader locks deleted");
         }
         self.count("leader locks revoked by a standby");
-        let owner = self.store.leader.as_ref().and_then(|held| self.node_of(&held.name));
         if self.base.fast_failover != FastFailoverMode::On {
             self.violation("INV-45", "a lock is revoked although fast_failover is not on");
         }

@@ -5,6 +5,7 @@
 //! cargo test -p hathi-simulation               optimised, and nothing else of hathi is built
 //! SIM_SEED=4711                                replays one seed and prints its trace
 //! SIM_SEED=4711 SIM_KEEP=3,17                  the same with only these of its planned faults
+//! SIM_SEED=4711 SIM_REQUESTS=1                 the same with each request to the DCS
 //! SIM_SEEDS=20000                              number of seeds (default 2,000; scripts/test: 100, --full: 10,000),
 //!                                              SIM_FROM=n from n on
 //! SIM_THREADS=2                                number of threads
@@ -118,7 +119,7 @@ fn root() -> PathBuf {
 /// Proves INV-2, INV-4, INV-5, INV-8, INV-12, INV-13, INV-17, INV-18, INV-20, INV-21, INV-22, INV-24.
 /// Proves INV-25, INV-26, INV-27, INV-29, INV-30, INV-33, INV-34, INV-36, INV-37, INV-38, INV-39, INV-40, HA-350.
 /// Proves INV-41, INV-42, HA-370, HA-372, HA-373, HA-374, HA-375, HA-376, HA-380, HA-385.
-/// Proves INV-47, HA-441, HA-443, HA-445 (namesakes.rs).
+/// Proves INV-46 (synchronous.rs), and INV-47, HA-441, HA-443, HA-445 (namesakes.rs).
 /// Proves INV-44, INV-45, HA-410, HA-411, HA-412, HA-413, HA-414, HA-421, HA-422, HA-423, HA-425 (fast_failover.rs).
 #[test]
 fn seeds() {

@@ -95,6 +95,11 @@ pub fn run_all(from: u64, count: u64) {
             });
         }
     });
+    // These kinds of runs are judged by tests of their own, and reach branches that no other run does.
+    for first in [crate::old_store::FIRST_SEED, crate::single_faults::FIRST_SEED] {
+        (first..first + count / 20).for_each(|seed| drop(run_seed(seed, false)));
+    }
+    crate::branches::hand_in();
     let seconds = began.elapsed().as_secs_f64();
     println!("{count} seeds from {from} in {seconds:.1} s, {:.0} a second", count as f64 / seconds);
     let total = total.into_inner().unwrap();

@@ -25,6 +25,8 @@ pub struct Pause {
     /// Timelines that operators began beside the leader's. A member that is still on one of them after the
     /// pause cannot be told from a member that followed a later leader.
     pub branches: Vec<usize>,
+    /// The timeline of the last promotion by hand.
+    pub last_branch: Option<usize>,
 }
 
 /// Plans pauses and what operators do in them. Uses a random stream of its own, so that all other choices of
@@ -213,6 +215,7 @@ impl World {
                 world.pg_promoted(node);
                 if let Some(tip) = world.tip(node) {
                     world.watched.pause.branches.push(tip.branch);
+                    world.watched.pause.last_branch = Some(tip.branch);
                 }
             }
         });

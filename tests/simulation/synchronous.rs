@@ -118,7 +118,9 @@ impl World {
             .is_some_and(|it| it.leader.as_ref() == Some(name) && !it.voters.is_empty());
         let (server, is_strict) = (&self.nodes[node].server, self.base.synchronous.strict);
         // The first primary of a cluster has no names during its bootstrap.
-        let is_promoted = self.timeline(node) > 1;
+        // Nor has an agent chosen the moment of a promotion by hand.
+        let is_promoted = self.timeline(node) > 1
+            && self.tip(node).map(|tip| tip.branch) != self.watched.pause.last_branch;
         if self.has_unread_names(node)
             && !server.by_hand
             && (has_voters || is_strict && is_promoted)
