@@ -13,15 +13,19 @@ use crate::world::{SECOND, World};
 use hathi_dcs::{Expect, Failover, SyncState};
 use hathi_model::settings::SynchronousMode;
 
-/// The seeds that end without a leader although the operator has followed the runbook, each with the reason.
+/// The seeds that may end without a leader, each with the reason.
 pub const SEEDS_WITHOUT_LEADER: &[(u64, &str)] = &[
+    (220, LEFT_THE_REMOTE),
     (4309, LEFT_THE_REMOTE),
+    (5849, REWOUND_TO_THE_REMOTE),
     (6085, LEFT_THE_REMOTE),
     (6297, LOST_THE_TIMELINE),
     (9136, LOST_THE_TIMELINE),
-    (9365, LEFT_THE_REMOTE),
+    (9258, LEFT_THE_REMOTE),
 ];
 const LEFT_THE_REMOTE: &str = "all members of a standby cluster have left the history of the remote primary, and need a new copy";
+const REWOUND_TO_THE_REMOTE: &str = "the cluster was a standby cluster for five seconds, in which all members of /sync were \
+    rewound to the remote primary; the third member has another timeline of the last number, and no witness";
 const LOST_THE_TIMELINE: &str = "no member has the last timeline of /history any more, and check_timeline forbids even a requested failover";
 
 /// The rule that a run breaks if it ends without a leader.

@@ -84,7 +84,9 @@ pub async fn prepare(
     context.handover.on_step_ended(HandoverStep::RoutersPaused, paused_at);
     let is_old =
         reason != HandoverReason::Shutdown && paused_at.since(started_at) > MAX_CHECK_AGE_MS;
-    if is_old && !request::has_caught_up_member(ports, &context.view, Lsn(0)).await {
+    // A primary whose lease ends has to stop, with a successor or without. (The simulator, seed 9170)
+    let has_successor = request::has_caught_up_member(ports, &context.view, Lsn(0));
+    if is_old && run_while_lease_renewed(context, has_successor).await == Some(false) {
         ports.routers.announce(None);
         return Err("no member can take over any more".into());
     }
@@ -112,22 +114,26 @@ pub async fn prepare_upgrade(context: &TaskContext, how: &StopRequest) {
 }
 
 /// Runs `work` while the keeper renews the lease. Without a renewal it is dropped when the rest of the lease is needed
-/// for a fast stop.
-async fn run_while_lease_renewed(context: &TaskContext, work: impl Future<Output = ()>) {
+/// for a fast stop, and the result is `None`.
+async fn run_while_lease_renewed<T>(
+    context: &TaskContext,
+    work: impl Future<Output = T>,
+) -> Option<T> {
     let ports = &context.ports;
     let demotion_ms = DemotionMargins::of(ports.configuration.settings().timing).demote;
     let mut work = std::pin::pin!(work.fuse());
     while let Some(until) = context.lease.until(ports.clock.now()) {
         let due = until.minus(demotion_ms);
         if ports.clock.now() >= due {
-            return;
+            break;
         }
         let mut late = ports.clock.sleep_until(due).fuse();
         futures::select_biased! {
-            () = work => return,
+            result = work => return Some(result),
             () = late => {}
         }
     }
+    None
 }
 
 /// Waits until the routers have paused their clients, `limit_ms` milliseconds at most. The keeper renews the lease
