@@ -3,6 +3,8 @@
 use clap::CommandFactory;
 use hathi::cli::{self, CliCommand, Hathi};
 use hathi_route::pgbouncer;
+use rustix::fs::{Access, access};
+use std::path::Path;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
@@ -14,6 +16,7 @@ fn main() -> ExitCode {
         Some(first) if first == pgbouncer::END_PAUSE_COMMAND => return pgbouncer::end_pause(),
         Some(_) | None => {}
     }
+    choose_temp_dir();
     let is_linked = std::env::args_os().next().is_some_and(|name| hathi_ctl::is_called_by(&name));
     if is_linked {
         return run_ctl(cli::parse::<hathi_ctl::LinkedProgram>().arguments);
@@ -42,6 +45,17 @@ fn main() -> ExitCode {
             eprintln!("hathi: {error:#}");
             ExitCode::FAILURE
         }
+    }
+}
+
+/// Puts all temporary files into /dev/shm if their usual directory cannot be written, as in a container with a read-only
+/// root file system. (PG-881)
+fn choose_temp_dir() {
+    let is_writable = |path: &Path| access(path, Access::WRITE_OK | Access::EXEC_OK).is_ok();
+    let shm = Path::new("/dev/shm");
+    if !is_writable(&std::env::temp_dir()) && is_writable(shm) {
+        // Only a second call fails.
+        let _ = tempfile::env::override_temp_dir(shm);
     }
 }
 

@@ -86,10 +86,14 @@ impl Signals {
 
     /// Handles the signals for as long as the agent lives.
     pub async fn serve(mut self, events: Events, configuration: Arc<ActiveConfig>) {
+        let shut_down = |signal: &str| {
+            tracing::info!("received {signal}, so the agent shuts down");
+            events.post(Event::Shutdown);
+        };
         loop {
             tokio::select! {
-                _ = self.terminate.recv() => events.post(Event::Shutdown),
-                _ = self.interrupt.recv() => events.post(Event::Shutdown),
+                _ = self.terminate.recv() => shut_down("SIGTERM"),
+                _ = self.interrupt.recv() => shut_down("SIGINT"),
                 _ = self.hangup.recv() => {
                     // `systemctl reload` waits for both notifications. (PG-360)
                     let now = NotifyState::monotonic_usec_now().ok();

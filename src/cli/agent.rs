@@ -37,6 +37,10 @@ pub fn run(path: Option<&Path>) -> anyhow::Result<()> {
     for warning in warnings.into_iter().chain(config::open_doors(&local)) {
         tracing::warn!("{warning}");
     }
+    let postgres = hathi_postgres::PostgresSettings::from_config(&local, &settings);
+    for change in hathi_postgres::correct_modes(&postgres).map_err(anyhow::Error::msg)? {
+        tracing::info!("{change}");
+    }
     if let Some(warning) = checks::own_login(&local, &settings) {
         tracing::warn!("{warning}");
     }

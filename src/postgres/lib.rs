@@ -42,6 +42,7 @@ pub use crate::config::accepted_settings::objections;
 pub use crate::config::known_passwords::AgentUser;
 pub use crate::config::overridden_values::of_alter_system;
 pub use crate::config::{PostgresSettings, default_socket_directory};
+pub use crate::data_dir::modes::correct_modes;
 pub use crate::data_dir::preflight::{own_login, preflight, release};
 pub use crate::data_dir::start_requirements::obstacles;
 pub use crate::process::supervisor::PostmasterHooks;

@@ -169,13 +169,6 @@ fn check_data_dir(settings: &PostgresSettings) -> Result<(), String> {
                     meta.uid()
                 ));
             }
-            let is_used = path.join("PG_VERSION").exists();
-            if is_used && meta.mode() & 0o027 != 0 {
-                let mode = meta.mode() & 0o777;
-                return Err(format!(
-                    "postgresql.data_dir: {path_text} has mode {mode:o}, PostgreSQL requires 700 or 750"
-                ));
-            }
             check_writable("postgresql.data_dir", path)
         }
         Err(why) if why.kind() == std::io::ErrorKind::NotFound => {
@@ -278,11 +271,6 @@ mod tests {
         assert!(check_data_dir(&settings).unwrap_err().contains("not a directory"));
         std::fs::remove_file(&settings.data_dir).unwrap();
         std::fs::create_dir(&settings.data_dir).unwrap();
-        std::fs::write(settings.data_dir.join("PG_VERSION"), "15").unwrap();
-        let mode = |mode| std::os::unix::fs::PermissionsExt::from_mode(mode);
-        std::fs::set_permissions(&settings.data_dir, mode(0o755)).unwrap();
-        assert!(check_data_dir(&settings).unwrap_err().contains("755"));
-        std::fs::set_permissions(&settings.data_dir, mode(0o700)).unwrap();
         assert_eq!(check_data_dir(&settings), Ok(()));
     }
 }

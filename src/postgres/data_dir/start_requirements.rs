@@ -15,7 +15,7 @@ pub fn passfile_for(settings: &PostgresSettings, what: &str) -> PathBuf {
     let sibling = settings.pgpass.with_extension(what);
     match sibling.parent().map(may_write) {
         None | Some(Ok(())) => sibling,
-        Some(Err(_)) => std::env::temp_dir().join(format!("hathi-{}.{what}", settings.port)),
+        Some(Err(_)) => tempfile::env::temp_dir().join(format!("hathi-{}.{what}", settings.port)),
     }
 }
 
