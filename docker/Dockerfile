@@ -48,6 +48,7 @@ FROM postgresql
 ARG PG_MAJOR=15
 COPY --from=documents /documents /usr/share/doc/hathi
 COPY --from=build /usr/local/bin/hathi /usr/local/bin/hathi
+COPY docker/entrypoint /usr/local/lib/hathi-entrypoint
 COPY docker/hathi.yml /etc/hathi/main.yml
 ENV PATH=/usr/lib/postgresql/$PG_MAJOR/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8
 # `hathi ctl` finds the cluster without options.
@@ -62,5 +63,5 @@ SHELL ["/bin/bash", "-c"]
 HEALTHCHECK --interval=5s --timeout=3s --start-period=20s CMD \
     exec 3<>/dev/tcp/127.0.0.1/8008 && printf 'GET /liveness HTTP/1.0\r\n\r\n' >&3 && grep -q ' 200 ' <&3
 # The parents of PostgreSQL and of the guard may end first. tini then collects their exit statuses.
-ENTRYPOINT ["/usr/bin/tini", "--", "/usr/local/bin/hathi"]
+ENTRYPOINT ["/usr/bin/tini", "--", "/bin/sh", "/usr/local/lib/hathi-entrypoint"]
 CMD ["/etc/hathi/main.yml"]
