@@ -87,6 +87,7 @@ impl World {
             record.is_some_and(|record| record.state == Some(State::CreatingReplica))
         };
         let is_old_true = self.holds_record(old, node)
+            && !self.has_old_sync()
             && !self.has_unread_names(node)
             && !self.in_hands(node)
             && !old.voters.iter().any(is_copying)

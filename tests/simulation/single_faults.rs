@@ -49,6 +49,8 @@ pub fn plan(world: &mut World, seed: u64) -> bool {
     let modes = [SynchronousMode::Off, SynchronousMode::Priority, SynchronousMode::Quorum];
     world.base.synchronous.mode = *random.pick(&modes);
     world.base.synchronous.node_count = world.base.synchronous.node_count.max(1);
+    // That would be a second fault, for which a promotion has to wait.
+    world.watched.confirmed.checkpointer_delays = None;
     // Not every kind of store has the short leases.
     world.store.kind = Default::default();
     world.base.fast_failover = FastFailoverMode::On;

@@ -26,7 +26,7 @@ pub struct Confirmed {
     pub count: u64,
     pub waited: u64,
     /// Draws the delays of checkpointers, in the runs that have them.
-    checkpointer_delays: Option<Random>,
+    pub checkpointer_delays: Option<Random>,
 }
 
 /// Chooses the mode. It is off in most runs, so that the other rules are tested without it too.
@@ -443,7 +443,7 @@ impl World {
             }
             SynchronousMode::Priority | SynchronousMode::Off => (wanted.min(others.len()), 0),
         };
-        let record = self.record().cloned().unwrap_or_default();
+        let record = self.store.sync.clone().map(|(record, _)| record).unwrap_or_default();
         let names = self.nodes[leader].server.names.clone();
         let own = record.leader.as_ref() == Some(&self.nodes[leader].name);
         let listed = match StandbyNames::parse(&names) {

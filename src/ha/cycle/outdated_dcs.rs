@@ -277,15 +277,14 @@ pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRef
         return Some(Err(("CFG-495", "pause in /config is neither on nor off".into())));
     }
     let end = cycle.pg.wal_end()?;
-    let is_recent = cycle.now().since(outdated.since) <= cycle.settings.timing.ttl_ms();
     let me = Candidate {
         timeline: end.timeline,
         lsn: end.lsn,
         failover_priority: cycle.settings.failover_priority,
         is_synchronous: sync::is_requested(&cycle.settings),
         is_strict: cycle.settings.synchronous.strict,
-        // A cluster that moves to a new DCS begins with its leader.
-        is_early: is_recent && !(note.was_leader && outdated_records::is_empty(&cycle.view)),
+        // Also for the last leader that the note knows, which may have had a successor. (The simulator, seed 1000001170)
+        is_early: cycle.now().since(outdated.since) <= cycle.settings.timing.ttl_ms(),
     };
     let (addresses, by) = (gate::known_members(cycle), cycle.deadline(PROBE_LIMIT_MS));
     let without_address =

@@ -94,7 +94,11 @@ pub fn learn(
         return;
     }
     let sync = sync_record(view).map(|(record, version)| (record.clone(), version));
-    if (history, &sync) != (note.history, &note.sync) || note.optime == Lsn(0) {
+    // A standby that stops leaves `/sync` while it still streams, so only a later position shows what it has missed. (The
+    // simulator, seed 1000001364)
+    let has_lost_member =
+        leader_timeline.is_some() && note.members.iter().any(|name| view.member(name).is_none());
+    if (history, &sync) != (note.history, &note.sync) || note.optime == Lsn(0) || has_lost_member {
         (note.history, note.sync, note.optime) = (history, sync, view.status.optime);
     }
     note.beginning = view.history.entries.last().cloned();
@@ -283,6 +287,9 @@ mod tests {
         learn(&mut note, &view("a", 2, 900, ("a", "c", 7)), &me, Some(Timeline(2)));
         learn(&mut note, &view("c", 2, 900, ("c", "", 8)), &me, None);
         assert_eq!(note, first);
+        note.members.extend([MemberName::from("gone")]);
+        learn(&mut note, &view("a", 2, 700, ("a", "c", 7)), &me, Some(Timeline(2)));
+        assert_eq!((note.optime, &note.members), (Lsn(700), &first.members));
         learn(&mut note, &view("c", 3, 800, ("c", "", 8)), &me, Some(Timeline(5)));
         let learned = (note.history, note.timeline, note.optime, note.was_leader);
         assert_eq!(learned, (Timeline(3), Timeline(5), Lsn(800), false));
