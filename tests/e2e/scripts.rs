@@ -27,6 +27,16 @@ fn each_compose_file_makes_a_cluster() {
 }
 
 #[test]
+fn each_operation_on_pods_keeps_the_rows() {
+    succeeds("manifests", &["--check"]);
+    succeeds("docker-bases", &["--debian"]);
+    succeeds(
+        "../docker/smoke",
+        &["kubernetes", "configmaps", "endpoints", "book", "values", "smoke"],
+    );
+}
+
+#[test]
 fn the_files_of_the_packages_are_right() {
     succeeds("package-smoke", &["files", crate::hathi()]);
 }

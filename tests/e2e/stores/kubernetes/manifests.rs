@@ -62,7 +62,7 @@ async fn the_api_server_accepts_the_manifests() {
     let mut seen = Vec::new();
     let overlay = overlay();
     let text = json!(overlay).to_string();
-    assert!(!text.contains("change-me") && !text.contains("hathi:local"), "{text}");
+    assert!(!text.contains("\"hathi:pg15"), "{text}");
     let files = ["hathi.yaml", "bypass-api-service.yaml"].map(|file| (file, documents(file)));
     for (file, objects) in files.into_iter().chain([("the overlay", overlay)]) {
         for object in objects {

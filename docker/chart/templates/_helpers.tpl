@@ -1,0 +1,94 @@
+{{/* The name of the cluster. The longest name that is made of it is that of a Pod's revision. */}}
+{{- define "hathi.name" -}}
+{{- $name := .Values.fullnameOverride | default (ternary .Release.Name (printf "%s-%s" .Release.Name .Chart.Name) .Chart.IsRoot) -}}
+{{- if not (regexMatch "^[a-z]([-a-z0-9]{0,50}[a-z0-9])?$" $name) -}}
+{{- fail (printf "the name %q must begin with a letter, and have at most 52 lower-case letters, digits and hyphens; set fullnameOverride" $name) -}}
+{{- end -}}
+{{- $name -}}
+{{- end }}
+
+{{/* The labels by which the members, of hathi or of Patroni, find each other and the state of their cluster. */}}
+{{- define "hathi.labels" -}}
+application: patroni, cluster-name: {{ include "hathi.name" . | quote }}
+{{- end }}
+
+{{- define "hathi.passwordSecret" -}}
+{{ .Values.passwordSecret | default (include "hathi.name" .) }}
+{{- end }}
+
+{{- define "hathi.authoritySecret" -}}
+{{ .Values.authoritySecret | default (printf "%s-authority" (include "hathi.name" .)) }}
+{{- end }}
+
+{{- define "hathi.container" -}}
+image: {{ .Values.image.repository }}:{{ .Values.image.tag }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+# A container that fails shows its last lines in `kubectl describe pod`.
+terminationMessagePolicy: FallbackToLogsOnError
+resources: {{- toYaml .Values.resources | nindent 2 }}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* The configuration file without the value `config`. It has the settings that `hathi init` writes. */}}
+{{- define "hathi.defaults" -}}
+{{- $count := max 1 (div (sub .Values.replicas 1) 2) -}}
+scope: {{ include "hathi.name" . | quote }}
+kubernetes:
+  labels: {application: patroni}
+  {{- if .Values.useEndpoints }}
+  use_endpoints: true
+  ports: [{name: postgresql, port: 5432}]
+  {{- end }}
+restapi:
+  listen: 0.0.0.0:8008
+  certfile: /run/hathi/node.pem
+  cafile: /run/hathi/authority.pem
+ctl:
+  certfile: /run/hathi/node.pem
+bootstrap:
+  dcs:
+    ttl: 30
+    loop_wait: 10
+    retry_timeout: 10
+    synchronous_mode: quorum
+    fast_failover: "on"
+    synchronous_node_count: {{ $count }}
+    automatic_node_count: {{ $count }}
+    postgresql:
+      use_pg_rewind: true
+      pg_hba:
+      - local all all peer
+      - hostssl replication replicator all scram-sha-256
+      - hostssl all all all scram-sha-256
+  initdb: [{encoding: UTF8}, {locale: C.UTF-8}, data-checksums, {auth: scram-sha-256}]
+  {{- with .Values.application }}
+  {{- if and .database (or (not .user) (regexMatch "^(postgres|replicator|rewind_user|public|none|pg_.*)$" .user)) }}
+  {{- fail "application.user must be the name of a new user; postgres, replicator, rewind_user, public, none and pg_* are taken" }}
+  {{- else if has .database (list "postgres" "template0" "template1") }}
+  {{- fail "application.database must be the name of a new database; postgres, template0 and template1 exist already" }}
+  {{- else if .database }}
+  post_bootstrap: sh /etc/hathi/create-application {{ .user }} {{ .database }}
+  {{- end }}
+  {{- end }}
+postgresql:
+  listen: 0.0.0.0:5432
+  data_dir: /var/lib/postgresql/data
+  pgpass: /run/postgresql/pgpass
+  authentication:
+    {{- range $login, $user := dict "superuser" "postgres" "replication" "replicator" "rewind" "rewind_user" }}
+    {{ $login }}: {username: {{ $user }}, sslmode: verify-ca, sslrootcert: /run/hathi/authority.pem}
+    {{- end }}
+  parameters:
+    unix_socket_directories: /run/postgresql
+    password_encryption: scram-sha-256
+    ssl: "on"
+    ssl_cert_file: /run/hathi/node.pem
+    ssl_key_file: /run/hathi/node.pem
+{{- end }}
+
+{{- define "hathi.file" -}}
+{{ mustMergeOverwrite (include "hathi.defaults" . | fromYaml) (deepCopy (.Values.config | default dict)) | toYaml }}
+{{- end }}

@@ -1,0 +1,10 @@
+# The common configuration of all members; the rest comes from their environment.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  # Without the labels of the cluster, because it is not part of its state.
+  name: {{ include "hathi.name" . }}-file
+data:
+  main.yml: |
+    {{- include "hathi.file" . | nindent 4 }}
+  {{- (.Files.Glob "files/*").AsConfig | nindent 2 }}

@@ -1,0 +1,158 @@
+{{- $name := include "hathi.name" . -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: { {{- include "hathi.labels" . -}} }
+spec:
+  replicas: {{ .Values.replicas }}
+  serviceName: {{ $name }}-pods
+  # Pods start without waiting for each other: the first may be down when the others are needed.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: { {{- include "hathi.labels" . -}} }
+  template:
+    metadata:
+      labels: { {{- include "hathi.labels" . -}} }
+      {{- with .Values.config }}
+      annotations: {checksum/config: {{ toYaml . | sha256sum | quote }}}
+      {{- end }}
+    spec:
+      serviceAccountName: {{ $name }}
+      # The variables for a Service with a name like patroni-… would be read as configuration.
+      enableServiceLinks: false
+      # The time for a switchover and the stop of PostgreSQL.
+      terminationGracePeriodSeconds: 120
+      securityContext:
+        runAsNonRoot: true
+        seccompProfile: {type: RuntimeDefault}
+        {{- with .Values.userId }}
+        runAsUser: {{ int . }}
+        runAsGroup: {{ int . }}
+        fsGroup: {{ int . }}
+        {{- end }}
+        # Otherwise the kubelet changes the mode of each file of the database before each start.
+        fsGroupChangePolicy: OnRootMismatch
+      {{- with .Values.image.pullSecrets }}
+      imagePullSecrets:
+      {{- range . }}
+      - name: {{ . }}
+      {{- end }}
+      {{- end }}
+      {{- with .Values.nodeSelector }}
+      nodeSelector: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      {{- with .Values.tolerations }}
+      tolerations: {{- toYaml . | nindent 6 }}
+      {{- end }}
+      affinity:
+        podAntiAffinity:
+          {{- $term := printf "{topologyKey: %s, labelSelector: {matchLabels: {%s}}}" .Values.spreadTopologyKey (include "hathi.labels" .) }}
+          {{- if eq .Values.spread "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+          - {{ $term }}
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - weight: 100
+            podAffinityTerm: {{ $term }}
+          {{- end }}
+      initContainers:
+      # Only this container gets the key of the authority.
+      - name: certificate
+        {{- include "hathi.container" . | nindent 8 }}
+        command: [sh, /etc/hathi/issue-certificate, {{ $name }}, {{ $name }}-replicas, $(POD_NAME).{{ $name }}-pods]
+        env:
+        - name: POD_NAME
+          valueFrom: {fieldRef: {fieldPath: metadata.name}}
+        - name: NAMESPACE
+          valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+        - name: POD_IP
+          valueFrom: {fieldRef: {fieldPath: status.podIP}}
+        volumeMounts:
+        - {name: file, mountPath: /etc/hathi, readOnly: true}
+        - {name: authority, mountPath: /run/authority, readOnly: true}
+        - {name: certificate, mountPath: /run/hathi}
+      containers:
+      - name: hathi
+        {{- include "hathi.container" . | nindent 8 }}
+        args: [/etc/hathi/main.yml]
+        ports:
+        - {name: postgresql, containerPort: 5432}
+        - {name: rest, containerPort: 8008}
+        env:
+        - name: PATRONI_NAME
+          valueFrom: {fieldRef: {fieldPath: metadata.name}}
+        - name: PATRONI_KUBERNETES_NAMESPACE
+          valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+        - name: PATRONI_KUBERNETES_POD_IP
+          valueFrom: {fieldRef: {fieldPath: status.podIP}}
+        - name: PATRONI_RESTAPI_CONNECT_ADDRESS
+          value: $(PATRONI_KUBERNETES_POD_IP):8008
+        - name: PATRONI_POSTGRESQL_CONNECT_ADDRESS
+          value: $(PATRONI_KUBERNETES_POD_IP):5432
+        - name: PATRONI_RESTAPI_USERNAME
+          value: hathi
+        {{- range list "restapi" "superuser" "replication" "rewind" }}
+        - name: PATRONI_{{ upper . }}_PASSWORD
+          valueFrom: {secretKeyRef: {name: {{ include "hathi.passwordSecret" $ }}, key: {{ . }}-password}}
+        {{- end }}
+        # Alive: the HA loop makes progress, whatever the state and the role of PostgreSQL. An outage of
+        # the API server does not restart a Pod.
+        livenessProbe:
+          httpGet: {path: /liveness, port: rest, scheme: HTTPS}
+          periodSeconds: 10
+          timeoutSeconds: 5
+          failureThreshold: 6
+          initialDelaySeconds: 10
+        # Ready: this member is the leader, or a standby that lags little.
+        readinessProbe:
+          httpGet: {path: /readiness, port: rest, scheme: HTTPS}
+          periodSeconds: 5
+          timeoutSeconds: 5
+          failureThreshold: 3
+        volumeMounts:
+        - {name: data, mountPath: /var/lib/postgresql}
+        - {name: file, mountPath: /etc/hathi, readOnly: true}
+        - {name: certificate, mountPath: /run/hathi, readOnly: true}
+        {{- if .Values.application.database }}
+        - {name: application, mountPath: /run/application, readOnly: true}
+        {{- end }}
+        - {name: sockets, mountPath: /run/postgresql}
+        - {name: shm, mountPath: /dev/shm}
+      volumes:
+      - name: file
+        configMap: {name: {{ $name }}-file}
+      - name: authority
+        secret: {secretName: {{ include "hathi.authoritySecret" . }}}
+      {{- if .Values.application.database }}
+      - name: application
+        secret:
+          secretName: {{ include "hathi.passwordSecret" . }}
+          items: [{key: application-password, path: password}]
+      {{- end }}
+      {{- range list "certificate" "sockets" "shm" }}
+      - name: {{ . }}
+        emptyDir: {medium: Memory}
+      {{- end }}
+  volumeClaimTemplates:
+  - metadata:
+      name: data
+      labels: { {{- include "hathi.labels" . -}} }
+    spec:
+      accessModes: [ReadWriteOnce]
+      {{- with .Values.storage.className }}
+      storageClassName: {{ . }}
+      {{- end }}
+      resources:
+        requests: {storage: {{ .Values.storage.size }}}
+---
+# A drain of nodes takes one member at a time.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+  labels: { {{- include "hathi.labels" . -}} }
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: { {{- include "hathi.labels" . -}} }
