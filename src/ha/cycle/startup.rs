@@ -380,7 +380,11 @@ async fn claim_system_identifier(cycle: &mut Cycle<'_>, mine: &str) -> Option<De
             ..Decision::line("standby of a cluster that does not exist")
         });
     }
-    let expect = if cycle.view.initialize.is_none() { Expect::Absent } else { Expect::Anything };
+    // The empty value may be that of another member's bootstrap, which may end at any moment.
+    let expect = match cycle.view.initialize {
+        None => Expect::Absent,
+        Some(_) => cycle.view.initialize_version.map_or(Expect::Anything, Expect::Version),
+    };
     let by = cycle.dcs_deadline();
     match cycle.ports.dcs.write_initialize(mine, expect, by).await {
         Ok(()) => {
