@@ -37,7 +37,7 @@ resources:
   requests: {cpu: 100m, memory: 256Mi}
   limits: {memory: 1Gi}
 
-# The user and group of the processes, and the group of the volume. Set it to null if the platform chooses the user, as
+# The user and group of the processes, and the group of the volume. Set it to auto if the platform chooses the user, as
 # OpenShift does.
 userId: 999
 

@@ -87,20 +87,6 @@ data:
     CREATE ROLE :"user" LOGIN PASSWORD :'password';
     CREATE DATABASE :"database" OWNER :"user";
     SQL
-  issue-certificate: |
-    # Makes the certificate of this Pod, whose address is not known before it starts. The arguments are the names of the Services.
-    set -eu
-    cd /run/hathi
-    umask 077
-    names=IP:$POD_IP,IP:127.0.0.1,DNS:localhost
-    for service; do names=$names,DNS:$service,DNS:$service.$NAMESPACE,DNS:$service.$NAMESPACE.svc,DNS:$service.$NAMESPACE.svc.cluster.local; done
-    rm -f node.pem authority.pem
-    openssl req -x509 -CA /run/authority/tls.crt -CAkey /run/authority/tls.key -days 1826 -subj "/CN=$POD_IP" \
-        -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -keyout key.pem -out certificate.pem \
-        -addext "subjectAltName=$names" -addext basicConstraints=critical,CA:FALSE -addext extendedKeyUsage=serverAuth,clientAuth
-    cat certificate.pem key.pem >node.pem
-    cat /run/authority/tls.crt >authority.pem
-    rm certificate.pem key.pem
 ---
 # Exactly the rights that hathi needs. Its log names a missing one.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -170,6 +156,7 @@ kind: StatefulSet
 metadata:
   name: main
   labels: {application: patroni, cluster-name: "main"}
+  annotations: {hathi/fixed-values: useEndpoints=false userId=999}
 spec:
   replicas: 3
   serviceName: main-pods
@@ -200,7 +187,7 @@ spec:
           - weight: 100
             podAffinityTerm: {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {application: patroni, cluster-name: "main"}}}
       initContainers:
-      # Only this container gets the key of the authority.
+      # Only this container gets the key of the authority. Its script is not in the ConfigMap, which the agent may change.
       - name: certificate
         image: hathi:pg15
         imagePullPolicy: IfNotPresent
@@ -216,7 +203,24 @@ spec:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
           capabilities: {drop: [ALL]}
-        command: [sh, /etc/hathi/issue-certificate, main, main-replicas, $(POD_NAME).main-pods]
+        command:
+        - sh
+        - -c
+        - |
+          # Makes the certificate of this Pod, whose address is not known before it starts. The arguments are the names of the Services.
+          set -eu
+          cd /run/hathi
+          umask 077
+          names=IP:$POD_IP,IP:127.0.0.1,DNS:localhost
+          for service; do names=$names,DNS:$service,DNS:$service.$NAMESPACE,DNS:$service.$NAMESPACE.svc,DNS:$service.$NAMESPACE.svc.cluster.local; done
+          rm -f node.pem authority.pem
+          openssl req -x509 -CA /run/authority/tls.crt -CAkey /run/authority/tls.key -days 1826 -subj "/CN=$POD_IP" \
+              -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -keyout key.pem -out certificate.pem \
+              -addext "subjectAltName=$names" -addext basicConstraints=critical,CA:FALSE -addext extendedKeyUsage=serverAuth,clientAuth
+          cat certificate.pem key.pem >node.pem
+          cat /run/authority/tls.crt >authority.pem
+          rm certificate.pem key.pem
+        args: [issue-certificate, main, main-replicas, $(POD_NAME).main-pods]
         env:
         - name: POD_NAME
           valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -225,7 +229,6 @@ spec:
         - name: POD_IP
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
         volumeMounts:
-        - {name: file, mountPath: /etc/hathi, readOnly: true}
         - {name: authority, mountPath: /run/authority, readOnly: true}
         - {name: certificate, mountPath: /run/hathi}
       containers:
@@ -262,13 +265,13 @@ spec:
         - name: PATRONI_RESTAPI_USERNAME
           value: hathi
         - name: PATRONI_RESTAPI_PASSWORD
-          valueFrom: {secretKeyRef: {name: main, key: restapi-password}}
+          valueFrom: {secretKeyRef: {name: "main", key: restapi-password}}
         - name: PATRONI_SUPERUSER_PASSWORD
-          valueFrom: {secretKeyRef: {name: main, key: superuser-password}}
+          valueFrom: {secretKeyRef: {name: "main", key: superuser-password}}
         - name: PATRONI_REPLICATION_PASSWORD
-          valueFrom: {secretKeyRef: {name: main, key: replication-password}}
+          valueFrom: {secretKeyRef: {name: "main", key: replication-password}}
         - name: PATRONI_REWIND_PASSWORD
-          valueFrom: {secretKeyRef: {name: main, key: rewind-password}}
+          valueFrom: {secretKeyRef: {name: "main", key: rewind-password}}
         # Alive: the HA loop makes progress, whatever the state and the role of PostgreSQL. An outage of
         # the API server does not restart a Pod.
         livenessProbe:
@@ -294,10 +297,10 @@ spec:
       - name: file
         configMap: {name: main-file}
       - name: authority
-        secret: {secretName: main-authority}
+        secret: {secretName: "main-authority"}
       - name: application
         secret:
-          secretName: main
+          secretName: "main"
           items: [{key: application-password, path: password}]
       - name: certificate
         emptyDir: {medium: Memory}

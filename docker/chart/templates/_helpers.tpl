@@ -3,6 +3,8 @@
 {{- $name := .Values.fullnameOverride | default (ternary .Release.Name (printf "%s-%s" .Release.Name .Chart.Name) .Chart.IsRoot) -}}
 {{- if not (regexMatch "^[a-z]([-a-z0-9]{0,50}[a-z0-9])?$" $name) -}}
 {{- fail (printf "the name %q must begin with a letter, and have at most 52 lower-case letters, digits and hyphens; set fullnameOverride" $name) -}}
+{{- else if regexMatch "^(y|n|yes|no|on|off|true|false|null)$" $name -}}
+{{- fail (printf "the name %q is no text in YAML; set fullnameOverride" $name) -}}
 {{- end -}}
 {{- $name -}}
 {{- end }}
@@ -69,6 +71,8 @@ bootstrap:
   {{- fail "application.user must be the name of a new user; postgres, replicator, rewind_user, public, none and pg_* are taken" }}
   {{- else if has .database (list "postgres" "template0" "template1") }}
   {{- fail "application.database must be the name of a new database; postgres, template0 and template1 exist already" }}
+  {{- else if and .database (pick (dig "bootstrap" dict ($.Values.config | default dict)) "post_bootstrap" "post_init") }}
+  {{- fail "config.bootstrap.post_bootstrap would replace the script that creates application.database; set that value to an empty text" }}
   {{- else if .database }}
   post_bootstrap: sh /etc/hathi/create-application {{ .user }} {{ .database }}
   {{- end }}

@@ -7,4 +7,4 @@ metadata:
 data:
   main.yml: |
     {{- include "hathi.file" . | nindent 4 }}
-  {{- (.Files.Glob "files/*").AsConfig | nindent 2 }}
+  {{- (.Files.Glob "files/create-application").AsConfig | nindent 2 }}

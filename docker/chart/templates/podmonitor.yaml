@@ -12,5 +12,5 @@ spec:
     scheme: https
     tlsConfig:
       ca:
-        secret: {name: {{ include "hathi.authoritySecret" . }}, key: tls.crt}
+        secret: {name: {{ include "hathi.authoritySecret" . | quote }}, key: tls.crt}
 {{- end }}

@@ -1,9 +1,16 @@
 {{- $name := include "hathi.name" . -}}
+{{- /* With another store the members would be two clusters during the update, and another user cannot read the data. */ -}}
+{{- $fixed := printf "useEndpoints=%t userId=%v" .Values.useEndpoints (int .Values.userId | default "auto") -}}
+{{- $installed := dig "metadata" "annotations" "hathi/fixed-values" $fixed (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) -}}
+{{- if ne $installed $fixed -}}
+{{- fail (printf "the cluster was installed with %s, and these values cannot be changed" $installed) -}}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: { {{- include "hathi.labels" . -}} }
+  annotations: {hathi/fixed-values: {{ $fixed }}}
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-pods
@@ -26,17 +33,17 @@ spec:
       securityContext:
         runAsNonRoot: true
         seccompProfile: {type: RuntimeDefault}
-        {{- with .Values.userId }}
-        runAsUser: {{ int . }}
-        runAsGroup: {{ int . }}
-        fsGroup: {{ int . }}
+        {{- with int .Values.userId }}
+        runAsUser: {{ . }}
+        runAsGroup: {{ . }}
+        fsGroup: {{ . }}
         {{- end }}
         # Otherwise the kubelet changes the mode of each file of the database before each start.
         fsGroupChangePolicy: OnRootMismatch
       {{- with .Values.image.pullSecrets }}
       imagePullSecrets:
       {{- range . }}
-      - name: {{ . }}
+      - name: {{ quote . }}
       {{- end }}
       {{- end }}
       {{- with .Values.nodeSelector }}
@@ -57,10 +64,15 @@ spec:
             podAffinityTerm: {{ $term }}
           {{- end }}
       initContainers:
-      # Only this container gets the key of the authority.
+      # Only this container gets the key of the authority. Its script is not in the ConfigMap, which the agent may change.
       - name: certificate
         {{- include "hathi.container" . | nindent 8 }}
-        command: [sh, /etc/hathi/issue-certificate, {{ $name }}, {{ $name }}-replicas, $(POD_NAME).{{ $name }}-pods]
+        command:
+        - sh
+        - -c
+        - |
+          {{- .Files.Get "files/issue-certificate" | trim | nindent 10 }}
+        args: [issue-certificate, {{ $name }}, {{ $name }}-replicas, $(POD_NAME).{{ $name }}-pods]
         env:
         - name: POD_NAME
           valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -69,7 +81,6 @@ spec:
         - name: POD_IP
           valueFrom: {fieldRef: {fieldPath: status.podIP}}
         volumeMounts:
-        - {name: file, mountPath: /etc/hathi, readOnly: true}
         - {name: authority, mountPath: /run/authority, readOnly: true}
         - {name: certificate, mountPath: /run/hathi}
       containers:
@@ -94,7 +105,7 @@ spec:
           value: hathi
         {{- range list "restapi" "superuser" "replication" "rewind" }}
         - name: PATRONI_{{ upper . }}_PASSWORD
-          valueFrom: {secretKeyRef: {name: {{ include "hathi.passwordSecret" $ }}, key: {{ . }}-password}}
+          valueFrom: {secretKeyRef: {name: {{ include "hathi.passwordSecret" $ | quote }}, key: {{ . }}-password}}
         {{- end }}
         # Alive: the HA loop makes progress, whatever the state and the role of PostgreSQL. An outage of
         # the API server does not restart a Pod.
@@ -123,11 +134,11 @@ spec:
       - name: file
         configMap: {name: {{ $name }}-file}
       - name: authority
-        secret: {secretName: {{ include "hathi.authoritySecret" . }}}
+        secret: {secretName: {{ include "hathi.authoritySecret" . | quote }}}
       {{- if .Values.application.database }}
       - name: application
         secret:
-          secretName: {{ include "hathi.passwordSecret" . }}
+          secretName: {{ include "hathi.passwordSecret" . | quote }}
           items: [{key: application-password, path: password}]
       {{- end }}
       {{- range list "certificate" "sockets" "shm" }}
@@ -141,7 +152,7 @@ spec:
     spec:
       accessModes: [ReadWriteOnce]
       {{- with .Values.storage.className }}
-      storageClassName: {{ . }}
+      storageClassName: {{ quote . }}
       {{- end }}
       resources:
         requests: {storage: {{ .Values.storage.size }}}

@@ -3,7 +3,7 @@
 use crate::config::PostgresSettings;
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Takes the permissions that PostgreSQL refuses from the data directory, and from a private key inside it. Returns one
 /// sentence for each change. Blocks on the disk.
@@ -17,7 +17,8 @@ pub fn correct_modes(settings: &PostgresSettings) -> Result<Vec<String>, String>
         return Ok(Vec::new());
     }
     let key = settings.parameters.get("ssl_key_file").map_or("server.key", String::as_str);
-    let key = Some(data_dir.join(key)).filter(|key| key.starts_with(data_dir) && !key.is_symlink());
+    let is_inside = |key: &PathBuf| data_dir.canonicalize().is_ok_and(|dir| key.starts_with(dir));
+    let key = data_dir.join(key).canonicalize().ok().filter(is_inside);
     let mut changes = Vec::from_iter(narrow_mode(data_dir, 0o750)?);
     if let Some(key) = key {
         changes.extend(narrow_mode(&key, 0o700)?);
@@ -69,7 +70,7 @@ mod tests {
             assert_eq!((mode(&data), mode(&key)), after, "{:o}", before.0);
         }
         set(&outside, 0o640);
-        settings.parameters.insert("ssl_key_file".into(), outside.display().to_string());
+        settings.parameters.insert("ssl_key_file".into(), "../outside.key".into());
         assert_eq!((correct_modes(&settings), mode(&outside)), (Ok(Vec::new()), 0o640));
     }
 }
