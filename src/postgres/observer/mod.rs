@@ -45,6 +45,8 @@ pub(crate) type SharedObservation = Shared<BoxFuture<'static, Option<Observation
 pub(crate) struct ObserverMemory {
     /// True until the first answer of a server that was found running. (PG-014)
     is_joining_server: AtomicBool,
+    /// The state is `starting` because a server that ran rejects connections. It may be shutting down. (PG-311)
+    has_run: AtomicBool,
     shared_observation: Mutex<Option<SharedObservation>>,
     /// What the running start showed last. (PG-611)
     start_progress: Mutex<Option<StartProgress>>,
@@ -125,6 +127,7 @@ impl Observer {
                 Err(SqlError::Rejecting(_)) => {
                     if !self.server.is_busy() && self.server.state() == State::Running {
                         self.server.set_state(State::Starting); // PG-311
+                        self.memory.has_run.store(true, Ordering::Release);
                     }
                     ServerStatus::Starting
                 }
@@ -166,6 +169,7 @@ impl Observer {
             },
         };
         let alive = server != ServerStatus::Down;
+        self.memory.has_run.fetch_and(self.server.state() == State::Starting, Ordering::AcqRel);
         if !alive && !self.server.is_busy() {
             self.supervisor.end_orphans_unless_searched(&settings, by).await;
             self.record_unexpected_exit();
@@ -222,6 +226,9 @@ impl Observer {
     fn record_unexpected_exit(&self) {
         match self.server.state() {
             State::Running => self.server.set_state(State::Crashed),
+            State::Starting if self.memory.has_run.swap(false, Ordering::AcqRel) => {
+                self.server.set_state(State::Crashed)
+            }
             State::Starting | State::BootstrapStarting => self.server.set_state(State::StartFailed),
             State::Initdb
             | State::InitdbFailed

@@ -7,6 +7,7 @@ use hathi_model::observation::{ControlState, HangStatus, ServerStatus};
 use hathi_model::ports::Postgres;
 use hathi_model::upstream::FollowChange;
 use hathi_test_support::stall;
+use rustix::process::Signal;
 use std::time::{Duration, Instant};
 
 /// How long the observation of a frozen server may take. A slow machine needs a part of it to find the postmaster.
@@ -168,6 +169,20 @@ async fn observing_a_frozen_server_keeps_the_deadline() {
         matches!(node.observe().await.server, ServerStatus::Primary { .. })
     })
     .await;
+}
+
+/// Proves PG-311: the state after a stop by hand does not depend on whether the shutdown was observed.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_observed_shutdown_is_no_failed_start() {
+    let node = Node::primary("alpha").await;
+    let postmaster = hathi_process::ProcessId::of(node.postmaster_pid()).unwrap();
+    let checkpointer = hathi_process::checkpointer(postmaster).unwrap();
+    hathi_process::kill(checkpointer, Signal::STOP);
+    hathi_process::kill(postmaster, Signal::INT);
+    eventually("it rejects logins", async || node.observe().await.state == State::Starting).await;
+    hathi_process::kill(checkpointer, Signal::CONT);
+    node.exited().await;
+    assert_eq!(node.observe().await.state, State::Crashed);
 }
 
 /// Proves that the hooks work as the guard needs them: they are called first, at each start and end.
