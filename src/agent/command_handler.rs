@@ -4,6 +4,7 @@ use crate::active_config::{ActiveConfig, DocumentIssues};
 use crate::peers::HttpPeers;
 use crate::publisher::Publisher;
 use crate::refused_change::{is_refused_whole, path_of, refused_paths, replaced_by_defaults};
+use crate::secret_service::SecretService;
 use hathi_api::{AgentCommand, ConfigOutcome};
 use hathi_dcs::{ClusterView, DcsError, Deadline, Expect, Failover, Freshness, boottime};
 use hathi_ha::events::Events;
@@ -40,6 +41,7 @@ pub struct CommandHandler {
     pub publisher: Arc<Publisher>,
     pub configuration: Arc<ActiveConfig>,
     pub reload_requests: Arc<Notify>,
+    pub secrets: Arc<SecretService>,
 }
 
 /// Executes commands until all senders are gone.
@@ -87,6 +89,11 @@ impl CommandHandler {
             }
             AgentCommand::ReadUpgradeBundle { request, reply } => {
                 let _ = reply.send(self.upgrader.serve_piece(request.into()).await);
+            }
+            AgentCommand::Secret { request, caller, address, reply } => {
+                let response = self.secrets.respond(request, &caller, address).await;
+                self.events.post(Event::Poke("reload"));
+                let _ = reply.send(response);
             }
             AgentCommand::ShowSettings { reply } => {
                 let _ = reply.send(self.configuration.effective_values().await);

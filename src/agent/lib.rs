@@ -32,6 +32,7 @@ mod refused_change;
 mod replacement;
 mod routers;
 mod run;
+mod secret_service;
 mod startup_checks;
 pub(crate) mod systemd_watchdog;
 mod upgrade_service;

@@ -16,6 +16,7 @@ use crate::peers::HttpPeers;
 use crate::publisher::Publisher;
 use crate::replacement::{self, Replacement};
 use crate::routers::FollowingRouters;
+use crate::secret_service::SecretService;
 use crate::systemd_watchdog;
 use crate::{namesakes, problem_monitor, startup_checks};
 use hathi_api::{self as api, Snapshot};
@@ -35,6 +36,7 @@ use hathi_postgres::{self as postgres, LocalPostgres, PostmasterHooks};
 use hathi_process::memory_trim;
 use hathi_process::systemd::notify;
 use hathi_rest::client::{ClientSettings, HttpClient};
+use hathi_secret::{Keyring, NodeFile};
 use hathi_upgrade::LocalUpgrader;
 use hathi_watchdog::{KernelWatchdog, LinuxDriver};
 use std::path::PathBuf;
@@ -113,6 +115,8 @@ pub async fn run(
     }
     let (promise_guard, agent_metrics) = (first.promise_guard.clone(), first.agent_metrics.clone());
     let pausing_routers = first.pausing_routers.clone();
+    let keyring = first.keyring.clone();
+    read_secrets(&keyring, file.as_deref());
     let deduplicates = local.log.deduplicate_heartbeat_logs;
     let (publisher, snapshot) = Publisher::new(first, deduplicates, log.clone(), events.clone());
     let publisher = Arc::new(publisher);
@@ -125,7 +129,6 @@ pub async fn run(
     postgres.data_dir.hold_lock(data_dir_lock);
     let dcs = hathi_stores::open(
         &local.dcs,
-        file.as_deref(),
         Scope::clone(&local.scope),
         local.name.clone(),
         settings.timing,
@@ -159,7 +162,7 @@ pub async fn run(
             on_change: Box::new(move |settings, dynamic| {
                 of_changes.change(|snapshot| snapshot.set_settings(settings, dynamic));
             }),
-            on_reload: reload_handler(log, peers.clone(), publisher.clone()),
+            on_reload: reload_handler(log, peers.clone(), publisher.clone(), (keyring.clone(), file.clone())),
         },
     ));
     publisher.set_configuration(&active_config);
@@ -227,6 +230,15 @@ pub async fn run(
         configuration: active_config.clone(),
         upgrader: upgrader.clone(),
         reload_requests: Arc::default(),
+        secrets: Arc::new(SecretService {
+            path: file.clone(),
+            environment: environment.clone(),
+            keyring,
+            dcs: dcs.clone(),
+            postgres: postgres.clone(),
+            configuration: active_config.clone(),
+            turn: Default::default(),
+        }),
     };
     tasks.spawn(
         "reloads",
@@ -402,17 +414,24 @@ fn start_guard(local: &Local) -> Result<GuardPorts, AgentError> {
     }
 }
 
-/// Returns what applies the sections `log` and `ctl` of a file that was read again. On an error nothing changes.
+/// Accepts the secret of the agent's file, or none if the file has none. (PKG-141)
+fn read_secrets(keyring: &Keyring, file: Option<&std::path::Path>) {
+    keyring.use_file(file.and_then(|file| NodeFile::read(file).ok()).as_ref());
+}
+
+/// Returns what applies the secret and the sections `log` and `ctl` of a file that was read again. On an error nothing changes.
 /// (CFG-072)
 fn reload_handler(
     log: Arc<dyn LogControl>,
     peers: Arc<HttpPeers>,
     publisher: Arc<Publisher>,
+    (keyring, file): (Arc<Keyring>, Option<PathBuf>),
 ) -> OnReload {
     Box::new(move |local| {
         let client = HttpClient::new(&client_settings(local)).map_err(|why| why.to_string())?;
         log.apply(&local.log).map_err(|why| format!("log.dir: {why}"))?;
         peers.use_client(client);
+        read_secrets(&keyring, file.as_deref());
         publisher.set_deduplication(local.log.deduplicate_heartbeat_logs);
         Ok(())
     })

@@ -7,7 +7,10 @@
 use hathi_model::command::MemberCommand;
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use hathi_model::observation::Observation;
+use hathi_secret::Caller;
+use hathi_secret::channel::{Request, Response};
 use serde_json::{Map, Value};
+use std::net::IpAddr;
 use tokio::sync::oneshot;
 
 /// One command of a client, with its reply channel. If the agent drops the channel, the client gets
@@ -50,6 +53,8 @@ pub enum AgentCommand {
     /// should publish the observation, too. At most one such command is in progress at any time.
     /// (REST-452)
     FreshStatus { reply: oneshot::Sender<Observation> },
+    /// A request of the client at `address`, which has proved the cluster's secret or a token. (PKG-140)
+    Secret { request: Request, caller: Caller, address: IpAddr, reply: oneshot::Sender<Response> },
     /// Read the local configuration again. (REST-240)
     Reload { reply: oneshot::Sender<()> },
 }

@@ -96,6 +96,8 @@ pub struct Snapshot {
     pub promise_guard: Arc<PromiseGuard>,
     /// What this member answers to heartbeats; shared by all snapshots. (REST-570)
     pub heartbeats: Arc<Heartbeats>,
+    /// The secrets and the tokens that the agent accepts; shared by all snapshots. (PKG-140)
+    pub keyring: Arc<hathi_secret::Keyring>,
     /// This primary hears neither its standbys nor the DCS, and may have a successor. (HA-425)
     pub is_isolated: bool,
     /// The watchdog is required and does not work. (REST-100)
@@ -175,6 +177,7 @@ impl Snapshot {
             failsafe_until: None,
             promise_guard: Arc::default(),
             heartbeats: Arc::default(),
+            keyring: Arc::default(),
             is_isolated: false,
             watchdog_failed: false,
             abandoned_timeline: None,

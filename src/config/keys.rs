@@ -13,6 +13,7 @@ log.type log.level log.traceback_level log.format log.dateformat log.static_fiel
 log.max_queue_size log.dir log.file_size log.file_num log.mode log.loggers.**
 log.deduplicate_heartbeat_logs
 restapi.listen restapi.connect_address restapi.authentication.username
+restapi.authentication.previous_password
 restapi.authentication.password restapi.certfile restapi.keyfile restapi.keyfile_password
 restapi.cafile restapi.ciphers restapi.verify_client restapi.allowlist
 restapi.allowlist_include_members restapi.http_extra_headers.** restapi.https_extra_headers.**

@@ -30,6 +30,7 @@ mod ctl;
 mod dcs_url;
 mod document;
 mod dynamic_check;
+mod edit;
 mod effective;
 mod effective_values;
 mod emit;
@@ -65,6 +66,7 @@ pub use ctl::{CtlConfig, load_ctl};
 pub use dcs_url::DcsUrl;
 pub use document::merge;
 pub use dynamic_check::{check_dynamic, parse_yaml};
+pub use edit::with_value;
 pub use effective::{effective, read_dynamic};
 pub use effective_values::{EffectiveValue, effective_values, with_overrides};
 pub use emit::{to_flow_yaml, to_sorted_yaml, to_yaml};
@@ -84,7 +86,7 @@ pub use open_doors::open_doors;
 pub use parameters::{AGENT_PARAMETERS, RECOVERY_PARAMETERS, shared_value};
 pub use postgresql::LOGIN_OPTIONS;
 pub use reader::Reader;
-pub use secret::{Secret, cluster_secret};
+pub use secret::Secret;
 pub use sections::{
     ConsulConsistency, ConsulSection, ConsulService, DcsSection, EtcdSection, EtcdSrv,
     KubernetesPort, KubernetesSection, RaftSection, RedisSection, RedisSentinels, RedisTlsSection,

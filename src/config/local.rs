@@ -82,6 +82,8 @@ pub struct RestConfig {
     /// `listen` unless given.
     pub connect_address: Address,
     pub authentication: Option<BasicAuth>,
+    /// A second password of that user, which is accepted while the password changes. (PKG-148)
+    pub previous_password: Option<Secret>,
     /// The server's certificate. If it is set, the API accepts only TLS.
     pub certfile: Option<PathBuf>,
     /// `None`: `certfile` contains the key.
@@ -127,6 +129,7 @@ impl RestConfig {
             connect_address: Address { host, port: listen.port },
             listen,
             authentication: None,
+            previous_password: None,
             certfile: None,
             keyfile: None,
             keyfile_password: None,

@@ -22,8 +22,3 @@ impl fmt::Debug for Secret {
         f.write_str("***")
     }
 }
-
-/// Returns the cluster's secret, which `hathi init` writes into a comment of each node's file. (PKG-042)
-pub fn cluster_secret(file_text: &str) -> Option<&str> {
-    file_text.lines().find_map(|line| line.strip_prefix("# secret: ")).map(str::trim)
-}

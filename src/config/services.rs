@@ -54,6 +54,7 @@ pub(super) fn restapi(section: &Reader<'_>) -> Option<RestConfig> {
     Some(RestConfig {
         connect_address: connect_address.unwrap_or(Some(default.connect_address))?,
         authentication: login(section),
+        previous_password: section.get("authentication").get("previous_password").secret(),
         certfile: section.get("certfile").file(),
         keyfile: section.get("keyfile").file(),
         keyfile_password: section.get("keyfile_password").secret(),

@@ -316,6 +316,13 @@ pub fn endpoint(api_url: &str, path: &str) -> Option<String> {
     Some(format!("{scheme}://{authority}/{}", path.trim_start_matches('/')))
 }
 
+/// Returns the host and the port of a member's `api_url`.
+pub fn address_of(api_url: &str) -> Option<hathi_config::Address> {
+    let uri: Uri = api_url.parse().ok()?;
+    let default_port = if uri.scheme_str() == Some("https") { 443 } else { 80 };
+    hathi_config::Address::parse(uri.authority()?.as_str(), Some(default_port))
+}
+
 /// Builds the TLS configuration. Members' certificates are verified only with `ctl.certfile`, and
 /// then by their chain, whatever name they carry. Without it, responses over https are trusted no
 /// more than over plain http. (REST-349, REST-494)

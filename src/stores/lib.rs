@@ -4,7 +4,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 use hathi_config::{Address, DcsSection, RaftSection, WitnessConfig};
-use hathi_dcs::{Dcs, EmbeddedStore, Invitation, MemberName, Scope, Timing};
+use hathi_dcs::{Dcs, EmbeddedStore, MemberName, Scope, Timing};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -42,28 +42,20 @@ pub enum DcsFactoryError {
 const TOOL: &str = "hathi-ctl";
 
 /// Creates the DCS client of an agent. With the embedded store, this starts the agent's member of the
-/// store, which invites new nodes if the agent's `file` has the cluster's secret. (CFG-006, DCS-346)
+/// store. (CFG-006)
 ///
 /// # Errors
 /// The operator has to correct something; trying again does not help.
 pub async fn open(
     section: &DcsSection,
-    file: Option<&Path>,
     scope: Scope,
     me: MemberName,
     timing: Timing,
 ) -> Result<Arc<dyn Dcs>, DcsFactoryError> {
     #[cfg(feature = "raft")]
     if let DcsSection::Raft(raft) = section {
-        let invitation = file.and_then(|file| {
-            let secret =
-                hathi_config::cluster_secret(&std::fs::read_to_string(file).ok()?)?.to_owned();
-            Some(hathi_raft::InvitationSource { secret, file: file.to_owned() })
-        });
-        let config = hathi_raft::RaftConfig { invitation, ..raft_config(raft) };
-        return Ok(hathi_raft::RaftStore::start(config, scope, me, timing).await?);
+        return Ok(hathi_raft::RaftStore::start(raft_config(raft), scope, me, timing).await?);
     }
-    let _ = file;
     connect(section, scope, me, timing)
 }
 
@@ -199,18 +191,6 @@ pub fn administer(
     without_raft((raft, scope))
 }
 
-/// Asks the member of the embedded store at `host:port` for what a new node needs, with the cluster's secret or a
-/// token. (DCS-346)
-///
-/// # Errors
-/// One line for the operator.
-pub async fn fetch_invitation(address: &str, credential: &str) -> Result<Invitation, String> {
-    #[cfg(feature = "raft")]
-    return hathi_raft::fetch_invitation(address, credential).await;
-    #[cfg(not(feature = "raft"))]
-    without_raft((address, credential)).map_err(|why| why.to_string())
-}
-
 /// Makes the data directory of the embedded store's first and only member, for this user and group. (DCS-347)
 ///
 /// # Errors
@@ -220,17 +200,6 @@ pub fn prepare_first_member(dir: &Path, owner: Option<(u32, u32)>) -> std::io::R
     return hathi_raft::prepare_first_member(dir, owner);
     #[cfg(not(feature = "raft"))]
     without_raft((dir, owner)).map_err(std::io::Error::other)
-}
-
-/// Returns a token for [`fetch_invitation`] that ends at `end`, in seconds since 1970.
-///
-/// # Errors
-/// One line for the operator.
-pub fn make_token(secret: &str, end: i64) -> Result<String, String> {
-    #[cfg(feature = "raft")]
-    return hathi_raft::make_token(secret, end);
-    #[cfg(not(feature = "raft"))]
-    without_raft((secret, end)).map_err(|why| why.to_string())
 }
 
 #[cfg(not(feature = "raft"))]

@@ -1,6 +1,6 @@
 //! What an operator's tool learns about the servers of a DCS, and does to those of the embedded store.
 
-use crate::{ClusterView, DcsError, Deadline, StoreRecord, StoreServer};
+use crate::{ClusterView, DcsError, Deadline, StoreServer};
 use async_trait::async_trait;
 use serde::Serialize;
 
@@ -27,15 +27,6 @@ impl ServerStatus {
     }
 }
 
-/// What a member of the embedded store tells a node that wants to join. (DCS-346)
-#[derive(Clone, Debug)]
-pub struct Invitation {
-    /// The member's configuration file as it is now, with its passwords.
-    pub configuration: String,
-    /// The present members.
-    pub store: StoreRecord,
-}
-
 /// Changes of the embedded store's members. Each call returns by `by`, and can be repeated after any error.
 #[async_trait]
 pub trait EmbeddedStore: Send + Sync {
@@ -54,4 +45,11 @@ pub trait EmbeddedStore: Send + Sync {
     /// # Errors
     /// `NotRetriable`: that member is in touch with a majority.
     async fn recover(&self, by: Deadline) -> Result<(), DcsError>;
+
+    /// Has the first configured member, a witness, use these passwords from now on, also after a restart. With none it
+    /// only tells that it could. (PKG-147)
+    ///
+    /// # Errors
+    /// `NotRetriable`: that member is no witness, or cannot keep them.
+    async fn set_witness_passwords(&self, passwords: &[String], by: Deadline) -> Result<(), DcsError>;
 }

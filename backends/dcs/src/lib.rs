@@ -66,7 +66,7 @@ pub mod conformance;
 
 #[cfg(feature = "timer")]
 pub use crate::boottime_timer::{BoottimeTimer, TimerHandle};
-pub use admin::{EmbeddedStore, Invitation, ServerStatus};
+pub use admin::{EmbeddedStore, ServerStatus};
 pub use error::{DcsError, with_causes};
 pub use names::{Lsn, MemberName, Scope, SystemId, Timeline, Version};
 pub use records::{

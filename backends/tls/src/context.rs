@@ -91,3 +91,16 @@ pub(crate) fn set_identity(
     context.set_private_key(&key).map_err(refused)?;
     chain.into_iter().try_for_each(|one| context.add_extra_chain_cert(one)).map_err(refused)
 }
+
+/// The only suites of TLS 1.3 for a pre-shared key. The system's list may prefer another one, and the key would be
+/// passed over.
+pub const SHARED_KEY_SUITES: &str = "TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256";
+
+/// Copies a pre-shared key or its name into a buffer of OpenSSL's. Returns the number of bytes; 0, which means "no
+/// key", if they do not fit.
+pub fn fill(buffer: &mut [u8], bytes: &[u8]) -> usize {
+    buffer
+        .get_mut(..bytes.len())
+        .map(|start| start.copy_from_slice(bytes))
+        .map_or(0, |()| bytes.len())
+}

@@ -35,7 +35,7 @@ mod server;
 mod tests;
 
 pub use client::{ClientFiles, TlsClient, Verify};
-pub use context::new_context;
+pub use context::{SHARED_KEY_SUITES, fill, new_context};
 pub use files::{FileError, TlsFile, certificates, validity};
 pub use handshake::{HandshakeError, alert, server_end_point};
 pub use https::{ByteStream, HttpsConnector};

@@ -79,8 +79,8 @@ const RESOLVE_LIMIT: Duration = Duration::from_secs(1);
 /// The access rules of one configuration.
 #[derive(Debug)]
 pub struct Access {
-    /// The base64 text that must follow `Basic `.
-    expected_credentials: Option<String>,
+    /// The base64 texts of which one must follow `Basic `; empty: no login is needed.
+    expected_credentials: Vec<String>,
     username: Option<String>,
     networks: Vec<AddressRange>,
     names: Vec<String>,
@@ -91,9 +91,11 @@ pub struct Access {
 
 impl Access {
     pub fn new(config: &RestConfig) -> Self {
-        let expected_credentials = config.authentication.as_ref().map(|credentials| {
-            STANDARD.encode(format!("{}:{}", credentials.username, credentials.password.expose()))
+        let expected_credentials = config.authentication.iter().flat_map(|login| {
+            let passwords = std::iter::once(&login.password).chain(&config.previous_password);
+            passwords.map(|it| STANDARD.encode(format!("{}:{}", login.username, it.expose())))
         });
+        let expected_credentials = expected_credentials.collect();
         let (mut networks, mut names) = (Vec::new(), Vec::new());
         for entry in &config.allowlist {
             match AddressRange::parse(entry) {
@@ -161,11 +163,13 @@ impl Access {
         {
             return Err(AccessDenied::Certificate);
         }
-        let Some(expected_credentials) = &self.expected_credentials else { return Ok(()) };
+        if self.expected_credentials.is_empty() {
+            return Ok(());
+        }
         let credentials = headers.get(AUTHORIZATION).ok_or(AccessDenied::NoCredentials)?;
         let credentials =
             credentials.as_bytes().strip_prefix(b"Basic ").ok_or(AccessDenied::WrongCredentials)?;
-        if constant_time_eq(credentials, expected_credentials.as_bytes()) {
+        if self.expected_credentials.iter().any(|it| constant_time_eq(credentials, it.as_bytes())) {
             Ok(())
         } else {
             Err(AccessDenied::WrongCredentials)

@@ -6,6 +6,7 @@ use crate::routes::read_request::is_readable;
 use crate::server::access::RequestOrigin;
 use crate::server::connection_limit::{ConnectionLimit, ConnectionSlot};
 use crate::server::reloadable_config::ReloadableConfig;
+use crate::server::secret_channel::SecretChannel;
 use crate::server::unix_socket::LocalSocket;
 use crate::server::write_timeout::{Transport, WriteTimeout};
 use futures::FutureExt;
@@ -53,6 +54,7 @@ impl Default for PipeliningLimit {
 /// State that all connections share.
 pub struct ConnectionContext<S> {
     pub service: S,
+    pub secret_channel: SecretChannel,
     pub connections: Arc<ConnectionLimit>,
     pub pipelining: PipeliningLimit,
     pub current: watch::Receiver<ReloadableConfig>,
@@ -112,7 +114,7 @@ pub fn spawn_tcp_acceptors<S: Routes>(
                 match listener.accept().await {
                     Ok((stream, address)) => {
                         context.spawn_connection(|context, slot| async move {
-                            accept_tls(stream, address, context, slot).await;
+                            accept_tcp(stream, address, context, slot).await;
                         });
                         context.yield_when_full(&mut accepted).await;
                     }
@@ -203,6 +205,33 @@ fn ensure_path(uri: &mut Uri) {
     if uri.path_and_query().is_none() {
         let authority = uri.authority().map_or("", |authority| authority.as_str());
         *uri = format!("/{authority}").parse().unwrap_or_default();
+    }
+}
+
+/// Tells the protocols of the port apart by the first byte, and serves the connection.
+async fn accept_tcp<S: Routes>(
+    stream: TcpStream,
+    address: SocketAddr,
+    context: Arc<ConnectionContext<S>>,
+    slot: ConnectionSlot,
+) {
+    let limit = {
+        let current = context.current.borrow();
+        current.tls.as_ref().map_or(current.request_timeout, |_| current.handshake_timeout)
+    };
+    let (mut first, mut closed) = ([0], context.closed.clone());
+    let peeked = tokio::select! {
+        biased;
+        peeked = tokio::time::timeout(limit, stream.peek(&mut first)) => peeked,
+        () = slot.state.evicted() => return,
+        _ = closed.changed() => return,
+    };
+    match peeked {
+        Ok(Ok(1)) if first == [hathi_secret::channel::PREAMBLE] => {
+            context.secret_channel.serve(stream, address.ip().to_canonical(), &slot).await;
+        }
+        Ok(Ok(1)) => accept_tls(stream, address, context, slot).await,
+        _ => {}
     }
 }
 

@@ -9,6 +9,7 @@ pub mod inherited;
 pub mod listen;
 pub mod reloadable_config;
 pub mod response_headers;
+pub mod secret_channel;
 pub mod tls;
 pub mod unix_socket;
 pub mod write_timeout;
@@ -22,6 +23,7 @@ use crate::server::connection_limit::ConnectionLimit;
 use crate::server::error::ApiError;
 use crate::server::listen::ListenError;
 use crate::server::reloadable_config::ReloadableConfig;
+use crate::server::secret_channel::SecretChannel;
 use crate::server::unix_socket::LocalSocket;
 use crate::snapshot::Snapshot;
 use hathi_config::RestConfig;
@@ -128,6 +130,8 @@ impl ApiServer {
         let (config_sender, current) = watch::channel(current);
         let (closing, closed) = watch::channel(false);
         let (alive, mut all_closed) = mpsc::channel::<()>(1);
+        let keyring = snapshot.borrow().keyring.clone();
+        let secret_channel = SecretChannel { keyring, commands: commands.clone() };
         let context = ApiContext {
             responses: ResponseCache::new(snapshot, commands),
             current: current.clone(),
@@ -141,6 +145,7 @@ impl ApiServer {
                 config.max_connections.max(1),
                 Arc::clone(&http_metrics),
             ),
+            secret_channel,
             pipelining: PipeliningLimit::default(),
             current,
             http_metrics,

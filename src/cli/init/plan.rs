@@ -2,8 +2,8 @@
 //! other nodes.
 
 use super::InitArgs;
-use super::secret::ClusterSecret;
 use hathi_config::Address;
+use hathi_secret::ClusterSecret;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 

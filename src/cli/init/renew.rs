@@ -1,12 +1,13 @@
 //! `hathi renew-certificate`: replaces the certificate that `hathi init` made for this node. (PKG-048)
 
-use super::certificates::{Authority, DEFAULT_DAYS};
-use super::secret::ClusterSecret;
+use super::certificates;
+use crate::cli::configuration_file;
 use crate::cli::environment;
 use anyhow::{Context, bail, ensure};
 use hathi_config::DcsSection;
 use hathi_dcs::Deadline;
 use hathi_rest::client::HttpClient;
+use hathi_secret::{Authority, DEFAULT_DAYS, NodeFile};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
@@ -41,12 +42,14 @@ pub fn run(args: &RenewArgs) -> anyhow::Result<()> {
     let shown = args.config.display();
     let (local, _) =
         hathi_config::load(Some(&args.config), &environment(), hathi_stores::COMPILED_STORES)?;
-    let text = std::fs::read_to_string(&args.config).with_context(|| shown.to_string())?;
-    let secret = hathi_config::cluster_secret(&text).with_context(|| {
-        format!("{shown} has no line `# secret:` from `hathi init`; get a certificate from the authority that made the old one")
+    let node = NodeFile::read(&args.config).map_err(|why| {
+        anyhow::anyhow!("{why}; get a certificate from the authority that made the old one")
     })?;
+    if let Some(rotation) = node.rotation() {
+        bail!("`{}` is not finished; run it again first", rotation.kind.command());
+    }
     let cluster = local.scope.scope();
-    let authority = Authority::derive(&ClusterSecret::parse(secret, cluster)?, cluster)?;
+    let authority = Authority::derive(&node.secret, cluster)?;
     let api = &local.restapi;
     let (file, cafile) = (api
         .certfile
@@ -83,9 +86,11 @@ pub fn run(args: &RenewArgs) -> anyhow::Result<()> {
     // PostgreSQL takes a key of its own user only.
     let owner = file.metadata().or_else(|_| args.config.metadata())?;
     if !cafile.exists() {
-        authority.write_certificate(cafile)?;
+        certificates::write_authority(&authority, cafile)?;
     }
-    authority.write_node_file(file, &hosts, args.days, Some((owner.uid(), owner.gid())))?;
+    let chain = if old.is_some() { node.chain()? } else { String::new() };
+    let pem = authority.issue(&hosts, args.days, &chain)?;
+    configuration_file::write(file, &pem, true, Some((owner.uid(), owner.gid())))?;
     println!("Wrote {}, for {}, valid for {} days.", file.display(), hosts.join(", "), args.days);
     match request_reload(&local) {
         Ok(()) => println!("The agent and PostgreSQL are reloading."),

@@ -17,6 +17,7 @@ mod reload;
 mod remove;
 mod restart;
 mod restore;
+mod rotation;
 mod show_config;
 mod standby_cluster;
 mod switchover;
@@ -28,6 +29,7 @@ mod wait;
 
 use crate::connection::Context;
 use crate::outcome::{CtlError, Outcome};
+use hathi_secret::RotationKind;
 
 /// Every command of `hathi ctl`.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -70,6 +72,10 @@ pub enum CtlCommand {
     Restore(restore::RestoreArguments),
     /// Upgrade the cluster to another major version of PostgreSQL
     Upgrade(upgrade::UpgradeArguments),
+    /// Give all nodes new passwords for PostgreSQL's roles, the REST API and the embedded store
+    ChangePasswords(rotation::RotationArguments),
+    /// Give the cluster a new secret, a new certificate authority and new passwords
+    RotateSecret(rotation::RotationArguments),
     /// Make the cluster a standby of another one
     DemoteCluster(standby_cluster::DemoteClusterArguments),
     /// Make a standby cluster independent
@@ -119,6 +125,8 @@ impl CtlCommand {
             Self::Remove(arguments) => remove::run(context, arguments).await,
             Self::Restore(arguments) => restore::run(context, arguments).await,
             Self::Upgrade(arguments) => upgrade::run(context, arguments).await,
+            Self::ChangePasswords(arguments) => rotation::run(context, arguments, RotationKind::Passwords).await,
+            Self::RotateSecret(arguments) => rotation::run(context, arguments, RotationKind::Secret).await,
             Self::DemoteCluster(arguments) => standby_cluster::demote(context, arguments).await,
             Self::PromoteCluster(arguments) => standby_cluster::promote(context, arguments).await,
             Self::Wait(arguments) => wait::run(context, arguments).await,

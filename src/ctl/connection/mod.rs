@@ -4,10 +4,12 @@ mod api_url;
 mod changes;
 mod members;
 mod rest_store;
+mod secret_channel;
 mod server_probe;
 
 pub use changes::ClusterChanges;
 pub use members::{MemberClient, MemberError};
+pub use secret_channel::ask_member;
 
 use crate::console::Console;
 use crate::options::GlobalOptions;

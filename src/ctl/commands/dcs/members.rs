@@ -17,14 +17,6 @@ use std::time::Duration;
 const CHANGE_LIMIT_MS: u64 = 30_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// `dcs token`
-#[derive(Clone, Debug, clap::Args)]
-pub struct TokenArguments {
-    /// Minutes for which the token is valid
-    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u32).range(1..=10_080))]
-    minutes: u32,
-}
-
 /// `dcs remove`
 #[derive(Clone, Debug, clap::Args)]
 pub struct RemoveArguments {
@@ -82,31 +74,6 @@ async fn wait_for_view(
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     None
-}
-
-/// Prints only the token on stdout, so that it can be piped.
-pub fn print_token(context: &Context<'_>, arguments: &TokenArguments) -> Result<Outcome, CtlError> {
-    let address = &raft_section(context)?.self_addr;
-    let text = context
-        .config_file
-        .as_ref()
-        .and_then(|file| std::fs::read_to_string(file).ok())
-        .unwrap_or_default();
-    let secret = hathi_config::cluster_secret(&text).ok_or_else(|| {
-        CtlError::refused(
-            "the file has no line `# secret:`; run this command on a node with PostgreSQL, or if no file is from \
-             `hathi init`, copy one for the new node and name a member in its raft.partner_addrs",
-        )
-    })?;
-    let end = chrono::Utc::now().timestamp() + 60 * i64::from(arguments.minutes);
-    let token = hathi_stores::make_token(secret, end).map_err(CtlError::refused)?;
-    context.console.print_notice(format!(
-        "Until {}, this token gives all passwords of the cluster. On the new node, run: hathi init --join {address}",
-        timestamp::utc(end)
-    ));
-    context.console.print_line(&token);
-    context.console.set_json_field("token", token);
-    Ok(Outcome::Done)
 }
 
 pub async fn remove(

@@ -4,6 +4,7 @@ mod members;
 mod relocate;
 mod snapshot;
 mod status;
+mod token;
 
 use crate::connection::{Cluster, Context};
 use crate::outcome::{CtlError, Outcome};
@@ -13,8 +14,8 @@ use crate::outcome::{CtlError, Outcome};
 pub enum DcsCommand {
     /// Show the servers of the DCS, and how many of them may still fail
     Status(status::StatusArguments),
-    /// Print a token with which `hathi init --join` adds a node
-    Token(members::TokenArguments),
+    /// Print a token with which `hathi init --join` adds a node, or withdraw all tokens
+    Token(token::TokenArguments),
     /// Remove a node from the embedded store, with its record and its slot
     Remove(members::RemoveArguments),
     /// Make this node a store of one, after most machines were lost for good
@@ -44,7 +45,7 @@ impl DcsCommand {
         let cluster: Cluster = context.connect(name).await?;
         match self {
             Self::Status(arguments) => status::run(context, &cluster, arguments).await,
-            Self::Token(arguments) => members::print_token(context, arguments),
+            Self::Token(arguments) => token::run(context, &cluster, arguments).await,
             Self::Remove(arguments) => members::remove(context, &cluster, arguments).await,
             Self::Recover(arguments) => members::recover(context, &cluster, arguments).await,
             Self::Save(arguments) => snapshot::save(context, &cluster, arguments).await,

@@ -1,0 +1,143 @@
+//! Answers the requests that need the cluster's secret or a token. (PKG-141 … PKG-145)
+
+use crate::active_config::ActiveConfig;
+use hathi_dcs::{Dcs, Deadline, Freshness};
+use hathi_postgres::LocalPostgres;
+use hathi_secret::channel::{Invitation, Request, Response};
+use hathi_secret::{Caller, Keyring, NodeFile, Rotation, RotationStep, SecretError};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Time limit in milliseconds for reading the store.
+const LOAD_LIMIT_MS: u64 = 3_000;
+/// Time limit for the work on the files.
+const DISK_LIMIT: Duration = Duration::from_secs(10);
+/// A password in one of these variables would override the new one in the file.
+const PASSWORD_VARIABLES: [&str; 6] = [
+    "PATRONI_RESTAPI_PASSWORD",
+    "PATRONI_CTL_PASSWORD",
+    "PATRONI_RAFT_PASSWORD",
+    "PATRONI_SUPERUSER_PASSWORD",
+    "PATRONI_REPLICATION_PASSWORD",
+    "PATRONI_REWIND_PASSWORD",
+];
+
+/// Executes one such request at a time.
+pub struct SecretService {
+    /// The agent's configuration file.
+    pub path: Option<PathBuf>,
+    pub environment: hathi_config::Environment,
+    pub keyring: Arc<Keyring>,
+    pub dcs: Arc<dyn Dcs>,
+    pub postgres: LocalPostgres,
+    pub configuration: Arc<ActiveConfig>,
+    pub turn: tokio::sync::Mutex<()>,
+}
+
+async fn on_disk<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, SecretError> + Send + 'static,
+) -> Result<T, SecretError> {
+    let done = tokio::time::timeout(DISK_LIMIT, tokio::task::spawn_blocking(work)).await;
+    done.ok().and_then(Result::ok).ok_or(SecretError("its disk does not answer".to_owned()))?
+}
+
+impl SecretService {
+    /// Returns the response for the client at `address`. The log says who got or changed what.
+    pub async fn respond(&self, request: Request, caller: &Caller, address: IpAddr) -> Response {
+        let _turn = self.turn.lock().await;
+        self.execute(request, caller, address).await.unwrap_or_else(|SecretError(why)| {
+            tracing::warn!("a request of {address} with {caller} is refused: {why}");
+            Response::Refused(why)
+        })
+    }
+
+    /// Reads the file, and accepts its secrets from now on.
+    async fn read_file(&self) -> Result<NodeFile, SecretError> {
+        let path = self.path.clone().unwrap_or_default();
+        let file = on_disk(move || NodeFile::read(&path)).await?;
+        self.keyring.use_file(Some(&file));
+        Ok(file)
+    }
+
+    async fn execute(
+        &self,
+        request: Request,
+        caller: &Caller,
+        address: IpAddr,
+    ) -> Result<Response, SecretError> {
+        let file = self.read_file().await?;
+        if !self.keyring.accepts(caller) {
+            return Err(SecretError("this secret or token is no longer valid".to_owned()));
+        }
+        match request {
+            Request::Invite => {
+                let invitation = self.invite(file).await?;
+                tracing::warn!("{address} has fetched this node's file and its passwords, with {caller}");
+                Ok(Response::Invitation(invitation))
+            }
+            _ if caller.is_token => Err(SecretError("a token allows only to join".to_owned())),
+            Request::ListHosts => on_disk(move || file.hosts()).await.map(Response::Names),
+            Request::AddToken { token, seconds } => {
+                let name = hathi_secret::credential_name(&token);
+                self.keyring.add_token(token, Deadline::in_ms(1_000 * u64::from(seconds)))?;
+                tracing::info!("{address} has made the token {name}, which is valid for {seconds} s");
+                Ok(Response::Done)
+            }
+            Request::RevokeTokens => {
+                let names = self.keyring.revoke_tokens();
+                tracing::info!("{address} has withdrawn all tokens: [{}]", names.join(", "));
+                Ok(Response::Names(names))
+            }
+            Request::Rotate { rotation, step } => self.rotate(file, rotation, step, address).await,
+        }
+    }
+
+    async fn invite(&self, file: NodeFile) -> Result<Invitation, SecretError> {
+        // The file has the next secrets then, which the old ones must not fetch.
+        if let Some(rotation) = file.rotation() {
+            let command = rotation.kind.command();
+            return Err(SecretError(format!("no node can join until `{command}` is finished")));
+        }
+        let view = self.dcs.load(Freshness::Latest, Deadline::in_ms(LOAD_LIMIT_MS)).await;
+        let view = view.map_err(|why| SecretError(why.to_string()))?;
+        let members = view.members.iter().filter_map(|member| {
+            let address = hathi_rest::client::address_of(member.data.api_url.as_deref()?)?;
+            Some((member.name.to_string(), address.to_string()))
+        });
+        let (members, store) = (members.collect(), view.store.clone());
+        on_disk(move || Ok(Invitation { chain: file.chain()?, configuration: file.text, members, store }))
+            .await
+    }
+
+    async fn rotate(
+        &self,
+        file: NodeFile,
+        rotation: Rotation,
+        step: RotationStep,
+        address: IpAddr,
+    ) -> Result<Response, SecretError> {
+        if let Some(name) = PASSWORD_VARIABLES.iter().find(|name| self.environment.contains_key(**name)) {
+            return Err(SecretError(format!("its agent has {name}; write that password into its file")));
+        }
+        let (path, environment) = (self.path.clone(), self.environment.clone());
+        let command = rotation.kind.command();
+        let needs_reload = on_disk(move || {
+            // An edit that the reload would refuse must show before the file is changed.
+            hathi_config::load(path.as_deref(), &environment, hathi_stores::COMPILED_STORES)
+                .map_err(|why| SecretError(why.to_string()))?;
+            file.rotate(&rotation, step)
+        });
+        if needs_reload.await? {
+            self.read_file().await?;
+            self.configuration.reload().await.map_err(SecretError)?;
+            tracing::info!("{address} runs `{command}`: this node has taken the step {step:?}");
+        }
+        let awaited = self.postgres.server.active_settings.awaited_passwords();
+        Ok(match step == RotationStep::Confirm && !awaited.borrow().is_empty() {
+            true => Response::NotYet("its PostgreSQL does not have the new passwords".to_owned()),
+            false => Response::Done,
+        })
+    }
+}

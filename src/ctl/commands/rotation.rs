@@ -1,0 +1,185 @@
+//! `rotate-secret` and `change-passwords`: lead all nodes through the steps of a rotation. (PKG-143 … PKG-148)
+//!
+//! The command keeps no state. This node is the first to learn the new secrets and the last to finish, so its file has
+//! an interrupted rotation for as long as any other file does, and each step can be taken again.
+
+use crate::connection::{Cluster, Context, ask_member, dcs_error};
+use crate::operations::ongoing_operation::OngoingOperation;
+use crate::outcome::{CtlError, Outcome};
+use hathi_config::{DcsSection, RaftSection, Secret};
+use hathi_dcs::{ClusterView, Deadline, Scope};
+use hathi_secret::channel::{Request, Response};
+use hathi_secret::{ClusterSecret, NodeFile, Rotation, RotationKind, RotationStep};
+use std::time::Duration;
+
+/// Time limit in milliseconds for one step of one node. A standby has to replay the new passwords.
+const STEP_LIMIT_MS: u64 = 60_000;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// `rotate-secret`, `change-passwords`
+#[derive(Clone, Debug, clap::Args)]
+pub struct RotationArguments {
+    /// Do not ask
+    #[arg(long)]
+    force: bool,
+}
+
+/// Begins a rotation, or continues the one that this node's file has.
+pub async fn run(
+    context: &Context<'_>,
+    arguments: &RotationArguments,
+    kind: RotationKind,
+) -> Result<Outcome, CtlError> {
+    let console = context.console;
+    let file = context.node_file("other clusters change their passwords by hand, as the book shows")?;
+    let cluster = context.connect(&file.cluster).await?;
+    let view = cluster.load_view().await?;
+    let rotation = match file.rotation() {
+        Some(begun) if begun.kind == kind => begun.clone(),
+        Some(begun) => {
+            let command = begun.kind.command();
+            return Err(CtlError::refused(format!("`{command}` is not finished; run it again first")));
+        }
+        None => Rotation {
+            kind,
+            seed: ClusterSecret::generate().map_err(|why| CtlError::refused(why.0))?,
+            changes_roles: !crate::model::dynamic_settings::is_standby_cluster(&view),
+        },
+    };
+    let run = RotationRun { context, cluster: &cluster, file: &file, rotation };
+    let nothing_changed = |why| CtlError::refused(format!("{why}; nothing was changed"));
+    run.take_step(RotationStep::Check).await.map_err(nothing_changed)?;
+
+    let what = match kind {
+        RotationKind::Passwords => "new passwords",
+        RotationKind::Secret => "a new secret, a new authority and new passwords",
+    };
+    let nodes = node_names(&view).join(", ");
+    let question = format!("Give {nodes} {what}? Any other node will be locked out.");
+    if !arguments.force && !console.confirm(&question).await? {
+        return Err(CtlError::refused("nothing was changed"));
+    }
+    let advice = format!("the cluster keeps working; to finish, run `{}` on this node again", kind.command());
+    let operation = OngoingOperation::new(format!("Interrupted: {advice}."));
+    let result = run.take_steps().await;
+    operation.finish();
+    result.map_err(|why| CtlError::refused(format!("{why}; {advice}")))?;
+    console.print_line(format!("{} has {what}.", cluster.name));
+    let path = context.config_file.clone().unwrap_or_default();
+    console.print_line(format!(
+        "Give the passwords in {} to your own programs that use them, such as `hathi route`.",
+        path.display()
+    ));
+    if let Some((_, authority)) = file.tls_files().filter(|_| kind == RotationKind::Secret) {
+        console.print_line(format!(
+            "Copy {} to your clients and balancers. Their old copy still works, but it also trusts whoever has the old secret.",
+            authority.display()
+        ));
+    }
+    Ok(Outcome::Done)
+}
+
+fn node_names(view: &ClusterView) -> Vec<String> {
+    let witnesses = view.store.iter().flat_map(|store| &store.servers).filter(|it| it.is_witness);
+    let members = view.members.iter().map(|member| member.name.to_string());
+    members.chain(witnesses.map(|witness| witness.name.clone())).collect()
+}
+
+/// One run of the command.
+struct RotationRun<'a> {
+    context: &'a Context<'a>,
+    cluster: &'a Cluster,
+    /// This node's file, as it was before the run.
+    file: &'a NodeFile,
+    rotation: Rotation,
+}
+
+impl RotationRun<'_> {
+    async fn take_steps(&self) -> Result<(), String> {
+        let of_roles = match self.rotation.changes_roles {
+            true => "PostgreSQL has them.",
+            false => "The roles of PostgreSQL keep their passwords, because this is a standby cluster.",
+        };
+        for (step, report) in [
+            (RotationStep::Prepare, "All nodes accept the new passwords."),
+            (RotationStep::Switch, "All nodes use them."),
+            (RotationStep::Confirm, of_roles),
+            (RotationStep::Finish, "No node accepts the old ones any more."),
+        ] {
+            self.take_step(step).await?;
+            self.context.console.print_line(report);
+        }
+        Ok(())
+    }
+
+    /// Has each node take the step, one after the other. The nodes are looked up again for each step, so that one that
+    /// has come or gone in the meantime stops the run.
+    async fn take_step(&self, step: RotationStep) -> Result<(), String> {
+        let view = self.cluster.load_view().await.map_err(|why| why.to_string())?;
+        let own = hathi_config::python_text(&self.file.document["name"]);
+        let servers = || view.store.iter().flat_map(|store| &store.servers);
+        let databases = servers().filter(|server| !server.is_witness).map(|server| &server.name);
+        let has_no_record = |name: &&String| view.members.iter().all(|it| it.name.as_str() != *name);
+        if let Some(name) = databases.chain([&own]).find(has_no_record) {
+            return Err(format!("{name} does not run; start it, or remove it with `hathi ctl dcs remove {name}`"));
+        }
+        if view.leader_name().is_none() {
+            return Err("the cluster has no leader, which must change the roles".to_owned());
+        }
+        let mut members: Vec<_> = view.members.iter().collect();
+        members.sort_by_key(|member| (member.name.as_str() == own) == (step == RotationStep::Finish));
+
+        // A witness must have finished before this node has, like every other node.
+        let witnesses = servers().filter(|server| server.is_witness).collect::<Vec<_>>();
+        if step == RotationStep::Finish {
+            self.tell_witnesses(&witnesses, step).await?;
+        }
+        let mut credentials = self.file.credentials();
+        credentials.push(self.rotation.seed.text(&self.file.cluster));
+        let request = Request::Rotate { rotation: self.rotation.clone(), step };
+        for member in members {
+            let by = Deadline::in_ms(STEP_LIMIT_MS);
+            while let Response::NotYet(why) = ask_member(member, &credentials, &request, by).await? {
+                if by.left() < 10 * POLL_INTERVAL {
+                    return Err(format!("{}: {why}; the log of the leader says why", member.name));
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+        match step {
+            RotationStep::Check | RotationStep::Prepare => self.tell_witnesses(&witnesses, step).await,
+            RotationStep::Switch | RotationStep::Confirm | RotationStep::Finish => Ok(()),
+        }
+    }
+
+    /// A witness has no secret and no REST API, so it gets the store's password through the store's port. (PKG-147)
+    async fn tell_witnesses(
+        &self,
+        witnesses: &[&hathi_dcs::StoreServer],
+        step: RotationStep,
+    ) -> Result<(), String> {
+        let Some(DcsSection::Raft(raft)) = &self.context.config.dcs else { return Ok(()) };
+        let new = self.rotation.store_password();
+        let old = raft.password.iter().chain(&raft.previous_password).find(|it| it.expose() != new);
+        let passwords: Vec<String> = match step {
+            RotationStep::Check => Vec::new(),
+            RotationStep::Finish => vec![new.clone()],
+            _ => old.map(|old| old.expose().to_owned()).into_iter().chain([new.clone()]).collect(),
+        };
+        for witness in witnesses {
+            let failed = |why: &dyn std::fmt::Display| format!("the witness {}: {why}", witness.name);
+            let section = RaftSection {
+                self_addr: hathi_config::Address::parse(&witness.address, None).ok_or_else(|| failed(&"no address"))?,
+                partner_addrs: Vec::new(),
+                password: old.cloned(),
+                previous_password: Some(Secret::new(&new)),
+                ..raft.clone()
+            };
+            let scope = Scope::new(&self.context.config.namespace, &self.cluster.name);
+            let store = hathi_stores::administer(&section, scope).map_err(|why| failed(&why))?;
+            let told = store.set_witness_passwords(&passwords, self.cluster.deadline()).await;
+            told.map_err(|why| failed(&dcs_error(why)))?;
+        }
+        Ok(())
+    }
+}
