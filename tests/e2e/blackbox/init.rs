@@ -1,6 +1,7 @@
 //! `hathi init` as an ordinary user, with a home directory and a loopback address for each machine.
 
 mod old_store;
+mod rotation;
 
 use hathi_test_support::process::{Process, signal_pid, tail};
 use hathi_test_support::{Etcd, EtcdVersion, leftovers, osuser, ports, program, stall, wait, yaml};
@@ -195,7 +196,7 @@ struct Nodes {
 impl Nodes {
     /// Runs `hathi init --join` on machine `on`, with the address of machine `address`.
     fn init(&self, on: usize, address: usize, more: &str, input: &str) -> Result<String, String> {
-        let member = format!("127.0.0.{}:{}", self.primary + 1, self.machines.raft_port);
+        let member = format!("127.0.0.{}:{}", self.primary + 1, self.machines.api_port);
         let line = format!("hathi init --join {member} --address 127.0.0.{} -y", address + 1);
         self.machines.run(on, &format!("{line} {more}"), input)
     }

@@ -99,10 +99,16 @@ async fn passwords_and_nodes() {
     machines.write(1, "/mnt/secret", token.lines().last().unwrap()).await;
     machines.follow(&mut page, "Add a witness", &[5]).await;
     machines.shows(1, "hathi ctl dcs status", "4 of 4 voters").await;
+    machines.follow(&mut page, "Withdraw the tokens", &[1]).await;
+    // The witness's file belongs to root, and only that machine's unit can read it.
+    machines.run(2, "hathi ctl change-passwords --force").await;
+    machines.run(5, "hathi witness --check /etc/hathi/main.yml").await;
 }
 
 async fn change_passwords(machines: &Machines) {
     let mut page = Runbook::open("change-passwords.md");
+    machines.follow(&mut page, "Change all passwords", &[2]).await;
+    machines.follow(&mut page, "Replace the secret", &[3]).await;
     machines.edit_and_follow(&mut page, "Change the PostgreSQL passwords", &ALL).await;
     let log_in = "PGPASSWORD=NEW-REWIND-PASSWORD psql -h 10.0.0.1 -U rewind_user postgres -c ''";
     machines.shows(2, log_in, "").await;
