@@ -20,21 +20,20 @@ impl GoneMembers {
         self.0.values_mut().for_each(|since| *since = since.or(Some(now)));
         self.0.extend(view.members.iter().map(|member| (member.name.clone(), None)));
         // The embedded store knows better.
-        let what = match &view.store {
-            Some(store) => {
-                return Vec::from_iter(
-                    store.problem().map(|what| Problem::new(ProblemKind::DcsVoters, &what)),
-                );
-            }
-            None => self.0.iter().filter_map(|(name, since)| {
-                let since = (*since)?;
-                let is_starting = view.pending_pods.is_some() && now - since < POD_START_SECONDS;
-                let is_planned = is_starting || view.is_removed(&name.slot_name());
-                (!is_planned).then(|| format!("{name} is gone since {}", timestamp::utc(since)))
-            }),
-        };
-        let what = what.collect::<Vec<_>>().join(", ");
-        Vec::from_iter((!what.is_empty()).then(|| Problem::new(ProblemKind::MemberGone, &what)))
+        if let Some(store) = &view.store {
+            let problem = |what: String| Problem::gone(ProblemKind::DcsVoters, &what, &store.gone_names());
+            return Vec::from_iter(store.problem().map(problem));
+        }
+        let gone = self.0.iter().filter_map(|(name, since)| {
+            let since = (*since)?;
+            let is_starting = view.pending_pods.is_some() && now - since < POD_START_SECONDS;
+            let is_planned = is_starting || view.is_removed(&name.slot_name());
+            (!is_planned)
+                .then(|| (name.as_str(), format!("{name} is gone since {}", timestamp::utc(since))))
+        });
+        let (names, clauses): (Vec<_>, Vec<_>) = gone.unzip();
+        let problem = || Problem::gone(ProblemKind::MemberGone, &clauses.join(", "), &names);
+        Vec::from_iter((!names.is_empty()).then(problem))
     }
 }
 
@@ -69,6 +68,21 @@ mod tests {
                 "{now}"
             );
         }
+    }
+
+    /// Proves CTL-723, and HA-710 (the problem ends).
+    #[test]
+    fn the_advice_names_the_command_that_ends_the_problem() {
+        let mut gone = GoneMembers::default();
+        let mut problems = |key: &str, value: &str| {
+            let mut view = ViewBuilder::default();
+            view.put(key, value, Version(1));
+            view.put("status", r#"{"retain_slots":["db_2"]}"#, Version(1));
+            gone.problems(&view.build(), 0)
+        };
+        assert_eq!(problems("members/db-2", "{}"), []);
+        assert!(problems("config", "{}")[0].advice.contains("`hathi ctl dcs remove db-2`"));
+        assert_eq!(problems("config", r#"{"removed_members":{"db-2":{"at":""}}}"#), []);
     }
 
     /// Proves HA-391 (Kubernetes).

@@ -29,6 +29,7 @@ pub mod peers;
 mod problem_monitor;
 mod publisher;
 mod refused_change;
+mod removal;
 mod replacement;
 mod routers;
 mod run;

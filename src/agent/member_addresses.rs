@@ -33,11 +33,16 @@ impl Admitted {
     ) -> BTreeSet<IpAddr> {
         self.0.retain(|_, (name, at)| {
             now.since(*at) < RETENTION_MS
-                && name.as_ref().is_none_or(|name| !removed.contains(name))
+                && name.as_ref().is_none_or(|name| !is_among(removed, name))
         });
         self.0.extend(seen.into_iter().map(|(name, address)| (address, (Some(name), now))));
         self.0.keys().copied().collect()
     }
+}
+
+/// A member without a record may have been removed by the name of its slot.
+fn is_among(removed: &[MemberName], name: &MemberName) -> bool {
+    removed.iter().any(|other| other.slot_name() == name.slot_name())
 }
 
 /// Lists the hosts of the members. The embedded store knows a new one before it has a record.
@@ -71,6 +76,7 @@ pub async fn follow(dcs: Arc<dyn Dcs>, configuration: Arc<ActiveConfig>) {
     let at_start = configuration.member_addresses().into_iter();
     let mut admitted = Admitted(at_start.map(|address| (address, (None, boottime()))).collect());
     let (mut changes, mut hosts, mut refresh_at) = (dcs.watch(), BTreeSet::new(), Instant::now());
+    let mut removed = Vec::new();
     loop {
         let next = async {
             tokio::select! {
@@ -79,7 +85,7 @@ pub async fn follow(dcs: Arc<dyn Dcs>, configuration: Arc<ActiveConfig>) {
             }
         };
         let is_due = match timeout_at(refresh_at, next).await {
-            Ok(Some(Change::Member(_) | Change::Store | Change::Everything)) => false,
+            Ok(Some(Change::Member(_) | Change::Store | Change::Config | Change::Everything)) => false,
             Ok(Some(_)) => continue,
             Ok(None) => return,
             Err(_) => true,
@@ -94,10 +100,10 @@ pub async fn follow(dcs: Arc<dyn Dcs>, configuration: Arc<ActiveConfig>) {
         // While the DCS does not answer, no address is dropped.
         let Ok(view) = dcs.load(Freshness::Watched, Deadline::in_ms(2_000)).await else { continue };
         let before = std::mem::replace(&mut hosts, hosts_of(&view));
-        if is_due || hosts != before {
-            let removed = view.store.map(|store| store.removed).unwrap_or_default();
+        let removed_before = std::mem::replace(&mut removed, view.removed_members());
+        if is_due || hosts != before || removed != removed_before {
             let seen =
-                resolve(&hosts).await.into_iter().filter(|(name, _)| !removed.contains(name));
+                resolve(&hosts).await.into_iter().filter(|(name, _)| !is_among(&removed, name));
             configuration
                 .set_member_addresses(admitted.update(seen.collect(), &removed, boottime()))
                 .await;

@@ -17,7 +17,7 @@ use crate::publisher::Publisher;
 use crate::replacement::{self, Replacement};
 use crate::routers::FollowingRouters;
 use crate::systemd_watchdog;
-use crate::{namesakes, problem_monitor, startup_checks};
+use crate::{namesakes, problem_monitor, removal, startup_checks};
 use hathi_api::{self as api, Snapshot};
 use hathi_config::LogControl;
 use hathi_config::{self as config, GuardMode, Local};
@@ -266,6 +266,14 @@ pub async fn run(
     if let Some(line) = startup_checks::check_identity(&local, &view, &observation, source) {
         return Err(AgentError::Fatal(line));
     }
+    let agent = postgres.data_dir.agent_id();
+    let claim = tokio::select! {
+        claim = removal::claim_name(&dcs, &local, view, &observation.data_dir, agent) => claim,
+        () = signals.end() => return Ok(()),
+    };
+    if let Err(why) = claim {
+        return Err(leave_cluster(&ports, why).await);
+    }
     if is_from_patroni_raft && observation.is_primary {
         startup_checks::wait_for_member_records(&dcs).await;
     }
@@ -297,6 +305,7 @@ pub async fn run(
     tasks.spawn("signals", signals.serve(events.clone(), active_config));
     tasks.spawn("namesakes", namesakes::run(peers, notice, snapshot.clone()));
     tasks.spawn("node count", crate::node_count::adjust(dcs.clone(), snapshot.clone()));
+    let removed = removal::wait(&dcs, snapshot.clone());
     let replacement = Replacement {
         file,
         environment,
@@ -329,7 +338,7 @@ pub async fn run(
     ));
     let exit = tokio::select! {
         exit = &mut ha_loop => exit,
-        why = dcs.wait_for_removal() => {
+        why = removed => {
             events.post(Event::Shutdown);
             ha_loop.await;
             LoopExit::Fatal(leave_cluster(&ports, why).await.to_string())
@@ -361,8 +370,8 @@ pub async fn run(
 /// timeout. (HA-475)
 const POD_END_DELAY: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// Stops the PostgreSQL of a member that was removed from the store, also in a pause: the cluster has gone on without
-/// it. (DCS-344)
+/// Stops the PostgreSQL of a member that was removed, also in a pause: the cluster has gone on without it.
+/// (DCS-344, HA-711)
 async fn leave_cluster(ports: &Ports, why: String) -> AgentError {
     use hathi_model::effects::{StopMode, StopProgress, StopRequest, WalReceivers};
     if ports.postgres.observe(Deadline::in_ms(2_000)).await.alive {

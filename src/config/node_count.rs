@@ -24,7 +24,8 @@ pub fn for_size(nodes: usize, voters: usize) -> u32 {
 /// Returns the count that the cluster should have in place of `current`, if that is another one.
 ///
 /// The count rises only for nodes that are seen to run, and falls only for nodes that are known not to count. So a
-/// failure never changes it. Only the embedded store knows of absent nodes; with another store the count never falls.
+/// failure never changes it. Only the embedded store knows of absent nodes; with another store the count falls
+/// only by [`lower_after_removal`].
 fn fitting(view: &ClusterView, current: u32) -> Option<u32> {
     let is_running = |member: &&Member| member.data.state == Some(State::Running);
     let seen = view.members.iter().filter(is_running).filter(|it| is_full_member(it)).count();
@@ -64,23 +65,49 @@ pub fn recommended(view: &ClusterView) -> Option<u32> {
 /// Returns `/config` with the recommended count, if it has another one and that is not the operator's.
 pub fn adjusted_config(view: &ClusterView) -> Option<Map<String, Value>> {
     let config = &view.config.as_ref()?.value;
-    let chosen = config.get(AUTOMATIC).filter(|chosen| chosen.is_u64())?;
-    // hathi never writes a count of 1, so an operator can insist on it.
-    let current = match config.get(COUNT) {
-        None => 1,
-        Some(count) if count == chosen && *count != 1 => count.as_u64()?.try_into().ok()?,
-        Some(_) => return None,
-    };
     // The settings are parsed only after this check, because the leader asks in every cycle.
-    fitting(view, current)?;
+    fitting(view, automatic_count(config)?)?;
     let count = recommended(view).filter(|_| !read_dynamic(config).cluster.pause)?;
     let mut config = config.clone();
+    set_count(&mut config, count);
+    Some(config)
+}
+
+/// Lowers the count in `config` to what fits a cluster with an external store once this member has left `view`, unless the
+/// count is the operator's. A member that is down counts as long as the leader keeps its slot. (CFG-741)
+pub fn lower_after_removal(config: &mut Map<String, Value>, view: &ClusterView, name: &MemberName) {
+    let slot_of = |member: &Member| member.name.slot_name();
+    let present = view.members.iter().filter(|it| is_full_member(it)).map(slot_of);
+    let is_down = |slot: &String| {
+        view.members.iter().all(|member| slot_of(member) != *slot) && !view.is_removed(slot)
+    };
+    let down = view.status.retain_slots.iter().filter(|slot| is_down(slot)).cloned();
+    let nodes = present.chain(down).filter(|slot| *slot != name.slot_name()).count();
+    let count = for_size(nodes, nodes);
+    if automatic_count(config).is_some_and(|current| count < current)
+        && read_dynamic(config).synchronous.cross_site == CrossSiteMode::Any
+    {
+        set_count(config, count);
+    }
+}
+
+/// Returns the count in force if hathi may change it.
+fn automatic_count(config: &Map<String, Value>) -> Option<u32> {
+    let chosen = config.get(AUTOMATIC).filter(|chosen| chosen.is_u64())?;
+    // hathi never writes a count of 1, so an operator can insist on it.
+    match config.get(COUNT) {
+        None => Some(1),
+        Some(count) if count == chosen && *count != 1 => count.as_u64()?.try_into().ok(),
+        Some(_) => None,
+    }
+}
+
+fn set_count(config: &mut Map<String, Value>, count: u32) {
     config.insert(AUTOMATIC.to_owned(), count.into());
     match count {
         1 => config.shift_remove(COUNT),
         _ => config.insert(COUNT.to_owned(), count.into()),
     };
-    Some(config)
 }
 
 #[cfg(test)]
@@ -113,6 +140,29 @@ mod tests {
         assert_eq!([1, 2, 3, 4, 5, 6, 7].map(|n| for_size(n, n)), [1, 1, 1, 1, 2, 2, 3]);
         assert_eq!([2, 3, 4, 5, 6].map(|n| for_size(n, n + 1)), [1, 1, 2, 2, 3]);
         assert_eq!([2, 3, 4, 5].map(|n| for_size(n, n + 2)), [1, 1, 2, 2]);
+    }
+
+    /// Proves CFG-741.
+    #[test]
+    fn a_removal_lowers_the_count_with_an_external_store() {
+        let (one, two) = (json!({AUTOMATIC: 1}), json!({AUTOMATIC: 2, COUNT: 2}));
+        let of_operator = json!({AUTOMATIC: 1, COUNT: 2});
+        // The first node is removed.
+        for (nodes, before, after) in [
+            ("rrrrr", &two, &one),
+            ("drrrr", &two, &one),
+            ("rrrrrr", &two, &two),
+            ("rrrrdd", &two, &two),
+            ("rrrrrn", &two, &one),
+            ("rrrrrr", &one, &one),
+            ("rrrrr", &of_operator, &of_operator),
+        ] {
+            let mut view = ClusterView { store: None, ..cluster(nodes, before) };
+            view.status.retain_slots = (0..nodes.len()).map(|n| format!("m{n}")).collect();
+            let mut config = before.as_object().cloned().unwrap();
+            lower_after_removal(&mut config, &view, &"m0".into());
+            assert_eq!(&Value::Object(config), after, "{nodes} {before}");
+        }
     }
 
     /// Proves CFG-606.

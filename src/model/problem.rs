@@ -83,6 +83,11 @@ impl ProblemKind {
         [Self::DcsVoters, Self::MemberGone].map(Self::as_str).contains(&name)
     }
 
+    /// Returns what the operator should do about these members, which are gone. (CTL-723)
+    pub fn advice_for(self, names: &[&str]) -> String {
+        self.advice().replace("NAME", &names.join("` or `hathi ctl dcs remove "))
+    }
+
     /// Returns what the operator should do.
     pub fn advice(self) -> &'static str {
         match self {
@@ -133,11 +138,8 @@ impl ProblemKind {
             Self::NoData => {
                 "mount the volume and restart the agent, or start a member that has the data"
             }
-            Self::DcsVoters => {
-                "start it, or if it is permanently lost, run `hathi ctl dcs remove NAME`"
-            }
-            Self::MemberGone => {
-                "start its agent; if it is permanently lost, its slot is dropped after member_slots_ttl"
+            Self::DcsVoters | Self::MemberGone => {
+                "start its agent, or if it is permanently lost, run `hathi ctl dcs remove NAME`"
             }
             Self::Dcs => {
                 "repair the DCS, and restart no agent until then: a leader that cannot get a new lease stops PostgreSQL"
@@ -175,6 +177,11 @@ impl Problem {
             what,
             advice: format!("{advice} (runbook: docs/problems.md#{})", kind.as_str()),
         }
+    }
+
+    /// The problem that these members are gone. (HA-391)
+    pub fn gone(kind: ProblemKind, what: &str, names: &[&str]) -> Self {
+        Self::with_advice(kind, what, &kind.advice_for(names))
     }
 
     /// The problem of a member that the gate excludes for this reason. (HA-371)

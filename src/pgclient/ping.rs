@@ -1,7 +1,8 @@
-//! Waits for any reaction of a server to a new connection. (PG-875)
+//! Asks a server what it tells without a login: whether it reacts (PG-875), and its certificate.
 
 use crate::session::ConnectTarget;
 use bytes::BytesMut;
+use hathi_tls::{ClientFiles, Verify};
 use postgres_protocol::message::frontend;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -39,4 +40,30 @@ async fn ask(mut stream: impl AsyncRead + AsyncWrite + Unpin, user: &str) -> io:
     stream.write_all(&request).await?;
     // A socket that is closed with unread data resets the connection, which the server would log.
     stream.read(&mut [0; 2048]).await.map(drop)
+}
+
+/// Returns the hosts in the certificate that the server shows to clients, which is not verified; `None` if the server
+/// offers no TLS. The caller limits the time.
+///
+/// # Errors
+/// The connection or the handshake has failed.
+pub async fn certificate_hosts(host: &str, port: u16) -> io::Result<Option<Vec<String>>> {
+    let mut stream = TcpStream::connect((host, port)).await?;
+    let mut request = BytesMut::new();
+    frontend::ssl_request(&mut request);
+    stream.write_all(&request).await?;
+    match stream.read_u8().await? {
+        b'S' => {}
+        b'N' => return Ok(None),
+        _ => return Err(io::Error::other("the server does not accept the connection")),
+    }
+    let files = ClientFiles { verify: Verify::Nothing, ..ClientFiles::default() };
+    let client = files.client().map_err(|why| io::Error::other(why.to_string()))?;
+    let mut stream = client.connect(host, stream).await?;
+    let hosts = stream.ssl().peer_certificate().map(|certificate| hathi_tls::hosts(&certificate));
+    // The server would log a connection that ends in any other way.
+    if stream.shutdown().await.is_ok() {
+        let _ = stream.read(&mut [0; 2048]).await;
+    }
+    Ok(Some(hosts.unwrap_or_default()))
 }

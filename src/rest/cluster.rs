@@ -3,7 +3,7 @@
 use crate::document::document;
 use crate::status::{ParameterChange, pending_restart_reason};
 use crate::traffic::AnnouncedSwitchover;
-use hathi_dcs::{ClusterView, CopyProgress, Lsn, Member, is_on, timestamp};
+use hathi_dcs::{ClusterView, CopyProgress, Lsn, Member, Role, is_on, timestamp};
 use hathi_model::fast_failover::{FastFailoverMode, check_armed};
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value, json};
@@ -155,15 +155,17 @@ fn member_of(view: &ClusterView, config: &Map<String, Value>, member: &Member) -
     let replication_state = data.replication_state.as_deref().filter(|_| role != "leader");
     let (host, port) = data.conn_url.as_deref().and_then(host_and_port).unzip();
     let is_leader = view.leader_name() == Some(&member.name);
+    let outdated = outdated_state(view, member);
+    let known = |lsn: Option<Lsn>| lsn.filter(|_| outdated.is_none());
     let lag = |lsn: Lsn| Lag::Bytes(view.status.optime.0.saturating_sub(lsn.0));
-    let lag = |lsn: Option<Lsn>| (!is_leader).then(|| lsn.map_or(Lag::Unknown, lag));
+    let lag = |lsn: Option<Lsn>| (!is_leader).then(|| known(lsn).map_or(Lag::Unknown, lag));
     let position = |lsn: Option<Lsn>| {
-        (!is_leader).then(|| lsn.map_or_else(|| "unknown".to_owned(), |lsn| lsn.to_string()))
+        (!is_leader).then(|| known(lsn).map_or_else(|| "unknown".to_owned(), |lsn| lsn.to_string()))
     };
     MemberDocument {
         name: member.name.to_string(),
         role: role.to_owned(),
-        state: replication_state.unwrap_or(state).to_owned(),
+        state: outdated.or(replication_state).unwrap_or(state).to_owned(),
         api_url: data.api_url.clone(),
         host,
         port,
@@ -182,6 +184,20 @@ fn member_of(view: &ClusterView, config: &Map<String, Value>, member: &Member) -
         lsn: position(data.lsn()),
         failover_slots: None,
     }
+}
+
+/// Returns the state of a member whose record is known to be out of date. A record outlasts its agent by up to a ttl.
+/// (CTL-722)
+fn outdated_state(view: &ClusterView, member: &Member) -> Option<&'static str> {
+    if view.store.as_ref().is_some_and(|store| store.gone_names().contains(&member.name.as_str())) {
+        return Some("gone");
+    }
+    // Only a fast failover gives the lock to another member while the record of the primary lasts.
+    let is_replaced = member.data.fast_failover.is_some()
+        && member.data.role == Some(Role::Primary)
+        && member.data.state == Some(hathi_dcs::State::Running)
+        && view.leader_name().is_some_and(|leader| *leader != member.name);
+    is_replaced.then_some("unknown")
 }
 
 fn role_of(view: &ClusterView, config: &Map<String, Value>, member: &Member) -> &'static str {
@@ -229,6 +245,27 @@ pub fn host_and_port(url: &str) -> Option<(String, u16)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Proves CTL-722.
+    #[test]
+    fn an_outdated_record_shows_no_running_member() {
+        let replica = r#"{"state":"running","role":"replica","xlog_location":5}"#;
+        let primary = r#"{"state":"running","role":"primary","xlog_location":5,"fast_failover":{}}"#;
+        let gone = r#"{"servers":[{"name":"b","gone_since":1}]}"#;
+        for (record, store, state, lag) in [
+            (replica, r#"{"servers":[{"name":"b"}]}"#, "running", Lag::Bytes(0)),
+            (replica, gone, "gone", Lag::Unknown),
+            (primary, gone, "gone", Lag::Unknown),
+            (primary, "", "unknown", Lag::Unknown),
+        ] {
+            let mut view = hathi_dcs::ViewBuilder::default();
+            for (key, value) in [("leader", "a"), ("members/b", record), ("store", store)] {
+                view.put(key, value, hathi_dcs::Version(1));
+            }
+            let member = ClusterDocument::new("s", &view.build(), &Map::new()).members.remove(0);
+            assert_eq!((member.state.as_str(), member.lag), (state, Some(lag)), "{record} {store}");
+        }
+    }
 
     /// Proves REST-160 (host and port).
     #[test]

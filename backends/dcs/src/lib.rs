@@ -71,7 +71,7 @@ pub use error::{DcsError, with_causes};
 pub use names::{Lsn, MemberName, Scope, SystemId, Timeline, Version};
 pub use records::{
     AgentId, CopyProgress, CopyStep, Failover, Failsafe, FastFailoverRecord, HandoverAnnouncement,
-    HandoverPart, History, HistoryEntry, MemberData, PendingChange, Role, State, Status,
+    HandoverPart, History, HistoryEntry, MemberData, PendingChange, Removal, Role, State, Status,
     StoreRecord, StoreServer, SyncState, Voters,
 };
 pub use store::{Change, Dcs, Expect, Freshness};

@@ -9,6 +9,7 @@ mod failover;
 mod failsafe;
 mod history;
 mod member;
+mod removal;
 mod state;
 mod status;
 mod store;
@@ -21,6 +22,7 @@ pub use member::{
     AgentId, CopyProgress, CopyStep, FastFailoverRecord, HandoverAnnouncement, HandoverPart,
     MemberData, PendingChange,
 };
+pub use removal::Removal;
 pub use state::{Role, State};
 pub use status::Status;
 pub use store::{StoreRecord, StoreServer, Voters};

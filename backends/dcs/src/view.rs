@@ -1,7 +1,7 @@
 //! The cluster as one read of the DCS returned it.
 
 use crate::{
-    Failover, Failsafe, History, Lsn, MemberData, MemberName, Status, StoreRecord, SyncState,
+    Failover, Failsafe, History, Lsn, MemberData, MemberName, Removal, Status, StoreRecord, SyncState,
     SystemId, Version,
 };
 use serde::{Deserialize, Serialize};
@@ -84,8 +84,31 @@ impl ClusterView {
     /// long as its Pod, and a Pod that fails or is deleted is made again. (HA-391)
     pub fn is_removed(&self, slot: &str) -> bool {
         let has_slot = |name: &MemberName| name.slot_name() == slot;
-        self.store.iter().flat_map(|store| &store.removed).any(has_slot)
+        self.removed_members().iter().any(has_slot)
             || self.pending_pods.as_ref().is_some_and(|pods| !pods.iter().any(has_slot))
+    }
+
+    /// The members that `hathi ctl dcs remove` has removed, with any store. (DCS-343, HA-710)
+    pub fn removed_members(&self) -> Vec<MemberName> {
+        let has_record = |name: &MemberName| {
+            self.members.iter().any(|member| member.name.slot_name() == name.slot_name())
+        };
+        let of_config = self.removals().map(|(name, _)| name).filter(|name| !has_record(name));
+        self.store.iter().flat_map(|store| store.removed.clone()).chain(of_config).collect()
+    }
+
+    /// The entry of `/config` that removes the member of this name. (HA-710)
+    pub fn removal(&self, name: &MemberName) -> Option<Removal> {
+        let mut removals = self.removals();
+        removals.find(|(other, _)| other.slot_name() == name.slot_name()).map(|(_, removal)| removal)
+    }
+
+    /// The entries of `/config` that are in force. That of the leader waits, so that no edit stops the primary.
+    fn removals(&self) -> impl Iterator<Item = (MemberName, Removal)> {
+        let all = self.config.iter().flat_map(|config| Removal::all(&config.value));
+        all.filter(|(name, _)| {
+            self.leader_name().is_none_or(|leader| leader.slot_name() != name.slot_name())
+        })
     }
 
     /// The member of this name, if it has a record.
@@ -182,15 +205,19 @@ impl ViewBuilder {
         self
     }
 
-    /// Finishes the view: sorts the members, and uses the old key `optime/leader` if there was no
-    /// `status`.
+    /// Finishes the view: sorts the members, leaves out those that are removed, and uses the old key
+    /// `optime/leader` if there was no `status`.
     pub fn build(mut self) -> ClusterView {
         if self.view.status_version.is_none()
             && let Some(optime) = self.legacy_optime
         {
             self.view.status.optime = optime;
         }
-        self.view.members.sort_by(|a, b| a.name.cmp(&b.name));
+        let mut members = std::mem::take(&mut self.view.members);
+        // A record outlasts its agent by up to a ttl. Patroni ignores a removal, so its record stays visible. (HA-710)
+        members.retain(|it| it.data.agent.is_none() || self.view.removal(&it.name).is_none());
+        members.sort_by(|a, b| a.name.cmp(&b.name));
+        self.view.members = members;
         self.view
     }
 }

@@ -39,6 +39,6 @@ pub use context::new_context;
 pub use files::{FileError, TlsFile, certificates, validity};
 pub use handshake::{HandshakeError, alert, server_end_point};
 pub use https::{ByteStream, HttpsConnector};
-pub use names::{hosts, subject};
+pub use names::{hosts, is_match, subject};
 pub use server::{ClientCheck, ServerFiles, TlsServer};
 pub use tokio_openssl::SslStream as TlsStream;

@@ -51,7 +51,7 @@ fn text_of(entry: &X509NameEntryRef) -> String {
 }
 
 /// Compares names. A star stands for the whole first part of a name, and for nothing else.
-fn is_match(pattern: &str, host: &str) -> bool {
+pub fn is_match(pattern: &str, host: &str) -> bool {
     let (pattern, host) = (pattern.trim_end_matches('.'), host.trim_end_matches('.'));
     match pattern.strip_prefix("*.") {
         Some(domain) => host.split_once('.').is_some_and(|(first, rest)| {

@@ -4,6 +4,7 @@ use crate::connection::Context;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Column, Format, Table};
 use hathi_dcs::{History, HistoryEntry};
+use hathi_ha::rules::timeline_history::NO_TARGET;
 use serde_json::{Value, json};
 
 /// `history`
@@ -25,7 +26,7 @@ pub async fn run(context: &Context<'_>, arguments: &HistoryArguments) -> Result<
     let cluster =
         context.connect(&context.cluster_name(arguments.cluster_name.as_deref())?).await?;
     let history = cluster.load_view().await?.history;
-    table(&history).print(context.console, arguments.format);
+    table(&history, arguments.format).print(context.console, arguments.format);
     context
         .console
         .set_json_field("history", history.entries.iter().map(document).collect::<Value>());
@@ -33,13 +34,15 @@ pub async fn run(context: &Context<'_>, arguments: &HistoryArguments) -> Result<
 }
 
 /// Returns the table. Old entries end after the reason, which leaves empty text. (CTL-064)
-fn table(history: &History) -> Table {
+fn table(history: &History, format: Format) -> Table {
+    // After the cause, PostgreSQL's words tell a reader nothing. Programs may look for them. (CTL-724)
+    let suffix = if format == Format::Pretty { format!(" ({NO_TARGET})") } else { String::new() };
     let row = |entry: &HistoryEntry| -> Vec<Value> {
         let leader = entry.new_leader.as_ref().map_or("", |name| name.as_str());
         vec![
             entry.timeline.0.into(),
             entry.switch_lsn.0.into(),
-            entry.reason.as_str().into(),
+            entry.reason.strip_suffix(&suffix).unwrap_or(&entry.reason).into(),
             entry.at.as_deref().unwrap_or_default().into(),
             leader.into(),
         ]
@@ -69,6 +72,15 @@ fn document(entry: &HistoryEntry) -> Value {
 mod tests {
     use super::*;
 
+    /// Proves CTL-724.
+    #[test]
+    fn only_programs_get_the_words_of_postgresql_after_the_cause() {
+        let history = History::parse(r#"[[1,5,"switchover (no recovery target specified)"]]"#);
+        let text = |format| table(&history, format).text(format);
+        assert!(text(Format::Pretty).contains("| switchover |"));
+        assert!(text(Format::Tsv).contains("switchover (no recovery target specified)"));
+    }
+
     /// Proves CTL-064.
     #[test]
     fn short_entries_are_filled_with_empty_text() {
@@ -82,10 +94,10 @@ mod tests {
 |  1 | 50332136 | no recovery target specified | 2026-11-23T20:36:24.035490+00:00 | p2         |
 |  2 |        5 | x                            |                                  |            |
 +----+----------+------------------------------+----------------------------------+------------+";
-        assert_eq!(table(&history).text(Format::Pretty), expected);
-        assert!(table(&history).text(Format::Json).ends_with(
+        assert_eq!(table(&history, Format::Pretty).text(Format::Pretty), expected);
+        assert!(table(&history, Format::Json).text(Format::Json).ends_with(
             r#"{"TL": 2, "LSN": 5, "Reason": "x", "Timestamp": "", "New Leader": ""}]"#
         ));
-        assert_eq!(table(&History::default()).text(Format::Json), "[]");
+        assert_eq!(table(&History::default(), Format::Json).text(Format::Json), "[]");
     }
 }

@@ -2,11 +2,11 @@
 
 use crate::connection::{ClusterChanges, Context, dcs_error};
 use crate::model::cluster_health::{
-    pending_restarts, streaming_problems, synchronous_standbys, vanished_members, working_leader,
+    joining_members, pending_restarts, streaming_problems, synchronous_standbys, vanished_members, working_leader,
 };
 use crate::operations::applied_config;
 use crate::outcome::{CtlError, Outcome};
-use hathi_dcs::{ClusterView, Deadline, Freshness};
+use hathi_dcs::{ClusterView, Deadline, Freshness, MemberName};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -50,6 +50,7 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
     let end = Instant::now() + Duration::from_secs_f64(seconds);
     let cluster = context.connect_with_retries(&name, end).await?;
     let mut changes = ClusterChanges::of([&cluster]);
+    let this_node = name_of_this_node(context, &cluster.name);
     loop {
         let left = (end - Instant::now()).max(SHORTEST_READ);
         let by = Deadline::in_ms(u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
@@ -68,7 +69,7 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
                 .await
                 .map_err(dcs_error)
         };
-        let missing = match read.map(|view| arguments.condition.check(&view)) {
+        let missing = match read.map(|view| arguments.condition.check(&view, this_node.as_ref())) {
             Ok(Ok(met)) => {
                 console.print_line(met);
                 return Ok(Outcome::Done);
@@ -87,12 +88,21 @@ pub async fn run(context: &Context<'_>, arguments: &WaitArguments) -> Result<Out
     }
 }
 
+/// Returns the name in the file of the command, if that is the file of a node of this cluster. Right after `hathi init`,
+/// nothing else knows of the node. (CTL-721)
+fn name_of_this_node(context: &Context<'_>, cluster: &str) -> Option<MemberName> {
+    let file = context.config_file.as_deref()?;
+    let (local, _) =
+        hathi_config::load(Some(file), &context.environment, hathi_stores::COMPILED_STORES).ok()?;
+    (local.scope.scope() == cluster).then(|| local.name.clone())
+}
+
 impl Condition {
     /// Returns a sentence that tells that the condition holds.
     ///
     /// # Errors
     /// Sentences that tell what is missing.
-    fn check(self, view: &ClusterView) -> Result<String, Vec<String>> {
+    fn check(self, view: &ClusterView, this_node: Option<&MemberName>) -> Result<String, Vec<String>> {
         let leader = working_leader(view).map_err(|why| vec![why])?;
         let unless = |missing: Vec<String>, met: &str| {
             if missing.is_empty() { Ok(met.to_owned()) } else { Err(missing) }
@@ -100,7 +110,7 @@ impl Condition {
         match self {
             Self::Leader => Ok(format!("{} is the leader", leader.name)),
             Self::AllStreaming => unless(
-                [streaming_problems(view), vanished_members(view)].concat(),
+                [streaming_problems(view), vanished_members(view), joining_members(view, this_node)].concat(),
                 "all replicas stream",
             ),
             Self::NoPendingRestart => unless(pending_restarts(view), "no member needs a restart"),
@@ -118,6 +128,28 @@ mod tests {
     use super::*;
     use crate::model::cluster_health::tests::cluster;
     use serde_json::json;
+
+    /// Proves CTL-721.
+    #[test]
+    fn a_node_that_joins_does_not_stream_yet() {
+        let store = |is_witness: bool| {
+            ("store", Some(json!({"servers": [{"name": "p2"}, {"name": "p4", "is_witness": is_witness}]})))
+        };
+        let removed = ("config", Some(json!({"removed_members": {"p4": {"at": ""}}})));
+        for (changes, this_node, waits) in [
+            (vec![], Some("p2"), false),
+            (vec![], Some("p4"), true),
+            (vec![removed], Some("p4"), false),
+            (vec![store(false)], None, true),
+            (vec![store(true)], None, false),
+            (vec![(ClusterView::PENDING_PODS_KEY, Some("p4".into()))], None, true),
+        ] {
+            let this_node = this_node.map(MemberName::from);
+            let missing = Condition::AllStreaming.check(&cluster(&changes), this_node.as_ref()).err();
+            let expected = vec!["p4 has no record yet: its agent has not started".to_owned()];
+            assert_eq!(missing, waits.then_some(expected), "{changes:?} {this_node:?}");
+        }
+    }
 
     /// Proves CTL-375: each condition, met and not met.
     #[test]
@@ -141,8 +173,8 @@ mod tests {
             (Condition::Sync, "synchronous standbys: p2", vec![sync_on.clone()]),
         ] {
             let holds = cluster(&[sync_on.clone(), record.clone()]);
-            assert_eq!(condition.check(&holds).as_deref(), Ok(met));
-            let missing = condition.check(&cluster(&changes)).unwrap_err();
+            assert_eq!(condition.check(&holds, None).as_deref(), Ok(met));
+            let missing = condition.check(&cluster(&changes), None).unwrap_err();
             assert_eq!(missing.len(), 1, "{condition:?}: {missing:?}");
         }
     }

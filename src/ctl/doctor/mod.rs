@@ -10,6 +10,7 @@
 mod archive;
 mod balancer;
 mod certificate;
+mod certificate_hosts;
 mod clock;
 mod dcs;
 mod disk;
@@ -56,7 +57,11 @@ pub async fn run_checks(context: &Context<'_>, name: &str) -> Vec<Finding> {
 /// Checks what the DCS and the members tell.
 async fn check_cluster(context: &Context<'_>, name: &str, view: &ClusterView) -> Vec<Finding> {
     let requests = join_all(view.members.iter().map(|member| member::fetch_facts(context, member)));
-    let (members, health_checks) = tokio::join!(requests, balancer::probe_members(context, view));
+    let (members, health_checks, certificates) = tokio::join!(
+        requests,
+        balancer::probe_members(context, view),
+        certificate_hosts::check_members(name, view)
+    );
     let mut findings = replication::check_cluster(view);
     findings.extend(fast_failover::check_cluster(view));
     findings.extend(member::check_agents(view, &members));
@@ -65,6 +70,7 @@ async fn check_cluster(context: &Context<'_>, name: &str, view: &ClusterView) ->
     findings.extend(failover_slots::check_slots(view, &members));
     findings.extend(fencing::check_members(view, &members));
     findings.extend(balancer::check_routing(view, &health_checks));
+    findings.extend(certificates);
     findings
 }
 

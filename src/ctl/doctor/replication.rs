@@ -2,7 +2,7 @@
 
 use super::finding::{Check, Finding};
 use crate::model::cluster_health::{
-    candidate_problem, streaming_problems, synchronous_standbys, vanished_members, working_leader,
+    candidate_problem, streaming_problems, synchronous_standbys, vanished_members, vanished_names, working_leader,
 };
 use crate::model::dynamic_settings;
 use crate::plan;
@@ -44,10 +44,8 @@ pub fn check_cluster(view: &ClusterView) -> Vec<Finding> {
             }
         }
     }
-    let advice =
-        if view.store.is_some() { ProblemKind::DcsVoters } else { ProblemKind::MemberGone }
-            .advice();
-    findings.extend(vanished_members(view).into_iter().map(|what| warning(what, advice)));
+    let advice = ProblemKind::MemberGone.advice_for(&vanished_names(view));
+    findings.extend(vanished_members(view).into_iter().map(|what| warning(what, &advice)));
     if dynamic_settings::is_paused(view) {
         let what = "it is paused: no replica takes over if the leader fails".to_owned();
         findings.push(warning(what, "hathi ctl resume"));

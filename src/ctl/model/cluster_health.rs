@@ -7,6 +7,7 @@ use crate::model::copy_progress;
 use crate::model::dynamic_settings::{self, is_standby_cluster, is_synchronous};
 use hathi_dcs::{ClusterView, Member, MemberName, Role, State, StoreRecord};
 use hathi_model::upgrade::WAITS_FOR_UPGRADE;
+use std::collections::BTreeSet;
 
 /// Returns the leader if its PostgreSQL does its work: it accepts writes, or leads a standby cluster.
 ///
@@ -111,14 +112,37 @@ pub fn vanished_members(view: &ClusterView) -> Vec<String> {
     if let Some(problem) = view.store.as_ref().and_then(StoreRecord::problem) {
         return vec![problem];
     }
-    let is_gone = |slot: &&String| {
-        !view.members.iter().any(|member| member.name.slot_name() == **slot)
-            && !view.is_removed(slot)
-    };
     let sentence = |slot| {
         format!("the member with slot {slot} has no record any more: its agent does not run")
     };
-    view.status.retain_slots.iter().filter(is_gone).map(sentence).collect()
+    vanished_names(view).into_iter().map(sentence).collect()
+}
+
+/// Returns the names of the members of [`vanished_members`], or else those of their slots.
+pub fn vanished_names(view: &ClusterView) -> Vec<&str> {
+    let of_store = view.store.as_ref().map(StoreRecord::gone_names).unwrap_or_default();
+    if !of_store.is_empty() {
+        return of_store;
+    }
+    let is_gone = |slot: &&str| {
+        !view.members.iter().any(|member| member.name.slot_name() == *slot) && !view.is_removed(slot)
+    };
+    view.status.retain_slots.iter().map(String::as_str).filter(is_gone).collect()
+}
+
+/// Returns a sentence for each node that is joining: the embedded store lists it, it has a Pod, or it is `this_node`, and it
+/// has neither a record nor a slot yet. (CTL-721)
+pub fn joining_members(view: &ClusterView, this_node: Option<&MemberName>) -> Vec<String> {
+    let servers = view.store.iter().flat_map(|store| &store.servers);
+    let servers = servers.filter(|server| !server.is_witness && server.gone_since.is_none());
+    let mut names: BTreeSet<MemberName> = servers.map(|it| it.name.as_str().into()).collect();
+    names.extend(view.pending_pods.iter().flatten().chain(this_node).cloned());
+    let is_joining = |name: &&MemberName| {
+        let slot = name.slot_name();
+        view.member(name).is_none() && !view.is_removed(&slot) && !view.status.retain_slots.contains(&slot)
+    };
+    let sentence = |name| format!("{name} has no record yet: its agent has not started");
+    names.iter().filter(is_joining).map(sentence).collect()
 }
 
 /// Returns why no replica could take over; `None` if one could, or if there is none.

@@ -128,9 +128,8 @@ pub fn record_wanted_slots(
             without_reader.insert(slot)
         };
     }
-    // A removed member does not come back for its WAL. (DCS-343)
-    without_reader
-        .extend(view.store.iter().flat_map(|store| &store.removed).map(MemberName::slot_name));
+    // A removed member does not come back for its WAL. (DCS-343, HA-710)
+    without_reader.extend(view.removed_members().iter().map(MemberName::slot_name));
     // A member that never becomes the leader keeps slots only for members that stream from it.
     // (PG-261)
     let published: BTreeSet<&String> =

@@ -4,7 +4,7 @@ use hathi_dcs::{ClusterView, History, HistoryEntry, MemberName, Timeline};
 use hathi_model::upstream::TimelineEnd;
 
 /// What PostgreSQL writes for every ordinary promotion.
-const NO_TARGET: &str = "no recovery target specified";
+pub const NO_TARGET: &str = "no recovery target specified";
 
 /// The cause of a promotion that may lose confirmed commits. Other members read it in `/history`. (HA-455)
 pub const BY_OPERATOR: &str = "failover by an operator";

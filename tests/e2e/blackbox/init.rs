@@ -179,6 +179,8 @@ async fn three_commands_make_a_cluster() {
     }
     let doctor = run(1, "sh -c 'hathi ctl -c hathi-orders.yml doctor; true'").unwrap();
     assert!(doctor.contains("in 19 days") && doctor.contains("renew-certificate"), "{doctor}");
+    // CTL-720: the other nodes lack the new name.
+    assert!(doctor.contains("orders.yml --hosts 127.0.0.3,db.example.org"), "{doctor}");
     assert!(run(1, "hathi renew-certificate hathi-orders.yml").unwrap().contains("db.example.org"));
 }
 

@@ -36,6 +36,7 @@ mod reconnect;
 mod records;
 mod releases;
 mod reload;
+mod removal;
 mod replacement;
 mod restore;
 mod routers;

@@ -302,7 +302,8 @@ async fn a_saved_store_is_restored() {
     sql::query(cluster.nodes[leader].pg(), "CREATE TABLE t ()").await.unwrap();
 }
 
-/// Proves CTL-570 for the stores that tell their voters and one that does not, and HA-391.
+/// Proves CTL-570 for the stores that tell their voters and one that does not, HA-391, and CTL-710 for a member
+/// whose record has expired.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn other_stores_tell_what_they_know() {
     for (store, expected) in [
@@ -325,7 +326,6 @@ async fn other_stores_tell_what_they_know() {
     cluster.kill_node(standby);
     says(&cluster, 0, "dcs status", 1, "2 of 3 voters answer: the next failure stops writes").await;
     assert!(cluster.run_ctl(0, "doctor").await.1.contains("2 of 3 voters answer"));
-    assert!(cluster.run_ctl(0, "dcs remove node1").await.1.contains("is for the embedded store"));
     let said = says(
         &cluster,
         leader,
@@ -335,4 +335,8 @@ async fn other_stores_tell_what_they_know() {
     )
     .await;
     assert!(!said.contains("the member with slot"), "{said}");
+    let command = format!("dcs remove {}", cluster.nodes[standby].name);
+    assert!(said.contains(&command), "{said}");
+    succeeds(&cluster, leader, &format!("{command} --force")).await;
+    says(&cluster, leader, "health", 0, "is healthy").await;
 }

@@ -13,6 +13,8 @@ pub enum Difference {
     Line(&'static str),
     /// Other text.
     Text { theirs: &'static str, ours: &'static str },
+    /// A table whose cells lack this text, so that a column is narrower.
+    Omitted(&'static str),
     /// Names that patronictl lists in the order of a Python set, after this text and up to `]`.
     Sorted { after: &'static str },
     /// Another end of the line on stderr that begins with this text.
@@ -27,7 +29,7 @@ pub enum Difference {
 
 /// The differences that are intended, with the requirement that says so. The test fails if one does not occur.
 pub const INTENDED: &[(&str, Difference)] = {
-    use Difference::{End, ExitCode, Failure, Line, Refusal, Sorted, Text, Usage};
+    use Difference::{End, ExitCode, Failure, Line, Omitted, Refusal, Sorted, Text, Usage};
     &[
         ("CTL-006", Usage),
         ("CTL-015", End { of: "Available implementations: " }),
@@ -99,6 +101,7 @@ pub const INTENDED: &[(&str, Difference)] = {
         ),
         ("CTL-389", Line(" ms without writes (")),
         ("CTL-630", Line(" does not answer; its record may be out of date: ")),
+        ("CTL-724", Omitted(" (no recovery target specified)")),
     ]
 };
 
@@ -150,6 +153,14 @@ impl Difference {
                 }
                 applies
             }
+            Self::Omitted(text) => {
+                let applies = theirs.stdout.contains(text) && !ours.stdout.contains(text);
+                if applies {
+                    expected.stdout = without_padding(&expected.stdout.replace(text, ""));
+                    shown.stdout = without_padding(&shown.stdout);
+                }
+                applies
+            }
             Self::Sorted { after } => {
                 let Some(sorted) = sort_names(&expected.stdout, after) else { return false };
                 expected.stdout = sorted;
@@ -198,6 +209,13 @@ impl RetainLines for String {
     fn retain_lines(&mut self, keep: impl Fn(&str) -> bool) {
         *self = self.split_inclusive('\n').filter(|line| keep(line)).collect();
     }
+}
+
+/// Shortens each run of spaces or dashes in a table to one.
+fn without_padding(table: &str) -> String {
+    let mut characters: Vec<char> = table.chars().collect();
+    characters.dedup_by(|one, other| one == other && " -".contains(*one));
+    characters.into_iter().collect()
 }
 
 fn is_plain_failure(line: &str) -> bool {

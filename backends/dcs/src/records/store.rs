@@ -104,6 +104,12 @@ impl StoreRecord {
         )
     }
 
+    /// Returns the names of the servers that are gone.
+    pub fn gone_names(&self) -> Vec<&str> {
+        let gone = self.servers.iter().filter(|server| server.gone_since.is_some());
+        gone.map(|server| server.name.as_str()).collect()
+    }
+
     /// Returns one line for the operator if a server is gone.
     pub fn problem(&self) -> Option<String> {
         let gone: Vec<_> = self.servers.iter().filter_map(StoreServer::describe_absence).collect();

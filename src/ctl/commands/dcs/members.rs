@@ -25,16 +25,6 @@ pub struct TokenArguments {
     minutes: u32,
 }
 
-/// `dcs remove`
-#[derive(Clone, Debug, clap::Args)]
-pub struct RemoveArguments {
-    /// Name or address of the node, as `dcs status` shows it
-    name: String,
-    /// Do not ask
-    #[arg(long)]
-    force: bool,
-}
-
 /// `dcs recover`
 #[derive(Clone, Debug, clap::Args)]
 pub struct RecoverArguments {
@@ -47,8 +37,7 @@ fn raft_section<'a>(context: &'a Context<'_>) -> Result<&'a RaftSection, CtlErro
     match &context.config.dcs {
         Some(DcsSection::Raft(raft)) => Ok(raft),
         _ => Err(CtlError::refused(
-            "this command is for the embedded store; with another DCS, a node joins when its agent starts and leaves \
-             when it stops, and the DCS has its own tools",
+            "this command is for the embedded store; another DCS has its own tools",
         )),
     }
 }
@@ -109,25 +98,30 @@ pub fn print_token(context: &Context<'_>, arguments: &TokenArguments) -> Result<
     Ok(Outcome::Done)
 }
 
+/// Removes the member with this name or address.
 pub async fn remove(
     context: &Context<'_>,
     cluster: &Cluster,
-    arguments: &RemoveArguments,
+    name: &str,
+    force: bool,
 ) -> Result<Outcome, CtlError> {
     let (console, admin) = (context.console, administer(context, cluster)?);
-    let store = cluster.load_view().await?.store.unwrap_or_default();
-    let Some(server) = store.server(&arguments.name) else {
-        if store.removed.contains(&arguments.name.as_str().into()) {
-            console.print_line(format!("{} is removed already", arguments.name));
+    let view = cluster.load_view().await?;
+    let store = view.store.clone().unwrap_or_default();
+    let Some(server) = store.server(name) else {
+        if store.removed.contains(&name.into()) {
+            console.print_line(format!("{name} is removed already"));
             return Ok(Outcome::Done);
         }
         let names: Vec<_> = store.servers.iter().map(|server| server.name.as_str()).collect();
         return Err(CtlError::refused(format!(
-            "the store has no member {}; it has {}",
-            arguments.name,
+            "the store has no member {name}; it has {}",
             names.join(", ")
         )));
     };
+    if server.gone_since.is_none() {
+        super::remove::check_commits(&view, &server.name.as_str().into()).map_err(CtlError::refused)?;
+    }
     let name = &server.name;
     // This command may be the leaving node's own, whose file need not name any other.
     let others = store.servers.iter().filter(|other| *other != server);
@@ -147,7 +141,7 @@ pub async fn remove(
             "It will stop, with its PostgreSQL"
         };
         let question = format!("{effect}; its data stay. Without it, {rest}. Remove {name}?");
-        confirm(context, arguments.force, &question).await?;
+        confirm(context, force, &question).await?;
     }
     admin.remove_member(server, cluster.deadline()).await.map_err(admin_error)?;
     let is_removed = |view: &ClusterView| {

@@ -2,6 +2,7 @@
 
 mod members;
 mod relocate;
+mod remove;
 mod snapshot;
 mod status;
 
@@ -15,8 +16,8 @@ pub enum DcsCommand {
     Status(status::StatusArguments),
     /// Print a token with which `hathi init --join` adds a node
     Token(members::TokenArguments),
-    /// Remove a node from the embedded store, with its record and its slot
-    Remove(members::RemoveArguments),
+    /// Remove a node from the cluster, with its record and its slot
+    Remove(remove::RemoveArguments),
     /// Make this node a store of one, after most machines were lost for good
     Recover(members::RecoverArguments),
     /// Write the dynamic configuration and the history to a file
@@ -45,7 +46,7 @@ impl DcsCommand {
         match self {
             Self::Status(arguments) => status::run(context, &cluster, arguments).await,
             Self::Token(arguments) => members::print_token(context, arguments),
-            Self::Remove(arguments) => members::remove(context, &cluster, arguments).await,
+            Self::Remove(arguments) => remove::run(context, &cluster, arguments).await,
             Self::Recover(arguments) => members::recover(context, &cluster, arguments).await,
             Self::Save(arguments) => snapshot::save(context, &cluster, arguments).await,
             Self::Restore(arguments) => snapshot::restore(context, &cluster, arguments).await,

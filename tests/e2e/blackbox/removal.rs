@@ -1,0 +1,121 @@
+//! `hathi ctl dcs remove` with the external stores. The embedded one is in `store_changes`.
+
+use super::options;
+use super::problems::shows;
+use hathi_test_support::{Cluster, Store, sql};
+use serde_json::json;
+
+/// The node that is removed. It is the synchronous standby, and the first node leads.
+const LEAVING: usize = 2;
+/// The address that it publishes, so that it has lines of its own in pg_hba.conf.
+const ADDRESS: &str = "127.0.0.2";
+
+async fn start(store: Store) -> Cluster {
+    let mut options = options(store);
+    options.dcs = json!({"synchronous_mode": true});
+    options.local = json!({"postgresql": {"pg_hba_members": ["host all nobody {address} reject"]}});
+    let mut cluster = Cluster::prepare(options).await;
+    let address = format!("{ADDRESS}:{}", cluster.nodes[LEAVING].pg_port);
+    cluster.change_file(LEAVING, |file| file["postgresql"]["connect_address"] = json!(address));
+    cluster.start_agent(0);
+    cluster.wait("the first leader", || cluster.leader()).await;
+    cluster.start_agent(LEAVING);
+    shows(&cluster, 0, "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'", "1").await;
+    cluster.start_agent(1);
+    cluster.healthy().await;
+    cluster
+}
+
+async fn ctl(cluster: &Cluster, words: &str, code: i32, expected: &str) {
+    let (actual, said) = cluster.run_ctl(0, words).await;
+    assert!(actual == code && said.contains(expected), "{words}: {actual}: {said}\n{}", cluster.report());
+}
+
+/// Waits until the primary has the slot and the line in pg_hba.conf of the leaving node, or neither.
+async fn wait_for_traces(cluster: &Cluster, count: &str) {
+    let name = &cluster.nodes[LEAVING].name;
+    let slots = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{name}'");
+    shows(cluster, 0, &slots, count).await;
+    let lines = format!("SELECT count(*) FROM pg_hba_file_rules WHERE address = '{ADDRESS}'");
+    shows(cluster, 0, &lines, count).await;
+}
+
+/// Removes the node, and checks that the cluster goes on without it.
+async fn remove(cluster: &Cluster) {
+    wait_for_traces(cluster, "1").await;
+    let name = &cluster.nodes[LEAVING].name;
+    ctl(cluster, &format!("dcs remove --force {name}"), 0, "is removed.").await;
+    assert!(!cluster.run_ctl(0, "list").await.1.contains(name.as_str()));
+    wait_for_traces(cluster, "0").await;
+    let is_healthy = || async {
+        let (code, said) = cluster.run_ctl(0, "health").await;
+        if code == 0 { Ok(()) } else { Err(said) }
+    };
+    cluster.wait("a healthy cluster of two", is_healthy).await;
+    sql::query(cluster.nodes[0].pg(), "CREATE TABLE t (); DROP TABLE t").await.unwrap();
+}
+
+/// Proves CTL-710, CTL-711, CTL-714, HA-710, HA-711, HA-712.
+async fn a_node_is_removed_taken_back_and_replaced(store: Store) {
+    let mut cluster = start(store).await;
+    let name = cluster.nodes[LEAVING].name.clone();
+    let leader = format!("dcs remove --force {}", cluster.nodes[0].name);
+    ctl(&cluster, &leader, 1, "has the leader lock").await;
+    ctl(&cluster, "dcs remove --force typo", 1, "has no member typo").await;
+
+    remove(&cluster).await;
+    assert_eq!(cluster.nodes[LEAVING].postmaster(), None);
+    assert!(!cluster.await_end(LEAVING).await.success());
+    ctl(&cluster, &format!("dcs remove {name}"), 0, "is removed already").await;
+    cluster.start_agent(LEAVING);
+    assert!(!cluster.await_end(LEAVING).await.success());
+    let log = std::fs::read_to_string(cluster.nodes[LEAVING].log()).unwrap();
+    let reason = format!("hathi: {name} was removed from the cluster at");
+    assert_eq!(log.matches(&reason).count(), 2, "{log}");
+    assert_eq!(cluster.nodes[LEAVING].postmaster(), None);
+
+    ctl(&cluster, &format!("dcs remove --undo {name}"), 0, "may join again").await;
+    cluster.start_agent(LEAVING);
+    cluster.healthy().await;
+
+    // A dead node still has its record. Its successor has an empty data directory.
+    cluster.kill_node(LEAVING);
+    remove(&cluster).await;
+    std::fs::remove_dir_all(cluster.nodes[LEAVING].data()).unwrap();
+    cluster.start_agent(LEAVING);
+    assert_eq!(cluster.healthy().await, 0);
+    wait_for_traces(&cluster, "1").await;
+    assert!(!cluster.run_ctl(0, "show-config").await.1.contains("removed_members"));
+}
+
+macro_rules! on_stores {
+    ($($name:ident: $store:expr),* $(,)?) => {
+        $(#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+        async fn $name() {
+            a_node_is_removed_taken_back_and_replaced($store).await;
+        })*
+    };
+}
+
+on_stores! {
+    with_etcd: Store::Etcd { members: 1 },
+    with_etcd_v2: Store::EtcdV2 { members: 1 },
+    with_consul: Store::Consul { members: 1 },
+    with_zookeeper: Store::ZooKeeper { members: 1 },
+    with_redis: Store::Redis,
+}
+
+/// Proves HA-711 (in a pause): the node stops, commits go on, and the slot waits for the end of the pause.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_synchronous_standby_is_removed_in_a_pause() {
+    let mut cluster = start(Store::Etcd { members: 1 }).await;
+    ctl(&cluster, "pause --wait", 0, "paused").await;
+    let command = format!("dcs remove --force {}", cluster.nodes[LEAVING].name);
+    ctl(&cluster, &command, 0, "stays until you resume").await;
+    cluster.await_end(LEAVING).await;
+    assert_eq!(cluster.nodes[LEAVING].postmaster(), None);
+    shows(&cluster, 0, "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'", "1").await;
+    sql::query(cluster.nodes[0].pg(), "CREATE TABLE t ()").await.unwrap();
+    ctl(&cluster, "resume --wait", 0, "resumed").await;
+    wait_for_traces(&cluster, "0").await;
+}
