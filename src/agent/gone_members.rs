@@ -21,7 +21,8 @@ impl GoneMembers {
         self.0.extend(view.members.iter().map(|member| (member.name.clone(), None)));
         // The embedded store knows better.
         if let Some(store) = &view.store {
-            let problem = |what: String| Problem::gone(ProblemKind::DcsVoters, &what, &store.gone_names());
+            let problem =
+                |what: String| Problem::gone(ProblemKind::DcsVoters, &what, &store.gone_names());
             return Vec::from_iter(store.problem().map(problem));
         }
         let gone = self.0.iter().filter_map(|(name, since)| {

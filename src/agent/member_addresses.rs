@@ -85,7 +85,9 @@ pub async fn follow(dcs: Arc<dyn Dcs>, configuration: Arc<ActiveConfig>) {
             }
         };
         let is_due = match timeout_at(refresh_at, next).await {
-            Ok(Some(Change::Member(_) | Change::Store | Change::Config | Change::Everything)) => false,
+            Ok(Some(Change::Member(_) | Change::Store | Change::Config | Change::Everything)) => {
+                false
+            }
             Ok(Some(_)) => continue,
             Ok(None) => return,
             Err(_) => true,

@@ -54,7 +54,10 @@ pub async fn claim_name(
         let (expect, by) = (Expect::Version(stored.version), Deadline::in_ms(WRITE_LIMIT_MS));
         match dcs.write_config(&config, expect, by).await {
             Ok(_) => {
-                tracing::info!("joining as a new {name}; the last one was removed at {}", removal.at);
+                tracing::info!(
+                    "joining as a new {name}; the last one was removed at {}",
+                    removal.at
+                );
                 break;
             }
             Err(why) => tracing::warn!("{name} is still listed as removed: {why}; trying again"),
@@ -101,7 +104,8 @@ mod tests {
             (DataDirContent::Present, None, true, true),
         ] {
             let view = ClusterView { pending_pods: is_pod.then(Vec::new), ..Default::default() };
-            let removal = Removal { volume: removed_volume.map(str::to_owned), ..Default::default() };
+            let removal =
+                Removal { volume: removed_volume.map(str::to_owned), ..Default::default() };
             assert_eq!(
                 is_new_node(&view, &removal, &data_dir, Some(&agent)),
                 is_new,

@@ -6,8 +6,13 @@ use serde_json::{Map, Value};
 
 /// The records of work that is under way. A saved copy of `/config` must not begin that work again. (HA-398)
 pub const PENDING_KEYS: [&str; 2] = [restore::PENDING_KEY, upgrade::PENDING_KEY];
-pub const ALL_KEYS: [&str; 5] =
-    [restore::PENDING_KEY, restore::LAST_KEY, upgrade::PENDING_KEY, upgrade::LAST_KEY, Removal::KEY];
+pub const ALL_KEYS: [&str; 5] = [
+    restore::PENDING_KEY,
+    restore::LAST_KEY,
+    upgrade::PENDING_KEY,
+    upgrade::LAST_KEY,
+    Removal::KEY,
+];
 
 /// Carries the records over into a document that replaces `/config` as a whole, unless it has its own. Without them, a
 /// member that returns with its old data could lead. (HA-399)

@@ -250,7 +250,8 @@ mod tests {
     #[test]
     fn an_outdated_record_shows_no_running_member() {
         let replica = r#"{"state":"running","role":"replica","xlog_location":5}"#;
-        let primary = r#"{"state":"running","role":"primary","xlog_location":5,"fast_failover":{}}"#;
+        let primary =
+            r#"{"state":"running","role":"primary","xlog_location":5,"fast_failover":{}}"#;
         let gone = r#"{"servers":[{"name":"b","gone_since":1}]}"#;
         for (record, store, state, lag) in [
             (replica, r#"{"servers":[{"name":"b"}]}"#, "running", Lag::Bytes(0)),

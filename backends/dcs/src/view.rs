@@ -1,8 +1,8 @@
 //! The cluster as one read of the DCS returned it.
 
 use crate::{
-    Failover, Failsafe, History, Lsn, MemberData, MemberName, Removal, Status, StoreRecord, SyncState,
-    SystemId, Version,
+    Failover, Failsafe, History, Lsn, MemberData, MemberName, Removal, Status, StoreRecord,
+    SyncState, SystemId, Version,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -100,7 +100,9 @@ impl ClusterView {
     /// The entry of `/config` that removes the member of this name. (HA-710)
     pub fn removal(&self, name: &MemberName) -> Option<Removal> {
         let mut removals = self.removals();
-        removals.find(|(other, _)| other.slot_name() == name.slot_name()).map(|(_, removal)| removal)
+        removals
+            .find(|(other, _)| other.slot_name() == name.slot_name())
+            .map(|(_, removal)| removal)
     }
 
     /// The entries of `/config` that are in force. That of the leader waits, so that no edit stops the primary.

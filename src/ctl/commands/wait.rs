@@ -2,7 +2,8 @@
 
 use crate::connection::{ClusterChanges, Context, dcs_error};
 use crate::model::cluster_health::{
-    joining_members, pending_restarts, streaming_problems, synchronous_standbys, vanished_members, working_leader,
+    joining_members, pending_restarts, streaming_problems, synchronous_standbys, vanished_members,
+    working_leader,
 };
 use crate::operations::applied_config;
 use crate::outcome::{CtlError, Outcome};
@@ -102,7 +103,11 @@ impl Condition {
     ///
     /// # Errors
     /// Sentences that tell what is missing.
-    fn check(self, view: &ClusterView, this_node: Option<&MemberName>) -> Result<String, Vec<String>> {
+    fn check(
+        self,
+        view: &ClusterView,
+        this_node: Option<&MemberName>,
+    ) -> Result<String, Vec<String>> {
         let leader = working_leader(view).map_err(|why| vec![why])?;
         let unless = |missing: Vec<String>, met: &str| {
             if missing.is_empty() { Ok(met.to_owned()) } else { Err(missing) }
@@ -110,7 +115,12 @@ impl Condition {
         match self {
             Self::Leader => Ok(format!("{} is the leader", leader.name)),
             Self::AllStreaming => unless(
-                [streaming_problems(view), vanished_members(view), joining_members(view, this_node)].concat(),
+                [
+                    streaming_problems(view),
+                    vanished_members(view),
+                    joining_members(view, this_node),
+                ]
+                .concat(),
                 "all replicas stream",
             ),
             Self::NoPendingRestart => unless(pending_restarts(view), "no member needs a restart"),
@@ -133,7 +143,12 @@ mod tests {
     #[test]
     fn a_node_that_joins_does_not_stream_yet() {
         let store = |is_witness: bool| {
-            ("store", Some(json!({"servers": [{"name": "p2"}, {"name": "p4", "is_witness": is_witness}]})))
+            (
+                "store",
+                Some(
+                    json!({"servers": [{"name": "p2"}, {"name": "p4", "is_witness": is_witness}]}),
+                ),
+            )
         };
         let removed = ("config", Some(json!({"removed_members": {"p4": {"at": ""}}})));
         for (changes, this_node, waits) in [
@@ -145,7 +160,8 @@ mod tests {
             (vec![(ClusterView::PENDING_PODS_KEY, Some("p4".into()))], None, true),
         ] {
             let this_node = this_node.map(MemberName::from);
-            let missing = Condition::AllStreaming.check(&cluster(&changes), this_node.as_ref()).err();
+            let missing =
+                Condition::AllStreaming.check(&cluster(&changes), this_node.as_ref()).err();
             let expected = vec!["p4 has no record yet: its agent has not started".to_owned()];
             assert_eq!(missing, waits.then_some(expected), "{changes:?} {this_node:?}");
         }

@@ -32,7 +32,8 @@ type Answer = Result<Option<Certificate>, String>;
 
 /// Asks all members, and judges the answers.
 pub async fn check_members(cluster: &str, view: &ClusterView) -> Vec<Finding> {
-    let fetch = async |member: &Member| (member.name.clone(), fetch_certificate(view, member).await);
+    let fetch =
+        async |member: &Member| (member.name.clone(), fetch_certificate(view, member).await);
     compare(cluster, &join_all(view.members.iter().map(fetch)).await)
 }
 
@@ -142,11 +143,15 @@ mod tests {
             let shared = shared.iter().map(|&host| host.to_owned()).collect();
             Ok(Some(Certificate { own: vec![own.to_owned()], shared }))
         };
-        let command = "run on b: hathi renew-certificate /etc/hathi/main.yml --hosts 10.0.0.2,db.example.org";
+        let command =
+            "run on b: hathi renew-certificate /etc/hathi/main.yml --hosts 10.0.0.2,db.example.org";
         for (of_b, expected) in [
             (has("10.0.0.2", &["DB.example.org"]), vec![(Good, "only in their own addresses")]),
             (has("10.0.0.2", &[]), vec![(Warning, command)]),
-            (has("10.0.0.2", &["*.example.org"]), vec![(Warning, "a: its certificate lacks *.example.org,")]),
+            (
+                has("10.0.0.2", &["*.example.org"]),
+                vec![(Warning, "a: its certificate lacks *.example.org,")],
+            ),
             (Ok(None), vec![(Warning, "b: its PostgreSQL offers no TLS")]),
             (Err("refused".to_owned()), vec![(Skipped, "is unknown: refused")]),
         ] {

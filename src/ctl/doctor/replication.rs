@@ -2,7 +2,8 @@
 
 use super::finding::{Check, Finding};
 use crate::model::cluster_health::{
-    candidate_problem, streaming_problems, synchronous_standbys, vanished_members, vanished_names, working_leader,
+    candidate_problem, streaming_problems, synchronous_standbys, vanished_members, vanished_names,
+    working_leader,
 };
 use crate::model::dynamic_settings;
 use crate::plan;

@@ -125,7 +125,8 @@ pub fn vanished_names(view: &ClusterView) -> Vec<&str> {
         return of_store;
     }
     let is_gone = |slot: &&str| {
-        !view.members.iter().any(|member| member.name.slot_name() == *slot) && !view.is_removed(slot)
+        !view.members.iter().any(|member| member.name.slot_name() == *slot)
+            && !view.is_removed(slot)
     };
     view.status.retain_slots.iter().map(String::as_str).filter(is_gone).collect()
 }
@@ -139,7 +140,9 @@ pub fn joining_members(view: &ClusterView, this_node: Option<&MemberName>) -> Ve
     names.extend(view.pending_pods.iter().flatten().chain(this_node).cloned());
     let is_joining = |name: &&MemberName| {
         let slot = name.slot_name();
-        view.member(name).is_none() && !view.is_removed(&slot) && !view.status.retain_slots.contains(&slot)
+        view.member(name).is_none()
+            && !view.is_removed(&slot)
+            && !view.status.retain_slots.contains(&slot)
     };
     let sentence = |name| format!("{name} has no record yet: its agent has not started");
     names.iter().filter(is_joining).map(sentence).collect()

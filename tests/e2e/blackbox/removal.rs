@@ -20,7 +20,8 @@ async fn start(store: Store) -> Cluster {
     cluster.start_agent(0);
     cluster.wait("the first leader", || cluster.leader()).await;
     cluster.start_agent(LEAVING);
-    shows(&cluster, 0, "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'", "1").await;
+    shows(&cluster, 0, "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'", "1")
+        .await;
     cluster.start_agent(1);
     cluster.healthy().await;
     cluster
@@ -28,7 +29,11 @@ async fn start(store: Store) -> Cluster {
 
 async fn ctl(cluster: &Cluster, words: &str, code: i32, expected: &str) {
     let (actual, said) = cluster.run_ctl(0, words).await;
-    assert!(actual == code && said.contains(expected), "{words}: {actual}: {said}\n{}", cluster.report());
+    assert!(
+        actual == code && said.contains(expected),
+        "{words}: {actual}: {said}\n{}",
+        cluster.report()
+    );
 }
 
 /// Waits until the primary has the slot and the line in pg_hba.conf of the leaving node, or neither.
@@ -114,7 +119,8 @@ async fn the_synchronous_standby_is_removed_in_a_pause() {
     ctl(&cluster, &command, 0, "stays until you resume").await;
     cluster.await_end(LEAVING).await;
     assert_eq!(cluster.nodes[LEAVING].postmaster(), None);
-    shows(&cluster, 0, "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'", "1").await;
+    shows(&cluster, 0, "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'", "1")
+        .await;
     sql::query(cluster.nodes[0].pg(), "CREATE TABLE t ()").await.unwrap();
     ctl(&cluster, "resume --wait", 0, "resumed").await;
     wait_for_traces(&cluster, "0").await;

@@ -120,7 +120,8 @@ pub async fn remove(
         )));
     };
     if server.gone_since.is_none() {
-        super::remove::check_commits(&view, &server.name.as_str().into()).map_err(CtlError::refused)?;
+        super::remove::check_commits(&view, &server.name.as_str().into())
+            .map_err(CtlError::refused)?;
     }
     let name = &server.name;
     // This command may be the leaving node's own, whose file need not name any other.

@@ -120,7 +120,8 @@ async fn remove_by_config(
 }
 
 fn has_no_data(member: &Member) -> bool {
-    member.data.role == Some(Role::Uninitialized) || member.data.state == Some(State::CreatingReplica)
+    member.data.role == Some(Role::Uninitialized)
+        || member.data.state == Some(State::CreatingReplica)
 }
 
 /// Returns the record of the member, if it has one. `may_be_absent`: the cluster need not know the name.
@@ -143,7 +144,8 @@ fn check_removal<'a>(
             one.name, other.name
         ));
     }
-    if view.pending_pods.as_ref().is_some_and(|pods| member.is_some() || pods.iter().any(is_meant)) {
+    if view.pending_pods.as_ref().is_some_and(|pods| member.is_some() || pods.iter().any(is_meant))
+    {
         return Err(format!(
             "{name} has a Pod, which Kubernetes would start again; lower `replicas` of the StatefulSet, which removes \
              the Pods with the highest numbers, and then run this command to drop the slot"

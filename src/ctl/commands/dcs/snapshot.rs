@@ -182,7 +182,9 @@ pub async fn restore(
 fn keep_momentary_keys(saved: &mut Map<String, Value>, present: &Map<String, Value>) {
     saved.retain(|key, _| {
         // A removed name may belong to a new member by now. (CFG-740)
-        key != "pause" && key != hathi_dcs::Removal::KEY && !hathi_model::records::PENDING_KEYS.contains(&key.as_str())
+        key != "pause"
+            && key != hathi_dcs::Removal::KEY
+            && !hathi_model::records::PENDING_KEYS.contains(&key.as_str())
     });
     let keys = ["pause"].into_iter().chain(hathi_model::records::ALL_KEYS);
     let state = keys.filter_map(|key| present.get_key_value(key));
@@ -196,7 +198,8 @@ mod tests {
     /// Proves CTL-575, CFG-740 (a saved copy).
     #[test]
     fn an_old_state_does_not_come_back() {
-        let saved = json!({"ttl": 1, "pause": true, "restore": 1, "restored": 1, "removed_members": 1});
+        let saved =
+            json!({"ttl": 1, "pause": true, "restore": 1, "restored": 1, "removed_members": 1});
         for (present, expected) in [
             (json!({"ttl": 2}), json!({"ttl": 1, "restored": 1})),
             (
