@@ -64,6 +64,7 @@ async fn scene() -> Scene {
     let (changed, reloaded) = (documents.clone(), levels.clone());
     let consumers = ConfigConsumers {
         dcs,
+        store_credentials: hathi_stores::StoreCredentials::without_backend(local.dcs.clone()),
         postgres,
         api: api.handle(),
         watchdog: Arc::new(watchdog),

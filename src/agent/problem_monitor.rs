@@ -10,6 +10,7 @@ use crate::publisher::Publisher;
 use hathi_api::Snapshot;
 use hathi_model::problem::{Problem, ProblemKind};
 use hathi_postgres::LocalPostgres;
+use hathi_stores::StoreCredentials;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -24,6 +25,7 @@ const REASON_INTERVAL: Duration = Duration::from_secs(10);
 pub async fn run(
     postgres: LocalPostgres,
     dcs: Arc<DcsFailures>,
+    credentials: Arc<StoreCredentials>,
     tasks: Arc<BackgroundTasks>,
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
     publisher: Arc<Publisher>,
@@ -55,6 +57,8 @@ pub async fn run(
         problems.extend_from_slice(&of_disk);
         problems.extend(tasks.problem());
         problems.extend(dcs.problem(hathi_dcs::boottime(), latest.timing.ttl_ms()));
+        let unusable = credentials.failure();
+        problems.extend(unusable.map(|why| Problem::new(ProblemKind::DcsCredentials, &why)));
         if let Some(view) = latest.valid_view(hathi_dcs::boottime()) {
             problems.extend(gone_members.problems(view, chrono::Utc::now().timestamp()));
         }

@@ -123,7 +123,7 @@ pub async fn run(
         postmaster_hooks(guard, systemd_fence.clone(), publisher.clone(), events.clone()),
     );
     postgres.data_dir.hold_lock(data_dir_lock);
-    let dcs = hathi_stores::open(
+    let (dcs, store_credentials) = hathi_stores::open(
         &local.dcs,
         file.as_deref(),
         Scope::clone(&local.scope),
@@ -153,6 +153,7 @@ pub async fn run(
         },
         ConfigConsumers {
             dcs: dcs.clone(),
+            store_credentials: store_credentials.clone(),
             postgres: postgres.clone(),
             api: server.handle(),
             watchdog: watchdog.clone(),
@@ -191,11 +192,13 @@ pub async fn run(
     publisher.set_observation(&observation, began);
     let of_tasks = publisher.clone();
     let tasks = BackgroundTasks::new(move |problem| problem_monitor::show(&of_tasks, problem));
+    tasks.spawn("store credentials", store_credentials.clone().follow_files());
     tasks.spawn(
         "problem monitor",
         problem_monitor::run(
             postgres.clone(),
             dcs_failures,
+            store_credentials,
             tasks.clone(),
             snapshot.clone(),
             publisher.clone(),

@@ -5,7 +5,9 @@ use super::{environment, logging};
 use anyhow::Context;
 use hathi_config as config;
 use hathi_dcs::{Deadline, Freshness, Timing};
+use hathi_stores::StoreCredentials;
 use std::path::PathBuf;
+use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(Debug, clap::Args)]
@@ -17,7 +19,7 @@ pub struct WitnessArgs {
     pub check: bool,
 }
 
-/// Runs until SIGTERM or SIGINT.
+/// Runs until SIGTERM or SIGINT. SIGHUP applies the credentials of the file.
 ///
 /// # Errors
 /// One line for the operator.
@@ -37,15 +39,36 @@ pub fn run(args: &WitnessArgs) -> anyhow::Result<()> {
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate()).context("SIGTERM")?;
         let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT")?;
-        let end = async {
+        let mut hangup = signal(SignalKind::hangup()).context("SIGHUP")?;
+        let serve = |credentials: Arc<StoreCredentials>| async move {
+            let reloads = async {
+                while hangup.recv().await.is_some() {
+                    match reload(args, &credentials).await {
+                        Ok(()) => tracing::info!("configuration reloaded"),
+                        Err(why) => tracing::error!("configuration not reloaded: {why}"),
+                    }
+                }
+            };
             tokio::select! {
                 _ = terminate.recv() => {}
                 _ = interrupt.recv() => {}
+                _ = async { tokio::join!(reloads, credentials.clone().follow_files()) } => {}
             }
         };
         tracing::info!("a witness of {}, at {}", witness.scope.prefix(), witness.raft.self_addr);
-        Ok(hathi_stores::witness(&witness, end).await?)
+        Ok(hathi_stores::witness(&witness, serve).await?)
     })
+}
+
+/// Reads the file again, and applies its passwords and certificates. All other keys need a restart. (CFG-732)
+async fn reload(args: &WitnessArgs, credentials: &StoreCredentials) -> Result<(), String> {
+    let loaded = config::load_witness(args.config.as_deref(), &environment());
+    let (witness, warnings) = loaded.map_err(|why| why.to_string())?;
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
+    credentials.prepare_reload(&config::DcsSection::Raft(witness.raft)).await?.apply();
+    Ok(())
 }
 
 /// Reads the store through the witness alone, which succeeds only if it has what the leader has. (PKG-051)

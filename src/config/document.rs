@@ -40,6 +40,15 @@ impl Origins {
         }
     }
 
+    /// Returns the file of a `*_file` key, if the value at this path was read from one. No other value has a whole
+    /// file as an origin of its own.
+    pub fn secret_file(&self, path: &str) -> Option<&str> {
+        match self.known.get(path)? {
+            Origin::WholeFile(file) => Some(file),
+            _ => None,
+        }
+    }
+
     /// Notes the origin of a path.
     pub fn set(&mut self, path: &str, origin: Origin) {
         self.known.insert(path.to_owned(), origin);

@@ -54,6 +54,7 @@ mod secret_files;
 mod sections;
 mod services;
 mod settings;
+mod store_credentials;
 mod stores;
 #[cfg(test)]
 mod tests;

@@ -234,6 +234,15 @@ impl<'a> Reader<'a> {
         self.text().map(Secret::new)
     }
 
+    /// As [`Self::secret`], for the secret of a store, which remembers its file. (CFG-731)
+    pub fn store_secret(&self) -> Option<Secret> {
+        let Some(file) = self.findings.origins.secret_file(&self.path) else {
+            return self.secret();
+        };
+        let secret = Secret::in_file(file.as_ref(), &self.text().unwrap_or_default());
+        secret.map_err(|why| self.fail(why)).ok()
+    }
+
     /// Text of something that `false` switches off.
     fn text_unless_false(&self) -> Option<String> {
         match self.value? {

@@ -138,7 +138,7 @@ pub(super) fn raft(section: &Reader<'_>) -> Option<RaftSection> {
     Some(RaftSection {
         is_existing_store,
         previous_password: previous
-            .secret()
+            .store_secret()
             .or_else(|| previous.is_present().then(|| Secret::new(""))),
         cacert,
         cert,
@@ -147,7 +147,10 @@ pub(super) fn raft(section: &Reader<'_>) -> Option<RaftSection> {
         self_addr,
         partner_addrs,
         data_dir: section.get("data_dir").file().unwrap_or_else(|| PathBuf::from(".")),
-        password: section.get("password").secret().filter(|secret| !secret.expose().is_empty()),
+        password: section
+            .get("password")
+            .store_secret()
+            .filter(|secret| !secret.expose().is_empty()),
         min_timeout_ms: section.get("min_timeout").milliseconds(),
         max_timeout_ms: section.get("max_timeout").milliseconds(),
         connection_timeout_ms: section.get("connection_timeout").milliseconds(),
@@ -202,7 +205,7 @@ fn consul(section: &Reader<'_>) -> Option<ConsulSection> {
     let mut settings = ConsulSection {
         hosts: Vec::new(),
         https: https.unwrap_or(false),
-        token: section.get("token").secret(),
+        token: section.get("token").store_secret(),
         dc: section.get("dc").text(),
         consistency: section.get("consistency").word(&levels).unwrap_or_default(),
         checks: section.get("checks").texts(),
@@ -254,7 +257,7 @@ fn etcd(section: &Reader<'_>) -> Option<EtcdSection> {
         use_proxies: section.get("use_proxies").switch() || section.get("proxy").is_present(),
         https: false,
         username: section.get("username").text(),
-        password: section.get("password").secret(),
+        password: section.get("password").store_secret(),
         cacert: cacert(section),
         cert: section.get("cert").file(),
         key: section.get("key").file(),

@@ -40,6 +40,8 @@ pub enum ProblemKind {
     AgentTask,
     /// The DCS does not answer, or refuses writes.
     Dcs,
+    /// The files with the credentials for the DCS have changed, and cannot be used.
+    DcsCredentials,
     /// The DCS is older than the members, or empty.
     DcsOutdated,
     /// Neither this member nor the DCS has anything of the cluster, and no new one was asked for.
@@ -71,6 +73,7 @@ impl ProblemKind {
             Self::Synchronous => "synchronous",
             Self::AgentTask => "agent_task",
             Self::Dcs => "dcs",
+            Self::DcsCredentials => "dcs_credentials",
             Self::DcsOutdated => "dcs_outdated",
             Self::NoData => "no_data",
             Self::DcsVoters => "dcs_voters",
@@ -125,6 +128,9 @@ impl ProblemKind {
             }
             Self::AgentTask => {
                 "restart the agent, and report this fault of hathi with the agent's log"
+            }
+            Self::DcsCredentials => {
+                "correct the file, which is then used without a reload; do not restart the agent before that"
             }
             Self::DcsOutdated => {
                 "start all members, above all the last primary, which writes the records again; then check `hathi ctl \

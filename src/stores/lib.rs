@@ -3,6 +3,11 @@
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
+mod credentials;
+
+pub use credentials::{Renewal, StoreCredentials};
+
+use credentials::{Prepare, Reading};
 use hathi_config::{Address, DcsSection, RaftSection, WitnessConfig};
 use hathi_dcs::{Dcs, EmbeddedStore, Invitation, MemberName, Scope, Timing};
 use std::path::{Path, PathBuf};
@@ -44,6 +49,8 @@ const TOOL: &str = "hathi-ctl";
 /// Creates the DCS client of an agent. With the embedded store, this starts the agent's member of the
 /// store, which invites new nodes if the agent's `file` has the cluster's secret. (CFG-006, DCS-346)
 ///
+/// Also returns the means to replace the client's credentials.
+///
 /// # Errors
 /// The operator has to correct something; trying again does not help.
 pub async fn open(
@@ -52,7 +59,8 @@ pub async fn open(
     scope: Scope,
     me: MemberName,
     timing: Timing,
-) -> Result<Arc<dyn Dcs>, DcsFactoryError> {
+) -> Result<(Arc<dyn Dcs>, Arc<StoreCredentials>), DcsFactoryError> {
+    let first = Reading::of(section.clone());
     #[cfg(feature = "raft")]
     if let DcsSection::Raft(raft) = section {
         let invitation = file.and_then(|file| {
@@ -61,10 +69,13 @@ pub async fn open(
             Some(hathi_raft::InvitationSource { secret, file: file.to_owned() })
         });
         let config = hathi_raft::RaftConfig { invitation, ..raft_config(raft) };
-        return Ok(hathi_raft::RaftStore::start(config, scope, me, timing).await?);
+        let store = hathi_raft::RaftStore::start(config, scope, me, timing).await?;
+        let (dcs, prepare) = renewable(store, credentials_of_raft);
+        return Ok((dcs, StoreCredentials::new(first, prepare)));
     }
     let _ = file;
-    connect(section, scope, me, timing)
+    let (dcs, prepare) = connect(section, scope, me, timing)?;
+    Ok((dcs, StoreCredentials::new(first, prepare)))
 }
 
 /// Creates the DCS client of an operator's tool, which is no member of the cluster. Opening it and
@@ -78,21 +89,62 @@ pub fn client(
     scope: Scope,
     timing: Timing,
 ) -> Result<Arc<dyn Dcs>, DcsFactoryError> {
-    connect(section, scope, MemberName::from(TOOL), timing)
+    #[cfg(feature = "raft")]
+    if let DcsSection::Raft(raft) = section {
+        return Ok(hathi_raft::connect(raft_client_config(raft), scope)?);
+    }
+    connect(section, scope, MemberName::from(TOOL), timing).map(|(dcs, _)| dcs)
 }
 
-/// Creates a client that is no server of the DCS.
+/// Returns a backend, and what reads new credentials for it. `config_of` returns its settings in a section.
+#[allow(dead_code, reason = "a program may be built without any store")]
+fn renewable<B: Dcs + hathi_dcs::Renewable + 'static>(
+    backend: Arc<B>,
+    config_of: fn(&DcsSection) -> Option<B::Config>,
+) -> (Arc<dyn Dcs>, Prepare) {
+    let dcs = backend.clone();
+    let prepare = move |section: &DcsSection| {
+        backend
+            .prepare_credentials(&config_of(section).ok_or("it is the section of another store")?)
+    };
+    (dcs, Arc::new(prepare))
+}
+
+/// Returns the files with credentials that the section does not name itself. Blocks on them.
+fn unnamed_files(section: &DcsSection) -> Vec<PathBuf> {
+    match section {
+        #[cfg(feature = "kubernetes")]
+        DcsSection::Kubernetes(kubernetes) => {
+            hathi_kubernetes::credential_files(&kubernetes_config(kubernetes))
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// Creates the client of an external store.
 fn connect(
     section: &DcsSection,
     scope: Scope,
     me: MemberName,
     timing: Timing,
-) -> Result<Arc<dyn Dcs>, DcsFactoryError> {
+) -> Result<(Arc<dyn Dcs>, Prepare), DcsFactoryError> {
     match section {
         #[cfg(feature = "etcd")]
-        DcsSection::Etcd(etcd) => Ok(hathi_etcd::open_v2(etcd_config(etcd), scope, me, timing)),
+        DcsSection::Etcd(etcd) => {
+            let backend = hathi_etcd::open_v2(etcd_config(etcd), scope, me, timing);
+            Ok(renewable(backend, |section| match section {
+                DcsSection::Etcd(etcd) => Some(etcd_config(etcd)),
+                _ => None,
+            }))
+        }
         #[cfg(feature = "etcd")]
-        DcsSection::Etcd3(etcd) => Ok(hathi_etcd::open(etcd_config(etcd), scope, me, timing)),
+        DcsSection::Etcd3(etcd) => {
+            let backend = hathi_etcd::open(etcd_config(etcd), scope, me, timing);
+            Ok(renewable(backend, |section| match section {
+                DcsSection::Etcd3(etcd) => Some(etcd_config(etcd)),
+                _ => None,
+            }))
+        }
         #[cfg(not(feature = "etcd"))]
         DcsSection::Etcd(_) | DcsSection::Etcd3(_) => {
             let _ = (scope, me, timing);
@@ -100,7 +152,11 @@ fn connect(
         }
         #[cfg(feature = "consul")]
         DcsSection::Consul(consul) => {
-            Ok(hathi_consul::open(consul_config(consul), scope, me, timing))
+            let backend = hathi_consul::open(consul_config(consul), scope, me, timing);
+            Ok(renewable(backend, |section| match section {
+                DcsSection::Consul(consul) => Some(consul_config(consul)),
+                _ => None,
+            }))
         }
         #[cfg(not(feature = "consul"))]
         DcsSection::Consul(_) => {
@@ -109,7 +165,11 @@ fn connect(
         }
         #[cfg(feature = "zookeeper")]
         DcsSection::ZooKeeper(zookeeper) => {
-            Ok(hathi_zookeeper::open(zookeeper_config(zookeeper), scope, me, timing))
+            let backend = hathi_zookeeper::open(zookeeper_config(zookeeper), scope, me, timing);
+            Ok(renewable(backend, |section| match section {
+                DcsSection::ZooKeeper(zookeeper) => Some(zookeeper_config(zookeeper)),
+                _ => None,
+            }))
         }
         #[cfg(not(feature = "zookeeper"))]
         DcsSection::ZooKeeper(_) => {
@@ -117,7 +177,13 @@ fn connect(
             Err(DcsFactoryError::NotCompiledIn { section: "zookeeper", feature: "zookeeper" })
         }
         #[cfg(feature = "redis")]
-        DcsSection::Redis(redis) => Ok(hathi_redis::open(redis_config(redis), scope, me, timing)),
+        DcsSection::Redis(redis) => {
+            let backend = hathi_redis::open(redis_config(redis), scope, me, timing);
+            Ok(renewable(backend, |section| match section {
+                DcsSection::Redis(redis) => Some(redis_config(redis)),
+                _ => None,
+            }))
+        }
         #[cfg(not(feature = "redis"))]
         DcsSection::Redis(_) => {
             let _ = (scope, me, timing);
@@ -125,16 +191,18 @@ fn connect(
         }
         #[cfg(feature = "kubernetes")]
         DcsSection::Kubernetes(kubernetes) => {
-            Ok(hathi_kubernetes::open(kubernetes_config(kubernetes), scope, me, timing))
+            let backend = hathi_kubernetes::open(kubernetes_config(kubernetes), scope, me, timing);
+            Ok(renewable(backend, |section| match section {
+                DcsSection::Kubernetes(kubernetes) => Some(kubernetes_config(kubernetes)),
+                _ => None,
+            }))
         }
         #[cfg(not(feature = "kubernetes"))]
         DcsSection::Kubernetes(_) => {
             let _ = (scope, me, timing);
             Err(DcsFactoryError::NotCompiledIn { section: "kubernetes", feature: "kubernetes" })
         }
-        #[cfg(feature = "raft")]
-        DcsSection::Raft(raft) => Ok(hathi_raft::connect(raft_client_config(raft), scope)?),
-        #[cfg(not(feature = "raft"))]
+        // With the feature, the callers have dealt with it.
         DcsSection::Raft(_) => {
             let _ = (scope, me, timing);
             Err(DcsFactoryError::NotCompiledIn { section: "raft", feature: "raft" })
@@ -159,7 +227,7 @@ pub async fn servers(section: &DcsSection) -> Vec<Address> {
         }
         #[cfg(feature = "kubernetes")]
         DcsSection::Kubernetes(kubernetes) => {
-            let server = hathi_kubernetes::server_address(&kubernetes_config(kubernetes)).await;
+            let server = hathi_kubernetes::server_address(&kubernetes_config(kubernetes));
             server.map(|(host, port)| Address { host, port }).into_iter().collect()
         }
         #[cfg(not(feature = "kubernetes"))]
@@ -167,22 +235,26 @@ pub async fn servers(section: &DcsSection) -> Vec<Address> {
     }
 }
 
-/// Runs a voting member of the embedded store, without PostgreSQL, until `shutdown` completes.
+/// Runs a voting member of the embedded store, without PostgreSQL, until `serve` completes. `serve` gets the
+/// means to replace the member's credentials.
 ///
 /// # Errors
 /// As for [`open`].
-pub async fn witness(
+pub async fn witness<F: Future<Output = ()>>(
     config: &WitnessConfig,
-    shutdown: impl Future<Output = ()>,
+    serve: impl FnOnce(Arc<StoreCredentials>) -> F,
 ) -> Result<(), DcsFactoryError> {
     #[cfg(feature = "raft")]
     {
         let raft =
             hathi_raft::RaftConfig { name: config.name.to_string(), ..raft_config(&config.raft) };
-        Ok(hathi_raft::run_witness(raft, config.scope.clone(), shutdown).await?)
+        let first = Reading::of(DcsSection::Raft(config.raft.clone()));
+        let serve =
+            |store| serve(StoreCredentials::new(first, renewable(store, credentials_of_raft).1));
+        Ok(hathi_raft::run_witness(raft, config.scope.clone(), serve).await?)
     }
     #[cfg(not(feature = "raft"))]
-    without_raft((config, shutdown))
+    without_raft((config, serve))
 }
 
 /// Creates a client that changes the members of the embedded store.
@@ -273,6 +345,14 @@ fn raft_credentials(raft: &RaftSection) -> hathi_raft::Credentials {
     hathi_raft::Credentials {
         certificate: raft.cacert.clone().zip(raft.cert.clone()).map(files),
         passwords: passwords.map(|secret| secret.expose().to_owned()).collect(),
+    }
+}
+
+#[cfg(feature = "raft")]
+fn credentials_of_raft(section: &DcsSection) -> Option<hathi_raft::Credentials> {
+    match section {
+        DcsSection::Raft(raft) => Some(raft_credentials(raft)),
+        _ => None,
     }
 }
 
@@ -507,7 +587,7 @@ mod tests {
         let (scope, timing) = (Scope::new("service", "batman"), Timing::default());
         let by = Deadline::in_ms(20_000);
         let section = DcsSection::Raft(raft.clone());
-        let agent =
+        let (agent, _) =
             open(&section, None, scope.clone(), MemberName::from("a"), timing).await.unwrap();
         agent.write_config(&Default::default(), Expect::Absent, by).await.unwrap();
         raft.data_dir = dir.path().join("tool");

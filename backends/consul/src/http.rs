@@ -1,12 +1,13 @@
 //! Thin HTTP client: sends one request to one agent, or to several agents under one deadline. (DCS-038,
 //! DCS-041, DCS-070, DCS-122, DCS-301, DCS-302, DCS-306, chapter 4 of docs/spec/crates.md)
 
-use crate::{ConsulConfig, tls};
+use crate::ConsulConfig;
+use crate::credentials::Credentials;
 use bytes::Bytes;
 use hathi_dcs::kv::{RetryBackoff, hedged};
-use hathi_dcs::{DcsError, Deadline, boottime, with_causes};
+use hathi_dcs::{ActiveCredentials, DcsError, Deadline, boottime, with_causes};
 use hathi_tls::HttpsConnector;
-use http::header::{HeaderValue, USER_AGENT};
+use http::header::USER_AGENT;
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::client::legacy::Client;
@@ -14,7 +15,6 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -78,12 +78,11 @@ enum Attempt {
     NotNow(String),
 }
 
-type HyperClient = Client<HttpsConnector, Full<Bytes>>;
-
 pub(crate) struct Agents {
     config: ConsulConfig,
     timeout_floor: Duration,
-    client: OnceLock<Result<HyperClient, String>>,
+    pub credentials: ActiveCredentials<Credentials>,
+    client: Client<HttpsConnector, Full<Bytes>>,
     current: AtomicUsize,
     /// Changes when the calls leave an agent.
     server_switched: watch::Sender<()>,
@@ -91,10 +90,21 @@ pub(crate) struct Agents {
 
 impl Agents {
     pub fn new(config: ConsulConfig) -> Self {
+        let first = config.clone();
+        let credentials = ActiveCredentials::new(move || Credentials::read(&first));
+        let (mut tcp, current) = (HttpConnector::new(), credentials.clone());
+        tcp.set_connect_timeout(Some(Duration::from_secs(2)));
+        let client = Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(Duration::from_secs(10))
+            // This module decides whether a request may be sent twice, not the library.
+            .retry_canceled_requests(false)
+            .build(HttpsConnector::with_current(tcp, move || Ok(current.get()?.tls.clone())));
         Self {
             config,
             timeout_floor: Duration::from_millis(MIN_ATTEMPT_TIMEOUT_MS),
-            client: OnceLock::new(),
+            credentials,
+            client,
             current: AtomicUsize::new(0),
             server_switched: watch::Sender::new(()),
         }
@@ -127,24 +137,6 @@ impl Agents {
         }
     }
 
-    fn client(&self) -> Result<&HyperClient, DcsError> {
-        let client = self.client.get_or_init(|| {
-            let mut tcp = HttpConnector::new();
-            tcp.set_connect_timeout(Some(Duration::from_secs(2)));
-            let connector = HttpsConnector::new(tcp, tls::client(&self.config)?);
-            Ok(Client::builder(TokioExecutor::new())
-                .pool_timer(TokioTimer::new())
-                .pool_idle_timeout(Duration::from_secs(10))
-                // This module decides whether a request may be sent twice, not the library.
-                .retry_canceled_requests(false)
-                .build(connector))
-        });
-        client.as_ref().map_err(|why| DcsError::NotRetriable {
-            store: "consul".into(),
-            why: format!("TLS cannot be set up: {why}"),
-        })
-    }
-
     /// The agent in use, and its index.
     fn host(&self) -> (usize, &str) {
         let index = self.current.load(Ordering::Relaxed);
@@ -175,7 +167,6 @@ impl Agents {
         by: Deadline,
         call: &ConsulRequest,
     ) -> Result<ConsulResponse, DcsError> {
-        let client = self.client()?;
         let started_at = boottime();
         let mut backoff = RetryBackoff::default();
         let mut was_retried = false;
@@ -196,7 +187,7 @@ impl Agents {
             let is_only_agent = self.config.hosts.len() <= 1;
             let share = if is_only_agent { left / 2 } else { left / 3 };
             let limit = left.min(share.max(self.timeout_floor));
-            match self.attempt(client, host, limit, call).await? {
+            match self.attempt(host, limit, call).await? {
                 Attempt::Answered(response) => {
                     return Ok(ConsulResponse { was_retried, ..response });
                 }
@@ -225,7 +216,6 @@ impl Agents {
         by: Deadline,
         call: &ConsulRequest,
     ) -> Result<ConsulResponse, DcsError> {
-        let client = self.client()?;
         let started_at = boottime();
         let (index, first) = self.host();
         let last_error = Mutex::new("no answer".to_owned());
@@ -233,7 +223,7 @@ impl Agents {
             let last_error = &last_error;
             async move {
                 let host = self.host_at(index.wrapping_add(number));
-                match self.attempt(client, host, by.left(), call).await {
+                match self.attempt(host, by.left(), call).await {
                     Ok(Attempt::Answered(response)) => Some(Ok(response)),
                     Ok(Attempt::Unknown(why) | Attempt::NotNow(why)) => {
                         *last_error.lock() = why;
@@ -264,9 +254,8 @@ impl Agents {
         limit: Duration,
         call: &ConsulRequest,
     ) -> Result<ConsulResponse, DcsError> {
-        let client = self.client()?;
         let (index, host) = self.host();
-        match self.attempt(client, host, limit, call).await? {
+        match self.attempt(host, limit, call).await? {
             Attempt::Answered(response) => Ok(response),
             Attempt::Unknown(why) | Attempt::NotNow(why) => {
                 self.next_host(index);
@@ -281,9 +270,8 @@ impl Agents {
         limit: Duration,
         call: &ConsulRequest,
     ) -> Result<ConsulResponse, DcsError> {
-        let client = self.client()?;
         let host = self.config.hosts.first().map_or("127.0.0.1:8500", String::as_str);
-        match self.attempt(client, host, limit, call).await? {
+        match self.attempt(host, limit, call).await? {
             Attempt::Answered(response) => Ok(response),
             Attempt::Unknown(why) | Attempt::NotNow(why) => {
                 Err(DcsError::unreachable(format!("consul {host}"), 0, why))
@@ -293,7 +281,6 @@ impl Agents {
 
     async fn attempt(
         &self,
-        client: &HyperClient,
         host: &str,
         limit: Duration,
         call: &ConsulRequest,
@@ -305,17 +292,14 @@ impl Agents {
             .header(USER_AGENT, concat!("hathi/", env!("CARGO_PKG_VERSION")));
         let not_retriable =
             |why: String| DcsError::NotRetriable { store: format!("consul {host}"), why };
-        if let Some(token) = &self.config.token {
-            let mut value = HeaderValue::try_from(token.as_str())
-                .map_err(|_| not_retriable("the token has bytes that HTTP cannot carry".into()))?;
-            value.set_sensitive(true);
-            request = request.header("X-Consul-Token", value);
+        if let Some(token) = &self.credentials.get().map_err(not_retriable)?.token {
+            request = request.header("X-Consul-Token", token.clone());
         }
         let request = request
             .body(Full::new(call.body.clone()))
             .map_err(|why| not_retriable(format!("the address cannot be used: {why}")))?;
         let exchange = async {
-            let response = client.request(request).await.map_err(|why| {
+            let response = self.client.request(request).await.map_err(|why| {
                 let text = with_causes(&why);
                 if why.is_connect() { Attempt::NotNow(text) } else { Attempt::Unknown(text) }
             })?;

@@ -29,6 +29,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used))]
 
 mod config;
+mod credentials;
 mod http;
 mod lock;
 mod records;
@@ -36,7 +37,6 @@ mod servers;
 mod service;
 mod session;
 mod store;
-mod tls;
 mod txn;
 mod watcher;
 

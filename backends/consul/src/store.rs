@@ -1,6 +1,7 @@
 //! [`KvStore`] for Consul: reads of all keys, and the state that calls and the watch share.
 
 use crate::ConsulConfig;
+use crate::credentials::Credentials;
 use crate::http::{Agents, ConsulRequest, ConsulResponse, key_path};
 use crate::service::Service;
 use crate::session::Sessions;
@@ -10,7 +11,10 @@ use base64::engine::general_purpose::STANDARD;
 use hathi_dcs::kv::watch_cache;
 use hathi_dcs::kv::watch_cache::view_of;
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchEnd, WatchNotifier};
-use hathi_dcs::{ClusterView, DcsError, Deadline, MemberName, Scope, ServerStatus, Timing};
+use hathi_dcs::{
+    ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope,
+    ServerStatus, Timing,
+};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -125,6 +129,14 @@ pub fn open(config: ConsulConfig, scope: Scope, me: MemberName, timing: Timing) 
         me,
         sessions,
     }))
+}
+
+impl Renewable for ConsulStore {
+    type Config = ConsulConfig;
+
+    fn prepare_credentials(&self, config: &ConsulConfig) -> Result<PendingCredentials, String> {
+        Ok(self.agents.credentials.prepare(Credentials::read(config)?))
+    }
 }
 
 #[async_trait]

@@ -47,6 +47,7 @@
 mod admin;
 #[cfg(feature = "timer")]
 mod boottime_timer;
+mod credentials;
 mod error;
 pub mod json;
 #[cfg(feature = "kv")]
@@ -67,6 +68,7 @@ pub mod conformance;
 #[cfg(feature = "timer")]
 pub use crate::boottime_timer::{BoottimeTimer, TimerHandle};
 pub use admin::{EmbeddedStore, Invitation, ServerStatus};
+pub use credentials::{ActiveCredentials, PendingCredentials, Renewable};
 pub use error::{DcsError, with_causes};
 pub use names::{Lsn, MemberName, Scope, SystemId, Timeline, Version};
 pub use records::{

@@ -160,8 +160,9 @@ impl Endpoints {
                         // All users of this connection get the new token.
                         Some(connected) if connected.logged_in && logins == 1 => {
                             match timeout(by.left(), connected.client.refresh_token()).await {
+                                // A connection keeps its first login. A new one has that in force. (DCS-711)
                                 Ok(Err(error)) if classify(&error) == ErrorKind::Refused => {
-                                    return Err(refused(&endpoint, describe_error(&error)));
+                                    endpoint.drop_connection();
                                 }
                                 Ok(_) => {}
                                 // Only the login of a new connection outlasts its call.

@@ -11,10 +11,10 @@ mod discovery;
 use crate::EtcdConfig;
 use crate::dns_cache::DnsCache;
 use crate::error::{ErrorKind, classify, describe_error};
-use crate::tls;
+use crate::tls::{self, Credentials};
 use crate::v2::HttpClient;
 use etcd_client::{Client, ResponseHeader};
-use hathi_dcs::{Deadline, MemberName, Millis, Timing, boottime};
+use hathi_dcs::{ActiveCredentials, Deadline, MemberName, Millis, Timing, boottime};
 use parking_lot::{Mutex, MutexGuard};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -58,7 +58,7 @@ impl Endpoint {
     /// longer for a login than an attempt may take would be asked for ever.
     async fn client(
         self: &Arc<Self>,
-        config: &EtcdConfig,
+        credentials: &ActiveCredentials<Credentials>,
         names: &DnsCache,
     ) -> Result<EndpointClient, ConnectError> {
         let mut slot = self.client.clone().lock_owned().await;
@@ -66,9 +66,10 @@ impl Endpoint {
             return Ok(connected.clone());
         }
         let cached_address = names.cached_address(&self.url).await;
-        let (endpoint, config) = (self.clone(), config.clone());
+        let (endpoint, credentials) = (self.clone(), credentials.clone());
         let login = tokio::spawn(async move {
-            let connection = timeout(LOGIN_TIMEOUT, endpoint.log_in(&config, cached_address)).await;
+            let connection =
+                timeout(LOGIN_TIMEOUT, endpoint.log_in(&credentials, cached_address)).await;
             let connection = connection.unwrap_or_else(|elapsed| Err(io_error(elapsed.into())));
             *slot = connection.as_ref().ok().cloned();
             connection
@@ -79,11 +80,12 @@ impl Endpoint {
     /// Creates a client, and logs in if a user is configured.
     async fn log_in(
         &self,
-        config: &EtcdConfig,
+        credentials: &ActiveCredentials<Credentials>,
         cached_address: Option<SocketAddr>,
     ) -> Result<EndpointClient, ConnectError> {
-        let mut logged_in = config.user().is_some();
-        let mut connection = self.connect(config, logged_in, cached_address).await;
+        let mut logged_in =
+            credentials.get().map_err(ConnectError::Config)?.config.user().is_some();
+        let mut connection = self.connect(credentials, logged_in, cached_address).await;
         if let Err(ConnectError::Etcd(error)) = &connection
             && logged_in
             && classify(error) == ErrorKind::NoLogin
@@ -91,7 +93,7 @@ impl Endpoint {
             // Authentication is (still) off. Patroni connects without a login, too. Once authentication is
             // switched on, the first refused request leads back here.
             logged_in = false;
-            connection = self.connect(config, false, cached_address).await;
+            connection = self.connect(credentials, false, cached_address).await;
         }
         Ok(EndpointClient { client: connection?, logged_in })
     }
@@ -100,14 +102,14 @@ impl Endpoint {
     /// both cases.
     async fn connect(
         &self,
-        config: &EtcdConfig,
+        credentials: &ActiveCredentials<Credentials>,
         login: bool,
         cached_address: Option<SocketAddr>,
     ) -> Result<Client, ConnectError> {
-        let options = Some(config.options(login));
+        let options = Some(credentials.get().map_err(ConnectError::Config)?.config.options(login));
         if self.url.starts_with("https://") {
-            let channel =
-                tls::channel(config, &self.url, cached_address).map_err(ConnectError::Config)?;
+            let channel = tls::channel(credentials.clone(), &self.url, cached_address)
+                .map_err(ConnectError::Config)?;
             return Client::from_channel(channel, options).await.map_err(ConnectError::Etcd);
         }
         let url =
@@ -144,7 +146,9 @@ struct EndpointsState {
 }
 
 pub(crate) struct Endpoints {
+    /// As at the start; `credentials` has the login and the certificates.
     pub config: EtcdConfig,
+    pub credentials: ActiveCredentials<Credentials>,
     pub names: DnsCache,
     spread: usize,
     /// Held by the one call that asks DNS for the servers. Other calls wait for it.
@@ -178,8 +182,10 @@ impl Endpoints {
         let base = if config.srv.is_none() { config.urls() } else { Vec::new() };
         let list: Vec<_> = base.iter().cloned().map(Endpoint::new).collect();
         let current = spread.checked_rem(list.len()).unwrap_or(0);
+        let first = config.clone();
         Arc::new(Self {
             config,
+            credentials: ActiveCredentials::new(move || Credentials::read(&first)),
             names,
             spread,
             dns_lock: tokio::sync::Mutex::new(()),
@@ -212,7 +218,7 @@ impl Endpoints {
         &self,
         endpoint: &Arc<Endpoint>,
     ) -> Result<EndpointClient, ConnectError> {
-        endpoint.client(&self.config, &self.names).await
+        endpoint.client(&self.credentials, &self.names).await
     }
 
     pub fn current(&self) -> Option<(Arc<Endpoint>, usize)> {

@@ -4,12 +4,16 @@ use crate::EtcdConfig;
 use crate::call::{CallError, EtcdResponse};
 use crate::endpoints::Endpoints;
 use crate::srv;
+use crate::tls::Credentials;
 use async_trait::async_trait;
 use etcd_client::{GetOptions, GetResponse, KeyValue, ResponseHeader, Txn, TxnResponse};
 use hathi_dcs::kv::watch_cache;
 use hathi_dcs::kv::watch_cache::view_of;
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, StoreLease, WatchEnd, WatchNotifier};
-use hathi_dcs::{ClusterView, DcsError, Deadline, MemberName, Scope, ServerStatus, Timing};
+use hathi_dcs::{
+    ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope,
+    ServerStatus, Timing,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -146,6 +150,14 @@ pub async fn named_by_dns(config: &EtcdConfig, by: Deadline) -> Result<Vec<Strin
     match &config.srv {
         Some(domain) => srv::find(config, domain, by).await,
         None => Ok(Vec::new()),
+    }
+}
+
+impl Renewable for EtcdStore {
+    type Config = EtcdConfig;
+
+    fn prepare_credentials(&self, config: &EtcdConfig) -> Result<PendingCredentials, String> {
+        Ok(self.endpoints.credentials.prepare(Credentials::read(config)?))
     }
 }
 

@@ -4,40 +4,50 @@
 use crate::EtcdConfig;
 use crate::config::{CONNECT_TIMEOUT, PING_INTERVAL, PING_TIMEOUT};
 use etcd_client::Channel;
+use hathi_dcs::ActiveCredentials;
 use hathi_tls::{HttpsConnector, TlsClient, TlsFile, Verify};
 use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use std::net::SocketAddr;
 use tonic::transport::Endpoint;
 
-/// Reads the files. The error says what is wrong with which one.
-pub(crate) fn client(config: &EtcdConfig) -> Result<TlsClient, String> {
-    config.files(Verify::Name).client().map_err(|error| {
-        let option = match error.which {
-            TlsFile::Authorities => "cacert",
-            TlsFile::Key => "key",
-            _ => "cert",
-        };
-        format!("{option} {error}")
-    })
+/// The login and the certificates in force.
+pub(crate) struct Credentials {
+    /// The section that names them.
+    pub config: EtcdConfig,
+    pub tls: TlsClient,
+}
+
+impl Credentials {
+    /// Reads the files, and blocks on them. The error says what is wrong with which one.
+    pub fn read(config: &EtcdConfig) -> Result<Self, String> {
+        let tls = config.files(Verify::Name).client().map_err(|error| {
+            let option = match error.which {
+                TlsFile::Authorities => "cacert",
+                TlsFile::Key => "key",
+                _ => "cert",
+            };
+            format!("{option} {error}")
+        })?;
+        Ok(Self { config: config.clone(), tls })
+    }
 }
 
 /// Creates a channel to this URL, or to `cached_address`; the certificate must match the URL's name in both cases.
-/// The channel connects at its first use. The files are read for each channel, so a renewed certificate needs
-/// no restart.
+/// The channel connects at its first use.
 ///
 /// # Errors
-/// What is wrong with which file, or with the URL.
+/// What is wrong with the URL.
 pub(crate) fn channel(
-    config: &EtcdConfig,
+    credentials: ActiveCredentials<Credentials>,
     url: &str,
     cached_address: Option<SocketAddr>,
 ) -> Result<Channel, String> {
-    let tls = client(config)?;
+    let tls = move || Ok(credentials.get()?.tls.clone().for_http2());
     let origin: Uri = url.parse().map_err(|why| format!("{url}: {why}"))?;
     let authority = origin.authority().ok_or_else(|| format!("{url} names no server"))?;
-    let connector = HttpsConnector::new(HttpConnector::new(), tls.for_http2())
-        .with_server_name(authority.host());
+    let connector =
+        HttpsConnector::with_current(HttpConnector::new(), tls).with_server_name(authority.host());
     let to = cached_address.map_or_else(|| authority.to_string(), |address| address.to_string());
     // The client library sees plain http, because this connector returns connections that are already
     // encrypted.
@@ -58,7 +68,7 @@ mod tests {
     #[test]
     fn a_missing_certificate_is_named() {
         let config = EtcdConfig { cacert: Some("/nowhere/ca.pem".into()), ..EtcdConfig::default() };
-        let error = channel(&config, "https://h:1", None).err().unwrap_or_default();
+        let error = Credentials::read(&config).err().unwrap_or_default();
         assert!(error.starts_with("cacert /nowhere/ca.pem"), "{error}");
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::servers::describe_error;
 use crate::{KubernetesAccess, KubernetesConfig};
+use futures::FutureExt;
 use hathi_tls::{HttpsConnector, TlsClient, Verify};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
@@ -11,7 +12,7 @@ use kube::{Client, Config};
 use openssl::x509::X509;
 use openssl::x509::store::X509StoreBuilder;
 use std::env;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use tower::{BoxError, ServiceBuilder};
 
 /// Directory that Kubernetes mounts into every Pod with a service account.
@@ -19,22 +20,59 @@ const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount
 /// Patroni's default context, for trying out on a laptop.
 const DEFAULT_CONTEXT: &str = "kind-kind";
 
-/// Reads the address and the credentials.
-///
-/// # Errors One line: what is missing, and what to do.
-pub(crate) async fn resolve(access: &KubernetesAccess) -> Result<Config, String> {
-    match access {
-        KubernetesAccess::Account { url, token_file, cacert } => {
-            account_config(url, token_file, cacert)
+/// The address of the API server, and the credentials in force.
+pub(crate) struct Credentials {
+    pub config: Config,
+    /// `None`: a program of the kubeconfig issues the certificate, and is asked for each client.
+    tls: Option<TlsClient>,
+}
+
+impl Credentials {
+    /// Reads the files, and blocks on them.
+    ///
+    /// # Errors
+    /// One line: what is missing, and what to do.
+    pub fn read(access: &KubernetesAccess) -> Result<Self, String> {
+        let config = resolve(access)?;
+        let tls = config.auth_info.exec.is_none().then(|| tls_client(&config)).transpose();
+        Ok(Self { tls: tls.map_err(|why| describe_error(&*why))?, config })
+    }
+}
+
+/// Returns the files from which the credentials are read. Blocks on the kubeconfig, which names some of them.
+pub fn credential_files(config: &KubernetesConfig) -> Vec<PathBuf> {
+    if let Some((_, token, cacert)) = service_account(&config.access) {
+        return vec![token, cacert];
+    }
+    let mut files: Vec<PathBuf> = match env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) {
+        Some(list) => env::split_paths(&list).collect(),
+        None => env::home_dir().map(|home| home.join(".kube/config")).into_iter().collect(),
+    };
+    let Kubeconfig { clusters, auth_infos, .. } = Kubeconfig::read().unwrap_or_default();
+    let authorities = clusters.into_iter().map(|named| named.cluster?.certificate_authority);
+    let users = auth_infos.into_iter().filter_map(|named| named.auth_info);
+    let of_users =
+        users.flat_map(|user| [user.client_certificate, user.client_key, user.token_file]);
+    files.extend(authorities.chain(of_users).flatten().map(PathBuf::from));
+    files
+}
+
+fn resolve(access: &KubernetesAccess) -> Result<Config, String> {
+    match (service_account(access), access) {
+        (Some((url, token, cacert)), _) => account_config(&url, &token, &cacert),
+        (None, KubernetesAccess::Found { context, .. }) => kubeconfig(context.as_deref()),
+        (None, KubernetesAccess::Account { .. }) => kubeconfig(None),
+    }
+}
+
+/// Returns the URL, the token's file and the authorities' file of the service account, if there is one.
+fn service_account(access: &KubernetesAccess) -> Option<(String, PathBuf, PathBuf)> {
+    match access.clone() {
+        KubernetesAccess::Account { url, token_file, cacert } => Some((url, token_file, cacert)),
+        KubernetesAccess::Found { cacert, .. } => {
+            let dir = Path::new(SERVICE_ACCOUNT_DIR);
+            Some((service_url()?, dir.join("token"), cacert.unwrap_or_else(|| dir.join("ca.crt"))))
         }
-        KubernetesAccess::Found { context, cacert } => match service_url() {
-            Some(url) => {
-                let dir = Path::new(SERVICE_ACCOUNT_DIR);
-                let cacert = cacert.clone().unwrap_or_else(|| dir.join("ca.crt"));
-                account_config(&url, &dir.join("token"), &cacert)
-            }
-            None => kubeconfig(context.as_deref()).await,
-        },
     }
 }
 
@@ -53,7 +91,6 @@ fn account_config(url: &str, token: &Path, cacert: &Path) -> Result<Config, Stri
     let uri = url.parse().map_err(|why| format!("{url:?} is not a URL: {why}"))?;
     let mut config = Config::new(uri);
     config.root_cert = Some(certificates(cacert)?);
-    config.root_cert_file = Some(cacert.to_owned());
     if let Err(why) = std::fs::metadata(token) {
         return Err(format!("the service account's token {}: {why}", token.display()));
     }
@@ -67,20 +104,22 @@ fn certificates(path: &Path) -> Result<Vec<Vec<u8>>, String> {
     all.iter().map(|one| one.to_der().map_err(|why| why.to_string())).collect()
 }
 
-/// Makes the client of one API server, without retries. It trusts only the authorities of the cluster, which kube's own
-/// client does not promise, and reads their file again.
+/// Makes the client of the API server that `server` names, without retries. It trusts only the authorities of the
+/// cluster, which kube's own client does not promise.
 ///
 /// # Errors
 /// One line about the file or the setting that cannot be used.
-pub(crate) fn client(config: &Config) -> Result<Client, String> {
+pub(crate) fn client(server: &Config, credentials: &Credentials) -> Result<Client, String> {
+    let mut config = server.clone();
+    config.auth_info = credentials.config.auth_info.clone();
     if let Some(proxy) = &config.proxy_url {
         let host = proxy.host().unwrap_or_default();
         return Err(format!("the proxy {host} is not supported; add the API server to NO_PROXY"));
     }
     let mut tcp = HttpConnector::new();
     tcp.set_connect_timeout(config.connect_timeout);
-    let mut connector =
-        HttpsConnector::new(tcp, tls_client(config).map_err(|why| describe_error(&*why))?);
+    let tls = credentials.tls.clone().map_or_else(|| tls_client(&credentials.config), Ok);
+    let mut connector = HttpsConnector::new(tcp, tls.map_err(|why| describe_error(&*why))?);
     if let (Some(name), Some("https")) = (&config.tls_server_name, config.cluster_url.scheme_str())
     {
         connector = connector.with_server_name(name);
@@ -101,8 +140,7 @@ fn tls_client(config: &Config) -> Result<TlsClient, Box<dyn std::error::Error>> 
     let AuthInfo { client_certificate, client_certificate_data, exec, .. } = &config.auth_info;
     let has_certificate =
         client_certificate.is_some() || client_certificate_data.is_some() || exec.is_some();
-    let renewed = config.root_cert_file.as_deref().map(certificates).transpose()?;
-    let Some(authorities) = renewed.as_ref().or(config.root_cert.as_ref()) else {
+    let Some(authorities) = &config.root_cert else {
         let of_system = config.openssl_ssl_connector_builder()?.build().into_context();
         return Ok(TlsClient::from_context(of_system, verify));
     };
@@ -122,7 +160,7 @@ fn tls_client(config: &Config) -> Result<TlsClient, Box<dyn std::error::Error>> 
     Ok(TlsClient::from_context(context, verify))
 }
 
-async fn kubeconfig(context: Option<&str>) -> Result<Config, String> {
+fn kubeconfig(context: Option<&str>) -> Result<Config, String> {
     let path = env::var("KUBECONFIG").unwrap_or_else(|_| "~/.kube/config".to_owned());
     let hint = "no Pod with a service account (KUBERNETES_SERVICE_HOST and its token), and";
     let read = match Kubeconfig::from_env() {
@@ -138,7 +176,9 @@ async fn kubeconfig(context: Option<&str>) -> Result<Config, String> {
         (has_default || file.current_context.is_none()).then(|| DEFAULT_CONTEXT.to_owned())
     });
     let options = KubeConfigOptions { context: context_name, ..KubeConfigOptions::default() };
-    let config = Config::from_custom_kubeconfig(file, &options).await;
+    // The function is async only in name: it blocks on the files, and waits for nothing.
+    let config = Config::from_custom_kubeconfig(file, &options).now_or_never();
+    let config = config.ok_or_else(|| format!("the kubeconfig {path} was not read at once"))?;
     config.map_err(|why| {
         let context_name = options.context.as_deref().unwrap_or("its current one");
         format!(
@@ -150,8 +190,8 @@ async fn kubeconfig(context: Option<&str>) -> Result<Config, String> {
 
 /// Returns host and port of the API server that a client connects to first. `None`: a proxy stands before it, or there
 /// is no usable access.
-pub async fn server_address(config: &KubernetesConfig) -> Option<(String, u16)> {
-    let config = resolve(&config.access).await.ok().filter(|config| config.proxy_url.is_none())?;
+pub fn server_address(config: &KubernetesConfig) -> Option<(String, u16)> {
+    let config = resolve(&config.access).ok().filter(|config| config.proxy_url.is_none())?;
     let default_port = if config.cluster_url.scheme_str() == Some("http") { 80 } else { 443 };
     Some((server_name(&config)?, config.cluster_url.port_u16().unwrap_or(default_port)))
 }
@@ -167,18 +207,18 @@ mod tests {
     use super::*;
 
     /// Proves DCS-177 (what is missing is named).
-    #[tokio::test]
-    async fn a_missing_file_is_named() {
+    #[test]
+    fn a_missing_file_is_named() {
         let dir = tempfile::tempdir().expect("a directory");
         let access = KubernetesAccess::Account {
             url: "https://127.0.0.1:1".into(),
             token_file: dir.path().join("token"),
             cacert: dir.path().join("ca.crt"),
         };
-        let why = resolve(&access).await.expect_err("nothing is there");
+        let why = resolve(&access).expect_err("nothing is there");
         assert!(why.contains("ca.crt"), "{why}");
         std::fs::write(dir.path().join("ca.crt"), "nothing").expect("written");
-        let why = resolve(&access).await.expect_err("no certificate");
+        let why = resolve(&access).expect_err("no certificate");
         assert!(why.contains("ca.crt: there is no certificate"), "{why}");
     }
 }

@@ -56,7 +56,7 @@ pub enum KubernetesAccess {
         /// Certificate authorities to trust instead of the service account's own.
         cacert: Option<PathBuf>,
     },
-    /// The files of a service account, read again as they rotate.
+    /// The files of a service account.
     Account { url: String, token_file: PathBuf, cacert: PathBuf },
 }
 

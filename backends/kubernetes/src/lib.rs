@@ -46,7 +46,7 @@ mod servers;
 mod store;
 mod watcher;
 
-pub use crate::access::server_address;
+pub use crate::access::{credential_files, server_address};
 pub use crate::rbac::missing_rights;
 pub use config::{KubernetesAccess, KubernetesConfig, Port, RoleLabels};
 pub use store::{Kubernetes, open};

@@ -4,11 +4,12 @@
 //! A `kube` client knows one address, so there is one client per server. The client's own retries are off,
 //! because this module decides whether a request may be sent twice.
 
+use crate::access::Credentials;
 use crate::objects::{ObjectKind, WireObject};
 use crate::{KubernetesConfig, access};
 use futures::{Stream, StreamExt};
 use hathi_dcs::kv::{MAX_ATTEMPTS, RetryBackoff, hedged};
-use hathi_dcs::{DcsError, Deadline, Millis, boottime};
+use hathi_dcs::{ActiveCredentials, DcsError, Deadline, Millis, PendingCredentials, boottime};
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use k8s_openapi::api::core::v1::Endpoints;
@@ -84,22 +85,27 @@ struct KubeApiServer {
     /// `https://10.0.0.1:6443`
     url: String,
     config: Config,
-    client: Mutex<Option<Client>>,
+    credentials: ActiveCredentials<Credentials>,
+    /// With the credentials of which it was made.
+    client: Mutex<Option<(Client, Arc<Credentials>)>>,
 }
 
 impl KubeApiServer {
-    fn new(config: Config) -> Arc<Self> {
+    fn new(config: Config, credentials: ActiveCredentials<Credentials>) -> Arc<Self> {
         let url = config.cluster_url.to_string().trim_end_matches('/').to_owned();
-        Arc::new(Self { url, config, client: Mutex::new(None) })
+        Arc::new(Self { url, config, credentials, client: Mutex::new(None) })
     }
 
     fn client(&self) -> Result<Client, String> {
         let mut cached = self.client.lock();
-        if let Some(client) = &*cached {
+        if let Some((client, used)) = &*cached
+            && !self.credentials.is_outdated(used)
+        {
             return Ok(client.clone());
         }
-        let created = access::client(&self.config)?;
-        *cached = Some(created.clone());
+        let credentials = self.credentials.get()?;
+        let created = access::client(&self.config, &credentials)?;
+        *cached = Some((created.clone(), credentials));
         Ok(created)
     }
 
@@ -119,6 +125,7 @@ struct ServerList {
 
 pub(crate) struct Servers {
     config: KubernetesConfig,
+    credentials: ActiveCredentials<Credentials>,
     /// The service, or the server in the kubeconfig. Read once.
     first: OnceCell<Arc<KubeApiServer>>,
     list: Mutex<ServerList>,
@@ -133,8 +140,10 @@ pub(crate) struct Servers {
 
 impl Servers {
     pub fn new(config: KubernetesConfig) -> Self {
+        let access = config.access.clone();
         Self {
             config,
+            credentials: ActiveCredentials::new(move || Credentials::read(&access)),
             first: OnceCell::new(),
             list: Mutex::new(ServerList { servers: Vec::new(), current: 0, refreshed: None }),
             server_switched: watch::Sender::new(()),
@@ -142,6 +151,21 @@ impl Servers {
             forbidden_watches: Mutex::default(),
             refresh_ms: AtomicU64::new(0),
         }
+    }
+
+    /// See [`Renewable::prepare_credentials`](hathi_dcs::Renewable::prepare_credentials).
+    pub fn prepare_credentials(
+        &self,
+        config: &KubernetesConfig,
+    ) -> Result<PendingCredentials, String> {
+        let new = Credentials::read(&config.access)?;
+        let url = &new.config.cluster_url;
+        if self.first.get().is_some_and(|first| first.config.cluster_url != *url) {
+            return Err(format!(
+                "the kubeconfig now names the API server {url}, which needs a restart of the agent"
+            ));
+        }
+        Ok(self.credentials.prepare(new))
     }
 
     fn list(&self) -> MutexGuard<'_, ServerList> {
@@ -163,9 +187,9 @@ impl Servers {
 
     async fn first(&self) -> Result<Arc<KubeApiServer>, DcsError> {
         let read = self.first.get_or_try_init(|| async {
-            let mut config = access::resolve(&self.config.access).await?;
+            let mut config = self.credentials.get()?.config.clone();
             config.connect_timeout = Some(Duration::from_secs(2));
-            Ok::<_, String>(KubeApiServer::new(config))
+            Ok::<_, String>(KubeApiServer::new(config, self.credentials.clone()))
         });
         let first = read.await.map_err(|why| self.not_retriable(why))?;
         let mut list = self.list();
@@ -488,7 +512,7 @@ impl Servers {
                 let mut config = first.config.clone();
                 config.tls_server_name = access::server_name(&first.config);
                 config.cluster_url = url.parse().ok()?;
-                Some(KubeApiServer::new(config))
+                Some(KubeApiServer::new(config, self.credentials.clone()))
             });
             list.servers.extend(entry);
         }

@@ -9,7 +9,10 @@ use crate::servers::{ApiRequest, ApiResponse, Servers, call};
 use async_trait::async_trait;
 use hathi_dcs::kv::watch_cache::view_of;
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchEnd, WatchNotifier};
-use hathi_dcs::{ClusterView, DcsError, Deadline, MemberName, Scope, Timing, boottime};
+use hathi_dcs::{
+    ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope, Timing,
+    boottime,
+};
 use http::Request;
 use kube::core::params::{DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams};
 use kube::core::request::Request as Requests;
@@ -355,6 +358,14 @@ impl KubernetesStore {
     /// of all keys.
     pub(crate) fn record_uncertain_write(&self) {
         self.own_writes.record_write(UNKNOWN_REVISION);
+    }
+}
+
+impl Renewable for KubernetesStore {
+    type Config = KubernetesConfig;
+
+    fn prepare_credentials(&self, config: &KubernetesConfig) -> Result<PendingCredentials, String> {
+        self.servers.prepare_credentials(config)
     }
 }
 

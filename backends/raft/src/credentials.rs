@@ -5,7 +5,7 @@
 //! lets a guess be tested, which is why the key is stretched.
 
 use crate::config::StartError;
-use hathi_dcs::{Deadline, boottime};
+use hathi_dcs::PendingCredentials;
 use hathi_tls::{
     ClientCheck, ClientFiles, FileError, ServerFiles, TlsClient, TlsFile, TlsServer, Verify,
 };
@@ -13,14 +13,14 @@ use openssl::error::ErrorStack;
 use openssl::ex_data::Index;
 use openssl::hash::MessageDigest;
 use openssl::ssl::{Ssl, SslRef, SslVersion};
+use openssl::x509::X509;
 use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
+use tokio::sync::watch;
 
 /// Rounds of PBKDF2, as many as Patroni's Raft library has. Each start of `hathi ctl` pays for them.
 const STRETCH_ROUNDS: usize = 100_000;
-/// Time after which the files of a certificate are read again for a new connection, milliseconds.
-const REREAD_MS: u64 = 10_000;
 
 /// Notes in a connection whether the last key that was looked up is that of a joining node.
 static IS_JOIN_KEY: LazyLock<Option<Index<Ssl, bool>>> = LazyLock::new(|| Ssl::new_ex_index().ok());
@@ -66,6 +66,14 @@ impl Credentials {
     pub fn check_files(&self) -> Result<(), StartError> {
         self.certificate.iter().try_for_each(|files| files.client().map(drop))
     }
+
+    /// Stretches the passwords, which blocks for some 30 ms each.
+    fn keys(&self, cluster: &str) -> Result<Vec<SharedKey>, ErrorStack> {
+        if self.certificate.is_none() && self.passwords.is_empty() {
+            return Ok(vec![SharedKey::stretch("", cluster)?]);
+        }
+        self.passwords.iter().map(|password| SharedKey::stretch(password, cluster)).collect()
+    }
 }
 
 impl CertificateFiles {
@@ -77,6 +85,11 @@ impl CertificateFiles {
             ..ClientFiles::default()
         };
         Ok(files.client()?)
+    }
+
+    fn authorities(&self) -> Result<Vec<X509>, FileError> {
+        let (which, file) = (TlsFile::Authorities, self.cacert.clone());
+        hathi_tls::certificates(&self.cacert).map_err(|why| FileError { which, file, why })
     }
 
     fn server_files(&self) -> ServerFiles<'_> {
@@ -154,18 +167,27 @@ pub(crate) struct TlsEnds {
     pub(crate) by_certificate: Option<TlsClient>,
     pub(crate) by_password: Vec<TlsClient>,
     pub(crate) server: TlsServer,
+    /// What the server accepts: the authorities, and the public names of the keys.
+    authorities: Vec<X509>,
+    key_names: Vec<String>,
+}
+
+impl TlsEnds {
+    fn accepts_all_of(&self, other: &Self) -> bool {
+        other.authorities.iter().all(|authority| self.authorities.contains(authority))
+            && other.key_names.iter().all(|name| self.key_names.contains(name))
+    }
 }
 
 /// The credentials, ready for handshakes.
 pub(crate) struct Keyring {
-    certificate: Option<CertificateFiles>,
-    keys: Vec<SharedKey>,
     /// The cluster's secret, if this member invites nodes.
     join_secret: Option<String>,
     /// The hosts of the configuration, for which the certificate of a client may be.
     member_hosts: Vec<String>,
-    /// With the time after which the files are read again; `None` while that happens.
-    ends: Mutex<(Option<Deadline>, Arc<TlsEnds>)>,
+    ends: Mutex<Arc<TlsEnds>>,
+    /// Changes when a password or an authority is no longer accepted.
+    withdrawals: watch::Sender<()>,
 }
 
 /// Returns the host of `host:port`.
@@ -184,12 +206,7 @@ impl Keyring {
         members: impl IntoIterator<Item = &'a String>,
         join_secret: Option<String>,
     ) -> Result<Arc<Self>, StartError> {
-        let Credentials { certificate, mut passwords } = credentials.clone();
-        if certificate.is_none() && passwords.is_empty() {
-            passwords.push(String::new());
-        }
-        let keys = passwords.iter().map(|password| SharedKey::stretch(password, cluster));
-        let keys: Vec<_> = keys.collect::<Result<_, _>>()?;
+        let (certificate, keys) = (credentials.certificate.clone(), credentials.keys(cluster)?);
         let member_hosts: Vec<_> =
             members.into_iter().map(|addr| host_of(addr).to_owned()).collect();
         Self::with_keys(certificate, keys, join_secret, member_hosts)
@@ -202,8 +219,8 @@ impl Keyring {
         member_hosts: Vec<String>,
     ) -> Result<Arc<Self>, StartError> {
         let ends = build_ends(certificate.as_ref(), &keys, join_secret.clone(), &member_hosts)?;
-        let ends = Mutex::new((Some(Deadline::in_ms(REREAD_MS)), ends));
-        Ok(Arc::new(Self { certificate, keys, join_secret, member_hosts, ends }))
+        let (ends, withdrawals) = (Mutex::new(ends), watch::Sender::new(()));
+        Ok(Arc::new(Self { join_secret, member_hosts, ends, withdrawals }))
     }
 
     /// Returns a server that also accepts certificates for the hosts of these addresses.
@@ -220,31 +237,35 @@ impl Keyring {
         self.ends().server.with_check(ClientCheck::RequiredFor(hosts))
     }
 
-    /// Returns the ends for a new connection. If the files were read long ago, a thread reads them again for the next
-    /// one, so that a renewed certificate needs no restart, and a disk that hangs delays no heartbeat.
-    pub(crate) fn ends(self: &Arc<Self>) -> Arc<TlsEnds> {
-        let mut ends = self.ends.lock();
-        if self.certificate.is_some() && ends.0.is_some_and(|due| due.0 < boottime()) {
-            let keyring = self.clone();
-            if std::thread::Builder::new().spawn(move || keyring.read_files_again()).is_ok() {
-                ends.0 = None;
-            }
-        }
-        ends.1.clone()
+    /// Returns the ends for a new connection.
+    pub(crate) fn ends(&self) -> Arc<TlsEnds> {
+        self.ends.lock().clone()
     }
 
-    /// Files that cannot be used change nothing.
-    pub(crate) fn read_files_again(&self) {
-        match build_ends(
-            self.certificate.as_ref(),
-            &self.keys,
-            self.join_secret.clone(),
-            &self.member_hosts,
-        ) {
-            Ok(new) => self.ends.lock().1 = new,
-            Err(why) => tracing::warn!("{why}; the old certificate stays in use"),
-        }
-        self.ends.lock().0 = Some(Deadline::in_ms(REREAD_MS));
+    /// Returns a receiver that changes when a credential is withdrawn. A server takes it before its ends, so that it
+    /// misses no withdrawal.
+    pub(crate) fn withdrawals(&self) -> watch::Receiver<()> {
+        self.withdrawals.subscribe()
+    }
+
+    /// Prepares the replacement of all credentials. Blocks like [`Self::new`], so the store's thread must not call it.
+    ///
+    /// If the new ones lack a password or an authority, all incoming connections end. The members that still have a
+    /// credential connect again with their next request. (DCS-712)
+    pub(crate) fn prepare(
+        self: &Arc<Self>,
+        credentials: &Credentials,
+        cluster: &str,
+    ) -> Result<PendingCredentials, StartError> {
+        let (certificate, keys) = (credentials.certificate.as_ref(), credentials.keys(cluster)?);
+        let new = build_ends(certificate, &keys, self.join_secret.clone(), &self.member_hosts)?;
+        let keyring = self.clone();
+        Ok(PendingCredentials::new(move || {
+            let old = std::mem::replace(&mut *keyring.ends.lock(), new.clone());
+            if !new.accepts_all_of(&old) {
+                keyring.withdrawals.send_replace(());
+            }
+        }))
     }
 }
 
@@ -254,6 +275,8 @@ fn build_ends(
     join_secret: Option<String>,
     member_hosts: &[String],
 ) -> Result<Arc<TlsEnds>, StartError> {
+    // Before OpenSSL reads the file: if an authority leaves it in between, the next replacement notices that.
+    let authorities = certificate.map_or(Ok(Vec::new()), CertificateFiles::authorities)?;
     let mut server = match certificate {
         Some(files) => files.server_files().context()?,
         None => hathi_tls::new_context()?,
@@ -281,5 +304,7 @@ fn build_ends(
         by_password: keys.iter().cloned().map(SharedKey::client).collect::<Result<_, _>>()?,
         // A handshake with a shared key asks for no certificate.
         server: TlsServer::new(server, ClientCheck::RequiredFor(member_hosts.to_vec())),
+        authorities,
+        key_names: keys.iter().map(|key| key.identity.clone()).collect(),
     }))
 }

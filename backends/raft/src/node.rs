@@ -2,7 +2,7 @@
 //! run on one tokio runtime of their own. (DCS-197)
 
 use crate::config::RaftConfig;
-use crate::credentials::Keyring;
+use crate::credentials::{Credentials, Keyring};
 use crate::disk::DataDir;
 use crate::formation::Sightings;
 use crate::identity::Identity;
@@ -107,6 +107,19 @@ impl RaftNode {
     pub(crate) fn command(&self, op: StateOperation) -> Command {
         let number = self.command_count.fetch_add(1, Ordering::Relaxed);
         Command { id: RequestId(self.client_id, number), op }
+    }
+
+    /// Replaces the credentials of this member, as [`Keyring::prepare`] describes. They are in force when this returns
+    /// `Ok`, and until the process ends. The caller limits the time; a dropped call changes nothing.
+    ///
+    /// # Errors
+    /// One line that names the option and the file. Nothing has changed.
+    #[cfg_attr(not(test), allow(dead_code))]
+    pub(crate) async fn set_credentials(&self, credentials: Credentials) -> Result<(), String> {
+        let (keyring, cluster) = (self.keyring.clone(), self.cluster.clone());
+        let prepared = tokio::task::spawn_blocking(move || keyring.prepare(&credentials, &cluster));
+        prepared.await.map_err(|why| why.to_string())?.map_err(|why| why.to_string())?.apply();
+        Ok(())
     }
 
     pub(crate) fn is_leader(&self) -> bool {

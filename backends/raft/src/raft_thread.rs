@@ -1,9 +1,10 @@
 //! The thread on which a member runs, and calls to it from the agent's own runtime. (DCS-197)
 
 use crate::config::{RaftConfig, StartError};
+use crate::credentials::{Credentials, Keyring};
 use crate::node::{OwnLeaderKey, RaftNode};
 use crate::state_storage::{StateCopy, StateEvent};
-use hathi_dcs::{DcsError, Deadline, boottime};
+use hathi_dcs::{DcsError, Deadline, PendingCredentials, boottime};
 use parking_lot::RwLockReadGuard;
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
@@ -36,6 +37,8 @@ enum Ending {
 pub(crate) struct RaftThread {
     config: RaftConfig,
     cluster: String,
+    /// The credentials in force, which outlast a new start of the member. `config` has only the first ones.
+    keyring: Arc<Keyring>,
     slot: Arc<RwLock<ThreadState>>,
     pub(crate) events: broadcast::Sender<StateEvent>,
     pub(crate) own_leader_key: OwnLeaderKey,
@@ -60,10 +63,13 @@ impl RaftThread {
                  is enough, or there is no automatic failover"
             );
         }
+        let join_secret = config.invitation.as_ref().map(|source| source.secret.clone());
+        let keyring = Keyring::new(&config.credentials, &cluster, config.members(), join_secret)?;
         let (events, _) = broadcast::channel(EVENT_BACKLOG);
         let thread = Self {
             config,
             cluster,
+            keyring,
             slot: Arc::new(RwLock::new(ThreadState::Down("it is starting".to_owned()))),
             events,
             own_leader_key: OwnLeaderKey::default(),
@@ -85,7 +91,7 @@ impl RaftThread {
             (self.config.clone(), self.cluster.clone(), self.events.clone());
         let (slot, stop, own_leader_key) =
             (self.slot.clone(), self.stop.clone(), self.own_leader_key.clone());
-        let removal = self.removal.clone();
+        let (removal, keyring) = (self.removal.clone(), self.keyring.clone());
         #[cfg(test)]
         let faults = self.faults.clone();
         let thread = std::thread::Builder::new().name("hathi-raft".to_owned()).spawn(move || {
@@ -94,6 +100,7 @@ impl RaftThread {
                 let outcome = run_member(
                     &config,
                     &cluster,
+                    &keyring,
                     &events,
                     &own_leader_key,
                     &slot,
@@ -128,6 +135,14 @@ impl RaftThread {
         let thread = thread.map_err(|error| StartError::Runtime(error.to_string()))?;
         *self.thread.lock() = Some(thread);
         started.recv().unwrap_or_else(|_| Err(StartError::Runtime("its thread ended".to_owned())))
+    }
+
+    /// See [`Keyring::prepare`]. This works also while the member is down.
+    pub(crate) fn prepare_credentials(
+        &self,
+        credentials: &Credentials,
+    ) -> Result<PendingCredentials, StartError> {
+        self.keyring.prepare(credentials, &self.cluster)
     }
 
     fn slot(&self) -> RwLockReadGuard<'_, ThreadState> {
@@ -204,6 +219,7 @@ impl Drop for RaftThread {
 fn run_member(
     config: &RaftConfig,
     cluster: &str,
+    keyring: &Arc<Keyring>,
     events: &broadcast::Sender<StateEvent>,
     own_leader_key: &OwnLeaderKey,
     slot: &RwLock<ThreadState>,
@@ -225,6 +241,7 @@ fn run_member(
         let node = RaftNode::start(
             config.clone(),
             cluster.to_owned(),
+            keyring.clone(),
             events.clone(),
             own_leader_key.clone(),
             #[cfg(test)]

@@ -145,6 +145,7 @@ async fn serve(
 async fn handshake(node: &RaftNode, stream: TcpStream) -> Result<(Hello, Conn), WireError> {
     stream.set_nodelay(true)?;
     let (membership, contacts) = (node.membership(), node.sightings.lock().contacts.clone());
+    let withdrawals = node.keyring.withdrawals();
     // A new member has no membership yet.
     let server =
         node.keyring.server(membership.nodes().map(|(_, member)| &member.addr).chain(&contacts));
@@ -164,7 +165,9 @@ async fn handshake(node: &RaftNode, stream: TcpStream) -> Result<(Hello, Conn), 
         }
         Ok(())
     });
-    tokio::time::timeout(wire::HANDSHAKE_TIMEOUT, greeting).await.map_err(|_| WireError::Timeout)?
+    let greeted = tokio::time::timeout(wire::HANDSHAKE_TIMEOUT, greeting).await;
+    let (hello, conn) = greeted.map_err(|_| WireError::Timeout)??;
+    Ok((hello, conn.until_withdrawal(withdrawals)))
 }
 
 async fn serve_peer(node: Arc<RaftNode>, addr: Arc<str>, mut conn: Conn) -> WireError {
@@ -219,7 +222,10 @@ async fn serve_peer(node: Arc<RaftNode>, addr: Arc<str>, mut conn: Conn) -> Wire
             () = tokio::time::sleep(IDLE_TIMEOUT) => break WireError::Timeout,
         }
     };
-    election::handle_lost_connection(&node, peer);
+    // A connection that this member has ended proves nothing about the leader.
+    if !conn.is_withdrawn() {
+        election::handle_lost_connection(&node, peer);
+    }
     why
 }
 

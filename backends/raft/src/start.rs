@@ -23,12 +23,11 @@ impl RaftNode {
     pub(crate) async fn start(
         config: RaftConfig,
         cluster: String,
+        keyring: Arc<Keyring>,
         events: broadcast::Sender<StateEvent>,
         own_leader_key: OwnLeaderKey,
         #[cfg(test)] faults: Arc<crate::tests::Faults>,
     ) -> Result<Arc<Self>, StartError> {
-        let join_secret = config.invitation.as_ref().map(|source| source.secret.clone());
-        let keyring = Keyring::new(&config.credentials, &cluster, config.members(), join_secret)?;
         let data = DataDir::open(&config.data_dir)?;
         let mut identity = Identity::open(&config, &cluster)?;
         let mut log = LogStore::open(&data.path)?;

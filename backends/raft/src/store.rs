@@ -1,6 +1,7 @@
 //! The [`Dcs`] on top of the replicated keys.
 
 use crate::config::{RaftConfig, StartError};
+use crate::credentials::Credentials;
 use crate::raft_thread::RaftThread;
 use crate::roster::ROSTER_KEY;
 use crate::state_machine::{Condition, LeaseRequest, Reply, StateOperation};
@@ -10,8 +11,8 @@ use async_trait::async_trait;
 use futures::stream::{self, BoxStream, StreamExt};
 use hathi_dcs::{
     Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History,
-    MemberData, MemberName, Millis, Scope, Status, SyncState, Timing, Version, ViewBuilder,
-    boottime, json,
+    MemberData, MemberName, Millis, PendingCredentials, Renewable, Scope, Status, SyncState,
+    Timing, Version, ViewBuilder, boottime, json,
 };
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
@@ -403,21 +404,30 @@ impl Dcs for RaftStore {
     }
 }
 
-/// Runs a member without PostgreSQL until `shutdown` is done. It votes and stores data, and never owns a key.
+impl Renewable for RaftStore {
+    type Config = Credentials;
+
+    fn prepare_credentials(&self, credentials: &Credentials) -> Result<PendingCredentials, String> {
+        self.thread.prepare_credentials(credentials).map_err(|why| why.to_string())
+    }
+}
+
+/// Runs a member without PostgreSQL until `serve`, which gets that member, is done. The member votes and stores data,
+/// and never owns a key.
 ///
 /// # Errors
 /// Those of [`RaftStore::start`]. After the start, only the removal of this member.
-pub async fn run_witness(
+pub async fn run_witness<F: Future<Output = ()>>(
     config: RaftConfig,
     scope: Scope,
-    shutdown: impl Future<Output = ()>,
+    serve: impl FnOnce(Arc<RaftStore>) -> F,
 ) -> Result<(), StartError> {
     let me = MemberName(config.name.clone());
     let store =
         RaftStore::start(RaftConfig { is_witness: true, ..config }, scope, me, Timing::default())
             .await?;
     let result = tokio::select! {
-        () = shutdown => Ok(()),
+        () = serve(store.clone()) => Ok(()),
         why = store.wait_for_removal() => Err(StartError::Runtime(why)),
     };
     store.shutdown().await;

@@ -20,6 +20,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 
 /// The versions of the protocol that this program can work with. Versions 1 and 2 had no TLS.
 const VERSIONS: RangeInclusive<u32> = 3..=3;
@@ -107,6 +108,8 @@ pub(crate) fn random_id() -> io::Result<u64> {
 pub(crate) struct Conn {
     stream: TlsStream<TcpStream>,
     input: BytesMut,
+    /// See [`Self::until_withdrawal`].
+    withdrawals: Option<watch::Receiver<()>>,
 }
 
 /// Performs the handshake and the greeting as the client. The caller limits the time to [`HANDSHAKE_TIMEOUT`].
@@ -116,7 +119,7 @@ pub(crate) async fn client_handshake(
     hello: &Hello,
 ) -> Result<Conn, WireError> {
     let stream = tls.connect(crate::credentials::host_of(&hello.to), stream).await?;
-    let mut conn = Conn { stream, input: BytesMut::new() };
+    let mut conn = Conn { stream, input: BytesMut::new(), withdrawals: None };
     // A server that has refused our certificate has closed, and its reason waits to be read.
     let sent = conn.send(hello).await;
     match conn.recv().await? {
@@ -139,7 +142,7 @@ pub(crate) async fn server_handshake(
         HandshakeError::OtherHost(why) => WireError::NoMember(why),
         other => other.into(),
     })?;
-    let mut conn = Conn { stream, input: BytesMut::new() };
+    let mut conn = Conn { stream, input: BytesMut::new(), withdrawals: None };
     let hello: Hello = conn.recv().await?;
     let version = *hello.versions.end().min(VERSIONS.end());
     let verdict = match VERSIONS.contains(&version) && hello.versions.contains(&version) {
@@ -163,6 +166,17 @@ impl Conn {
         crate::credentials::is_joining(self.stream.ssl())
     }
 
+    /// Returns a connection that receives nothing after a change of `withdrawals`. It can still send, so a request that
+    /// has replaced the credentials gets its answer. (DCS-712)
+    pub(crate) fn until_withdrawal(self, withdrawals: watch::Receiver<()>) -> Self {
+        Self { withdrawals: Some(withdrawals), ..self }
+    }
+
+    /// True if this member has withdrawn a credential since the handshake.
+    pub(crate) fn is_withdrawn(&self) -> bool {
+        self.withdrawals.as_ref().is_some_and(|receiver| receiver.has_changed().unwrap_or(true))
+    }
+
     /// Receives the next frame. Dropping the future loses nothing: call again.
     pub(crate) async fn recv<T: DeserializeOwned>(&mut self) -> Result<T, WireError> {
         serde_json::from_slice(&self.recv_bytes().await?).map_err(|_| WireError::Malformed)
@@ -170,6 +184,20 @@ impl Conn {
 
     /// As [`Self::recv`], without reading the JSON.
     pub(crate) async fn recv_bytes(&mut self) -> Result<BytesMut, WireError> {
+        // A clone, so that the change stays unseen in the original.
+        let Some(mut withdrawals) = self.withdrawals.clone() else {
+            return self.read_frame().await;
+        };
+        tokio::select! {
+            biased;
+            _ = withdrawals.changed() => {
+                Err(WireError::Credentials("a password or an authority was withdrawn".to_owned()))
+            }
+            frame = self.read_frame() => frame,
+        }
+    }
+
+    async fn read_frame(&mut self) -> Result<BytesMut, WireError> {
         loop {
             if let Some(mut head) = self.input.get(..4) {
                 let length = head.get_u32() as usize;

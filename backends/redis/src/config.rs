@@ -1,7 +1,7 @@
 //! Configuration section `redis`: how to reach Redis.
 
 use crate::transport::RedisTransport;
-use hathi_tls::ClientFiles;
+use hathi_tls::{ClientFiles, TlsClient};
 use redis::{ProtocolVersion, RedisConnectionInfo};
 use std::path::PathBuf;
 
@@ -54,50 +54,45 @@ fn login(username: Option<&str>, password: Option<&str>) -> RedisConnectionInfo 
     login
 }
 
-impl RedisConfig {
-    /// Returns the connection settings for one server. Blocks while it reads the files, which are read again
-    /// for each connection.
+/// The logins and the certificates in force.
+pub(crate) struct Credentials {
+    server: RedisConnectionInfo,
+    /// A Sentinel has users of its own, and no numbered databases.
+    sentinel: RedisConnectionInfo,
+    tls: Option<TlsClient>,
+}
+
+impl Credentials {
+    /// Reads the files, and blocks on them.
     ///
     /// # Errors
-    /// One line that names the fault.
-    pub(crate) fn transport(&self, host: &str, port: u16) -> Result<RedisTransport, String> {
-        let login = login(self.username.as_deref(), self.password.as_deref());
-        self.transport_with_login(host, port, login.set_db(i64::from(self.db)))
+    /// One line that names the file.
+    pub fn read(config: &RedisConfig) -> Result<Self, String> {
+        let RedisConfig { username, password, sentinels, .. } = config;
+        let tls = config.tls.as_ref().map(|tls| {
+            let files = ClientFiles {
+                authorities: tls.cacert.as_deref(),
+                certificate: tls.cert.as_deref(),
+                key: tls.key.as_deref(),
+                ..ClientFiles::default()
+            };
+            files.client().map_err(|error| error.to_string())
+        });
+        Ok(Self {
+            server: login(username.as_deref(), password.as_deref()).set_db(i64::from(config.db)),
+            sentinel: login(sentinels.username.as_deref(), sentinels.password.as_deref()),
+            tls: tls.transpose()?,
+        })
     }
 
-    /// Like `transport`, for a Sentinel, which has users of its own and no numbered databases.
-    ///
-    /// # Errors
-    /// One line that names the fault.
-    pub(crate) fn sentinel_transport(
-        &self,
-        host: &str,
-        port: u16,
-    ) -> Result<RedisTransport, String> {
-        let sentinels = &self.sentinels;
-        let login = login(sentinels.username.as_deref(), sentinels.password.as_deref());
-        self.transport_with_login(host, port, login)
-    }
-
-    fn transport_with_login(
-        &self,
-        host: &str,
-        port: u16,
-        login: RedisConnectionInfo,
-    ) -> Result<RedisTransport, String> {
+    /// Returns the connection settings for one server.
+    pub fn transport(&self, host: &str, port: u16) -> RedisTransport {
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        let tls = match &self.tls {
-            None => None,
-            Some(tls) => {
-                let files = ClientFiles {
-                    authorities: tls.cacert.as_deref(),
-                    certificate: tls.cert.as_deref(),
-                    key: tls.key.as_deref(),
-                    ..ClientFiles::default()
-                };
-                Some(files.client().map_err(|error| error.to_string())?)
-            }
-        };
-        Ok(RedisTransport { host, port, login, tls })
+        RedisTransport { host, port, login: self.server.clone(), tls: self.tls.clone() }
+    }
+
+    /// Like `transport`, for a Sentinel.
+    pub fn sentinel_transport(&self, host: &str, port: u16) -> RedisTransport {
+        RedisTransport { login: self.sentinel.clone(), ..self.transport(host, port) }
     }
 }

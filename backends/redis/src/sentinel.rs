@@ -4,7 +4,7 @@
 //! itself report that it is writable, and enough replicas must confirm what is written there. A Sentinel that
 //! is cut off together with an old server names a server that can confirm nothing.
 
-use crate::RedisConfig;
+use crate::config::{Credentials, Sentinels};
 use redis::aio::MultiplexedConnection;
 use redis::{RedisError, Value, from_redis_value};
 use std::collections::HashMap;
@@ -22,21 +22,19 @@ pub(crate) enum SentinelError {
     /// Sentinel could not be asked, or does not know the server.
     NotNow(String),
     Failed(RedisError),
-    /// The client cannot even be created.
-    Broken(String),
 }
 
 /// Asks one Sentinel. `limit` applies to the connection and to each answer; the caller limits the whole call.
 pub(crate) async fn query_master(
-    config: &RedisConfig,
+    sentinels: &Sentinels,
+    credentials: &Credentials,
     index: usize,
     limit: Duration,
 ) -> Result<SentinelReply, SentinelError> {
-    let sentinels = &config.sentinels;
     let Some((host, port)) = sentinels.hosts.get(index % sentinels.hosts.len().max(1)) else {
         return Err(SentinelError::NotNow("no Sentinel is configured".to_owned()));
     };
-    let transport = config.sentinel_transport(host, *port).map_err(SentinelError::Broken)?;
+    let transport = credentials.sentinel_transport(host, *port);
     let mut connection =
         transport.connect(limit, Some(limit)).await.map_err(SentinelError::Failed)?;
     let name = &sentinels.master;

@@ -1,14 +1,16 @@
 //! The connection to the writable server, and calls under one deadline. (DCS-070, DCS-204, DCS-207, DCS-301)
 
 use crate::RedisConfig;
+use crate::config::Credentials;
 use crate::failover_safety::{FailoverSafety, ServerInfo};
 use crate::sentinel::{self, SentinelError};
 use crate::transport::RedisTransport;
 use hathi_dcs::kv::RetryBackoff;
-use hathi_dcs::{DcsError, Deadline, boottime};
+use hathi_dcs::{ActiveCredentials, DcsError, Deadline, boottime};
 use parking_lot::Mutex as StdMutex;
 use redis::aio::MultiplexedConnection;
 use redis::{ErrorKind, RedisError, Script, Value};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -52,6 +54,7 @@ enum RequestError {
 
 pub(crate) struct Servers {
     config: RedisConfig,
+    pub credentials: ActiveCredentials<Credentials>,
     prefix: String,
     script: Script,
     pub safety: FailoverSafety,
@@ -68,6 +71,8 @@ pub(crate) struct Servers {
 pub(crate) struct Connection {
     redis: MultiplexedConnection,
     identity: String,
+    /// Those with which it logged in.
+    credentials: Arc<Credentials>,
 }
 
 pub(crate) fn text(value: &Value) -> String {
@@ -104,7 +109,9 @@ fn parse_reply(value: Value, load: bool) -> Option<ScriptReply> {
 impl Servers {
     /// `prefix` is the beginning of all keys of the cluster, in braces, so that all keys are in one slot.
     pub fn new(config: RedisConfig, prefix: String) -> Self {
+        let first = config.clone();
         Self {
+            credentials: ActiveCredentials::new(move || Credentials::read(&first)),
             replicas: AtomicU32::new(config.replicas),
             config,
             prefix,
@@ -147,25 +154,23 @@ impl Servers {
         DcsError::unreachable(self.store(), tried_ms, why)
     }
 
+    fn current_credentials(&self) -> Result<Arc<Credentials>, DcsError> {
+        self.credentials.get().map_err(|why| DcsError::NotRetriable { store: self.store(), why })
+    }
+
     pub fn transport(&self) -> Result<RedisTransport, DcsError> {
         let (host, port) = self.host();
-        let transport = self.config.transport(&host, port);
-        transport.map_err(|why| DcsError::NotRetriable { store: self.store(), why })
+        Ok(self.current_credentials()?.transport(&host, port))
     }
 
     /// Asks Sentinel for the writable server.
-    async fn locate_master(&self) -> Result<(), RequestError> {
-        let index = self.current.load(Ordering::Relaxed);
-        let reply = match sentinel::query_master(&self.config, index, MIN_ATTEMPT_TIMEOUT).await {
+    async fn locate_master(&self, credentials: &Credentials) -> Result<(), RequestError> {
+        let (sentinels, index) = (&self.config.sentinels, self.current.load(Ordering::Relaxed));
+        let reply = sentinel::query_master(sentinels, credentials, index, MIN_ATTEMPT_TIMEOUT);
+        let reply = match reply.await {
             Ok(reply) => reply,
             Err(SentinelError::NotNow(why)) => return Err(RequestError::NotNow(why)),
             Err(SentinelError::Failed(error)) => return Err(self.classify_error(&error, false)),
-            Err(SentinelError::Broken(why)) => {
-                return Err(RequestError::Final(DcsError::NotRetriable {
-                    store: self.store(),
-                    why,
-                }));
-            }
         };
         // Sentinel may know fewer servers than there are, but never more. So the number never decreases.
         self.replicas.fetch_max(reply.min_replicas, Ordering::Relaxed);
@@ -174,8 +179,9 @@ impl Servers {
     }
 
     async fn connect(&self) -> Result<Connection, RequestError> {
+        let credentials = self.current_credentials().map_err(RequestError::Final)?;
         if self.uses_sentinel() {
-            self.locate_master().await?;
+            self.locate_master(&credentials).await?;
         }
         let transport =
             self.transport().map_err(RequestError::Final)?.connect(MIN_ATTEMPT_TIMEOUT, None).await;
@@ -193,7 +199,8 @@ impl Servers {
             return Err(RequestError::Final(DcsError::NotRetriable { store: self.store(), why }));
         }
         self.safety.record_connection(&server);
-        let mut connection = Connection { redis: connection, identity: server.identity };
+        let mut connection =
+            Connection { redis: connection, identity: server.identity, credentials };
         if !self.safety.knows_primary_since(&connection.identity) {
             self.probe(&mut connection).await?;
         }
@@ -309,7 +316,17 @@ impl Servers {
                 let untrusted_ms =
                     |ttl_ms| self.safety.untrusted_for_ms(&connection.identity, ttl_ms);
                 let args = arguments(&untrusted_ms).map_err(RequestError::Final)?;
-                self.attempt(connection, &args).await
+                let used = connection.credentials.clone();
+                match self.attempt(connection, &args).await {
+                    // The next attempt has a new connection, which logs in with the credentials in force. The refused
+                    // command may have been the wait after a write. (DCS-711)
+                    Err(RequestError::Final(DcsError::Refused { why, .. }))
+                        if self.credentials.is_outdated(&used) =>
+                    {
+                        Err(RequestError::Unknown(why))
+                    }
+                    outcome => outcome,
+                }
             };
             let error = match timeout(limit, attempt).await {
                 Ok(Ok(reply)) => return Ok(RedisResponse { reply, was_retried }),

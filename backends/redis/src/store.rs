@@ -1,12 +1,16 @@
 //! [`KvStore`] for Redis: reads of all keys, and the state that calls and the watch share.
 
 use crate::RedisConfig;
+use crate::config::Credentials;
 use crate::server::{ScriptReply, Servers, number, text};
 use async_trait::async_trait;
 use hathi_dcs::kv::watch_cache;
 use hathi_dcs::kv::watch_cache::view_of;
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchEnd, WatchNotifier};
-use hathi_dcs::{ClusterView, DcsError, Deadline, MemberName, Millis, Scope, Timing, boottime};
+use hathi_dcs::{
+    ClusterView, DcsError, Deadline, MemberName, Millis, PendingCredentials, Renewable, Scope,
+    Timing, boottime,
+};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -108,6 +112,14 @@ pub fn open(config: RedisConfig, scope: Scope, me: MemberName, timing: Timing) -
         member: Mutex::new(None),
         calls: AtomicU64::new(0),
     }))
+}
+
+impl Renewable for RedisStore {
+    type Config = RedisConfig;
+
+    fn prepare_credentials(&self, config: &RedisConfig) -> Result<PendingCredentials, String> {
+        Ok(self.servers.credentials.prepare(Credentials::read(config)?))
+    }
 }
 
 #[async_trait]

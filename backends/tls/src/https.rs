@@ -5,6 +5,7 @@ use futures::future::BoxFuture;
 use http::Uri;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::rt::TokioIo;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tower_service::Service;
@@ -23,18 +24,26 @@ impl Connection for Box<dyn ByteStream> {
 }
 
 /// Connects to `http` URLs without TLS, and to `https` URLs with it.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct HttpsConnector {
     tcp: HttpConnector,
-    tls: TlsClient,
+    tls: Arc<dyn Fn() -> Result<TlsClient, String> + Send + Sync>,
     server_name: Option<String>,
 }
 
 impl HttpsConnector {
-    pub fn new(mut tcp: HttpConnector, tls: TlsClient) -> Self {
+    pub fn new(tcp: HttpConnector, tls: TlsClient) -> Self {
+        Self::with_current(tcp, move || Ok(tls.clone()))
+    }
+
+    /// Returns a connector that calls `tls` for each connection, so that the certificates can be replaced.
+    pub fn with_current(
+        mut tcp: HttpConnector,
+        tls: impl Fn() -> Result<TlsClient, String> + Send + Sync + 'static,
+    ) -> Self {
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
-        Self { tcp, tls, server_name: None }
+        Self { tcp, tls: Arc::new(tls), server_name: None }
     }
 
     /// Returns a connector that always uses TLS, and expects this server, whatever the URL says.
@@ -61,11 +70,11 @@ impl Service<Uri> for HttpsConnector {
                 return Box::pin(async { Err("the scheme is neither http nor https".into()) });
             }
         };
-        let (connecting, tls) = (self.tcp.call(url), self.tls.clone());
+        let (connecting, tls) = (self.tcp.call(url), (self.tls)());
         Box::pin(async move {
             let tcp = connecting.await?.into_inner();
             let stream: Box<dyn ByteStream> = match name {
-                Some(name) => Box::new(tls.connect(&name, tcp).await?),
+                Some(name) => Box::new(tls?.connect(&name, tcp).await?),
                 None => Box::new(tcp),
             };
             Ok(TokioIo::new(stream))

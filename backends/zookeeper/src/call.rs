@@ -74,6 +74,9 @@ impl ZooKeeperStore {
                 Ok(Ok(value)) => return Ok(Ok(value)),
                 Ok(Err(error)) => match classify(&error) {
                     ErrorKind::ConditionFailed => return Ok(Err(error)),
+                    ErrorKind::Refused if self.sessions.retire_if_outdated(&session) => {
+                        last = error.to_string();
+                    }
                     ErrorKind::Refused if matches!(error, Error::AuthFailed) => {
                         return Err(self.sessions.refused());
                     }

@@ -48,15 +48,32 @@ pub enum AccessRight {
 /// grow.
 const MIN_HOST_ENTRIES: usize = 12;
 
-impl ZooKeeperConfig {
-    /// Adds the credentials to a connector.
-    pub(crate) fn with_credentials(&self, mut connector: Connector) -> Connector {
+/// The logins and the certificates in force.
+pub(crate) struct Credentials {
+    pub auth: Vec<(String, String)>,
+    pub tls: Option<TlsClient>,
+}
+
+impl Credentials {
+    /// Reads the files, and blocks on them.
+    ///
+    /// # Errors
+    /// One line that names the file.
+    pub fn read(config: &ZooKeeperConfig) -> Result<Self, String> {
+        let tls = config.tls.as_ref().map(ZooKeeperTls::client).transpose()?;
+        Ok(Self { auth: config.auth.clone(), tls })
+    }
+
+    /// Adds the logins to a connector.
+    pub fn add_to(&self, mut connector: Connector) -> Connector {
         for (scheme, credential) in &self.auth {
             connector = connector.with_auth(scheme, credential.as_bytes());
         }
         connector
     }
+}
 
+impl ZooKeeperConfig {
     /// Returns the access list for the nodes that this backend creates.
     pub(crate) fn acl_list(&self) -> Vec<Acl> {
         let each = self.acls.iter().map(|(principal, rights)| {
@@ -99,7 +116,7 @@ impl ZooKeeperTls {
     ///
     /// # Errors
     /// One line that names the file.
-    pub(crate) fn client(&self) -> Result<TlsClient, String> {
+    fn client(&self) -> Result<TlsClient, String> {
         let files = ClientFiles {
             verify: if self.verify { Verify::Chain } else { Verify::Nothing },
             authorities: self.cacert.as_deref(),

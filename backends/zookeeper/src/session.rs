@@ -18,9 +18,9 @@
 //! that session if the timeout is long enough. (DCS-308, DCS-313)
 
 use crate::ZooKeeperConfig;
-use crate::config::connect_string;
+use crate::config::{Credentials, connect_string};
 use crate::tls_relay::TlsRelays;
-use hathi_dcs::{DcsError, Deadline, Millis, Timing, boottime};
+use hathi_dcs::{ActiveCredentials, DcsError, Deadline, Millis, Timing, boottime};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
@@ -42,6 +42,8 @@ pub(crate) struct Session {
     pub too_short: Option<String>,
     /// Closed when the connection is lost, or when the client has closed the session.
     connection: watch::Receiver<()>,
+    /// Those with which it was opened.
+    credentials: Arc<Credentials>,
 }
 
 impl Session {
@@ -99,7 +101,7 @@ struct SessionsState {
     /// The longest ttl in seconds that a session here can carry, once a longer one was requested.
     longest: Option<u32>,
     current: Option<Arc<Session>>,
-    /// Sessions with an earlier ttl, which may still carry this member's keys, and when they are closed.
+    /// Sessions with an earlier ttl or earlier credentials, which may still carry this member's keys, and when they are closed.
     former: Vec<(Arc<Session>, Millis)>,
     /// When the keys of this member may vanish: a ttl after the last renewal, by the ttl of that time.
     /// `None`: there are no keys.
@@ -116,15 +118,17 @@ impl SessionsState {
 
     /// Changes the timing. See [`Sessions::set_timing`].
     fn apply_timing(&mut self, timing: Timing) {
-        if self.timing.ttl != timing.ttl
-            && let Some(old) = self.current.take()
-            && let Some(until) = self.keys_expire_at
-        {
-            self.former.push((old, until));
+        if self.timing.ttl != timing.ttl {
+            self.retire_current();
         }
         // For a longer ttl the limit is tried again, because the servers' configuration may have changed.
         self.longest = self.longest.filter(|longest| timing.ttl <= *longest);
         self.timing = timing;
+    }
+
+    /// Makes the next call open another session. The present one stays for as long as its keys were promised.
+    fn retire_current(&mut self) {
+        self.former.extend(self.current.take().zip(self.keys_expire_at));
     }
 
     /// Notes that a key was written or confirmed at `now`.
@@ -153,6 +157,7 @@ impl SessionsState {
 
 pub(crate) struct Sessions {
     config: ZooKeeperConfig,
+    pub credentials: ActiveCredentials<Credentials>,
     state: Arc<Mutex<SessionsState>>,
     /// Notified when the reaper has something new to wait for.
     changed: Arc<Notify>,
@@ -171,8 +176,10 @@ impl Drop for Sessions {
 
 impl Sessions {
     pub fn new(config: ZooKeeperConfig, timing: Timing) -> Self {
+        let first = config.clone();
         Self {
             config,
+            credentials: ActiveCredentials::new(move || Credentials::read(&first)),
             state: Arc::new(Mutex::new(SessionsState::new(timing))),
             changed: Arc::default(),
             reaper: Mutex::new(None),
@@ -190,6 +197,18 @@ impl Sessions {
     pub fn set_timing(&self, timing: Timing) {
         self.state.lock().apply_timing(timing);
         self.changed.notify_one();
+    }
+
+    /// Gives up a session that the servers have refused, if there are newer credentials than its own. Returns whether
+    /// there are. (DCS-711)
+    pub fn retire_if_outdated(&self, session: &Session) -> bool {
+        let is_outdated = self.credentials.is_outdated(&session.credentials);
+        let mut state = self.state.lock();
+        if is_outdated && state.current.as_ref().is_some_and(|current| current.id == session.id) {
+            state.retire_current();
+            self.changed.notify_one();
+        }
+        is_outdated
     }
 
     /// See [`Dcs::longest_ttl`](hathi_dcs::Dcs::longest_ttl).
@@ -236,7 +255,7 @@ impl Sessions {
 
     /// The servers do not say which credentials they require. (DCS-142)
     pub fn refused(&self) -> DcsError {
-        let why = match self.config.auth.is_empty() {
+        let why = match self.credentials.get().is_ok_and(|current| current.auth.is_empty()) {
             true => {
                 "it requires a login, and there is no auth_data; a \
                  digest and certificates (use_ssl) are supported, and SASL is not supported"
@@ -256,7 +275,10 @@ impl Sessions {
             }
             let timing = self.state.lock().timing;
             let requested_ms = timing.ttl_ms() + SESSION_MARGIN_MS;
-            let connecting = self.connect(timing, requested_ms);
+            let credentials = self.credentials.get();
+            let credentials =
+                credentials.map_err(|why| DcsError::NotRetriable { store: self.store(), why })?;
+            let connecting = self.connect(&credentials, timing, requested_ms);
             let (client, connection) = match timeout(by.left(), connecting).await {
                 Err(_elapsed) => {
                     let last_error = self.relays.get().and_then(TlsRelays::last_error);
@@ -278,7 +300,7 @@ impl Sessions {
             let granted = u64::try_from(client.session_timeout().as_millis()).unwrap_or(u64::MAX);
             let id = client.session_id().0;
             let too_short = too_short(requested_ms, granted);
-            let session = Arc::new(Session { client, id, too_short, connection });
+            let session = Arc::new(Session { client, id, too_short, connection, credentials });
             if granted > requested_ms + SESSION_MARGIN_MS {
                 tracing::warn!(
                     "ZooKeeper ends sessions after {granted} ms at the earliest \
@@ -304,16 +326,15 @@ impl Sessions {
     }
 
     /// Returns the addresses to which the client connects: the servers, or the TLS relays in front of them.
-    /// The files are read again for each session.
     async fn connect_addresses(&self) -> Result<Vec<String>, String> {
-        let Some(tls) = &self.config.tls else { return Ok(self.config.hosts.clone()) };
-        let tls = tls.client()?;
+        if self.config.tls.is_none() {
+            return Ok(self.config.hosts.clone());
+        }
         if let Some(relays) = self.relays.get() {
-            relays.renew(tls);
             return Ok(relays.ports().to_vec());
         }
-        let opened =
-            TlsRelays::open(&self.config.hosts, tls).await.map_err(|why| why.to_string())?;
+        let opened = TlsRelays::open(&self.config.hosts, self.credentials.clone()).await;
+        let opened = opened.map_err(|why| why.to_string())?;
         Ok(self.relays.get_or_init(|| opened).ports().to_vec())
     }
 
@@ -321,6 +342,7 @@ impl Sessions {
     /// lost.
     async fn connect(
         &self,
+        credentials: &Credentials,
         timing: Timing,
         requested_ms: u64,
     ) -> Result<(Client, watch::Receiver<()>), SessionEnd> {
@@ -329,7 +351,7 @@ impl Sessions {
         let connector = Client::connector()
             .with_session_timeout(Duration::from_millis(requested_ms))
             .with_connection_timeout(silence);
-        let connector = self.config.with_credentials(connector);
+        let connector = credentials.add_to(connector);
         let servers = connect_string(&self.connect_addresses().await.map_err(SessionEnd::Config)?);
         let (connected, connection) = watch::channel(());
         let (watched, states) = oneshot::channel();

@@ -1,12 +1,15 @@
 //! [`KvStore`] for ZooKeeper: reads of all records, and the state that calls and the watch share.
 
 use crate::ZooKeeperConfig;
+use crate::config::Credentials;
 use crate::session::{Session, Sessions};
 use async_trait::async_trait;
 use hathi_dcs::kv::watch_cache;
 use hathi_dcs::kv::watch_cache::view_of;
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, WatchEnd, WatchNotifier};
-use hathi_dcs::{ClusterView, DcsError, Deadline, MemberName, Scope, Timing};
+use hathi_dcs::{
+    ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope, Timing,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -144,6 +147,14 @@ pub fn open(
         writes: AtomicI64::new(0),
         changed: Notify::new(),
     }))
+}
+
+impl Renewable for ZooKeeperStore {
+    type Config = ZooKeeperConfig;
+
+    fn prepare_credentials(&self, config: &ZooKeeperConfig) -> Result<PendingCredentials, String> {
+        Ok(self.sessions.credentials.prepare(Credentials::read(config)?))
+    }
 }
 
 #[async_trait]

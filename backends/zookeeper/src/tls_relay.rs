@@ -5,7 +5,9 @@
 //! The ports serve only this system user, who may read the key's file anyway. The kernel shows the
 //! owner of a connection.
 
-use hathi_tls::{TlsClient, TlsStream};
+use crate::config::Credentials;
+use hathi_dcs::ActiveCredentials;
+use hathi_tls::TlsStream;
 use parking_lot::Mutex;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -25,7 +27,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 struct RelayPort {
     /// `host:port`
     server: String,
-    tls: Arc<Mutex<TlsClient>>,
+    credentials: ActiveCredentials<Credentials>,
     last_error: Arc<Mutex<Option<String>>>,
 }
 
@@ -41,9 +43,11 @@ impl TlsRelays {
     ///
     /// # Errors
     /// This machine has no port on its loopback interface.
-    pub async fn open(servers: &[String], tls: TlsClient) -> io::Result<Self> {
-        let (tls, last_error) = (Arc::new(Mutex::new(tls)), Arc::default());
-        let target = RelayPort { server: String::new(), tls, last_error };
+    pub async fn open(
+        servers: &[String],
+        credentials: ActiveCredentials<Credentials>,
+    ) -> io::Result<Self> {
+        let target = RelayPort { server: String::new(), credentials, last_error: Arc::default() };
         let (mut ports, mut accepting) = (Vec::new(), JoinSet::new());
         for server in servers {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
@@ -57,11 +61,6 @@ impl TlsRelays {
     /// The addresses to which the client connects instead of the servers, in the same order.
     pub fn ports(&self) -> &[String] {
         &self.ports
-    }
-
-    /// Replaces the TLS configuration for new connections.
-    pub fn renew(&self, tls: TlsClient) {
-        *self.target.tls.lock() = tls;
     }
 
     /// The error of the last failed connection.
@@ -116,7 +115,8 @@ impl RelayPort {
         let host = self.server.rsplit_once(':').map_or(self.server.as_str(), |(host, _)| host);
         let tcp = TcpStream::connect(&self.server).await?;
         tcp.set_nodelay(true)?;
-        let tls = self.tls.lock().clone();
+        let credentials = self.credentials.get().map_err(io::Error::other)?;
+        let tls = credentials.tls.as_ref().ok_or_else(|| io::Error::other("use_ssl is off"))?;
         Ok(tls.connect(host, tcp).await?)
     }
 }

@@ -53,6 +53,7 @@ pub struct StartConfig {
 /// The parts of the agent that get each change of the configuration.
 pub struct ConfigConsumers {
     pub dcs: Arc<dyn Dcs>,
+    pub store_credentials: Arc<hathi_stores::StoreCredentials>,
     pub postgres: LocalPostgres,
     pub api: ApiHandle,
     pub watchdog: Arc<KernelWatchdog>,

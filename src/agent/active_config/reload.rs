@@ -25,7 +25,8 @@ impl ActiveConfig {
     }
 
     /// Reads the file and merges the environment into it. The REST server moves to its new
-    /// addresses, certificates and passwords. (CFG-071 … CFG-073, REST-453)
+    /// addresses, certificates and passwords, and the store's client to its new credentials. (CFG-071 … CFG-073,
+    /// CFG-730, REST-453)
     async fn apply_file(&self) -> Result<(), String> {
         let (local, warnings) =
             config::load(self.path.as_deref(), &self.environment, hathi_stores::COMPILED_STORES)
@@ -43,7 +44,10 @@ impl ActiveConfig {
                 return Err("name, scope and postgresql.data_dir need a restart of hathi".into());
             }
             for (what, changed) in [
-                ("the section of the DCS", local.dcs != old.dcs),
+                (
+                    "the section of the DCS, other than its credentials,",
+                    local.dcs != old.dcs.with_credentials_of(&local.dcs),
+                ),
                 ("section guard", local.guard != old.guard),
             ] {
                 if changed {
@@ -53,6 +57,7 @@ impl ActiveConfig {
             (state.dynamic.clone(), state.source, old.clone())
         };
         let (settings, _) = config::effective(&local, &dynamic);
+        let renewal = self.consumers.store_credentials.prepare_reload(&local.dcs).await?;
         (self.consumers.on_reload)(&local)?;
         // Certificates are read again even if only the files changed. (REST-453)
         if (local.restapi != old.restapi || local.restapi.certfile.is_some())
@@ -62,6 +67,7 @@ impl ActiveConfig {
             (self.consumers.on_reload)(&old)?;
             return Err(why);
         }
+        renewal.apply();
         let login_options =
             |local: &Local| local.postgresql.authentication.superuser.options.clone();
         let has_new_login = login_options(&local) != login_options(&old);

@@ -55,7 +55,7 @@ pub(super) fn redis(section: &Reader<'_>) -> Option<RedisSection> {
         hosts: (!hosts.is_empty() || sentinels.is_some()).then_some(hosts)?,
         tls,
         username: section.get("username").text(),
-        password: section.get("password").secret(),
+        password: section.get("password").store_secret(),
         db: number("db").unwrap_or(0),
         replicas,
         sentinels,
@@ -81,7 +81,7 @@ fn sentinels(section: &Reader<'_>) -> Option<RedisSentinels> {
         hosts,
         master: section.get("sentinel_master").text().unwrap_or_else(|| "mymaster".to_owned()),
         username: section.get("sentinel_username").text(),
-        password: section.get("sentinel_password").secret(),
+        password: section.get("sentinel_password").store_secret(),
     };
     (!parsed.hosts.is_empty()).then_some(parsed)
 }

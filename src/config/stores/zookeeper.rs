@@ -57,7 +57,7 @@ fn tls(section: &Reader<'_>) -> ZooKeeperTlsSection {
         cacert: section.get("cacert").file(),
         cert: section.get("cert").file(),
         key: section.get("key").file(),
-        key_password: section.get("key_password").secret(),
+        key_password: section.get("key_password").store_secret(),
     }
 }
 

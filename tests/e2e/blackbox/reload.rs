@@ -1,7 +1,8 @@
 //! SIGHUP applies a changed file as a whole, or nothing of it.
 
 use super::options;
-use hathi_test_support::{Cluster, Store, ports, rest, sql};
+use hathi_test_support::process::Process;
+use hathi_test_support::{Cluster, Store, ports, rest, sql, wait};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::net::TcpListener;
@@ -55,6 +56,80 @@ async fn the_rest_api_moves_or_stays() {
     assert_eq!(rest::get(new, "/primary").await.expect("the new listener").status, 200);
     assert!(rest::get(old, "/primary").await.is_err(), "the old address is given up");
     assert_eq!(cluster.nodes[0].agent_pid(), agent, "the same process");
+}
+
+/// Proves CFG-730, DCS-713 and DCS-714 on a running agent: a half-written password is noticed without a reload, and is a
+/// problem. With the whole one the agent outlasts the change of the password in etcd.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_password_of_the_store_changes_under_the_primary() {
+    let mut one_node = options(Store::Etcd { members: 1 });
+    one_node.nodes = 1;
+    let mut cluster = Cluster::prepare(one_node).await;
+    let urls = cluster.etcd.as_ref().expect("the store").urls();
+    let mut admin = etcd_client::Client::connect(&urls, None).await.expect("etcd");
+    for user in ["root", "hathi"] {
+        admin.user_add(user, "dummy-old", None).await.expect("a user");
+        admin.user_grant_role(user, "root").await.expect("a role");
+    }
+    admin.auth_enable().await.expect("authentication");
+    let secret = cluster.nodes[0].dir.join("etcd-password");
+    std::fs::write(&secret, "dummy-old\n").expect("a file");
+    hathi_test_support::osuser::give(&secret);
+    change(&cluster, "etcd3", "username", &json!("hathi"));
+    change(&cluster, "etcd3", "password_file", &json!(secret));
+    cluster.start_agent(0);
+    cluster.healthy().await;
+    let postmaster = cluster.nodes[0].postmaster();
+
+    std::fs::write(&secret, "").expect("a file");
+    let problem = cluster.logged(0, "problem (dcs_credentials): ").await;
+    assert!(problem.contains("etcd-password: the first line is empty"), "{problem}");
+    cluster.signal_agent(0, Signal::HUP);
+    cluster.logged(0, "configuration not reloaded").await;
+    std::fs::write(&secret, "dummy-new\n").expect("a file");
+    cluster.signal_agent(0, Signal::HUP);
+    cluster.logged(0, "configuration reloaded").await;
+    cluster.logged(0, "problem (dcs_credentials) has ended").await;
+
+    let login = etcd_client::ConnectOptions::new().with_user("root", "dummy-old");
+    let mut root = etcd_client::Client::connect(&urls, Some(login)).await.expect("the root user");
+    root.user_change_password("hathi", "dummy-new").await.expect("a new password");
+    cluster
+        .wait("a write to the store", || async {
+            let answer = cluster.send(0, "PATCH", "/config", json!({"round": 1})).await?;
+            if answer.status == 200 { Ok(()) } else { Err(answer.body) }
+        })
+        .await;
+    assert_eq!((cluster.healthy().await, cluster.nodes[0].postmaster()), (0, postmaster));
+}
+
+/// Proves CFG-732.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_witness_takes_a_new_password_at_sighup() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (file, log) = (dir.path().join("witness.yml"), dir.path().join("witness.log"));
+    let (address, data) = (format!("127.0.0.1:{}", ports::free_port()), dir.path().join("raft"));
+    let write = |password: &str| {
+        let raft = json!({"self_addr": address, "data_dir": data, "password": password});
+        std::fs::write(&file, json!({"scope": "demo", "raft": raft}).to_string()).expect("a file");
+    };
+    let command = || {
+        let mut command = std::process::Command::new(crate::hathi());
+        command.arg("witness").arg(&file);
+        command
+    };
+    let is_reached = || async {
+        let output = command().arg("--check").output().map_err(|why| why.to_string())?;
+        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        if output.status.success() { Ok(()) } else { Err(said) }
+    };
+    write("dummy-old");
+    let witness = Process::start(command(), &log);
+    wait::until("the witness answers", is_reached).await.expect("the old password");
+    write("dummy-new");
+    is_reached().await.expect_err("the witness has the old password");
+    witness.signal(Signal::HUP);
+    wait::until("the witness answers", is_reached).await.expect("the new password");
 }
 
 /// Proves PG-544 on a real cluster: a value of `/config` that only a start refuses is named with PostgreSQL's

@@ -8,23 +8,17 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-/// Changes the file of one node after the other, and replaces its agent.
+/// Changes the file of one node after the other, and reloads its agent.
 async fn change_node_by_node(cluster: &Cluster, writers: &Writers, change: &Value) {
     let leader = cluster.healthy().await;
     for (i, node) in cluster.nodes.iter().enumerate() {
-        let starts = || {
-            std::fs::read_to_string(node.log())
-                .unwrap()
-                .matches("replaces the previous agent")
-                .count()
+        let reloads = || {
+            std::fs::read_to_string(node.log()).unwrap().matches("configuration reloaded").count()
         };
-        let before = starts();
+        let before = reloads();
         cluster.change_file(i, |file| hathi_test_support::yaml::merge(file, change));
-        cluster.signal_agent(i, Signal::USR2);
-        let is_new = || async {
-            if starts() > before { Ok(()) } else { Err("the old one runs".to_owned()) }
-        };
-        cluster.wait("the agent is replaced", is_new).await;
+        let is_done = || async { (reloads() > before).then_some(()).ok_or_else(String::new) };
+        cluster.wait("the reload", is_done).await;
         // A write to the store shows that this member is with the majority.
         let round = json!({"round": format!("{i} {before}")});
         cluster
@@ -38,7 +32,7 @@ async fn change_node_by_node(cluster: &Cluster, writers: &Writers, change: &Valu
     }
 }
 
-/// Proves DCS-332, by the steps of docs/change-passwords.md and docs/turn-tls-on.md.
+/// Proves DCS-332 and CFG-730, by the steps of docs/change-passwords.md and docs/turn-tls-on.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_store_changes_its_credentials_under_writers() {
     let mut options = options(Store::Raft);

@@ -1,7 +1,7 @@
 //! TLS certificates of client and server, for every store that supports them.
 
-use super::soon;
-use crate::{Dcs, DcsError, Deadline, Freshness, MemberData};
+use super::{soon, until};
+use crate::{Dcs, DcsError, Deadline, Freshness, MemberData, Renewable};
 use hathi_test_support::certs::Certs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -41,4 +41,56 @@ pub async fn both_sides_verify_certificates(
     let answer = open(missing).load(Freshness::Latest, soon()).await;
     let Err(DcsError::NotRetriable { why, .. }) = answer else { panic!("{answer:?}") };
     assert!(why.contains("/nowhere/ca.pem"), "{why}");
+}
+
+/// Checks that a running backend takes renewed files, and keeps the leader lock (DCS-710). Files that cannot be used
+/// change nothing, and the error names them (DCS-714). No member may hold the lock.
+pub async fn renewed_certificates_are_used<B: Dcs + Renewable>(
+    certs: &Certs,
+    config_of: impl Fn(ClientCertificates) -> B::Config,
+    open: impl Fn(B::Config) -> Arc<B>,
+) {
+    let dir = certs.ca.with_file_name("renewed");
+    std::fs::create_dir(&dir).expect("a directory");
+    // The store does not know this authority.
+    let own = Certs::make(&dir);
+    let read = |file: &PathBuf| std::fs::read(file).expect("a file");
+    let write = |file: &PathBuf, content: &[u8]| std::fs::write(file, content).expect("a file");
+    let foreign_key = read(&own.key);
+    let [cacert, cert, key] = [&own.ca, &own.cert, &own.key].map(|file| Some(file.clone()));
+    let files = ClientCertificates { cacert, cert, key };
+    let (me, config) = (open(config_of(files.clone())), config_of(files));
+    let renew = || me.prepare_credentials(&config).map(crate::PendingCredentials::apply);
+    let is_served = async || me.load(Freshness::Latest, Deadline::in_ms(2_500)).await.is_ok();
+
+    assert!(!is_served().await, "an unknown authority");
+    write(&own.ca, &read(&certs.ca));
+    renew().expect("usable files");
+    assert!(!is_served().await, "a certificate of an unknown authority");
+    write(&own.cert, &read(&certs.cert));
+    write(&own.key, &read(&certs.key));
+    renew().expect("usable files");
+    me.load(Freshness::Latest, soon()).await.expect("the renewed files are used");
+    // A store that has just started may give no lock yet.
+    until("the lock is acquired", || async { me.acquire_leader(soon()).await.ok() }).await;
+
+    let version = async || {
+        let view = me.load(Freshness::Latest, soon()).await.expect("usable credentials");
+        view.leader.expect("the lock is held").version
+    };
+    for (file, wrong) in [
+        (&own.ca, &read(&own.ca)[..100]),
+        (&own.cert, &read(&own.cert)[..100]),
+        (&own.key, &foreign_key[..]),
+    ] {
+        let (right, before) = (read(file), version().await);
+        write(file, wrong);
+        let why = renew().expect_err("a file that cannot be used");
+        assert!(why.contains(&file.display().to_string()), "{why}");
+        assert_eq!(version().await, before);
+        write(file, &right);
+        renew().expect("usable files");
+        assert_eq!(version().await, before, "the lock is not touched");
+        me.renew_leader(soon()).await.expect("the lock stays");
+    }
 }

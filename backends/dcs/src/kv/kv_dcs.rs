@@ -4,7 +4,8 @@ use crate::kv::watch_task::WatchTask;
 use crate::kv::{KvStore, UNKNOWN_REVISION};
 use crate::{
     Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History,
-    MemberData, ServerStatus, Status, SyncState, Timing, Version, json,
+    MemberData, PendingCredentials, Renewable, ServerStatus, Status, SyncState, Timing, Version,
+    json,
 };
 use async_trait::async_trait;
 use futures::stream::BoxStream;
@@ -69,6 +70,14 @@ impl<S: KvStore> KvDcs<S> {
             return Ok(());
         }
         self.record_refusal(self.store.set(name, value, expect, by).await).map(drop)
+    }
+}
+
+impl<S: KvStore + Renewable> Renewable for KvDcs<S> {
+    type Config = S::Config;
+
+    fn prepare_credentials(&self, config: &S::Config) -> Result<PendingCredentials, String> {
+        self.store.prepare_credentials(config)
     }
 }
 

@@ -41,7 +41,10 @@ impl Endpoints {
             // Another call has found the servers meanwhile.
             return Ok(());
         }
-        let resolved = srv::find(&self.config, domain, share).await;
+        // Credentials that cannot be read are reported by the connections that need them.
+        let credentials = self.credentials.get();
+        let config = credentials.as_ref().map_or(&self.config, |current| &current.config);
+        let resolved = srv::find(config, domain, share).await;
         // Whatever the result: DNS is asked again only after as many servers were given up again.
         {
             let mut state = self.state();

@@ -4,12 +4,11 @@ use super::request::{Answer, KeyRequest, classify};
 use crate::call::with_dns_error;
 use crate::config::CONNECT_TIMEOUT;
 use crate::endpoints::{Endpoint, Endpoints};
-use crate::tls;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use hathi_dcs::kv::{MAX_ATTEMPTS, RetryBackoff, hedged};
 use hathi_dcs::{DcsError, Deadline, boottime, with_causes};
-use hathi_tls::{ClientFiles, HttpsConnector};
+use hathi_tls::HttpsConnector;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use http::{Request, Response, Uri};
 use http_body_util::{BodyExt, Limited};
@@ -128,7 +127,8 @@ impl Endpoints {
             .uri(format!("http://{address}{}", request.path))
             .header(HOST, authority)
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded");
-        if let Some((name, password)) = self.config.user() {
+        if let Some((name, password)) = self.credentials.get().map_err(not_retriable)?.config.user()
+        {
             let login = BASE64_STANDARD.encode(format!("{name}:{password}"));
             builder = builder.header(AUTHORIZATION, format!("Basic {login}"));
         }
@@ -141,8 +141,7 @@ impl Endpoints {
         Ok(Response::from_parts(head, body.to_bytes().to_vec()))
     }
 
-    /// Returns the client of this server, creating it at the first use and after each failure. So a renewed certificate
-    /// needs no restart.
+    /// Returns the client of this server, creating it at the first use and after each failure.
     async fn http_client_of(&self, endpoint: &Endpoint) -> Result<HttpClient, String> {
         if let Some(client) = endpoint.http_client.lock().clone() {
             return Ok(client);
@@ -152,12 +151,12 @@ impl Endpoints {
         let authority = origin.authority().ok_or_else(|| format!("{url} names no server"))?;
         let mut tcp = HttpConnector::new();
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        let connector = if url.starts_with("https://") {
-            HttpsConnector::new(tcp, tls::client(&self.config)?).with_server_name(authority.host())
-        } else {
-            let unused = ClientFiles::default().client().map_err(|why| why.to_string())?;
-            HttpsConnector::new(tcp, unused)
-        };
+        let credentials = self.credentials.clone();
+        let mut connector =
+            HttpsConnector::with_current(tcp, move || Ok(credentials.get()?.tls.clone()));
+        if url.starts_with("https://") {
+            connector = connector.with_server_name(authority.host());
+        }
         let cached_address = self.names.cached_address(url).await;
         let client = HttpClient {
             client: Client::builder(TokioExecutor::new())

@@ -13,10 +13,13 @@ pub(crate) use call::HttpClient;
 
 use crate::EtcdConfig;
 use crate::endpoints::Endpoints;
+use crate::tls::Credentials;
 use async_trait::async_trait;
 use hathi_dcs::kv::watch_cache::{KeyValue, view_of};
 use hathi_dcs::kv::{KvDcs, KvStore, OwnWrites, UNKNOWN_REVISION, WatchEnd, WatchNotifier};
-use hathi_dcs::{ClusterView, DcsError, Deadline, MemberName, Scope, Timing};
+use hathi_dcs::{
+    ClusterView, DcsError, Deadline, MemberName, PendingCredentials, Renewable, Scope, Timing,
+};
 use parking_lot::Mutex;
 use request::{Answer, KeyRequest, Node};
 use std::collections::BTreeMap;
@@ -104,6 +107,14 @@ impl EtcdV2Store {
         let is_claim = name == records::INITIALIZE_KEY && value.starts_with(records::CLAIM);
         let value = if is_claim { String::new() } else { value.clone() };
         keys.insert(name.to_owned(), KeyValue { value, version, lease: () });
+    }
+}
+
+impl Renewable for EtcdV2Store {
+    type Config = EtcdConfig;
+
+    fn prepare_credentials(&self, config: &EtcdConfig) -> Result<PendingCredentials, String> {
+        Ok(self.endpoints.credentials.prepare(Credentials::read(config)?))
     }
 }
 

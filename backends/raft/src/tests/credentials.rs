@@ -1,9 +1,11 @@
 //! Who gets through the handshake, and members of other versions.
 
-use super::{Group, caller_with, passwords};
+use super::{Group, caller_with, passwords, undisturbed};
 use crate::credentials::{CertificateFiles, Credentials, Keyring};
 use crate::rpc::{self, PeerResponse, ResponseFrame};
 use crate::wire::{self, Hello, WireError};
+use hathi_dcs::conformance::soon;
+use hathi_dcs::{Dcs, Renewable, Timing};
 use hathi_test_support::certs::Certs;
 use serde_json::json;
 use std::sync::Arc;
@@ -75,14 +77,85 @@ async fn a_credential_in_common_is_needed() {
 
     let (server, renewed) = (keyring(&own, "127.0.0.1:1"), with_certificate(&theirs, &theirs, &[]));
     std::fs::write(&ours.cert, "half written").expect("a file");
-    server.read_files_again();
+    assert!(server.prepare(&own, "/c/").is_err());
     assert!(refusal(renewed.clone(), server.clone()).await.is_some());
     for (from, to) in [(&theirs.ca, &ours.ca), (&theirs.cert, &ours.cert), (&theirs.key, &ours.key)]
     {
         std::fs::copy(from, to).expect("a copy");
     }
-    server.read_files_again();
+    server.prepare(&own, "/c/").expect("good files").apply();
     assert!(refusal(renewed, server).await.is_none(), "the files are read again");
+}
+
+/// Proves DCS-712: a connection outlasts a credential that is added, and ends with one that is withdrawn.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_withdrawn_credential_ends_its_connections() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let [old, new] = [0, 1].map(|n| Certs::make(dirs[n].path()));
+    let both = Certs { ca: dirs[0].path().join("both.crt"), ..old.clone() };
+    let authorities = [&old.ca, &new.ca].map(|file| std::fs::read(file).expect("a file"));
+    std::fs::write(&both.ca, authorities.concat()).expect("a file");
+    let group = Group::of(2, 1).await;
+    let (node, addr) = (group.node(0), &group.addrs[0]);
+    let is_served = async |conn: &mut wire::Conn| {
+        let is_sent = conn.send(&json!({"id": 7, "ask": "Who"})).await.is_ok();
+        is_sent && conn.recv::<ResponseFrame>().await.is_ok()
+    };
+    for (client, [before, during, after]) in [
+        (passwords(&["old"]), [&["old"][..], &["new", "old"], &["new"]].map(passwords)),
+        (
+            with_certificate(&old, &both, &[]),
+            [(&old, &old), (&new, &both), (&new, &new)]
+                .map(|(own, trusted)| with_certificate(own, trusted, &[])),
+        ),
+    ] {
+        let connect = async |credentials: &Credentials| {
+            rpc::connect(addr, &caller_with("/c/", &group.addrs[1], credentials)).await
+        };
+        node.set_credentials(before).await.expect("good files");
+        let mut conn = connect(&client).await.expect("it is accepted");
+        node.set_credentials(during).await.expect("good files");
+        assert!(is_served(&mut conn).await, "{client:?}");
+        node.set_credentials(after.clone()).await.expect("good files");
+        assert!(!is_served(&mut conn).await, "{client:?}");
+        assert!(connect(&client).await.is_err(), "{client:?}");
+        assert!(is_served(&mut connect(&after).await.expect("it is accepted")).await);
+    }
+}
+
+/// Proves DCS-710, DCS-712: the members change from a password to another one and to certificates, without an election
+/// and without the loss of the leader lock. A member that starts again from its files keeps the new credentials.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credentials_change_without_an_election() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let certs = Certs::make(dir.path());
+    undisturbed(|| async {
+        let group = Group::start(3).await;
+        let stores = [0, 1, 2].map(|n| group.store(n, "a", Timing::default()));
+        let (leader, follower) = (group.leader().await, group.follower().await);
+        let owner = &stores[follower];
+        owner.acquire_leader(soon()).await.expect("a free lock");
+        let vote = group.node(leader).log.vote();
+        for credentials in [
+            passwords(&["new", "geheim"]),
+            passwords(&["new"]),
+            with_certificate(&certs, &certs, &["new"]),
+            with_certificate(&certs, &certs, &[]),
+        ] {
+            for store in &stores {
+                store.prepare_credentials(&credentials).expect("good files").apply();
+                owner.rewrite_leader(soon()).await.expect("the lock stays");
+            }
+        }
+        let is_undisturbed = (0..3).all(|n| group.node(n).log.vote() == vote);
+        let before = group.node(follower).client_id;
+        group.node(follower).restart.notify_one();
+        let is_new = || group.threads[follower].node().ok().filter(|node| node.client_id != before);
+        super::until("a new start", || is_new().map(drop)).await;
+        owner.rewrite_leader(soon()).await.expect("it still has the certificate");
+        is_undisturbed
+    })
+    .await;
 }
 
 /// Proves DCS-332: neither the greeting nor the data can be read on the way.

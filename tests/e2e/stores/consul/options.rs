@@ -2,15 +2,17 @@
 
 use super::harness::{TIMING, backend, config};
 use hathi_consul::ConsulConfig;
-use hathi_dcs::conformance::certificates::{ClientCertificates, both_sides_verify_certificates};
+use hathi_dcs::conformance::certificates::{
+    ClientCertificates, both_sides_verify_certificates, renewed_certificates_are_used,
+};
 use hathi_dcs::conformance::soon;
-use hathi_dcs::{Dcs, DcsError, Freshness};
+use hathi_dcs::{Dcs, DcsError, Freshness, Renewable};
 use hathi_test_support::{Consul, ConsulOptions};
 use std::time::Duration;
 
 const TOKEN: &str = "3f1b7a70-0f3b-4d0e-9d34-0d2d2c1d9e11";
 
-/// Proves DCS-041 and DCS-124: without the right token every call is refused, which says nothing
+/// Proves DCS-041, DCS-124 and DCS-710: without the right token every call is refused, which says nothing
 /// about the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_is_sent_and_a_wrong_one_is_refused() {
@@ -18,7 +20,7 @@ async fn a_token_is_sent_and_a_wrong_one_is_refused() {
         ConsulOptions { members: 1, token: Some(TOKEN.into()), ..ConsulOptions::default() };
     let consul = Consul::start(options).await;
     let good = ConsulConfig { token: Some(TOKEN.into()), ..config(&consul) };
-    let owner = backend(good, "a", TIMING);
+    let owner = backend(good.clone(), "a", TIMING);
     owner.acquire_leader(soon()).await.expect("the token may");
     owner.renew_leader(soon()).await.expect("and again");
     let bad = ConsulConfig {
@@ -28,6 +30,9 @@ async fn a_token_is_sent_and_a_wrong_one_is_refused() {
     let stranger = backend(bad, "b", TIMING);
     let refused = stranger.acquire_leader(soon()).await;
     assert!(matches!(refused, Err(DcsError::Refused { .. })), "{refused:?}");
+    stranger.prepare_credentials(&good).expect("a token").apply();
+    let lost = stranger.acquire_leader(soon()).await;
+    assert!(matches!(lost, Err(DcsError::NotOwner { .. })), "the new token may: {lost:?}");
 }
 
 /// Proves DCS-040: Consul allows ten seconds at least, so a shorter ttl gets a session of ten seconds.
@@ -76,4 +81,20 @@ async fn the_session_is_patronis() {
     assert!(session["NodeChecks"].as_array().is_none_or(Vec::is_empty), "{session}");
     let leader = consul.request("GET", "/v1/kv/service/batman/leader", None).await.expect("it");
     assert_eq!(leader.json()[0]["Session"], session["ID"]);
+}
+
+/// Proves DCS-710, DCS-714.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credentials_are_renewed() {
+    let options = ConsulOptions { members: 1, tls: true, ..ConsulOptions::default() };
+    let consul = Consul::start(options).await;
+    let certs = consul.certs.as_ref().expect("made with it");
+    let with = |ClientCertificates { cacert, cert, key }| ConsulConfig {
+        https: true,
+        cacert,
+        cert,
+        key,
+        ..config(&consul)
+    };
+    renewed_certificates_are_used(certs, with, |config| backend(config, "a", TIMING)).await;
 }

@@ -4,7 +4,9 @@ use super::harness::{TIMING, backend, client, config, install_tls, leader_wakes}
 use etcd_client::{Client, PermissionType, RoleRevokePermissionOptions};
 use futures::StreamExt;
 use hathi_dcs::conformance::{PATIENCE_MS, soon, until};
-use hathi_dcs::{Change, Dcs, DcsError, Deadline, Expect, Freshness, Lsn, MemberData, Status};
+use hathi_dcs::{
+    Change, Dcs, DcsError, Deadline, Expect, Freshness, Lsn, MemberData, Renewable, Status,
+};
 use hathi_etcd::EtcdConfig;
 use hathi_test_support::{Etcd, EtcdOptions, EtcdVersion};
 use std::time::{Duration, Instant};
@@ -188,4 +190,20 @@ async fn authentication_may_be_switched_at_run_time() {
         .await
         .expect("no password is asked for any more");
     a.renew_leader(soon()).await.expect("no password is asked for any more");
+}
+
+/// Proves DCS-711: the new password may arrive before the store has it. No call fails, and the lock stays.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_password_is_used_when_the_old_one_is_refused() {
+    let (etcd, config, mut admin) = guarded_with(EtcdOptions::new(EtcdVersion::V35, 1)).await;
+    let mut root = switch_on(&etcd, &mut admin).await;
+    let a = backend(config.clone(), "a", TIMING);
+    a.acquire_leader(soon()).await.expect("the old password");
+    let new = EtcdConfig { password: Some("other".into()), ..config };
+    a.prepare_credentials(&new).expect("a login").apply();
+    a.write_status(&status(1), Expect::Anything, soon()).await.expect("the open connection");
+    root.user_change_password("hathi", "other").await.expect("a new password");
+    a.write_status(&status(2), Expect::Anything, soon()).await.expect("the new password");
+    let view = a.load(Freshness::Latest, soon()).await.expect("the new password");
+    assert_eq!(view.leader_name(), Some(&"a".into()));
 }

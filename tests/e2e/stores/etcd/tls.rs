@@ -2,7 +2,9 @@
 
 use super::harness::{TIMING, backend, config, install_tls};
 use futures::StreamExt;
-use hathi_dcs::conformance::certificates::{ClientCertificates, both_sides_verify_certificates};
+use hathi_dcs::conformance::certificates::{
+    ClientCertificates, both_sides_verify_certificates, renewed_certificates_are_used,
+};
 use hathi_dcs::conformance::soon;
 use hathi_dcs::{Change, Dcs, Freshness};
 use hathi_etcd::EtcdConfig;
@@ -47,4 +49,18 @@ async fn client_certificates_on_34() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_certificates_on_35() {
     with_client_certificates(EtcdVersion::V35).await;
+}
+
+/// Proves DCS-710, DCS-714.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credentials_are_renewed() {
+    let options = EtcdOptions { tls: true, ..EtcdOptions::new(EtcdVersion::V35, 1) };
+    let etcd = Etcd::start_with(options).await;
+    let with = |ClientCertificates { cacert, cert, key }| {
+        let [cacert, cert, key] =
+            [cacert, cert, key].map(|file| file.map(|path| path.display().to_string()));
+        EtcdConfig { cacert, cert, key, ..config(&etcd) }
+    };
+    let certs = etcd.certs.as_ref().expect("made for TLS");
+    renewed_certificates_are_used(certs, with, |config| backend(config, "a", TIMING)).await;
 }

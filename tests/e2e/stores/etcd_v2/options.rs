@@ -2,10 +2,12 @@
 
 use super::harness::{ask, backend, config, demand_login, options};
 use futures::StreamExt;
-use hathi_dcs::conformance::certificates::{ClientCertificates, both_sides_verify_certificates};
+use hathi_dcs::conformance::certificates::{
+    ClientCertificates, both_sides_verify_certificates, renewed_certificates_are_used,
+};
 use hathi_dcs::conformance::{soon, until};
-use hathi_dcs::{Change, DcsError, Freshness};
-use hathi_etcd::EtcdConfig;
+use hathi_dcs::{Change, Dcs, DcsError, Freshness, Renewable, Scope, Timing};
+use hathi_etcd::{EtcdConfig, open_v2};
 use hathi_test_support::{Etcd, EtcdOptions, EtcdVersion, NameServer, StoreServers};
 use serde_json::json;
 
@@ -96,4 +98,31 @@ async fn a_server_without_v2_is_named() {
             member.take_leader(soon()).await.expect("one of them has the v2 API");
         }
     }
+}
+
+/// Proves DCS-710, DCS-714.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credentials_are_renewed() {
+    let open =
+        |config| open_v2(config, Scope::new("service", "batman"), "a".into(), Timing::default());
+    let etcd = Etcd::start_with(EtcdOptions { tls: true, ..options(EtcdVersion::V35, 1) }).await;
+    let with = |ClientCertificates { cacert, cert, key }| {
+        let [cacert, cert, key] =
+            [cacert, cert, key].map(|file| file.map(|path| path.display().to_string()));
+        EtcdConfig { cacert, cert, key, ..config(&etcd) }
+    };
+    renewed_certificates_are_used(etcd.certs.as_ref().expect("made for TLS"), with, open).await;
+
+    let etcd = Etcd::start_with(options(EtcdVersion::V35, 1)).await;
+    demand_login(&etcd).await;
+    let user = json!({"user": "u", "password": "dummy", "roles": ["root"]});
+    ask(&etcd, "PUT", "auth/users/u", user).await;
+    let with = |password: &str| {
+        let (username, password) = (Some("u".to_owned()), Some(password.to_owned()));
+        EtcdConfig { username, password, ..config(&etcd) }
+    };
+    let a = open(with("wrong"));
+    a.acquire_leader(soon()).await.expect_err("a wrong password");
+    a.prepare_credentials(&with("dummy")).expect("a login").apply();
+    a.acquire_leader(soon()).await.expect("the new password");
 }

@@ -4,10 +4,13 @@ use super::harness::{config, member};
 use futures::{FutureExt, StreamExt};
 use hathi_dcs::conformance::soon;
 use hathi_dcs::{
-    Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History, MemberData, Status,
-    SyncState,
+    Dcs, DcsError, Deadline, Expect, Failover, Failsafe, Freshness, History, MemberData, Renewable,
+    Status, SyncState,
 };
-use hathi_kubernetes::{Kubernetes as Backend, KubernetesConfig, missing_rights};
+use hathi_kubernetes::{
+    Kubernetes as Backend, KubernetesAccess, KubernetesConfig, credential_files, missing_rights,
+};
+use hathi_test_support::certs::Certs;
 use hathi_test_support::kubernetes::{ADMIN, MEMBER};
 use hathi_test_support::{Kubernetes, KubernetesOptions};
 use serde_json::Map;
@@ -176,4 +179,26 @@ async fn a_rotated_token_is_read_again() {
     dcs.acquire_leader(soon()).await.expect("the new token is read within the call");
     rotating.await.expect("written");
     dcs.renew_leader(soon()).await.expect("mine");
+}
+
+/// Proves DCS-710, DCS-714.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credentials_are_renewed() {
+    let (kubernetes, dir) = (start().await, tempfile::tempdir().expect("a directory"));
+    kubernetes.write_token(ADMIN);
+    let (cacert, token_file) = (Certs::make(dir.path()).ca, kubernetes.token_file());
+    let url = kubernetes.urls()[0].clone();
+    let files = [token_file.clone(), cacert.clone()];
+    let access = KubernetesAccess::Account { url, token_file, cacert: cacert.clone() };
+    let config = KubernetesConfig { access, ..config(&kubernetes) };
+    assert_eq!(credential_files(&config), files);
+    let dcs = member(&kubernetes, config.clone(), "golden", "alpha");
+    dcs.load(Freshness::Latest, Deadline::in_ms(2_500)).await.expect_err("an unknown authority");
+    std::fs::copy(&kubernetes.certs.ca, &cacert).expect("a copy");
+    dcs.prepare_credentials(&config).expect("usable files").apply();
+    dcs.acquire_leader(soon()).await.expect("the renewed file is used");
+    std::fs::write(&cacert, "half written").expect("a file");
+    let why = dcs.prepare_credentials(&config).err().expect("a file that cannot be used");
+    assert!(why.contains("ca.crt"), "{why}");
+    dcs.renew_leader(soon()).await.expect("the lock stays");
 }

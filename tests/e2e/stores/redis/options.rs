@@ -1,9 +1,11 @@
 //! Passwords and certificates.
 
 use super::harness::{TIMING, backend, config};
-use hathi_dcs::conformance::certificates::{ClientCertificates, both_sides_verify_certificates};
-use hathi_dcs::conformance::soon;
-use hathi_dcs::{Dcs, DcsError, Freshness, MemberData};
+use hathi_dcs::conformance::certificates::{
+    ClientCertificates, both_sides_verify_certificates, renewed_certificates_are_used,
+};
+use hathi_dcs::conformance::{soon, until};
+use hathi_dcs::{Dcs, DcsError, Freshness, MemberData, Renewable};
 use hathi_redis::{RedisConfig, RedisTls};
 use hathi_test_support::{Redis, RedisOptions};
 
@@ -56,4 +58,36 @@ async fn a_server_that_evicts_is_refused() {
     set("maxmemory-policy noeviction");
     let again = backend(config(&redis), "b", TIMING).load(Freshness::Latest, soon()).await;
     again.expect("it keeps what it has");
+}
+
+/// Proves DCS-710, DCS-714.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credentials_are_renewed() {
+    let redis = Redis::start(RedisOptions { tls: true, ..RedisOptions::default() }).await;
+    let certs = redis.certs.as_ref().expect("made with it");
+    let with = |ClientCertificates { cacert, cert, key }| RedisConfig {
+        tls: Some(RedisTls { cacert, cert, key }),
+        ..config(&redis)
+    };
+    renewed_certificates_are_used(certs, with, |config| backend(config, "a", TIMING)).await;
+}
+
+/// Proves DCS-711: a connection whose user has lost its rights gives way to one with the new login, within the call.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_login_is_used_when_the_old_one_is_refused() {
+    let redis = Redis::start(RedisOptions::default()).await;
+    let set_user = |rules: &str| {
+        let said = Redis::asks(redis.port(0), &["ACL", "SETUSER", rules]).expect("it obeys");
+        assert!(said.starts_with("+OK"), "{said}");
+    };
+    let login = |name: &str| {
+        set_user(&format!("{name} on >dummy ~* &* +@all"));
+        let (username, password) = (Some(name.to_owned()), Some("dummy".to_owned()));
+        RedisConfig { username, password, ..config(&redis) }
+    };
+    let me = backend(login("old"), "a", TIMING);
+    until("the new server gives a lock", || async { me.acquire_leader(soon()).await.ok() }).await;
+    me.prepare_credentials(&login("new")).expect("a login").apply();
+    set_user("old -@all");
+    me.renew_leader(soon()).await.expect("the new login");
 }

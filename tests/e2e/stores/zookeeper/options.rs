@@ -1,9 +1,11 @@
 //! Certificates, credentials and access lists.
 
 use super::harness::{TIMING, backend, client, config};
-use hathi_dcs::conformance::certificates::{ClientCertificates, both_sides_verify_certificates};
+use hathi_dcs::conformance::certificates::{
+    ClientCertificates, both_sides_verify_certificates, renewed_certificates_are_used,
+};
 use hathi_dcs::conformance::soon;
-use hathi_dcs::{Dcs, DcsError, Deadline, Freshness, MemberData};
+use hathi_dcs::{Dcs, DcsError, Deadline, Freshness, MemberData, Renewable};
 use hathi_test_support::{ZooKeeper, ZooKeeperOptions};
 use hathi_zookeeper::{AccessRight, ZooKeeperConfig, ZooKeeperTls};
 
@@ -66,7 +68,7 @@ async fn both_sides_show_certificates() {
     .await;
 }
 
-/// Proves CFG-323 and CFG-424: a client with the credential has access, also on the connection after a
+/// Proves CFG-323, CFG-424 and DCS-711: a client with the credential has access, also on the connection after a
 /// restart of the server. A client without it is refused, which proves nothing about the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_credential_is_sent() {
@@ -79,11 +81,15 @@ async fn a_credential_is_sent() {
         acls: vec![(principal, vec![AccessRight::All])],
         ..config(&zookeeper)
     };
-    let me = backend(bob, "a", TIMING);
+    let me = backend(bob.clone(), "a", TIMING);
     me.acquire_leader(soon()).await.expect("it may");
     let stranger = backend(config(&zookeeper), "b", TIMING);
     let refused = stranger.acquire_leader(soon()).await;
     assert!(matches!(refused, Err(DcsError::Refused { .. })), "{refused:?}");
+    stranger.prepare_credentials(&bob).expect("a login").apply();
+    let view =
+        stranger.load(Freshness::Latest, soon()).await.expect("a session with the new login");
+    assert_eq!(view.leader_name(), Some(&"a".into()));
     zookeeper.kill_all();
     zookeeper.start_all();
     zookeeper.ready().await;
@@ -107,4 +113,17 @@ async fn a_server_that_wants_sasl_is_named() {
         let Err(DcsError::Refused { why, .. }) = answer else { panic!("{answer:?}") };
         assert!(why.contains("no auth_data") && why.contains("SASL is not supported"), "{why}");
     }
+}
+
+/// Proves DCS-710, DCS-714.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credentials_are_renewed() {
+    let zookeeper =
+        ZooKeeper::start(ZooKeeperOptions { tls: true, ..ZooKeeperOptions::new(1) }).await;
+    let certs = zookeeper.certs.as_ref().expect("made with it");
+    let with = |ClientCertificates { cacert, cert, key }| {
+        let tls = ZooKeeperTls { verify: true, cacert, cert, key, key_password: None };
+        ZooKeeperConfig { tls: Some(tls), ..config(&zookeeper) }
+    };
+    renewed_certificates_are_used(certs, with, |config| backend(config, "a", TIMING)).await;
 }
