@@ -178,13 +178,19 @@ fn check_validity(file: &Path, now: SystemTime) -> Result<(), String> {
     let named = |why: &str| format!("{}: {why}", file.display());
     let now = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let chain = hathi_tls::certificates(file).map_err(|why| named(&why))?;
-    // The others are authorities, which the store may not need.
-    let Some(own) = chain.first() else { return Ok(()) };
-    match hathi_tls::validity(own).map_err(|why| named(&why))? {
-        valid if now < *valid.start() => Err(named("the certificate is not valid yet")),
-        valid if now > *valid.end() => Err(named("the certificate has expired; renew it")),
-        _ => Ok(()),
+    // The file may also have authorities, in any order. The store may not need those.
+    let own = chain.iter().filter(|one| {
+        chain.iter().all(|other| other == *one || one.issued(other).as_raw() != 0)
+    });
+    let mut fault = None;
+    for certificate in own {
+        fault = Some(match hathi_tls::validity(certificate).map_err(|why| named(&why))? {
+            valid if now < *valid.start() => "the certificate is not valid yet",
+            valid if now > *valid.end() => "the certificate has expired; renew it",
+            _ => return Ok(()),
+        });
     }
+    fault.map_or(Ok(()), |why| Err(named(why)))
 }
 
 #[cfg(test)]
