@@ -127,7 +127,7 @@ pub async fn run(
         postmaster_hooks(guard, systemd_fence.clone(), publisher.clone(), events.clone()),
     );
     postgres.data_dir.hold_lock(data_dir_lock);
-    let dcs = hathi_stores::open(
+    let (dcs, store_credentials) = hathi_stores::open(
         &local.dcs,
         Scope::clone(&local.scope),
         local.name.clone(),
@@ -156,13 +156,19 @@ pub async fn run(
         },
         ConfigConsumers {
             dcs: dcs.clone(),
+            store_credentials: store_credentials.clone(),
             postgres: postgres.clone(),
             api: server.handle(),
             watchdog: watchdog.clone(),
             on_change: Box::new(move |settings, dynamic| {
                 of_changes.change(|snapshot| snapshot.set_settings(settings, dynamic));
             }),
-            on_reload: reload_handler(log, peers.clone(), publisher.clone(), (keyring.clone(), file.clone())),
+            on_reload: reload_handler(
+                log,
+                peers.clone(),
+                publisher.clone(),
+                (keyring.clone(), file.clone()),
+            ),
         },
     ));
     publisher.set_configuration(&active_config);
@@ -194,11 +200,13 @@ pub async fn run(
     publisher.set_observation(&observation, began);
     let of_tasks = publisher.clone();
     let tasks = BackgroundTasks::new(move |problem| problem_monitor::show(&of_tasks, problem));
+    tasks.spawn("store credentials", store_credentials.clone().follow_files());
     tasks.spawn(
         "problem monitor",
         problem_monitor::run(
             postgres.clone(),
             dcs_failures,
+            store_credentials,
             tasks.clone(),
             snapshot.clone(),
             publisher.clone(),

@@ -74,7 +74,9 @@ impl SecretService {
         match request {
             Request::Invite => {
                 let invitation = self.invite(file).await?;
-                tracing::warn!("{address} has fetched this node's file and its passwords, with {caller}");
+                tracing::warn!(
+                    "{address} has fetched this node's file and its passwords, with {caller}"
+                );
                 Ok(Response::Invitation(invitation))
             }
             _ if caller.is_token => Err(SecretError("a token allows only to join".to_owned())),
@@ -82,7 +84,9 @@ impl SecretService {
             Request::AddToken { token, seconds } => {
                 let name = hathi_secret::credential_name(&token);
                 self.keyring.add_token(token, Deadline::in_ms(1_000 * u64::from(seconds)))?;
-                tracing::info!("{address} has made the token {name}, which is valid for {seconds} s");
+                tracing::info!(
+                    "{address} has made the token {name}, which is valid for {seconds} s"
+                );
                 Ok(Response::Done)
             }
             Request::RevokeTokens => {
@@ -107,8 +111,10 @@ impl SecretService {
             Some((member.name.to_string(), address.to_string()))
         });
         let (members, store) = (members.collect(), view.store.clone());
-        on_disk(move || Ok(Invitation { chain: file.chain()?, configuration: file.text, members, store }))
-            .await
+        on_disk(move || {
+            Ok(Invitation { chain: file.chain()?, configuration: file.text, members, store })
+        })
+        .await
     }
 
     async fn rotate(
@@ -118,8 +124,12 @@ impl SecretService {
         step: RotationStep,
         address: IpAddr,
     ) -> Result<Response, SecretError> {
-        if let Some(name) = PASSWORD_VARIABLES.iter().find(|name| self.environment.contains_key(**name)) {
-            return Err(SecretError(format!("its agent has {name}; write that password into its file")));
+        if let Some(name) =
+            PASSWORD_VARIABLES.iter().find(|name| self.environment.contains_key(**name))
+        {
+            return Err(SecretError(format!(
+                "its agent has {name}; write that password into its file"
+            )));
         }
         let (path, environment) = (self.path.clone(), self.environment.clone());
         let command = rotation.kind.command();

@@ -10,7 +10,8 @@ use serde_json::Value;
 pub fn with_value(text: &str, section: &[&str], key: &str, value: Value) -> Option<String> {
     let root = yaml::parse(text).ok()?;
     let mut wanted = value_of(&root);
-    let map = section.iter().try_fold(&mut wanted, |value, key| value.get_mut(key))?.as_object_mut()?;
+    let map =
+        section.iter().try_fold(&mut wanted, |value, key| value.get_mut(key))?.as_object_mut()?;
     match &value {
         Value::Null => map.shift_remove(key),
         value => map.insert(key.to_owned(), value.clone()),
@@ -69,7 +70,12 @@ mod tests {
             (block, "b", json!(null), block.replace("  b: x\n", "")),
             (block, "e", json!("y"), block.replace("b: x\n", "b: x\n  e: \"y\"\n")),
             (block, "e", json!(null), block.to_owned()),
-            ("# secret: s\na: {b: x, c: z}\n", "b", json!("w"), "# secret: s\na:\n  b: w\n  c: z\n".to_owned()),
+            (
+                "# secret: s\na: {b: x, c: z}\n",
+                "b",
+                json!("w"),
+                "# secret: s\na:\n  b: w\n  c: z\n".to_owned(),
+            ),
             ("a:\n  b: &p x\nd: *p\n", "b", json!("w"), "a:\n  b: w\nd: x\n".to_owned()),
         ] {
             assert_eq!(with_value(text, &["a"], key, value), Some(expected));

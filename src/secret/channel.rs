@@ -192,8 +192,9 @@ async fn receive<T: DeserializeOwned>(stream: &mut TlsStream<TcpStream>) -> io::
     let mut body = vec![0; length as usize];
     stream.read_exact(&mut body).await?;
     // The parser's own words could quote a secret.
-    serde_json::from_slice(&body)
-        .map_err(|_| io::Error::other("the message is unknown; use one version of hathi everywhere"))
+    serde_json::from_slice(&body).map_err(|_| {
+        io::Error::other("the message is unknown; use one version of hathi everywhere")
+    })
 }
 
 #[cfg(test)]
@@ -213,7 +214,8 @@ mod tests {
             accepted.respond(&Response::Done).await.unwrap();
             Some(caller)
         };
-        let (address, credentials) = (Address { host: "127.0.0.1".into(), port }, [credential.into()]);
+        let (address, credentials) =
+            (Address { host: "127.0.0.1".into(), port }, [credential.into()]);
         let client = call(&address, &credentials, &Request::Invite, Deadline::in_ms(30_000));
         let (caller, answer) = tokio::join!(agent, client);
         match (&caller, answer) {

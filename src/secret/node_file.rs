@@ -36,7 +36,8 @@ impl NodeFile {
     pub fn parse(path: &Path, text: String) -> Result<Self, SecretError> {
         let failed = |why: &dyn std::fmt::Display| SecretError::in_file(path, why);
         let secret = text.lines().find_map(|line| line.strip_prefix(SECRET_LINE));
-        let secret = secret.ok_or_else(|| failed(&"it has no line `# secret:` from `hathi init`"))?;
+        let secret =
+            secret.ok_or_else(|| failed(&"it has no line `# secret:` from `hathi init`"))?;
         let document = hathi_config::parse_yaml(&path.to_string_lossy(), &text)
             .map_err(|why| SecretError(why.to_string()))?;
         let cluster = hathi_config::python_text(&document["scope"]);
@@ -113,7 +114,8 @@ impl Replacement {
             Ok(Self { new, path })
         };
         write().map_err(|why| {
-            let advice = "the agent's user must own the file, and be able to write to its directory";
+            let advice =
+                "the agent's user must own the file, and be able to write to its directory";
             SecretError::in_file(path, format!("it cannot be replaced: {why}; {advice}"))
         })
     }

@@ -182,7 +182,9 @@ impl NodeFile {
             (vec!["ctl", "authentication"], api_password, false),
             (vec!["raft"], rotation.store_password(), true),
         ];
-        for user in ["superuser", "replication", "rewind"].into_iter().filter(|_| rotation.changes_roles) {
+        for user in
+            ["superuser", "replication", "rewind"].into_iter().filter(|_| rotation.changes_roles)
+        {
             let path = vec!["postgresql", "authentication", user];
             // Two of the users may be one role.
             let purpose = format!("role {}", self.section(&path)["username"]);
@@ -236,7 +238,8 @@ impl NodeFile {
 
     /// Returns a certificate from the new authority, if the present one is from the old authority.
     fn reissue(&self, rotation: &Rotation) -> Result<Option<Replacement>, SecretError> {
-        let Some(([old, new], (file, _))) = self.authorities(rotation)?.zip(self.tls_files()) else {
+        let Some(([old, new], (file, _))) = self.authorities(rotation)?.zip(self.tls_files())
+        else {
             return Ok(None);
         };
         if !self.certificates()?.first().is_some_and(|own| old.has_signed(own)) {
@@ -248,7 +251,8 @@ impl NodeFile {
 
     /// Returns the file of the authorities with the new one in place of the old one, if it has that.
     fn distrust(&self, rotation: &Rotation) -> Result<Option<Replacement>, SecretError> {
-        let Some(([old, new], (_, file))) = self.authorities(rotation)?.zip(self.tls_files()) else {
+        let Some(([old, new], (_, file))) = self.authorities(rotation)?.zip(self.tls_files())
+        else {
             return Ok(None);
         };
         let (of_old, others): (Vec<_>, Vec<_>) =

@@ -112,7 +112,9 @@ fn nodes_accept_each_other_wherever_a_rotation_is_interrupted() {
             for gone in ["old-", "previous_password", "# rotation"] {
                 assert!(!file.text.contains(gone), "{}", file.text);
             }
-            assert!(file.text.starts_with("# A node.\n") && file.text.contains("  # For changes.\n"));
+            assert!(
+                file.text.starts_with("# A node.\n") && file.text.contains("  # For changes.\n")
+            );
             assert_eq!(file.document["postgresql"], second.file().document["postgresql"]);
             let users = &file.document["postgresql"]["authentication"];
             assert_eq!(users["superuser"], users["rewind"], "one role has one password");
@@ -132,7 +134,9 @@ fn a_client_with_any_earlier_authority_accepts_the_node() {
     for _ in 0..3 {
         node.rotate(RotationKind::Secret);
         of_clients.push(node.trusted());
-        assert!(of_clients.iter().all(|trusted| trusted.len() == 1 && node.is_accepted_by(trusted)));
+        assert!(
+            of_clients.iter().all(|trusted| trusted.len() == 1 && node.is_accepted_by(trusted))
+        );
     }
     assert!(!node.is_accepted_by(&TestNode::new().trusted()));
 }
@@ -141,7 +145,9 @@ fn a_client_with_any_earlier_authority_accepts_the_node() {
 #[test]
 fn the_files_of_another_authority_stay() {
     let (node, other) = (TestNode::new(), TestNode::new());
-    let read = |node: &TestNode| ["node.pem", "ca.crt"].map(|name| std::fs::read(node.path(name)).unwrap());
+    let read = |node: &TestNode| {
+        ["node.pem", "ca.crt"].map(|name| std::fs::read(node.path(name)).unwrap())
+    };
     for name in ["node.pem", "ca.crt"] {
         std::fs::copy(other.path(name), node.path(name)).unwrap();
     }
@@ -153,15 +159,24 @@ fn the_files_of_another_authority_stay() {
 #[test]
 fn a_refused_step_changes_nothing() {
     let (ours, theirs) = (rotation(RotationKind::Secret), rotation(RotationKind::Passwords));
-    let edit = |node: &TestNode, old, new| node.write("main.yml", &node.file().text.replace(old, new));
+    let edit =
+        |node: &TestNode, old, new| node.write("main.yml", &node.file().text.replace(old, new));
     type Case<'a> = (&'a dyn Fn(&TestNode), RotationStep, &'a str);
     let cases: [Case<'_>; 7] = [
         (&|_| {}, Switch, "the step before"),
         (&|node| node.take(&ours, &[Prepare]), Finish, "the step before"),
         (&|node| node.take(&theirs, &[Prepare]), Switch, "the step before"),
         (&|node| node.take(&theirs, &[Prepare, Switch]), Check, "hathi ctl change-passwords"),
-        (&|node| edit(node, "password: old-copy", "password_file: /p"), Check, "replication.password_file"),
-        (&|node| edit(node, "raft:\n", "raft:\n  previous_password: x\n"), Check, "raft.previous_password"),
+        (
+            &|node| edit(node, "password: old-copy", "password_file: /p"),
+            Check,
+            "replication.password_file",
+        ),
+        (
+            &|node| edit(node, "raft:\n", "raft:\n  previous_password: x\n"),
+            Check,
+            "raft.previous_password",
+        ),
         (&|node| std::fs::remove_file(node.path("ca.crt")).unwrap(), Check, "ca.crt"),
     ];
     for (arrange, step, expected) in cases {
@@ -176,5 +191,8 @@ fn a_refused_step_changes_nothing() {
     let node = TestNode::new();
     node.take(&theirs, &[Prepare]);
     node.take(&ours, &STEPS);
-    assert!(!node.file().text.contains(&theirs.store_password()), "one that was only prepared gives way");
+    assert!(
+        !node.file().text.contains(&theirs.store_password()),
+        "one that was only prepared gives way"
+    );
 }

@@ -51,5 +51,9 @@ pub trait EmbeddedStore: Send + Sync {
     ///
     /// # Errors
     /// `NotRetriable`: that member is no witness, or cannot keep them.
-    async fn set_witness_passwords(&self, passwords: &[String], by: Deadline) -> Result<(), DcsError>;
+    async fn set_witness_passwords(
+        &self,
+        passwords: &[String],
+        by: Deadline,
+    ) -> Result<(), DcsError>;
 }

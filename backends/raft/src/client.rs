@@ -78,7 +78,7 @@ fn new_client(config: ClientConfig, scope: &Scope) -> Result<Arc<RaftClient>, St
     if config.addrs.is_empty() {
         return Err(StartError::Runtime("no address of a member is given".to_owned()));
     }
-    let keyring = Keyring::new(&config.credentials, &scope.prefix(), &config.addrs, None)?;
+    let keyring = Keyring::new(&config.credentials, &scope.prefix(), &config.addrs)?;
     Ok(Arc::new(RaftClient {
         addrs: config.addrs,
         caller: Caller {
@@ -144,7 +144,10 @@ impl RaftClient {
     ) -> Result<ClientResponse, DcsError> {
         let started_at = boottime();
         // No other member may answer these.
-        let is_for_first = matches!(request, ClientRequest::ReadOwnCopy | ClientRequest::Recover);
+        let is_for_first = matches!(
+            request,
+            ClientRequest::ReadOwnCopy | ClientRequest::Recover | ClientRequest::SetPasswords(_)
+        );
         let count = if is_for_first { 1 } else { self.addrs.len() };
         let failures = Mutex::new(vec![WireError::Timeout.to_string(); count]);
         let members = self.addrs.iter().take(count).enumerate().cycle();
@@ -463,5 +466,13 @@ impl EmbeddedStore for RaftClient {
 
     async fn recover(&self, by: Deadline) -> Result<(), DcsError> {
         self.request(&ClientRequest::Recover, by).await.map(drop)
+    }
+
+    async fn set_witness_passwords(
+        &self,
+        passwords: &[String],
+        by: Deadline,
+    ) -> Result<(), DcsError> {
+        self.request(&ClientRequest::SetPasswords(passwords.to_vec()), by).await.map(drop)
     }
 }

@@ -15,11 +15,11 @@
 //! frozen for long could repeat a command that the store no longer remembers.
 
 use crate::node::{RaftNode, VotingPhase};
-use crate::recovery;
 use crate::rpc::{self, Caller, PeerRequest, PeerResponse};
 use crate::state_machine::{Command, Reply, StateOperation};
 use crate::state_storage::StateCopy;
 use crate::wire::{Conn, WireError};
+use crate::{recovery, witness_passwords};
 use hathi_dcs::StoreRecord;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -54,8 +54,8 @@ pub(crate) enum ClientRequest {
     Remove(hathi_dcs::StoreServer),
     /// Makes this member a store of one.
     Recover,
-    /// Asks for this member's configuration, with the cluster's secret or a token.
-    Invite,
+    /// Gives a witness these passwords.
+    SetPasswords(Vec<String>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -67,11 +67,7 @@ pub(crate) enum ClientResponse {
     },
     Written(Reply),
     Report(MemberReport),
-    Invitation {
-        configuration: String,
-        store: StoreRecord,
-    },
-    /// The answer to `Remove` and `Recover`.
+    /// The answer to `Remove`, `Recover` and `SetPasswords`.
     Accepted,
     /// Not possible at the moment. After a `Write` the outcome may be unknown.
     No(String),
@@ -142,8 +138,6 @@ pub(crate) async fn serve_client(
     let permit = permits.try_acquire();
     let response = if permit.is_err() {
         ClientResponse::No("it answers too many other clients at the moment".to_owned())
-    } else if conn.is_joining() {
-        invite(node).await.unwrap_or_else(ClientResponse::No)
     } else if cluster != node.cluster {
         ClientResponse::OtherCluster(node.cluster.clone())
     } else {
@@ -214,9 +208,12 @@ async fn respond(node: &RaftNode, request: ClientRequest) -> ClientResponse {
             "the store has a majority; `hathi ctl dcs remove` removes a member".to_owned(),
         )),
         ClientRequest::Recover => recovery::request(node).map(|()| ClientResponse::Accepted),
-        ClientRequest::Invite => Ok(ClientResponse::Never(
-            "an invitation needs the cluster's secret or a token".to_owned(),
-        )),
+        ClientRequest::SetPasswords(passwords) => {
+            let set =
+                tokio::time::timeout(FRAME_TIMEOUT, witness_passwords::set(node, passwords)).await;
+            let set = set.map_err(|_| "its disk does not answer".to_owned());
+            set.map(|set| set.map_or_else(ClientResponse::Never, |()| ClientResponse::Accepted))
+        }
         ClientRequest::Write(command) => match refusal_reason(&command.op, &node.cluster) {
             Some(why) => return ClientResponse::Never(why),
             None => write(node, command).await.map(ClientResponse::Written),
@@ -236,21 +233,6 @@ fn report(node: &RaftNode) -> MemberReport {
             .then(|| node.obstacle.lock().clone().unwrap_or_else(|| "it is starting".to_owned())),
         store: recovery::state_with_whole_log(&node.state, &node.log).store_record(),
     }
-}
-
-/// The only thing that a joining node gets, whatever it asks for.
-async fn invite(node: &RaftNode) -> Result<ClientResponse, String> {
-    let file = node.config.invitation.as_ref().ok_or("this member invites no node")?.file.clone();
-    catch_up(node).await?;
-    let read =
-        move || std::fs::read_to_string(&file).map_err(|why| format!("{}: {why}", file.display()));
-    let read = tokio::time::timeout(CATCH_UP_TIMEOUT, tokio::task::spawn_blocking(read)).await;
-    let configuration =
-        read.ok().and_then(Result::ok).ok_or("its configuration cannot be read in time")??;
-    tracing::info!(
-        "raft: a node that has the cluster's secret or a token gets this node's configuration"
-    );
-    Ok(ClientResponse::Invitation { configuration, store: node.state.copy().store_record() })
 }
 
 /// Returns once this member's state has everything that the leader had acknowledged.

@@ -1,7 +1,6 @@
 //! The YAML section `raft`, checked once, and the errors of a start. (DCS-191)
 
 use crate::credentials::Credentials;
-use crate::joining::InvitationSource;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
@@ -25,8 +24,6 @@ pub struct RaftConfig {
     pub data_dir: PathBuf,
     /// Without any, each client that reaches the port can write.
     pub credentials: Credentials,
-    /// Without it, this member invites no node.
-    pub invitation: Option<InvitationSource>,
     /// Shortest election timeout, milliseconds: how long the leader may be silent before it is replaced.
     pub min_timeout_ms: u64,
     /// Longest election timeout, milliseconds. Each member waits for a random time between both, so that two
@@ -59,7 +56,6 @@ impl RaftConfig {
         Self {
             name: String::new(),
             is_witness: false,
-            invitation: None,
             self_addr: self_addr.into(),
             bind_addr: None,
             partner_addrs: Vec::new(),

@@ -5,31 +5,21 @@
 //! lets a guess be tested, which is why the key is stretched.
 
 use crate::config::StartError;
-use hathi_dcs::{Deadline, boottime};
+use hathi_dcs::PendingCredentials;
 use hathi_tls::{
-    ClientCheck, ClientFiles, FileError, ServerFiles, TlsClient, TlsFile, TlsServer, Verify,
+    ClientCheck, ClientFiles, FileError, ServerFiles, TlsClient, TlsFile, TlsServer, Verify, fill,
 };
 use openssl::error::ErrorStack;
-use openssl::ex_data::Index;
 use openssl::hash::MessageDigest;
-use openssl::ssl::{Ssl, SslRef, SslVersion};
+use openssl::ssl::SslVersion;
+use openssl::x509::X509;
 use parking_lot::Mutex;
 use std::path::PathBuf;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
+use tokio::sync::watch;
 
 /// Rounds of PBKDF2, as many as Patroni's Raft library has. Each start of `hathi ctl` pays for them.
 const STRETCH_ROUNDS: usize = 100_000;
-/// Time after which the files of a certificate are read again for a new connection, milliseconds.
-const REREAD_MS: u64 = 10_000;
-
-/// Notes in a connection whether the last key that was looked up is that of a joining node.
-static IS_JOIN_KEY: LazyLock<Option<Index<Ssl, bool>>> = LazyLock::new(|| Ssl::new_ex_index().ok());
-
-/// True if the client has proved the cluster's secret or a token. A key that was only offered makes no session.
-pub(crate) fn is_joining(connection: &SslRef) -> bool {
-    connection.session_reused()
-        && IS_JOIN_KEY.and_then(|index| connection.ex_data(index)) == Some(&true)
-}
 
 /// The credentials of a member or a client. Without any, the password is the empty one.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -66,6 +56,14 @@ impl Credentials {
     pub fn check_files(&self) -> Result<(), StartError> {
         self.certificate.iter().try_for_each(|files| files.client().map(drop))
     }
+
+    /// Stretches the passwords, which blocks for some 30 ms each.
+    fn keys(&self, cluster: &str) -> Result<Vec<SharedKey>, ErrorStack> {
+        if self.certificate.is_none() && self.passwords.is_empty() {
+            return Ok(vec![SharedKey::stretch("", cluster)?]);
+        }
+        self.passwords.iter().map(|password| SharedKey::stretch(password, cluster)).collect()
+    }
 }
 
 impl CertificateFiles {
@@ -77,6 +75,11 @@ impl CertificateFiles {
             ..ClientFiles::default()
         };
         Ok(files.client()?)
+    }
+
+    fn authorities(&self) -> Result<Vec<X509>, FileError> {
+        let (which, file) = (TlsFile::Authorities, self.cacert.clone());
+        hathi_tls::certificates(&self.cacert).map_err(|why| FileError { which, file, why })
     }
 
     fn server_files(&self) -> ServerFiles<'_> {
@@ -104,9 +107,9 @@ impl From<ErrorStack> for StartError {
 
 /// A stretched password, and the public name under which a client offers it.
 #[derive(Clone)]
-pub(crate) struct SharedKey {
-    pub(crate) key: [u8; 32],
-    pub(crate) identity: String,
+struct SharedKey {
+    key: [u8; 32],
+    identity: String,
 }
 
 impl SharedKey {
@@ -140,32 +143,31 @@ impl SharedKey {
     }
 }
 
-/// Copies bytes into a buffer of OpenSSL's, and returns their number; 0, which means "no key", if they do not fit.
-fn fill(buffer: &mut [u8], bytes: &[u8]) -> usize {
-    buffer
-        .get_mut(..bytes.len())
-        .map(|start| start.copy_from_slice(bytes))
-        .map_or(0, |()| bytes.len())
-}
-
 /// The two ends of TLS for one set of credentials.
 pub(crate) struct TlsEnds {
     /// The client with the certificate, if there is one; it is tried first.
     pub(crate) by_certificate: Option<TlsClient>,
     pub(crate) by_password: Vec<TlsClient>,
     pub(crate) server: TlsServer,
+    /// What the server accepts: the authorities, and the public names of the keys.
+    authorities: Vec<X509>,
+    key_names: Vec<String>,
+}
+
+impl TlsEnds {
+    fn accepts_all_of(&self, other: &Self) -> bool {
+        other.authorities.iter().all(|authority| self.authorities.contains(authority))
+            && other.key_names.iter().all(|name| self.key_names.contains(name))
+    }
 }
 
 /// The credentials, ready for handshakes.
 pub(crate) struct Keyring {
-    certificate: Option<CertificateFiles>,
-    keys: Vec<SharedKey>,
-    /// The cluster's secret, if this member invites nodes.
-    join_secret: Option<String>,
     /// The hosts of the configuration, for which the certificate of a client may be.
     member_hosts: Vec<String>,
-    /// With the time after which the files are read again; `None` while that happens.
-    ends: Mutex<(Option<Deadline>, Arc<TlsEnds>)>,
+    ends: Mutex<Arc<TlsEnds>>,
+    /// Changes when a password or an authority is no longer accepted.
+    withdrawals: watch::Sender<()>,
 }
 
 /// Returns the host of `host:port`.
@@ -182,28 +184,13 @@ impl Keyring {
         credentials: &Credentials,
         cluster: &str,
         members: impl IntoIterator<Item = &'a String>,
-        join_secret: Option<String>,
     ) -> Result<Arc<Self>, StartError> {
-        let Credentials { certificate, mut passwords } = credentials.clone();
-        if certificate.is_none() && passwords.is_empty() {
-            passwords.push(String::new());
-        }
-        let keys = passwords.iter().map(|password| SharedKey::stretch(password, cluster));
-        let keys: Vec<_> = keys.collect::<Result<_, _>>()?;
         let member_hosts: Vec<_> =
             members.into_iter().map(|addr| host_of(addr).to_owned()).collect();
-        Self::with_keys(certificate, keys, join_secret, member_hosts)
-    }
-
-    pub(crate) fn with_keys(
-        certificate: Option<CertificateFiles>,
-        keys: Vec<SharedKey>,
-        join_secret: Option<String>,
-        member_hosts: Vec<String>,
-    ) -> Result<Arc<Self>, StartError> {
-        let ends = build_ends(certificate.as_ref(), &keys, join_secret.clone(), &member_hosts)?;
-        let ends = Mutex::new((Some(Deadline::in_ms(REREAD_MS)), ends));
-        Ok(Arc::new(Self { certificate, keys, join_secret, member_hosts, ends }))
+        let (certificate, keys) = (credentials.certificate.as_ref(), credentials.keys(cluster)?);
+        let ends = build_ends(certificate, &keys, &member_hosts)?;
+        let (ends, withdrawals) = (Mutex::new(ends), watch::Sender::new(()));
+        Ok(Arc::new(Self { member_hosts, ends, withdrawals }))
     }
 
     /// Returns a server that also accepts certificates for the hosts of these addresses.
@@ -220,60 +207,55 @@ impl Keyring {
         self.ends().server.with_check(ClientCheck::RequiredFor(hosts))
     }
 
-    /// Returns the ends for a new connection. If the files were read long ago, a thread reads them again for the next
-    /// one, so that a renewed certificate needs no restart, and a disk that hangs delays no heartbeat.
-    pub(crate) fn ends(self: &Arc<Self>) -> Arc<TlsEnds> {
-        let mut ends = self.ends.lock();
-        if self.certificate.is_some() && ends.0.is_some_and(|due| due.0 < boottime()) {
-            let keyring = self.clone();
-            if std::thread::Builder::new().spawn(move || keyring.read_files_again()).is_ok() {
-                ends.0 = None;
-            }
-        }
-        ends.1.clone()
+    /// Returns the ends for a new connection.
+    pub(crate) fn ends(&self) -> Arc<TlsEnds> {
+        self.ends.lock().clone()
     }
 
-    /// Files that cannot be used change nothing.
-    pub(crate) fn read_files_again(&self) {
-        match build_ends(
-            self.certificate.as_ref(),
-            &self.keys,
-            self.join_secret.clone(),
-            &self.member_hosts,
-        ) {
-            Ok(new) => self.ends.lock().1 = new,
-            Err(why) => tracing::warn!("{why}; the old certificate stays in use"),
-        }
-        self.ends.lock().0 = Some(Deadline::in_ms(REREAD_MS));
+    /// Returns a receiver that changes when a credential is withdrawn. A server takes it before its ends, so that it
+    /// misses no withdrawal.
+    pub(crate) fn withdrawals(&self) -> watch::Receiver<()> {
+        self.withdrawals.subscribe()
+    }
+
+    /// Prepares the replacement of all credentials. Blocks like [`Self::new`], so the store's thread must not call it.
+    ///
+    /// If the new ones lack a password or an authority, all incoming connections end. The members that still have a
+    /// credential connect again with their next request. (DCS-712)
+    pub(crate) fn prepare(
+        self: &Arc<Self>,
+        credentials: &Credentials,
+        cluster: &str,
+    ) -> Result<PendingCredentials, StartError> {
+        let (certificate, keys) = (credentials.certificate.as_ref(), credentials.keys(cluster)?);
+        let new = build_ends(certificate, &keys, &self.member_hosts)?;
+        let keyring = self.clone();
+        Ok(PendingCredentials::new(move || {
+            let old = std::mem::replace(&mut *keyring.ends.lock(), new.clone());
+            if !new.accepts_all_of(&old) {
+                keyring.withdrawals.send_replace(());
+            }
+        }))
     }
 }
 
 fn build_ends(
     certificate: Option<&CertificateFiles>,
     keys: &[SharedKey],
-    join_secret: Option<String>,
     member_hosts: &[String],
 ) -> Result<Arc<TlsEnds>, StartError> {
+    // Before OpenSSL reads the file: if an authority leaves it in between, the next replacement notices that.
+    let authorities = certificate.map_or(Ok(Vec::new()), CertificateFiles::authorities)?;
     let mut server = match certificate {
         Some(files) => files.server_files().context()?,
         None => hathi_tls::new_context()?,
     };
     server.set_min_proto_version(Some(SslVersion::TLS1_3))?;
-    // The only suites for such a key. The system's list may prefer another one, and the key would be passed over.
-    server.set_ciphersuites("TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256")?;
+    server.set_ciphersuites(hathi_tls::SHARED_KEY_SUITES)?;
     server.set_num_tickets(0)?;
     let accepted = keys.to_vec();
-    server.set_psk_server_callback(move |connection, identity, key| {
-        let join_key = join_secret
-            .as_deref()
-            .zip(identity)
-            .and_then(|(secret, name)| crate::joining::find_key(secret, name));
-        if let Some(index) = *IS_JOIN_KEY {
-            connection.set_ex_data(index, join_key.is_some());
-        }
-        let offered = join_key
-            .as_ref()
-            .or_else(|| accepted.iter().find(|one| Some(one.identity.as_bytes()) == identity));
+    server.set_psk_server_callback(move |_, identity, key| {
+        let offered = accepted.iter().find(|one| Some(one.identity.as_bytes()) == identity);
         Ok(offered.map_or(0, |one| fill(key, &one.key)))
     });
     Ok(Arc::new(TlsEnds {
@@ -281,5 +263,7 @@ fn build_ends(
         by_password: keys.iter().cloned().map(SharedKey::client).collect::<Result<_, _>>()?,
         // A handshake with a shared key asks for no certificate.
         server: TlsServer::new(server, ClientCheck::RequiredFor(member_hosts.to_vec())),
+        authorities,
+        key_names: keys.iter().map(|key| key.identity.clone()).collect(),
     }))
 }

@@ -32,7 +32,9 @@ impl SecretChannel {
             () = slot.state.evicted() => return,
         };
         let Ok(Ok(mut accepted)) = accepted else {
-            return tracing::warn!("REST API: {address} is refused: it has no valid secret or token");
+            return tracing::warn!(
+                "REST API: {address} is refused: it has no valid secret or token"
+            );
         };
         slot.state.begin_write();
         let response = match timeout(MESSAGE_LIMIT, accepted.receive()).await {
@@ -44,7 +46,8 @@ impl SecretChannel {
                     response.await.ok()
                 };
                 let response = timeout(COMMAND_LIMIT, execute).await.ok().flatten();
-                response.unwrap_or_else(|| Response::Refused("its agent does not answer".to_owned()))
+                response
+                    .unwrap_or_else(|| Response::Refused("its agent does not answer".to_owned()))
             }
             Ok(Err(why)) => Response::Refused(why.to_string()),
             Err(_) => return,

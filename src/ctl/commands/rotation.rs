@@ -159,6 +159,9 @@ impl RotationRun<'_> {
         step: RotationStep,
     ) -> Result<(), String> {
         let Some(DcsSection::Raft(raft)) = &self.context.config.dcs else { return Ok(()) };
+        if raft.password.is_none() && !witnesses.is_empty() {
+            return Err("a witness can take part only if the store has raft.password".to_owned());
+        }
         let new = self.rotation.store_password();
         let old = raft.password.iter().chain(&raft.previous_password).find(|it| it.expose() != new);
         let passwords: Vec<String> = match step {

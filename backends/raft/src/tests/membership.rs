@@ -4,7 +4,7 @@ use super::{Group, config, free_addrs, passwords, scope, soon, until};
 use crate::client_requests::{self, CLIENT, ClientRequest, ClientResponse};
 use crate::node::VotingPhase;
 use crate::raft_thread::RaftThread;
-use crate::{ClientConfig, InvitationSource, RaftConfig, StartError};
+use crate::{ClientConfig, RaftConfig, StartError};
 use hathi_dcs::{
     Dcs, DcsError, EmbeddedStore, Expect, Freshness, Lsn, MemberData, Status, StoreRecord,
     StoreServer, Timing,
@@ -405,38 +405,4 @@ async fn old_members_form_no_second_store() {
         group.await_removal(n).await;
     }
     group.await_voters(0, &[0]).await;
-}
-
-/// Proves DCS-346.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_invitation_needs_the_secret_or_a_token() {
-    let mut group = Group::of(1, 0).await;
-    let file = group.dir.path().join("node.yml");
-    group.start_member(0, |config| {
-        config.invitation = Some(InvitationSource { secret: "s3".to_owned(), file: file.clone() })
-    });
-    group.await_voters(0, &[0]).await;
-    std::fs::write(&file, "as of today").expect("a file");
-    let now = crate::roster::unix_seconds();
-    let token = |secret, end| crate::make_token(secret, end).expect("a token");
-    for (credential, expected) in [
-        ("s3\n".to_owned(), "as of today"),
-        (token("s3", now + 600), "as of today"),
-        (token("s3", now - 1), "expired at"),
-        (
-            token("s3", now - 1).replace(&(now - 1).to_string(), &(now + 600).to_string()),
-            "does not accept",
-        ),
-        (token("other", now + 600), "does not accept"),
-        ("geheim".to_owned(), "does not accept"),
-        ("token:1".to_owned(), "incomplete"),
-    ] {
-        let answer = crate::fetch_invitation(&group.addrs[0], &credential).await;
-        let answer = answer.map_or_else(|why| why, |invitation| invitation.configuration);
-        assert!(answer.contains(expected), "{credential}: {answer}");
-    }
-    assert!(crate::joining::find_key("s3", format!("join until {}", now - 1).as_bytes()).is_none());
-    let witness = super::caller_with("/c/", CLIENT, &passwords(&["geheim"]));
-    let answer = client_requests::request(&group.addrs[0], &witness, &ClientRequest::Invite).await;
-    assert!(matches!(answer, Ok(ClientResponse::Never(_))), "{answer:?}");
 }

@@ -91,7 +91,7 @@ pub(crate) fn caller_with(
     from: &str,
     credentials: &Credentials,
 ) -> crate::rpc::Caller {
-    let keyring = Keyring::new(credentials, "/c/", [], None).expect("good files");
+    let keyring = Keyring::new(credentials, "/c/", []).expect("good files");
     crate::rpc::Caller {
         cluster: cluster.to_owned(),
         from: from.to_owned(),

@@ -29,17 +29,23 @@ impl Nodes {
     /// Returns the command of psql for the primary, with further options of libpq.
     fn psql(&self, options: &str) -> String {
         let port = self.machines.postgres_port;
-        format!("psql -wXqAt 'host=127.0.0.{} port={port} dbname=postgres {options}'", self.primary + 1)
+        format!(
+            "psql -wXqAt 'host=127.0.0.{} port={port} dbname=postgres {options}'",
+            self.primary + 1
+        )
     }
 
     /// Starts an application that makes a new connection for each row, and ends at its first error.
     fn start_application(&self, options: &str) -> Process {
         let password = &self.file(0)["postgresql"]["authentication"]["superuser"]["password"];
         let psql = self.psql(&format!("user=postgres password={}", password.as_str().unwrap()));
-        let sql = "CREATE ROLE app LOGIN PASSWORD 'app'; CREATE TABLE rows (); GRANT ALL ON rows TO app";
+        let sql =
+            "CREATE ROLE app LOGIN PASSWORD 'app'; CREATE TABLE rows (); GRANT ALL ON rows TO app";
         self.machines.run(0, &psql, sql).unwrap();
         let psql = self.psql(&format!("user=app password=app {options}"));
-        let script = format!("while {psql} -c 'INSERT INTO rows DEFAULT VALUES RETURNING 1, pg_sleep(0.2)'; do :; done");
+        let script = format!(
+            "while {psql} -c 'INSERT INTO rows DEFAULT VALUES RETURNING 1, pg_sleep(0.2)'; do :; done"
+        );
         std::fs::write(self.machines.home(0).join("app.sh"), script).unwrap();
         Process::start(self.machines.shell(0, "sh app.sh"), &self.machines.home(0).join("app"))
     }
@@ -51,12 +57,24 @@ impl Nodes {
         let mut lines = Vec::new();
         for user in ["superuser", "replication", "rewind"] {
             let key = |key| text(&format!("/postgresql/authentication/{user}/{key}")).unwrap();
-            lines.push(self.psql(&format!("user={} password={}", key("username"), key("password"))));
+            lines.push(self.psql(&format!(
+                "user={} password={}",
+                key("username"),
+                key("password")
+            )));
         }
         let scheme = if text("/restapi/certfile").is_some() { "https" } else { "http" };
         let password = text("/restapi/authentication/password").unwrap();
-        lines.extend((1..=3).map(|n| format!("curl -fksu hathi:{password} {scheme}://127.0.0.{n}:{api_port}/settings")));
-        let on_store = |n| Some(format!("hathi ctl -d raft://:{}@127.0.0.{}:{raft_port} list orders", text("/raft/password")?, n + 1));
+        lines.extend((1..=3).map(|n| {
+            format!("curl -fksu hathi:{password} {scheme}://127.0.0.{n}:{api_port}/settings")
+        }));
+        let on_store = |n| {
+            Some(format!(
+                "hathi ctl -d raft://:{}@127.0.0.{}:{raft_port} list orders",
+                text("/raft/password")?,
+                n + 1
+            ))
+        };
         lines.extend(self.agents.keys().filter_map(on_store));
         lines.iter().map(|line| self.machines.run(4, line, "").is_ok()).collect()
     }
@@ -71,7 +89,9 @@ impl Nodes {
 async fn assert_writes(application: &mut Process) {
     let rows = || std::fs::read_to_string(application.log()).unwrap().matches("1|").count();
     let before = rows();
-    let written = wait::until("a row", || async { if rows() > before { Ok(()) } else { Err(tail(application.log(), 5)) } });
+    let written = wait::until("a row", || async {
+        if rows() > before { Ok(()) } else { Err(tail(application.log(), 5)) }
+    });
     written.await.unwrap();
     assert!(application.running());
 }
@@ -94,19 +114,37 @@ async fn the_secret_is_replaced_under_a_client() {
 
     let renew = "hathi renew-certificate hathi-orders.yml --hosts db.example.org";
     nodes.machines.run(standby, renew, "").unwrap();
-    nodes.machines.run(0, "sh -c 'cp hathi-orders.ca.crt old.crt; cp hathi-orders.node.pem old.pem'", "").unwrap();
-    let (old, old_secret, token) = (nodes.file(0), nodes.secret(0), ctl(&nodes, 0, "dcs token").unwrap());
+    nodes
+        .machines
+        .run(0, "sh -c 'cp hathi-orders.ca.crt old.crt; cp hathi-orders.node.pem old.pem'", "")
+        .unwrap();
+    let (old, old_secret, token) =
+        (nodes.file(0), nodes.secret(0), ctl(&nodes, 0, "dcs token").unwrap());
     let mut application = nodes.start_application("sslmode=verify-full sslrootcert=old.crt");
     let postmasters = [0, 1, 2].map(|n| nodes.postmaster(n));
 
     let log = nodes.machines.home(standby).join("rotation");
-    let mut command = Process::start(nodes.machines.shell(standby, &format!("{CTL} rotate-secret --force")), &log);
-    let has_begun = || async { nodes.text(primary).contains("# rotation: ").then_some(()).ok_or(tail(&log, 5)) };
+    let mut command = Process::start(
+        nodes.machines.shell(standby, &format!("{CTL} rotate-secret --force")),
+        &log,
+    );
+    let has_begun = || async {
+        nodes.text(primary).contains("# rotation: ").then_some(()).ok_or(tail(&log, 5))
+    };
     wait::until("the rotation has begun", has_begun).await.unwrap();
     command.kill();
-    assert!(nodes.init(3, 3, "", &old_secret).unwrap_err().contains("until `hathi ctl rotate-secret` is finished"));
-    assert!(ctl(&nodes, standby, "change-passwords --force").unwrap_err().contains("rotate-secret"));
-    assert!(ctl(&nodes, standby, "rotate-secret --force").unwrap().contains("orders has a new secret"));
+    assert!(
+        nodes
+            .init(3, 3, "", &old_secret)
+            .unwrap_err()
+            .contains("until `hathi ctl rotate-secret` is finished")
+    );
+    assert!(
+        ctl(&nodes, standby, "change-passwords --force").unwrap_err().contains("rotate-secret")
+    );
+    assert!(
+        ctl(&nodes, standby, "rotate-secret --force").unwrap().contains("orders has a new secret")
+    );
 
     assert_writes(&mut application).await;
     assert_eq!([0, 1, 2].map(|n| nodes.postmaster(n)), postmasters);
@@ -116,7 +154,8 @@ async fn the_secret_is_replaced_under_a_client() {
     }
     let list_with = |certificate: &str| {
         let address = format!("127.0.0.2:{}", nodes.machines.raft_port);
-        let file = format!("raft: {{self_addr: '{address}', cacert: old.crt, cert: {certificate}}}\n");
+        let file =
+            format!("raft: {{self_addr: '{address}', cacert: old.crt, cert: {certificate}}}\n");
         std::fs::write(nodes.machines.home(0).join("ctl.yml"), file).unwrap();
         nodes.machines.run(0, "hathi ctl -c ctl.yml list orders", "")
     };
@@ -137,7 +176,9 @@ async fn the_secret_is_replaced_under_a_client() {
         "psql -wc '' 'host=db.example.org hostaddr=127.0.0.4 port={} dbname=postgres user=app password=app sslmode=verify-full sslrootcert=old.crt'",
         nodes.machines.postgres_port
     );
-    wait::until("the new node serves", || async { nodes.machines.run(0, &through_name, "") }).await.unwrap();
+    wait::until("the new node serves", || async { nodes.machines.run(0, &through_name, "") })
+        .await
+        .unwrap();
     assert_writes(&mut application).await;
     ctl(&nodes, standby, "switchover --force").unwrap();
     nodes.shows(&format!("{CTL} health"), "3 replicas stream").await;
@@ -151,7 +192,9 @@ async fn passwords_change_and_a_node_joins_on_etcd() {
     let mut nodes = Nodes::with_cluster(&format!("etcd\n{}\nno", etcd.hosts())).await;
     let (old, secret) = (nodes.file(0), nodes.secret(0));
     let mut application = nodes.start_application("");
-    let ctl = |nodes: &Nodes, words: &str| nodes.machines.run(nodes.primary, &format!("{CTL} {words}"), "");
+    let ctl = |nodes: &Nodes, words: &str| {
+        nodes.machines.run(nodes.primary, &format!("{CTL} {words}"), "")
+    };
 
     let (standby, before) = ((nodes.primary + 1) % 3, nodes.text(nodes.primary));
     let file = nodes.machines.home(standby).join("hathi-orders.yml");
@@ -168,7 +211,12 @@ async fn passwords_change_and_a_node_joins_on_etcd() {
     nodes.assert_only_new_passwords(&old);
     assert_eq!(nodes.secret(0), secret);
 
-    assert!(nodes.init(3, standby, "", &secret).unwrap_err().contains("needs another --name and --address"));
+    assert!(
+        nodes
+            .init(3, standby, "", &secret)
+            .unwrap_err()
+            .contains("needs another --name and --address")
+    );
     assert!(nodes.init(5, 5, "--witness", &secret).unwrap_err().contains("built-in store"));
     let token = ctl(&nodes, "dcs token").unwrap();
     nodes.join(3, "", &token);
