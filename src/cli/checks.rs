@@ -84,7 +84,7 @@ pub fn socket_conflict(local: &Local, settings: &config::Settings) -> Option<Str
         let other = hathi_process::other_socket_owner(&postgres.data_dir, lock)?;
         Some(format!(
             "postgresql.listen: the PostgreSQL in {} has the socket {}; choose another port, or stop and disable that \
-             server, or take it over with `hathi generate-config`",
+             server, or take it over with `hathi init --take-over`",
             other.display(),
             lock.with_extension("").display()
         ))

@@ -90,7 +90,7 @@ impl Hathi {
 pub enum CliCommand {
     /// Show and control a cluster: patronictl's commands, and more.
     Ctl(Box<hathi_ctl::CtlArguments>),
-    /// Set up this machine as a node of a new cluster, or add it to a running one.
+    /// Set up this machine as a node of a new cluster, or add it to a running one. It can take over a PostgreSQL that runs here.
     Init(Box<init::InitArgs>),
     /// Replace the certificate that `init` made for this node, and put it in use.
     RenewCertificate(init::renew::RenewArgs),

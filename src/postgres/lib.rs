@@ -36,6 +36,7 @@ mod scripts;
 mod server;
 mod sql;
 mod state;
+pub mod take_over;
 mod upgrade_support;
 
 pub use crate::config::accepted_settings::objections;

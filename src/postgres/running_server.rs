@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use tokio_postgres::SimpleQueryRow;
 
 /// A server as it runs now.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RunningServer {
     pub major: u32,
     /// Pid of the postmaster.
@@ -35,6 +35,8 @@ pub struct RunningServer {
     pub cluster_name: String,
     /// pg_rewind can work on the data directory.
     pub can_be_rewound: bool,
+    /// The programs are built with TLS.
+    pub supports_tls: bool,
     /// Every parameter that is set for the whole server, and those that the members of a cluster share. The values are
     /// those in force.
     pub parameters: BTreeMap<String, String>,
@@ -52,6 +54,7 @@ pub struct RunningServer {
     /// Roles that may replicate and are no superusers.
     pub replication_roles: Vec<String>,
     /// The login with which this standby streams.
+    #[serde(skip)]
     pub upstream_login: Option<Login>,
 }
 
@@ -142,6 +145,7 @@ impl RunningServer {
             port: session_value("port").parse().unwrap_or_default(),
             cluster_name: session_value("cluster_name"),
             can_be_rewound: has_checksums || session_value("wal_log_hints") == "on",
+            supports_tls: !session_value("ssl_library").is_empty(),
             of_alter_system: of_alter_system(&in_files),
             waiting: waiting(&in_files),
             unread_files: unread.iter().map(|row| text(row, "file")).collect(),

@@ -5,8 +5,8 @@
 //!  --dsn, PG* ─► connection ─► RunningServer ─► takeover: sections and notes ─► configuration_file
 //! ```
 
-mod connection;
-mod takeover;
+pub(super) mod connection;
+pub(super) mod takeover;
 
 use super::configuration_file::{self, LocalHost};
 use super::environment;
@@ -88,20 +88,27 @@ fn runs_locally(data_dir: &Path, pid: i32) -> bool {
 }
 
 /// Returns the systemd service that started this server, if a package of PostgreSQL brought it.
-fn systemd_unit(pid: i32) -> Option<String> {
+pub(super) fn systemd_unit(pid: i32) -> Option<String> {
     unit_in(&std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?)
 }
 
+/// A user chooses the names below its own slice, so only the system's slice counts. (PKG-118)
 fn unit_in(cgroup: &str) -> Option<String> {
-    let units = cgroup.lines().filter_map(|line| line.rsplit('/').next());
-    let mut units = units.filter(|unit| unit.ends_with(".service") && unit.contains("postgres"));
-    units.next().map(str::to_owned)
+    let paths = cgroup.lines().filter_map(|line| line.splitn(3, ':').nth(2));
+    let paths = paths.filter_map(|path| path.strip_prefix("/system.slice/"));
+    let mut units = paths.filter_map(|path| path.split('/').find(|part| !part.ends_with(".slice")));
+    units
+        .find(|unit| {
+            unit.ends_with(".service") && unit.contains("postgres") && !unit.starts_with("hathi")
+        })
+        .map(str::to_owned)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Proves PKG-118 (the unit).
     #[test]
     fn the_service_of_postgresql_is_named() {
         let of = |path: &str| unit_in(&format!("0::/system.slice/{path}\n"));
@@ -110,6 +117,9 @@ mod tests {
         assert_eq!(of("postgresql-17.service").as_deref(), Some("postgresql-17.service"));
         assert_eq!(of("hathi.service"), None);
         assert_eq!(of("cron.service"), None);
+        assert_eq!(of("hathi@postgres.service"), None);
+        assert_eq!(of("cron.service/postgresql.service"), None);
+        assert_eq!(unit_in("0::/user.slice/user@26.service/postgresql.service\n"), None);
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Turns what a running server is into the configuration that keeps it so, and into notes for the operator.
-//! (CFG-142, CFG-143)
+//! `hathi init` shares [`KeptSettings`]. (CFG-142, CFG-143)
 
 use crate::cli::configuration_file::{
     self, LocalHost, PLACEHOLDER, PostgresqlSections, without_secrets,
@@ -56,6 +56,76 @@ const MACHINE_PARAMETERS: [&str; 19] = [
 /// The longest line of a comment.
 const COMMENT_WIDTH: usize = 110;
 
+/// The settings of a server, divided between the cluster and its node.
+pub struct KeptSettings {
+    /// Keys of `bootstrap.dcs`.
+    pub shared: Value,
+    /// Keys of `postgresql`.
+    pub own: Value,
+    /// What the operator may not expect.
+    pub remarks: Vec<String>,
+}
+
+impl KeptSettings {
+    /// Divides the settings. `is_managed` tells whether the agent will write the rules that are in this file now.
+    pub fn of(server: &RunningServer, is_managed: impl Fn(&Path) -> bool) -> Self {
+        let mut remarks = Vec::new();
+        let mut shared =
+            json!({"postgresql": {"parameters": shared_parameters(server, &mut remarks)}});
+        let mut own = json!({"parameters": parameters(server, belongs_to_machine)});
+        for (key, parameter, file, rules) in [
+            ("pg_hba", "hba_file", &server.hba_file, &server.pg_hba),
+            ("pg_ident", "ident_file", &server.ident_file, &server.pg_ident),
+        ] {
+            if !is_managed(file) {
+                own["parameters"][parameter] = json!(file);
+            } else if !can_be_shared(rules) {
+                own[key] = json!(rules);
+                remarks.push(format!(
+                    "{key} is written in the section postgresql, because its lines name files of this node or contain \
+                     secrets, and everyone who can read the cluster's settings would see them"
+                ));
+            } else if !rules.is_empty() {
+                shared["postgresql"][key] = json!(rules);
+            }
+        }
+        if !server.slots.is_empty() {
+            // The agent drops slots that no member and no setting wants. (PG-267)
+            let slots = server.slots.iter().map(|(name, kind)| json!({"name": name, "type": kind}));
+            shared["ignore_slots"] = slots.collect();
+        }
+        Self { shared, own, remarks }
+    }
+}
+
+/// Returns the parameters that are set and for which `is_included` is true, as YAML would write them.
+fn parameters(server: &RunningServer, is_included: fn(&str, &str) -> bool) -> Map<String, Value> {
+    let set = server.parameters.iter().filter(|(name, value)| {
+        let recovery = RECOVERY_PARAMETERS.contains(&name.as_str());
+        let is_agents = recovery && !PRESERVED_RECOVERY_PARAMETERS.contains(&name.as_str());
+        !is_agents && !SET_ELSEWHERE.contains(&name.as_str()) && is_included(name, value)
+    });
+    set.map(|(name, value)| (name.clone(), yaml_scalar(value))).collect()
+}
+
+/// Returns the parameters of the whole cluster. Values that no cluster may have are left out with a remark.
+fn shared_parameters(server: &RunningServer, remarks: &mut Vec<String>) -> Map<String, Value> {
+    let mut shared = parameters(server, |name, value| !belongs_to_machine(name, value));
+    shared.retain(|name, value| {
+        let Some(used) = config::shared_value(name, value) else { return true };
+        let now = config::python_text(value);
+        let is_unchanged = used == now;
+        if !is_unchanged {
+            let at_once = name == "wal_keep_size";
+            let when =
+                if at_once { "as soon as the agent runs" } else { "from the next restart on" };
+            remarks.push(format!("{name} is {now}; a cluster needs {used}, {when}"));
+        }
+        is_unchanged
+    });
+    shared
+}
+
 /// A running server, and how the agent will reach it.
 pub struct Takeover {
     pub server: RunningServer,
@@ -69,7 +139,6 @@ pub struct Takeover {
 }
 
 /// What the operator has to do or to know.
-#[derive(Default)]
 struct Notes {
     todo: Vec<String>,
     remarks: Vec<String>,
@@ -79,10 +148,12 @@ impl Takeover {
     /// Returns the file, with notes at its beginning. `from_environment` is merged over it. `is_private`: only the user who may know
     /// the secrets will read it.
     pub fn text(&self, from_environment: Map<String, Value>, is_private: bool) -> String {
-        let mut notes = Notes::default();
+        let KeptSettings { shared, own, remarks } =
+            KeptSettings::of(&self.server, |file| self.is_managed(file));
+        let mut notes = Notes { todo: Vec::new(), remarks };
         let sections = PostgresqlSections {
-            bootstrap: self.bootstrap(&mut notes),
-            postgresql: self.postgresql(&mut notes),
+            bootstrap: self.bootstrap(shared),
+            postgresql: self.postgresql(own, &mut notes),
         };
         let raft_dir = sibling_path(&self.server.data_dir, "raft");
         let document = configuration_file::document(
@@ -120,33 +191,19 @@ impl Takeover {
     }
 
     /// Returns `bootstrap`: what the members will share.
-    fn bootstrap(&self, notes: &mut Notes) -> Value {
-        let server = &self.server;
-        let may_rewind = server.can_be_rewound && self.login.password.is_some();
-        let mut postgresql = Map::new();
-        postgresql.insert("use_pg_rewind".into(), may_rewind.into());
-        postgresql.insert("use_slots".into(), true.into());
-        postgresql.insert("parameters".into(), self.shared_parameters(notes).into());
-        for (key, rules) in self.managed_rules() {
-            if can_be_shared(rules) {
-                postgresql.insert(key.into(), json!(rules));
-            }
-        }
-        let mut dcs = json!({
+    fn bootstrap(&self, shared: Value) -> Value {
+        let may_rewind = self.server.can_be_rewound && self.login.password.is_some();
+        let dcs = json!({
             "ttl": 30, "loop_wait": 10, "retry_timeout": 10, "maximum_lag_on_failover": 1_048_576,
+            "postgresql": {"use_pg_rewind": may_rewind, "use_slots": true},
         });
-        if !server.slots.is_empty() {
-            // The agent drops slots that no member and no setting wants. (PG-267)
-            let slots = server.slots.iter().map(|(name, kind)| json!({"name": name, "type": kind}));
-            dcs["ignore_slots"] = slots.collect();
-        }
-        dcs["postgresql"] = postgresql.into();
+        let dcs = merged(dcs, shared);
         // The data are there. If a disk is not, or the path is wrong, no empty cluster must take their place.
         json!({"method": "none", "dcs": dcs})
     }
 
     /// Returns `postgresql`: what belongs to this node.
-    fn postgresql(&self, notes: &mut Notes) -> Value {
+    fn postgresql(&self, own: Value, notes: &mut Notes) -> Value {
         let server = &self.server;
         let port = server.port;
         let mut section = json!({
@@ -173,23 +230,7 @@ impl Takeover {
         section["authentication"] = json!({
             "superuser": login(&self.login), "replication": self.replication_login(notes),
         });
-        let mut own = self.parameters(belongs_to_machine);
-        for (name, path) in [("hba_file", &server.hba_file), ("ident_file", &server.ident_file)] {
-            if !self.is_managed(path) {
-                own.insert(name.into(), json!(path));
-            }
-        }
-        section["parameters"] = own.into();
-        for (key, rules) in self.managed_rules() {
-            if !can_be_shared(rules) {
-                section[key] = json!(rules);
-                notes.remarks.push(format!(
-                    "{key} is written in the section postgresql, because its lines name files of this node or contain \
-                     secrets, and everyone who can read the cluster's settings would see them"
-                ));
-            }
-        }
-        section
+        merged(section, own)
     }
 
     /// Returns directory and name of postgresql.conf, if the agent can write a file of that name.
@@ -204,46 +245,6 @@ impl Takeover {
         let directory = self.config_dir_and_base_name().0;
         let directory = directory.as_deref().unwrap_or(&self.server.data_dir);
         ["pg_hba.conf", "pg_ident.conf"].iter().any(|name| directory.join(name) == file)
-    }
-
-    /// Returns the rules of both files, if the agent writes the file and it has some.
-    fn managed_rules(&self) -> Vec<(&'static str, &Vec<String>)> {
-        let server = &self.server;
-        let both = [
-            ("pg_hba", &server.hba_file, &server.pg_hba),
-            ("pg_ident", &server.ident_file, &server.pg_ident),
-        ];
-        let managed =
-            both.into_iter().filter(|(_, file, rules)| self.is_managed(file) && !rules.is_empty());
-        managed.map(|(key, _, rules)| (key, rules)).collect()
-    }
-
-    /// Returns the parameters that are set and for which `is_included` is true, as YAML would write them.
-    fn parameters(&self, is_included: fn(&str, &str) -> bool) -> Map<String, Value> {
-        let set = self.server.parameters.iter().filter(|(name, value)| {
-            let recovery = RECOVERY_PARAMETERS.contains(&name.as_str());
-            let is_agents = recovery && !PRESERVED_RECOVERY_PARAMETERS.contains(&name.as_str());
-            !is_agents && !SET_ELSEWHERE.contains(&name.as_str()) && is_included(name, value)
-        });
-        set.map(|(name, value)| (name.clone(), yaml_scalar(value))).collect()
-    }
-
-    /// Returns the parameters of the whole cluster. Values that no cluster may have are left out with a note.
-    fn shared_parameters(&self, notes: &mut Notes) -> Map<String, Value> {
-        let mut shared = self.parameters(|name, value| !belongs_to_machine(name, value));
-        shared.retain(|name, value| {
-            let Some(used) = config::shared_value(name, value) else { return true };
-            let now = config::python_text(value);
-            let is_unchanged = used == now;
-            if !is_unchanged {
-                let at_once = name == "wal_keep_size";
-                let when =
-                    if at_once { "as soon as the agent runs" } else { "from the next restart on" };
-                notes.remarks.push(format!("{name} is {now}; a cluster needs {used}, {when}"));
-            }
-            is_unchanged
-        });
-        shared
     }
 
     /// Returns the host that other nodes use: an address on which the server listens, or that of this machine.
@@ -347,6 +348,17 @@ impl Takeover {
     fn add_difference_notes(&self, scope: &str, notes: &mut Notes) {
         let server = &self.server;
         let remarks = &mut notes.remarks;
+        remarks.push(
+            "this file adds no TLS, no passwords, no synchronous replication and no fast failover; `hathi init` takes the \
+             server over with all of them"
+                .to_owned(),
+        );
+        if server.config_file.starts_with("/etc/postgresql") {
+            remarks.push(
+                "Debian's tools still count this server as theirs: pg_dropcluster, and a purge of its package, delete the data"
+                    .to_owned(),
+            );
+        }
         if scope != server.cluster_name {
             let now = &server.cluster_name;
             remarks
@@ -393,6 +405,14 @@ impl Takeover {
     }
 }
 
+/// Returns the mapping `base` with the keys of `over`.
+pub fn merged(mut base: Value, over: Value) -> Value {
+    if let (Some(base), Value::Object(over)) = (base.as_object_mut(), over) {
+        config::merge(base, over);
+    }
+    base
+}
+
 /// Returns a path beside the data directory: `/srv/pg/main` and `raft` give `/srv/pg/main-raft`.
 fn sibling_path(data_dir: &Path, what: &str) -> PathBuf {
     let name = data_dir.file_name().unwrap_or_default().to_string_lossy();
@@ -413,13 +433,15 @@ fn belongs_to_machine(name: &str, value: &str) -> bool {
 
 /// True if these lines mean the same on every node and may be read by everyone who reads `/config`.
 fn can_be_shared(rules: &[String]) -> bool {
-    rules.iter().all(|rule| {
-        let names_file = rule.starts_with("include")
-            || rule
-                .split(|c: char| c.is_whitespace() || c == ',')
-                .any(|word| word.starts_with('@'));
-        !names_file && config::masked("rule", &json!(rule)) == json!(rule)
-    })
+    rules
+        .iter()
+        .all(|rule| !names_file(rule) && config::masked("rule", &json!(rule)) == json!(rule))
+}
+
+/// True if this line of pg_hba.conf or pg_ident.conf reads another file.
+pub fn names_file(rule: &str) -> bool {
+    let mut words = rule.split(|c: char| c.is_whitespace() || c == ',');
+    rule.starts_with("include") || words.any(|word| word.starts_with('@'))
 }
 
 /// Returns a number as a number, if that does not change its text: `0600` stays text.
@@ -585,11 +607,13 @@ mod tests {
         }
     }
 
-    /// Proves CFG-142 (ours): the operator reads what is to be done and what is different.
+    /// Proves CFG-142 (ours), CFG-710: the operator reads what is to be done and what is different.
     #[test]
     fn the_notes_name_what_matters() {
         type Change = fn(&mut Takeover);
-        let default: [(Change, &str); 16] = [
+        let default: [(Change, &str); 18] = [
+            (|_| {}, "`hathi init` takes the server over"),
+            (|_| {}, "a purge of its package, delete the data"),
             (
                 |_| {},
                 "replace #FIXME in raft.password, postgresql.authentication.replication.password",

@@ -31,12 +31,18 @@ const OWN_SETTINGS: [&str; 12] = [
     "/postgresql/parameters/unix_socket_directories",
 ];
 /// The settings that describe the member's machine, and that a new file does not have.
-const FOREIGN_SETTINGS: [(&str, &str); 5] = [
+const FOREIGN_SETTINGS: [(&str, &str); 11] = [
     ("", "tags"),
     ("", "site"),
     ("/raft", "bind_addr"),
     ("/postgresql", "proxy_address"),
     ("/postgresql", "config_dir"),
+    ("/postgresql", "config_base_name"),
+    ("/postgresql", "custom_conf"),
+    ("/postgresql/parameters", "hba_file"),
+    ("/postgresql/parameters", "ident_file"),
+    ("/postgresql/parameters", "external_pid_file"),
+    ("/postgresql/parameters", "recovery_min_apply_delay"),
 ];
 
 /// What a running member has told.

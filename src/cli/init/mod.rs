@@ -7,6 +7,7 @@ mod plan;
 mod questions;
 pub mod renew;
 mod secret;
+mod take_over;
 
 use super::configuration_file;
 use super::demo::program::{self, RunAs};
@@ -87,6 +88,13 @@ pub struct InitArgs {
     /// Join as a witness, which votes in the built-in store and needs no PostgreSQL
     #[arg(long)]
     witness: bool,
+    /// Take over the PostgreSQL that runs on --postgres-port, or in this data directory, and restart it once [default: ask;
+    /// with --yes, only a standby of the cluster that this node joins]
+    #[arg(long, value_name = "DATA_DIR|no", conflicts_with = "witness")]
+    take_over: Option<Option<PathBuf>>,
+    /// Perform one step of a take-over, for the command itself
+    #[arg(long, hide = true)]
+    take_over_step: bool,
     /// Enable and start the service hathi@NAME
     #[arg(long)]
     start: bool,
@@ -104,6 +112,9 @@ fn port() -> impl clap::builder::TypedValueParser<Value = u16> {
 /// # Errors
 /// One line for the operator. Nothing was written, unless the line says so.
 pub fn run(args: &InitArgs) -> anyhow::Result<()> {
+    if args.take_over_step {
+        return take_over::owner::serve();
+    }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -137,16 +148,24 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
             .context("--witness: start the other nodes first, and name one of them with --join")?;
         return invitation.write_witness(args).await;
     }
+    let user = program::run_as()?;
+    let candidate = take_over::find(args, user.as_ref()).await?;
+    let args =
+        &candidate.as_ref().map_or_else(|| args.clone(), |candidate| candidate.complete(args));
     let InitArgs { postgres_port, api_port, raft_port, .. } = args;
     ensure!(
         postgres_port != api_port && api_port != raft_port && raft_port != postgres_port,
         "--postgres-port, --api-port and --raft-port must differ"
     );
-    let user = program::run_as()?;
     let directory = directory(args, user.as_ref())?;
-    let plan = match &invitation {
+    let mut plan = match &invitation {
         Some(invitation) => invitation.plan(args, directory).await?,
-        None => questions::plan(args, directory).await?,
+        None => questions::plan(args, directory, candidate.as_ref().map(|it| it.server())).await?,
+    };
+    // A server that is taken over must not wait for a majority, so its store begins with one member. (PKG-112)
+    let joining_later = match (&candidate, &invitation) {
+        (Some(_), None) => Some(std::mem::take(&mut plan.others)),
+        (Some(_), Some(_)) | (None, _) => None,
     };
     let file = match (&args.file, &user) {
         (Some(file), _) => std::path::absolute(file).context("--file")?,
@@ -157,13 +176,19 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     let data = [plan.path(""), plan.path(".raft")];
     let tls = plan.has_tls.then(|| TlsFiles::beside(&file));
     let certificates = tls.iter().flat_map(|tls| [&tls.node, &tls.authority]);
-    check_absent([&file, &data[0], &data[1]].into_iter().chain(certificates.clone()))?;
+    let earlier_secret = match &candidate {
+        Some(candidate) => candidate.earlier_secret(&plan, &file)?,
+        None => {
+            check_absent([&file, &data[0], &data[1]].into_iter().chain(certificates.clone()))?;
+            None
+        }
+    };
     let secret = match (&invitation, &args.join) {
         (Some(invitation), _) => invitation.secret.clone(),
         (None, Some(_)) => {
             ClusterSecret::parse(&questions::secret("Secret of the cluster").await?, &plan.cluster)?
         }
-        (None, None) => ClusterSecret::generate()?,
+        (None, None) => earlier_secret.map_or_else(ClusterSecret::generate, Ok)?,
     };
     // Nodes with loopback addresses are on one machine, and their sockets would have one name.
     let shares_machine =
@@ -175,6 +200,20 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
         text = invitation.configuration(&text, tls.as_ref())?;
     }
     check_reachable(&file, user.as_ref())?;
+    if let Some(candidate) = &candidate {
+        let text = candidate.take_over(&plan, &secret, &file, &text).await?;
+        return finish(&plan, &secret, &file, user.as_ref(), &text, joining_later.as_deref());
+    }
+    if invitation.is_some() && plan.has_tls {
+        let mut document = take_over::parse(&text)?;
+        if let Some(missing) = take_over::settings::replace_missing_certificate(&mut document) {
+            text = take_over::render(&text, &document);
+            Console::default().print_notice(format!(
+                "warning: the member's PostgreSQL has the certificate {missing:?}, which is not here, so this one gets a \
+                 certificate of the cluster's authority; if clients verify it, install yours, and set ssl_cert_file and ssl_key_file"
+            ));
+        }
+    }
     let owner = user.as_ref().map(|user| (user.uid, user.gid));
     // The check of the configuration reads the certificates.
     let written = (tls.iter().try_for_each(|tls| write_certificates(&plan, &secret, tls, owner)))
@@ -199,9 +238,29 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     if args.file.is_none() && user.is_some() {
         require_mounts(&plan, &data);
     }
-    show_next_steps(&plan, &secret, &file, user.as_ref());
+    finish(&plan, &secret, &file, user.as_ref(), &text, None)
+}
+
+/// Prints the next steps, and starts the service. `text` is what `file` contains. `joining_later`: the other nodes, if
+/// this one has taken over a primary.
+fn finish(
+    plan: &NodePlan<'_>,
+    secret: &ClusterSecret,
+    file: &Path,
+    user: Option<&RunAs>,
+    text: &str,
+    joining_later: Option<&[String]>,
+) -> anyhow::Result<()> {
+    show_next_steps(
+        plan,
+        secret,
+        file,
+        user,
+        &take_over::parse(text)?["postgresql"],
+        joining_later,
+    );
     if plan.starts_service {
-        start_service(&format!("hathi@{}", plan.cluster), &file)?;
+        start_service(&format!("hathi@{}", plan.cluster), file)?;
     }
     Ok(())
 }
@@ -348,7 +407,14 @@ fn ensure_success(output: &Output) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn show_next_steps(plan: &NodePlan<'_>, secret: &ClusterSecret, file: &Path, user: Option<&RunAs>) {
+fn show_next_steps(
+    plan: &NodePlan<'_>,
+    secret: &ClusterSecret,
+    file: &Path,
+    user: Option<&RunAs>,
+    section: &serde_json::Value,
+    joining_later: Option<&[String]>,
+) {
     let console = Console::default();
     let tls = TlsFiles::beside(file);
     let authority = &tls.authority;
@@ -388,14 +454,21 @@ fn show_next_steps(plan: &NodePlan<'_>, secret: &ClusterSecret, file: &Path, use
         };
         console.print_line(format!("\nStart this node:\n  {start}"));
     }
-    if plan.store == plan::EMBEDDED && plan.others.is_empty() {
-        let own = plan::with_port(&plan.address, plan.args.raft_port);
-        console.print_line(format!("\nTo add a node later, run there:\n  hathi init --join {own}"));
+    if plan.store == plan::EMBEDDED
+        && plan.others.is_empty()
+        && joining_later.is_none_or(<[_]>::is_empty)
+    {
+        console.print_line(format!("\nTo add a node later, run there:\n  {}", plan.join_command()));
     }
-    if plan.args.join.is_none() && !plan.others.is_empty() {
+    let others = joining_later.unwrap_or(&plan.others);
+    if plan.args.join.is_none() && !others.is_empty() {
         let as_root = if user.is_some() { ", as root" } else { "" };
-        for other in &plan.others {
-            console.print_line(format!("\nOn {other}{as_root}:\n  {}", plan.command_for(other)));
+        for other in others {
+            let command = match joining_later {
+                Some(_) => format!("{} --yes --address {other}", plan.join_command()),
+                None => plan.command_for(other),
+            };
+            console.print_line(format!("\nOn {other}{as_root}:\n  {command}"));
         }
         // Other output may end in a log. (PKG-042)
         console.print_line(if std::io::stdout().is_terminal() {
@@ -405,12 +478,17 @@ fn show_next_steps(plan: &NodePlan<'_>, secret: &ClusterSecret, file: &Path, use
         });
     }
     console.print_line(format!("\nWhen all nodes run:\n  hathi ctl -c {file} list"));
-    let uri = plan.connection_string(plan.args.postgres_port, plan.has_tls.then_some(&tls));
+    // A server that was taken over has another superuser, and may have kept its certificate. (PKG-113, PKG-114)
+    let superuser = &section["authentication"]["superuser"];
+    let is_verified = plan.has_tls && superuser["sslmode"] != "require";
+    let uri = plan.connection_string(plan.args.postgres_port, is_verified.then_some(&tls));
+    let name = superuser["username"].as_str().unwrap_or("postgres");
+    let uri = uri.replacen("//postgres@", &format!("//{name}@"), 1);
     console.print_line(format!(
         "\nThis connects to the primary; the password is that of the superuser in {file}:\n  psql {}",
         shell_words::quote(&uri)
     ));
-    if plan.clients.is_empty() && plan.args.join.is_none() {
+    if plan.clients.is_empty() && plan.args.join.is_none() && joining_later.is_none() {
         console.print_line(format!(
             "\nOnly the nodes may log in so far. To admit applications, add their network to postgresql.pg_hba:\n  hathi ctl -c {file} edit-config"
         ));

@@ -179,6 +179,12 @@ impl NodePlan<'_> {
         )
     }
 
+    /// Returns the command with which another node joins through this one, when its agent runs. (PKG-121)
+    pub fn join_command(&self) -> String {
+        let start = if self.starts_service { " --start" } else { "" };
+        format!("hathi init --join {}{start}", with_port(&self.address, self.args.raft_port))
+    }
+
     /// Returns the command that makes `node` a member of the same cluster. It contains no secret. (PKG-043)
     pub fn command_for(&self, node: &str) -> String {
         let others: Vec<String> = self.nodes().filter(|other| *other != node).cloned().collect();

@@ -6,6 +6,7 @@ use crate::cli::configuration_file::LocalHost;
 use crate::cli::demo::program;
 use anyhow::{Context, ensure};
 use hathi_ctl::console::Console;
+use hathi_postgres::RunningServer;
 use std::io::IsTerminal;
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -15,8 +16,12 @@ const STORES: [&str; 5] = [EMBEDDED, "etcd3", "consul", "zookeeper", "redis"];
 /// The answer for an empty list.
 const NONE: &str = "none";
 
-/// Returns the plan of this node, whose data will be below `directory`.
-pub async fn plan(args: &InitArgs, directory: PathBuf) -> anyhow::Result<NodePlan<'_>> {
+/// Returns the plan of this node, whose data will be below `directory`, unless it takes over `server`.
+pub async fn plan<'a>(
+    args: &'a InitArgs,
+    directory: PathBuf,
+    server: Option<&RunningServer>,
+) -> anyhow::Result<NodePlan<'a>> {
     let bin_dir = program::postgres_bin_dir(args.bin_dir.as_deref())?;
     let cluster =
         option_or_prompt(args, &args.cluster, "Name of the cluster", "main", parse_cluster).await?;
@@ -39,13 +44,26 @@ pub async fn plan(args: &InitArgs, directory: PathBuf) -> anyhow::Result<NodePla
             .await?
     };
 
-    let tls = |text: &str| parse_tls(text, &bin_dir);
+    let tls = |text: &str| match server {
+        // The server has named its programs, so root must not run them. (PKG-118)
+        Some(server) => {
+            let has_tls = parse_yes_or_no("--tls", text)?;
+            ensure!(
+                !has_tls || server.supports_tls,
+                "--tls: this PostgreSQL is built without TLS; answer no"
+            );
+            Ok(has_tls)
+        }
+        None => parse_tls(text, &bin_dir),
+    };
     let has_tls =
         option_or_prompt(args, &args.tls, "Encrypt the connections with TLS", "yes", tls).await?;
 
     let question = "Networks from which applications connect (IP/BITS, ...)";
     let clients = option_or_prompt(args, &args.clients, question, NONE, parse_clients).await?;
-    let has_fast_failover = has_fast_failover(args, others.len() + 1).await?;
+    // The standbys of a server that is taken over join later. Until then the settings have no effect. (PKG-112)
+    let expected = if server.is_some() { FAST_FAILOVER_NODES } else { 1 };
+    let has_fast_failover = has_fast_failover(args, expected.max(others.len() + 1)).await?;
     let starts_service = starts_service(args).await?;
     Ok(NodePlan {
         args,
@@ -114,8 +132,12 @@ pub fn node_name(args: &InitArgs, address: &str) -> String {
 
 pub async fn starts_service(args: &InitArgs) -> anyhow::Result<bool> {
     let may_ask = !args.yes && can_start(args);
-    Ok(args.start
-        || may_ask && Console::default().confirm("Start it now, and at each boot?").await?)
+    Ok(args.start || may_ask && agrees(args, "Start it now, and at each boot").await?)
+}
+
+/// Asks a question whose default is yes. (PKG-121)
+pub async fn agrees(args: &InitArgs, question: &str) -> anyhow::Result<bool> {
+    option_or_prompt(args, &None, question, "yes", |text| parse_yes_or_no("the answer", text)).await
 }
 
 /// Returns the value of an option, or else the answer to a question. A person at a terminal is asked again after a

@@ -10,7 +10,7 @@ const PLACEHOLDER: &str = "{address}";
 const MARK: &str = " # member ";
 
 /// Returns each line for this machine, and for each address.
-pub(super) fn expand(templates: &[String], members: &BTreeSet<IpAddr>) -> Vec<String> {
+pub(crate) fn expand(templates: &[String], members: &BTreeSet<IpAddr>) -> Vec<String> {
     let mut lines = Vec::new();
     for template in templates {
         lines.push(template.replace(PLACEHOLDER, "samehost"));

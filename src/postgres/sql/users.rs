@@ -9,7 +9,7 @@ use hathi_pgclient::session::{Session, SqlError, identifier, literal};
 const OPERATION: &str = "creating the users";
 
 /// Keeps passwords out of the server's log, and synchronous standbys out of the way. (PG-109)
-const QUIET_SESSION: &str = "SET log_statement TO none; SET log_min_duration_statement TO -1; \
+pub(crate) const QUIET_SESSION: &str = "SET log_statement TO none; SET log_min_duration_statement TO -1; \
  SET log_min_error_statement TO log; SET pg_stat_statements.track_utility TO off; \
  SET pgaudit.log TO none; SET synchronous_commit TO local; SET default_transaction_read_only TO off";
 
@@ -42,21 +42,30 @@ pub(crate) async fn create_other_users(
         if rewind.username == settings.superuser.username {
             return Ok(());
         }
-        create_or_alter(&session, rewind, "", by).await?;
-        let Some(name) = &rewind.username else { return Ok(()) };
-        for function in [
-            "pg_ls_dir(text, boolean, boolean)",
-            "pg_stat_file(text, boolean)",
-            "pg_read_binary_file(text)",
-            "pg_read_binary_file(text, bigint, bigint, boolean)",
-        ] {
-            let name = identifier(name);
-            let sql = format!("GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO {name}");
-            session.run(&sql, by).await?;
-        }
-        Ok(())
+        create_rewind_user(&session, rewind, by).await
     };
     work.await.map_err(|why: SqlError| PgError::failed(OPERATION, why))
+}
+
+/// Creates a user that may call the functions that pg_rewind needs, and nothing else.
+pub(crate) async fn create_rewind_user(
+    session: &Session,
+    rewind: &Login,
+    by: Deadline,
+) -> Result<(), SqlError> {
+    create_or_alter(session, rewind, "", by).await?;
+    let Some(name) = &rewind.username else { return Ok(()) };
+    for function in [
+        "pg_ls_dir(text, boolean, boolean)",
+        "pg_stat_file(text, boolean)",
+        "pg_read_binary_file(text)",
+        "pg_read_binary_file(text, bigint, bigint, boolean)",
+    ] {
+        let name = identifier(name);
+        let sql = format!("GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO {name}");
+        session.run(&sql, by).await?;
+    }
+    Ok(())
 }
 
 /// The users that are set up at the end of a recovery.
@@ -94,7 +103,7 @@ pub(crate) async fn quiet_session(
     Ok(session)
 }
 
-async fn create_or_alter(
+pub(crate) async fn create_or_alter(
     session: &Session,
     login: &Login,
     attributes: &str,

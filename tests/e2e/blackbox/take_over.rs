@@ -1,4 +1,5 @@
-//! Takes over servers that no agent started: docs/take-over.md, command by command, and the mistakes that it names.
+//! Takes over servers that no agent started: with `hathi init`, and with a file from `hathi generate-config`.
+//! how_to/set_up.rs types docs/take-over.md.
 
 use hathi_test_support::certs::Certs;
 use hathi_test_support::process::{Process, tail};
@@ -7,9 +8,20 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-const DOCUMENT: &str = include_str!("../../../docs/take-over.md");
-/// The file of each node, as the document names it.
-const DOCUMENTED_FILE: &str = "/etc/hathi/main.yml";
+/// What an operator types to make a cluster of two with `generate-config`.
+const BY_HAND: [&str; 11] = [
+    "hathi generate-config /var/lib/postgresql/main.yml",
+    "mv /var/lib/postgresql/main.yml /etc/hathi/main.yml",
+    "psql -d postgres -c \"CREATE ROLE replicator LOGIN REPLICATION PASSWORD 'change-me'\"",
+    "$EDITOR /etc/hathi/main.yml",
+    "hathi validate-config /etc/hathi/main.yml",
+    "hathi /etc/hathi/main.yml",
+    "hathi ctl wait leader",
+    "hathi ctl list",
+    "hathi ctl restart main --force",
+    "$EDITOR /etc/hathi/main.yml",
+    "hathi /etc/hathi/main.yml",
+];
 
 const PASSWORD: &str = "dummy-super";
 /// A superuser without settings of its own, unlike `postgres` here.
@@ -170,19 +182,10 @@ impl Drop for Machine {
     }
 }
 
-/// The commands of the document, in order.
-fn documented_commands() -> Vec<&'static str> {
-    let blocks = DOCUMENT.split("```sh\n").skip(1);
-    let blocks = blocks.map(|block| block.split("```").next().unwrap_or_default());
-    blocks.flat_map(str::lines).filter(|line| !line.is_empty()).collect()
-}
-
-/// Returns a command of the document for a machine without sudo and systemd, whose nodes have their files in `place`.
-fn here(documented: &str, place: &Path, node: u32) -> String {
-    let line = documented.trim_start_matches("sudo -iu postgres ").trim_start_matches("sudo ");
-    line.replace("systemctl enable --now --no-block hathi@main", "hathi /etc/hathi/main.yml")
-        .replace("hathi ctl ", "hathi ctl -c /etc/hathi/main.yml ")
-        .replace(DOCUMENTED_FILE, &format!("{}/node{node}.yml", place.display()))
+/// Returns a command for a machine whose nodes have their files in `place`.
+fn here(typed: &str, place: &Path, node: u32) -> String {
+    typed.replace("hathi ctl ", "hathi ctl -c /etc/hathi/main.yml ")
+        .replace("/etc/hathi/main.yml", &format!("{}/node{node}.yml", place.display()))
         .replace("/var/lib/postgresql", &place.display().to_string())
 }
 
@@ -195,7 +198,7 @@ fn edit(old: impl Display, new: impl Display) -> String {
 /// alone, SCRAM, TLS, an ident map, a role with settings of its own and a slot without a reader is led by an agent: the
 /// same process, with every setting as before. It keeps them when the agent starts it again, and a standby follows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn as_the_document_says() {
+async fn a_generated_file_keeps_every_setting() {
     let etcd = Etcd::start(EtcdVersion::V35, 1).await;
     let mut machine = Machine::new();
     let certs = Certs::own_authority(machine.dir.path());
@@ -242,7 +245,7 @@ async fn as_the_document_says() {
     let place = machine.path("hathi.d");
     let mut reached = Vec::new();
     let mut node = 0;
-    for documented in documented_commands() {
+    for documented in BY_HAND {
         // The work on each machine begins with its file.
         let is_edit = documented.contains("EDITOR");
         node += u32::from(is_edit);
@@ -369,6 +372,66 @@ async fn mistakes_cost_no_server() {
         "psql -XAtq -d postgres -c 'SELECT application_name, state FROM pg_stat_replication'";
     machine.shows(streams, &primary, "standby|streaming").await;
     assert_eq!(look(&machine), before, "{}", machine.logs());
+}
+
+/// Proves PKG-110, PKG-111, PKG-112, PKG-113, PKG-115, PKG-120: a server with settings, a password and rules of its own
+/// becomes a cluster with TLS and quorum commit, after some attempts that must leave it alone.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn init_makes_a_cluster_of_a_server() {
+    let mut machine = Machine::new();
+    let server = machine.server("data", "shop.region = 'north'\n");
+    machine.start(&server, &server.data.join("postgresql.conf"), "-c maintenance_work_mem=70MB");
+    machine.add_observer(&server);
+    machine.sql(&server, "ALTER SYSTEM SET work_mem = '5MB'; SELECT pg_reload_conf()");
+    machine.shows("psql -XAt -d postgres -c 'SHOW work_mem'", &server, "5MB").await;
+    let init = format!(
+        "hathi init --yes --address 127.0.0.1 --others 127.0.0.2 --postgres-port {} --api-port {} --raft-port {}",
+        server.port,
+        ports::free_port(),
+        ports::free_port()
+    );
+    let refuses = |machine: &Machine, line: &str, words: &str| {
+        let before = machine.sql(&server, POSTMASTER);
+        let output = machine.output(line, &server);
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && said.lines().count() == 1 && said.contains(words), "{line}: {said}");
+        assert_eq!(machine.sql(&server, POSTMASTER), before);
+    };
+    refuses(&machine, &init, "add --take-over");
+    refuses(&machine, &format!("{init} --take-over=none"), "no PostgreSQL");
+    let take_over = format!("{init} --take-over");
+    machine.run("cp data/pg_hba.conf rules; echo 'host all' >>data/pg_hba.conf", &server);
+    refuses(&machine, &take_over, "would not start again");
+    machine.run("cp rules data/pg_hba.conf", &server);
+    assert!(!machine.path("hathi-main.yml").exists());
+    assert_eq!(machine.sql(&server, "SELECT count(*) FROM pg_roles WHERE rolname ~ '^hathi'"), "0");
+
+    let secret = "sed -n 's/^# secret: //p' hathi-main.yml";
+    machine.run(&take_over, &server);
+    let first_secret = machine.run(secret, &server);
+    let said = machine.run(&take_over, &server);
+    assert_eq!(machine.run(secret, &server), first_secret);
+    let restarted = machine.sql(&server, POSTMASTER);
+    machine.start_agent("hathi hathi-main.yml", &server);
+    let list = "hathi ctl -c hathi-main.yml list";
+    machine.shows(list, &server, "Leader").await;
+    machine.shows("cat data/pg_hba.conf", &server, "Do not edit").await;
+    refuses(&machine, &format!("{init} --take-over=data"), "manages");
+
+    let join = said.lines().find(|line| line.contains("hathi init --join")).expect("a command");
+    machine.run(&format!("mkdir two; {secret} | {join} --directory two"), &server);
+    machine.start_agent("hathi two/hathi-main.yml", &server);
+    let shown = machine.shows(list, &server, "Quorum Standby").await;
+    assert!(!shown.contains("Pending restart"), "{shown}");
+    assert_eq!(machine.sql(&server, POSTMASTER), restarted);
+    assert_eq!(machine.sql(&server, "SELECT ssl FROM pg_stat_replication JOIN pg_stat_ssl USING (pid) LIMIT 1"), "t");
+    let settings = "SELECT string_agg(current_setting(name), ' ') \
+                    FROM unnest('{shop.region,work_mem,maintenance_work_mem,wal_log_hints}'::text[]) name";
+    // The old password, without TLS.
+    for host in ["127.0.0.1", "127.0.0.2"] {
+        let line = format!("PGSSLMODE=disable psql -XAt -h {host} -d postgres -c \"{settings}\"");
+        machine.shows(&line, &server, "north 5MB 70MB on").await;
+    }
 }
 
 /// Starts an agent that has to end with this text in its last line.

@@ -39,8 +39,8 @@ async fn start_etcd(machines: &mut Machines) -> String {
 #[test]
 fn each_page_has_a_test() {
     let contents = std::fs::read_to_string(crate::checkout().join("docs/SUMMARY.md")).unwrap();
-    // take_over.rs reads its page; scripts.rs has packages, containers and Kubernetes.
-    let elsewhere = ["install.md", "containers.md", "kubernetes.md", "take-over.md"];
+    // scripts.rs has packages, containers and Kubernetes.
+    let elsewhere = ["install.md", "containers.md", "kubernetes.md"];
     let tests = [include_str!("mod.rs"), include_str!("set_up.rs")].concat();
     for title in ["Tutorial", "How to set up a cluster", "How to run a cluster"] {
         let part = contents.split("\n# ").find(|part| part.starts_with(title));

@@ -207,3 +207,65 @@ async fn from_patroni() {
     machines.type_block(1, &resume).await;
     machines.shows(1, "hathi ctl health", "is healthy: db1 leads, 2 replicas stream").await;
 }
+
+/// Starts Debian's server 15/main, after `fill` has run on its stopped cluster. The machine has no real systemd, so
+/// Debian's tools must not look for one.
+async fn start_debians_server(machines: &Machines, n: usize, fill: &str) {
+    let line = format!(
+        "cd /; mv /run/systemd /run/away; rm -rf /etc/postgresql/*; install -d -o postgres /var/log/postgresql; \
+         pg_createcluster 15 main -p 5432 --locale C.UTF-8 -- -N; {fill}; pg_ctlcluster 15 main start; mv /run/away /run/systemd"
+    );
+    machines.run(n, &line).await;
+}
+
+/// Proves PKG-112, PKG-116, PKG-117, PKG-118 (the steps run for root), with Debian's own servers and tools.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_server_and_its_standby() {
+    let mut machines = Machines::new();
+    let mut page = Runbook::open("take-over.md");
+    ALL.into_iter().for_each(|n| machines.boot(n));
+    let open = "pg_conftool 15 main set listen_addresses 0.0.0.0; \
+                echo 'host replication copier 10.0.0.0/24 md5' >>/etc/postgresql/15/main/pg_hba.conf";
+    start_debians_server(&machines, 1, open).await;
+    machines.sql(1, "CREATE ROLE copier LOGIN REPLICATION PASSWORD 'dummy'; CREATE TABLE orders AS SELECT 7 AS n").await;
+    let data = "/var/lib/postgresql/15/main";
+    let copy = format!(
+        "rm -r {data}; runuser -u postgres -- pg_basebackup -D {data} -R -c fast -d 'host=10.0.0.1 user=copier password=dummy'; \
+         touch {data}/not-copied-again; chown postgres {data}/not-copied-again"
+    );
+    start_debians_server(&machines, 2, &copy).await;
+    let said = machines.run(2, "hathi init --yes --take-over # exit status 1").await;
+    assert!(said.contains("is a standby"), "{said}");
+
+    machines.write(1, "/mnt/secret", "").await;
+    machines.follow(&mut page, "1. Take over the primary", &[1]).await;
+    machines.run(1, "sed -n 's/^# secret: //p' /etc/hathi/main.yml >/mnt/secret").await;
+    machines.has(2, "SELECT count(*) FROM pg_roles WHERE rolname ~ '^hathi_'", "3").await;
+    let [join] = steps(&mut page, "2. Add the standbys");
+    machines.type_block(2, &join).await;
+    machines.shows(1, "hathi ctl list", "Quorum Standby").await;
+    machines.type_block(3, &join.with("10.0.0.2", "10.0.0.3")).await;
+    machines.follow(&mut page, "3. Check the cluster", &[1]).await;
+    machines.run(2, &format!("test -e {data}/not-copied-again")).await;
+
+    // A purge of the package runs this.
+    for n in [1, 2] {
+        assert_eq!(machines.run(n, "pg_lsclusters --no-header").await.trim(), "");
+        machines.run(n, "pg_dropcluster --stop-server 15 main || true").await;
+        machines.has(n, "TABLE orders", "7").await;
+    }
+    machines.lead(3).await;
+    machines.sql(3, "UPDATE orders SET n = 8").await;
+    machines.has(1, "TABLE orders", "8").await;
+}
+
+/// Proves PKG-121.
+#[tokio::test(flavor = "multi_thread")]
+async fn enter_at_each_question() {
+    let mut machines = Machines::new();
+    machines.boot(1);
+    let said = machines.run(1, "hathi init < <(yes '')").await;
+    let join = said.lines().find(|line| line.contains("hathi init --join"));
+    assert!(join.is_some_and(|line| line.contains("--start")), "{said}");
+    machines.shows(1, "hathi ctl list", "Leader").await;
+}
