@@ -110,8 +110,9 @@ impl ChangedFiles {
     fn write(&mut self, server: &RunningServer, new: &FirstConfiguration) -> Result<(), String> {
         for (name, text) in new.files() {
             let path = server.data_dir.join(name);
-            let written =
-                self.set_aside(&path).and_then(|()| replace(&path, text.as_bytes(), mode_for(&server.data_dir, &path)));
+            let written = self
+                .set_aside(&path)
+                .and_then(|()| replace(&path, text.as_bytes(), mode_for(&server.data_dir, &path)));
             written.map_err(|why| format!("{}: {why}", path.display()))?;
         }
         let old = &server.config_file;

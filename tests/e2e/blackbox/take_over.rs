@@ -184,7 +184,8 @@ impl Drop for Machine {
 
 /// Returns a command for a machine whose nodes have their files in `place`.
 fn here(typed: &str, place: &Path, node: u32) -> String {
-    typed.replace("hathi ctl ", "hathi ctl -c /etc/hathi/main.yml ")
+    typed
+        .replace("hathi ctl ", "hathi ctl -c /etc/hathi/main.yml ")
         .replace("/etc/hathi/main.yml", &format!("{}/node{node}.yml", place.display()))
         .replace("/var/lib/postgresql", &place.display().to_string())
 }
@@ -394,7 +395,10 @@ async fn init_makes_a_cluster_of_a_server() {
         let before = machine.sql(&server, POSTMASTER);
         let output = machine.output(line, &server);
         let said = String::from_utf8_lossy(&output.stderr);
-        assert!(!output.status.success() && said.lines().count() == 1 && said.contains(words), "{line}: {said}");
+        assert!(
+            !output.status.success() && said.lines().count() == 1 && said.contains(words),
+            "{line}: {said}"
+        );
         assert_eq!(machine.sql(&server, POSTMASTER), before);
     };
     refuses(&machine, &init, "add --take-over");
@@ -424,7 +428,13 @@ async fn init_makes_a_cluster_of_a_server() {
     let shown = machine.shows(list, &server, "Quorum Standby").await;
     assert!(!shown.contains("Pending restart"), "{shown}");
     assert_eq!(machine.sql(&server, POSTMASTER), restarted);
-    assert_eq!(machine.sql(&server, "SELECT ssl FROM pg_stat_replication JOIN pg_stat_ssl USING (pid) LIMIT 1"), "t");
+    assert_eq!(
+        machine.sql(
+            &server,
+            "SELECT ssl FROM pg_stat_replication JOIN pg_stat_ssl USING (pid) LIMIT 1"
+        ),
+        "t"
+    );
     let settings = "SELECT string_agg(current_setting(name), ' ') \
                     FROM unnest('{shop.region,work_mem,maintenance_work_mem,wal_log_hints}'::text[]) name";
     // The old password, without TLS.

@@ -184,7 +184,9 @@ fn unmanaged_server(lock: &Path) -> Option<PathBuf> {
 /// True if an agent has written the files in `config_dir`. A standby that was copied by hand has such files too, so there
 /// the agent must also run.
 fn has_agent(data_dir: &Path, config_dir: &Path) -> bool {
-    let is_agents = |name: &str| std::fs::read_to_string(config_dir.join(name)).is_ok_and(|text| is_generated(&text));
+    let is_agents = |name: &str| {
+        std::fs::read_to_string(config_dir.join(name)).is_ok_and(|text| is_generated(&text))
+    };
     (is_agents("postgresql.conf") || is_agents("pg_hba.conf"))
         && (!data_dir.join("standby.signal").exists() || DirectoryLock::acquire(data_dir).is_err())
 }
