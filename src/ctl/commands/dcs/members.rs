@@ -17,8 +17,6 @@ use std::time::Duration;
 const CHANGE_LIMIT_MS: u64 = 30_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-}
-
 /// `dcs recover`
 #[derive(Clone, Debug, clap::Args)]
 pub struct RecoverArguments {
