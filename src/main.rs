@@ -1,6 +1,7 @@
 //! `hathi`: the command line.
 
 use clap::CommandFactory;
+use hathi::cli::as_owner::CommandFiles;
 use hathi::cli::{self, CliCommand, Hathi};
 use hathi_route::pgbouncer;
 use rustix::fs::{Access, access};
@@ -16,28 +17,38 @@ fn main() -> ExitCode {
         Some(first) if first == pgbouncer::END_PAUSE_COMMAND => return pgbouncer::end_pause(),
         Some(_) | None => {}
     }
-    choose_temp_dir();
     let is_linked = std::env::args_os().next().is_some_and(|name| hathi_ctl::is_called_by(&name));
-    if is_linked {
-        return run_ctl(cli::parse::<hathi_ctl::LinkedProgram>().arguments);
+    let (config, mut command) = if is_linked {
+        (None, Some(CliCommand::Ctl(Box::new(cli::parse::<hathi_ctl::LinkedProgram>().arguments))))
+    } else {
+        let parsed = cli::parse::<Hathi>();
+        (parsed.config.clone(), parsed.into_command())
+    };
+    if let Some(CliCommand::Ctl(arguments)) = &mut command {
+        arguments.find_default_file();
     }
-    let parsed = cli::parse::<Hathi>();
-    let config = parsed.config.clone();
-    let done = match &parsed.into_command() {
-        None => cli::agent::run(config.as_deref()),
-        Some(CliCommand::Ctl(arguments)) => {
-            return run_ctl((**arguments).clone());
+    let files = CommandFiles::of(command.as_ref(), config.as_deref());
+    // SAFETY: this is still the only thread.
+    let refusal = files.and_then(|files| unsafe { files.become_owner() }.err());
+    choose_temp_dir();
+    let done = match (&command, refusal) {
+        (Some(CliCommand::Ctl(arguments)), refusal) => {
+            return run_ctl((**arguments).clone(), refusal.map(|why| format!("{why:#}")));
         }
-        Some(CliCommand::ValidateConfig(args)) => return cli::validate_config::run(args),
-        Some(CliCommand::Replay(args)) => return cli::replay::run(args),
-        Some(CliCommand::GenerateConfig(args)) => cli::generate_config::run(args),
-        Some(CliCommand::GenerateSampleConfig(args)) => cli::generate_sample_config::run(args),
-        Some(CliCommand::Init(args)) => cli::init::run(args),
-        Some(CliCommand::RenewCertificate(args)) => cli::init::renew::run(args),
-        Some(CliCommand::Demo(args)) => cli::demo::run(args),
-        Some(CliCommand::Witness(args)) => cli::witness::run(args),
-        Some(CliCommand::Route(args)) => cli::route::run(args),
-        Some(CliCommand::Fence(args)) => cli::fence::run(args),
+        (_, Some(refusal)) => Err(refusal),
+        (None, None) => cli::agent::run(config.as_deref()),
+        (Some(CliCommand::ValidateConfig(args)), None) => return cli::validate_config::run(args),
+        (Some(CliCommand::Replay(args)), None) => return cli::replay::run(args),
+        (Some(CliCommand::GenerateConfig(args)), None) => cli::generate_config::run(args),
+        (Some(CliCommand::GenerateSampleConfig(args)), None) => {
+            cli::generate_sample_config::run(args)
+        }
+        (Some(CliCommand::Init(args)), None) => cli::init::run(args),
+        (Some(CliCommand::RenewCertificate(args)), None) => cli::init::renew::run(args),
+        (Some(CliCommand::Demo(args)), None) => cli::demo::run(args),
+        (Some(CliCommand::Witness(args)), None) => cli::witness::run(args),
+        (Some(CliCommand::Route(args)), None) => cli::route::run(args),
+        (Some(CliCommand::Fence(args)), None) => cli::fence::run(args),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -59,9 +70,9 @@ fn choose_temp_dir() {
     }
 }
 
-fn run_ctl(arguments: hathi_ctl::CtlArguments) -> ExitCode {
+fn run_ctl(arguments: hathi_ctl::CtlArguments, refusal: Option<String>) -> ExitCode {
     if !arguments.draws_on_terminal() {
         cli::logging::start_for_ctl();
     }
-    hathi_ctl::run(arguments, Hathi::command)
+    hathi_ctl::run(arguments, Hathi::command, refusal)
 }

@@ -3,11 +3,12 @@
 
 use anyhow::{Context, bail};
 use hathi_config::{self as config, Address};
+use hathi_process::owner::{User, act_as, act_as_owner_of, is_root, owner_of};
 use serde_json::{Map, Value, json};
-use std::fs::Permissions;
+use std::fs::{File, Permissions};
 use std::io::{ErrorKind, Write};
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 
 /// Stands where only the operator knows the value, as in Patroni's files.
@@ -193,29 +194,52 @@ pub fn write(
     force: bool,
     owner: Option<(u32, u32)>,
 ) -> anyhow::Result<()> {
+    write_with_mode(file, text, force, owner, 0o600)
+}
+
+/// Like [`write`], for a file with this mode. Root writes with the rights of the directory's owner, who could otherwise
+/// lead it elsewhere with a symbolic link. (PKG-101)
+///
+/// # Errors
+/// As for [`write`].
+pub fn write_with_mode(
+    file: &Path,
+    text: &str,
+    force: bool,
+    owner: Option<(u32, u32)>,
+    mode: u32,
+) -> anyhow::Result<()> {
     check_output_path(file, force)?;
     let directory = file.parent().filter(|directory| !directory.as_os_str().is_empty());
     let directory = directory.unwrap_or(Path::new("."));
-    let write_file = || -> std::io::Result<()> {
-        let missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
-        for new in directory.ancestors().take_while(missing).collect::<Vec<_>>().iter().rev() {
-            std::fs::create_dir_all(new)?;
+    let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
+    let missing: Vec<&Path> = directory.ancestors().take_while(is_missing).collect();
+    let create = || -> std::io::Result<File> {
+        for new in missing.iter().rev().filter(|path| path.file_name().is_some()) {
+            std::fs::create_dir(new)?;
             // Root's umask must not shut the file's owner out.
-            std::fs::set_permissions(new, Permissions::from_mode(0o755))?;
+            open_directory(new)?.set_permissions(Permissions::from_mode(0o755))?;
         }
         // Its mode is 0600.
         let mut new = tempfile::NamedTempFile::new_in(directory)?;
         new.write_all(text.as_bytes())?;
-        if let Some((user, group)) = owner.filter(|_| rustix::process::geteuid().is_root()) {
-            chown(new.path(), Some(user), Some(group))?;
-        }
+        new.as_file().set_permissions(Permissions::from_mode(mode))?;
         new.as_file().sync_all()?;
         // Another program may have made the file since the check.
-        match force {
-            true => new.persist(file)?,
-            false => new.persist_noclobber(file)?,
+        Ok(if force { new.persist(file)? } else { new.persist_noclobber(file)? })
+    };
+    let write_file = || -> std::io::Result<()> {
+        if !is_root() {
+            return create().map(drop);
+        }
+        let existing =
+            directory.ancestors().nth(missing.len()).filter(|path| !path.as_os_str().is_empty());
+        let writer = match (owner_of(&[existing.unwrap_or(Path::new("."))]), owner) {
+            (Err(_), Some((user, _))) if user != 0 => Some(User::by_id(user)),
+            (found, _) => found?,
         };
-        Ok(())
+        let new = act_as(writer.as_ref(), create)?;
+        owner.map_or(Ok(()), |(user, group)| fchown(&new, Some(user), Some(group)))
     };
     match write_file() {
         Err(why) if why.kind() == ErrorKind::PermissionDenied => bail!(
@@ -225,6 +249,39 @@ pub fn write(
         ),
         other => other.with_context(|| file.display().to_string()),
     }
+}
+
+/// Takes back a file of [`write`], as far as that is possible.
+pub fn remove(file: &Path) {
+    let _ = act_as_owner_of(file.parent().unwrap_or(file), || std::fs::remove_file(file));
+}
+
+/// Opens a directory that was just made, and not a symbolic link in its place.
+///
+/// # Errors
+/// There is no directory of that name.
+pub fn open_directory(path: &Path) -> std::io::Result<File> {
+    let flags = rustix::fs::OFlags::DIRECTORY | rustix::fs::OFlags::NOFOLLOW;
+    File::options().read(true).custom_flags(flags.bits().cast_signed()).open(path)
+}
+
+/// Lets this group add files to a directory of root, and replace those of its own users. (PKG-100)
+///
+/// # Errors
+/// One line that names the directory.
+pub fn share_directory(directory: &Path, group: u32) -> anyhow::Result<()> {
+    let share = || -> std::io::Result<()> {
+        // An administrator has given the directory to a user already.
+        if owner_of(&[directory]).is_ok_and(|owner| owner.is_some()) {
+            return Ok(());
+        }
+        let of_others = directory.metadata()?.permissions().mode() & 0o005;
+        // The sticky bit comes first, so that root's files are safe at each moment.
+        std::fs::set_permissions(directory, Permissions::from_mode(0o1750 | of_others))?;
+        std::os::unix::fs::chown(directory, None, Some(group))?;
+        std::fs::set_permissions(directory, Permissions::from_mode(0o1770 | of_others))
+    };
+    share().with_context(|| directory.display().to_string())
 }
 
 #[cfg(test)]

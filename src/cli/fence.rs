@@ -9,7 +9,7 @@ use std::path::PathBuf;
 pub struct FenceArgs {
     /// The YAML file (or directory of files) of this node. Without it the PATRONI_* variables are
     /// the configuration.
-    config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
 }
 
 /// Stops PostgreSQL if nothing else would stop it when its lease ends.

@@ -1,6 +1,7 @@
 //! The commands. Each parses its arguments, does one thing, and reports what went wrong.
 
 pub mod agent;
+pub mod as_owner;
 pub(crate) mod checks;
 mod configuration_file;
 pub mod demo;

@@ -34,12 +34,11 @@ pub fn run(args: &ReplayArgs) -> ExitCode {
 }
 
 fn read(args: &ReplayArgs) -> std::io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    if args.file.as_os_str() == "-" {
-        std::io::stdin().lock().read_to_end(&mut bytes)?;
-    } else {
-        std::fs::File::open(&args.file)?.read_to_end(&mut bytes)?;
+    if args.file.as_os_str() != "-" {
+        return hathi_process::owner::read(&args.file);
     }
+    let mut bytes = Vec::new();
+    std::io::stdin().lock().read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 

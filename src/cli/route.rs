@@ -35,7 +35,7 @@ pub fn run(args: &RouteArgs) -> anyhow::Result<()> {
         let text = runtime.block_on(configuration::print(
             balancer,
             &args.source,
-            args.cacert.as_deref(),
+            args.cacert.as_deref().map(hathi_process::owner::resolve).as_deref(),
             &environment(),
         ))?;
         print!("{text}");

@@ -5,6 +5,9 @@ use super::{checks, configuration_file, environment};
 use hathi_agent as agent;
 use hathi_config::{self as config, Address, DcsSection, EtcdSection, Local};
 use hathi_dcs::Deadline;
+use hathi_process::owner;
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -77,6 +80,16 @@ pub fn run(args: &ValidateConfigArgs) -> ExitCode {
     let document = config::merged(path, &environment).unwrap_or_default();
     for key in configuration_file::placeholder_paths(&document) {
         eprintln!("warning: {key}: is still {}; fill it in", configuration_file::PLACEHOLDER);
+    }
+    // Root has read the file for that user. (CFG-703)
+    if let Some((user, path)) = owner::assumed_user().zip(path.map(owner::resolve))
+        && access(&path, Access::READ_OK) == Err(Errno::ACCESS)
+    {
+        eprintln!(
+            "warning: {}: the agent's user {} may not read this file",
+            path.display(),
+            user.name
+        );
     }
     for objection in rejected_parameters(&local, &settings) {
         eprintln!("warning: {objection}");

@@ -71,7 +71,10 @@ pub use emit::{to_flow_yaml, to_sorted_yaml, to_yaml};
 pub use environment::{Environment, is_config_variable};
 pub use error::{ConfigError, ConfigIssue, IssueSeverity, Origin};
 pub use hathi_model::settings::{CrossSiteMode, SynchronousMode, WatchdogDriver, WatchdogMode};
-pub use load::{WitnessConfig, load, load_program, load_witness, merged};
+pub use load::{
+    NamedPaths, WitnessConfig, has_yaml_extension, load, load_program, load_witness, merged,
+    named_paths,
+};
 pub use local::{
     Authentication, BasicAuth, BootstrapMethod, BootstrapSection, Credentials, Ctl,
     CustomBootstrap, Guard, GuardMode, Local, LogSection, LogType, PostgresqlLocal, RestConfig,

@@ -13,6 +13,7 @@ use super::{
     effective, keys, postgresql, secret_files, services, stores,
 };
 use hathi_dcs::{MemberName, Scope};
+use hathi_process::owner;
 use serde_json::{Map, Value};
 use std::path::{Path, PathBuf};
 
@@ -73,6 +74,34 @@ pub fn merged(
     environment: &Environment,
 ) -> Result<Map<String, Value>, ConfigError> {
     read(path, environment).map(|(document, _)| document.values)
+}
+
+/// The paths in a configuration on which a command may act. (CFG-702)
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NamedPaths {
+    /// PostgreSQL's data directory and programs.
+    pub postgres: Vec<PathBuf>,
+    /// The files of secrets.
+    pub read: Vec<PathBuf>,
+    /// The places that only a service writes.
+    pub written: Vec<PathBuf>,
+}
+
+/// Lists the paths that a configuration of any kind names, and opens none of them. A configuration that cannot be read
+/// names none; its command will say why.
+pub fn named_paths(path: Option<&Path>, environment: &Environment) -> NamedPaths {
+    let Ok((document, _)) = read_sources(path, environment) else { return NamedPaths::default() };
+    let at = |keys: &[(&str, &str)]| {
+        let values = keys
+            .iter()
+            .filter_map(|(section, key)| document.values.get(*section)?.get(*key)?.as_str());
+        values.filter(|text| !text.is_empty()).map(PathBuf::from).collect()
+    };
+    NamedPaths {
+        postgres: at(&[("postgresql", "data_dir"), ("postgresql", "bin_dir")]),
+        read: secret_files::locations(document.values.clone(), environment),
+        written: at(&[("raft", "data_dir"), ("pgbouncer", "databases_file"), ("log", "dir")]),
+    }
 }
 
 /// The configuration of a witness, which has neither PostgreSQL nor a REST API. The file of a
@@ -156,11 +185,13 @@ pub(super) fn read_sources(
 ) -> Result<(Document, Vec<ConfigIssue>), ConfigError> {
     let mut document = Document::default();
     let mut warnings = Vec::new();
+    let path = path.map(owner::resolve);
+    let path = path.as_deref();
     let whole = environment.get(CONFIGURATION_VARIABLE).filter(|text| !text.is_empty());
     match (path.filter(|path| path.try_exists().unwrap_or(true)), path, whole) {
         (Some(path), _, _) => {
             for file in files(path)? {
-                let text = std::fs::read_to_string(&file)
+                let text = owner::read_to_string(&file)
                     .map_err(|error| file_error(&file, format!("cannot be read: {error}")))?;
                 warnings.extend(add(&mut document, &file.display().to_string(), &text)?);
             }
@@ -202,6 +233,11 @@ fn read(
     Ok((document, warnings))
 }
 
+/// True if a file of this name belongs to the configuration in its directory.
+pub fn has_yaml_extension(file: &Path) -> bool {
+    file.extension().is_some_and(|extension| extension == "yml" || extension == "yaml")
+}
+
 /// Lists the file itself, or the `*.yml` and `*.yaml` files of the directory, sorted by name.
 /// (CFG-002)
 fn files(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
@@ -210,10 +246,7 @@ fn files(path: &Path) -> Result<Vec<PathBuf>, ConfigError> {
     }
     let entries = std::fs::read_dir(path)
         .map_err(|error| file_error(path, format!("cannot be listed: {error}")))?;
-    let yaml = |file: &PathBuf| {
-        let extension = file.extension().and_then(|extension| extension.to_str());
-        matches!(extension, Some("yml" | "yaml")) && file.is_file()
-    };
+    let yaml = |file: &PathBuf| has_yaml_extension(file) && file.is_file();
     let mut files: Vec<PathBuf> =
         entries.filter_map(|entry| entry.ok().map(|entry| entry.path())).filter(yaml).collect();
     files.sort();

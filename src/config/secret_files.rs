@@ -70,6 +70,14 @@ pub(super) fn resolve(
     if errors.is_empty() { Ok(warnings) } else { Err(ConfigError { errors, warnings }) }
 }
 
+/// Lists the files that [`resolve`] would read.
+pub(super) fn locations(mut values: Map<String, Value>, environment: &Environment) -> Vec<PathBuf> {
+    let directory = environment.get("CREDENTIALS_DIRECTORY").map(Path::new);
+    let mut named = Vec::new();
+    take_names("", &mut values, &mut named);
+    named.iter().map(|(_, file)| join_file(directory, file)).collect()
+}
+
 /// Sections below `postgresql` that hold logins. Other mappings there are methods that create replicas.
 const LOGINS: [&str; 4] = ["authentication", "superuser", "replication", "pg_rewind"];
 

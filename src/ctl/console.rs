@@ -142,8 +142,7 @@ impl Console {
     /// As for [`Console::ask`].
     pub async fn ask_hidden(&self, question: &str) -> Result<String, CtlError> {
         self.refuse_prompt_in_json(question)?;
-        let terminal = File::options().read(true).write(true).open("/dev/tty").ok();
-        let Some(terminal) = terminal else {
+        let Some(terminal) = hathi_process::owner::terminal() else {
             write_stderr(&format!("{question}: "));
             return read_line(io::stdin()).await.ok_or(CtlError::Aborted);
         };

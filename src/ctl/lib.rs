@@ -30,6 +30,7 @@ pub use model::copy_progress;
 use options::GlobalOptions;
 use outcome::{CtlError, Outcome};
 use std::io::IsTerminal;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -49,6 +50,33 @@ impl CtlArguments {
     pub fn draws_on_terminal(&self) -> bool {
         matches!(self.command, CtlCommand::Top(_)) && std::io::stderr().is_terminal()
     }
+
+    /// Names the default file, unless the options name one. This happens once, and for the user who started the command,
+    /// so that the file that is read is the one whose owner was found. (CTL-700)
+    pub fn find_default_file(&mut self) {
+        let named = self.global.config_file.take().filter(|file| !file.as_os_str().is_empty());
+        if self.command.files().is_some() {
+            self.global.config_file = named.or_else(|| connection::default_file(&self.global));
+        }
+    }
+
+    /// Lists the files of the command; `None` if it needs no configuration.
+    pub fn files(&self) -> Option<CtlFiles> {
+        Some(CtlFiles { configuration: self.global.config_file.clone(), ..self.command.files()? })
+    }
+}
+
+/// The files that a command reads, for the choice of its user. (CTL-700, CTL-701)
+#[derive(Clone, Debug, Default)]
+pub struct CtlFiles {
+    /// `None`: the options and the environment alone.
+    pub configuration: Option<PathBuf>,
+    /// The configuration of another DCS.
+    pub second_configuration: Option<PathBuf>,
+    /// Files with data, such as SQL.
+    pub inputs: Vec<PathBuf>,
+    /// The command runs PostgreSQL's programs, if the configuration is that of a node.
+    pub runs_postgres: bool,
 }
 
 /// The command line of a link called `patronictl` or `hathictl`. (CTL-391)
@@ -68,7 +96,12 @@ pub fn is_called_by(program: &std::ffi::OsStr) -> bool {
 /// Runs one command. Everything that goes wrong is one line on stderr. (CTL-003, CTL-352)
 ///
 /// `program` returns the definition of the command line of `hathi`, of which this crate knows only its own part.
-pub fn run(arguments: CtlArguments, program: fn() -> clap::Command) -> ExitCode {
+/// `refusal` is the reason why the command must not run, which is reported like a wrong configuration.
+pub fn run(
+    arguments: CtlArguments,
+    program: fn() -> clap::Command,
+    refusal: Option<String>,
+) -> ExitCode {
     let console = Console::new(arguments.global.json);
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -81,7 +114,7 @@ pub fn run(arguments: CtlArguments, program: fn() -> clap::Command) -> ExitCode 
     let result = runtime.block_on(async {
         tokio::select! {
             biased;
-            result = run_command(&console, arguments, program) => result,
+            result = run_command(&console, arguments, program, refusal) => result,
             () = console.wait_for_stdout_error(), if may_repeat => Ok(Outcome::Done),
             () = wait_for_interrupt(&console) => Err(CtlError::Aborted),
         }
@@ -100,8 +133,13 @@ async fn run_command(
     console: &Console,
     arguments: CtlArguments,
     program: fn() -> clap::Command,
+    refusal: Option<String>,
 ) -> Result<Outcome, CtlError> {
-    let context = match (Context::new(console, &arguments.global, program), &arguments.command) {
+    let context = connection::check_config_file(&arguments.global).and_then(|()| match refusal {
+        Some(why) => Err(CtlError::refused(why)),
+        None => Context::new(console, &arguments.global, program),
+    });
+    let context = match (context, &arguments.command) {
         (Ok(context), _) => context,
         // For monitoring, 1 would mean that the cluster was examined.
         (Err(error), CtlCommand::Health(_) | CtlCommand::Doctor(_)) => {

@@ -10,6 +10,7 @@
 
 pub mod directory_lock;
 pub mod memory_trim;
+pub mod owner;
 pub mod private_file;
 pub mod spawn;
 pub mod systemd;

@@ -217,7 +217,11 @@ pub async fn fetch_invitation(address: &str, credential: &str) -> Result<Invitat
 /// The directory exists, or cannot be made.
 pub fn prepare_first_member(dir: &Path, owner: Option<(u32, u32)>) -> std::io::Result<()> {
     #[cfg(feature = "raft")]
-    return hathi_raft::prepare_first_member(dir, owner);
+    return {
+        // That user can write above the directory, and must not lead root elsewhere. (PKG-101)
+        let user = owner.map(|(user, _)| hathi_process::owner::User::by_id(user));
+        hathi_process::owner::act_as(user.as_ref(), || hathi_raft::prepare_first_member(dir))
+    };
     #[cfg(not(feature = "raft"))]
     without_raft((dir, owner)).map_err(std::io::Error::other)
 }

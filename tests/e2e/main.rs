@@ -4,6 +4,7 @@
 //! looks whether it can run: it fails without what it needs, and `scripts/test` leaves it out by name.
 //! `.config/nextest.toml` says which tests belong to the default tier.
 
+mod as_root;
 mod blackbox;
 mod book;
 mod ctl;

@@ -42,14 +42,13 @@ pub(crate) fn request(node: &RaftNode) -> Result<(), String> {
 }
 
 /// Makes a data directory with which a member begins a store of one, also if its configuration says that the store
-/// exists. So the permission to begin is lost together with the data. `owner`: user and group of the agent. (DCS-347)
+/// exists. So the permission to begin is lost together with the data. (DCS-347)
 ///
 /// # Errors
 /// The directory exists, or cannot be made.
-pub fn prepare_first_member(dir: &std::path::Path, owner: Option<(u32, u32)>) -> io::Result<()> {
+pub fn prepare_first_member(dir: &std::path::Path) -> io::Result<()> {
     std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700).create(dir)?;
-    std::fs::File::create_new(dir.join(RECOVERING_FILE))?;
-    owner.map_or(Ok(()), |(user, group)| std::os::unix::fs::lchown(dir, Some(user), Some(group)))
+    std::fs::File::create_new(dir.join(RECOVERING_FILE)).map(drop)
 }
 
 pub(crate) fn is_requested(dir: &std::path::Path) -> bool {

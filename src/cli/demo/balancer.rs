@@ -41,8 +41,7 @@ impl Balancer {
         let start = |program: &Path, option: &str, name: &str, text: String| {
             let file = plan.dir.join(name);
             layout.write_private(&file, &text)?;
-            let command =
-                logged_command(program, &file.with_extension("log"), layout.run_as.as_ref())?;
+            let command = logged_command(program, &file.with_extension("log"))?;
             let child = Command::from(command)
                 .arg(option)
                 .arg(&file)

@@ -2,11 +2,12 @@
 //! of each agent. All problems that can be found in advance are found here, before anything is
 //! started.
 
+use crate::cli::configuration_file;
 use crate::cli::demo::DemoArgs;
 use crate::cli::demo::balancer::{self, BalancerPlan};
 use crate::cli::demo::program;
-use crate::cli::demo::program::RunAs;
 use anyhow::{Context, bail, ensure};
+use hathi_process::owner::{self, User};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
@@ -55,9 +56,8 @@ pub struct ClusterLayout {
     pub program: PathBuf,
     /// How an operator calls this program.
     pub command: String,
-    pub run_as: Option<RunAs>,
     keep: bool,
-    /// True if the demo created the directory itself, not only what is in it.
+    /// True if the demo created the directory itself, not only what is in it, and may remove it.
     owns_directory: bool,
 }
 
@@ -66,16 +66,36 @@ pub const SUPERUSER: &str = "postgres";
 pub const REPLICATION_USER: &str = "replicator";
 
 impl ClusterLayout {
-    /// Chooses the layout, and creates its directories and files.
+    /// Chooses the layout, and creates its directories and files. Root becomes the user of the cluster as soon as the
+    /// directory exists.
     ///
     /// # Errors
     /// The first problem, in one line; nothing is left on disk then.
-    pub fn prepare(args: &DemoArgs) -> anyhow::Result<Self> {
+    ///
+    /// # Safety
+    /// The process has only one thread.
+    pub unsafe fn prepare(args: &DemoArgs) -> anyhow::Result<Self> {
         let bin_dir = program::postgres_bin_dir(args.bin_dir.as_deref())?;
         let run_as = program::run_as()?;
         let ports = choose_ports(args)?;
         let haproxy = args.haproxy.then(balancer::find_haproxy).transpose()?;
-        let (dir, owns_directory) = create_cluster_directory(args.dir.as_deref())?;
+        let command = program::command_line_name();
+        let (dir, is_new) = create_cluster_directory(args.dir.as_deref())?;
+        if let Some(user) = run_as {
+            let give = || {
+                let opened =
+                    owner::act_as_owner_of(&dir, || configuration_file::open_directory(&dir))?;
+                std::os::unix::fs::fchown(opened, Some(user.uid), Some(user.gid))
+            };
+            give()
+                .with_context(|| format!("{} cannot be given to {}", dir.display(), user.name))?;
+            // SAFETY: the caller has only one thread.
+            unsafe { owner::become_user(User::by_id(user.uid)) }
+                .with_context(|| format!("root cannot become the user {}", user.name))?;
+        }
+        let may_remove =
+            |parent: &Path| rustix::fs::access(parent, rustix::fs::Access::WRITE_OK).is_ok();
+        let owns_directory = is_new && dir.parent().is_some_and(may_remove);
         let balancer = haproxy.zip(ports.last()).map(|(program, port)| BalancerPlan {
             program,
             dir: dir.join("haproxy"),
@@ -89,8 +109,7 @@ impl ClusterLayout {
             password: program::secret()?,
             replication_password: program::secret()?,
             program: PathBuf::new(),
-            command: program::command_line_name(),
-            run_as,
+            command,
             keep: args.keep,
             owns_directory,
         };
@@ -108,8 +127,7 @@ impl ClusterLayout {
         bin_dir: &Path,
         ports: &[u16],
     ) -> anyhow::Result<()> {
-        self.chown_to_cluster_user(&self.dir)?;
-        self.program = program::runnable_by(self.run_as.as_ref(), &self.dir)?;
+        self.program = program::runnable(&self.dir)?;
         self.nodes = (0..usize::from(args.nodes))
             .map(|i| {
                 let name = format!("node{}", i + 1);
@@ -133,8 +151,7 @@ impl ClusterLayout {
     }
 
     fn create_directory(&self, dir: &Path) -> anyhow::Result<()> {
-        std::fs::create_dir(dir).with_context(|| format!("{} cannot be created", dir.display()))?;
-        self.chown_to_cluster_user(dir)
+        std::fs::create_dir(dir).with_context(|| format!("{} cannot be created", dir.display()))
     }
 
     /// Writes a file that only the cluster's user may read.
@@ -144,8 +161,7 @@ impl ClusterLayout {
     pub fn write_private(&self, file: &Path, text: &str) -> anyhow::Result<()> {
         std::fs::write(file, text)
             .with_context(|| format!("{} cannot be written", file.display()))?;
-        set_private(file)?;
-        self.chown_to_cluster_user(file)
+        set_private(file)
     }
 
     /// Returns the text of one node's file: a small, complete example of what an agent needs.
@@ -198,12 +214,6 @@ impl ClusterLayout {
             password = self.password,
             replication = self.replication_password,
         )
-    }
-
-    fn chown_to_cluster_user(&self, path: &Path) -> anyhow::Result<()> {
-        let Some(user) = &self.run_as else { return Ok(()) };
-        std::os::unix::fs::chown(path, Some(user.uid), Some(user.gid))
-            .with_context(|| format!("{} cannot be given to {}", path.display(), user.name))
     }
 
     /// Returns a connection string for `psql` that leads to the current primary.
@@ -268,7 +278,7 @@ fn create_cluster_directory(requested: Option<&Path>) -> anyhow::Result<(PathBuf
             Ok((dir, false))
         }
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-            std::fs::create_dir(&dir)
+            owner::act_as_owner_of(dir.parent().unwrap_or(&dir), || std::fs::create_dir(&dir))
                 .with_context(|| format!("--dir {}: cannot be created", dir.display()))?;
             Ok((dir, true))
         }

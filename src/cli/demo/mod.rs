@@ -70,7 +70,8 @@ pub fn run(args: &DemoArgs) -> anyhow::Result<()> {
 
 async fn demo(args: &DemoArgs) -> anyhow::Result<()> {
     let mut signals = EndSignals::listen()?;
-    let layout = layout::ClusterLayout::prepare(args)?;
+    // SAFETY: the runtime has started no thread yet.
+    let layout = unsafe { layout::ClusterLayout::prepare(args) }?;
     let balancer = layout.balancer.as_ref().map(|plan| balancer::Balancer::start(&layout, plan));
     let balancer = balancer.transpose().inspect_err(|_| drop(layout.clean_up(false)))?;
     let mut supervisor = supervisor::Supervisor::start(&layout)?;

@@ -6,8 +6,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// The user that runs everything if the demo was started as root: PostgreSQL refuses to run as
-/// root.
+/// The user of the agents if the command was started as root: PostgreSQL refuses to run as root.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunAs {
     pub name: String,
@@ -16,10 +15,16 @@ pub struct RunAs {
 }
 
 /// Lets `command` run as that user, without supplementary groups: the standard library drops those
-/// of root when it changes the uid.
+/// of root when it changes the uid. The command does not get root's controlling terminal. (CFG-705)
 pub fn become_user<'a>(command: &'a mut Command, user: Option<&RunAs>) -> &'a mut Command {
     match user {
-        Some(user) => command.gid(user.gid).uid(user.uid),
+        // SAFETY: the function only makes system calls.
+        Some(user) => unsafe {
+            command.gid(user.gid).uid(user.uid).pre_exec(|| {
+                hathi_process::owner::leave_terminal();
+                Ok(())
+            })
+        },
         None => command,
     }
 }
@@ -88,22 +93,17 @@ pub fn system_data(root: &Path) -> PathBuf {
     if red_hat.is_dir() && !debian.is_dir() { red_hat } else { debian }
 }
 
-/// Returns a path of this executable that `user` can run: its own path, or that of a copy in `dir`.
+/// Returns a path of this executable that this user can run: its own path, or that of a copy in `dir`.
 ///
 /// # Errors
 /// The executable cannot be copied.
-pub fn runnable_by(user: Option<&RunAs>, dir: &Path) -> anyhow::Result<PathBuf> {
+pub fn runnable(dir: &Path) -> anyhow::Result<PathBuf> {
     let executable = std::env::current_exe().context("this executable's path is unknown")?;
-    if user.is_none() {
-        return Ok(executable);
-    }
-    let mut probe = Command::new("test");
-    probe.arg("-x").arg(&executable).stdin(Stdio::null());
-    if become_user(&mut probe, user).status().is_ok_and(|s| s.success()) {
+    if rustix::fs::access(&executable, rustix::fs::Access::EXEC_OK).is_ok() {
         return Ok(executable);
     }
     let copy = dir.join("hathi");
-    std::fs::copy(&executable, &copy)
+    std::fs::copy("/proc/self/exe", &copy)
         .with_context(|| format!("{} cannot be written", copy.display()))?;
     Ok(copy)
 }
@@ -132,18 +132,18 @@ pub fn secret() -> anyhow::Result<String> {
     Ok(raw.iter().map(|b| format!("{b:02x}")).collect())
 }
 
-/// Returns a command that runs as `user` and appends its output to `log`.
+/// Returns a command that appends its output to `log`.
 ///
 /// # Errors
 /// The log cannot be written.
-pub fn logged_command(program: &Path, log: &Path, user: Option<&RunAs>) -> anyhow::Result<Command> {
+pub fn logged_command(program: &Path, log: &Path) -> anyhow::Result<Command> {
     let out = std::fs::File::options().create(true).append(true).open(log);
     let out = out.with_context(|| format!("{} cannot be written", log.display()))?;
     let err = out.try_clone().context("a file handle cannot be duplicated")?;
     let mut command = Command::new(program);
     command.stdin(Stdio::null()).stdout(out).stderr(err);
     // Ctrl-C in the terminal is for the demo, which then stops its processes in order.
-    become_user(&mut command, user).process_group(0);
+    command.process_group(0);
     Ok(command)
 }
 

@@ -50,8 +50,7 @@ impl Supervisor {
     /// # Errors
     /// One agent did not start. The others are killed again.
     pub fn start(layout: &ClusterLayout) -> anyhow::Result<Self> {
-        let launcher =
-            AgentLauncher { program: layout.program.clone(), run_as: layout.run_as.clone() };
+        let launcher = AgentLauncher { program: layout.program.clone() };
         let mut supervisor = Self { agents: Vec::new(), launcher };
         for node in &layout.nodes {
             match supervisor.launcher.spawn(node) {
@@ -178,12 +177,11 @@ impl SupervisedAgent {
 #[derive(Debug)]
 struct AgentLauncher {
     program: std::path::PathBuf,
-    run_as: Option<crate::cli::demo::program::RunAs>,
 }
 
 impl AgentLauncher {
     fn spawn(&self, node: &NodePlan) -> anyhow::Result<Child> {
-        logged_command(&self.program, &node.log(), self.run_as.as_ref())?
+        logged_command(&self.program, &node.log())?
             .arg(node.file())
             .current_dir(&node.dir)
             .spawn()

@@ -19,7 +19,6 @@ use openssl::x509::extension::{
 };
 use openssl::x509::{X509, X509Builder, X509Name};
 use std::net::IpAddr;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 /// The days for which a node's certificate is valid.
@@ -106,15 +105,9 @@ impl Authority {
     ///
     /// # Errors
     /// One line that names the file.
-    pub fn write_certificate(&self, file: &Path) -> anyhow::Result<()> {
-        configuration_file::write(
-            file,
-            &String::from_utf8(self.certificate.to_pem()?)?,
-            true,
-            None,
-        )?;
-        std::fs::set_permissions(file, PermissionsExt::from_mode(0o644))
-            .with_context(|| file.display().to_string())
+    pub fn write_certificate(&self, file: &Path, owner: Option<(u32, u32)>) -> anyhow::Result<()> {
+        let text = String::from_utf8(self.certificate.to_pem()?)?;
+        configuration_file::write_with_mode(file, &text, true, owner, 0o644)
     }
 }
 

@@ -193,9 +193,13 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
             };
             (prepared.with_context(|| data[1].display().to_string()))
                 .and_then(|()| permit())
-                .inspect_err(|_| drop(std::fs::remove_file(&file)))
+                .inspect_err(|_| configuration_file::remove(&file))
         });
-    written.inspect_err(|_| certificates.for_each(|path| drop(std::fs::remove_file(path))))?;
+    written.inspect_err(|_| certificates.for_each(|path| configuration_file::remove(path)))?;
+    if let Some((_, group)) = owner.filter(|_| file.parent() == Some(Path::new(SYSTEM_FILES))) {
+        configuration_file::share_directory(Path::new(SYSTEM_FILES), group)
+            .context("the files are written, but the agent will not be able to replace them")?;
+    }
     if args.file.is_none() && user.is_some() {
         require_mounts(&plan, &data);
     }
@@ -263,7 +267,7 @@ fn write_certificates(
     owner: Option<(u32, u32)>,
 ) -> anyhow::Result<()> {
     let authority = Authority::derive(secret, &plan.cluster)?;
-    authority.write_certificate(&files.authority)?;
+    authority.write_certificate(&files.authority, owner)?;
     authority.write_node_file(
         &files.node,
         std::slice::from_ref(&plan.address),

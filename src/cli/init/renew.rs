@@ -7,8 +7,8 @@ use anyhow::{Context, bail, ensure};
 use hathi_config::DcsSection;
 use hathi_dcs::Deadline;
 use hathi_rest::client::HttpClient;
-use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use rustix::fs::{Access, access};
+use std::path::{Path, PathBuf};
 
 const RELOAD_TIMEOUT_MS: u64 = 10_000;
 
@@ -16,7 +16,7 @@ const RELOAD_TIMEOUT_MS: u64 = 10_000;
 pub struct RenewArgs {
     /// The file that `hathi init` wrote on this node
     #[arg(value_name = "FILE")]
-    config: PathBuf,
+    pub config: PathBuf,
     /// Further names or addresses under which clients reach this node, such as a balancer's [default: those of the old
     /// certificate]
     #[arg(long, value_name = "HOST,...", value_delimiter = ',', value_parser = parse_host)]
@@ -80,18 +80,34 @@ pub fn run(args: &RenewArgs) -> anyhow::Result<()> {
     );
     let mut seen = std::collections::HashSet::new();
     hosts.retain(|host| seen.insert(host.clone()));
-    // PostgreSQL takes a key of its own user only.
-    let owner = file.metadata().or_else(|_| args.config.metadata())?;
+    check_replaceable(file)?;
     if !cafile.exists() {
-        authority.write_certificate(cafile)?;
+        authority.write_certificate(cafile, None)?;
     }
-    authority.write_node_file(file, &hosts, args.days, Some((owner.uid(), owner.gid())))?;
+    authority.write_node_file(file, &hosts, args.days, None)?;
     println!("Wrote {}, for {}, valid for {} days.", file.display(), hosts.join(", "), args.days);
     match request_reload(&local) {
         Ok(()) => println!("The agent and PostgreSQL are reloading."),
         Err(why) => println!(
             "The agent was not told ({why}). It uses the certificate after its next reload: systemctl reload hathi@{cluster}"
         ),
+    }
+    Ok(())
+}
+
+/// Checks that this user may put a new file in the place of this one. (PKG-103)
+fn check_replaceable(file: &Path) -> anyhow::Result<()> {
+    let file = std::path::absolute(file)?;
+    let directory = file.ancestors().skip(1).find(|path| path.exists()).unwrap_or(Path::new("/"));
+    if let Err(why) = access(directory, Access::WRITE_OK | Access::EXEC_OK) {
+        let user = hathi_process::owner::User::by_id(rustix::process::geteuid().as_raw());
+        bail!(
+            "{0}: the user {1} cannot write there ({why}), so the certificate stays as it is; move the certificate and change \
+             its path in the file, or if the directory is hathi's alone, run as root: chgrp {2} {0} && chmod 1775 {0}",
+            directory.display(),
+            user.name,
+            user.gid
+        );
     }
     Ok(())
 }

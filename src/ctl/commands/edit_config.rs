@@ -38,10 +38,10 @@ pub struct EditConfigArguments {
     pg: Vec<String>,
     /// Merge this YAML file into the configuration; - for standard input
     #[arg(long, value_name = "FILE")]
-    apply: Option<String>,
+    pub(super) apply: Option<String>,
     /// Replace the configuration by this YAML file; - for standard input
     #[arg(long, value_name = "FILE")]
-    replace: Option<String>,
+    pub(super) replace: Option<String>,
     /// Do not ask for confirmation
     #[arg(long)]
     force: bool,

@@ -26,8 +26,10 @@ mod upgrade;
 mod version;
 mod wait;
 
+use crate::CtlFiles;
 use crate::connection::Context;
 use crate::outcome::{CtlError, Outcome};
+use std::path::PathBuf;
 
 /// Every command of `hathi ctl`.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -94,6 +96,33 @@ pub enum CtlCommand {
 }
 
 impl CtlCommand {
+    /// Lists the files that the arguments name; `None` if the command needs no configuration.
+    pub fn files(&self) -> Option<CtlFiles> {
+        let mut files = CtlFiles::default();
+        match self {
+            Self::Completions(_) | Self::ManPages(_) => return None,
+            Self::Doctor(_) => files.runs_postgres = true,
+            Self::EditConfig(arguments) => {
+                files.runs_postgres = true;
+                files
+                    .inputs
+                    .extend(arguments.apply.iter().chain(&arguments.replace).map(PathBuf::from));
+            }
+            Self::Query(arguments) => files.inputs.extend(arguments.file.clone()),
+            Self::Dcs(dcs::DcsCommand::Restore(arguments)) => {
+                files.inputs.push(arguments.file.clone())
+            }
+            Self::Dcs(dcs::DcsCommand::Move(arguments)) => {
+                files.second_configuration =
+                    Some(&arguments.to).filter(|to| !to.contains("://")).map(PathBuf::from);
+            }
+            // A file that is not listed here is read with the rights of the command's user.
+            _ => {}
+        }
+        files.inputs.retain(|file| file.as_os_str() != "-");
+        Some(files)
+    }
+
     /// Runs the command.
     ///
     /// # Errors

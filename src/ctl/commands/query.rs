@@ -36,7 +36,7 @@ pub struct QueryArguments {
     format: Format,
     /// Read the SQL from this file
     #[arg(short = 'f', long, value_name = "FILE")]
-    file: Option<std::path::PathBuf>,
+    pub(super) file: Option<std::path::PathBuf>,
     /// The SQL
     #[arg(short = 'c', long, value_name = "SQL")]
     command: Option<String>,
@@ -126,7 +126,7 @@ async fn read_sql(arguments: &QueryArguments) -> Result<String, CtlError> {
     // stdin may keep the thread waiting, but not Ctrl-C.
     let read = tokio::task::spawn_blocking(move || match file.as_path() == Path::new("-") {
         true => std::io::read_to_string(std::io::stdin()),
-        false => std::fs::read_to_string(&file),
+        false => hathi_process::owner::read_to_string(&file),
     });
     let read = read.await.unwrap_or_else(|why| Err(std::io::Error::other(why)));
     read.map_err(|why| {

@@ -16,6 +16,9 @@ use hathi_config::{self as config, CtlConfig, DcsSection, DcsUrl, Environment};
 use hathi_dcs::{
     ClusterView, Dcs, DcsError, Deadline, Expect, Freshness, Scope, ServerStatus, Stored, Timing,
 };
+use hathi_process::owner;
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -53,7 +56,7 @@ impl<'a> Context<'a> {
     /// Reads the configuration. Nothing is connected yet.
     ///
     /// # Errors
-    /// A named file that is missing, a wrong URL, a wrong section of the DCS.
+    /// A wrong URL, or a wrong section of the DCS.
     pub fn new(
         console: &'a Console,
         options: &GlobalOptions,
@@ -64,7 +67,7 @@ impl<'a> Context<'a> {
             .collect();
         let url = options.dcs_url.as_deref().filter(|url| !url.is_empty());
         let url = url.map(DcsUrl::parse).transpose().map_err(CtlError::refused)?;
-        let file = find_config_file(options)?;
+        let file = options.config_file.clone();
         let mut config = config::load_ctl(
             file.as_deref(),
             &environment,
@@ -186,30 +189,35 @@ impl<'a> Context<'a> {
     }
 }
 
-/// Returns the file to read: the named one, the user's own, or the only one of a node. (CTL-010, CTL-011, CTL-578)
-fn find_config_file(options: &GlobalOptions) -> Result<Option<PathBuf>, CtlError> {
-    if let Some(file) = options.config_file.as_ref().filter(|file| !file.as_os_str().is_empty()) {
-        return match std::fs::metadata(file).and_then(|meta| {
-            // A directory is read file by file later.
-            if meta.is_dir() { Ok(()) } else { std::fs::File::open(file).map(|_| ()) }
-        }) {
-            Ok(()) => Ok(Some(file.clone())),
-            Err(_) => Err(CtlError::refused(format!(
-                "Provided config file {} not existing or no read rights. Check the -c/--config-file parameter",
-                file.display()
-            ))),
-        };
+/// Checks that the named file exists, and that the operator may read it. (CTL-011)
+///
+/// # Errors
+/// The line of `patronictl`.
+pub fn check_config_file(options: &GlobalOptions) -> Result<(), CtlError> {
+    let Some(file) = &options.config_file else { return Ok(()) };
+    match access(owner::resolve(file), Access::READ_OK) {
+        Ok(()) => Ok(()),
+        // The operator is root, who has read the file or was told why not.
+        Err(Errno::ACCESS) if owner::assumed_user().is_some() => Ok(()),
+        Err(_) => Err(CtlError::refused(format!(
+            "Provided config file {} not existing or no read rights. Check the -c/--config-file parameter",
+            file.display()
+        ))),
     }
+}
+
+/// Returns the file to read if none is named: the user's own, or the only one of a node. Opens neither. (CTL-010, CTL-578)
+pub fn default_file(options: &GlobalOptions) -> Option<PathBuf> {
     let home =
         std::env::var_os("XDG_CONFIG_HOME").filter(|home| !home.is_empty()).map(PathBuf::from);
     let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".config")));
     let file = home.map(|home| home.join("patroni").join("patronictl.yaml"));
     let names_cluster = options.dcs_url.iter().chain(&options.api_url).any(|url| !url.is_empty());
     let of_node = || match node_files(Path::new(NODE_FILES)).as_slice() {
-        [only] if !names_cluster && std::fs::File::open(only).is_ok() => Some(only.clone()),
+        [only] if !names_cluster && access(only, Access::READ_OK).is_ok() => Some(only.clone()),
         _ => None,
     };
-    Ok(file.filter(|file| file.exists()).or_else(of_node))
+    file.filter(|file| file.exists()).or_else(of_node)
 }
 
 /// Lists the files of nodes in a directory. The package's example and the router's file are none.

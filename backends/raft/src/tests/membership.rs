@@ -305,7 +305,7 @@ async fn the_first_member_loses_its_disk() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_permission_to_begin_is_lost_with_the_disk() {
     let mut group = Group::of(1, 0).await;
-    crate::prepare_first_member(&group.dir.path().join("n0"), None).expect("a directory");
+    crate::prepare_first_member(&group.dir.path().join("n0")).expect("a directory");
     group.start_member(0, |config| config.is_existing_store = true);
     (0..2).for_each(|_| group.join(0, |config| config.is_existing_store = true));
     group.await_voters(0, &[0, 1, 2]).await;

@@ -90,7 +90,7 @@ pub fn print_token(context: &Context<'_>, arguments: &TokenArguments) -> Result<
     let text = context
         .config_file
         .as_ref()
-        .and_then(|file| std::fs::read_to_string(file).ok())
+        .and_then(|file| hathi_process::owner::read_to_string(file).ok())
         .unwrap_or_default();
     let secret = hathi_config::cluster_secret(&text).ok_or_else(|| {
         CtlError::refused(

@@ -15,6 +15,7 @@ use crate::model::dynamic_settings::is_paused;
 use crate::outcome::{CtlError, Outcome};
 use hathi_config::{CtlConfig, DcsSection, DcsUrl, Environment};
 use hathi_dcs::{ClusterView, Expect, Freshness, MemberName, Status};
+use hathi_process::owner;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -26,8 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 pub struct MoveArguments {
     /// The new DCS: a URL such as etcd3://host:2379, or a file with its section
     #[arg(long, value_name = "URL|FILE")]
-    to: String,
-    /// File for the progress, with which the command goes on after an interruption [default: hathi-CLUSTER.move]
+    pub to: String,
+    /// File for the progress, with which the command goes on after an interruption [default: hathi-CLUSTER.move; for root in the home directory of the configuration's owner]
     #[arg(long, value_name = "FILE")]
     progress_file: Option<PathBuf>,
     /// Do not ask
@@ -59,10 +60,10 @@ pub async fn run(
     let target_name =
         format!("{} at {} in /{}", section.name(), servers.join(", "), namespace.trim_matches('/'));
     let is_embedded = matches!(section, DcsSection::Raft(_));
-    let file = arguments
-        .progress_file
-        .clone()
-        .unwrap_or_else(|| format!("hathi-{}.move", source.name).into());
+    // Root's working directory is seldom one in which the new user may write. (CTL-702)
+    let directory = owner::assumed_user().map(|user| user.home.clone()).unwrap_or_default();
+    let default = || directory.join(format!("hathi-{}.move", source.name));
+    let file = arguments.progress_file.as_deref().map_or_else(default, owner::resolve);
 
     let mut progress: Progress = if file.exists() {
         read_file(&file, "dcs move")?
@@ -165,7 +166,7 @@ pub async fn run(
         write_file(&file, &progress)?;
     }
     set_pause(&target, progress.was_paused).await?;
-    std::fs::remove_file(&file)
+    owner::act_as_owner_of(&file, || std::fs::remove_file(&file))
         .map_err(|why| CtlError::refused(format!("{}: {why}", file.display())))?;
     let state = if progress.was_paused { "is still paused" } else { "is resumed" };
     console.print_line(format!("{} has moved to {target_name}, and {state}.", source.name));

@@ -4,6 +4,7 @@ use super::confirm;
 use crate::connection::{Cluster, Context, dcs_error};
 use crate::outcome::{CtlError, Outcome};
 use hathi_dcs::{ClusterView, Expect, History, timestamp};
+use hathi_process::owner;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -13,7 +14,7 @@ use std::path::{Path, PathBuf};
 /// `dcs save`
 #[derive(Clone, Debug, clap::Args)]
 pub struct SaveArguments {
-    /// File to write; only its owner can read it
+    /// File to write, which only its owner can read; - for standard output
     file: PathBuf,
 }
 
@@ -21,7 +22,7 @@ pub struct SaveArguments {
 #[derive(Clone, Debug, clap::Args)]
 pub struct RestoreArguments {
     /// File from `dcs save`
-    file: PathBuf,
+    pub file: PathBuf,
     /// Do not ask
     #[arg(long)]
     force: bool,
@@ -97,20 +98,24 @@ impl Snapshot {
 /// Replaces a file as a whole. Its mode is 0600, because `/config` may contain secrets.
 pub(super) fn write_file(file: &Path, content: &impl Serialize) -> Result<(), CtlError> {
     let write = || -> std::io::Result<()> {
-        let file = std::path::absolute(file)?;
-        let mut new = tempfile::NamedTempFile::new_in(file.parent().unwrap_or(&file))?;
-        writeln!(new, "{}", serde_json::to_string_pretty(content)?)?;
-        new.as_file().sync_all()?;
-        Ok(new.persist(file).map(drop)?)
+        let text = serde_json::to_string_pretty(content)?;
+        let file = std::path::absolute(owner::resolve(file))?;
+        let directory = file.parent().unwrap_or(&file);
+        owner::act_as_owner_of(directory, || {
+            // The error of this step would name the temporary file.
+            let mut new = tempfile::NamedTempFile::new_in(directory).map_err(|why| why.kind())?;
+            writeln!(new, "{text}")?;
+            new.as_file().sync_all()?;
+            Ok(new.persist(&file).map(drop)?)
+        })
     };
-    write().map_err(|why| {
-        CtlError::refused(format!("{}: cannot be written: {}", file.display(), why.kind()))
-    })
+    write()
+        .map_err(|why| CtlError::refused(format!("{}: cannot be written: {why}", file.display())))
 }
 
 pub(super) fn read_file<T: DeserializeOwned>(file: &Path, command: &str) -> Result<T, CtlError> {
-    let bytes = std::fs::read(file)
-        .map_err(|why| CtlError::refused(format!("{}: {why}", file.display())))?;
+    let bytes =
+        owner::read(file).map_err(|why| CtlError::refused(format!("{}: {why}", file.display())))?;
     serde_json::from_slice(&bytes).map_err(|why| {
         CtlError::refused(format!("{}: is not a file from `{command}`: {why}", file.display()))
     })
@@ -121,7 +126,13 @@ pub async fn save(
     cluster: &Cluster,
     arguments: &SaveArguments,
 ) -> Result<Outcome, CtlError> {
-    let file = &arguments.file;
+    if arguments.file.as_os_str() == "-" {
+        let snapshot = Snapshot::of(cluster, &cluster.load_view().await?)?;
+        let text = serde_json::to_string_pretty(&snapshot);
+        context.console.print_line(text.map_err(|why| CtlError::refused(why.to_string()))?);
+        return Ok(Outcome::Done);
+    }
+    let file = &owner::resolve(&arguments.file);
     if file.exists() {
         // A slip must not cost a node's configuration.
         read_file::<Snapshot>(file, "dcs save")

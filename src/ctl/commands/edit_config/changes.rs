@@ -46,7 +46,7 @@ async fn read_document(option: &str, file: &str) -> Result<Map<String, Value>, C
     // stdin may keep the thread waiting, but not Ctrl-C.
     let text = tokio::task::spawn_blocking(move || match path.as_str() {
         "-" => std::io::read_to_string(std::io::stdin()),
-        path => std::fs::read_to_string(Path::new(path)),
+        path => hathi_process::owner::read_to_string(Path::new(path)),
     });
     let text = text.await.unwrap_or_else(|why| Err(std::io::Error::other(why)));
     let text = text.map_err(|why| CtlError::refused(format!("{option} {name}: {why}")))?;

@@ -1,6 +1,7 @@
 //! Executes the tutorial and the how-to pages on clusters from `hathi init`, and compares the output that they show.
 //! The faults and corner cases of each feature have tests of their own.
 
+mod as_root;
 mod machines;
 mod set_up;
 
@@ -163,7 +164,9 @@ async fn tls_failover_and_the_store() {
     let mut page = Runbook::open("change-store.md");
     let [begin] = steps(&mut page, "1. Start the move");
     let second_terminal = async {
-        machines.shows(1, "tr -d ' ' <hathi-main.move", "\"is_copied\":true").await;
+        machines
+            .shows(1, "tr -d ' ' </var/lib/postgresql/hathi-main.move", "\"is_copied\":true")
+            .await;
         for n in ALL {
             machines.edit(n, "raft: null").await;
             machines.edit_and_follow(&mut page, "2. Switch each node to the new store", &[n]).await;

@@ -1,0 +1,176 @@
+//! The one place where a command that root has started becomes the owner of its configuration. `main` calls it before
+//! the command runs, reads or writes anything that the configuration names. (CFG-700 … CFG-706)
+
+use super::{CliCommand, environment};
+use anyhow::{Context, bail};
+use hathi_config::{Environment, NamedPaths};
+use hathi_ctl::CtlArguments;
+use hathi_process::owner::{self, User};
+use hathi_route::settings::PgbouncerSettings;
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
+use rustix::process::{DumpableBehavior, set_dumpable_behavior};
+use std::path::{Path, PathBuf};
+
+/// What a command does with its configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    /// It is a service, or a part of one. It writes files, and reads the configuration again later.
+    Serve,
+    /// It runs PostgreSQL's programs.
+    Check,
+    /// It sends requests at most.
+    Ask,
+}
+
+/// The files of one command.
+#[derive(Debug)]
+pub struct CommandFiles {
+    purpose: Purpose,
+    /// A file or a directory. `None`: the environment alone.
+    configuration: Option<PathBuf>,
+    /// The configuration of another DCS. It counts among the other paths, and so do its files of secrets.
+    second_configuration: Option<PathBuf>,
+    /// Further paths on which the command acts. They choose the user if the configuration does not.
+    others: Vec<PathBuf>,
+    /// Files of the operator, which the new user need not be able to read.
+    inputs: Vec<PathBuf>,
+}
+
+impl CommandFiles {
+    fn new(purpose: Purpose, configuration: Option<&Path>) -> Self {
+        let configuration = configuration.map(Path::to_owned);
+        Self {
+            purpose,
+            configuration,
+            second_configuration: None,
+            others: Vec::new(),
+            inputs: Vec::new(),
+        }
+    }
+
+    /// Lists the files of a command, or without one of the agent with the file `of_agent`. `None`: the command has no
+    /// configuration. The default file of `hathi ctl` must have been found.
+    pub fn of(command: Option<&CliCommand>, of_agent: Option<&Path>) -> Option<Self> {
+        use Purpose::{Ask, Check, Serve};
+        let Some(command) = command else { return Some(Self::new(Serve, of_agent)) };
+        Some(match command {
+            CliCommand::Ctl(arguments) => return Self::of_ctl(arguments),
+            CliCommand::ValidateConfig(args) => Self::new(Check, args.config.as_deref()),
+            CliCommand::RenewCertificate(args) => Self::new(Serve, Some(&args.config)),
+            CliCommand::Fence(args) => Self::new(Serve, args.config.as_deref()),
+            CliCommand::Witness(args) => {
+                Self::new(if args.check { Ask } else { Serve }, args.config.as_deref())
+            }
+            CliCommand::Replay(args) if args.file.as_os_str() == "-" => return None,
+            CliCommand::Replay(args) => Self::new(Ask, Some(&args.file)),
+            CliCommand::Route(args) => {
+                let source = Path::new(&args.source);
+                match args.config {
+                    None => Self {
+                        others: vec![PgbouncerSettings::default().databases_file],
+                        ..Self::new(Serve, Some(source))
+                    },
+                    Some(_) if source.is_file() => Self::new(Ask, Some(source)),
+                    // It is an address, unless somebody creates a file of that name meanwhile.
+                    Some(_) => Self { others: vec![source.to_owned()], ..Self::new(Ask, None) },
+                }
+            }
+            // These make a configuration. The demo becomes its own user, and the others write each file
+            // as the owner of its directory. (PKG-101)
+            CliCommand::Init(_)
+            | CliCommand::GenerateConfig(_)
+            | CliCommand::GenerateSampleConfig(_)
+            | CliCommand::Demo(_) => return None,
+        })
+    }
+
+    fn of_ctl(arguments: &CtlArguments) -> Option<Self> {
+        let files = arguments.files()?;
+        let purpose = if files.runs_postgres { Purpose::Check } else { Purpose::Ask };
+        Some(Self {
+            second_configuration: files.second_configuration,
+            inputs: files.inputs,
+            ..Self::new(purpose, files.configuration.as_deref())
+        })
+    }
+
+    /// Becomes the user who can change the configuration. If only root can, becomes the user who can change what it
+    /// names. Does nothing unless this process is root's.
+    ///
+    /// # Errors
+    /// One line for the operator. The command must not run then.
+    ///
+    /// # Safety
+    /// The process has only one thread.
+    pub unsafe fn become_owner(&self) -> anyhow::Result<()> {
+        if !owner::is_root() {
+            return Ok(());
+        }
+        let path = self.configuration.as_deref();
+        let of_file = match path {
+            Some(path) => {
+                owner::owner_of(&parts_of(path)).with_context(|| path.display().to_string())?
+            }
+            None => None,
+        };
+        // Root may check a file that is not in its place yet. A service has to read its file again. (CFG-703)
+        let is_read_ahead = of_file.is_none()
+            && self.purpose != Purpose::Serve
+            && path.is_some_and(|path| !path.is_dir());
+        path.into_iter().filter(|_| is_read_ahead).for_each(owner::read_ahead);
+        self.second_configuration.iter().for_each(|file| owner::read_ahead(file));
+        let Some(user) = of_file.or_else(|| self.owner_of_named_paths()) else { return Ok(()) };
+        self.inputs.iter().for_each(|input| owner::read_ahead(input));
+        let name = user.name.clone();
+        // SAFETY: the caller has only one thread.
+        unsafe { owner::become_user(user) }.with_context(|| {
+            format!("root cannot become the user {name}, who can change the configuration or what it names; run this command as that user")
+        })?;
+        if self.purpose == Purpose::Serve {
+            // The guard is started through the agent's entry in /proc.
+            set_dumpable_behavior(DumpableBehavior::Dumpable).context("prctl")?;
+        }
+        if let Some(path) = path.filter(|_| !is_read_ahead).map(owner::resolve)
+            && access(&path, Access::READ_OK) == Err(Errno::ACCESS)
+        {
+            bail!(
+                "{}: the user {name} may not read it, and root acts as that user, who can change its directory or what it names; \
+                 give the file to {name}, in a directory that this user may enter",
+                path.display()
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the user for a configuration that only root can change. (CFG-702)
+    fn owner_of_named_paths(&self) -> Option<User> {
+        let NamedPaths { postgres, read, written } =
+            hathi_config::named_paths(self.configuration.as_deref(), &environment());
+        let written = written.iter().filter(|_| self.purpose == Purpose::Serve);
+        let second = self.second_configuration.iter().flat_map(|file| {
+            let secrets = hathi_config::named_paths(Some(file), &Environment::new()).read;
+            [file.clone()].into_iter().chain(secrets)
+        });
+        let others: Vec<PathBuf> = second.chain(self.others.iter().cloned()).collect();
+        // Where several users can write, one of them must not choose which other one root becomes.
+        let owner_of = |path: &PathBuf| {
+            owner::owner_of(&[path]).unwrap_or_else(|_| Some(User::postgres_or_nobody()))
+        };
+        let user = postgres.iter().chain(written).chain(&read).chain(&others).find_map(owner_of);
+        // The dynamic configuration can name programs, too.
+        user.or_else(|| {
+            (self.purpose == Purpose::Check && !postgres.is_empty()).then(User::postgres_or_nobody)
+        })
+    }
+}
+
+/// Lists the paths that make up a configuration. Those of a directory include one for the files that could be added.
+fn parts_of(path: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = std::fs::read_dir(path) else { return vec![path.to_owned()] };
+    let files = entries
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|file| hathi_config::has_yaml_extension(file));
+    [path.to_owned(), path.join("*.yml")].into_iter().chain(files).collect()
+}
