@@ -25,7 +25,7 @@ impl NodeFile {
     /// # Errors
     /// It cannot be read, or has no valid secret.
     pub fn read(path: &Path) -> Result<Self, SecretError> {
-        let text = std::fs::read_to_string(path).map_err(|why| SecretError::in_file(path, why))?;
+        let text = hathi_process::owner::read_to_string(path).map_err(|why| SecretError::in_file(path, why))?;
         Self::parse(path, text)
     }
 

@@ -1,17 +1,20 @@
 //! `hathi init --join ADDRESS`: makes the file of a new node from that of a running member. (PKG-049, PKG-051)
 
 use super::plan::{self, EMBEDDED, NodePlan, TlsFiles, with_port};
-use super::secret::ClusterSecret;
 use super::{InitArgs, SYSTEM_FILES, questions};
 use crate::cli::configuration_file;
 use crate::cli::demo::program;
 use anyhow::{Context, bail, ensure};
 use hathi_config::Address;
-use hathi_ctl::console::Console;
-use hathi_dcs::StoreRecord;
+use hathi_ctl::console::{Console, escape_controls};
+use hathi_dcs::{Deadline, StoreServer};
+use hathi_secret::channel::{self, CallError, Request, Response};
+use hathi_secret::{ClusterSecret, NodeFile};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
+/// Time limit in milliseconds for the answer of a member.
+const ANSWER_LIMIT_MS: u64 = 10_000;
 /// The directory that `hathi-witness@.service` makes for each cluster.
 const WITNESS_DATA: &str = "/var/lib/hathi-witness";
 
@@ -48,7 +51,10 @@ const FOREIGN_SETTINGS: [(&str, &str); 11] = [
 /// What a running member has told.
 pub struct Invitation {
     document: Value,
-    store: StoreRecord,
+    /// The servers of the embedded store; with another store, the members with the addresses of their REST APIs.
+    nodes: Vec<StoreServer>,
+    shared_hosts: Vec<String>,
+    chain: String,
     pub secret: ClusterSecret,
     cluster: String,
     /// Its host, as the operator named it.
@@ -58,9 +64,9 @@ pub struct Invitation {
 impl Invitation {
     /// Asks for the secret or a token, and then asks the member.
     pub async fn fetch(member: &str, args: &InitArgs) -> anyhow::Result<Self> {
-        let address = Address::parse(member, Some(args.raft_port)).with_context(|| {
+        let address = Address::parse(member, Some(args.api_port)).with_context(|| {
             format!(
-                "--join: {member:?} is not an address of a member, such as 10.0.0.1 or db1:2222"
+                "--join: {member:?} is not an address of a member, such as 10.0.0.1 or db1:8008"
             )
         })?;
         let options = [
@@ -77,17 +83,33 @@ impl Invitation {
             "--join {member}: the name of the cluster, its nodes, its store, TLS, the clients and fast failover come from that member; leave out those options"
         );
         let credential = questions::secret("Secret of the cluster, or a token").await?;
-        let answer = hathi_stores::fetch_invitation(&address.to_string(), &credential)
-            .await
-            .map_err(anyhow::Error::msg)?;
-        let document = hathi_config::parse_yaml(member, &answer.configuration)
-            .map_err(|why| anyhow::Error::msg(why.to_string()))?;
-        let cluster = questions::parse_cluster(&hathi_config::python_text(&document["scope"]))?;
-        let secret = ClusterSecret::parse(
-            hathi_config::cluster_secret(&answer.configuration).unwrap_or_default(),
-            &cluster,
-        )?;
-        Ok(Self { document, store: answer.store, secret, cluster, host: address.host })
+        let by = Deadline::in_ms(ANSWER_LIMIT_MS);
+        let answer = match channel::call(&address, &[credential], &Request::Invite, by).await {
+            Ok(Response::Invitation(answer)) => answer,
+            Ok(Response::Refused(why)) => bail!("{address}: {}", escape_controls(&why)),
+            Ok(_) => bail!("{address}: an unexpected answer; use the same version of hathi on both machines"),
+            Err(why @ CallError::NotAccepted) => bail!(
+                "{address}: {why}; the secret is written after `# secret:` in that node's file, and `hathi ctl dcs token` \
+                 makes a new token"
+            ),
+            Err(why) => bail!("{address}: {why}; name the REST API of a member that runs, and is no witness"),
+        };
+        let file = NodeFile::parse(Path::new(member), answer.configuration)?;
+        let cluster = questions::parse_cluster(&file.cluster)?;
+        let apis: Vec<_> = answer.members.iter().filter_map(|(_, api)| Address::parse(api, None)).collect();
+        let as_server = |(name, address)| StoreServer { name, address, ..StoreServer::default() };
+        let nodes = match answer.store {
+            Some(store) => store.servers,
+            None => answer.members.into_iter().map(as_server).collect(),
+        };
+        let shared_hosts = shared_hosts(&apis, &file.credentials()).await;
+        let NodeFile { document, secret, .. } = file;
+        Ok(Self { document, nodes, shared_hosts, chain: answer.chain, secret, cluster, host: address.host })
+    }
+
+    /// Returns the name of the store's section.
+    fn store(&self) -> &'static str {
+        hathi_config::ALL_STORES.iter().copied().find(|name| self.document.get(name).is_some()).unwrap_or(EMBEDDED)
     }
 
     fn text(&self, pointer: &str) -> Option<&str> {
@@ -120,11 +142,11 @@ impl Invitation {
     async fn identify(&self, args: &InitArgs) -> anyhow::Result<(String, String)> {
         let address = questions::own_address(args).await?;
         questions::check_same_network("--join", &self.host, &address)?;
-        let own = with_port(&address, args.raft_port);
-        let at_address = self.store.servers.iter().find(|server| server.address == own);
+        let own = with_port(&address, if self.store() == EMBEDDED { args.raft_port } else { args.api_port });
+        let at_address = self.nodes.iter().find(|server| server.address == own);
         let name = at_address.filter(|_| args.name.is_none()).map(|server| server.name.clone());
         let name = name.unwrap_or_else(|| questions::node_name(args, &address));
-        for server in &self.store.servers {
+        for server in &self.nodes {
             match (server.name == name, server.address == own, server.gone_since) {
                 (false, false, _) | (true, true, Some(_)) => {}
                 (_, _, None) => bail!(
@@ -158,7 +180,7 @@ impl Invitation {
             ));
         }
         let databases =
-            self.store.servers.iter().filter(|server| !server.is_witness && server.name != name);
+            self.nodes.iter().filter(|server| !server.is_witness && server.name != name);
         Ok(NodePlan {
             args,
             cluster: self.cluster.clone(),
@@ -168,7 +190,9 @@ impl Invitation {
             name,
             address,
             clients: Vec::new(),
-            store: EMBEDDED.to_owned(),
+            store: self.store().to_owned(),
+            shared_hosts: self.shared_hosts.clone(),
+            chain: self.chain.clone(),
             store_hosts: Vec::new(),
             bin_dir,
             directory,
@@ -181,8 +205,7 @@ impl Invitation {
     }
 
     fn partners(&self, own: &Value) -> Value {
-        self.store
-            .servers
+        self.nodes
             .iter()
             .map(|server| json!(server.address))
             .filter(|address| address != own)
@@ -229,6 +252,11 @@ impl Invitation {
 
     /// Writes the file of a witness, which gets the store's password and no other.
     pub async fn write_witness(&self, args: &InitArgs) -> anyhow::Result<()> {
+        ensure!(
+            self.store() == EMBEDDED,
+            "--witness: a witness votes in the built-in store, and this cluster has {}, which needs none",
+            self.store()
+        );
         let (address, name) = self.identify(args).await?;
         let password = self
             .text("/raft/password")
@@ -280,6 +308,22 @@ impl Invitation {
         console.print_line(format!("\nIts health check:\n  hathi witness --check {shown}"));
         Ok(())
     }
+}
+
+/// Returns the names in the members' certificates, other than their own addresses. (PKG-149)
+async fn shared_hosts(members: &[Address], credentials: &[String]) -> Vec<String> {
+    let by = Deadline::in_ms(ANSWER_LIMIT_MS);
+    let ask = |member| channel::call(member, credentials, &Request::ListHosts, by);
+    let mut hosts = std::collections::BTreeSet::new();
+    for (member, answer) in members.iter().zip(futures::future::join_all(members.iter().map(ask)).await) {
+        match answer {
+            Ok(Response::Names(names)) => hosts.extend(names),
+            _ => Console::default().print_notice(format!(
+                "warning: {member} has not told the names in its certificate; when it answers, run hathi ctl doctor"
+            )),
+        }
+    }
+    hosts.into_iter().filter(|host| members.iter().all(|member| member.host != *host)).collect()
 }
 
 fn replace_value(value: &mut Value, old: &str, new: &str) {

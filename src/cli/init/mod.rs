@@ -1,21 +1,18 @@
 //! `hathi init`: writes the configuration of one node of a new cluster, and prints the commands for the other nodes; or
 //! that of a node that joins a running cluster. (PKG-040 … PKG-051)
 
-mod certificates;
 mod join;
 mod plan;
 mod questions;
 pub mod renew;
-mod secret;
 mod take_over;
 
 use super::configuration_file;
 use super::demo::program::{self, RunAs};
 use anyhow::{Context, bail, ensure};
-use certificates::Authority;
 use hathi_ctl::console::Console;
 use plan::{NodePlan, TlsFiles};
-use secret::ClusterSecret;
+use hathi_secret::{Authority, ClusterSecret, DEFAULT_DAYS};
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -80,7 +77,7 @@ pub struct InitArgs {
     /// Port of the built-in store on each node
     #[arg(long, value_name = "PORT", default_value_t = plan::RAFT_PORT, value_parser = port())]
     raft_port: u16,
-    /// Join a running cluster through the member with this raft.self_addr, with the cluster's secret or a token from `hathi ctl dcs token`.
+    /// Join a running cluster through the REST API of this member, with the cluster's secret or a token from `hathi ctl dcs token`.
     /// Without a member: take part in the first start, with the first node's secret. Either is read from the terminal
     /// or the standard input
     #[arg(long, value_name = "MEMBER[:PORT]")]
@@ -232,16 +229,16 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
             };
             (prepared.with_context(|| data[1].display().to_string()))
                 .and_then(|()| permit())
-                .inspect_err(|_| drop(std::fs::remove_file(&file)))
+                .inspect_err(|_| configuration_file::remove(&file))
         });
-    written.inspect_err(|_| certificates.for_each(|path| drop(std::fs::remove_file(path))))?;
+    written.inspect_err(|_| certificates.for_each(|path| configuration_file::remove(path)))?;
     if args.file.is_none() && user.is_some() {
         require_mounts(&plan, &data);
     }
     finish(&plan, &secret, &file, user.as_ref(), &text, None)
 }
 
-/// Prints the next steps, and starts the service. `text` is what `file` contains. `joining_later`: the other nodes, if
+/// Lets the agent replace its files, prints the next steps, and starts the service. `text` is what `file` contains. `joining_later`: the other nodes, if
 /// this one has taken over a primary.
 fn finish(
     plan: &NodePlan<'_>,
@@ -251,6 +248,10 @@ fn finish(
     text: &str,
     joining_later: Option<&[String]>,
 ) -> anyhow::Result<()> {
+    if let Some(user) = user.filter(|_| file.parent() == Some(Path::new(SYSTEM_FILES))) {
+        configuration_file::share_directory(Path::new(SYSTEM_FILES), user.gid)
+            .context("the files are written, but the agent will not be able to replace them")?;
+    }
     show_next_steps(
         plan,
         secret,
@@ -322,13 +323,9 @@ fn write_certificates(
     owner: Option<(u32, u32)>,
 ) -> anyhow::Result<()> {
     let authority = Authority::derive(secret, &plan.cluster)?;
-    authority.write_certificate(&files.authority)?;
-    authority.write_node_file(
-        &files.node,
-        std::slice::from_ref(&plan.address),
-        certificates::DEFAULT_DAYS,
-        owner,
-    )
+    configuration_file::write_with_mode(&files.authority, &authority.certificate()?, true, owner, 0o644)?;
+    let hosts: Vec<_> = std::iter::once(&plan.address).chain(&plan.shared_hosts).cloned().collect();
+    configuration_file::write(&files.node, &authority.issue(&hosts, DEFAULT_DAYS, &plan.chain)?, true, owner)
 }
 
 /// Returns the parent of the data directory.
@@ -431,7 +428,7 @@ fn show_next_steps(
             authority.display()
         ));
     }
-    if plan.store != plan::EMBEDDED {
+    if plan.store != plan::EMBEDDED && !matches!(plan.args.join, Some(Some(_))) {
         console.print_notice(format!(
             "warning: add a login and TLS for {} to the file of each node",
             plan.store
@@ -441,7 +438,7 @@ fn show_next_steps(
         console.print_notice(format!(
             "warning: with two voters the built-in store stops when either one fails; when both run, add a third \
              machine, with or without --witness: hathi init --join {}",
-            plan::with_port(&plan.address, plan.args.raft_port)
+            plan::with_port(&plan.address, plan.args.api_port)
         ));
     }
     if !plan.starts_service {
@@ -454,8 +451,7 @@ fn show_next_steps(
         };
         console.print_line(format!("\nStart this node:\n  {start}"));
     }
-    if plan.store == plan::EMBEDDED
-        && plan.others.is_empty()
+    if plan.others.is_empty()
         && joining_later.is_none_or(<[_]>::is_empty)
     {
         console.print_line(format!("\nTo add a node later, run there:\n  {}", plan.join_command()));

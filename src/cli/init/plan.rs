@@ -39,6 +39,10 @@ pub struct NodePlan<'a> {
     /// The parent of the data directory.
     pub directory: PathBuf,
     pub has_tls: bool,
+    /// The names in the other nodes' certificates under which clients reach the cluster, such as a balancer's.
+    pub shared_hosts: Vec<String>,
+    /// See [`hathi_secret::NodeFile::chain`].
+    pub chain: String,
     pub has_fast_failover: bool,
     pub starts_service: bool,
 }
@@ -182,7 +186,7 @@ impl NodePlan<'_> {
     /// Returns the command with which another node joins through this one, when its agent runs. (PKG-121)
     pub fn join_command(&self) -> String {
         let start = if self.starts_service { " --start" } else { "" };
-        format!("hathi init --join {}{start}", with_port(&self.address, self.args.raft_port))
+        format!("hathi init --join {}{start}", with_port(&self.address, self.args.api_port))
     }
 
     /// Returns the command that makes `node` a member of the same cluster. It contains no secret. (PKG-043)

@@ -77,6 +77,8 @@ pub async fn plan<'a>(
         bin_dir,
         directory,
         has_tls,
+        shared_hosts: Vec::new(),
+        chain: String::new(),
         has_fast_failover,
         starts_service,
     })
@@ -280,7 +282,7 @@ fn is_network(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::secret::ClusterSecret;
+    use hathi_secret::ClusterSecret;
     use super::*;
     use clap::Parser;
 
@@ -305,6 +307,8 @@ mod tests {
             bin_dir: "/bin".into(),
             directory: "/data".into(),
             has_tls: false,
+            shared_hosts: Vec::new(),
+            chain: String::new(),
             has_fast_failover: has_fast_failover(&args, nodes).await?,
             starts_service: false,
         };

@@ -13,7 +13,6 @@ pub mod owner;
 pub mod settings;
 
 use super::plan::{EMBEDDED, NodePlan, TlsFiles};
-use super::secret::ClusterSecret;
 use super::{InitArgs, READ_ONLY_FOR_THE_SERVICE, SYSTEM_SOCKETS, SYSTEM_UNITS, questions};
 use crate::cli::configuration_file;
 use crate::cli::demo::program::RunAs;
@@ -22,6 +21,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use hathi_ctl::console::{Console, escape_controls};
 use hathi_postgres::RunningServer;
 use hathi_postgres::take_over::SAVED_SUFFIX;
+use hathi_secret::ClusterSecret;
 use owner::{Access, Step};
 use serde_json::Value;
 use std::io::IsTerminal;
@@ -147,7 +147,7 @@ impl Candidate {
         if text.is_none() {
             super::check_absent([&file.to_owned(), &plan.path(".raft")])?;
         }
-        text.map(|text| ClusterSecret::parse(&text, &plan.cluster)).transpose()
+        Ok(text.map(|text| ClusterSecret::parse(&text, &plan.cluster)).transpose()?)
     }
 
     /// Shows the changes, and makes them if the operator agrees. `new_file` is the text for a node without data. Returns
@@ -260,7 +260,7 @@ impl Candidate {
                 .and_then(|()| Step::Validate(text.to_owned()).run::<()>(user))
                 .and_then(|()| configuration_file::write(file, text, is_repeated, owner));
         if let Some(tls) = tls.filter(|_| written.is_err() && !is_repeated) {
-            let _ = [tls.node, tls.authority].map(std::fs::remove_file);
+            [tls.node, tls.authority].iter().for_each(|path| configuration_file::remove(path));
         }
         written
     }

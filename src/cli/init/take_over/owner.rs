@@ -14,7 +14,8 @@ use hathi_postgres::config::postgresql_conf::is_generated;
 use hathi_postgres::take_over::{self, FirstConfiguration};
 use hathi_process::PidFile;
 use hathi_process::directory_lock::DirectoryLock;
-use rustix::process::{Gid, Uid};
+use hathi_process::owner::{User, become_user};
+use hathi_secret::NodeFile;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -58,14 +59,6 @@ pub enum Step {
     Restart { server: Box<RunningServer>, new: FirstConfiguration, log: PathBuf },
 }
 
-/// A user with all its groups: that of the keys for TLS may be among them.
-#[derive(Serialize, Deserialize)]
-struct Identity {
-    uid: u32,
-    gid: u32,
-    groups: Vec<u32>,
-}
-
 impl Step {
     /// Runs the step as `user`, or else as the present user.
     ///
@@ -81,19 +74,14 @@ impl Step {
         mut command: Command,
         user: Option<&RunAs>,
     ) -> anyhow::Result<T> {
-        let mut identity = None;
-        if let Some(user) = user {
-            let groups = output_of("id", &["-G", &user.name])?;
-            let groups = groups.split_whitespace().filter_map(|id| id.parse().ok()).collect();
-            identity = Some(Identity { uid: user.uid, gid: user.gid, groups });
-            let entry = output_of("getent", &["passwd", &user.name])?;
+        if user.is_some() {
             let is_kept = |name: &str| ["LANG", "PGUSER", "PGPASSWORD"].contains(&name);
             command.env_clear().envs(environment().into_iter().filter(|(name, _)| is_kept(name)));
-            command.env("PATH", SERVICE_PATH).env("HOME", entry.split(':').nth(5).unwrap_or("/"));
+            command.env("PATH", SERVICE_PATH);
         }
         command.args(["init", "--take-over-step"]).current_dir("/");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let request = serde_json::to_vec(&(identity, self))?;
+        let request = serde_json::to_vec(&(user.map(|user| user.uid), self))?;
         let mut child = command.spawn().context("hathi cannot be started")?;
         // If this fails, the process has ended, and its status is reported below.
         let _ = child.stdin.take().map(|mut input| input.write_all(&request));
@@ -113,10 +101,8 @@ impl Step {
                 json!(take_over::has_user(&log_in(&access).await?, &replication, by).await?)
             }
             Self::EarlierSecret { file, data_dir } => {
-                let text = std::fs::read_to_string(file).unwrap_or_default();
-                let document = hathi_config::parse_yaml("", &text).unwrap_or_default();
-                let is_same = document["postgresql"]["data_dir"].as_str() == data_dir.to_str();
-                json!(hathi_config::cluster_secret(&text).filter(|_| is_same))
+                let is_same = |file: &NodeFile| file.document["postgresql"]["data_dir"].as_str() == data_dir.to_str();
+                json!(NodeFile::read(&file).ok().filter(is_same).map(|file| file.secret.text(&file.cluster)))
             }
             Self::Validate(configuration) => {
                 super::super::validate(&configuration, None)?;
@@ -150,26 +136,17 @@ impl Step {
 /// # Errors
 /// The request cannot be read, or the user cannot be changed.
 pub fn serve() -> anyhow::Result<()> {
-    let (identity, step): (Option<Identity>, Step) = serde_json::from_reader(std::io::stdin())?;
+    let (uid, step): (Option<u32>, Step) = serde_json::from_reader(std::io::stdin())?;
     // The programs of the server get no terminal of root's, and a terminal that closes interrupts no restart.
     rustix::process::setsid()?;
-    if let Some(Identity { uid, gid, groups }) = identity {
-        let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
-        let groups: Vec<Gid> = groups.into_iter().map(Gid::from_raw).collect();
-        rustix::thread::set_thread_groups(&groups)?;
-        rustix::thread::set_thread_res_gid(gid, gid, gid)?;
-        rustix::thread::set_thread_res_uid(uid, uid, uid)?;
+    if let Some(uid) = uid {
+        // SAFETY: `init` has started no thread yet.
+        unsafe { become_user(User::by_id(uid)) }?;
     }
     ensure!(!rustix::process::geteuid().is_root(), "this step does not run as root");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let answer = runtime.block_on(step.perform()).map_err(|why| format!("{why:#}"));
     Ok(writeln!(std::io::stdout(), "{}", serde_json::to_string(&answer)?)?)
-}
-
-fn output_of(program: &str, words: &[&str]) -> anyhow::Result<String> {
-    let output = Command::new(program).args(words).output().with_context(|| program.to_owned())?;
-    ensure!(output.status.success(), "{program} {}: {}", words.join(" "), output.status);
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Every user may create a file in /tmp, so only a lock of this user counts.
