@@ -347,6 +347,15 @@ impl Publish for Publisher {
         }
     }
 
+    fn report_copy(&self, origin: &str, is_done: bool) {
+        // Other tools search for these words of Patroni's.
+        if is_done {
+            tracing::info!(target: "hathi::cycle", "bootstrapped {origin}");
+        } else {
+            tracing::warn!(target: "hathi::cycle", "failed to bootstrap {origin}");
+        }
+    }
+
     fn keeps_decisions(&self) -> bool {
         true
     }

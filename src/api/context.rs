@@ -4,7 +4,7 @@ use crate::metrics::http_metrics::HttpMetrics;
 use crate::render::response_cache::ResponseCache;
 use crate::server::reloadable_config::ReloadableConfig;
 use std::sync::Arc;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// Large bodies that are read at the same time.
 const MAX_LARGE_BODIES: usize = 8;
@@ -33,12 +33,13 @@ pub struct ApiContext {
 /// Limits of what is in progress at the same time.
 #[derive(Debug)]
 pub struct ConcurrencyLimits {
+    /// These two are taken only behind the access checks.
     pub large_bodies: Semaphore,
     pub commands: Semaphore,
     /// Clients of `/events`.
-    pub listeners: Arc<Semaphore>,
+    pub listeners: Places,
     /// Clients of `/events?select=traffic`.
-    pub routers: Arc<Semaphore>,
+    pub routers: Places,
 }
 
 impl Default for ConcurrencyLimits {
@@ -46,8 +47,28 @@ impl Default for ConcurrencyLimits {
         Self {
             large_bodies: Semaphore::new(MAX_LARGE_BODIES),
             commands: Semaphore::new(MAX_COMMANDS),
-            listeners: Arc::new(Semaphore::new(MAX_LISTENERS)),
-            routers: Arc::new(Semaphore::new(MAX_ROUTERS)),
+            listeners: Places::new(MAX_LISTENERS),
+            routers: Places::new(MAX_ROUTERS),
         }
+    }
+}
+
+/// Places that need no login. The clients that pass the access checks have as many again, which no stranger can take.
+/// (REST-702)
+#[derive(Debug)]
+pub struct Places {
+    trusted: Arc<Semaphore>,
+    strangers: Arc<Semaphore>,
+}
+
+impl Places {
+    fn new(each: usize) -> Self {
+        Self { trusted: Arc::new(Semaphore::new(each)), strangers: Arc::new(Semaphore::new(each)) }
+    }
+
+    /// Takes a place until the result is dropped. `None`: all places for such a client are taken.
+    pub fn take(&self, is_trusted: bool) -> Option<OwnedSemaphorePermit> {
+        let places = if is_trusted { &self.trusted } else { &self.strangers };
+        Arc::clone(places).try_acquire_owned().ok()
     }
 }

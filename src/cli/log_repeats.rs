@@ -15,6 +15,10 @@ use tracing_subscriber::layer::{Context, Layer};
 const PERIOD: Duration = Duration::from_secs(60);
 /// The number of different texts that one place in the code may log in a period. Further ones are counted together.
 const MAX_TEXTS: usize = 60;
+/// The same number for the loggers whose name ends with [`STRANGERS`]. (REST-704, DCS-700)
+const MAX_TEXTS_OF_STRANGERS: usize = 8;
+/// The end of the name of each logger whose lines a client without credentials can cause, and vary.
+const STRANGERS: &str = "::strangers";
 /// The logger of the counts, which are not limited themselves.
 const TARGET: &str = "hathi::log";
 
@@ -37,11 +41,11 @@ struct Warnings {
 
 impl Warnings {
     /// Returns true if the line is to be logged now, and counts it otherwise.
-    fn admit(&mut self, place: &'static str, text: String, first: Entry, now: Instant) -> bool {
+    fn admit(&mut self, place: &'static str, max_texts: usize, text: String, first: Entry, now: Instant) -> bool {
         let entries = self.places.entry(place).or_default();
         entries.retain(|_, entry| entry.period_ends > now || entry.left_out.is_some());
         let key = Some(without_measurements(&text));
-        let entry = match entries.len() < MAX_TEXTS || entries.contains_key(&key) {
+        let entry = match entries.len() < max_texts || entries.contains_key(&key) {
             true => entries.entry(key).or_insert(first),
             false => entries.entry(None).or_insert(Entry { allowance: 0, ..first }),
         };
@@ -128,9 +132,10 @@ impl<S: Subscriber> Layer<S> for RepeatLimit {
         let now = Instant::now();
         let first =
             Entry { level, period_ends: now + PERIOD, allowance: self.burst, left_out: None };
+        let max_texts = if metadata.target().ends_with(STRANGERS) { MAX_TEXTS_OF_STRANGERS } else { MAX_TEXTS };
         let mut warnings = self.warnings.lock();
         // The name of an event is its file and line.
-        let is_admitted = warnings.admit(metadata.name(), text, first, now);
+        let is_admitted = warnings.admit(metadata.name(), max_texts, text, first, now);
         if !is_admitted && !warnings.is_reporter_running {
             let shared = Arc::clone(&self.warnings);
             let thread = std::thread::Builder::new().name("hathi-log-repeats".into());
@@ -178,7 +183,7 @@ mod tests {
             for (_, place, text) in events.iter().filter(|event| event.0 == second) {
                 let period_ends = now + PERIOD;
                 let first = Entry { level: Level::WARN, period_ends, allowance: 1, left_out: None };
-                if warnings.admit(place, text.clone(), first, now) {
+                if warnings.admit(place, MAX_TEXTS, text.clone(), first, now) {
                     log.push((second, text.clone()));
                 }
             }

@@ -495,6 +495,19 @@ mod tests {
         );
     }
 
+    /// Proves REST-704 and DCS-700 (the number of lines): a stranger who varies the text gets few of them.
+    #[test]
+    fn strangers_write_few_lines() {
+        let lines = logged(&LogSection::default(), || {
+            for n in 0..100 {
+                tracing::warn!(target: "hathi_api::strangers", "first CN={n}");
+                tracing::warn!(target: "hathi_raft::strangers", "second CN={n}");
+                tracing::warn!(target: "hathi_api::server", "third CN={n}");
+            }
+        });
+        assert_eq!(["first", "second", "third"].map(|word| lines.matches(word).count()), [8, 8, 60]);
+    }
+
     /// A line names its logger as `log.loggers` does, whichever crate wrote it.
     #[test]
     fn a_line_has_the_name_of_its_logger() {

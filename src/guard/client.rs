@@ -91,6 +91,12 @@ impl GuardClient {
 
     fn start_any(programs: Vec<Vec<OsString>>, data_dir: &Path) -> Result<Arc<Self>, GuardError> {
         let (state, agent_lock) = SharedState::open_as_agent(data_dir)?;
+        if !state.path().starts_with(crate::shared_state::SHM) {
+            tracing::info!(
+                "the guard uses {}, because /dev/shm could not be written",
+                state.path().display()
+            );
+        }
         state.set_agent(ProcessId::of(std::process::id().cast_signed()));
         let client = Arc::new(Self {
             state,

@@ -3,7 +3,7 @@
 use crate::volume;
 use hathi_dcs::Millis;
 use hathi_process::{ProcessId, private_file};
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{Access, FlockOperation, access, flock, statvfs};
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 use std::fs::{DirBuilder, File, Metadata};
 use std::hash::{BuildHasher, RandomState};
@@ -68,20 +68,46 @@ impl Drop for SharedState {
     }
 }
 
-/// Returns the path of a data directory's shared state. It is in memory, so that a hung disk delays neither
-/// side.
+/// The usual directory. It is in memory, so that a hung disk delays neither side.
+pub(crate) const SHM: &str = "/dev/shm";
+
+/// Returns the path of a data directory's shared state.
+pub fn path_for(data_dir: &Path) -> PathBuf {
+    let data_dir = resolve_links(data_dir);
+    let mut directories = [SHM, "/run/postgresql", "/tmp"].map(PathBuf::from).to_vec();
+    directories.extend(data_dir.parent().map(Path::to_path_buf));
+    // This one comes last, because the agent and `hathi fence` may have different variables.
+    directories.push(std::env::temp_dir());
+    path_among(&directories, &data_dir)
+}
+
+/// Returns the page that exists in one of these directories, or else a new name in the first one that has room. So a
+/// page is found again when an earlier directory has become usable. (PG-900)
 ///
 /// The name has the path and the volume, because containers may share `/dev/shm` and have different directories at one
 /// path. (PG-692)
-pub fn path_for(data_dir: &Path) -> PathBuf {
-    let shm = Path::new("/dev/shm");
-    let directory = if shm.is_dir() { shm.to_path_buf() } else { std::env::temp_dir() };
+fn path_among(directories: &[PathBuf], data_dir: &Path) -> PathBuf {
     let uid = rustix::process::geteuid().as_raw();
-    let data_dir = resolve_links(data_dir);
     let prefix = format!("hathi-{uid}-{:016x}", hash(data_dir.as_os_str().as_encoded_bytes()));
-    let place = volume::place_of(&data_dir).unwrap_or_default();
-    let own = choose_path(&directory, &format!("{prefix}-{:016x}", hash(place.as_bytes())));
-    if own.exists() { own } else { page_of_server(&directory, &prefix, &data_dir).unwrap_or(own) }
+    let place = volume::place_of(data_dir).unwrap_or_default();
+    let path_in = |directory: &Path| {
+        // A page on a disk outlasts a reboot, after which its deadline and its pids mean nothing.
+        let boot = match directory == Path::new(SHM) {
+            true => String::new(),
+            false => std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default(),
+        };
+        let name = format!("{prefix}-{:016x}", hash(format!("{place}{boot}").as_bytes()));
+        choose_path(directory, &name)
+    };
+    let is_writable = |path: &&Path| access(*path, Access::WRITE_OK | Access::EXEC_OK).is_ok();
+    let writable = || directories.iter().map(PathBuf::as_path).filter(is_writable);
+    // A file system without a size has no limit.
+    let has_room = |path: &&Path| statvfs(*path).is_ok_and(|it| it.f_bavail > 0 || it.f_blocks == 0);
+    let existing = writable().find_map(|directory| {
+        let own = Some(path_in(directory)).filter(|own| own.exists());
+        own.or_else(|| page_of_server(directory, &prefix, data_dir))
+    });
+    existing.unwrap_or_else(|| path_in(writable().find(has_room).unwrap_or(Path::new(SHM))))
 }
 
 /// FNV-1a, which is the same in every build.
@@ -457,6 +483,21 @@ mod tests {
         state.set_postmaster(ProcessId::of(std::process::id().cast_signed()));
         assert_eq!(find(&here).as_deref(), Some(state.path()));
         assert_eq!(find(other.path()), None, "the server of another directory");
+    }
+
+    /// Proves PG-900: the page goes to the first directory that can be used, and is found there later.
+    #[test]
+    fn a_page_in_another_directory_is_found_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let directories = ["first", "second", "third"].map(|name| dir.path().join(name));
+        let find = || path_among(&directories, &dir.path().join("data"));
+        directories[1..].iter().for_each(|path| std::fs::create_dir(path).unwrap());
+        let state = SharedState::at(find()).unwrap();
+        assert_eq!(state.path().parent(), Some(&*directories[1]));
+        std::fs::create_dir(&directories[0]).unwrap();
+        assert_eq!(find(), state.path());
+        state.remove_if_unused();
+        assert_eq!(find().parent(), Some(&*directories[0]));
     }
 
     #[test]

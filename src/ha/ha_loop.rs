@@ -115,6 +115,7 @@ pub async fn run_loop(
         }
         loop_state.fence.silent_primary = heartbeats.silent_primary();
         loop_state.fence.has_no_heartbeats = heartbeats.has_ended();
+        loop_state.fence.is_ping_refused = heartbeats.is_ping_refused();
         let urgent = std::mem::replace(&mut why.urgency, Urgency::None) == Urgency::Now;
         let urgent = urgent || command.is_some();
         let (result, recording) = recorded_cycle(&ports, &lease, &mut loop_state, urgent).await;
@@ -452,7 +453,7 @@ impl Drop for Reporter {
         let why = "the task has ended without a result, which is a fault of hathi";
         // Every bootstrap that fails ends the agent, which lets another member create the cluster. (HA-032)
         let outcome = match self.kind == TaskKind::Bootstrap {
-            true => TaskOutcome::Fatal(format!("failed to bootstrap the cluster: {why}")),
+            true => TaskOutcome::Fatal(format!("Failed to bootstrap cluster: {why}")),
             false => TaskOutcome::Failed(why.to_owned()),
         };
         let _ = done.send(TaskReport { kind: self.kind, outcome });

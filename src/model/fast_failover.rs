@@ -51,6 +51,7 @@ pub enum Obstacle {
     RaceBackoff,
     RecentFailover,
     NoHeartbeats,
+    PingRefused,
     Member,
     NoPrimary,
     Switchover,
@@ -59,7 +60,7 @@ pub enum Obstacle {
 
 impl Obstacle {
     /// Each obstacle, with its name in member records and metrics, and its description.
-    const ALL: [(Self, &str, &str); 11] = [
+    const ALL: [(Self, &str, &str); 12] = [
         (Self::Pause, "pause", "the cluster is paused"),
         (Self::StandbyCluster, "standby_cluster", "a standby cluster has no commits to fence"),
         (Self::Asynchronous, "asynchronous", "synchronous_mode is off"),
@@ -71,6 +72,7 @@ impl Obstacle {
         (Self::RaceBackoff, "race_backoff", "primary_race_backoff is set"),
         (Self::RecentFailover, "recent_failover", "the last primary was lost less than a ttl ago"),
         (Self::NoHeartbeats, "no_heartbeats", "the heartbeats of a member have ended"),
+        (Self::PingRefused, "ping_refused", "the primary's REST API refuses the pings of a standby"),
         (
             Self::Member,
             "member",

@@ -24,6 +24,9 @@ pub struct Heartbeat {
     pub detachment: Option<Detachment>,
     /// The primary that has not answered it for more than half of `fast_failover_timeout`.
     pub silent_primary: Option<MemberName>,
+    /// The ping has failed its access checks, and does not count. (REST-701)
+    #[serde(default)]
+    pub refuses_ping: bool,
 }
 
 /// The promise of a standby that it confirms no more commits to a primary. It streams from that member again only if the

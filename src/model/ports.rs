@@ -95,6 +95,9 @@ pub trait Publish: Send + Sync {
     /// Shows what the heartbeats have led to. It cannot wait for a cycle, which may be waiting for the DCS.
     fn report(&self, _event: HeartbeatEvent) {}
 
+    /// Shows that a full copy has been made, or has failed. `origin`: as in `from leader 'a'`. (PG-901)
+    fn report_copy(&self, _origin: &str, _is_done: bool) {}
+
     /// True if decisions and recordings are kept. Otherwise none are made. (HA-320)
     fn keeps_decisions(&self) -> bool {
         false

@@ -1,6 +1,6 @@
 //! The server that a standby follows, and how timelines ended.
 
-use hathi_dcs::{Lsn, MemberName, Timeline};
+use hathi_dcs::{ClusterView, Lsn, MemberName, Timeline};
 use serde::{Deserialize, Serialize};
 
 /// A server to stream from, to copy from or to rewind to.
@@ -23,6 +23,12 @@ impl Upstream {
     /// False: only its archive can be read.
     pub fn has_address(&self) -> bool {
         !self.conn_url.is_empty()
+    }
+
+    /// Names it as the source of a copy, in Patroni's words: `from leader 'a'`. (PG-901)
+    pub fn as_origin(&self, view: &ClusterView) -> String {
+        let is_leader = self.remote || view.leader_name() == Some(&self.name);
+        format!("from {} '{}'", if is_leader { "leader" } else { "replica" }, self.name)
     }
 }
 

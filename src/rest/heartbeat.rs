@@ -18,6 +18,8 @@ document! {
         detachment?: Option<DetachmentDocument>,
         /// The primary that does not answer it.
         silent_primary?: Option<String>,
+        /// The ping has failed the access checks, and does not count.
+        refuses_ping?: bool,
     }
 }
 
@@ -45,6 +47,7 @@ impl HeartbeatDocument {
             may_write: Some(heartbeat.may_write),
             detachment,
             silent_primary: heartbeat.silent_primary.map(|name| name.0),
+            refuses_ping: heartbeat.refuses_ping,
         }
     }
 }
@@ -76,6 +79,7 @@ pub fn parse_heartbeat(body: &[u8], scope: &str, name: &MemberName) -> Option<He
         cannot_detach: false,
         detachment,
         silent_primary: document.silent_primary.map(MemberName),
+        refuses_ping: document.refuses_ping,
     })
 }
 
@@ -89,7 +93,7 @@ mod tests {
         let read = |body: &str| parse_heartbeat(body.as_bytes(), "s", &"b".into());
         let detachment = Some(Detachment { from: "a".into(), timeline: Timeline(2), lsn: Lsn(7) });
         let heartbeat =
-            Heartbeat { detachment, silent_primary: Some("a".into()), ..Heartbeat::default() };
+            Heartbeat { detachment, silent_primary: Some("a".into()), refuses_ping: true, ..Heartbeat::default() };
         let sent_by = |scope, name: &str| {
             serde_json::to_string(&HeartbeatDocument::new(scope, &name.into(), heartbeat.clone()))
                 .unwrap()

@@ -96,9 +96,10 @@ fn choose_eviction(addresses: &[IpAddr]) -> usize {
     addresses.iter().position(|address| counts.get(address) == most).unwrap_or(0)
 }
 
-/// Logs a refusal without the port, so that the log sees its repetitions. A stranger chooses a part of the text.
+/// Logs a refusal without the port, so that the log sees its repetitions. A stranger chooses a part of the text, so
+/// the line is cut, and its logger has a lower limit. (DCS-700)
 fn log_refusal(from: SocketAddr, why: &str) {
-    tracing::warn!("raft: refused {}: {why:.400}", source_of(from));
+    tracing::warn!(target: "hathi_raft::strangers", "raft: refused {}: {why:.400}", source_of(from));
 }
 
 /// Returns the address, or for IPv6 its network, because one machine may have all addresses of a /64.

@@ -1,5 +1,6 @@
 //! Metrics of the REST API itself, for `/metrics`. (REST-469)
 
+use crate::server::access::STRANGERS;
 use http::StatusCode;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,7 +84,7 @@ impl HttpMetrics {
         let text: String = text.chars().take(40).collect();
         let mut logged_values = self.logged_values.lock();
         if logged_values.len() < MAX_LOGGED_VALUES && logged_values.insert(text.clone()) {
-            tracing::warn!(lag = text, "invalid `lag` in health check, ignored");
+            tracing::warn!(target: STRANGERS, lag = text, "invalid `lag` in health check, ignored");
         }
     }
 

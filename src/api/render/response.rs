@@ -18,10 +18,14 @@ use hathi_rest::traffic::SwitchoverSteps;
 #[derive(Clone, Copy, Debug)]
 pub struct WithConfiguredHeaders;
 
-/// Marks an endless answer whose connection keeps its place while there are others that wait for
-/// their client. (REST-507)
+/// Marks an answer whose connection keeps its place while there are others that wait for their client.
 #[derive(Clone, Copy, Debug)]
-pub struct ExemptFromEviction;
+pub enum ExemptFromEviction {
+    /// The events of a router without a login. (REST-507)
+    Stranger,
+    /// The events or the pings of a client that has passed the access checks. It outlasts all readers, too. (REST-703)
+    Trusted,
+}
 
 /// A JSON document that is already rendered.
 pub fn json_bytes(status: StatusCode, body: Bytes) -> Response {

@@ -229,6 +229,19 @@ impl ResponseCache {
         .await
     }
 
+    /// As [`Self::after_new_observation`], a moment later. All callers together cause no more observations than the
+    /// other readers of `/patroni` do. (REST-706)
+    pub async fn after_paced_observation(self: &Arc<Self>) -> Arc<RenderedResponses> {
+        let arrived = boottime();
+        tokio::time::sleep(Duration::from_millis(REFRESH_INTERVAL_MS)).await;
+        let has_begun = *self.requested_at.lock() > arrived;
+        match (has_begun, self.refresh_in_flight()) {
+            (true, Some((_, end))) => self.within_deadline(end).await,
+            (true, None) => self.at(boottime()),
+            (false, _) => self.after_new_observation().await,
+        }
+    }
+
     async fn within_deadline(
         &self,
         observation: impl Future<Output = ()>,

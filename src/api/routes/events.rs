@@ -12,12 +12,13 @@
 
 use crate::context::ApiContext;
 use crate::pausing_routers::Registration;
-use crate::render::response;
+use crate::render::response::{self, ExemptFromEviction};
+use crate::routes::caller::{Caller, caller};
 use crate::render::response_cache::{RenderedResponses, ResponseCache};
 use crate::routes::read_request::{ReadRequest, read_requests_under};
 use crate::routes::traffic;
 use crate::routes::traffic::{TrafficCache, TrafficListener};
-use crate::server::access::RequestOrigin;
+use crate::server::access::AccessDenied;
 use crate::snapshot::Snapshot;
 use bytes::Bytes;
 use futures::Stream;
@@ -26,7 +27,7 @@ use hathi_dcs::{Millis, boottime};
 use hathi_ha::switchover::completed::CompletedHandover;
 use hathi_model::decision::DecisionEntry;
 use hathi_rest::python_json;
-use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue};
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use http::{Method, StatusCode};
 use serde_json::json;
 use std::convert::Infallible;
@@ -51,12 +52,15 @@ const MAX_ROUTER_NAME_BYTES: usize = 64;
 pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let (context, traffic) = (context.clone(), Arc::<TrafficCache>::default());
     read_requests_under("events")
-        .and(warp::ext::optional::<RequestOrigin>())
-        .and(warp::header::headers_cloned())
-        .then(move |request: ReadRequest, peer, headers: HeaderMap| {
+        .and(caller())
+        .then(move |request: ReadRequest, caller: Caller| {
             let (context, traffic) = (context.clone(), traffic.clone());
             async move {
-                let response = respond(&context, traffic, &request, peer, &headers).await;
+                let mut response = respond(&context, traffic, &request, &caller).await;
+                // Only a GET holds its place, and so only the number of those is limited.
+                if request.method != Method::GET {
+                    response.extensions_mut().remove::<ExemptFromEviction>();
+                }
                 response::for_method(&request.method, response)
             }
         })
@@ -67,39 +71,62 @@ async fn respond(
     context: &ApiContext,
     traffic: Arc<TrafficCache>,
     request: &ReadRequest,
-    peer: Option<RequestOrigin>,
-    headers: &HeaderMap,
+    caller: &Caller,
 ) -> Response {
     match request.query.get("select") {
-        None => match Arc::clone(&context.limits.listeners).try_acquire_owned() {
-            Ok(permit) => event_stream_response(events(Listener::new(context, permit))),
-            Err(_) => too_many_listeners(),
-        },
+        None => respond_to_page(context, caller).await,
         Some("traffic") => {
-            let Ok(permit) = Arc::clone(&context.limits.routers).try_acquire_owned() else {
-                return too_many_listeners();
-            };
-            let (registration, warning) = match request.query.get("pauses") {
-                // Only a GET gets the events, and so may answer for its clients.
-                Some(name) if request.method == Method::GET => {
-                    match register_router(context, name, peer, headers).await {
-                        Ok(registration) => (Some(registration), None),
-                        Err(why) => (None, Some(why)),
-                    }
-                }
-                Some(_) | None => (None, None),
-            };
-            let listener = TrafficListener::new(context, traffic, permit, registration);
-            let mut response = event_stream_response(traffic::events(listener));
-            response.extensions_mut().insert(response::ExemptFromEviction);
-            response::add_warnings(&mut response, warning.as_slice());
-            response
+            // Only a GET gets the events, and so may answer for its clients.
+            let pauses_as = request.query.get("pauses").filter(|_| request.method == Method::GET);
+            respond_to_router(context, traffic, pauses_as, caller).await
         }
         Some(other) => {
             let text = format!("select={other} is unknown: traffic is expected, or no select");
             response::text(StatusCode::BAD_REQUEST, text)
         }
     }
+}
+
+async fn respond_to_page(context: &ApiContext, caller: &Caller) -> Response {
+    let is_trusted = caller.is_trusted(context, "events").await;
+    let Some(place) = context.limits.listeners.take(is_trusted) else {
+        return too_many_listeners();
+    };
+    let mut response = event_stream_response(events(Listener::new(context, place)));
+    if is_trusted {
+        response.extensions_mut().insert(ExemptFromEviction::Trusted);
+    }
+    response
+}
+
+/// `pauses_as`: the name under which switchovers are to wait for this router.
+async fn respond_to_router(
+    context: &ApiContext,
+    traffic: Arc<TrafficCache>,
+    pauses_as: Option<&str>,
+    caller: &Caller,
+) -> Response {
+    let (is_trusted, application) = match pauses_as {
+        Some(name) => {
+            let access = caller.authorize(context, "events").await;
+            (access.is_ok(), Some((name, access)))
+        }
+        None => (caller.is_trusted(context, "events").await, None),
+    };
+    let Some(place) = context.limits.routers.take(is_trusted) else {
+        return too_many_listeners();
+    };
+    let registration = application.map(|(name, access)| register_router(context, name, access));
+    let (registration, warning) = match registration.transpose() {
+        Ok(registration) => (registration, None),
+        Err(why) => (None, Some(format!("switchovers do not wait for this router: {why}"))),
+    };
+    let listener = TrafficListener::new(context, traffic, place, registration);
+    let mut response = event_stream_response(traffic::events(listener));
+    let exemption = if is_trusted { ExemptFromEviction::Trusted } else { ExemptFromEviction::Stranger };
+    response.extensions_mut().insert(exemption);
+    response::add_warnings(&mut response, warning.as_slice());
+    response
 }
 
 fn too_many_listeners() -> Response {
@@ -122,26 +149,16 @@ fn event_stream_response(
 ///
 /// # Errors
 /// The reason why no switchover waits for it. It gets the events all the same.
-async fn register_router(
+fn register_router(
     context: &ApiContext,
     name: &str,
-    peer: Option<RequestOrigin>,
-    headers: &HeaderMap,
-) -> Result<Registration, String> {
-    let refuse = |why: &str| {
-        let text = format!("switchovers do not wait for this router: {why}");
-        tracing::warn!("router {name:?}: {text}");
-        text
-    };
+    access: Result<(), AccessDenied>,
+) -> Result<Registration, &'static str> {
+    access.map_err(AccessDenied::text)?;
     if name.len() > MAX_ROUTER_NAME_BYTES || name.chars().any(char::is_control) {
-        return Err(refuse("its name is too long, or has control characters"));
+        return Err("its name is too long, or has control characters");
     }
-    let snapshot = context.responses.at(boottime()).snapshot.clone();
-    let access = context.current.borrow().access.clone();
-    match access.check("events", peer.as_ref(), headers, &snapshot).await {
-        Ok(()) => Ok(snapshot.pausing_routers.register(name)),
-        Err(denial) => Err(refuse(denial.text())),
-    }
+    Ok(context.responses.at(boottime()).snapshot.pausing_routers.register(name))
 }
 
 /// One client, and what was last sent to it.

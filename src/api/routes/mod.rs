@@ -1,6 +1,8 @@
 //! The routes: one file per group of endpoints. [`read_request`] accepts requests that read, and
-//! [`write_request`] requests that change something.
+//! [`write_request`] requests that change something. A read that leaves a trace or takes a limited place asks
+//! [`caller`] first.
 
+pub mod caller;
 pub mod cluster;
 pub mod config;
 pub mod decisions;

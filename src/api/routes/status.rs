@@ -1,9 +1,13 @@
 //! `GET /patroni`: the status document. Other members ask for it in a leader race, so they get a
 //! new observation. All other clients get one from a moment ago, which costs PostgreSQL nothing.
 //! (REST-346, REST-452)
+//!
+//! Any client can call itself a member. Without a login it gets a new observation too, because it may be a member with
+//! an old password, but it cannot keep PostgreSQL busy. (REST-706)
 
 use crate::context::ApiContext;
 use crate::render::response;
+use crate::routes::caller::{Caller, caller};
 use crate::routes::read_request::{ReadRequest, read_requests_under};
 use http::{HeaderValue, StatusCode};
 use warp::Filter;
@@ -14,12 +18,15 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
     let context = context.clone();
     read_requests_under("patroni")
         .and(from_member())
-        .then(move |request: ReadRequest, from_member: bool| {
+        .then(move |request: ReadRequest, member: Option<Caller>| {
             let context = context.clone();
             async move {
-                let rendered = match from_member {
-                    true => context.responses.after_new_observation().await,
-                    false => context.responses.after_recent_observation().await,
+                let rendered = match member {
+                    Some(member) => match member.is_trusted(&context, "patroni").await {
+                        true => context.responses.after_new_observation().await,
+                        false => context.responses.after_paced_observation().await,
+                    },
+                    None => context.responses.after_recent_observation().await,
                 };
                 let response = response::json_bytes(StatusCode::OK, rendered.document.clone());
                 response::for_method(&request.method, response)
@@ -28,13 +35,18 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         .boxed()
 }
 
-/// True if a member sent the request: Patroni's members and ours say so in `User-Agent`. (REST-349)
-fn from_member() -> BoxedFilter<(bool,)> {
+/// Extracts the client if it calls itself a member: Patroni's members and ours do so in `User-Agent`. (REST-349)
+fn from_member() -> BoxedFilter<(Option<Caller>,)> {
     warp::header::value("user-agent")
-        .map(|agent: HeaderValue| {
-            ["Patroni/", "hathi/"].iter().any(|name| agent.as_bytes().starts_with(name.as_bytes()))
+        .and_then(|agent: HeaderValue| {
+            let is_member =
+                ["Patroni/", "hathi/"].iter().any(|name| agent.as_bytes().starts_with(name.as_bytes()));
+            std::future::ready(if is_member { Ok(()) } else { Err(warp::reject::not_found()) })
         })
-        .or(warp::any().map(|| false))
+        .untuple_one()
+        .and(caller())
+        .map(Some)
+        .or(warp::any().map(|| None))
         .unify()
         .boxed()
 }

@@ -1,18 +1,19 @@
-//! Access checks for requests that change something: browser, then address, then certificate, then password.
+//! Access checks for requests that change something or take a limited place: browser, then address, then certificate, then password.
 //! (section 10 of docs/spec/rest-api.md)
 
+use crate::server::host_names::{Addresses, HostNames};
 use crate::snapshot::Snapshot;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hathi_config::{RestConfig, VerifyClient};
-use hathi_dcs::{Millis, boottime};
 use http::StatusCode;
 use http::header::{AUTHORIZATION, HeaderMap, ORIGIN};
-use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
+
+/// The logger of the warnings that a client without a login can cause. The log has a lower limit for it. (REST-704)
+pub const STRANGERS: &str = "hathi_api::strangers";
 
 /// The client's end of a connection.
 #[derive(Clone, Debug)]
@@ -71,11 +72,6 @@ impl AccessDenied {
     }
 }
 
-/// Lifetime of a resolved name's addresses, in milliseconds.
-const NAME_LIFETIME_MS: u64 = 60_000;
-/// Time limit for resolving a name.
-const RESOLVE_LIMIT: Duration = Duration::from_secs(1);
-
 /// The access rules of one configuration.
 #[derive(Debug)]
 pub struct Access {
@@ -86,7 +82,7 @@ pub struct Access {
     names: Vec<String>,
     include_members: bool,
     needs_certificate: bool,
-    resolved: Mutex<BTreeMap<String, (Millis, Vec<IpAddr>)>>,
+    resolved: HostNames,
 }
 
 impl Access {
@@ -112,7 +108,7 @@ impl Access {
             names,
             include_members: config.allowlist_include_members,
             needs_certificate: config.certfile.is_some() && checks_certificates,
-            resolved: Mutex::new(BTreeMap::new()),
+            resolved: HostNames::default(),
         }
     }
 
@@ -135,25 +131,22 @@ impl Access {
         headers: &HeaderMap,
         snapshot: &Snapshot,
     ) -> Result<(), AccessDenied> {
-        self.run_checks(peer, headers, snapshot).await.inspect_err(|denial| {
-            tracing::warn!(
-                "REST API: /{endpoint} is refused to {}: {}",
-                client_address(peer),
-                denial.text()
-            );
-        })
+        let result = self.run_checks(peer, headers, snapshot, Addresses::Current).await;
+        result.inspect_err(|denial| log_refusal(endpoint, peer, *denial))
     }
 
-    async fn run_checks(
+    /// As [`Self::check`], without a line in the log.
+    pub async fn run_checks(
         &self,
         peer: Option<&RequestOrigin>,
         headers: &HeaderMap,
         snapshot: &Snapshot,
+        needs: Addresses,
     ) -> Result<(), AccessDenied> {
         if is_cross_site(headers) {
             return Err(AccessDenied::CrossSite);
         }
-        if !self.address_is_allowed(peer, snapshot).await {
+        if !self.address_is_allowed(peer, snapshot, needs).await {
             return Err(AccessDenied::Address);
         }
         if self.needs_certificate
@@ -172,7 +165,7 @@ impl Access {
         }
     }
 
-    async fn address_is_allowed(&self, peer: Option<&RequestOrigin>, snapshot: &Snapshot) -> bool {
+    async fn address_is_allowed(&self, peer: Option<&RequestOrigin>, snapshot: &Snapshot, needs: Addresses) -> bool {
         let has_allowlist = !self.networks.is_empty() || !self.names.is_empty();
         if !has_allowlist && !self.include_members {
             return true;
@@ -188,41 +181,18 @@ impl Access {
             hosts.extend(members.filter_map(|member| host_of(member.api_url.as_deref()?)));
         }
         for host in hosts {
-            if self.addresses_of(&host).await.contains(&address) {
+            if self.resolved.has_address(&host, address, needs).await {
                 return true;
             }
         }
         false
     }
+}
 
-    async fn addresses_of(&self, host: &str) -> Vec<IpAddr> {
-        if let Ok(address) = host.parse::<IpAddr>() {
-            return vec![address.to_canonical()];
-        }
-        let now = boottime();
-        let cached = self.resolved.lock().get(host).cloned();
-        if let Some((at, addresses)) = &cached
-            && now.since(*at) < NAME_LIFETIME_MS
-        {
-            return addresses.clone();
-        }
-        let lookup = tokio::net::lookup_host((host, 0));
-        match tokio::time::timeout(RESOLVE_LIMIT, lookup).await {
-            Ok(Ok(addresses)) => {
-                let addresses: Vec<IpAddr> =
-                    addresses.map(|addr| addr.ip().to_canonical()).collect();
-                self.resolved.lock().insert(host.to_owned(), (now, addresses.clone()));
-                addresses
-            }
-            failed => {
-                if let Ok(Err(why)) = failed {
-                    tracing::warn!(host, %why, "allow-list: the name cannot be resolved");
-                }
-                // The addresses of the last successful lookup are better than none.
-                cached.map(|(_, addresses)| addresses).unwrap_or_default()
-            }
-        }
-    }
+/// Logs a refusal. The line has no text that the client has chosen. (REST-552, REST-704)
+pub fn log_refusal(endpoint: &str, peer: Option<&RequestOrigin>, denial: AccessDenied) {
+    let (client, why) = (client_address(peer), denial.text());
+    tracing::warn!(target: STRANGERS, "REST API: /{endpoint} is refused to {client}: {why}");
 }
 
 /// True if a browser has sent the request for a page that is not provably ours. A browser has the address, the

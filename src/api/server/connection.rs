@@ -1,9 +1,9 @@
 //! Accepts connections, serves their requests, and closes them in time. (REST-450, REST-451)
 
 use crate::metrics::http_metrics::HttpMetrics;
-use crate::render::response;
+use crate::render::response::{self, ExemptFromEviction};
 use crate::routes::read_request::is_readable;
-use crate::server::access::RequestOrigin;
+use crate::server::access::{RequestOrigin, STRANGERS};
 use crate::server::connection_limit::{ConnectionLimit, ConnectionSlot};
 use crate::server::reloadable_config::ReloadableConfig;
 use crate::server::unix_socket::LocalSocket;
@@ -206,6 +206,11 @@ fn ensure_path(uri: &mut Uri) {
     }
 }
 
+/// Returns the beginning of a text that a client has chosen, for the log. (REST-704)
+fn cut(text: &impl ToString) -> String {
+    text.to_string().chars().take(120).collect()
+}
+
 /// Performs the TLS handshake, if TLS is configured, then serves the connection.
 async fn accept_tls<S: Routes>(
     stream: TcpStream,
@@ -235,7 +240,7 @@ async fn accept_tls<S: Routes>(
             }
             // Everything else is what strangers do to an open port. (REST-494)
             Ok(Err(HandshakeError::Certificate(why) | HandshakeError::OtherHost(why))) => {
-                tracing::warn!("REST API: {peer_label} is refused: {why}");
+                tracing::warn!(target: STRANGERS, "REST API: {peer_label} is refused: {why:.400}");
             }
             Ok(Err(why)) => tracing::debug!(peer = %peer_label, %why, "REST API: no TLS handshake"),
             Err(_) => tracing::debug!(peer = %peer_label, "REST API: the TLS handshake took too long"),
@@ -267,13 +272,8 @@ async fn serve_connection<S, IO>(
         let endpoint = context.http_metrics.endpoint_index(readable, request.uri().path());
         // Requests are logged at debug level only. (REST-009)
         let logged = tracing::enabled!(tracing::Level::DEBUG)
-            .then(|| (request.method().clone(), request.uri().clone()));
-        // A read needs no login, except for this document, and for a router that may delay a
-        // switchover.
-        let path = request.uri().path();
-        if !readable || path.starts_with("/settings") || path.starts_with("/events") {
-            request.extensions_mut().insert(peer.clone());
-        }
+            .then(|| (cut(request.method()), cut(request.uri())));
+        request.extensions_mut().insert(peer.clone());
         if !readable {
             request.extensions_mut().insert(Arc::clone(&state));
         }
@@ -307,8 +307,10 @@ async fn serve_connection<S, IO>(
                 let took_ms = took.as_millis();
                 tracing::debug!(peer = %peer_label, %method, %target, status, took_ms, "request");
             }
-            if response.extensions().get::<response::ExemptFromEviction>().is_none() {
-                state.set_idle();
+            match response.extensions().get::<ExemptFromEviction>() {
+                None => state.set_idle(),
+                Some(ExemptFromEviction::Stranger) => {}
+                Some(ExemptFromEviction::Trusted) => state.keep(),
             }
             Ok::<_, Infallible>(response)
         }

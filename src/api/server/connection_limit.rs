@@ -1,5 +1,5 @@
 //! Connection limit with eviction. The connection that has been idle longest goes first, then the
-//! oldest reader. A connection that executes a command is never evicted, and the number of commands
+//! oldest reader, then one that listens or pings with a login. A connection that executes a command is never evicted, and the number of commands
 //! is limited. So clients that send nothing, half a request, or very many requests never keep a
 //! load balancer out. (REST-320, REST-451)
 
@@ -35,8 +35,10 @@ pub struct ConnectionState {
 const WAITING_FOR_CLIENT: u8 = 0;
 /// A request that reads is being answered.
 const ANSWERING_READ: u8 = 1;
+/// A client that has passed the access checks receives events, or will send its next ping.
+const KEPT: u8 = 2;
 /// A command is being executed, and its client has to learn the outcome.
-const EXECUTING_COMMAND: u8 = 2;
+const EXECUTING_COMMAND: u8 = 3;
 
 impl ConnectionState {
     /// Call this when a request that reads has arrived.
@@ -53,6 +55,12 @@ impl ConnectionState {
     pub fn set_idle(&self) {
         self.idle_since.store(boottime().0, Ordering::Relaxed);
         self.activity.store(WAITING_FOR_CLIENT, Ordering::Relaxed);
+    }
+
+    /// Call this instead of [`Self::set_idle`] if strangers must not take the place of this connection. (REST-703)
+    pub fn keep(&self) {
+        self.idle_since.store(boottime().0, Ordering::Relaxed);
+        self.activity.store(KEPT, Ordering::Relaxed);
     }
 
     /// Rank for the eviction, the lowest goes first; `None`: never evicted.

@@ -5,6 +5,7 @@ pub mod access;
 pub mod connection;
 pub mod connection_limit;
 pub mod error;
+pub mod host_names;
 pub mod inherited;
 pub mod listen;
 pub mod reloadable_config;

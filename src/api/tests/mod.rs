@@ -5,6 +5,7 @@ mod events;
 mod freshness;
 mod fuzz;
 mod golden;
+mod logins;
 mod matrix;
 mod openapi;
 mod reads;

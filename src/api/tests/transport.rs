@@ -213,7 +213,7 @@ async fn a_reload_is_all_or_nothing() {
 
 /// Collects the log of this thread, with levels.
 #[derive(Clone, Default)]
-struct LogCapture(Arc<Mutex<Vec<(tracing::Level, String)>>>);
+pub struct LogCapture(pub Arc<Mutex<Vec<(tracing::Level, String)>>>);
 
 impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for LogCapture {
     fn on_event(&self, event: &tracing::Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {

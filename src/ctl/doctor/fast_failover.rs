@@ -34,6 +34,9 @@ fn advice(obstacle: Obstacle) -> Option<&'static str> {
         Obstacle::RaceBackoff => Some("remove primary_race_backoff, or set fast_failover to off"),
         Obstacle::Member => Some("run this version of hathi there, or read its agent's log"),
         Obstacle::NoHeartbeats => Some("restart the agent that reports the problem agent_task"),
+        Obstacle::PingRefused => Some(
+            "the primary's log says why; the login, certificate and address of each member must pass its checks",
+        ),
         Obstacle::NoPrimary => Some("hathi ctl explain shows why no member leads"),
         Obstacle::NoSynchronousStandby => {
             Some("bring replicas back, or add one without the tags nosync and nofailover")

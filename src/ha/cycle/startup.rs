@@ -145,7 +145,7 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
         }
         let follow = cycle.upstream(&leader).unwrap_or_else(|| source.clone());
         cycle.add_reason("HA-030", format!("empty data directory, leader {leader}"));
-        let line = format!("trying to bootstrap from '{}'", source.name);
+        let line = format!("trying to bootstrap {}", source.as_origin(&cycle.view));
         return Decision::task(line, Task::Clone { source, follow });
     }
     if cycle.pg.pending_step == Some(PendingStep::ApplyDelta) {

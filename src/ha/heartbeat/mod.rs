@@ -68,6 +68,7 @@ pub struct Heartbeats {
 #[derive(Debug, Default)]
 struct SharedState {
     /// The last view with a leader, if it shows an armed cluster. It stays while the lock is free or the DCS is away.
+    /// A standby whose pings are refused has it too, because it has to find out when they count again.
     armed_view: Option<Arc<ClusterView>>,
     /// Wakes [`run`], which has no timer in a cluster that is not armed.
     on_armed: Option<oneshot::Sender<()>>,
@@ -77,6 +78,8 @@ struct SharedState {
     silent_primary: Option<MemberName>,
     /// The time of the last ping of each member that had missed no answer.
     pinged_at: BTreeMap<MemberName, Millis>,
+    /// The last answer of the primary said that the ping of this standby does not count. (HA-700)
+    is_ping_refused: bool,
     /// [`run`] has ended, as by a panic.
     has_ended: bool,
 }
@@ -88,6 +91,7 @@ impl Heartbeats {
     }
 
     /// Answers another member. A ping is noted only in an armed cluster, and only under the name of a member.
+    /// The caller has checked that it comes from a member. (REST-701)
     pub fn answer(&self, ping: Option<Ping>, now: Millis) -> Heartbeat {
         let (has_lease, has_handed_over) =
             (self.lease.until(now).is_some(), self.lease.has_handed_over());
@@ -103,6 +107,7 @@ impl Heartbeats {
             cannot_detach: false,
             detachment: state.detachment.clone(),
             silent_primary: state.silent_primary.clone(),
+            refuses_ping: false,
         }
     }
 
@@ -121,7 +126,9 @@ impl Heartbeats {
         if settings.fast_failover == FastFailoverMode::Off || settings.pause {
             state.armed_view = None;
         } else if let Some(view) = view.filter(|view| !view.is_unlocked()) {
-            state.armed_view = check_armed(view).is_ok().then(|| view.clone());
+            state.is_ping_refused &= view.leader_name() != Some(&settings.me);
+            let takes_part = state.is_ping_refused || check_armed(view).is_ok();
+            state.armed_view = takes_part.then(|| view.clone());
             state.pinged_at.retain(|name, _| view.member(name).is_some());
         }
         if state.armed_view.is_some()
@@ -138,6 +145,19 @@ impl Heartbeats {
 
     pub(crate) fn silent_primary(&self) -> Option<MemberName> {
         self.state.lock().silent_primary.clone()
+    }
+
+    pub(crate) fn is_ping_refused(&self) -> bool {
+        self.state.lock().is_ping_refused
+    }
+
+    /// Notes whether the primary counts the pings, and starts the cycle that publishes a change. A primary that counts
+    /// none would step down at the next outage of the DCS, so the cluster must not stay armed. (HA-700)
+    fn set_ping_refused(&self, is_refused: bool, events: &Events) {
+        let was_refused = std::mem::replace(&mut self.state.lock().is_ping_refused, is_refused);
+        if was_refused != is_refused {
+            events.post(Event::Poke("the primary's answer to a ping"));
+        }
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -196,7 +216,7 @@ pub async fn run(ports: Ports, heartbeats: Arc<Heartbeats>, events: Events) {
         if leader == ports.configuration.settings().me {
             primary::watch_standbys(&ports, &heartbeats, &events, &leader).await;
         } else {
-            standby::watch_primary(&ports, &heartbeats, &leader, &mut revoked_at).await;
+            standby::watch_primary(&ports, &heartbeats, &events, &leader, &mut revoked_at).await;
         }
     }
 }
@@ -223,6 +243,23 @@ mod tests {
             let came = scene.cycle();
             let is_shown = came.done.iter().any(|done| done.contains("no_heartbeats"));
             assert_eq!(is_shown, has_ended, "{came:?}");
+        }
+    }
+
+    /// Proves HA-700: each change starts a cycle, which shows the refusal in the member's record.
+    #[test]
+    fn a_member_whose_pings_are_refused_is_not_armed() {
+        let (heartbeats, (events, mut queue)) = (Heartbeats::default(), Events::new());
+        for (is_refused, is_change) in [(false, false), (true, true), (true, false), (false, true)] {
+            heartbeats.set_ping_refused(is_refused, &events);
+            assert_eq!(queue.try_recv().is_ok(), is_change);
+            let seen = heartbeats.is_ping_refused();
+            let mut scene = Scenario::replica()
+                .set(|script| script.settings.fast_failover = FastFailoverMode::On)
+                .remember(|state| state.fence.is_ping_refused = seen);
+            let came = scene.cycle();
+            let is_shown = came.done.iter().any(|done| done.contains("ping_refused"));
+            assert_eq!(is_shown, is_refused, "{came:?}");
         }
     }
 }

@@ -1,5 +1,6 @@
 //! A standby's part: it pings the primary, and revokes the leader lock of a dead one. (HA-421, HA-423)
 
+use crate::events::Events;
 use crate::heartbeat::{Heartbeats, ROUNDS, round_ms};
 use crate::sync::is_same_name;
 use futures::future::OptionFuture;
@@ -30,6 +31,7 @@ struct Silence {
 pub async fn watch_primary(
     ports: &Ports,
     heartbeats: &Heartbeats,
+    events: &Events,
     primary: &MemberName,
     revoked_at: &mut Option<Millis>,
 ) {
@@ -42,7 +44,7 @@ pub async fn watch_primary(
         let warm_up =
             OptionFuture::from(is_suspect.then(|| ports.dcs.load(Freshness::Latest, end)));
         let (is_agreed, _) =
-            futures::join!(run_round(ports, heartbeats, &view, &mut silence, end), warm_up);
+            futures::join!(run_round(ports, heartbeats, events, &view, &mut silence, end), warm_up);
         heartbeats.state.lock().silent_primary =
             (silence.rounds > ROUNDS / 2).then(|| primary.clone());
         ports.clock.sleep_until(end.0).await;
@@ -69,6 +71,7 @@ pub async fn watch_primary(
 async fn run_round(
     ports: &Ports,
     heartbeats: &Heartbeats,
+    events: &Events,
     view: &ClusterView,
     silence: &mut Silence,
     end: Deadline,
@@ -91,6 +94,9 @@ async fn run_round(
         futures::join!(ports.peers.accepts_connections(conn_url, end), others.collect::<Vec<_>>())
     };
     let (answer, (is_postgres_alive, others)) = futures::join!(agent.next(), witnesses);
+    if let Some((_, Some(heartbeat))) = &answer {
+        heartbeats.set_ping_refused(heartbeat.refuses_ping, events);
+    }
     let unanswered = silence.unanswered + 1;
     match answer {
         Some((_, None)) if is_postgres_alive => {

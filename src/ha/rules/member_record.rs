@@ -140,6 +140,9 @@ pub async fn publish(
     {
         record.obstacle.get_or_insert(Obstacle::RecentFailover.as_str().to_owned());
     }
+    if let Some(record) = data.fast_failover.as_mut().filter(|_| loop_state.fence.is_ping_refused) {
+        record.obstacle.get_or_insert(Obstacle::PingRefused.as_str().to_owned());
+    }
     if let Some(record) = data.fast_failover.as_mut().filter(|_| loop_state.fence.has_no_heartbeats)
     {
         record.obstacle = Some(Obstacle::NoHeartbeats.as_str().to_owned());

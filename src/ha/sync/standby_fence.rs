@@ -37,6 +37,9 @@ pub struct FenceState {
     pub silent_primary: Option<MemberName>,
     /// The heartbeats of this member have ended, so the cluster is not armed. (HA-433)
     pub has_no_heartbeats: bool,
+    /// The primary does not count the pings of this member, so the cluster is not armed. (HA-700)
+    #[serde(default)]
+    pub is_ping_refused: bool,
     /// The version of `/sync` under which the last election needed no fence.
     waived_for: Option<Version>,
 }

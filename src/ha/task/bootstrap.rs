@@ -86,7 +86,7 @@ async fn register_cluster(context: &TaskContext) -> TaskOutcome {
         Err(DcsError::Conflict { key }) if key.ends_with("initialize") => {
             let why = "another member was faster";
             clear_bootstrap(context).await;
-            TaskOutcome::Fatal(format!("failed to bootstrap the cluster: {why}"))
+            TaskOutcome::Fatal(format!("Failed to bootstrap cluster: {why}"))
         }
         // The DCS may have the system identifier, and then no other data can become this cluster's. The server has no lock,
         // so it stops, and the next cycles elect it as any former primary. (HA-032)
@@ -104,7 +104,7 @@ async fn cancel_bootstrap(context: &TaskContext, why: &str) -> TaskOutcome {
     if owns_initialize(context).await {
         let _ = context.ports.dcs.delete_initialize(dcs_deadline(context)).await;
     }
-    TaskOutcome::Fatal(format!("failed to bootstrap the cluster: {why}"))
+    TaskOutcome::Fatal(format!("Failed to bootstrap cluster: {why}"))
 }
 
 /// True if `initialize` still has the value that this member wrote. What another member wrote since

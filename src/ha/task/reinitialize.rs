@@ -20,7 +20,13 @@ pub async fn clone(
     ports.postgres.set_state(State::CreatingReplica);
     ports.postgres.set_role(Role::Replica);
     member_record::publish_now(ports).await;
-    if let Err(error) = Postgres::clone_from(&*ports.postgres, source, by).await {
+    let result = Postgres::clone_from(&*ports.postgres, source, by).await;
+    let origin = match by {
+        CloneMethod::WithoutLeader => "(without leader)".to_owned(),
+        CloneMethod::ConfiguredMethods | CloneMethod::BaseBackup => source.as_origin(&context.view),
+    };
+    ports.publish.report_copy(&origin, result.is_ok());
+    if let Err(error) = result {
         ports.postgres.set_state(State::Stopped);
         return TaskOutcome::Failed(error.to_string());
     }

@@ -45,7 +45,7 @@ fn the_steps_come_in_their_order() {
         (0, "bootstrap from leader in progress"),
         (1, "starting as a secondary in progress"),
         (2, "failed to start postgres"),
-        (3, "trying to bootstrap from 'b'"),
+        (3, "trying to bootstrap from leader 'b'"),
         (4, "system ID is invalid"),
         (5, "no action. I am (a), a secondary"),
     ] {

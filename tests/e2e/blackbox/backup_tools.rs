@@ -360,7 +360,7 @@ async fn a_script_that_fails_or_hangs_is_followed_by_the_next_method() {
     cluster.start_agent(0);
     let status = cluster.await_end(0).await;
     assert!(!status.success(), "{status}\n{}", cluster.report());
-    cluster.logged(0, "failed to bootstrap the cluster: bootstrap failed: exit status: 3").await;
+    cluster.logged(0, "Failed to bootstrap cluster: bootstrap failed: exit status: 3").await;
     cluster.logged(0, "bootstrap: no luck").await;
 
     cluster.start_agent(1);

@@ -6,6 +6,8 @@ use hathi_test_support::check::{Loss, never_interrupted};
 use hathi_test_support::process::{alive, belonging_to, pause_pid, signal_pid};
 use hathi_test_support::{Cluster, Store, Writers, check, sql};
 use rustix::process::Signal;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// The processes of a node that common commands take for its agent. `killall hathi` and `pkill hathi` use the
@@ -138,7 +140,51 @@ async fn all_but_postgres(cluster: &Cluster) -> Vec<u32> {
 async fn nothing_is_left_that_could_stop_postgres() {
     let mut one_node = options(Store::Raft);
     one_node.nodes = 1;
-    let mut cluster = Cluster::start(one_node).await;
+    survives_the_loss_of_agent_and_guards(&mut Cluster::start(one_node).await).await;
+}
+
+/// Proves PG-900: the guards, the next agent and `hathi fence` find the same place.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_guard_needs_no_writable_dev_shm() {
+    let mut one_node = options(Store::Raft);
+    one_node.nodes = 1;
+    let mut cluster = Cluster::prepare(one_node).await;
+    let _read_only = ReadOnlyShm::except(cluster.dir());
+    cluster.start_agent(0);
+    cluster.healthy().await;
+    cluster.logged(0, "because /dev/shm could not be written").await;
+    survives_the_loss_of_agent_and_guards(&mut cluster).await;
+    cluster.stop_agent(0).await;
+}
+
+/// Makes /dev/shm read-only for this thread and its children, until it is dropped.
+struct ReadOnlyShm(PathBuf);
+
+impl ReadOnlyShm {
+    /// `dir` stays writable, because the directory of the test may be in /dev/shm.
+    fn except(dir: &Path) -> Self {
+        // SAFETY: the call takes no pointers, and leaves the file descriptors shared.
+        assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNS) }, 0, "this test needs root");
+        let path = dir.to_str().expect("UTF-8");
+        for words in [
+            &["--make-rprivate", "/"][..],
+            &["--bind", path, path],
+            &["-o", "remount,bind,ro", "/dev/shm"],
+        ] {
+            assert!(Command::new("mount").args(words).status().expect("mount").success(), "{words:?}");
+        }
+        Self(dir.to_owned())
+    }
+}
+
+impl Drop for ReadOnlyShm {
+    fn drop(&mut self) {
+        let _ = Command::new("mount").args(["-o", "remount,bind,rw", "/dev/shm"]).status();
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+async fn survives_the_loss_of_agent_and_guards(cluster: &mut Cluster) {
     let down = |postmaster: u32| {
         move || async move { if alive(postmaster) { Err("it runs".to_owned()) } else { Ok(()) } }
     };
@@ -149,7 +195,7 @@ async fn nothing_is_left_that_could_stop_postgres() {
         cluster.nodes[0].postmaster().expect("it runs")
     };
     let fence = |cluster: &Cluster| {
-        let mut command = std::process::Command::new(cluster.hathi());
+        let mut command = Command::new(cluster.hathi());
         command.arg("fence").arg(cluster.nodes[0].yaml());
         let output = hathi_test_support::osuser::as_server(&mut command).output().expect("it runs");
         assert!(output.status.success(), "{output:?}");
@@ -157,21 +203,21 @@ async fn nothing_is_left_that_could_stop_postgres() {
     };
 
     let postmaster = cluster.nodes[0].postmaster().expect("it runs");
-    let all = all_but_postgres(&cluster).await;
+    let all = all_but_postgres(cluster).await;
     all.into_iter().for_each(|pid| signal_pid(pid, Signal::KILL));
     cluster.wait("the kernel stops it", down(postmaster)).await;
 
     // With the guards running, an agent that comes back finds its PostgreSQL.
-    let postmaster = again(&mut cluster).await;
+    let postmaster = again(cluster).await;
     cluster.kill_agent(0);
-    assert_eq!(fence(&cluster), "");
-    assert_eq!(again(&mut cluster).await, postmaster);
+    assert_eq!(fence(cluster), "");
+    assert_eq!(again(cluster).await, postmaster);
 
     // Now all of them are frozen.
-    let frozen = all_but_postgres(&cluster).await;
+    let frozen = all_but_postgres(cluster).await;
     frozen.iter().copied().for_each(pause_pid);
     assert!(sql::value(cluster.nodes[0].pg(), "SELECT 1").await.is_ok(), "nothing stops it");
-    assert!(fence(&cluster).contains("do not respond"));
+    assert!(fence(cluster).contains("do not respond"));
     cluster.wait("it is stopped", down(postmaster)).await;
     frozen.iter().for_each(|pid| signal_pid(*pid, Signal::CONT));
     cluster.healthy().await;

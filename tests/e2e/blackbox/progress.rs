@@ -142,7 +142,7 @@ async fn a_deadline_of_an_earlier_life_stops_no_bootstrap() {
     fs::write(cluster.nodes[0].dir.join("data_cluster.create"), "").expect("the permit");
     leads(&cluster, 0).await;
     shows(&cluster, 0, "SELECT to_regclass('marks') IS NULL", "t").await;
-    assert_never_logged(&cluster, 0, "failed to bootstrap");
+    assert_never_logged(&cluster, 0, "Failed to bootstrap");
 }
 
 /// Proves HA-389 on a real store.

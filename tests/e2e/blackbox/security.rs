@@ -135,6 +135,7 @@ async fn secrets_stay_with_the_agent() {
 }
 
 /// Proves PG-024: an operator who has exported the superuser's password starts the agent of a new standby.
+/// Proves PG-901 (the copy).
 #[tokio::test(flavor = "multi_thread")]
 async fn a_password_in_the_environment_is_not_used_for_replication() {
     let mut cluster = super::problems::two_nodes(json!({})).await;
@@ -145,4 +146,5 @@ async fn a_password_in_the_environment_is_not_used_for_replication() {
     let _agent = Process::start(command, &cluster.nodes[1].log());
     super::problems::shows(&cluster, 1, "SELECT status FROM pg_stat_wal_receiver", "streaming")
         .await;
+    cluster.logged(1, &format!("bootstrapped from leader '{}'", cluster.nodes[0].name)).await;
 }

@@ -317,6 +317,54 @@ fn lesser_faults_move_nothing() {
     });
 }
 
+/// Proves REST-701: pings in the names of the standbys, without a login, do not keep a primary that is cut off in service.
+#[test]
+fn a_stranger_keeps_no_cut_primary_in_service() {
+    on_machines(3, |network| async move {
+        let test = NetworkTest::start_on(network, Store::Raft, yaml::timing(yaml::INIT_TTL)).await;
+        let api = test.cluster.nodes[test.primary].api();
+        let ping = |node: usize| {
+            let path = format!("/heartbeat?from={}", test.cluster.nodes[node].name);
+            async move { rest::get_as_stranger(api, &path).await }
+        };
+        assert_eq!(ping(test.replica()).await.expect("an answer").json()["refuses_ping"], true);
+        let stranger = async {
+            for node in standbys(&test).into_iter().cycle() {
+                let _ = ping(node).await;
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        let new = tokio::select! {
+            new = replace_cut_primary(&test) => new,
+            () = stranger => unreachable!("the stranger goes on"),
+        };
+        end_under(test, new).await;
+    });
+}
+
+/// Proves HA-700, as in a change of the password that reaches the standbys first.
+#[test]
+fn refused_pings_disarm_the_cluster_and_move_nothing() {
+    on_machines(3, |network| async move {
+        let test = NetworkTest::start_on(network, Store::Raft, json!({})).await;
+        let before = postmasters(&test);
+        let standbys_send = |password: &str| {
+            let login = json!({"username": rest::USER, "password": password});
+            for node in standbys(&test) {
+                test.cluster.change_file(node, |file| file["ctl"]["authentication"] = login.clone());
+            }
+        };
+        standbys_send("dummy-other");
+        let obstacle = || metric(&test.cluster, test.primary, "hathi_fast_failover_armed", "ping_refused");
+        test.cluster.wait("the obstacle", obstacle).await;
+        test.cluster.logged(test.primary, "/heartbeat is refused to").await;
+        tokio::time::sleep(PAST_THE_SILENCE).await;
+        standbys_send(rest::PASSWORD);
+        assert_unmoved(&test, &before, "refused pings").await;
+        test.end(&[]).await;
+    });
+}
+
 /// Freezes, cuts, or freezes and cuts each node in turn, for 0.2 to 0.5 s, until `lasts` is over.
 pub async fn survives_short_stalls(network: Arc<Network>, lasts: Duration) {
     let test = NetworkTest::start_on(network, Store::Raft, json!({})).await;

@@ -33,7 +33,7 @@ async fn load_page(page: SocketAddr, profile: &Path, more: &[String]) -> String 
     String::from_utf8_lossy(&out.stdout).into_owned()
 }
 
-/// Proves REST-474 in a browser: the page shows the members with their roles and states, the pending
+/// Proves REST-474 and REST-707 in a browser: the page shows the members with their roles and states, the pending
 /// switchover, the last decisions with their reasons, and the timelines; light, dark, and on a telephone.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_shows_the_cluster() {
@@ -45,13 +45,21 @@ async fn the_page_shows_the_cluster() {
     let answer = cluster.send(old, "POST", "/switchover", order).await.expect("an answer");
     assert_eq!(answer.status, 200, "{}", answer.body);
     assert_eq!(cluster.healthy().await, new);
+    let work = tempfile::tempdir().expect("a directory");
+    let page = cluster.nodes[new].rest();
+    for paused in [true, false] {
+        cluster.send(new, "PATCH", "/config", json!({"pause": paused})).await.expect("an answer");
+        cluster.decides_in_pause(new, paused).await;
+    }
+    let dom = load_page(page, work.path(), &["--dump-dom".to_owned()]).await;
+    let newest = dom.split_once(r#"id="decisions""#).and_then(|(_, it)| it.split("<tr>").nth(2));
+    assert!(newest.is_some_and(|row| !row.contains("PAUSE")), "{dom}");
+    assert_eq!(cluster.healthy().await, new);
     let at = (chrono::Utc::now() + chrono::TimeDelta::hours(8)).to_rfc3339();
     let later = json!({"leader": names[new], "candidate": names[old], "scheduled_at": at});
     let answer = cluster.send(old, "POST", "/switchover", later).await.expect("an answer");
     assert_eq!(answer.status, 202, "{}", answer.body);
 
-    let work = tempfile::tempdir().expect("a directory");
-    let page = cluster.nodes[new].rest();
     let dom = load_page(page, work.path(), &["--dump-dom".to_owned()]).await;
     for shown in names.iter().copied().chain([
         "as of ",

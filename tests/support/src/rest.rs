@@ -55,7 +55,26 @@ pub async fn request(
     body: Option<&Value>,
     within: Duration,
 ) -> Result<Answer, String> {
-    let Api { address, is_secured } = place.into();
+    let api = place.into();
+    send(method, api, api.is_secured, path, body, within).await
+}
+
+/// Sends a GET request as a client that has no login.
+///
+/// # Errors
+/// As [`request`].
+pub async fn get_as_stranger(api: Api, path: &str) -> Result<Answer, String> {
+    send("GET", api, false, path, None, GET_LIMIT).await
+}
+
+async fn send(
+    method: &str,
+    Api { address, is_secured }: Api,
+    has_login: bool,
+    path: &str,
+    body: Option<&Value>,
+    within: Duration,
+) -> Result<Answer, String> {
     let text = body.map(|b| b.to_string()).unwrap_or_default();
     let mut request = http::Request::builder()
         .method(method)
@@ -63,7 +82,7 @@ pub async fn request(
         .header("host", address.to_string())
         .header("content-length", text.len())
         .header("connection", "close");
-    if is_secured {
+    if has_login {
         let login = openssl::base64::encode_block(format!("{USER}:{PASSWORD}").as_bytes());
         request = request.header("authorization", format!("Basic {login}"));
     }

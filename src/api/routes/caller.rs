@@ -1,0 +1,53 @@
+//! The client of a request that reads. Every client gets an answer, but only one that passes the access checks leaves
+//! a trace in the agent, or gets a place that members and routers need. (REST-700)
+
+use crate::context::ApiContext;
+use crate::server::access::{AccessDenied, RequestOrigin, STRANGERS, client_address, log_refusal};
+use crate::server::host_names::Addresses;
+use hathi_dcs::boottime;
+use http::HeaderMap;
+use warp::Filter;
+use warp::filters::BoxedFilter;
+
+/// What a client has shown of itself.
+#[derive(Debug)]
+pub struct Caller {
+    peer: Option<RequestOrigin>,
+    headers: HeaderMap,
+}
+
+/// Extracts the client of any request.
+pub fn caller() -> BoxedFilter<(Caller,)> {
+    warp::ext::optional::<RequestOrigin>()
+        .and(warp::header::headers_cloned())
+        .map(|peer, headers| Caller { peer, headers })
+        .boxed()
+}
+
+impl Caller {
+    /// Runs the access checks for a request that asks for more than an answer.
+    ///
+    /// # Errors
+    /// The refusal, which has been logged. The client gets what every reader gets.
+    pub async fn authorize(&self, context: &ApiContext, endpoint: &str) -> Result<(), AccessDenied> {
+        let result = self.run_checks(context).await;
+        result.inspect_err(|denial| log_refusal(endpoint, self.peer.as_ref(), *denial))
+    }
+
+    /// Runs the access checks for a request that needs no login. A wrong one is logged, because the answer may tell
+    /// a client whether it has guessed the password.
+    pub async fn is_trusted(&self, context: &ApiContext, endpoint: &str) -> bool {
+        let result = self.run_checks(context).await;
+        if result == Err(AccessDenied::WrongCredentials) {
+            let client = client_address(self.peer.as_ref());
+            tracing::warn!(target: STRANGERS, "REST API: {client} reads /{endpoint} with a wrong login");
+        }
+        result.is_ok()
+    }
+
+    async fn run_checks(&self, context: &ApiContext) -> Result<(), AccessDenied> {
+        let rendered = context.responses.at(boottime());
+        let (access, peer) = (context.current.borrow().access.clone(), self.peer.as_ref());
+        access.run_checks(peer, &self.headers, &rendered.snapshot, Addresses::LastKnown).await
+    }
+}
