@@ -41,7 +41,14 @@ struct Warnings {
 
 impl Warnings {
     /// Returns true if the line is to be logged now, and counts it otherwise.
-    fn admit(&mut self, place: &'static str, max_texts: usize, text: String, first: Entry, now: Instant) -> bool {
+    fn admit(
+        &mut self,
+        place: &'static str,
+        max_texts: usize,
+        text: String,
+        first: Entry,
+        now: Instant,
+    ) -> bool {
         let entries = self.places.entry(place).or_default();
         entries.retain(|_, entry| entry.period_ends > now || entry.left_out.is_some());
         let key = Some(without_measurements(&text));
@@ -132,7 +139,8 @@ impl<S: Subscriber> Layer<S> for RepeatLimit {
         let now = Instant::now();
         let first =
             Entry { level, period_ends: now + PERIOD, allowance: self.burst, left_out: None };
-        let max_texts = if metadata.target().ends_with(STRANGERS) { MAX_TEXTS_OF_STRANGERS } else { MAX_TEXTS };
+        let max_texts =
+            if metadata.target().ends_with(STRANGERS) { MAX_TEXTS_OF_STRANGERS } else { MAX_TEXTS };
         let mut warnings = self.warnings.lock();
         // The name of an event is its file and line.
         let is_admitted = warnings.admit(metadata.name(), max_texts, text, first, now);

@@ -505,7 +505,10 @@ mod tests {
                 tracing::warn!(target: "hathi_api::server", "third CN={n}");
             }
         });
-        assert_eq!(["first", "second", "third"].map(|word| lines.matches(word).count()), [8, 8, 60]);
+        assert_eq!(
+            ["first", "second", "third"].map(|word| lines.matches(word).count()),
+            [8, 8, 60]
+        );
     }
 
     /// A line names its logger as `log.loggers` does, whichever crate wrote it.

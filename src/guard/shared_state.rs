@@ -102,7 +102,8 @@ fn path_among(directories: &[PathBuf], data_dir: &Path) -> PathBuf {
     let is_writable = |path: &&Path| access(*path, Access::WRITE_OK | Access::EXEC_OK).is_ok();
     let writable = || directories.iter().map(PathBuf::as_path).filter(is_writable);
     // A file system without a size has no limit.
-    let has_room = |path: &&Path| statvfs(*path).is_ok_and(|it| it.f_bavail > 0 || it.f_blocks == 0);
+    let has_room =
+        |path: &&Path| statvfs(*path).is_ok_and(|it| it.f_bavail > 0 || it.f_blocks == 0);
     let existing = writable().find_map(|directory| {
         let own = Some(path_in(directory)).filter(|own| own.exists());
         own.or_else(|| page_of_server(directory, &prefix, data_dir))

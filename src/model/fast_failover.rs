@@ -72,7 +72,11 @@ impl Obstacle {
         (Self::RaceBackoff, "race_backoff", "primary_race_backoff is set"),
         (Self::RecentFailover, "recent_failover", "the last primary was lost less than a ttl ago"),
         (Self::NoHeartbeats, "no_heartbeats", "the heartbeats of a member have ended"),
-        (Self::PingRefused, "ping_refused", "the primary's REST API refuses the pings of a standby"),
+        (
+            Self::PingRefused,
+            "ping_refused",
+            "the primary's REST API refuses the pings of a standby",
+        ),
         (
             Self::Member,
             "member",

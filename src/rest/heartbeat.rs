@@ -92,8 +92,12 @@ mod tests {
     fn only_the_member_that_is_meant_has_a_heartbeat() {
         let read = |body: &str| parse_heartbeat(body.as_bytes(), "s", &"b".into());
         let detachment = Some(Detachment { from: "a".into(), timeline: Timeline(2), lsn: Lsn(7) });
-        let heartbeat =
-            Heartbeat { detachment, silent_primary: Some("a".into()), refuses_ping: true, ..Heartbeat::default() };
+        let heartbeat = Heartbeat {
+            detachment,
+            silent_primary: Some("a".into()),
+            refuses_ping: true,
+            ..Heartbeat::default()
+        };
         let sent_by = |scope, name: &str| {
             serde_json::to_string(&HeartbeatDocument::new(scope, &name.into(), heartbeat.clone()))
                 .unwrap()

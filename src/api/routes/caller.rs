@@ -29,7 +29,11 @@ impl Caller {
     ///
     /// # Errors
     /// The refusal, which has been logged. The client gets what every reader gets.
-    pub async fn authorize(&self, context: &ApiContext, endpoint: &str) -> Result<(), AccessDenied> {
+    pub async fn authorize(
+        &self,
+        context: &ApiContext,
+        endpoint: &str,
+    ) -> Result<(), AccessDenied> {
         let result = self.run_checks(context).await;
         result.inspect_err(|denial| log_refusal(endpoint, self.peer.as_ref(), *denial))
     }

@@ -13,8 +13,8 @@
 use crate::context::ApiContext;
 use crate::pausing_routers::Registration;
 use crate::render::response::{self, ExemptFromEviction};
-use crate::routes::caller::{Caller, caller};
 use crate::render::response_cache::{RenderedResponses, ResponseCache};
+use crate::routes::caller::{Caller, caller};
 use crate::routes::read_request::{ReadRequest, read_requests_under};
 use crate::routes::traffic;
 use crate::routes::traffic::{TrafficCache, TrafficListener};
@@ -123,7 +123,8 @@ async fn respond_to_router(
     };
     let listener = TrafficListener::new(context, traffic, place, registration);
     let mut response = event_stream_response(traffic::events(listener));
-    let exemption = if is_trusted { ExemptFromEviction::Trusted } else { ExemptFromEviction::Stranger };
+    let exemption =
+        if is_trusted { ExemptFromEviction::Trusted } else { ExemptFromEviction::Stranger };
     response.extensions_mut().insert(exemption);
     response::add_warnings(&mut response, warning.as_slice());
     response

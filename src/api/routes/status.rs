@@ -39,8 +39,9 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
 fn from_member() -> BoxedFilter<(Option<Caller>,)> {
     warp::header::value("user-agent")
         .and_then(|agent: HeaderValue| {
-            let is_member =
-                ["Patroni/", "hathi/"].iter().any(|name| agent.as_bytes().starts_with(name.as_bytes()));
+            let is_member = ["Patroni/", "hathi/"]
+                .iter()
+                .any(|name| agent.as_bytes().starts_with(name.as_bytes()));
             std::future::ready(if is_member { Ok(()) } else { Err(warp::reject::not_found()) })
         })
         .untuple_one()

@@ -165,7 +165,12 @@ impl Access {
         }
     }
 
-    async fn address_is_allowed(&self, peer: Option<&RequestOrigin>, snapshot: &Snapshot, needs: Addresses) -> bool {
+    async fn address_is_allowed(
+        &self,
+        peer: Option<&RequestOrigin>,
+        snapshot: &Snapshot,
+        needs: Addresses,
+    ) -> bool {
         let has_allowlist = !self.networks.is_empty() || !self.names.is_empty();
         if !has_allowlist && !self.include_members {
             return true;

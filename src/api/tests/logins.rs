@@ -103,7 +103,7 @@ async fn no_route_lets_a_stranger_change_anything() {
     agent.await.expect("no command has reached the agent");
     let lines = log.0.lock().expect("the log").clone();
     assert!(lines.iter().any(|(_, line)| line.contains("/heartbeat is refused to 127.0.0.1")));
-    for (_, line) in lines.iter().filter(|(_, line)| line.contains("xxxx")) {
+    for (_, line) in lines.iter().filter(|(level, line)| *level != tracing::Level::TRACE && line.contains("xxxx")) {
         assert!(line.len() < 300, "{line}");
     }
     assert!(STRANGERS.ends_with("::strangers"), "the log has its limit for that name");

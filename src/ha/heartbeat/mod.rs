@@ -250,7 +250,8 @@ mod tests {
     #[test]
     fn a_member_whose_pings_are_refused_is_not_armed() {
         let (heartbeats, (events, mut queue)) = (Heartbeats::default(), Events::new());
-        for (is_refused, is_change) in [(false, false), (true, true), (true, false), (false, true)] {
+        for (is_refused, is_change) in [(false, false), (true, true), (true, false), (false, true)]
+        {
             heartbeats.set_ping_refused(is_refused, &events);
             assert_eq!(queue.try_recv().is_ok(), is_change);
             let seen = heartbeats.is_ping_refused();

@@ -171,7 +171,10 @@ impl ReadOnlyShm {
             &["--bind", path, path],
             &["-o", "remount,bind,ro", "/dev/shm"],
         ] {
-            assert!(Command::new("mount").args(words).status().expect("mount").success(), "{words:?}");
+            assert!(
+                Command::new("mount").args(words).status().expect("mount").success(),
+                "{words:?}"
+            );
         }
         Self(dir.to_owned())
     }

@@ -351,11 +351,13 @@ fn refused_pings_disarm_the_cluster_and_move_nothing() {
         let standbys_send = |password: &str| {
             let login = json!({"username": rest::USER, "password": password});
             for node in standbys(&test) {
-                test.cluster.change_file(node, |file| file["ctl"]["authentication"] = login.clone());
+                test.cluster
+                    .change_file(node, |file| file["ctl"]["authentication"] = login.clone());
             }
         };
         standbys_send("dummy-other");
-        let obstacle = || metric(&test.cluster, test.primary, "hathi_fast_failover_armed", "ping_refused");
+        let obstacle =
+            || metric(&test.cluster, test.primary, "hathi_fast_failover_armed", "ping_refused");
         test.cluster.wait("the obstacle", obstacle).await;
         test.cluster.logged(test.primary, "/heartbeat is refused to").await;
         tokio::time::sleep(PAST_THE_SILENCE).await;
