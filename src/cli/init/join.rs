@@ -109,7 +109,7 @@ impl Invitation {
 
     /// Returns the name of the store's section.
     fn store(&self) -> &'static str {
-        hathi_config::ALL_STORES.iter().copied().find(|name| self.document.get(name).is_some()).unwrap_or(EMBEDDED)
+        ["etcd3", "etcd", "consul", "zookeeper", "redis"].into_iter().find(|name| self.document.get(name).is_some()).unwrap_or(EMBEDDED)
     }
 
     fn text(&self, pointer: &str) -> Option<&str> {
