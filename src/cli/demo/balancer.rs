@@ -3,6 +3,7 @@
 use crate::cli::demo::layout::{ClusterLayout, SCOPE};
 use crate::cli::demo::program::logged_command;
 use anyhow::Context;
+use hathi_route::configuration::HAPROXY_TIMING;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use tokio::process::{Child, Command};
@@ -89,19 +90,13 @@ fn configuration(layout: &ClusterLayout, port: u16) -> String {
         "\
 global
     maxconn 200
+    max-spread-checks 100ms
     stats socket unix@{SOCKET} mode 600 level admin
 
 listen writes
     bind 127.0.0.1:{port}
     option httpchk OPTIONS /primary
-    # A new connection waits for up to 10 s for the next primary.
-    retries 100
-    option redispatch 1
-    timeout connect 100ms
-    timeout check 1s
-    timeout client 24h
-    timeout server 24h
-    default-server inter 500ms fastinter 100ms fall 2 rise 1 on-marked-down shutdown-sessions
+{HAPROXY_TIMING}    default-server on-marked-down shutdown-sessions
 {servers}    server none 127.0.0.1:1 backup
 "
     )

@@ -167,13 +167,17 @@ impl NodePlan<'_> {
         std::iter::once(&self.address).chain(&self.others)
     }
 
-    /// Returns a URI for libpq that finds the primary. (PKG-050)
+    /// Returns a URI for libpq that finds the primary, and gives up a session with a dead machine. (PKG-050, PKG-130)
     pub fn connection_string(&self, port: u16, tls: Option<&TlsFiles>) -> String {
+        // Keepalives cover the wait for a result, and only `tcp_user_timeout` covers a statement that is on its way. It is
+        // long because Linux also applies it to a server that does not read, as in a COPY that waits for a lock.
+        const TIMEOUTS: &str =
+            "connect_timeout=2&tcp_user_timeout=15000&keepalives_idle=1&keepalives_interval=1";
         let hosts: Vec<_> = self.nodes().map(|host| with_port(host, port)).collect();
         let tls = tls
             .map(|files| format!("&sslmode=verify-full&sslrootcert={}", files.authority.display()));
         format!(
-            "postgresql://postgres@{}/postgres?target_session_attrs=read-write{}&connect_timeout=2",
+            "postgresql://postgres@{}/postgres?target_session_attrs=read-write{}&{TIMEOUTS}",
             hosts.join(","),
             tls.unwrap_or_default()
         )

@@ -68,6 +68,13 @@ fn haproxy_accepts_its_configuration() {
     );
 }
 
+/// Proves CTL-700 (the compose files).
+#[test]
+fn the_containers_have_the_same_timing() {
+    let file = include_str!("../../../docker/haproxy.cfg");
+    assert!(file.contains(HAPROXY_TIMING) && !file.contains("\n    timeout check"));
+}
+
 /// Proves CTL-511: PgBouncer starts with what is printed.
 #[test]
 #[ignore = "needs PgBouncer; scripts/test runs it"]

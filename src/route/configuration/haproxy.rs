@@ -9,6 +9,25 @@ use std::net::IpAddr;
 /// Servers without an address, which the router gives to members that join later.
 const SPARE_SERVERS: u32 = 3;
 
+/// The time limits and the rhythm of the checks, for each configuration of HAProxy that hathi writes. A silent agent gets
+/// more than the 10 s for which its replacement may keep a check waiting (PKG-023). (CTL-700)
+pub const HAPROXY_TIMING: &str = concat!(
+    "    # A new connection that finds no server, or one that refuses it, is tried again every 100 ms for 10 s, so that a\n",
+    "    # client sees no error in a switchover. For servers that are more than 30 ms away take a longer `timeout connect`.\n",
+    "    retries 100\n",
+    "    option redispatch 1\n",
+    "    timeout connect 100ms\n",
+    "    # A connection to a database may be idle for long. The keepalives find clients and servers that are gone.\n",
+    "    timeout client 24h\n",
+    "    timeout server 24h\n",
+    "    option clitcpka\n",
+    "    option srvtcpka\n",
+    "    # A check has the time of `inter`. Do not add `timeout check`: the TLS handshake would get only `timeout connect`.\n",
+    "    # Twelve refusals follow each other within a second, but twelve checks without an answer take twelve seconds.\n",
+    "    # So the sessions outlast an agent that is busy or is being replaced.\n",
+    "    default-server inter 1s fastinter 50ms downinter 500ms fall 12 rise 1\n",
+);
+
 /// Returns the whole file.
 pub(super) fn configuration(cluster: &Cluster) -> String {
     let settings = cluster.settings.as_ref().and_then(|settings| settings.haproxy.as_ref());
@@ -45,25 +64,13 @@ global
     # `hathi route` sends its commands here, and needs the level admin for them.
     stats socket {socket} level admin
     stats timeout 1h
+    # Each server counts as up until its first check.
+    max-spread-checks 100ms
 {resolvers}
 defaults
     mode tcp
     log global
-    # A new connection that finds no server, or one that refuses it, is tried again every 100 ms for 10 s, so that a
-    # client sees no error in a switchover. For servers that are more than 30 ms away take a longer `timeout connect`.
-    retries 100
-    option redispatch 1
-    timeout connect 100ms
-    timeout check 1s
-    # A connection to a database may be idle for long. The keepalives find clients and servers that are gone.
-    timeout client 24h
-    timeout server 24h
-    option clitcpka
-    option srvtcpka
-    # Each member answers six checks a second, which costs it some thousandths of a core. After the first
-    # check with another answer the next one follows at once.
-    default-server inter 500ms fastinter 100ms fall 2 rise 1
-
+{HAPROXY_TIMING}
 listen {writes}
     bind *:5000
     default-server on-marked-down shutdown-sessions
@@ -78,7 +85,7 @@ listen {reads}
     # A replica that lags more gets no new clients, until {rise} checks in a row have found it close again.
     option httpchk OPTIONS /replica?lag={lag}
     http-check expect status 200
-    default-server fastinter 500ms rise {rise}
+    default-server fastinter 500ms fall 3 rise {rise}
     # Old rows are better than none.
     use_backend {reads}_lagging if {{ nbsrv({reads}) eq 0 }}
 {servers}

@@ -4,6 +4,8 @@
 mod haproxy;
 mod pgbouncer;
 
+pub use haproxy::HAPROXY_TIMING;
+
 use super::api_url::ApiUrl;
 use super::cluster_status::Server;
 use super::report::{listed_members, server_of};

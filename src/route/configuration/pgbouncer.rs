@@ -43,9 +43,9 @@ default_pool_size = 20
 
 ;; After a refused connection PgBouncer lets all clients wait for so long, in seconds. The default is 15.
 server_login_retry = 0.1
-;; Servers that are gone without a word are noticed within these seconds, and milliseconds.
+;; Servers that are gone without a word are noticed within these seconds. Do not add tcp_user_timeout, which also
+;; disconnects a healthy client that reads slowly. `hathi route` ends the transactions that wait for a dead machine.
 server_connect_timeout = 2
-tcp_user_timeout = 5000
 tcp_keepidle = 5
 tcp_keepintvl = 1
 tcp_keepcnt = 5

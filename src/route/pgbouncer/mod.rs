@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  ClusterStatus ─► ClientAction ─┬─ Pause ──► PAUSE, until all transactions have ended ──► PauseNotice
-//!                                 └─ Serve ──► databases_file ─► RELOAD ─► RESUME
+//!                                 └─ Serve ──► databases_file ─► RELOAD ─► RESUME ─► dead_servers ─► KILL
 //!
 //!  pause_limit, pause_record: a pause ends in time even if the router does not end it
 //! ```
@@ -11,6 +11,7 @@
 mod client_action;
 mod console;
 mod databases_file;
+mod dead_servers;
 mod pause_limit;
 mod pause_record;
 
@@ -34,6 +35,8 @@ use tokio::sync::{mpsc, watch};
 
 /// Time limit for the commands after one change, in milliseconds.
 const RESPONSE_TIMEOUT_MS: u64 = 2_000;
+/// Time limit for the pause that `KILL` begins, in milliseconds.
+const KILL_PAUSE_MS: u64 = 5_000;
 /// Pause before the next attempt, if PgBouncer does not answer or cannot load the file.
 const RETRY_PAUSE_MS: u64 = 250;
 /// `server_login_retry` while PgBouncer looks for the new server, in seconds.
@@ -189,7 +192,15 @@ impl Driver {
         let by = Deadline::in_ms(RESPONSE_TIMEOUT_MS);
         let databases = databases_to_pause(&self.settings, &cluster.members, by).await;
         let databases = databases.map_err(|why| self.describe_error(&why))?;
-        let until = Deadline(boottime().plus(self.pause_ms()));
+        self.pause_databases(databases, Deadline(boottime().plus(self.pause_ms()))).await
+    }
+
+    /// Makes sure that a pause of these databases ends in time. Their `PAUSE` is sent when the driver next waits.
+    async fn pause_databases(
+        &mut self,
+        databases: Vec<String>,
+        until: Deadline,
+    ) -> Result<(), String> {
         let limiter = match databases.is_empty() {
             true => None,
             false => {
@@ -265,7 +276,28 @@ impl Driver {
                 }
             });
         }
-        (self.loaded_text, self.has_served, self.is_pause_spent) = (Some(text), true, false);
+        (self.loaded_text, self.has_served, self.is_pause_spent) = (None, true, false);
+        self.kill_stuck_databases().await?;
+        self.loaded_text = Some(text);
+        Ok(())
+    }
+
+    /// Closes the connections of each database in which a transaction waits for a dead machine. (CTL-702)
+    async fn kill_stuck_databases(&mut self) -> Result<(), String> {
+        let databases = dead_servers::stuck_databases(&self.settings.admin).await;
+        let databases = databases.map_err(|why| self.describe_error(&why))?;
+        if databases.is_empty() {
+            return Ok(());
+        }
+        // `KILL` leaves a database paused, which must not outlast a router that ends here.
+        self.pause_databases(databases.clone(), Deadline::in_ms(KILL_PAUSE_MS)).await?;
+        let killed = dead_servers::kill(&self.settings.admin, &databases).await;
+        let resumed = self.resume().await;
+        killed.and(resumed).map_err(|why| self.describe_error(&why))?;
+        tracing::warn!(
+            "PgBouncer's clients of {} were disconnected: transactions waited for a machine that does not answer",
+            databases.join(", ")
+        );
         Ok(())
     }
 

@@ -83,6 +83,7 @@ impl Machines {
         let init = "hathi init --yes --start --address 10.0.0.1 --others 10.0.0.2,10.0.0.3 \
                     --clients 10.0.0.0/24 --bin-dir /usr/lib/postgresql/15/bin";
         let said = self.run(1, &format!("{init} {options}")).await;
+        self.write(1, "/mnt/init.txt", &said).await;
         self.run(1, &format!("sed -n 's/^# secret: //p' {FILE} >/mnt/secret")).await;
         for (n, line) in (2..).zip(said.lines().filter(|line| line.contains("hathi init --join"))) {
             self.run(n, &format!("{line} </mnt/secret")).await;

@@ -1,6 +1,8 @@
 //! Executes the tutorial and the how-to pages on clusters from `hathi init`, and compares the output that they show.
 //! The faults and corner cases of each feature have tests of their own.
 
+mod everyday;
+mod generated;
 mod machines;
 mod set_up;
 
@@ -41,7 +43,8 @@ fn each_page_has_a_test() {
     let contents = std::fs::read_to_string(crate::checkout().join("docs/SUMMARY.md")).unwrap();
     // take_over.rs reads its page; scripts.rs has packages, containers and Kubernetes.
     let elsewhere = ["install.md", "containers.md", "kubernetes.md", "take-over.md"];
-    let tests = [include_str!("mod.rs"), include_str!("set_up.rs")].concat();
+    let tests =
+        [include_str!("mod.rs"), include_str!("set_up.rs"), include_str!("everyday.rs")].concat();
     for title in ["Tutorial", "How to set up a cluster", "How to run a cluster"] {
         let part = contents.split("\n# ").find(|part| part.starts_with(title));
         for page in part.unwrap().split("](").skip(1).flat_map(|link| link.split(')').next()) {

@@ -82,9 +82,8 @@ async fn the_tutorial() {
     machines.type_block(2, &read).await;
 }
 
-/// db4 has HAProxy, Prometheus and a client, and db5 has PgBouncer.
-#[tokio::test(flavor = "multi_thread")]
-async fn balancers_clients_and_monitoring() {
+/// Returns a cluster with HAProxy on db4 and PgBouncer on db5. Clients on both machines have the password.
+pub(super) async fn cluster_with_balancers() -> Machines {
     let mut machines = Machines::with_cluster("").await;
     let superuser = password(&machines, SUPERUSER).await;
     let api = password(&machines, "/restapi/authentication/password").await;
@@ -101,6 +100,14 @@ async fn balancers_clients_and_monitoring() {
             .run(n, "chmod 600 .pgpass; cp /mnt/main.ca.crt .; cp main.ca.crt /etc/hathi/")
             .await;
     }
+    machines.run(4, "echo 127.0.0.1 db.example.org >>/etc/hosts").await;
+    machines.run(4, "for n in 1 2 3; do echo 10.0.0.$n db$n; done >>/etc/hosts").await;
+    machines.follow(&mut page, "Add the balancer's name to the certificates", &ALL).await;
+    for n in ALL {
+        let server = format!("host=db.example.org hostaddr=10.0.0.{n} user=postgres");
+        let log_in = format!("psql '{server} sslmode=verify-full sslrootcert=main.ca.crt' -c ''");
+        machines.shows(4, &log_in, "").await;
+    }
     for block in page.blocks("Set up HAProxy") {
         machines.type_block(4, &block.with("apt install", "hash")).await;
     }
@@ -110,13 +117,19 @@ async fn balancers_clients_and_monitoring() {
     for (n, block) in [5, 5, 5, 1, 5].into_iter().zip(steps::<5>(&mut page, "Set up PgBouncer")) {
         machines.type_block(n, &block.with("apt install", "hash")).await;
     }
+    machines
+}
+
+/// db4 also has Prometheus.
+#[tokio::test(flavor = "multi_thread")]
+async fn balancers_clients_and_monitoring() {
+    let machines = cluster_with_balancers().await;
     machines.lead(3).await;
     for (n, port) in [(4, 5000), (5, 6432)] {
         let ask = format!("psql -h localhost -p {port} -U postgres -c 'SELECT inet_server_addr()'");
         machines.shows(n, &ask, "10.0.0.3").await;
     }
 
-    machines.run(4, "for n in 1 2 3; do echo 10.0.0.$n db$n; done >>/etc/hosts").await;
     machines.follow(&mut Runbook::open("clients.md"), "Write the connection string", &[4]).await;
 
     let mut page = Runbook::open("monitoring.md");
