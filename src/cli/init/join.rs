@@ -87,16 +87,21 @@ impl Invitation {
         let answer = match channel::call(&address, &[credential], &Request::Invite, by).await {
             Ok(Response::Invitation(answer)) => answer,
             Ok(Response::Refused(why)) => bail!("{address}: {}", escape_controls(&why)),
-            Ok(_) => bail!("{address}: an unexpected answer; use the same version of hathi on both machines"),
+            Ok(_) => bail!(
+                "{address}: an unexpected answer; use the same version of hathi on both machines"
+            ),
             Err(why @ CallError::NotAccepted) => bail!(
                 "{address}: {why}; the secret is written after `# secret:` in that node's file, and `hathi ctl dcs token` \
                  makes a new token"
             ),
-            Err(why) => bail!("{address}: {why}; name the REST API of a member that runs, and is no witness"),
+            Err(why) => bail!(
+                "{address}: {why}; name the REST API of a member that runs, and is no witness"
+            ),
         };
         let file = NodeFile::parse(Path::new(member), answer.configuration)?;
         let cluster = questions::parse_cluster(&file.cluster)?;
-        let apis: Vec<_> = answer.members.iter().filter_map(|(_, api)| Address::parse(api, None)).collect();
+        let apis: Vec<_> =
+            answer.members.iter().filter_map(|(_, api)| Address::parse(api, None)).collect();
         let as_server = |(name, address)| StoreServer { name, address, ..StoreServer::default() };
         let nodes = match answer.store {
             Some(store) => store.servers,
@@ -104,12 +109,23 @@ impl Invitation {
         };
         let shared_hosts = shared_hosts(&apis, &file.credentials()).await;
         let NodeFile { document, secret, .. } = file;
-        Ok(Self { document, nodes, shared_hosts, chain: answer.chain, secret, cluster, host: address.host })
+        Ok(Self {
+            document,
+            nodes,
+            shared_hosts,
+            chain: answer.chain,
+            secret,
+            cluster,
+            host: address.host,
+        })
     }
 
     /// Returns the name of the store's section.
     fn store(&self) -> &'static str {
-        ["etcd3", "etcd", "consul", "zookeeper", "redis"].into_iter().find(|name| self.document.get(name).is_some()).unwrap_or(EMBEDDED)
+        ["etcd3", "etcd", "consul", "zookeeper", "redis"]
+            .into_iter()
+            .find(|name| self.document.get(name).is_some())
+            .unwrap_or(EMBEDDED)
     }
 
     fn text(&self, pointer: &str) -> Option<&str> {
@@ -142,7 +158,10 @@ impl Invitation {
     async fn identify(&self, args: &InitArgs) -> anyhow::Result<(String, String)> {
         let address = questions::own_address(args).await?;
         questions::check_same_network("--join", &self.host, &address)?;
-        let own = with_port(&address, if self.store() == EMBEDDED { args.raft_port } else { args.api_port });
+        let own = with_port(
+            &address,
+            if self.store() == EMBEDDED { args.raft_port } else { args.api_port },
+        );
         let at_address = self.nodes.iter().find(|server| server.address == own);
         let name = at_address.filter(|_| args.name.is_none()).map(|server| server.name.clone());
         let name = name.unwrap_or_else(|| questions::node_name(args, &address));
@@ -315,7 +334,9 @@ async fn shared_hosts(members: &[Address], credentials: &[String]) -> Vec<String
     let by = Deadline::in_ms(ANSWER_LIMIT_MS);
     let ask = |member| channel::call(member, credentials, &Request::ListHosts, by);
     let mut hosts = std::collections::BTreeSet::new();
-    for (member, answer) in members.iter().zip(futures::future::join_all(members.iter().map(ask)).await) {
+    for (member, answer) in
+        members.iter().zip(futures::future::join_all(members.iter().map(ask)).await)
+    {
         match answer {
             Ok(Response::Names(names)) => hosts.extend(names),
             _ => Console::default().print_notice(format!(

@@ -11,8 +11,8 @@ use super::configuration_file;
 use super::demo::program::{self, RunAs};
 use anyhow::{Context, bail, ensure};
 use hathi_ctl::console::Console;
-use plan::{NodePlan, TlsFiles};
 use hathi_secret::{Authority, ClusterSecret, DEFAULT_DAYS};
+use plan::{NodePlan, TlsFiles};
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -323,9 +323,20 @@ fn write_certificates(
     owner: Option<(u32, u32)>,
 ) -> anyhow::Result<()> {
     let authority = Authority::derive(secret, &plan.cluster)?;
-    configuration_file::write_with_mode(&files.authority, &authority.certificate()?, true, owner, 0o644)?;
+    configuration_file::write_with_mode(
+        &files.authority,
+        &authority.certificate()?,
+        true,
+        owner,
+        0o644,
+    )?;
     let hosts: Vec<_> = std::iter::once(&plan.address).chain(&plan.shared_hosts).cloned().collect();
-    configuration_file::write(&files.node, &authority.issue(&hosts, DEFAULT_DAYS, &plan.chain)?, true, owner)
+    configuration_file::write(
+        &files.node,
+        &authority.issue(&hosts, DEFAULT_DAYS, &plan.chain)?,
+        true,
+        owner,
+    )
 }
 
 /// Returns the parent of the data directory.
@@ -451,9 +462,7 @@ fn show_next_steps(
         };
         console.print_line(format!("\nStart this node:\n  {start}"));
     }
-    if plan.others.is_empty()
-        && joining_later.is_none_or(<[_]>::is_empty)
-    {
+    if plan.others.is_empty() && joining_later.is_none_or(<[_]>::is_empty) {
         console.print_line(format!("\nTo add a node later, run there:\n  {}", plan.join_command()));
     }
     let others = joining_later.unwrap_or(&plan.others);

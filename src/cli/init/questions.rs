@@ -282,9 +282,9 @@ fn is_network(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use hathi_secret::ClusterSecret;
     use super::*;
     use clap::Parser;
+    use hathi_secret::ClusterSecret;
 
     #[derive(Parser)]
     struct CommandLine {

@@ -154,8 +154,12 @@ impl CtlCommand {
             Self::Remove(arguments) => remove::run(context, arguments).await,
             Self::Restore(arguments) => restore::run(context, arguments).await,
             Self::Upgrade(arguments) => upgrade::run(context, arguments).await,
-            Self::ChangePasswords(arguments) => rotation::run(context, arguments, RotationKind::Passwords).await,
-            Self::RotateSecret(arguments) => rotation::run(context, arguments, RotationKind::Secret).await,
+            Self::ChangePasswords(arguments) => {
+                rotation::run(context, arguments, RotationKind::Passwords).await
+            }
+            Self::RotateSecret(arguments) => {
+                rotation::run(context, arguments, RotationKind::Secret).await
+            }
             Self::DemoteCluster(arguments) => standby_cluster::demote(context, arguments).await,
             Self::PromoteCluster(arguments) => standby_cluster::promote(context, arguments).await,
             Self::Wait(arguments) => wait::run(context, arguments).await,

@@ -31,14 +31,17 @@ pub async fn run(
     kind: RotationKind,
 ) -> Result<Outcome, CtlError> {
     let console = context.console;
-    let file = context.node_file("other clusters change their passwords by hand, as the book shows")?;
+    let file =
+        context.node_file("other clusters change their passwords by hand, as the book shows")?;
     let cluster = context.connect(&file.cluster).await?;
     let view = cluster.load_view().await?;
     let rotation = match file.rotation() {
         Some(begun) if begun.kind == kind => begun.clone(),
         Some(begun) => {
             let command = begun.kind.command();
-            return Err(CtlError::refused(format!("`{command}` is not finished; run it again first")));
+            return Err(CtlError::refused(format!(
+                "`{command}` is not finished; run it again first"
+            )));
         }
         None => Rotation {
             kind,
@@ -59,7 +62,10 @@ pub async fn run(
     if !arguments.force && !console.confirm(&question).await? {
         return Err(CtlError::refused("nothing was changed"));
     }
-    let advice = format!("the cluster keeps working; to finish, run `{}` on this node again", kind.command());
+    let advice = format!(
+        "the cluster keeps working; to finish, run `{}` on this node again",
+        kind.command()
+    );
     let operation = OngoingOperation::new(format!("Interrupted: {advice}."));
     let result = run.take_steps().await;
     operation.finish();
@@ -98,7 +104,9 @@ impl RotationRun<'_> {
     async fn take_steps(&self) -> Result<(), String> {
         let of_roles = match self.rotation.changes_roles {
             true => "PostgreSQL has them.",
-            false => "The roles of PostgreSQL keep their passwords, because this is a standby cluster.",
+            false => {
+                "The roles of PostgreSQL keep their passwords, because this is a standby cluster."
+            }
         };
         for (step, report) in [
             (RotationStep::Prepare, "All nodes accept the new passwords."),
@@ -119,15 +127,19 @@ impl RotationRun<'_> {
         let own = hathi_config::python_text(&self.file.document["name"]);
         let servers = || view.store.iter().flat_map(|store| &store.servers);
         let databases = servers().filter(|server| !server.is_witness).map(|server| &server.name);
-        let has_no_record = |name: &&String| view.members.iter().all(|it| it.name.as_str() != *name);
+        let has_no_record =
+            |name: &&String| view.members.iter().all(|it| it.name.as_str() != *name);
         if let Some(name) = databases.chain([&own]).find(has_no_record) {
-            return Err(format!("{name} does not run; start it, or remove it with `hathi ctl dcs remove {name}`"));
+            return Err(format!(
+                "{name} does not run; start it, or remove it with `hathi ctl dcs remove {name}`"
+            ));
         }
         if view.leader_name().is_none() {
             return Err("the cluster has no leader, which must change the roles".to_owned());
         }
         let mut members: Vec<_> = view.members.iter().collect();
-        members.sort_by_key(|member| (member.name.as_str() == own) == (step == RotationStep::Finish));
+        members
+            .sort_by_key(|member| (member.name.as_str() == own) == (step == RotationStep::Finish));
 
         // A witness must have finished before this node has, like every other node.
         let witnesses = servers().filter(|server| server.is_witness).collect::<Vec<_>>();
@@ -139,7 +151,8 @@ impl RotationRun<'_> {
         let request = Request::Rotate { rotation: self.rotation.clone(), step };
         for member in members {
             let by = Deadline::in_ms(STEP_LIMIT_MS);
-            while let Response::NotYet(why) = ask_member(member, &credentials, &request, by).await? {
+            while let Response::NotYet(why) = ask_member(member, &credentials, &request, by).await?
+            {
                 if by.left() < 10 * POLL_INTERVAL {
                     return Err(format!("{}: {why}; the log of the leader says why", member.name));
                 }
@@ -147,7 +160,9 @@ impl RotationRun<'_> {
             }
         }
         match step {
-            RotationStep::Check | RotationStep::Prepare => self.tell_witnesses(&witnesses, step).await,
+            RotationStep::Check | RotationStep::Prepare => {
+                self.tell_witnesses(&witnesses, step).await
+            }
             RotationStep::Switch | RotationStep::Confirm | RotationStep::Finish => Ok(()),
         }
     }
@@ -170,9 +185,11 @@ impl RotationRun<'_> {
             _ => old.map(|old| old.expose().to_owned()).into_iter().chain([new.clone()]).collect(),
         };
         for witness in witnesses {
-            let failed = |why: &dyn std::fmt::Display| format!("the witness {}: {why}", witness.name);
+            let failed =
+                |why: &dyn std::fmt::Display| format!("the witness {}: {why}", witness.name);
             let section = RaftSection {
-                self_addr: hathi_config::Address::parse(&witness.address, None).ok_or_else(|| failed(&"no address"))?,
+                self_addr: hathi_config::Address::parse(&witness.address, None)
+                    .ok_or_else(|| failed(&"no address"))?,
                 partner_addrs: Vec::new(),
                 password: old.cloned(),
                 previous_password: Some(Secret::new(&new)),

@@ -12,7 +12,9 @@ impl Context<'_> {
     /// # Errors
     /// It is not from `hathi init`; `otherwise` says what to do then.
     pub fn node_file(&self, otherwise: &str) -> Result<NodeFile, CtlError> {
-        let advice = format!("run this command on a node with PostgreSQL, with that node's file; {otherwise}");
+        let advice = format!(
+            "run this command on a node with PostgreSQL, with that node's file; {otherwise}"
+        );
         let path = self.config_file.as_ref().filter(|_| self.api_url.is_none());
         let path = path.ok_or_else(|| CtlError::refused(&advice))?;
         NodeFile::read(path).map_err(|why| CtlError::refused(format!("{why}; {advice}")))
@@ -35,7 +37,8 @@ pub async fn ask_member(
         Ok(Response::Refused(why)) => why,
         Ok(response) => return Ok(response),
         Err(CallError::NotAccepted) => {
-            "it runs Patroni or an earlier hathi, or its file has another secret than this node's".to_owned()
+            "it runs Patroni or an earlier hathi, or its file has another secret than this node's"
+                .to_owned()
         }
         Err(CallError::Connection(why)) => format!("{address}: {why}"),
     };

@@ -101,8 +101,15 @@ impl Step {
                 json!(take_over::has_user(&log_in(&access).await?, &replication, by).await?)
             }
             Self::EarlierSecret { file, data_dir } => {
-                let is_same = |file: &NodeFile| file.document["postgresql"]["data_dir"].as_str() == data_dir.to_str();
-                json!(NodeFile::read(&file).ok().filter(is_same).map(|file| file.secret.text(&file.cluster)))
+                let is_same = |file: &NodeFile| {
+                    file.document["postgresql"]["data_dir"].as_str() == data_dir.to_str()
+                };
+                json!(
+                    NodeFile::read(&file)
+                        .ok()
+                        .filter(is_same)
+                        .map(|file| file.secret.text(&file.cluster))
+                )
             }
             Self::Validate(configuration) => {
                 super::super::validate(&configuration, None)?;

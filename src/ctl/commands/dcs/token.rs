@@ -35,7 +35,8 @@ pub async fn run(
     let (view, credentials) = (cluster.load_view().await?, file.credentials());
     let ask = |member| ask_member(member, &credentials, &request, cluster.deadline());
     let answers = join_all(view.members.iter().map(ask)).await;
-    let failures: Vec<&str> = answers.iter().filter_map(|it| it.as_ref().err()).map(String::as_str).collect();
+    let failures: Vec<&str> =
+        answers.iter().filter_map(|it| it.as_ref().err()).map(String::as_str).collect();
     let failures = failures.join("; ");
 
     if arguments.revoke {
@@ -57,7 +58,8 @@ pub async fn run(
     let accepting = view.members.iter().zip(&answers).filter(|(_, answer)| answer.is_ok());
     let url = accepting.filter_map(|(member, _)| member.data.api_url.as_deref()).next();
     let address = url.and_then(hathi_rest::client::address_of);
-    let address = address.ok_or_else(|| CtlError::refused(format!("no member has taken the token: {failures}")))?;
+    let address = address
+        .ok_or_else(|| CtlError::refused(format!("no member has taken the token: {failures}")))?;
     if !failures.is_empty() {
         console.warn(format!("the token is not valid at {failures}"));
     }

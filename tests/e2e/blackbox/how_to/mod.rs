@@ -2,6 +2,8 @@
 //! The faults and corner cases of each feature have tests of their own.
 
 mod as_root;
+mod everyday;
+mod generated;
 mod machines;
 mod set_up;
 
@@ -42,7 +44,8 @@ fn each_page_has_a_test() {
     let contents = std::fs::read_to_string(crate::checkout().join("docs/SUMMARY.md")).unwrap();
     // scripts.rs has packages, containers and Kubernetes.
     let elsewhere = ["install.md", "containers.md", "kubernetes.md"];
-    let tests = [include_str!("mod.rs"), include_str!("set_up.rs")].concat();
+    let tests =
+        [include_str!("mod.rs"), include_str!("set_up.rs"), include_str!("everyday.rs")].concat();
     for title in ["Tutorial", "How to set up a cluster", "How to run a cluster"] {
         let part = contents.split("\n# ").find(|part| part.starts_with(title));
         for page in part.unwrap().split("](").skip(1).flat_map(|link| link.split(')').next()) {
