@@ -179,9 +179,9 @@ fn check_validity(file: &Path, now: SystemTime) -> Result<(), String> {
     let now = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let chain = hathi_tls::certificates(file).map_err(|why| named(&why))?;
     // The file may also have authorities, in any order. The store may not need those.
-    let own = chain.iter().filter(|one| {
-        chain.iter().all(|other| other == *one || one.issued(other).as_raw() != 0)
-    });
+    let own = chain
+        .iter()
+        .filter(|one| chain.iter().all(|other| other == *one || one.issued(other).as_raw() != 0));
     let mut fault = None;
     for certificate in own {
         fault = Some(match hathi_tls::validity(certificate).map_err(|why| named(&why))? {
