@@ -33,7 +33,7 @@ impl SecretChannel {
             () = slot.state.evicted() => return,
         };
         let Ok(Ok(mut accepted)) = accepted else {
-            return tracing::warn!(
+            return tracing::warn!(target: STRANGERS,
                 "REST API: {address} is refused: it has no valid secret or token"
             );
         };
