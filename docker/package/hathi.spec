@@ -51,7 +51,7 @@ set -- purge
 %include %{_sourcedir}/postrm
 
 %files
-# The directory /etc/hathi is not listed, because each upgrade would reset the mode that `hathi init` gives it.
+%dir /etc/hathi
 %config(noreplace) /etc/hathi/example.yml
 /usr/bin/*
 /usr/lib/hathi

@@ -265,25 +265,6 @@ pub fn open_directory(path: &Path) -> std::io::Result<File> {
     File::options().read(true).custom_flags(flags.bits().cast_signed()).open(path)
 }
 
-/// Lets this group add files to a directory of root, and replace those of its own users. (PKG-100)
-///
-/// # Errors
-/// One line that names the directory.
-pub fn share_directory(directory: &Path, group: u32) -> anyhow::Result<()> {
-    let share = || -> std::io::Result<()> {
-        // An administrator has given the directory to a user already.
-        if owner_of(&[directory]).is_ok_and(|owner| owner.is_some()) {
-            return Ok(());
-        }
-        let of_others = directory.metadata()?.permissions().mode() & 0o005;
-        // The sticky bit comes first, so that root's files are safe at each moment.
-        std::fs::set_permissions(directory, Permissions::from_mode(0o1750 | of_others))?;
-        std::os::unix::fs::chown(directory, None, Some(group))?;
-        std::fs::set_permissions(directory, Permissions::from_mode(0o1770 | of_others))
-    };
-    share().with_context(|| directory.display().to_string())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

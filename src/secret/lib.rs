@@ -13,6 +13,7 @@ mod authority;
 pub mod channel;
 mod keyring;
 mod node_file;
+mod replacement;
 mod rotation;
 #[cfg(test)]
 mod rotation_test;
@@ -21,6 +22,7 @@ mod secret;
 pub use authority::{Authority, DEFAULT_DAYS};
 pub use keyring::{Caller, Keyring};
 pub use node_file::NodeFile;
+pub use replacement::Replacement;
 pub use rotation::{Rotation, RotationKind, RotationStep};
 pub use secret::{ClusterSecret, credential_name, generate_token};
 

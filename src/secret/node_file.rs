@@ -3,7 +3,6 @@
 use crate::rotation::Progress;
 use crate::{ClusterSecret, Rotation, RotationKind, SecretError};
 use serde_json::Value;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// The beginning of the comment that has the secret. Patroni ignores a comment, and so can read the file.
@@ -90,44 +89,4 @@ impl NodeFile {
 
 pub(crate) fn read_certificates(file: &Path) -> Result<Vec<openssl::x509::X509>, SecretError> {
     hathi_tls::certificates(file).map_err(|why| SecretError::in_file(file, why))
-}
-
-/// The next content of a file, on the disk beside it. Dropping it changes nothing.
-pub(crate) struct Replacement {
-    new: tempfile::NamedTempFile,
-    path: PathBuf,
-}
-
-impl Replacement {
-    /// Writes the content with the mode of the file. A symbolic link stays, and its target is replaced.
-    pub(crate) fn stage(path: &Path, content: &str) -> Result<Self, SecretError> {
-        use std::os::unix::fs::MetadataExt;
-        let write = || {
-            let path = path.canonicalize()?;
-            let old = path.metadata()?;
-            if old.uid() != rustix::process::geteuid().as_raw() {
-                return Err(std::io::Error::other("it belongs to another user"));
-            }
-            let mut new = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(&path))?;
-            new.write_all(content.as_bytes())?;
-            new.as_file().set_permissions(old.permissions())?;
-            new.as_file().sync_all()?;
-            Ok(Self { new, path })
-        };
-        write().map_err(|why| {
-            let advice =
-                "the agent's user must own the file, and be able to write to its directory";
-            SecretError::in_file(path, format!("it cannot be replaced: {why}; {advice}"))
-        })
-    }
-
-    /// Puts the content in place, so that it survives a crash of the machine.
-    pub(crate) fn commit(self) -> Result<(), SecretError> {
-        let Self { new, path } = self;
-        let rename = || {
-            new.persist(&path)?;
-            std::fs::File::open(path.parent().unwrap_or(&path))?.sync_all()
-        };
-        rename().map_err(|why| SecretError::in_file(&path, why))
-    }
 }

@@ -11,8 +11,8 @@
 //! cluster may stay between two rows for any time. The whole state is one comment in the node's file.
 
 use crate::authority::to_pem;
-use crate::node_file::{Replacement, SECRET_LINE, read_certificates};
-use crate::{Authority, ClusterSecret, DEFAULT_DAYS, NodeFile, SecretError};
+use crate::node_file::{SECRET_LINE, read_certificates};
+use crate::{Authority, ClusterSecret, DEFAULT_DAYS, NodeFile, Replacement, SecretError};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -95,8 +95,8 @@ struct Login {
 }
 
 impl NodeFile {
-    /// Takes a step on the disk. Returns whether the agent has to reload. Blocks on the files. After a crash at any
-    /// moment the files are usable, and the step can be taken again.
+    /// Takes a step on the disk. Returns whether the agent has to reload. Blocks on the files. After a crash of the
+    /// agent at any moment the files are usable, and the step can be taken again.
     ///
     /// # Errors
     /// The step is out of order, or a file cannot be read or replaced.
@@ -258,7 +258,7 @@ impl NodeFile {
         let (of_old, others): (Vec<_>, Vec<_>) =
             read_certificates(file)?.into_iter().partition(|one| old.has_signed(one));
         if of_old.iter().any(|one| one.pathlen().is_some()) {
-            let why = "it is from an earlier hathi, and allows no successor; on each node remove it and run \
+            let why = "it is from an earlier hathi, and allows no successor; on each node replace it by an empty file of the agent's user, run \
                        `hathi renew-certificate`, and give the new file to all clients";
             return Err(SecretError::in_file(file, why));
         }

@@ -238,7 +238,7 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     finish(&plan, &secret, &file, user.as_ref(), &text, None)
 }
 
-/// Lets the agent replace its files, prints the next steps, and starts the service. `text` is what `file` contains. `joining_later`: the other nodes, if
+/// Prints the next steps, and starts the service. `text` is what `file` contains. `joining_later`: the other nodes, if
 /// this one has taken over a primary.
 fn finish(
     plan: &NodePlan<'_>,
@@ -248,10 +248,6 @@ fn finish(
     text: &str,
     joining_later: Option<&[String]>,
 ) -> anyhow::Result<()> {
-    if let Some(user) = user.filter(|_| file.parent() == Some(Path::new(SYSTEM_FILES))) {
-        configuration_file::share_directory(Path::new(SYSTEM_FILES), user.gid)
-            .context("the files are written, but the agent will not be able to replace them")?;
-    }
     show_next_steps(
         plan,
         secret,

@@ -6,8 +6,8 @@ use anyhow::{Context, bail, ensure};
 use hathi_config::DcsSection;
 use hathi_dcs::Deadline;
 use hathi_rest::client::HttpClient;
-use hathi_secret::{Authority, DEFAULT_DAYS, NodeFile};
-use rustix::fs::{Access, access};
+use hathi_secret::{Authority, DEFAULT_DAYS, NodeFile, Replacement};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 const RELOAD_TIMEOUT_MS: u64 = 10_000;
@@ -60,7 +60,7 @@ pub fn run(args: &RenewArgs) -> anyhow::Result<()> {
     })?;
     let old = match hathi_tls::certificates(file) {
         Ok(all) => all.into_iter().next(),
-        Err(_) if matches!(file.try_exists(), Ok(false)) => None,
+        Err(_) if is_blank(file) => None,
         Err(why) => bail!(
             "{}: {why}; its authority is unknown, and it is left alone; move it away to get a new one",
             file.display()
@@ -82,12 +82,11 @@ pub fn run(args: &RenewArgs) -> anyhow::Result<()> {
     );
     let mut seen = std::collections::HashSet::new();
     hosts.retain(|host| seen.insert(host.clone()));
-    check_replaceable(file)?;
-    if !cafile.exists() {
-        configuration_file::write_with_mode(cafile, &authority.certificate()?, true, None, 0o644)?;
+    if is_blank(cafile) {
+        write(cafile, &authority.certificate()?, 0o644)?;
     }
     let chain = if old.is_some() { node.chain()? } else { String::new() };
-    configuration_file::write(file, &authority.issue(&hosts, args.days, &chain)?, true, None)?;
+    write(file, &authority.issue(&hosts, args.days, &chain)?, 0o600)?;
     println!("Wrote {}, for {}, valid for {} days.", file.display(), hosts.join(", "), args.days);
     match request_reload(&local) {
         Ok(()) => println!("The agent and PostgreSQL are reloading."),
@@ -98,21 +97,23 @@ pub fn run(args: &RenewArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that this user may put a new file in the place of this one. (PKG-103)
-fn check_replaceable(file: &Path) -> anyhow::Result<()> {
-    let file = std::path::absolute(file)?;
-    let directory = file.ancestors().skip(1).find(|path| path.exists()).unwrap_or(Path::new("/"));
-    if let Err(why) = access(directory, Access::WRITE_OK | Access::EXEC_OK) {
-        let user = hathi_process::owner::User::by_id(rustix::process::geteuid().as_raw());
-        bail!(
-            "{0}: the user {1} cannot write there ({why}), so the certificate stays as it is; move the certificate and change \
-             its path in the file, or if the directory is hathi's alone, run as root: chgrp {2} {0} && chmod 1775 {0}",
-            directory.display(),
-            user.name,
-            user.gid
-        );
+/// True if the file is missing, or is an empty one that was made for this command to fill.
+fn is_blank(file: &Path) -> bool {
+    file.metadata().map_or_else(|why| why.kind() == ErrorKind::NotFound, |found| found.len() == 0)
+}
+
+/// Replaces a file, or creates it with this mode. (PKG-103)
+fn write(file: &Path, content: &str, mode: u32) -> anyhow::Result<()> {
+    if file.exists() {
+        return Ok(Replacement::stage(file, content)?.commit()?);
     }
-    Ok(())
+    configuration_file::write_with_mode(file, content, false, None, mode).map_err(|_| {
+        let user = hathi_process::owner::User::by_id(rustix::process::geteuid().as_raw()).name;
+        let file = file.display();
+        anyhow::anyhow!(
+            "{file}: the user {user} cannot create it; run as root, and then this command again: install -o {user} -m {mode:o} /dev/null {file}"
+        )
+    })
 }
 
 fn request_reload(local: &hathi_config::Local) -> anyhow::Result<()> {

@@ -16,7 +16,7 @@ async fn root_acts_as_postgres_on_a_node() {
     machines.run(1, &format!("{init} --start")).await;
     let modes = "postgres:postgres 600\npostgres:postgres 600\npostgres:postgres 644\n";
     prints("stat -Lc '%U:%G %a' /etc/hathi/main.{yml,node.pem,ca.crt}", modes).await;
-    prints("stat -c '%U:%G %a' /etc/hathi", "root:postgres 1775").await;
+    prints("stat -c '%U:%G %a' /etc/hathi", "root:root 755").await;
     machines.shows(1, "hathi ctl list", "Leader | running").await;
     assert_eq!(machines.run(1, "find /var/lib/postgresql -maxdepth 1 ! -user postgres").await, "");
 
@@ -40,30 +40,19 @@ async fn root_acts_as_postgres_on_a_node() {
     prints("hathi ctl dcs save - >main.json; hathi ctl dcs restore --force main.json", "Restored")
         .await;
 
-    let closed = format!(
-        "{init} --cluster closed --file /run/closed/main.yml --postgres-port 5433 --api-port 8009 --raft-port 2223"
-    );
-    machines.run(1, &closed).await;
-    let refused = prints(
-        "hathi renew-certificate /run/closed/main.yml # exit status 1",
-        "/run/closed: the user postgres cannot write there",
-    )
-    .await;
+    // The user postgres cannot create a file in /etc/hathi, and the command says what root has to do.
+    let renew = "hathi renew-certificate /etc/hathi/main.yml";
+    let refused = format!("rm /etc/hathi/main.node.pem; {renew} # exit status 1");
+    let refused = prints(&refused, "the user postgres cannot create it").await;
     assert_eq!(refused.lines().count(), 1, "{refused}");
+    prints(&format!("{}; {renew}", refused.trim().rsplit(": ").next().unwrap()), "reloading").await;
 
-    // The package's script and the witness's unit meet links in /etc/hathi.
+    // The witness's unit meets a file that is not root's.
     let package =
         |name: &str| std::fs::read_to_string(crate::checkout().join("docker").join(name)).unwrap();
-    machines.write(1, "/run/postinst", &package("package/postinst")).await;
-    machines.run(1, "touch /root/empty /etc/hathi/no-replace; cd /etc/hathi; for name in example.password planted.yml; do ln -s /root/empty $name; chown -h postgres $name; done").await;
-    prints(
-        "sh /run/postinst configure; stat -c '%U %F' /root/empty /etc/hathi/example.password",
-        "root regular empty file\npostgres regular file\n",
-    )
-    .await;
     let unit = package("systemd/hathi-witness@.service");
     let check = unit.lines().find_map(|line| line.strip_prefix("ExecStartPre=+")).unwrap();
     let check = |name: &str| check.replace("%i", name).replace("%%", "%").replace("$$", "$");
-    prints(&format!("{} # exit status 1", check("planted")), "must belong to root").await;
+    prints(&format!("{} # exit status 1", check("main")), "must belong to root").await;
     machines.run(1, &format!("touch /etc/hathi/witness.yml; {}", check("witness"))).await;
 }
