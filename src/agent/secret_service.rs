@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Time limit in milliseconds for reading the store.
+/// Time limit in milliseconds for reading the store or the roles.
 const LOAD_LIMIT_MS: u64 = 3_000;
 /// Time limit for the work on the files.
 const DISK_LIMIT: Duration = Duration::from_secs(10);
@@ -132,7 +132,16 @@ impl SecretService {
             )));
         }
         let (path, environment) = (self.path.clone(), self.environment.clone());
-        let command = rotation.kind.command();
+        let (command, changes_roles) = (rotation.kind.command(), rotation.changes_roles);
+        // The leader changes only a password that it knows. (PG-590)
+        let is_first = step == RotationStep::Check && file.rotation().is_none();
+        if is_first && changes_roles && self.postgres.monitor.is_primary() {
+            self.check_roles().await.map_err(|why| {
+                SecretError(format!(
+                    "{why}; if that lasts, give the role the password of the file with ALTER ROLE"
+                ))
+            })?;
+        }
         let needs_reload = on_disk(move || {
             // An edit that the reload would refuse must show before the file is changed.
             hathi_config::load(path.as_deref(), &environment, hathi_stores::COMPILED_STORES)
@@ -144,10 +153,21 @@ impl SecretService {
             self.configuration.reload().await.map_err(SecretError)?;
             tracing::info!("{address} runs `{command}`: this node has taken the step {step:?}");
         }
-        let awaited = self.postgres.server.active_settings.awaited_passwords();
-        Ok(match step == RotationStep::Confirm && !awaited.borrow().is_empty() {
-            true => Response::NotYet("its PostgreSQL does not have the new passwords".to_owned()),
-            false => Response::Done,
-        })
+        if step == RotationStep::Confirm && changes_roles {
+            return Ok(self.check_roles().await.map_or_else(Response::NotYet, |()| Response::Done));
+        }
+        Ok(Response::Done)
+    }
+
+    /// Asks the local server whether its roles have the configured passwords.
+    async fn check_roles(&self) -> Result<(), String> {
+        let by = Deadline::in_ms(LOAD_LIMIT_MS);
+        match self.postgres.passwords.users_with_other_password(by).await {
+            Ok(names) if names.is_empty() => Ok(()),
+            Ok(names) => {
+                Err(format!("its PostgreSQL has another password for {}", names.join(", ")))
+            }
+            Err(why) => Err(format!("its PostgreSQL does not answer: {why}")),
+        }
     }
 }

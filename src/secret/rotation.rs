@@ -15,11 +15,27 @@ use crate::node_file::{SECRET_LINE, read_certificates};
 use crate::{Authority, ClusterSecret, DEFAULT_DAYS, NodeFile, Replacement, SecretError};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::collections::BTreeSet;
+use std::path::Path;
 
 /// The beginning of the comment that has the [`Progress`].
 const PROGRESS_LINE: &str = "# rotation: ";
 const PASSWORD: &str = "password";
 const PREVIOUS_PASSWORD: &str = "previous_password";
+
+/// The keys that may name a certificate from the cluster's authority.
+const CERTIFICATE_KEYS: [&str; 4] =
+    ["/restapi/certfile", "/ctl/certfile", "/raft/cert", "/postgresql/parameters/ssl_cert_file"];
+/// The keys that may name the certificate of that authority.
+const AUTHORITY_KEYS: [&str; 7] = [
+    "/restapi/cafile",
+    "/ctl/cacert",
+    "/raft/cacert",
+    "/postgresql/parameters/ssl_ca_file",
+    "/postgresql/authentication/superuser/sslrootcert",
+    "/postgresql/authentication/replication/sslrootcert",
+    "/postgresql/authentication/rewind/sslrootcert",
+];
 
 /// What a rotation replaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,19 +130,20 @@ impl NodeFile {
             (RotationStep::Check, _) => return self.check(rotation).map(|()| false),
             (RotationStep::Confirm, Some(true)) => return Ok(false),
             (RotationStep::Prepare, None) => vec![self.prepare(rotation)?],
-            (RotationStep::Switch, Some(false)) => {
-                self.reissue(rotation)?.into_iter().chain([self.switch(rotation)?]).collect()
+            // The node's file comes first here, so that no other rotation meets the certificates of this one.
+            (RotationStep::Switch, Some(is_switched)) => {
+                let file = (!is_switched).then(|| self.switch(rotation)).transpose()?;
+                file.into_iter().chain(self.reissue(rotation)?).collect()
             }
             (RotationStep::Finish, Some(true)) => {
                 self.distrust(rotation)?.into_iter().chain([self.finish(rotation)?]).collect()
             }
             // The files have the step. The reload after it may have been lost.
-            (RotationStep::Prepare, Some(_)) | (RotationStep::Switch, Some(true)) => Vec::new(),
+            (RotationStep::Prepare, Some(_)) => Vec::new(),
             (RotationStep::Switch | RotationStep::Confirm | RotationStep::Finish, _) => {
                 return Err(SecretError("it has not taken the step before".to_owned()));
             }
         };
-        // The node's file is the last one, because it says that the step is taken.
         replacements.into_iter().try_for_each(Replacement::commit).map(|()| true)
     }
 
@@ -236,33 +253,49 @@ impl NodeFile {
         Ok(Some([derive(&self.secret)?, derive(&rotation.seed)?]))
     }
 
-    /// Returns a certificate from the new authority, if the present one is from the old authority.
-    fn reissue(&self, rotation: &Rotation) -> Result<Option<Replacement>, SecretError> {
-        let Some(([old, new], (file, _))) = self.authorities(rotation)?.zip(self.tls_files())
-        else {
-            return Ok(None);
-        };
-        if !self.certificates()?.first().is_some_and(|own| old.has_signed(own)) {
-            return Ok(None);
-        }
-        let chain = old.vouch_for(&new)? + &self.chain()?;
-        Replacement::stage(file, &new.issue(&self.hosts()?, DEFAULT_DAYS, &chain)?).map(Some)
+    /// Returns the files that these keys name. `hathi init` writes no relative path.
+    fn files(&self, keys: &[&str]) -> BTreeSet<&Path> {
+        let named = keys.iter().filter_map(|key| self.document.pointer(key)?.as_str());
+        named.map(Path::new).filter(|file| file.is_absolute()).collect()
     }
 
-    /// Returns the file of the authorities with the new one in place of the old one, if it has that.
-    fn distrust(&self, rotation: &Rotation) -> Result<Option<Replacement>, SecretError> {
-        let Some(([old, new], (_, file))) = self.authorities(rotation)?.zip(self.tls_files())
-        else {
-            return Ok(None);
-        };
-        let (of_old, others): (Vec<_>, Vec<_>) =
-            read_certificates(file)?.into_iter().partition(|one| old.has_signed(one));
-        if of_old.iter().any(|one| one.pathlen().is_some()) {
-            let why = "it is from an earlier hathi, and allows no successor; on each node replace it by an empty file of the agent's user, run \
-                       `hathi renew-certificate`, and give the new file to all clients";
-            return Err(SecretError::in_file(file, why));
+    /// Returns a certificate from the new authority for each one from the old authority.
+    fn reissue(&self, rotation: &Rotation) -> Result<Vec<Replacement>, SecretError> {
+        let Some([old, new]) = self.authorities(rotation)? else { return Ok(Vec::new()) };
+        let mut replacements = Vec::new();
+        for file in self.files(&CERTIFICATE_KEYS) {
+            let present = read_certificates(file)?;
+            if let Some((own, chain)) = present.split_first().filter(|(own, _)| old.has_signed(own))
+            {
+                if !std::fs::read_to_string(file).is_ok_and(|text| text.contains("PRIVATE KEY")) {
+                    let why = "its key is in another file; put both into one, as `hathi init` does";
+                    return Err(SecretError::in_file(file, why));
+                }
+                let chain = old.vouch_for(&new)? + &to_pem(chain.iter())?;
+                let content = new.issue(&hathi_tls::hosts(own), DEFAULT_DAYS, &chain)?;
+                replacements.push(Replacement::stage(file, &content)?);
+            }
         }
-        let content = new.certificate()? + &to_pem(others.iter())?;
-        (!of_old.is_empty()).then(|| Replacement::stage(file, &content)).transpose()
+        Ok(replacements)
+    }
+
+    /// Returns each file of authorities that has the old one, with the new one in its place.
+    fn distrust(&self, rotation: &Rotation) -> Result<Vec<Replacement>, SecretError> {
+        let Some([old, new]) = self.authorities(rotation)? else { return Ok(Vec::new()) };
+        let mut replacements = Vec::new();
+        for file in self.files(&AUTHORITY_KEYS) {
+            let (of_old, others): (Vec<_>, Vec<_>) =
+                read_certificates(file)?.into_iter().partition(|one| old.has_signed(one));
+            if of_old.iter().any(|one| one.pathlen().is_some()) {
+                let why = "it is from an earlier hathi, and allows no successor; on each node replace it by an empty file of \
+                           the agent's user, run `hathi renew-certificate`, and give the new file to all clients";
+                return Err(SecretError::in_file(file, why));
+            }
+            if !of_old.is_empty() {
+                let content = new.certificate()? + &to_pem(others.iter())?;
+                replacements.push(Replacement::stage(file, &content)?);
+            }
+        }
+        Ok(replacements)
     }
 }

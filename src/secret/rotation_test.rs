@@ -151,8 +151,15 @@ fn the_files_of_another_authority_stay() {
     for name in ["node.pem", "ca.crt"] {
         std::fs::copy(other.path(name), node.path(name)).unwrap();
     }
+    // The store still has the files of the cluster's own authority.
+    let of_store = TestNode::with(node.secret.clone());
+    let [cert, cacert] = ["node.pem", "ca.crt"].map(|name| of_store.path(name));
+    let keys = format!("raft:\n  cert: {}\n  cacert: {}\n", cert.display(), cacert.display());
+    node.write("main.yml", &node.file().text.replace("raft:\n", &keys));
     node.rotate(RotationKind::Secret);
     assert_eq!(read(&node), read(&other));
+    assert!(of_store.is_accepted_by(&of_store.trusted()));
+    assert!(!TestNode::with(node.secret.clone()).is_accepted_by(&of_store.trusted()));
 }
 
 /// Proves PKG-145: a step that is out of order or cannot work is refused, and changes nothing.

@@ -1,7 +1,7 @@
 //! The passwords that a rotation has given to a witness. (PKG-147)
 //!
-//! A witness cannot write to its configuration file, so it keeps them in its data directory. They are in force for as long
-//! as the file has only passwords that they have replaced; any other password there is a later decision of the operator.
+//! A witness cannot write to its configuration file, so it keeps them in its data directory. They stand in for each password
+//! of the file that they have replaced; any other password there is a later decision of the operator.
 
 use crate::credentials::Credentials;
 use crate::disk;
@@ -27,14 +27,16 @@ impl Credentials {
     /// Returns the configured credentials of the member with this data directory, with the passwords that a rotation has
     /// put in their place. Blocks on the disk.
     pub fn after_rotations(self, data_dir: &Path) -> Self {
-        let replaces = |record: &PasswordRecord| {
-            !self.passwords.is_empty()
-                && self.passwords.iter().all(|one| record.known.contains(one))
-        };
-        match read(data_dir).filter(replaces) {
-            Some(record) => Self { passwords: record.in_force, ..self },
-            None => self,
+        let Some(PasswordRecord { in_force, known }) = read(data_dir) else { return self };
+        let mut passwords = Vec::new();
+        for configured in self.passwords {
+            let meant =
+                if known.contains(&configured) { in_force.clone() } else { vec![configured] };
+            passwords.extend(
+                meant.into_iter().filter(|one| !passwords.contains(one)).collect::<Vec<_>>(),
+            );
         }
+        Self { passwords, certificate: self.certificate }
     }
 }
 
@@ -85,7 +87,9 @@ mod tests {
             write(dir.path(), &list("a"), &list(passwords)).unwrap();
             assert_eq!(in_force("a"), list(passwords));
         }
-        for (of_file, expected) in [("b", "c"), ("x c", "x c"), ("x", "x"), ("", "")] {
+        for (of_file, expected) in
+            [("b", "c"), ("x c", "x c"), ("x a", "x c"), ("b a", "c"), ("x", "x"), ("", "")]
+        {
             assert_eq!(in_force(of_file), list(expected));
         }
     }

@@ -31,6 +31,12 @@ pub struct HttpsConnector {
     server_name: Option<String>,
 }
 
+impl std::fmt::Debug for HttpsConnector {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("HttpsConnector").finish_non_exhaustive()
+    }
+}
+
 impl HttpsConnector {
     pub fn new(tcp: HttpConnector, tls: TlsClient) -> Self {
         Self::with_current(tcp, move || Ok(tls.clone()))

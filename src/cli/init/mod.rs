@@ -203,6 +203,7 @@ async fn initialize(args: &InitArgs) -> anyhow::Result<()> {
     }
     if invitation.is_some() && plan.has_tls {
         let mut document = take_over::parse(&text)?;
+        take_over::settings::check_tls_files(&document)?;
         if let Some(missing) = take_over::settings::replace_missing_certificate(&mut document) {
             text = take_over::render(&text, &document);
             Console::default().print_notice(format!(

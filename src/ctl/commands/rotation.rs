@@ -7,13 +7,15 @@ use crate::connection::{Cluster, Context, ask_member, dcs_error};
 use crate::operations::ongoing_operation::OngoingOperation;
 use crate::outcome::{CtlError, Outcome};
 use hathi_config::{DcsSection, RaftSection, Secret};
-use hathi_dcs::{ClusterView, Deadline, Scope};
+use hathi_dcs::{ClusterView, Deadline, Scope, StoreServer};
 use hathi_secret::channel::{Request, Response};
 use hathi_secret::{ClusterSecret, NodeFile, Rotation, RotationKind, RotationStep};
 use std::time::Duration;
 
-/// Time limit in milliseconds for one step of one node. A standby has to replay the new passwords.
+/// Time limit in milliseconds for one step of one node.
 const STEP_LIMIT_MS: u64 = 60_000;
+/// Time in milliseconds for which the command waits until a standby has replayed the new passwords.
+const REPLAY_LIMIT_MS: u64 = 15_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// `rotate-secret`, `change-passwords`
@@ -24,15 +26,64 @@ pub struct RotationArguments {
     force: bool,
 }
 
-/// Begins a rotation, or continues the one that this node's file has.
+/// Runs the command.
 pub async fn run(
     context: &Context<'_>,
     arguments: &RotationArguments,
     kind: RotationKind,
 ) -> Result<Outcome, CtlError> {
-    let console = context.console;
-    let file =
-        context.node_file("other clusters change their passwords by hand, as the book shows")?;
+    let (console, path) = (context.console, context.config_file.clone().unwrap_or_default());
+    let read_file =
+        || context.node_file("other clusters change their passwords by hand, as the book shows");
+    let file = read_file()?;
+    let mut view = rotate(context, &file, kind, arguments.force).await?;
+    // A machine that was removed in the meantime knows the secret that was prepared, or may even have chosen it.
+    if kind == RotationKind::Secret && file.rotation().is_some() {
+        console.print_line("The interrupted run is finished. Its secret may be known to others, so it is replaced too.");
+        let mut context = context.with_console(console);
+        let config = hathi_config::load_ctl(
+            Some(&path),
+            &context.environment,
+            None,
+            hathi_stores::COMPILED_STORES,
+        );
+        context.config = config.map_err(|why| CtlError::refused(why.to_string()))?;
+        view = rotate(&context, &read_file()?, kind, true).await?;
+    }
+    console.print_line(format!("{} has {}.", file.cluster, describe(kind)));
+    console.print_line(format!(
+        "Give the passwords in {} to your own programs that use them, such as `hathi route`.",
+        path.display()
+    ));
+    for witness in witnesses(&view) {
+        console.print_line(format!(
+            "Copy raft.password into the file of {}, which needs it if it loses its data directory.",
+            witness.name
+        ));
+    }
+    if let Some((_, authority)) = file.tls_files().filter(|_| kind == RotationKind::Secret) {
+        console.print_line(format!(
+            "Copy {} to your clients and balancers. Their old copy still works, but it also trusts whoever has the old secret.",
+            authority.display()
+        ));
+    }
+    Ok(Outcome::Done)
+}
+
+fn describe(kind: RotationKind) -> &'static str {
+    match kind {
+        RotationKind::Passwords => "new passwords",
+        RotationKind::Secret => "a new secret, a new authority and new passwords",
+    }
+}
+
+/// Begins a rotation, or continues the one that this node's file has. Returns the cluster as it was before.
+async fn rotate(
+    context: &Context<'_>,
+    file: &NodeFile,
+    kind: RotationKind,
+    force: bool,
+) -> Result<ClusterView, CtlError> {
     let cluster = context.connect(&file.cluster).await?;
     let view = cluster.load_view().await?;
     let rotation = match file.rotation() {
@@ -49,17 +100,18 @@ pub async fn run(
             changes_roles: !crate::model::dynamic_settings::is_standby_cluster(&view),
         },
     };
-    let run = RotationRun { context, cluster: &cluster, file: &file, rotation };
+    let run = RotationRun { context, cluster: &cluster, first: &view, file, rotation };
     let nothing_changed = |why| CtlError::refused(format!("{why}; nothing was changed"));
     run.take_step(RotationStep::Check).await.map_err(nothing_changed)?;
 
-    let what = match kind {
-        RotationKind::Passwords => "new passwords",
-        RotationKind::Secret => "a new secret, a new authority and new passwords",
-    };
-    let nodes = node_names(&view).join(", ");
-    let question = format!("Give {nodes} {what}? Any other node will be locked out.");
-    if !arguments.force && !console.confirm(&question).await? {
+    let members = view.members.iter().map(|member| member.name.as_str());
+    let nodes: Vec<_> = members.chain(witnesses(&view).iter().map(|it| it.name.as_str())).collect();
+    let question = format!(
+        "Give {} {}? Any other node will have to join again.",
+        nodes.join(", "),
+        describe(kind)
+    );
+    if !force && !context.console.confirm(&question).await? {
         return Err(CtlError::refused("nothing was changed"));
     }
     let advice = format!(
@@ -70,31 +122,19 @@ pub async fn run(
     let result = run.take_steps().await;
     operation.finish();
     result.map_err(|why| CtlError::refused(format!("{why}; {advice}")))?;
-    console.print_line(format!("{} has {what}.", cluster.name));
-    let path = context.config_file.clone().unwrap_or_default();
-    console.print_line(format!(
-        "Give the passwords in {} to your own programs that use them, such as `hathi route`.",
-        path.display()
-    ));
-    if let Some((_, authority)) = file.tls_files().filter(|_| kind == RotationKind::Secret) {
-        console.print_line(format!(
-            "Copy {} to your clients and balancers. Their old copy still works, but it also trusts whoever has the old secret.",
-            authority.display()
-        ));
-    }
-    Ok(Outcome::Done)
+    Ok(view)
 }
 
-fn node_names(view: &ClusterView) -> Vec<String> {
-    let witnesses = view.store.iter().flat_map(|store| &store.servers).filter(|it| it.is_witness);
-    let members = view.members.iter().map(|member| member.name.to_string());
-    members.chain(witnesses.map(|witness| witness.name.clone())).collect()
+fn witnesses(view: &ClusterView) -> Vec<&StoreServer> {
+    view.store.iter().flat_map(|store| &store.servers).filter(|it| it.is_witness).collect()
 }
 
 /// One run of the command.
 struct RotationRun<'a> {
     context: &'a Context<'a>,
     cluster: &'a Cluster,
+    /// The cluster at the beginning of the run. An external store forgets a member whose agent stops.
+    first: &'a ClusterView,
     /// This node's file, as it was before the run.
     file: &'a NodeFile,
     rotation: Rotation,
@@ -125,11 +165,11 @@ impl RotationRun<'_> {
     async fn take_step(&self, step: RotationStep) -> Result<(), String> {
         let view = self.cluster.load_view().await.map_err(|why| why.to_string())?;
         let own = hathi_config::python_text(&self.file.document["name"]);
-        let servers = || view.store.iter().flat_map(|store| &store.servers);
-        let databases = servers().filter(|server| !server.is_witness).map(|server| &server.name);
-        let has_no_record =
-            |name: &&String| view.members.iter().all(|it| it.name.as_str() != *name);
-        if let Some(name) = databases.chain([&own]).find(has_no_record) {
+        let servers = view.store.iter().flat_map(|store| &store.servers);
+        let voters = servers.filter(|server| !server.is_witness).map(|server| server.name.as_str());
+        let first = self.first.members.iter().map(|member| member.name.as_str());
+        let has_no_record = |name: &&str| view.members.iter().all(|it| it.name.as_str() != *name);
+        if let Some(name) = voters.chain(first).chain([own.as_str()]).find(has_no_record) {
             return Err(format!(
                 "{name} does not run; start it, or remove it with `hathi ctl dcs remove {name}`"
             ));
@@ -138,11 +178,16 @@ impl RotationRun<'_> {
             return Err("the cluster has no leader, which must change the roles".to_owned());
         }
         let mut members: Vec<_> = view.members.iter().collect();
-        members
-            .sort_by_key(|member| (member.name.as_str() == own) == (step == RotationStep::Finish));
+        members.sort_by_key(|member| match step {
+            RotationStep::Confirm => view.leader_name() != Some(&member.name),
+            RotationStep::Finish => member.name.as_str() == own,
+            RotationStep::Check | RotationStep::Prepare | RotationStep::Switch => {
+                member.name.as_str() != own
+            }
+        });
 
         // A witness must have finished before this node has, like every other node.
-        let witnesses = servers().filter(|server| server.is_witness).collect::<Vec<_>>();
+        let witnesses = witnesses(&view);
         if step == RotationStep::Finish {
             self.tell_witnesses(&witnesses, step).await?;
         }
@@ -150,11 +195,17 @@ impl RotationRun<'_> {
         credentials.push(self.rotation.seed.text(&self.file.cluster));
         let request = Request::Rotate { rotation: self.rotation.clone(), step };
         for member in members {
-            let by = Deadline::in_ms(STEP_LIMIT_MS);
-            while let Response::NotYet(why) = ask_member(member, &credentials, &request, by).await?
-            {
-                if by.left() < 10 * POLL_INTERVAL {
-                    return Err(format!("{}: {why}; the log of the leader says why", member.name));
+            let (name, is_leader) = (&member.name, view.leader_name() == Some(&member.name));
+            let end = Deadline::in_ms(if is_leader { STEP_LIMIT_MS } else { REPLAY_LIMIT_MS });
+            let ask = || ask_member(member, &credentials, &request, Deadline::in_ms(STEP_LIMIT_MS));
+            while let Response::NotYet(why) = ask().await? {
+                if end.left().is_zero() && is_leader {
+                    return Err(format!("{name}: {why}; its log says why"));
+                }
+                // A delayed standby must not keep the old secret valid.
+                if end.left().is_zero() {
+                    self.context.console.warn(format!("{name}: {why}; it accepts the old passwords until it has replayed the change"));
+                    break;
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -170,7 +221,7 @@ impl RotationRun<'_> {
     /// A witness has no secret and no REST API, so it gets the store's password through the store's port. (PKG-147)
     async fn tell_witnesses(
         &self,
-        witnesses: &[&hathi_dcs::StoreServer],
+        witnesses: &[&StoreServer],
         step: RotationStep,
     ) -> Result<(), String> {
         let Some(DcsSection::Raft(raft)) = &self.context.config.dcs else { return Ok(()) };

@@ -68,6 +68,28 @@ impl PasswordChanger {
         }
     }
 
+    /// Returns the names of the agent's users for whom the local server has stored another password than the configured
+    /// one. A user without a stored password logs in otherwise. (PKG-143)
+    ///
+    /// # Errors
+    /// The server does not answer.
+    pub async fn users_with_other_password(&self, by: Deadline) -> Result<Vec<String>, SqlError> {
+        let session = quiet_session(&self.supervisor.reachable_settings(), by).await?;
+        let stored = self.stored_passwords(&session, by).await?;
+        let known = self.server.active_settings.known_passwords().clone();
+        let names = known.0.values().map(|user| user.username.clone()).collect();
+        let differing = run_blocking(move || {
+            let differs = |user: &UserPasswords| {
+                let is_configured = |it: &String| {
+                    stored_password::matches_password(it, &user.username, &user.configured)
+                };
+                !stored.get(&user.username).is_none_or(is_configured)
+            };
+            known.0.into_values().filter(differs).map(|user| user.username).collect()
+        });
+        Ok(differing.await.unwrap_or(names))
+    }
+
     async fn stored_passwords(
         &self,
         session: &Session,

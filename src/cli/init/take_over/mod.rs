@@ -144,6 +144,12 @@ impl Candidate {
         let step =
             Step::EarlierSecret { file: file.into(), data_dir: self.server.data_dir.clone() };
         let text: Option<String> = step.run(self.user.as_ref())?;
+        // Each agent writes this file when it starts. (PG-593)
+        ensure!(
+            text.is_none() || plan.path(".users").symlink_metadata().is_err(),
+            "this server is a member already, with the file {}; start its agent",
+            file.display()
+        );
         if text.is_none() {
             super::check_absent([&file.to_owned(), &plan.path(".raft")])?;
         }
@@ -204,12 +210,15 @@ impl Candidate {
             new: adapted.first,
             log: plan.path(".log"),
         };
-        if let Err(why) = restart.run_by::<()>(restart_command(plan), user) {
-            if retired.is_some_and(|drop_in| std::fs::remove_file(drop_in).is_ok()) {
-                let _ = super::systemctl(&["daemon-reload"]);
-            }
-            return Err(why.context(again()));
-        }
+        // The drop-in stays after a failure: the server then runs outside of its unit, which a second run would not find.
+        restart.run_by::<()>(restart_command(plan), user).with_context(|| match &retired {
+            Some(drop_in) => format!(
+                "{}; until then no service starts PostgreSQL at boot; to give up instead, remove that file and {}",
+                again(),
+                drop_in.display()
+            ),
+            None => again(),
+        })?;
         let console = Console::default();
         console.print_line("\nPostgreSQL was restarted, and accepts connections.");
         let slot = server.parameters.get("primary_slot_name").filter(|_| server.is_standby);
@@ -234,7 +243,11 @@ impl Candidate {
         if server.config_file.starts_with("/etc/postgresql") {
             lines.push("Debian's tools, such as pg_ctlcluster and pg_dropcluster, no longer know this server".to_owned());
         }
-        lines.extend(unit.map(|unit| format!("{unit} no longer starts or stops it")));
+        lines.push(match unit {
+            Some(unit) => format!("{unit} no longer starts or stops it"),
+            None => "no service runs it now; if one would start it at boot, disable that service"
+                .to_owned(),
+        });
         lines.push("PostgreSQL is restarted once, now, which ends all sessions".to_owned());
         for line in lines {
             console.print_line(format!("- {line}"));

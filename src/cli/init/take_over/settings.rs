@@ -72,6 +72,14 @@ pub fn adapt(
     let kept = KeptSettings::of(&server, |_| true);
     changes.extend(kept.remarks.iter().cloned());
     let mut own = kept.own["parameters"].clone();
+    // After a failover this node has to archive as the member does.
+    let of_member = document["postgresql"]["parameters"].as_object().into_iter().flatten();
+    for (name, command) in of_member.filter(|(name, _)| name.ends_with("_command")) {
+        if own.get(name).is_none() {
+            own[name] = command.clone();
+            changes.push(format!("{name} becomes that of the member: {}", python_text(command)));
+        }
+    }
     if has_tls {
         choose_certificate(&mut document, &server, &mut own, &mut changes);
     }
@@ -136,6 +144,23 @@ pub fn replace_missing_certificate(document: &mut Value) -> Option<String> {
     parameters["ssl_cert_file"] = json!(node);
     parameters["ssl_key_file"] = json!(node);
     Some(kept)
+}
+
+/// Checks that a joining node has the other files for TLS that the member's PostgreSQL uses. (PKG-119)
+///
+/// # Errors
+/// One is missing, and PostgreSQL would not start after its copy.
+pub fn check_tls_files(document: &Value) -> anyhow::Result<()> {
+    for name in ["ssl_ca_file", "ssl_crl_file", "ssl_dh_params_file"] {
+        let file = document["postgresql"]["parameters"][name].as_str().map(Path::new);
+        let is_written = file == document["restapi"]["cafile"].as_str().map(Path::new);
+        ensure!(
+            is_written || file.is_none_or(|file| file.is_relative() || file.exists()),
+            "the member's PostgreSQL has {name} = {:?}; copy that file to this machine first",
+            file.unwrap_or(Path::new(""))
+        );
+    }
+    Ok(())
 }
 
 fn verifies_servers(document: &Value) -> bool {

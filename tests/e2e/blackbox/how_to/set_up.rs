@@ -237,7 +237,7 @@ async fn a_running_server_and_its_standby() {
     let mut machines = Machines::new();
     let mut page = Runbook::open("take-over.md");
     ALL.into_iter().for_each(|n| machines.boot(n));
-    let open = "pg_conftool 15 main set listen_addresses 0.0.0.0; \
+    let open = "pg_conftool 15 main set listen_addresses '*'; \
                 echo 'host replication copier 10.0.0.0/24 md5' >>/etc/postgresql/15/main/pg_hba.conf";
     start_debians_server(&machines, 1, open).await;
     machines.sql(1, "CREATE ROLE copier LOGIN REPLICATION PASSWORD 'dummy'; CREATE TABLE orders AS SELECT 7 AS n").await;

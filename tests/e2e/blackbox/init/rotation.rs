@@ -133,6 +133,11 @@ async fn the_secret_is_replaced_under_a_client() {
     };
     wait::until("the rotation has begun", has_begun).await.unwrap();
     command.kill();
+    let prepared = hathi_secret::NodeFile::parse("".as_ref(), nodes.text(primary))
+        .unwrap()
+        .credentials()
+        .pop()
+        .unwrap();
     assert!(
         nodes
             .init(3, 3, "", &old_secret)
@@ -149,7 +154,7 @@ async fn the_secret_is_replaced_under_a_client() {
     assert_writes(&mut application).await;
     assert_eq!([0, 1, 2].map(|n| nodes.postmaster(n)), postmasters);
     nodes.assert_only_new_passwords(&old);
-    for credential in [&old_secret, &token] {
+    for credential in [&old_secret, &prepared, &token] {
         assert!(nodes.init(3, 3, "", credential).unwrap_err().contains("does not accept"));
     }
     let list_with = |certificate: &str| {
@@ -204,6 +209,23 @@ async fn passwords_change_and_a_node_joins_on_etcd() {
     assert!(why.contains("bad YAML") && why.contains("nothing was changed"), "{why}");
     assert_eq!(nodes.text(nodes.primary), before);
     std::fs::write(&file, text).unwrap();
+
+    let password =
+        |user: &str| old["postgresql"]["authentication"][user]["password"].as_str().unwrap();
+    let psql = nodes.psql(&format!("user=postgres password={}", password("superuser")));
+    let alter = |password: &str| {
+        nodes
+            .machines
+            .run(0, &psql, &format!("ALTER ROLE rewind_user PASSWORD '{password}'"))
+            .unwrap()
+    };
+    alter("set by hand");
+    assert!(
+        ctl(&nodes, "change-passwords --force")
+            .unwrap_err()
+            .contains("another password for rewind_user")
+    );
+    alter(password("rewind"));
 
     ctl(&nodes, "pause --wait").unwrap();
     ctl(&nodes, "change-passwords --force").unwrap();
