@@ -57,7 +57,7 @@ impl TestNode {
     }
 
     fn take(&self, rotation: &Rotation, steps: &[RotationStep]) {
-        steps.iter().for_each(|step| drop(self.file().rotate(rotation, *step).unwrap()));
+        for step in steps { self.file().rotate(rotation, *step).unwrap(); }
     }
 
     pub(crate) fn rotate(&self, kind: RotationKind) {

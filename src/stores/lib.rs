@@ -562,7 +562,7 @@ mod tests {
         let by = Deadline::in_ms(20_000);
         let section = DcsSection::Raft(raft.clone());
         let (agent, _) =
-            open(&section, None, scope.clone(), MemberName::from("a"), timing).await.unwrap();
+            open(&section, scope.clone(), MemberName::from("a"), timing).await.unwrap();
         agent.write_config(&Default::default(), Expect::Absent, by).await.unwrap();
         raft.data_dir = dir.path().join("tool");
         let tool = client(&DcsSection::Raft(raft), scope, timing).unwrap();

@@ -410,6 +410,7 @@ mod tests {
             (InvalidRequest, PipeliningLimit::default(), alive.downgrade());
         let context = ConnectionContext {
             service,
+            secret_channel: SecretChannel { keyring: Arc::default(), commands: mpsc::channel(1).0 },
             connections,
             pipelining,
             current,

@@ -43,6 +43,7 @@ pub async fn obedient(config: RestConfig, snapshot: Snapshot) -> Served {
                 | AgentCommand::DeleteSchedule { reply } => {
                     let _ = reply.send(OperatorReply::new(200, "done"));
                 }
+                AgentCommand::Secret { .. } => unreachable!("no route sends it"),
                 AgentCommand::Reload { reply } => {
                     let _ = reply.send(());
                 }

@@ -278,6 +278,7 @@ async fn commands_reach_the_agent() {
                     let text = "no switchover is scheduled";
                     reply.send(OperatorReply::new(404, text)).expect("it waits");
                 }
+                AgentCommand::Secret { .. } => unreachable!("no route sends it"),
                 AgentCommand::Reload { reply } => reply.send(()).expect("it waits"),
                 AgentCommand::FreshStatus { .. } => {}
                 AgentCommand::PatchConfig { .. }

@@ -1,7 +1,6 @@
 //! Members that join, move, leave and come back, and the way out of a lost majority.
 
 use super::{Group, config, free_addrs, passwords, scope, soon, until};
-use crate::client_requests::{self, CLIENT, ClientRequest, ClientResponse};
 use crate::node::VotingPhase;
 use crate::raft_thread::RaftThread;
 use crate::{ClientConfig, RaftConfig, StartError};

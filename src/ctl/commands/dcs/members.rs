@@ -8,7 +8,6 @@ use crate::output::{Format, cluster_table};
 use hathi_config::{DcsSection, RaftSection};
 use hathi_dcs::{
     ClusterView, DcsError, Deadline, EmbeddedStore, MemberName, Scope, ServerStatus, Voters,
-    timestamp,
 };
 use std::sync::Arc;
 use std::time::Duration;
