@@ -173,6 +173,8 @@ fn settings(root: &Reader<'_>, local: &Reader<'_>) -> Settings {
         standby_cluster,
         postgresql: read_merged_section(&postgresql, local),
     };
+    // The view of the cluster applies this one. (CFG-740)
+    record(&root.get("removed_members"), "dcs remove", |entries| entries.as_object().map(drop));
     settings.postgresql.remote_replica_methods = standby_methods.unwrap_or_default();
     settings
 }

@@ -57,7 +57,9 @@ impl TestNode {
     }
 
     fn take(&self, rotation: &Rotation, steps: &[RotationStep]) {
-        for step in steps { self.file().rotate(rotation, *step).unwrap(); }
+        for step in steps {
+            self.file().rotate(rotation, *step).unwrap();
+        }
     }
 
     pub(crate) fn rotate(&self, kind: RotationKind) {

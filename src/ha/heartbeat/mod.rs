@@ -231,7 +231,12 @@ mod tests {
     #[test]
     fn a_member_without_heartbeats_is_not_armed() {
         let scene = || {
-            Scenario::replica().set(|script| script.settings.fast_failover = FastFailoverMode::On)
+            Scenario::replica()
+                .set(|script| script.settings.fast_failover = FastFailoverMode::On)
+                .set(|script| {
+                    script.settings.synchronous.mode =
+                        hathi_model::settings::SynchronousMode::Quorum
+                })
         };
         let (heartbeats, (events, mut queue)) = (Arc::new(Heartbeats::default()), Events::new());
         let mut running = Box::pin(run(scene().ports(), heartbeats.clone(), events));

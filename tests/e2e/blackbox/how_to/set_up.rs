@@ -277,7 +277,7 @@ async fn a_running_server_and_its_standby() {
 async fn enter_at_each_question() {
     let mut machines = Machines::new();
     machines.boot(1);
-    let said = machines.run(1, "hathi init < <(yes '')").await;
+    let said = machines.run(1, "printf '\\n%.0s' {1..20} | hathi init").await;
     let join = said.lines().find(|line| line.contains("hathi init --join"));
     assert!(join.is_some_and(|line| line.contains("--start")), "{said}");
     machines.shows(1, "hathi ctl list", "Leader").await;
