@@ -231,12 +231,7 @@ mod tests {
     #[test]
     fn a_member_without_heartbeats_is_not_armed() {
         let scene = || {
-            Scenario::replica()
-                .set(|script| script.settings.fast_failover = FastFailoverMode::On)
-                .set(|script| {
-                    script.settings.synchronous.mode =
-                        hathi_model::settings::SynchronousMode::Quorum
-                })
+            Scenario::replica().set(|script| script.settings.fast_failover = FastFailoverMode::On)
         };
         let (heartbeats, (events, mut queue)) = (Arc::new(Heartbeats::default()), Events::new());
         let mut running = Box::pin(run(scene().ports(), heartbeats.clone(), events));
@@ -262,6 +257,10 @@ mod tests {
             let seen = heartbeats.is_ping_refused();
             let mut scene = Scenario::replica()
                 .set(|script| script.settings.fast_failover = FastFailoverMode::On)
+                .set(|script| {
+                    script.settings.synchronous.mode =
+                        hathi_model::settings::SynchronousMode::Quorum
+                })
                 .remember(|state| state.fence.is_ping_refused = seen);
             let came = scene.cycle();
             let is_shown = came.done.iter().any(|done| done.contains("ping_refused"));

@@ -2,7 +2,7 @@
 
 use super::options;
 use hathi_test_support::process::Process;
-use hathi_test_support::{Cluster, Store, ports, rest, sql, wait};
+use hathi_test_support::{Cluster, Store, osuser, ports, program, rest, sql, wait};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::net::TcpListener;
@@ -106,7 +106,8 @@ async fn the_password_of_the_store_changes_under_the_primary() {
 /// Proves CFG-732.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_witness_takes_a_new_password_at_sighup() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = osuser::server_dir("hathi-witness-");
+    let hathi = program::executable_by_servers(crate::hathi().as_ref(), dir.path());
     let (file, log) = (dir.path().join("witness.yml"), dir.path().join("witness.log"));
     let (address, data) = (format!("127.0.0.1:{}", ports::free_port()), dir.path().join("raft"));
     let write = |password: &str| {
@@ -114,7 +115,7 @@ async fn a_witness_takes_a_new_password_at_sighup() {
         std::fs::write(&file, json!({"scope": "demo", "raft": raft}).to_string()).expect("a file");
     };
     let command = || {
-        let mut command = std::process::Command::new(crate::hathi());
+        let mut command = std::process::Command::new(&hathi);
         command.arg("witness").arg(&file);
         command
     };
