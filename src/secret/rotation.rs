@@ -141,7 +141,7 @@ impl NodeFile {
             // The files have the step. The reload after it may have been lost.
             (RotationStep::Prepare, Some(_)) => Vec::new(),
             (RotationStep::Switch | RotationStep::Confirm | RotationStep::Finish, _) => {
-                return Err(SecretError("it has not taken the step before".to_owned()));
+                return Err(SecretError("it has not taken the step before, perhaps because the command runs on two nodes".to_owned()));
             }
         };
         replacements.into_iter().try_for_each(Replacement::commit).map(|()| true)

@@ -294,6 +294,11 @@ impl RaftNode {
         match response {
             Ok(PeerResponse::No(why)) => Err(why),
             Ok(response) => Ok(response),
+            // The others run, so a recovery here would make a second cluster.
+            Err(error @ crate::wire::WireError::Credentials(_)) => Err(format!(
+                "the store's leader {}: {error} (if the secret or the passwords were changed without this node, it has to join again)",
+                peer.addr()
+            )),
             Err(error) => {
                 Err(format!("the store's leader {}: {error} ({RECOVERY_HINT})", peer.addr()))
             }

@@ -101,7 +101,12 @@ async fn rotate(
         },
     };
     let run = RotationRun { context, cluster: &cluster, first: &view, file, rotation };
-    let nothing_changed = |why| CtlError::refused(format!("{why}; nothing was changed"));
+    let nothing_changed = |why| match file.rotation() {
+        Some(_) => CtlError::refused(format!(
+            "{why}; the interrupted run stays unfinished until every node takes part or is removed"
+        )),
+        None => CtlError::refused(format!("{why}; nothing was changed")),
+    };
     run.take_step(RotationStep::Check).await.map_err(nothing_changed)?;
 
     let members = view.members.iter().map(|member| member.name.as_str());
@@ -143,7 +148,7 @@ struct RotationRun<'a> {
 impl RotationRun<'_> {
     async fn take_steps(&self) -> Result<(), String> {
         let of_roles = match self.rotation.changes_roles {
-            true => "PostgreSQL has them.",
+            true => "The primary has them.",
             false => {
                 "The roles of PostgreSQL keep their passwords, because this is a standby cluster."
             }
@@ -152,7 +157,7 @@ impl RotationRun<'_> {
             (RotationStep::Prepare, "All nodes accept the new passwords."),
             (RotationStep::Switch, "All nodes use them."),
             (RotationStep::Confirm, of_roles),
-            (RotationStep::Finish, "No node accepts the old ones any more."),
+            (RotationStep::Finish, "No agent accepts the old ones any more."),
         ] {
             self.take_step(step).await?;
             self.context.console.print_line(report);

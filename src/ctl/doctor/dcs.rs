@@ -43,9 +43,11 @@ pub async fn load_and_check(
             {
                 findings.extend(check_voters(store));
                 let is_of_node = context.config.own_api.is_some();
+                // The first node of `hathi init` names no partner, and waits until the others contact it.
+                let waits = raft.is_existing_store && raft.partner_addrs.is_empty();
                 findings.extend(
                     check_partners(store, &raft.self_addr, &raft.partner_addrs)
-                        .filter(|_| is_of_node),
+                        .filter(|_| is_of_node && !waits),
                 );
             }
             findings.extend(check_configuration(&view));

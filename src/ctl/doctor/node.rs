@@ -28,7 +28,14 @@ pub fn load(context: &Context<'_>, view: Option<&ClusterView>) -> (Option<Local>
         Ok((local, mut warnings)) => {
             warnings.extend(config::open_doors(&local));
             let has_config = view.is_some_and(|view| view.config.is_some());
-            let findings = check_warnings(&subject, &warnings, has_config);
+            let mut findings = check_warnings(&subject, &warnings, has_config);
+            let file = path.and_then(|path| hathi_secret::NodeFile::read(path).ok());
+            if let Some(rotation) = file.as_ref().and_then(|file| file.rotation()) {
+                let what = format!("`{}` is not finished", rotation.kind.command());
+                let advice =
+                    "run it again; until then the old credentials are valid, and no node can join";
+                findings.push(Finding::warning(Check::Configuration, &subject, what, advice));
+            }
             (Some(local), findings)
         }
         Err(error) => {

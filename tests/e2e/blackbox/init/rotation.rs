@@ -133,6 +133,7 @@ async fn the_secret_is_replaced_under_a_client() {
     };
     wait::until("the rotation has begun", has_begun).await.unwrap();
     command.kill();
+    nodes.shows(&format!("{CTL} doctor"), "`hathi ctl rotate-secret` is not finished").await;
     let prepared = hathi_secret::NodeFile::parse("".as_ref(), nodes.text(primary))
         .unwrap()
         .credentials()
