@@ -72,7 +72,7 @@ impl CommandFiles {
                         ..Self::new(Serve, Some(source))
                     },
                     Some(_) if source.is_file() => Self::new(Ask, Some(source)),
-                    // It is an address, unless somebody creates a file of that name meanwhile.
+                    // It is an address, unless a file of that name is created meanwhile.
                     Some(_) => Self { others: vec![source.to_owned()], ..Self::new(Ask, None) },
                 }
             }

@@ -1,6 +1,6 @@
 //! The passwords that a rotation has given to a witness. (PKG-147)
 //!
-//! A witness cannot write to its configuration file, so it keeps them in its data directory. They stand in for each password
+//! A witness cannot write to its configuration file, so it keeps them in its data directory. They are used in place of each password
 //! of the file that they have replaced; any other password there is a later decision of the operator.
 
 use crate::credentials::Credentials;

@@ -63,7 +63,7 @@ pub async fn run(
     }
     if let Some((_, authority)) = file.tls_files().filter(|_| kind == RotationKind::Secret) {
         console.print_line(format!(
-            "Copy {} to your clients and balancers. Their old copy still works, but it also trusts whoever has the old secret.",
+            "Copy {} to your clients and balancers. Their old copy still works, but it also trusts certificates made with the old secret.",
             authority.display()
         ));
     }
