@@ -11,8 +11,8 @@ use crate::pausing_routers::PausingRouters;
 use hathi_dcs::{
     ClusterView, Failsafe, Lsn, MemberName, Millis, Role, Timeline, Timing, boottime, is_on,
 };
-use hathi_ha::failsafe::promise::PromiseGuard;
 use hathi_ha::heartbeat::Heartbeats;
+use hathi_ha::promise::PromiseGuard;
 use hathi_ha::recording::decision_log::DecisionLog;
 use hathi_ha::switchover::completed::{CompletedHandover, find_completed};
 use hathi_model::handover::AnnouncedHandover;

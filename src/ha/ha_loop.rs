@@ -2,11 +2,11 @@
 //! asks for. (section 2 of docs/design.md, section 19 of docs/spec/ha-loop.md)
 
 use crate::commands::restart;
-use crate::cycle::state::leader::PromotionCheckpoint;
 use crate::events::Events;
 use crate::heartbeat::Heartbeats;
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
+use crate::loop_state::leader::PromotionCheckpoint;
 use crate::recording::decision_log::{CycleStart, WakeReasons, build_entry};
 use crate::recording::recorded_cycle;
 use crate::rules::fencing::can_disarm_fence;
@@ -549,8 +549,8 @@ fn publish_status(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cycle::state::rewind::RewindState;
     use crate::events::MAX_WAITING_COMMANDS;
+    use crate::loop_state::rewind::RewindState;
     use hathi_model::command::MemberCommand;
     use hathi_model::observation::ServerStatus;
 

@@ -61,14 +61,18 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::disallowed_methods))]
 
 pub mod commands;
+pub mod context;
 pub mod cycle;
 pub mod events;
 pub mod failsafe;
+pub mod freshness;
 pub mod ha_loop;
 pub mod heartbeat;
 pub mod lease;
 pub mod loop_state;
+pub mod member_record;
 pub mod peers;
+pub mod promise;
 pub mod recording;
 pub mod rules;
 mod shutdown;

@@ -6,11 +6,11 @@
 use crate::cycle::hang;
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
-use crate::rules::member_record;
-use crate::switchover::announcement;
-use crate::switchover::announcement::HandoverReason;
+use crate::member_record;
 use crate::switchover::handover_progress::HandoverProgress;
 use crate::sync::witness;
+use crate::task::announcement;
+use crate::task::announcement::HandoverReason;
 use crate::task::context::TaskContext;
 use crate::task::demotion::stop_and_release;
 use crate::task::stop::{disarm_watchdog, fast_stop_without_successor, stop_limit};

@@ -4,7 +4,7 @@
 use crate::random::Random;
 use crate::store::RequestSender;
 use crate::world::{MS, Process, SECOND, World};
-use hathi_ha::cycle::freshness;
+use hathi_ha::freshness;
 
 /// Times of the last answer from the DCS and of the last observation of PostgreSQL, in microseconds of true
 /// time.

@@ -9,7 +9,7 @@ mod reinitialize;
 pub mod restart;
 
 use crate::commands::reinitialize::{ReinitDecision, reinitialize};
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use chrono::{DateTime, FixedOffset};
 use hathi_model::command::{
     CommandReply, MemberCommand, OperatorReply, RestartConditions, ScheduledRestart,

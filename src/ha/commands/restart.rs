@@ -1,10 +1,12 @@
 //! Restarts that an operator asked for, now or at a scheduled time. (HA-078, HA-160 … HA-163,
 //! REST-220)
 
-use crate::cycle::context::Cycle;
-use crate::cycle::{follower, freshness, standby_cluster};
+use crate::context::Cycle;
+use crate::cycle::{follower, standby_cluster};
+use crate::freshness;
+use crate::member_record;
+use crate::rules::schedule;
 use crate::rules::schedule::ScheduleState;
-use crate::rules::{member_record, schedule};
 use crate::task::context::TaskContext;
 use crate::task::stop::{fast_stop_without_successor, stop_server};
 use hathi_model::command::{OperatorReply, RestartConditions};

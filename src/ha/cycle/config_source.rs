@@ -2,7 +2,7 @@
 //! whether the cluster follows another one, is paused, or is synchronous must not become its
 //! primary. (CFG-494)
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use hathi_model::settings::ConfigSource;
 
 /// The reason why the configuration of the cluster is unknown here; `None`: it is known.

@@ -1,7 +1,7 @@
 //! Decides whether a member without data may create a cluster. A DCS without `initialize` may be new, or may have lost its
 //! records. (HA-456, HA-457)
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use hathi_dcs::{ClusterView, Lsn, MemberName};
 use hathi_model::cluster_notes::CreationMarks;
 use hathi_model::observation::DataDirContent;

@@ -1,7 +1,7 @@
 //! DCS outage: what a primary and a standby do while the DCS does not answer. (section 13 of
 //! docs/spec/ha-loop.md)
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use crate::cycle::leader::{self, OnLockLoss, effect_of_lock_loss};
 use crate::failsafe;
 use crate::lease::DemotionMargins;

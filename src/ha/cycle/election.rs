@@ -1,16 +1,17 @@
 //! Election: no member owns the leader lock, and this member decides whether to acquire it.
 //! (section 8 of docs/spec/ha-loop.md)
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use crate::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary, is_disk_dead};
-use crate::cycle::{config_source, freshness, gate, standby_cluster};
+use crate::cycle::{config_source, gate, standby_cluster};
+use crate::freshness;
+use crate::rules::election_votes::{Proof, SyncConstraint, VoteCount};
 use crate::rules::eligibility::{Ineligible, LocalCandidate, RaceCriteria};
 use crate::rules::schedule::ScheduleState;
 use crate::rules::sites::SitePreference;
 use crate::rules::{eligibility, race_backoff, schedule, timeline_origin};
 use crate::switchover::request;
 use crate::switchover::request::PROBE_LIMIT_MS;
-use crate::sync::election_votes::{Proof, SyncConstraint, VoteCount};
 use crate::sync::{self, active_record, standby_fence, witness};
 use crate::{failsafe, peers};
 use futures::FutureExt;

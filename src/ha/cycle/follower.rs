@@ -1,11 +1,12 @@
 //! Another member is the leader, and this one follows it. (HA-065, HA-125)
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use crate::cycle::rewind::rewind_if_needed;
-use crate::cycle::state::follower::FOLLOW_CHECK_MS;
-use crate::cycle::state::rewind::RewindState;
-use crate::cycle::{freshness, standby_cluster};
+use crate::cycle::standby_cluster;
+use crate::freshness;
 use crate::loop_state::LoopState;
+use crate::loop_state::follower::FOLLOW_CHECK_MS;
+use crate::loop_state::rewind::RewindState;
 use crate::rules::{cascade, target_timeline};
 use hathi_dcs::{Deadline, MemberName, Role};
 use hathi_model::decision::Decision;

@@ -8,8 +8,9 @@
 //! A leader lock in this member's name proves nothing by itself: the disk may come from a snapshot, and the DCS from a
 //! backup. A member that fails the gate releases the lock. A failover to that member by name overrules the gate.
 
-use crate::cycle::context::Cycle;
-use crate::cycle::{freshness, leader};
+use crate::context::Cycle;
+use crate::cycle::leader;
+use crate::freshness;
 use crate::rules::eligibility;
 use crate::switchover::request::{PROBE_LIMIT_MS, is_manual_failover};
 use crate::{failsafe, peers, sync};

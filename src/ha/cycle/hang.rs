@@ -3,8 +3,8 @@
 //! A hung server is ended by signals that need no help from it. What follows is the same as after a crash, so the leader
 //! lock is released only when the server is gone.
 
-use crate::cycle::context::{Cycle, OBSERVATION_LIMIT_MS};
-use crate::cycle::freshness;
+use crate::context::{Cycle, OBSERVATION_LIMIT_MS};
+use crate::freshness;
 use crate::loop_state::RunningTask;
 use crate::switchover::{on_leader, request};
 use crate::task::demotion::FAILOVER_STEP_MS;

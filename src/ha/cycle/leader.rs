@@ -1,12 +1,13 @@
 //! This member owns the leader lock, or just lost it. (sections 7, 9 and 10 of
 //! docs/spec/ha-loop.md)
 
-use crate::cycle::context::Cycle;
-use crate::cycle::state::leader::PromotionCheckpoint;
-use crate::cycle::{config_source, freshness, gate, hang, standby_cluster};
+use crate::context::Cycle;
+use crate::cycle::{config_source, gate, hang, standby_cluster};
 use crate::failsafe;
+use crate::freshness;
 use crate::lease::DemotionMargins;
 use crate::loop_state::RunningTask;
+use crate::loop_state::leader::PromotionCheckpoint;
 use crate::rules::{retained_rows, slots, target_timeline, timeline_history, timeline_origin};
 use crate::switchover::on_leader;
 use crate::sync;

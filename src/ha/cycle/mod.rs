@@ -5,12 +5,10 @@
 //! long work: it returns a [`Task`], which runs beside the cycles.
 
 pub mod config_source;
-pub mod context;
 mod creation;
 pub mod dcs_outage;
 pub mod election;
 pub mod follower;
-pub mod freshness;
 pub mod gate;
 pub mod hang;
 pub mod leader;
@@ -23,15 +21,13 @@ pub mod restore;
 pub mod rewind;
 pub mod standby_cluster;
 pub mod startup;
-pub(crate) mod state;
 pub mod unfinished_rewind;
 mod upgrade;
 
 use crate::commands;
-use crate::cycle::context::{
-    Cycle, OBSERVATION_LIMIT_MS, apply_failsafe_promise, bounded_deadline,
-};
-use crate::rules::{fencing, member_record, progress, slots, target_timeline, timeline_origin};
+use crate::context::{Cycle, OBSERVATION_LIMIT_MS, apply_failsafe_promise, bounded_deadline};
+use crate::member_record;
+use crate::rules::{fencing, progress, slots, target_timeline, timeline_origin};
 use hathi_model::decision::{CycleResult, Decision, Lock, ObservedAt};
 
 use crate::commands::restart;
@@ -138,8 +134,7 @@ async fn run_with_view(
     let now = ports.clock.now();
     loop_state.failsafe.on_view(&view, settings.failsafe_mode, now);
     slots::record_wanted_slots(&settings, &view, &mut loop_state.slots, now);
-    let promise =
-        view.leader.is_none().then(|| crate::failsafe::promise::describe_promise(ports)).flatten();
+    let promise = view.leader.is_none().then(|| crate::promise::describe_promise(ports)).flatten();
     let view = apply_failsafe_promise(ports, view, &settings.me);
     let lock = Lock::Free;
     let wake = None;

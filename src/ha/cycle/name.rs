@@ -9,10 +9,10 @@
 //! ```
 //! Two agents may both find no record and write one. Then the later write decides, unless the other agent has a lease.
 
-use crate::cycle::context::Cycle;
-use crate::cycle::state::name::{NameClaim, Sighting};
+use crate::context::Cycle;
 use crate::cycle::{follower, outdated_dcs};
 use crate::lease::LockStatus;
+use crate::loop_state::name::{NameClaim, Sighting};
 use crate::switchover::request::PROBE_LIMIT_MS;
 use crate::{peers, sync};
 use futures::stream::StreamExt;

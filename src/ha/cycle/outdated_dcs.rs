@@ -8,11 +8,11 @@
 //! ```
 //! A follower needs no rule of its own, because it asks the leader's PostgreSQL before it streams or rewinds.
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use crate::cycle::election::{self, RaceRefusal};
 use crate::cycle::gate;
-use crate::cycle::state::records::Outdated;
-use crate::cycle::state::rewind::RewindState;
+use crate::loop_state::records::Outdated;
+use crate::loop_state::rewind::RewindState;
 use crate::rules::divergence::Divergence;
 use crate::rules::outdated_records::{self, Candidate, sync_record};
 use crate::switchover::request::{PROBE_LIMIT_MS, is_manual_failover};

@@ -5,11 +5,12 @@
 //! is started, stopped, demoted or promoted, except for a failover to a candidate that an operator
 //! named. (INV-27)
 
-use crate::cycle::context::Cycle;
-use crate::cycle::state::PauseState;
-use crate::cycle::state::rewind::RewindState;
-use crate::cycle::{dcs_outage, election, follower, freshness, leader, recovery, standby_cluster};
+use crate::context::Cycle;
+use crate::cycle::{dcs_outage, election, follower, leader, recovery, standby_cluster};
 use crate::failsafe;
+use crate::freshness;
+use crate::loop_state::rewind::RewindState;
+use crate::loop_state::small_parts::PauseState;
 use crate::switchover::request;
 use hathi_dcs::{Role, State, Timeline};
 use hathi_model::decision::{Decision, Lock};

@@ -1,9 +1,10 @@
 //! Recovery: PostgreSQL is down. (section 5 of docs/spec/ha-loop.md)
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use crate::cycle::rewind::{is_earlier_state_of_leader, rewind_if_needed};
-use crate::cycle::state::rewind::RewindState;
-use crate::cycle::{freshness, gate, leader, standby_cluster, unfinished_rewind};
+use crate::cycle::{gate, leader, standby_cluster, unfinished_rewind};
+use crate::freshness;
+use crate::loop_state::rewind::RewindState;
 use crate::rules::timeline_origin;
 use crate::switchover::on_leader;
 use hathi_dcs::{Deadline, Role, State};

@@ -1,6 +1,6 @@
 //! The end of a cycle: the replication slots of this server. (HA-016)
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use crate::rules::failover_slots::{first_synchronized_slots, is_usable};
 use crate::rules::slot_copies::{self, CopyTurn};
 use crate::rules::{retained_rows, slots};

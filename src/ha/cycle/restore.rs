@@ -10,8 +10,9 @@
 //! ```
 //! The progress is in `/config` and on the disk, so an agent that was killed goes on where it was.
 
-use crate::cycle::context::Cycle;
-use crate::cycle::{dcs_outage, freshness, leader};
+use crate::context::Cycle;
+use crate::cycle::{dcs_outage, leader};
+use crate::freshness;
 use hathi_dcs::{MemberName, State, Timeline};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::{DataDirContent, Observation};

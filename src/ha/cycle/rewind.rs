@@ -1,9 +1,10 @@
 //! Rewind: checks whether the data here can follow the leader, and decides what to do if they diverged. (HA-047,
 //! PG-144 … PG-161)
 
-use crate::cycle::context::Cycle;
-use crate::cycle::state::rewind::RewindState;
-use crate::cycle::{follower, freshness};
+use crate::context::Cycle;
+use crate::cycle::follower;
+use crate::freshness;
+use crate::loop_state::rewind::RewindState;
 use crate::rules::divergence::{Divergence, compare_histories};
 use crate::rules::timeline_origin;
 use crate::switchover::on_leader;

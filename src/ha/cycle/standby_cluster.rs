@@ -1,9 +1,10 @@
 //! Standby cluster: its leader streams from the remote primary and is never promoted, and the other
 //! members cascade behind it. (section 15 of docs/spec/ha-loop.md)
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
+use crate::cycle::follower;
 use crate::cycle::follower::FollowPlan;
-use crate::cycle::{follower, freshness};
+use crate::freshness;
 use crate::rules::timeline_history;
 use crate::switchover::request;
 use crate::task::context::TaskContext;

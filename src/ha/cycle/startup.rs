@@ -1,8 +1,9 @@
 //! Startup: a server that starts, an empty data directory, and the check that the data belongs to
 //! this cluster. (sections 4 and 6 of docs/spec/ha-loop.md)
 
-use crate::cycle::context::Cycle;
-use crate::cycle::{config_source, creation, freshness, hang, standby_cluster};
+use crate::context::Cycle;
+use crate::cycle::{config_source, creation, hang, standby_cluster};
+use crate::freshness;
 use crate::switchover::on_leader;
 use hathi_dcs::{DcsError, Expect, Member, Millis, Role, State, Version};
 use hathi_model::decision::{Decision, Lock};

@@ -3,9 +3,10 @@
 //! No server may start in it, whatever its control file says. It is rewound again or copied anew, also if
 //! the options that protect diverged data are off: it does not hold the member's own data any more.
 
-use crate::cycle::context::Cycle;
-use crate::cycle::state::rewind::RewindState;
-use crate::cycle::{freshness, rewind, standby_cluster, startup};
+use crate::context::Cycle;
+use crate::cycle::{rewind, standby_cluster, startup};
+use crate::freshness;
+use crate::loop_state::rewind::RewindState;
 use hathi_dcs::{Deadline, State};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::UnfinishedRewind;

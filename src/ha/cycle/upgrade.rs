@@ -3,8 +3,9 @@
 //!
 //! [`next_work`] is the rule, and the port `Upgrader` does the work.
 
-use crate::cycle::context::Cycle;
-use crate::cycle::{dcs_outage, freshness};
+use crate::context::Cycle;
+use crate::cycle::dcs_outage;
+use crate::freshness;
 use hathi_dcs::Role;
 use hathi_model::cluster_notes::RecordsNote;
 use hathi_model::decision::{Decision, Lock};

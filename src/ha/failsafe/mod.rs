@@ -11,12 +11,10 @@
 //! A member outside the map may not run for leader (HA-092), nor may a member of the map that gave
 //! its promise. So no member does.
 
-pub mod promise;
-pub(crate) mod state;
-
-use crate::cycle::context::Cycle;
-use crate::failsafe::state::FailsafeState;
+use crate::context::Cycle;
 use crate::lease::DemotionMargins;
+use crate::loop_state::failsafe::FailsafeState;
+use crate::promise;
 use crate::rules::fencing::failsafe_request_limit_ms;
 use crate::rules::slots;
 use futures::stream::StreamExt;

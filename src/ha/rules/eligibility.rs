@@ -1,8 +1,8 @@
 //! Eligibility: whether this member may lead, judged by the other members' answers. Pure functions.
 //! (section 8 of ha-loop.md)
 
+use crate::rules::election_votes::SyncConstraint;
 use crate::rules::sites::SitePreference;
-use crate::sync::election_votes::SyncConstraint;
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Timeline};
 use hathi_model::peers::{PeerStatus, Probe};
 use hathi_model::settings::HaSettings;

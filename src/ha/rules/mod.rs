@@ -5,10 +5,10 @@
 
 pub mod cascade;
 pub mod divergence;
+pub mod election_votes;
 pub mod eligibility;
 pub mod failover_slots;
 pub mod fencing;
-pub mod member_record;
 pub mod outdated_records;
 pub mod progress;
 pub mod race_backoff;

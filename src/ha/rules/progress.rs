@@ -3,7 +3,7 @@
 //! The watch knows no single cause. It sees only that the member does not do its work and gets no closer to it, so it also
 //! covers the causes that are not known yet.
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use hathi_dcs::{Lsn, Millis};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::{Observation, ServerStatus};

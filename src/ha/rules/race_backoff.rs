@@ -1,8 +1,8 @@
 //! Backoff before an election, because the primary may only have lost its connection to the DCS.
 //! (CFG-420)
 
-use crate::cycle::context::Cycle;
-use crate::cycle::state::election::{LeaderlessStatus, POSITION_INTERVAL_MS};
+use crate::context::Cycle;
+use crate::loop_state::election::{LeaderlessStatus, POSITION_INTERVAL_MS};
 use crate::rules::schedule;
 use crate::rules::schedule::ScheduleState;
 use hathi_model::decision::Decision;

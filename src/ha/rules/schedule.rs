@@ -1,6 +1,6 @@
 //! Schedules: whether a command for a later time is due. (HA-074)
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use chrono::{DateTime, FixedOffset};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 

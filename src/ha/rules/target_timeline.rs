@@ -4,7 +4,7 @@
 //! archive also has the history files of standbys that were promoted by mistake, and of leaders that died at once. Then the
 //! standby is started with the number of the timeline instead.
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use hathi_dcs::{Role, Timeline};
 use hathi_model::observation::{LaterTimeline, ServerStatus, WalEnd};
 use hathi_model::testing::mutation::{Mutation, is_mutated};

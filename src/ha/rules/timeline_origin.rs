@@ -8,7 +8,7 @@
 //! It is therefore enough to remember from which primary a timeline was received, and to compare
 //! that with the next leader.
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use crate::rules::timeline_history;
 use hathi_dcs::{ClusterView, Deadline, History, Member, MemberName, Role, Timeline};
 use hathi_model::observation::{ControlData, ControlState, Observation, ServerStatus};

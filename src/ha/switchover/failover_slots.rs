@@ -5,7 +5,7 @@
 //! when the copy began, which can take minutes. So the leader waits for a while, and goes on
 //! leading meanwhile, and the standbys copy the slots at once.
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use crate::rules::failover_slots::{describe_with_consumers, lacks_slots_of_leader};
 use crate::rules::schedule::{self, ScheduleState};
 use crate::switchover::request;

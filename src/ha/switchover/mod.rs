@@ -1,10 +1,8 @@
 //! Manual switchover and failover, from the request of an operator to the reply.
 
-pub mod announcement;
 pub mod completed;
 pub mod failover_slots;
 pub mod handover_progress;
 pub mod on_leader;
 pub mod request;
-pub(crate) mod state;
 pub mod takeover;

@@ -1,8 +1,8 @@
 //! Switchover and failover on the leader: checks the operator's request, and starts the demotion.
 //! (section 11.1 of docs/spec/ha-loop.md)
 
-use crate::cycle::context::Cycle;
-use crate::cycle::freshness;
+use crate::context::Cycle;
+use crate::freshness;
 use crate::rules::schedule;
 use crate::rules::schedule::ScheduleState;
 use crate::switchover::request::CandidateSearch;

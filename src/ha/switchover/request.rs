@@ -1,7 +1,7 @@
 //! The operator's request for another leader: the checks before it is written, the choice of a
 //! candidate, and the reply. (REST-190, HA-070, HA-076)
 
-use crate::failsafe::promise::describe_promise;
+use crate::promise::describe_promise;
 use crate::rules::eligibility;
 use crate::switchover::{completed, failover_slots};
 use crate::{peers, sync};

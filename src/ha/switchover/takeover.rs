@@ -1,7 +1,7 @@
 //! The next leader's part of a handover: shows clients that this member accepts writes, and measures it. (REST-504,
 //! REST-508)
 
-use crate::switchover::state::SwitchoverState;
+use crate::loop_state::switchover::SwitchoverState;
 use hathi_dcs::HandoverPart;
 use hathi_model::handover::HandoverStep;
 use hathi_model::ports::Ports;

@@ -14,15 +14,12 @@
 //! standby_names     the text of synchronous_standby_names
 //! proof             what may be written while commits may not wait for the names
 //! promotion         /sync, before a standby becomes a primary
-//! election_votes    what /sync demands of a candidate
 //! witness           members that may not lead help another one to: with their WAL, or with the end of it
 //! standby_fence     the standbys detach from a primary that may still run, before another member is promoted
 //! unknown_standbys  connections under a member's name that are not the member's
-//! withdraw          takes a standby out of all this before it stops or restarts
 //! ```
 
 pub(crate) mod candidates;
-pub mod election_votes;
 mod member_set;
 mod priority;
 pub mod promotion;
@@ -32,9 +29,7 @@ pub mod reconcile;
 mod snapshot;
 pub mod standby_fence;
 pub mod standby_names;
-pub(crate) mod state;
 pub mod unknown_standbys;
-pub mod withdraw;
 pub mod witness;
 
 #[cfg(test)]

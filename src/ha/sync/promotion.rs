@@ -1,6 +1,6 @@
 //! Preparation of synchronous replication just before a promotion, with the leader lock. (HA-099)
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use crate::sync::member_set::MemberSet;
 use crate::sync::quorum::{QuorumStep, handover};
 use crate::sync::reconcile::{apply_names, disable_synchronous_mode, initial_names, write_record};

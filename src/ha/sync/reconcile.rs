@@ -2,11 +2,11 @@
 //! state. It makes one change after the other, and each leaves a safe state. (HA-098, HA-196,
 //! HA-201 … HA-214)
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
+use crate::loop_state::sync::SyncTracking;
 use crate::sync::quorum::{QuorumFacts, QuorumState};
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::standby_names::{PLACEHOLDER, StandbyNames};
-use crate::sync::state::SyncTracking;
 use crate::sync::{
     candidates, is_configured, is_requested, proof, standby_fence, unknown_standbys,
 };

@@ -6,7 +6,7 @@
 //! A free lock does not prove that the primary has stopped: an operator or a standby may have deleted it. No clock is part
 //! of these steps, except for the ttl after which the primary's own fencing has acted.
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use crate::cycle::election::is_leaderless_for_ttl;
 use crate::cycle::{gate, standby_cluster};
 use crate::sync::{active_record, is_same_name};

@@ -9,7 +9,7 @@
 //! the alias in its own member record, and commits then wait for the alias. Patroni members do not
 //! know aliases.
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use crate::sync::is_same_name;
 use hathi_dcs::MemberName;
 use hathi_model::observation::{Observation, WalSender};

@@ -1,6 +1,6 @@
 //! Witnesses: members of `/sync` that do not lead themselves, and help another member to. (HA-462, HA-465)
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use crate::peers;
 use crate::rules::eligibility;
 use crate::switchover::request::PROBE_LIMIT_MS;

@@ -1,7 +1,7 @@
 //! Creates the cluster, or the first member of a standby cluster. (HA-030 … HA-032)
 
 use crate::lease::lease_duration_ms;
-use crate::rules::member_record;
+use crate::member_record;
 use crate::sync;
 use crate::task::context::{TaskContext, dcs_deadline, start_deadline};
 use crate::task::stop::{immediate_stop, stop_server};

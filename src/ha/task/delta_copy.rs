@@ -1,6 +1,6 @@
 //! Tries a delta copy, and falls back to a full copy where that is permitted. (HA-360)
 
-use crate::rules::member_record;
+use crate::member_record;
 use crate::task::context::{TaskContext, start_deadline, start_server};
 use crate::task::reinitialize::reinitialize;
 use crate::task::stop::{fast_stop_without_successor, immediate_stop, stop_server};

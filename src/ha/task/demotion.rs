@@ -2,8 +2,9 @@
 //! here any more. (HA-105, HA-140)
 
 use crate::cycle::standby_cluster;
-use crate::switchover::announcement::HandoverReason;
-use crate::switchover::{announcement, request};
+use crate::switchover::request;
+use crate::task::announcement;
+use crate::task::announcement::HandoverReason;
 use crate::task::context::{TaskContext, dcs_deadline, start_deadline, start_server};
 use crate::task::stop::{
     ON_STOP_DELAY_MS, disarm_watchdog, fast_stop_within_lease, immediate_stop, stop_limit,

@@ -4,6 +4,7 @@
 //! and hands a report to the next cycle. Only the HA loop and its cycles write
 //! [`crate::loop_state::LoopState`].
 
+pub mod announcement;
 mod bootstrap;
 pub mod context;
 mod delta_copy;
@@ -15,7 +16,7 @@ pub mod stop;
 mod upgrade;
 
 use crate::commands::restart;
-use crate::rules::member_record;
+use crate::member_record;
 use crate::task::context::{TaskContext, start_deadline, start_server, task_outcome};
 use crate::task::stop::{fast_stop_without_successor, stop_server};
 use hathi_dcs::{Deadline, Role, State};

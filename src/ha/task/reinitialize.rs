@@ -1,6 +1,6 @@
 //! Copies the data of another member: into an empty data directory, or in place of the existing data.
 
-use crate::rules::member_record;
+use crate::member_record;
 use crate::task::context::{TaskContext, start_deadline, start_server};
 use crate::task::stop::{immediate_stop, stop_server};
 use hathi_dcs::{Role, State};

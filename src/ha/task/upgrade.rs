@@ -1,7 +1,7 @@
 //! The task of a major upgrade: the port does the work, and this file what concerns the lease, the fence and the routers.
 
 use crate::commands::restart;
-use crate::switchover::announcement;
+use crate::task::announcement;
 use crate::task::context::{TaskContext, dcs_deadline};
 use crate::task::stop::{fast_stop_without_successor, immediate_stop, stop_server};
 use async_trait::async_trait;

@@ -1,6 +1,6 @@
 //! Commands of an operator to one member, immediate and scheduled.
 
-use crate::cycle::state::rewind::RewindState;
+use crate::loop_state::rewind::RewindState;
 use crate::tests::harness::running_task;
 use crate::tests::harness::{CycleOutcome, ME, Scenario, WALL, control, down, replica_at};
 use chrono::{DateTime, FixedOffset};

@@ -1,6 +1,6 @@
 //! Decisions of one cycle, in the order of the sections of docs/spec/ha-loop.md.
 
-use crate::cycle::state::rewind::RewindState;
+use crate::loop_state::rewind::RewindState;
 use crate::tests::harness::running_task;
 use crate::tests::harness::{
     CycleOutcome, Scenario, TestWorld, control, down, member, replica_at, standby, unreachable,

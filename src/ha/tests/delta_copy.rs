@@ -1,6 +1,6 @@
 //! When a delta copy is tried, and what follows a refusal.
 
-use crate::cycle::state::rewind::RewindState;
+use crate::loop_state::rewind::RewindState;
 use crate::tests::harness::Scenario;
 use crate::tests::rules::at;
 use hathi_dcs::{Lsn, Millis};

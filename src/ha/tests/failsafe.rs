@@ -1,7 +1,7 @@
 //! Failsafe mode, decision by decision. (section 13 of docs/spec/ha-loop.md)
 
-use crate::failsafe::promise::PromiseGuard;
 use crate::lease::lease_duration_ms;
+use crate::promise::PromiseGuard;
 use crate::tests::harness::running_task;
 use crate::tests::harness::{CycleOutcome, Scenario, replica_at, running, unreachable};
 use hathi_dcs::{
@@ -293,7 +293,7 @@ fn the_caller_is_followed_by_the_address_in_its_call() {
             script.follow = hathi_model::upstream::FollowChange::Reload;
         })
         .remember(|loop_state| {
-            loop_state.rewind = crate::cycle::state::rewind::RewindState::NotNeeded
+            loop_state.rewind = crate::loop_state::rewind::RewindState::NotNeeded
         });
     let came = scene.cycle();
     assert!(came.did("follow b"), "{came:?}");

@@ -1,7 +1,7 @@
 //! The world may change while a cycle waits for an answer, so no irreversible step is taken on an old
 //! observation. (HA-325) A leader lock that is not wanted any more is released. (HA-326)
 
-use crate::cycle::state::rewind::RewindState;
+use crate::loop_state::rewind::RewindState;
 use crate::tests::harness::{CycleOutcome, Scenario, TestWorld, control, down, standby};
 use hathi_dcs::{DcsError, Failover, Leader, Lsn, MemberName, Role, Stored, Timeline, Version};
 use hathi_model::command::MemberCommand;

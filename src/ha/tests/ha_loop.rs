@@ -115,7 +115,7 @@ fn the_record_of_a_promotion() {
             script.pg.server = server;
             script.pg.is_primary = role == Role::Primary;
         });
-        scene.loop_state.leader.checkpoint = crate::cycle::state::leader::PromotionCheckpoint::Due;
+        scene.loop_state.leader.checkpoint = crate::loop_state::leader::PromotionCheckpoint::Due;
         scene.loop_state.task =
             Some(running_task("promote", hathi_model::task::TaskKind::Promote, Millis(999_000)));
         let came = scene.cycle();

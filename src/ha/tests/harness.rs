@@ -1,9 +1,9 @@
 //! Ports that answer what a test defines, and record the calls.
 
-use crate::cycle::state::rewind::RewindState;
-use crate::failsafe::promise::PromiseGuard;
 use crate::lease::Lease;
+use crate::loop_state::rewind::RewindState;
 use crate::loop_state::{LoopState, RunningTask};
+use crate::promise::PromiseGuard;
 use crate::recording::{recorded_cycle, replay};
 use crate::switchover::handover_progress::HandoverProgress;
 use crate::task;

@@ -1,8 +1,8 @@
 //! What the HA loop asks of one PostgreSQL server: start, stop, promotion, bootstrap and rewind, as
 //! docs/spec/postgres.md has it.
 
-use crate::cycle::state::rewind::RewindState;
 use crate::loop_state::LoopState;
+use crate::loop_state::rewind::RewindState;
 use crate::shutdown;
 use crate::tests::harness::fail_rewind_round;
 use crate::tests::harness::running_task;

@@ -1,6 +1,6 @@
 //! A paused cluster, decision by decision. (section 14 of docs/spec/ha-loop.md)
 
-use crate::cycle::state::rewind::RewindState;
+use crate::loop_state::rewind::RewindState;
 use crate::tests::harness::running_task;
 use crate::tests::harness::{CycleOutcome, Scenario, control, down, unreachable};
 use hathi_dcs::{

@@ -1,6 +1,6 @@
 //! Rules of the HA loop about the order of steps, about time, and about what is given up.
 
-use crate::cycle::state::rewind::RewindState;
+use crate::loop_state::rewind::RewindState;
 use crate::tests::harness::running_task;
 use crate::tests::harness::{Scenario, control, down, member, standby, unreachable};
 use hathi_dcs::{DcsError, Expect, Failover, Lsn, Millis, Role, State, Stored, Timeline, Version};
@@ -484,7 +484,7 @@ pub(super) fn at(lsn: u64) -> StandbyStatus {
 fn a_stream_of_another_history_ends() {
     let mut scene = Scenario::replica()
         .remember(|loop_state| {
-            loop_state.rewind = crate::cycle::state::rewind::RewindState::OtherHistory
+            loop_state.rewind = crate::loop_state::rewind::RewindState::OtherHistory
         })
         .set(|script| script.follow = FollowChange::Reload);
     let came = scene.cycle();
@@ -492,7 +492,7 @@ fn a_stream_of_another_history_ends() {
     assert!(came.line.contains("reinitialize me") && came.task.is_none(), "{came:?}");
     let mut scene = scene
         .remember(|loop_state| {
-            loop_state.rewind = crate::cycle::state::rewind::RewindState::OtherHistory
+            loop_state.rewind = crate::loop_state::rewind::RewindState::OtherHistory
         })
         .set(|script| script.follow = FollowChange::Nothing);
     assert!(!scene.cycle().did("follow nobody"), "it is left alone once it follows nobody");

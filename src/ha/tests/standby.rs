@@ -1,6 +1,6 @@
 //! A cluster that follows another one. (section 15 of docs/spec/ha-loop.md)
 
-use crate::cycle::state::rewind::RewindState;
+use crate::loop_state::rewind::RewindState;
 use crate::rules::slots;
 use crate::tests::harness::{Scenario, control, down, replica_at, running, standby, unreachable};
 use hathi_dcs::{

@@ -1,7 +1,7 @@
 //! The origin of a server's timeline, if two members began timelines of the same number. (PG-147)
 
-use crate::cycle::state::rewind::RewindState;
 use crate::loop_state::LoopState;
+use crate::loop_state::rewind::RewindState;
 use crate::rules::timeline_origin;
 use crate::tests::harness::{CycleOutcome, Scenario, control, down, standby};
 use hathi_dcs::{ClusterView, History, Lsn, MemberName, Role, Timeline};

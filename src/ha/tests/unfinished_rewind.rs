@@ -1,6 +1,6 @@
 //! A data directory that pg_rewind left half written, and a start that makes no progress.
 
-use crate::cycle::state::rewind::RewindState;
+use crate::loop_state::rewind::RewindState;
 use crate::tests::harness::fail_rewind_round;
 use crate::tests::harness::{CycleOutcome, Scenario, control, down, unreachable};
 use hathi_dcs::{Leader, Lsn, Millis, State, Timeline, Version};

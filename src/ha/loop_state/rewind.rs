@@ -67,7 +67,7 @@ pub struct RewindAttempts {
     /// Number of failed runs in a row. (HA-315)
     failures: u32,
     /// The rounds of such runs that were given up. (HA-386)
-    pub(in crate::cycle) rounds: RepeatBackoff,
+    pub rounds: RepeatBackoff,
 }
 
 impl RewindAttempts {

@@ -35,15 +35,15 @@ pub struct NameState {
     /// As of the last view.
     pub claim: NameClaim,
     /// The first view, or the last one with the record of another agent.
-    pub(in crate::cycle) uncontested_since: Option<Millis>,
+    pub uncontested_since: Option<Millis>,
     /// No other agent can be acting under this name, so a leader lock with the name is this member's.
-    pub(in crate::cycle) is_established: bool,
+    pub is_established: bool,
     /// A view has shown the record of this agent, so none from before a reboot can follow.
-    pub(in crate::cycle) has_seen_own_record: bool,
+    pub has_seen_own_record: bool,
     /// Each view so far had the lock in this name, and none had the record of another agent.
     #[serde(default)]
-    pub(in crate::cycle) is_lock_from_start: bool,
-    pub(in crate::cycle) other: Option<Sighting>,
+    pub is_lock_from_start: bool,
+    pub other: Option<Sighting>,
 }
 
 impl NameState {
@@ -70,7 +70,7 @@ impl NameState {
 
     /// Takes the time since the last cycle out of the age of the other agent's record: a DCS that is down lets no record
     /// expire. (HA-443)
-    pub(in crate::cycle) fn on_unreadable_dcs(&mut self, now: Millis) {
+    pub fn on_unreadable_dcs(&mut self, now: Millis) {
         if let Some(other) = self.other.as_mut().filter(|other| other.is_shown) {
             other.since = other.since.plus(now.since(other.last_at));
             other.last_at = now;
@@ -78,7 +78,7 @@ impl NameState {
     }
 
     /// Notes the record of another agent. A store may keep the record of an agent that has ended for twice the ttl.
-    pub(in crate::cycle) fn on_other_record(
+    pub fn on_other_record(
         &mut self,
         record: &MemberData,
         now: Millis,

@@ -15,9 +15,9 @@ pub struct RecoveryState {
     /// The time limit that a restart command set for the start, in milliseconds, until the server has started. (HA-058)
     pub start_timeout_ms: Option<u64>,
     /// Single-user recovery was tried in this outage. (HA-044)
-    pub(in crate::cycle) ran_single_user: bool,
+    pub ran_single_user: bool,
     /// The leader lock must be released when the cancelled crash recovery has ended. (HA-160)
-    pub(in crate::cycle) must_release_lock: bool,
+    pub must_release_lock: bool,
     /// Crashes of the primary that were answered by a start in place, not older than `primary_start_timeout`. (HA-313)
     crashes: Vec<Millis>,
     /// Time at which this member released the leader lock for another member to take, with PostgreSQL down here. (HA-026)

@@ -1,8 +1,8 @@
 //! The context of one cycle: what it observed, what it remembers, and the questions that its steps share.
 //!
-//! The steps are in the files beside this one. None of them is called from here.
+//! The steps are in the modules above this one. None of them is called from here.
 
-use crate::failsafe::promise;
+use crate::promise;
 use crate::rules::fencing;
 use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, Lsn, MemberName, Millis};
 

@@ -7,21 +7,21 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SyncTracking {
     /// The value of `synchronous_standby_names` that `mark` belongs to.
-    pub(super) names: Option<String>,
+    pub names: Option<String>,
     /// The end of the WAL when that value was first seen in force. A standby that has this much has
     /// every commit that was confirmed under an earlier value. (HA-097)
-    pub(super) mark: Lsn,
+    pub mark: Lsn,
     /// A change was requested, and has not been seen in force yet.
-    pub(super) is_change_pending: bool,
+    pub is_change_pending: bool,
     /// Time at which this primary began to wait for a standby to catch up.
-    pub(super) waiting_since: Option<Millis>,
+    pub waiting_since: Option<Millis>,
     /// The version of `/sync` by which this member was found eligible.
-    pub(super) race_version: Option<Version>,
+    pub race_version: Option<Version>,
     /// Time of this member's promotion, or of the loss of its record; the standbys then need time to connect, or
     /// to write theirs. (HA-200, HA-464)
-    pub(super) promoted_at: Option<Millis>,
+    pub promoted_at: Option<Millis>,
     /// The user's own `synchronous_standby_names` is in force again. (HA-196)
-    pub(super) is_user_value_restored: bool,
+    pub is_user_value_restored: bool,
     /// Members with whose name another standby connected. They keep their alias as long as this
     /// server is the primary, because a change costs a connection. (HA-341)
     pub namesakes: Vec<MemberName>,

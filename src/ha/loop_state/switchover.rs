@@ -9,12 +9,12 @@ pub struct SwitchoverState {
     /// This member's part in the last planned change of the leader, for its member record. (REST-504)
     pub handover: Option<HandoverPart>,
     /// The version of the request for which this primary was demoted, so that no request demotes it twice. (INV-24)
-    pub(super) demoted_for: Option<Version>,
+    pub demoted_for: Option<Version>,
     /// The version of the request that waits for failover slots, and since when. (PG-572)
-    pub(super) slot_wait: Option<(Version, Millis)>,
+    pub slot_wait: Option<(Version, Millis)>,
     /// The position in `/status` when this member acquired the leader lock, and when it saw that the lock was free;
     /// until its promotion is done. (REST-504)
-    pub(super) takeover_start: Option<(Lsn, Millis)>,
+    pub takeover_start: Option<(Lsn, Millis)>,
 }
 
 impl SwitchoverState {

@@ -11,18 +11,18 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GateState {
     /// This member has passed the gate since its lease began, so no other member can have led meanwhile.
-    pub(in crate::cycle) is_admitted: bool,
+    pub is_admitted: bool,
     /// Why the data here keep this member from leading, as of the last cycle.
     pub ineligible: Option<String>,
     /// The stopped primary whose WAL has this end has lost WAL, and the evidence. The witness may go away.
-    pub(in crate::cycle) lost_wal: Option<(WalEnd, String)>,
+    pub lost_wal: Option<(WalEnd, String)>,
     /// The end of the WAL of a server whose directory was hidden or moved, until the data here have as much. (HA-446)
-    pub(in crate::cycle) hidden_wal: Option<WalEnd>,
-    pub(in crate::cycle) diverged: Option<DivergedData>,
+    pub hidden_wal: Option<WalEnd>,
+    pub diverged: Option<DivergedData>,
     /// The note of an earlier agent process about kept data has been read.
-    pub(in crate::cycle) has_read_note: bool,
+    pub has_read_note: bool,
     /// The newest timeline that this agent has known to have a leader.
-    pub(in crate::cycle) cluster_timeline: Timeline,
+    pub cluster_timeline: Timeline,
 }
 
 impl GateState {

@@ -1,16 +1,4 @@
-//! The parts of the loop state that belong to the situations of a cycle.
-//!
-//! No part knows the cycle: its methods get what they need as arguments. A field with a rule is private to its part,
-//! and a plain flag is visible to the files of `cycle` only.
-
-pub mod election;
-pub mod follower;
-pub mod gate;
-pub mod leader;
-pub mod name;
-pub mod records;
-pub mod recovery;
-pub mod rewind;
+//! The parts of the loop state that are only a few plain fields.
 
 use crate::rules::slot_copies::AwaitedMember;
 use hathi_dcs::Version;
@@ -20,22 +8,22 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LastSeen {
     /// The version of `/config` that was applied or refused last. (HA-019)
-    pub(super) config_version: Option<Version>,
+    pub config_version: Option<Version>,
     /// Every member of the last view supports a short ttl, and one is in force. (HA-324)
-    pub(super) short_ttl: bool,
+    pub short_ttl: bool,
     /// The choice between delta and full copy that a decision has shown last. (PG-636)
-    pub(super) copy_choice: Option<String>,
+    pub copy_choice: Option<String>,
     /// The duration of the fast stop for which a warning was given, in milliseconds. (HA-321)
-    pub(super) slow_stop_ms: Option<u64>,
+    pub slow_stop_ms: Option<u64>,
 }
 
 /// The state of a pause.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct PauseState {
     /// The last cycle ran in a pause.
-    pub(super) was_paused: bool,
+    pub was_paused: bool,
     /// A failover requested in a pause stopped this primary; it is started again as a replica. (HA-040)
-    pub(super) owes_restart: bool,
+    pub owes_restart: bool,
 }
 
 /// The state of the last step of a cycle, which brings the replication slots up to date.
@@ -44,9 +32,9 @@ pub struct SlotMaintenance {
     /// The member record says that this standby is about to copy logical slots. (PG-458)
     pub announces_copy: bool,
     /// The member that copies first, and since when this standby waits for it. (PG-458)
-    pub(super) awaited_member: AwaitedMember,
+    pub awaited_member: AwaitedMember,
     /// The start time of the postmaster whose unknown slots were judged last. (PG-267)
-    pub(super) judged_postmaster: Option<String>,
+    pub judged_postmaster: Option<String>,
 }
 
 /// The part of this member in a restore of the cluster. (HA-395)

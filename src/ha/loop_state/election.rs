@@ -31,11 +31,11 @@ struct LeaderlessSince {
 pub struct ElectionState {
     /// The cluster as it was when this member was found eligible, until it is a primary. Whatever was written since was
     /// written by another leader. (INV-8, INV-17)
-    pub(in crate::cycle) race_view: Option<Arc<ClusterView>>,
+    pub race_view: Option<Arc<ClusterView>>,
     /// The version of an empty `initialize`, and since when no member seems to be creating the cluster. (HA-308)
-    pub(in crate::cycle) idle_initialize: Option<(Version, Millis)>,
+    pub idle_initialize: Option<(Version, Millis)>,
     /// The last races in a row that this member could have won, and left to a better one that is overdue. (HA-466)
-    pub(in crate::cycle) yielded_races: u32,
+    pub yielded_races: u32,
     /// Start of the time without a leader, and whether WAL still arrives. (CFG-420)
     leaderless: Option<LeaderlessSince>,
     /// Last time at which this member released the leader lock because it should not lead, for example after a refused

@@ -1,6 +1,6 @@
 //! What a standby remembers of its upstream and of its stream.
 
-use crate::cycle::state::rewind::RewindState;
+use crate::loop_state::rewind::RewindState;
 use hathi_dcs::{Lsn, MemberName, Millis, Timeline};
 use hathi_model::observation::{Observation, ServerStatus};
 use serde::{Deserialize, Serialize};
@@ -12,9 +12,9 @@ pub const FOLLOW_CHECK_MS: u64 = 5_000;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct FollowerState {
     /// The upstream does not have all WAL any more that this standby needs. (HA-316)
-    pub(in crate::cycle) wal_is_gone: bool,
+    pub wal_is_gone: bool,
     /// This is a standby cluster, or it was promoted and has had no primary yet. (HA-113)
-    pub(in crate::cycle) may_follow_remote: bool,
+    pub may_follow_remote: bool,
     /// The timeline of the leader that this member followed last; a higher one requests a divergence check. (HA-125)
     leader_timeline: Timeline,
     /// Last time at which a standby that does not stream checked whether it can follow. (PG-143)

@@ -1,25 +1,39 @@
 //! The loop state: what one cycle remembers for the next. (section 1.2 of docs/spec/ha-loop.md)
 //!
 //! [`LoopState`] has the few facts that all situations use, and owns one part for each situation. An event that concerns
-//! several parts is one method here.
+//! several parts is one method here. No part knows the cycle: its methods get what they need as arguments. A field with a
+//! rule is private to its part.
 
-use crate::cycle::state::election::ElectionState;
-use crate::cycle::state::follower::FollowerState;
-use crate::cycle::state::gate::GateState;
-use crate::cycle::state::leader::LeaderState;
-use crate::cycle::state::name::NameState;
-use crate::cycle::state::records::RecordsState;
-use crate::cycle::state::recovery::RecoveryState;
-use crate::cycle::state::rewind::{RewindAttempts, RewindState};
-use crate::cycle::state::{LastSeen, PauseState, RestoreState, SlotMaintenance};
-use crate::failsafe::state::FailsafeState;
+pub mod election;
+pub mod failsafe;
+pub mod follower;
+pub mod gate;
+pub mod leader;
+pub mod name;
+pub mod records;
+pub mod recovery;
+pub mod rewind;
+pub mod small_parts;
+pub mod switchover;
+pub mod sync;
+
+use crate::loop_state::election::ElectionState;
+use crate::loop_state::failsafe::FailsafeState;
+use crate::loop_state::follower::FollowerState;
+use crate::loop_state::gate::GateState;
+use crate::loop_state::leader::LeaderState;
+use crate::loop_state::name::NameState;
+use crate::loop_state::records::RecordsState;
+use crate::loop_state::recovery::RecoveryState;
+use crate::loop_state::rewind::{RewindAttempts, RewindState};
+use crate::loop_state::small_parts::{LastSeen, PauseState, RestoreState, SlotMaintenance};
+use crate::loop_state::switchover::SwitchoverState;
+use crate::loop_state::sync::SyncTracking;
 use crate::rules::progress::ProgressMonitor;
 use crate::rules::slots::SlotState;
 use crate::rules::target_timeline::TargetTimeline;
 use crate::rules::timeline_origin::OriginState;
-use crate::switchover::state::SwitchoverState;
 use crate::sync::standby_fence::FenceState;
-use crate::sync::state::SyncTracking;
 use hathi_dcs::{ClusterView, MemberData, Millis};
 use hathi_model::command::{MemberCommand, ScheduledRestart};
 use hathi_model::effects::StartMode;

@@ -19,14 +19,14 @@ pub struct LeaderState {
     pub checkpoint: PromotionCheckpoint,
     /// The reason for the next row of `/history`; `None` unless this member acquired the lock as a standby. (HA-390)
     #[serde(default)]
-    pub(in crate::cycle) election_cause: Option<String>,
+    pub election_cause: Option<String>,
     /// The timeline for which it was checked whether this primary has made that checkpoint.
-    pub(in crate::cycle) checked_timeline: Timeline,
+    pub checked_timeline: Timeline,
     /// A cycle has begun to end the hung server, which still exists. (HA-470)
     #[serde(default)]
-    pub(in crate::cycle) is_killing_server: bool,
+    pub is_killing_server: bool,
     /// This member owned the lock as a standby leader, and no guard is armed for it. (HA-110)
-    pub(in crate::cycle) is_standby_leader: bool,
+    pub is_standby_leader: bool,
     /// This member released the leader lock because it cannot follow the remote primary. (PG-147)
-    pub(in crate::cycle) has_handed_over_lock: bool,
+    pub has_handed_over_lock: bool,
 }

@@ -6,7 +6,7 @@
 //! repeated once and must be unchanged. Otherwise the cycle ends here, and the next one decides
 //! anew. So a slow DCS delays such a step by one read, and never prevents it for good.
 
-use crate::cycle::context::Cycle;
+use crate::context::Cycle;
 use hathi_dcs::{ClusterView, Millis, Timeline, Timing};
 use hathi_model::decision::Decision;
 use hathi_model::observation::{Observation, ServerStatus};

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// Records from the past, as they were when this member noticed them. (HA-451)
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::cycle) struct Outdated {
+pub struct Outdated {
     /// The evidence, for the operator.
     pub why: String,
     /// The evidence is only the word of another member.
@@ -24,14 +24,14 @@ pub(in crate::cycle) struct Outdated {
 /// The part of the loop state about a DCS that is old or empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordsState {
-    pub(in crate::cycle) note: Option<RecordsNote>,
-    pub(in crate::cycle) outdated: Option<Outdated>,
+    pub note: Option<RecordsNote>,
+    pub outdated: Option<Outdated>,
     /// The time at which this member, as the leader, replaced records from a backup, and the evidence against them.
-    pub(in crate::cycle) replaced: Option<(Millis, String)>,
+    pub replaced: Option<(Millis, String)>,
     /// This agent has seen that the cluster has data. (HA-456)
-    pub(in crate::cycle) has_seen_data: bool,
+    pub has_seen_data: bool,
     /// Why the last cycle created no cluster.
-    pub(in crate::cycle) creation_refusal: Option<String>,
+    pub creation_refusal: Option<String>,
 }
 
 impl RecordsState {

@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailsafeState {
     /// The value in the last view; kept when later reads fail.
-    pub(super) last_read: Option<Failsafe>,
+    pub last_read: Option<Failsafe>,
     /// Entries that were written since, but not yet seen in a view: they may be in force.
-    pub(super) unconfirmed: BTreeMap<String, String>,
+    pub unconfirmed: BTreeMap<String, String>,
     /// Last time at which the mode was on.
-    pub(super) last_enabled_at: Option<Millis>,
+    pub last_enabled_at: Option<Millis>,
     /// Start of this agent's first cycle.
-    pub(super) agent_started_at: Option<Millis>,
+    pub agent_started_at: Option<Millis>,
 }
 
 impl FailsafeState {

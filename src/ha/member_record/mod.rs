@@ -1,9 +1,10 @@
 //! The member record: what this member publishes about itself in the DCS. (HA-121)
 
+mod withdraw;
+
 use crate::cycle::name::{Writer, record_writer};
-use crate::cycle::state::leader::PromotionCheckpoint;
 use crate::loop_state::LoopState;
-use crate::sync::withdraw;
+use crate::loop_state::leader::PromotionCheckpoint;
 use hathi_dcs::{Deadline, Freshness, MemberData, Millis, Role};
 use hathi_model::command::ScheduledRestart;
 use hathi_model::fast_failover::Obstacle;
