@@ -2,13 +2,17 @@
 //!
 //! The steps are in the modules above this one. None of them is called from here.
 
-use crate::promise;
-use crate::rules::fencing;
-use hathi_dcs::{ClusterView, DcsError, Deadline, Freshness, Lsn, MemberName, Millis};
-
-use crate::lease::{DemotionMargins, Lease, LockStatus, min_step_ms};
+use crate::lease::{Lease, LockStatus, min_step_ms};
 use crate::loop_state::LoopState;
-use crate::sync::{is_same_name, standby_fence};
+use crate::promise;
+use crate::rules::fencing::{self, DemotionMargins};
+use crate::rules::schedule::{self, ScheduleState};
+use crate::rules::sync::{active_record, is_same_name};
+use crate::rules::target_timeline;
+use chrono::{DateTime, FixedOffset};
+use hathi_dcs::{
+    ClusterView, DcsError, Deadline, Freshness, Lsn, Member, MemberName, Millis, Role,
+};
 use hathi_model::decision::{Lock, ObservedAt};
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::ports::Ports;
@@ -365,14 +369,56 @@ impl Cycle<'_> {
 
     /// The address of a member's PostgreSQL; `None` if its record has none, or if this member must not stream from it.
     pub fn upstream(&self, name: &MemberName) -> Option<Upstream> {
-        let data = &self
-            .view
-            .member(name)
-            .filter(|member| !standby_fence::is_fenced_off(self, member))?
-            .data;
+        let data = &self.view.member(name).filter(|member| !self.is_fenced_off(member))?.data;
         let conn_url = data.conn_url.clone()?;
         let alias = data.namesakes.iter().any(|namesake| is_same_name(namesake, self.my_name()));
         Some(Upstream { name: name.clone(), conn_url, remote: false, alias, lacks_slot: false })
+    }
+
+    /// Chooses the timeline towards which the next start recovers. (HA-380, HA-381)
+    pub fn update_target_timeline(&mut self) {
+        let before = self.loop_state.target_timeline;
+        let next =
+            target_timeline::next(before, &self.settings, &self.view, &self.pg, self.holds_lock());
+        if next.wanted != before.wanted {
+            self.ports.postgres.set_target_timeline(next.wanted);
+        }
+        self.loop_state.target_timeline = next;
+    }
+
+    /// Judges a schedule by the wall clock. A later schedule starts a cycle when it is due. (HA-074)
+    pub fn schedule_state(&mut self, at: &DateTime<FixedOffset>) -> ScheduleState {
+        let ahead_ms =
+            at.timestamp_millis().saturating_sub(self.ports.clock.wall().timestamp_millis());
+        let due =
+            schedule::classify(ahead_ms, self.settings.timing.loop_wait_ms(), self.settings.pause);
+        if let ScheduleState::Later(ms) = due {
+            let at = self.now().plus(ms);
+            self.wake_at(at);
+        }
+        due
+    }
+
+    /// True if this cluster follows another one.
+    pub fn is_standby_cluster(&self) -> bool {
+        self.settings.standby_cluster.is_some() && !is_mutated(Mutation::StandbyClusterPromotes)
+    }
+
+    /// True if this standby must not stream from the member: it has promised so, or the member is a primary that `/sync` shows
+    /// as replaced. Such a primary may even own the lock, until its next cycle. (HA-413)
+    fn is_fenced_off(&self, member: &Member) -> bool {
+        let is_replaced = active_record(&self.settings, &self.view)
+            .and_then(|record| record.value.leader.as_ref())
+            .is_some_and(|leader| !is_same_name(leader, &member.name));
+        // Patroni, and an operator in a pause, promote before `/sync` is written.
+        let is_old = member
+            .data
+            .timeline
+            .zip(self.pg.wal_end())
+            .is_some_and(|(its, mine)| its <= mine.timeline);
+        (self.loop_state.fence.is_detached_from(&member.name)
+            && !is_mutated(Mutation::AttachesByOldView))
+            || (is_replaced && is_old && member.data.role == Some(Role::Primary))
     }
 }
 

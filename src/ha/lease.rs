@@ -7,6 +7,7 @@
 //! status.
 
 use crate::events::Events;
+use crate::rules::fencing::DemotionMargins;
 use futures::FutureExt;
 use futures::channel::mpsc;
 use futures::future::BoxFuture;
@@ -17,29 +18,6 @@ use hathi_model::ports::Ports;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-
-/// The steps of a demotion if the lease is not renewed. All in milliseconds before its end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DemotionMargins {
-    /// Demotion begins: a fast stop. (HA-304)
-    pub demote: u64,
-    /// The stop becomes immediate.
-    pub immediate: u64,
-    /// The guard kills PostgreSQL, whatever the agent does.
-    pub guard: u64,
-}
-
-impl DemotionMargins {
-    /// Derives the margins from the ttl.
-    pub fn of(timing: Timing) -> Self {
-        let ttl = timing.ttl_ms();
-        // However short the lease is: the time that the guard needs to kill, and before that the
-        // time for a stop.
-        let guard = (ttl / 20).max(350);
-        let immediate = (ttl / 12).max(guard + 150);
-        Self { demote: (ttl / 6).max(immediate + 300), immediate, guard }
-    }
-}
 
 /// The least time for a step that a cycle waits for, in milliseconds, however late it is.
 pub fn min_step_ms(timing: Timing) -> u64 {

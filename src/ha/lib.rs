@@ -79,6 +79,7 @@ mod shutdown;
 pub mod switchover;
 pub mod sync;
 mod task;
+mod upstream;
 
 #[cfg(test)]
 mod tests;

@@ -3,11 +3,29 @@
 //! Addresses outlive their members: that of a pod or of a DHCP lease goes to the next machine, which may run the primary
 //! of another cluster.
 
+use crate::context::Cycle;
+use crate::failsafe;
+use crate::rules::sync;
 use futures::stream::{BoxStream, StreamExt};
 use hathi_dcs::{ClusterView, Deadline, MemberName};
 use hathi_model::peers::{PeerIdentity, Probe};
 use hathi_model::ports::Ports;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
+use std::collections::BTreeMap;
+
+/// The time in which a member has to answer, in milliseconds. (HA-026)
+pub const PROBE_LIMIT_MS: u64 = 2_000;
+
+/// Returns the REST addresses of all other members that this one knows of.
+pub fn known_members(cycle: &Cycle<'_>) -> BTreeMap<MemberName, String> {
+    let mut members = failsafe::failsafe_members(cycle);
+    for view in cycle.loop_state.last_leader_view.iter().chain([&cycle.view]) {
+        for member in view.members.iter().filter(|member| member.name != *cycle.my_name()) {
+            members.extend(member.data.api_url.clone().map(|url| (member.name.clone(), url)));
+        }
+    }
+    members
+}
 
 /// Asks these members, each at its REST address, as [`Peers::probe`](hathi_model::ports::Peers::probe) does. The answer of
 /// a stranger counts as none.
@@ -20,7 +38,7 @@ pub fn probe_members(
     let (settings, system_id) = (ports.configuration.settings(), view.system_id());
     let min_lsn = view.status.optime.0.saturating_sub(settings.maximum_lag_on_failover);
     // A member of `/sync` may be elected however far it lags. (HA-461)
-    let record = crate::sync::active_record(&settings, view).map(|stored| stored.value.clone());
+    let record = sync::active_record(&settings, view).map(|stored| stored.value.clone());
     let check = move |(name, mut probe): (MemberName, Probe)| {
         // A member that the leader has left far behind may not know that it has diverged, or may not say so. (HA-374)
         if let Probe::Answered(status) | Probe::Stopped(status) = &mut probe {

@@ -5,55 +5,17 @@
 //!                                 └─ the answer, at once or when the task has ended
 //! ```
 
-mod reinitialize;
+pub mod reinitialize;
 pub mod restart;
 
-use crate::commands::reinitialize::{ReinitDecision, reinitialize};
 use crate::context::Cycle;
 use chrono::{DateTime, FixedOffset};
-use hathi_model::command::{
-    CommandReply, MemberCommand, OperatorReply, RestartConditions, ScheduledRestart,
-};
-use hathi_model::decision::Decision;
+use hathi_model::command::{CommandReply, OperatorReply, RestartConditions, ScheduledRestart};
 use serde_json::{Map, Value};
 
-fn reply_now(status: u16, text: impl Into<String>) -> Option<CommandReply> {
+/// Returns an answer that does not wait for a task.
+pub fn reply_now(status: u16, text: impl Into<String>) -> Option<CommandReply> {
     Some(CommandReply::Now(OperatorReply::new(status, text)))
-}
-
-/// Decides, and carries out the operator's command if there is one.
-pub async fn decide_with_command(cycle: &mut Cycle<'_>) -> (Decision, Option<CommandReply>) {
-    let command = cycle.loop_state.command.take();
-    match &command {
-        None => (cycle.decide().await, None),
-        Some(MemberCommand::Restart(conditions)) => {
-            let decision = cycle.decide().await;
-            match restart::start_now(cycle, conditions, decision).await {
-                Ok(decision) => (decision, Some(CommandReply::WhenDone)),
-                Err((decision, answer)) => (decision, Some(CommandReply::Now(answer))),
-            }
-        }
-        Some(MemberCommand::ScheduleRestart { at, conditions, request }) => {
-            let reply = schedule_restart(cycle, at, conditions, request);
-            (cycle.decide().await, reply)
-        }
-        Some(MemberCommand::CancelRestart) => {
-            let reply = match cycle.loop_state.scheduled_restart.take() {
-                Some(_) => reply_now(200, "scheduled restart deleted"),
-                None => reply_now(404, "no restarts are scheduled"),
-            };
-            (cycle.decide().await, reply)
-        }
-        Some(MemberCommand::Reinitialize { force, from_leader, full }) => {
-            match reinitialize(cycle, *force, *from_leader, *full).await {
-                ReinitDecision::Started(decision) => {
-                    (decision, reply_now(200, "reinitialize started"))
-                }
-                ReinitDecision::Refused(why) => (cycle.decide().await, reply_now(503, why)),
-                ReinitDecision::AfterTask => (cycle.decide().await, Some(CommandReply::Again)),
-            }
-        }
-    }
 }
 
 /// Refuses a command during a DCS outage, because its conditions cannot be checked.
@@ -80,7 +42,7 @@ pub fn refuse(cycle: &mut Cycle<'_>, why: &str) -> Option<CommandReply> {
 }
 
 /// Schedules a restart, or refuses to. (REST-220, rows 2, 4 and 5)
-fn schedule_restart(
+pub fn schedule_restart(
     cycle: &mut Cycle<'_>,
     at: &DateTime<FixedOffset>,
     conditions: &RestartConditions,

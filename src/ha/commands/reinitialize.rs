@@ -1,8 +1,8 @@
 //! Reinitialize: an operator asks for a new copy of this member's data. (HA-055)
 
 use crate::context::Cycle;
-use crate::cycle::startup::{clone_source, is_promotion_pending};
 use crate::freshness;
+use crate::upstream::{clone_source, is_promotion_pending};
 use hathi_model::decision::Decision;
 use hathi_model::task::{ReinitReason, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};

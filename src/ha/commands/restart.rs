@@ -2,21 +2,16 @@
 //! REST-220)
 
 use crate::context::Cycle;
-use crate::cycle::{follower, standby_cluster};
 use crate::freshness;
-use crate::member_record;
-use crate::rules::schedule;
 use crate::rules::schedule::ScheduleState;
-use crate::task::context::TaskContext;
-use crate::task::stop::{fast_stop_without_successor, stop_server};
+use crate::upstream::{choose_upstream, remote_primary};
+use hathi_dcs::Deadline;
 use hathi_model::command::{OperatorReply, RestartConditions};
 use hathi_model::decision::{Decision, Lock};
-use hathi_model::effects::{StartMode, StartOutcome, StopRequest};
+use hathi_model::effects::StartMode;
 use hathi_model::observation::ControlState;
 use hathi_model::task::{Task, TaskOutcome};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-
-use hathi_dcs::{Deadline, State};
 
 /// The condition that does not hold; `None`: all hold. An unknown value does not satisfy a
 /// condition. (REST-220, row 6)
@@ -98,7 +93,7 @@ pub async fn start_if_due(cycle: &mut Cycle<'_>, decision: Decision) -> Decision
         cycle.loop_state.scheduled_restart = None;
         return decision;
     }
-    match schedule::state(cycle, &scheduled.at) {
+    match cycle.schedule_state(&scheduled.at) {
         ScheduleState::Later(_) | ScheduleState::Paused => return decision,
         ScheduleState::Stale => {
             cycle.add_reason("HA-074", "the scheduled restart is too old");
@@ -181,11 +176,11 @@ async fn choose_start_mode(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
         (Lock::Other { holder }, false) => {
             // Before it streams again, it must be certain that it can follow that leader. (PG-147)
             let may_follow = cycle.loop_state.rewind.may_follow();
-            let upstream = follower::choose_upstream(cycle, &holder).filter(|_| may_follow);
+            let upstream = choose_upstream(cycle, &holder).filter(|_| may_follow);
             Ok(StartMode::AsStandby(upstream))
         }
         (Lock::Mine { .. }, false) => {
-            Ok(StartMode::AsStandby(standby_cluster::remote_primary(cycle))) // HA-110
+            Ok(StartMode::AsStandby(remote_primary(cycle))) // HA-110
         }
         (Lock::Free | Lock::Lost { .. } | Lock::Unseen { .. }, false) => {
             Ok(StartMode::AsStandby(None))
@@ -215,7 +210,7 @@ async fn start_in_pause(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
         }
     };
     if control.has_standby_signal {
-        let upstream = upstream.and_then(|holder| follower::choose_upstream(cycle, &holder));
+        let upstream = upstream.and_then(|holder| choose_upstream(cycle, &holder));
         return Ok(StartMode::AsStandby(upstream));
     }
     if let Some(holder) = upstream {
@@ -237,67 +232,6 @@ async fn start_in_pause(cycle: &mut Cycle<'_>) -> Result<StartMode, String> {
         | ControlState::InArchiveRecovery
         | ControlState::Unknown => Err("pg_control does not say that it was a primary".into()),
     }
-}
-
-/// Time limit for a start if the operator gave none. (PG-026)
-const DEFAULT_START_LIMIT_MS: u64 = 60_000;
-
-/// Time limit for the checkpoint before a restart.
-const CHECKPOINT_LIMIT_MS: u64 = 3_600_000;
-
-/// Stops PostgreSQL and starts it again. (PG-060)
-pub async fn run(context: &TaskContext, how: StartMode, timeout_ms: u64) -> TaskOutcome {
-    let ports = &context.ports;
-    let primary = how == StartMode::AsPrimary;
-    if !primary {
-        member_record::withdraw_from_sync(ports).await; // HA-197
-    }
-    // It serves clients until the stop begins. A checkpoint before that makes the stop short.
-    // (PG-042)
-    let by = Deadline(ports.clock.now().plus(CHECKPOINT_LIMIT_MS));
-    // If the checkpoint fails, it is restarted all the same. (PG-466)
-    let _ = ports.postgres.checkpoint(by).await;
-    ports.postgres.set_state(State::Restarting);
-    let stop = StopRequest { checkpoint: true, ..fast_stop_without_successor() };
-    if let Some(why) = stop_server(ports, stop).await {
-        ports.postgres.set_state(State::RestartFailed);
-        return TaskOutcome::Failed(why);
-    }
-    if primary && let Err(why) = ensure_may_write(context) {
-        ports.postgres.set_state(State::RestartFailed);
-        return TaskOutcome::Failed(why);
-    }
-    if !primary {
-        ports.watchdog.disable(); // HA-174
-    }
-    let wait_ms = if timeout_ms == 0 { DEFAULT_START_LIMIT_MS } else { timeout_ms };
-    let by = Deadline(ports.clock.now().plus(wait_ms));
-    match ports.postgres.start(how, by).await {
-        Ok(StartOutcome::Ready) => TaskOutcome::Done,
-        Ok(StartOutcome::StillStarting) => TaskOutcome::StillStarting,
-        Err(error) => {
-            ports.postgres.set_state(State::RestartFailed);
-            TaskOutcome::Failed(error.to_string())
-        }
-    }
-}
-
-/// Checks that PostgreSQL may start as a primary again, and arms the watchdog. The stop may have
-/// taken longer than the lease (HA-163, INV-19), and the watchdog was disarmed when nothing could
-/// be written any more (HA-172).
-pub fn ensure_may_write(context: &TaskContext) -> Result<(), String> {
-    let ports = &context.ports;
-    if ports.configuration.settings().pause {
-        return Ok(());
-    }
-    let now = ports.clock.now();
-    let until = match context.lease.until(now) {
-        Some(until) => until,
-        None if is_mutated(Mutation::RestartOutlivesTheLease) => now,
-        None => return Err("lost the lease during the restart".into()),
-    };
-    let armed = ports.watchdog.activate(until);
-    armed.map_err(|why| format!("the watchdog is required and does not work: {why}"))
 }
 
 fn failure_reply(why: impl Into<String>) -> OperatorReply {

@@ -4,10 +4,12 @@
 use crate::context::Cycle;
 use crate::cycle::leader::{self, OnLockLoss, effect_of_lock_loss};
 use crate::failsafe;
-use crate::lease::DemotionMargins;
+use crate::rules::fencing::DemotionMargins;
 use hathi_model::decision::{Decision, Lock};
+use hathi_model::observation::ServerStatus;
 use hathi_model::task::{Demotion, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
+use std::sync::Arc;
 
 /// Time until members that did not agree are asked again, while the lease lasts.
 const FAILSAFE_RETRY_MS: u64 = 1_000;
@@ -47,7 +49,7 @@ pub async fn on_dcs_unreachable(cycle: &mut Cycle<'_>) -> Decision {
     if !cycle.pg.may_become_primary() {
         cycle.add_reason("HA-152", "a standby waits for the DCS");
         if cycle.settings.failsafe_mode {
-            failsafe::advance_slots_from_promise(cycle).await;
+            advance_slots_from_promise(cycle).await;
         }
         return Decision::line("DCS is not accessible; I am a secondary");
     }
@@ -91,5 +93,18 @@ pub async fn on_dcs_unreachable(cycle: &mut Cycle<'_>) -> Decision {
             let line = "demoting self because DCS is not accessible and I was a leader";
             Decision::task(line, Task::Demote(Demotion::Offline { until }))
         }
+    }
+}
+
+/// Advances the slots of a standby during a DCS outage to the positions of the primary that has its
+/// promise. (HA-152)
+async fn advance_slots_from_promise(cycle: &mut Cycle<'_>) {
+    let promised = cycle.ports.promises.current_promise(cycle.now());
+    if let (Some(promise), ServerStatus::Standby(_)) = (promised, &cycle.pg.server) {
+        let mut view = (*cycle.view).clone();
+        view.status.slots.extend(promise.call.slots);
+        cycle.view = Arc::new(view);
+        // No slot is copied during a DCS outage. (PG-277)
+        let _ = cycle.maintain_slots().await;
     }
 }

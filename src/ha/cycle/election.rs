@@ -5,14 +5,15 @@ use crate::context::Cycle;
 use crate::cycle::leader::{detect_missing_promotion_checkpoint, enforce_primary, is_disk_dead};
 use crate::cycle::{config_source, gate, standby_cluster};
 use crate::freshness;
+use crate::peers::PROBE_LIMIT_MS;
 use crate::rules::election_votes::{Proof, SyncConstraint, VoteCount};
 use crate::rules::eligibility::{Ineligible, LocalCandidate, RaceCriteria};
 use crate::rules::schedule::ScheduleState;
 use crate::rules::sites::SitePreference;
-use crate::rules::{eligibility, race_backoff, schedule, timeline_origin};
+use crate::rules::sync::{self, active_record};
+use crate::rules::{eligibility, race_backoff, timeline_origin};
 use crate::switchover::request;
-use crate::switchover::request::PROBE_LIMIT_MS;
-use crate::sync::{self, active_record, standby_fence, witness};
+use crate::sync::{standby_fence, witness};
 use crate::{failsafe, peers};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -31,7 +32,7 @@ use std::sync::Arc;
 /// Acquires the leader lock if this member is the healthiest. PostgreSQL runs here, and no member
 /// owns the lock. (section 8)
 pub async fn run_election(cycle: &mut Cycle<'_>) -> Decision {
-    if let Some(decision) = race_backoff::postpone(cycle) {
+    if let Some(decision) = postpone_race(cycle) {
         return decision;
     }
     if let Some(decision) = standby_fence::detach(cycle).await {
@@ -41,7 +42,8 @@ pub async fn run_election(cycle: &mut Cycle<'_>) -> Decision {
         cycle.add_reason(rule, why.clone());
         return on_race_refused(cycle, &why).await;
     }
-    if let Err(why) = standby_fence::check_before_race(cycle).await {
+    let is_fence_waived = gate::is_overruled(cycle) || is_leaderless_for_ttl(cycle);
+    if let Err(why) = standby_fence::check_before_race(cycle, is_fence_waived).await {
         cycle.add_failure("HA-411", why);
         let at = next_attempt_at(cycle);
         return Decision::line("postponing the leader race until the standbys have detached")
@@ -79,7 +81,7 @@ pub async fn acquire_lock(cycle: &mut Cycle<'_>) -> Decision {
     let takeover_start = (cycle.view.status.optime, cycle.observed_at.dcs_requested);
     match cycle.lease.acquire(cycle.ports, by).await {
         Ok(()) => {
-            let is_standby = standby_cluster::is_in_force(cycle);
+            let is_standby = cycle.is_standby_cluster();
             cycle.loop_state.switchover.on_lock_acquired((!is_standby).then_some(takeover_start));
             let cause = crate::rules::timeline_history::election_cause(&cycle.view);
             cycle.loop_state.leader.election_cause =
@@ -130,7 +132,7 @@ async fn is_view_unchanged(cycle: &mut Cycle<'_>) -> bool {
 async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
     cycle.add_reason("HA-080", "acquired the leader key");
     // In a standby cluster `/sync` bound no member; before a promotion it has to. (HA-099, HA-113)
-    let record = cycle.view.sync.as_ref().filter(|_| !standby_cluster::is_in_force(cycle));
+    let record = cycle.view.sync.as_ref().filter(|_| !cycle.is_standby_cluster());
     cycle.loop_state.sync.on_lock_acquired(record.map(|sync| sync.version));
     cycle.lock = cycle.confirmed_lock();
     cycle.loop_state.gate.is_admitted = true;
@@ -165,7 +167,7 @@ async fn on_lock_acquired(cycle: &mut Cycle<'_>) -> Decision {
         clear_request(cycle).await;
     }
     cycle.loop_state.needs_latest_view = true;
-    if standby_cluster::is_in_force(cycle) {
+    if cycle.is_standby_cluster() {
         return standby_cluster::run_standby_leader(cycle).await; // HA-112
     }
     detect_missing_promotion_checkpoint(cycle).await;
@@ -321,7 +323,7 @@ pub async fn check_manual_race(
     request: &Failover,
 ) -> Result<(), RaceRefusal> {
     if let Some(at) = &request.scheduled_at {
-        match schedule::state(cycle, at) {
+        match cycle.schedule_state(at) {
             ScheduleState::Now => {}
             // Too early or too late: the request decides nothing. (HA-074)
             ScheduleState::Later(_) | ScheduleState::Stale | ScheduleState::Paused => {
@@ -411,7 +413,7 @@ pub async fn check_manual_race(
 /// True if there has been no leader for more than a ttl. The requested candidate had that long, and
 /// something that only the candidate can see prevented it. An operator did not ask for a cluster
 /// without a leader. (HA-075)
-pub fn is_leaderless_for_ttl(cycle: &mut Cycle<'_>) -> bool {
+fn is_leaderless_for_ttl(cycle: &mut Cycle<'_>) -> bool {
     let ttl_ms = cycle.settings.timing.ttl_ms();
     is_leaderless_for(cycle, ttl_ms)
 }
@@ -567,7 +569,7 @@ async fn compare_with_peers(
     let outgoing_leader = request.and_then(|request| request.leader.as_ref());
     let failsafe_map = failsafe::failsafe_members(cycle);
     let may_have_promised = failsafe::may_have_promised(cycle);
-    let mut members = gate::known_members(cycle);
+    let mut members = peers::known_members(cycle);
     // A silent primary would only be waited for. The fence does not need its answer. (HA-424)
     if let Some(silent) = &cycle.loop_state.fence.silent_primary
         && constraint.as_ref().is_some_and(|constraint| constraint.is_leader(silent))
@@ -715,7 +717,7 @@ async fn check_switchover_votes(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal
     if constraint.verdict(&count).is_ok() {
         return Ok(());
     }
-    let named = gate::known_members(cycle).into_iter().filter(|it| constraint.record.names(&it.0));
+    let named = peers::known_members(cycle).into_iter().filter(|it| constraint.record.names(&it.0));
     let by = Deadline(cycle.now().plus(PROBE_LIMIT_MS));
     let mut answers = peers::probe_members(cycle.ports, &cycle.view, named, by);
     while let Some((peer, probe)) = answers.next().await {
@@ -725,4 +727,33 @@ async fn check_switchover_votes(cycle: &mut Cycle<'_>) -> Result<(), RaceRefusal
         }
     }
     check_votes(cycle, &constraint, &count).await.map(drop)
+}
+
+/// Postpones the election on a standby. An operator's request is not postponed, with or without a
+/// candidate, because the former leader was asked to stop. A primary does not wait either.
+/// (CFG-420)
+fn postpone_race(cycle: &mut Cycle<'_>) -> Option<Decision> {
+    let backoff_ms = u64::from(cycle.settings.primary_race_backoff) * 1000;
+    let ServerStatus::Standby(standby) = cycle.pg.server.clone() else { return None };
+    let request = cycle.view.pending_failover().map(|request| request.value.clone());
+    let is_requested = request.is_some_and(|request| {
+        let due = |at| match cycle.schedule_state(at) {
+            ScheduleState::Now => true,
+            ScheduleState::Later(_) | ScheduleState::Stale | ScheduleState::Paused => false,
+        };
+        request.candidate.is_some() || request.scheduled_at.as_ref().is_none_or(due)
+    });
+    if backoff_ms == 0 || is_requested || cycle.settings.standby_cluster.is_some() {
+        return None;
+    }
+    let now = cycle.now();
+    let leaderless = cycle.loop_state.election.observe_leaderless(&standby, now);
+    let wait_ms = race_backoff::remaining_backoff_ms(
+        leaderless,
+        backoff_ms,
+        cycle.settings.timing.loop_wait_ms(),
+    )?;
+    cycle.add_reason("CFG-420", format!("the race waits for {wait_ms} ms"));
+    let line = "postponing the leader race: primary_race_backoff";
+    Some(Decision::line(line).again_at(now.plus(wait_ms)))
 }

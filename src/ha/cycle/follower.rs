@@ -7,7 +7,8 @@ use crate::freshness;
 use crate::loop_state::LoopState;
 use crate::loop_state::follower::FOLLOW_CHECK_MS;
 use crate::loop_state::rewind::RewindState;
-use crate::rules::{cascade, target_timeline};
+use crate::rules::target_timeline;
+use crate::upstream::choose_upstream;
 use hathi_dcs::{Deadline, MemberName, Role};
 use hathi_model::decision::Decision;
 use hathi_model::observation::ServerStatus;
@@ -89,7 +90,8 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
     if let Some(decision) = rewind_if_needed(cycle, &plan.sources, true).await {
         return decision;
     }
-    if cycle.loop_state.rewind == RewindState::NotNeeded && target_timeline::blocks_streaming(cycle)
+    if cycle.loop_state.rewind == RewindState::NotNeeded
+        && target_timeline::blocks_streaming(cycle.loop_state.target_timeline.wanted, &cycle.pg)
     {
         cycle.add_reason("HA-380", "my recovery target is another timeline than the leader's");
         let task = Task::Follow { upstream: plan.upstream, restart: true };
@@ -223,16 +225,6 @@ pub async fn stop_streaming(
             Decision::task("changing primary_conninfo and restarting", task)
         }
     }
-}
-
-/// The member that `replicatefrom` names while WAL can come from it, else the leader. `None`: `nostream` is set, or the address is unknown.
-pub fn choose_upstream(cycle: &Cycle<'_>, leader: &MemberName) -> Option<Upstream> {
-    if cycle.settings.nostream {
-        return None;
-    }
-    cascade::upstream(&cycle.view, cycle.my_name(), cycle.settings.replicatefrom.as_ref())
-        .and_then(|member| cycle.upstream(&member.name))
-        .or_else(|| cycle.upstream(leader))
 }
 
 /// Handles a standby whose next WAL the upstream has removed; it would ask for that WAL for ever.

@@ -11,9 +11,10 @@
 use crate::context::Cycle;
 use crate::cycle::leader;
 use crate::freshness;
+use crate::peers::{self, PROBE_LIMIT_MS};
 use crate::rules::eligibility;
-use crate::switchover::request::{PROBE_LIMIT_MS, is_manual_failover};
-use crate::{failsafe, peers, sync};
+use crate::rules::sync;
+use crate::switchover::request::is_manual_failover;
 use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, MemberName, Role, Timeline};
 use hathi_model::decision::{Decision, Lock};
@@ -21,7 +22,6 @@ use hathi_model::observation::{ControlData, DataDirContent, ServerStatus, WalEnd
 use hathi_model::peers::Probe;
 use hathi_model::task::{Demotion, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use std::collections::BTreeMap;
 
 /// Time until a member that the gate keeps down looks again.
 const KEEP_DOWN_POLL_MS: u64 = 1_000;
@@ -188,21 +188,12 @@ struct PeerEvidence {
     newer_primary: Option<String>,
 }
 
-/// Returns the REST addresses of all other members that this one knows of.
-pub fn known_members(cycle: &Cycle<'_>) -> BTreeMap<MemberName, String> {
-    let mut members = failsafe::failsafe_members(cycle);
-    for view in cycle.loop_state.last_leader_view.iter().chain([&cycle.view]) {
-        for member in view.members.iter().filter(|member| member.name != *cycle.my_name()) {
-            members.extend(member.data.api_url.clone().map(|url| (member.name.clone(), url)));
-        }
-    }
-    members
-}
-
 async fn probe_members(cycle: &mut Cycle<'_>) -> PeerEvidence {
     let by = cycle.deadline(PROBE_LIMIT_MS);
     let answers: Vec<(MemberName, Probe)> =
-        peers::probe_members(cycle.ports, &cycle.view, known_members(cycle), by).collect().await;
+        peers::probe_members(cycle.ports, &cycle.view, peers::known_members(cycle), by)
+            .collect()
+            .await;
     let is_primary = cycle.pg.is_primary;
     let evaluate = |end: WalEnd| {
         let ahead = answers.iter().find_map(|(peer, probe)| {

@@ -5,9 +5,9 @@ use crate::context::Cycle;
 use crate::cycle::{config_source, gate, hang, standby_cluster};
 use crate::failsafe;
 use crate::freshness;
-use crate::lease::DemotionMargins;
 use crate::loop_state::RunningTask;
 use crate::loop_state::leader::PromotionCheckpoint;
+use crate::rules::fencing::DemotionMargins;
 use crate::rules::{retained_rows, slots, target_timeline, timeline_history, timeline_origin};
 use crate::switchover::on_leader;
 use crate::sync;
@@ -64,7 +64,7 @@ pub async fn run_as_leader(cycle: &mut Cycle<'_>) -> Decision {
     if let Some(decision) = hang::replace_hung_server(cycle).await {
         return decision;
     }
-    if standby_cluster::is_in_force(cycle) {
+    if cycle.is_standby_cluster() {
         return standby_cluster::run_standby_leader(cycle).await;
     }
     warn_of_slow_stop(cycle);
@@ -336,8 +336,8 @@ const REPLAY_STALL_LIMIT_MS: u64 = 10_000;
 /// Restarts a standby that aims at a timeline whose beginning it does not reach, so that it is promoted from its own.
 /// (HA-381)
 fn leave_dead_timeline(cycle: &mut Cycle<'_>) -> Option<Decision> {
-    target_timeline::update(cycle);
-    if !target_timeline::blocks_promotion(cycle)
+    cycle.update_target_timeline();
+    if !target_timeline::blocks_promotion(cycle.loop_state.target_timeline.wanted, &cycle.pg)
         || cycle.settings.pause
         || cycle.pg.may_become_primary()
     {
@@ -398,7 +398,12 @@ fn start_promotion_checkpoint(cycle: &mut Cycle<'_>) {
 
 /// Writes `/history` if it lacks the timeline of this primary. (HA-120)
 async fn write_history(cycle: &mut Cycle<'_>, timeline: Timeline) {
-    let corrected = timeline_origin::corrected_history(cycle, timeline);
+    let corrected = timeline_origin::corrected_history(
+        &cycle.loop_state.origin,
+        &cycle.view,
+        cycle.my_name(),
+        timeline,
+    );
     let stale = corrected.is_some() || timeline_history::is_stale(&cycle.view.history, timeline);
     if timeline == Timeline(0) || !stale {
         return;

@@ -4,6 +4,7 @@
 //! cycle with a status line or passes on to the next step. A cycle never waits for PostgreSQL's
 //! long work: it returns a [`Task`], which runs beside the cycles.
 
+mod command;
 pub mod config_source;
 mod creation;
 pub mod dcs_outage;
@@ -26,8 +27,9 @@ mod upgrade;
 
 use crate::commands;
 use crate::context::{Cycle, OBSERVATION_LIMIT_MS, apply_failsafe_promise, bounded_deadline};
+use crate::freshness;
 use crate::member_record;
-use crate::rules::{fencing, progress, slots, target_timeline, timeline_origin};
+use crate::rules::{fencing, progress, slots, timeline_origin};
 use hathi_model::decision::{CycleResult, Decision, Lock, ObservedAt};
 
 use crate::commands::restart;
@@ -150,7 +152,7 @@ async fn run_with_view(
     };
     gate::judge_own_data(&mut cycle);
     if cycle.loop_state.upgrade_idle_since.is_none() {
-        target_timeline::update(&mut cycle);
+        cycle.update_target_timeline();
     }
     standby_cluster::update(&mut cycle);
     let (decision, reply) = if let Some(decision) = name::stand_by(&mut cycle).await {
@@ -161,9 +163,9 @@ async fn run_with_view(
     } else if let Some(decision) = upgrade::decide(&mut cycle).await {
         (decision, commands::refuse_during(&mut cycle, "upgrade"))
     } else {
-        commands::decide_with_command(&mut cycle).await
+        command::decide_with_command(&mut cycle).await
     };
-    progress::update(&mut cycle, &decision);
+    update_progress(&mut cycle, &decision);
     crate::sync::standby_fence::withdraw_if_over(&mut cycle);
     let decision = cycle.finish(decision).await;
     cycle.update_race_claim(&decision);
@@ -280,7 +282,7 @@ fn agree_on_ttl(
 
 impl Cycle<'_> {
     /// Decides. The steps are those of section 2 of the specification, in the same order.
-    pub async fn decide(&mut self) -> Decision {
+    async fn decide(&mut self) -> Decision {
         if is_mutated(Mutation::HiddenInput) {
             self.add_reason("INV-32", format!("turn {} of this program", hidden()));
         }
@@ -371,7 +373,7 @@ impl Cycle<'_> {
 
     /// Supervises the running task: goes on, or cancels the task because the lock was lost. (HA-160
     /// … HA-164)
-    pub async fn supervise_task(&mut self) -> Decision {
+    async fn supervise_task(&mut self) -> Decision {
         let Some(task) = self.loop_state.task else { return Decision::line("no task") };
         let line = Decision::line(format!("{} in progress", task.name));
         hang::supervise_stop(self, task).await;
@@ -380,7 +382,7 @@ impl Cycle<'_> {
 
     /// Writes the system identifier and `/config` again if they are missing in the DCS. Only the
     /// owner of the leader lock does. (HA-007, HA-008)
-    pub async fn restore_missing_keys(&mut self) {
+    async fn restore_missing_keys(&mut self) {
         if !self.holds_lock() {
             return;
         }
@@ -480,4 +482,17 @@ fn is_starting(state: State) -> bool {
         | State::StopFailed
         | State::Crashed => false,
     }
+}
+
+/// Tells the watch over progress how this cycle has ended. (HA-385)
+fn update_progress(cycle: &mut Cycle<'_>, decision: &Decision) {
+    let end = progress::CycleEnd {
+        settings: &cycle.settings,
+        pg: &cycle.pg,
+        lock: &cycle.lock,
+        optime: cycle.view.status.optime,
+        task: cycle.loop_state.task.map(|task| (task.kind, task.since)),
+        now: cycle.now(),
+    };
+    progress::update(&mut cycle.loop_state.progress, end, decision);
 }

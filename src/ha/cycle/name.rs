@@ -13,53 +13,18 @@ use crate::context::Cycle;
 use crate::cycle::{follower, outdated_dcs};
 use crate::lease::LockStatus;
 use crate::loop_state::name::{NameClaim, Sighting};
-use crate::switchover::request::PROBE_LIMIT_MS;
-use crate::{peers, sync};
+use crate::member_record::{Writer, record_writer};
+use crate::peers::{self, PROBE_LIMIT_MS};
+use crate::rules::sync;
 use futures::stream::StreamExt;
-use hathi_dcs::{AgentId, ClusterView, MemberData, Role, State};
+use hathi_dcs::{AgentId, MemberData, Role, State};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::{DataDirContent, ServerStatus};
-use hathi_model::settings::HaSettings;
 use hathi_model::task::{Demotion, Task, TaskKind};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Time until an agent that does not have its name looks again. A change of the record in its name starts no cycle.
 const STAND_BY_POLL_MS: u64 = 1_000;
-
-/// The writer of the record in this member's name.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Writer<'a> {
-    /// There is no such record.
-    Absent,
-    /// This agent, or an earlier one of this data directory.
-    Me,
-    Other(&'a MemberData),
-}
-
-/// Finds out who has written the record. `has_seen_own`: the record of this agent was there before. (HA-440)
-pub fn record_writer<'a>(
-    view: &'a ClusterView,
-    settings: &HaSettings,
-    has_seen_own: bool,
-) -> Writer<'a> {
-    let record = view.member(&settings.me).map(|member| &member.data);
-    // Every agent writes an address.
-    let Some(record) = record.filter(|record| record.api_url.is_some()) else {
-        return Writer::Absent;
-    };
-    let has_my_api = record.api_url.as_ref() == Some(&settings.api_url);
-    let is_mine = match (&record.agent, &settings.agent) {
-        // The lock on the data directory shows that an earlier agent of this mount has ended.
-        (Some(writer), Some(me)) if writer == me => true,
-        // This process wrote it before its locks moved.
-        (Some(writer), Some(_)) if has_my_api && settings.former_agents.contains(writer) => true,
-        // Either this machine before its reboot, or a snapshot of its disk on another one.
-        (Some(writer), Some(me)) => writer.volume == me.volume && has_my_api && !has_seen_own,
-        // Patroni, or an earlier release.
-        (None, _) | (_, None) => has_my_api || record.conn_url.as_ref() == Some(&settings.conn_url),
-    };
-    if is_mine || is_mutated(Mutation::NameIsIdentity) { Writer::Me } else { Writer::Other(record) }
-}
 
 /// Judges whether this agent may act under its name in this cycle. Returns the leader lock if it may not: the lock is
 /// then neither renewed nor released.

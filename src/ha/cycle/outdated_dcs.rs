@@ -13,10 +13,12 @@ use crate::cycle::election::{self, RaceRefusal};
 use crate::cycle::gate;
 use crate::loop_state::records::Outdated;
 use crate::loop_state::rewind::RewindState;
+use crate::peers::{self, PROBE_LIMIT_MS};
 use crate::rules::divergence::Divergence;
 use crate::rules::outdated_records::{self, Candidate, sync_record};
-use crate::switchover::request::{PROBE_LIMIT_MS, is_manual_failover};
-use crate::{peers, sync};
+use crate::rules::sync;
+use crate::switchover::request::is_manual_failover;
+use crate::sync::reconcile;
 use futures::stream::StreamExt;
 use hathi_dcs::{DcsError, Expect, Failover, Lsn, MemberName, Role, SyncState, Timeline};
 use hathi_model::cluster_notes::RecordsNote;
@@ -255,7 +257,7 @@ async fn write_records(cycle: &mut Cycle<'_>, outdated: &Outdated) -> Result<(),
     if sync_record(&cycle.view).is_some_and(is_old) {
         // The old voters need not have the commits since.
         let alone = SyncState { leader: me, quorum: 0, voters: Vec::new() };
-        sync::reconcile::write_record(cycle, &alone).await?;
+        reconcile::write_record(cycle, &alone).await?;
     }
     Ok(())
 }
@@ -286,7 +288,7 @@ pub async fn check_candidate(cycle: &mut Cycle<'_>) -> Option<Result<(), RaceRef
         // Also for the last leader that the note knows, which may have had a successor. (The simulator, seed 1000001170)
         is_early: cycle.now().since(outdated.since) <= cycle.settings.timing.ttl_ms(),
     };
-    let (addresses, by) = (gate::known_members(cycle), cycle.deadline(PROBE_LIMIT_MS));
+    let (addresses, by) = (peers::known_members(cycle), cycle.deadline(PROBE_LIMIT_MS));
     let without_address =
         |name: &&MemberName| *name != cycle.my_name() && !addresses.contains_key(*name);
     let mut answers: Vec<(MemberName, Probe)> = (note.members.iter().filter(without_address))

@@ -242,7 +242,7 @@ async fn on_standby_with_lock(cycle: &mut Cycle<'_>) -> Decision {
         .view
         .pending_failover()
         .is_some_and(|request| request.value.candidate.as_ref() == Some(cycle.my_name()));
-    if is_requested && !standby_cluster::is_in_force(cycle) {
+    if is_requested && !cycle.is_standby_cluster() {
         cycle.add_reason("HA-061", "an operator asked for me; the promotion is not finished");
         return leader::enforce_primary(cycle).await;
     }

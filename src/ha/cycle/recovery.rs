@@ -7,7 +7,7 @@ use crate::freshness;
 use crate::loop_state::rewind::RewindState;
 use crate::rules::timeline_origin;
 use crate::switchover::on_leader;
-use hathi_dcs::{Deadline, Role, State};
+use hathi_dcs::{Deadline, Role, State, Timeline};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::delta_copy::PendingStep;
 use hathi_model::observation::{ControlData, ControlState};
@@ -78,7 +78,7 @@ async fn recover_server(cycle: &mut Cycle<'_>) -> Decision {
     let by = Deadline(cycle.now().plus(2_000));
     let control = cycle.ports.postgres.control(by).await;
     if let Some(control) = &control {
-        timeline_origin::record_origin_when_stopped(cycle, control).await;
+        record_origin(cycle, control).await;
     }
     let first = match cycle.holds_lock() {
         true => fail_over(cycle, crashed).await,
@@ -317,4 +317,18 @@ pub async fn start_as_standby(cycle: &mut Cycle<'_>) -> Decision {
     cycle.add_reason("HA-049", "starting as a standby");
     cycle.loop_state.recovery.is_start_pending = true;
     Decision::task(line, Task::Follow { upstream, restart: false })
+}
+
+/// Notes which member began the timeline of the stopped server. A promotion first writes the next history file. If
+/// there is none, a former primary began the timeline of its last checkpoint. (PG-147)
+async fn record_origin(cycle: &mut Cycle<'_>, control: &ControlData) {
+    let origin = &mut cycle.loop_state.origin;
+    let Some(timeline) = timeline_origin::record_origin_when_stopped(origin, &cycle.view, control)
+    else {
+        return;
+    };
+    let by = Deadline(cycle.now().plus(1_000));
+    if cycle.ports.postgres.local_history(Timeline(timeline.0 + 1), by).await.is_none() {
+        cycle.loop_state.origin.set_own(timeline, &cycle.settings.me);
+    }
 }

@@ -16,7 +16,7 @@ const COPY_POLL_MS: u64 = 2_000;
 impl Cycle<'_> {
     /// Brings the replication slots of this server up to date. Copying logical slots that a standby
     /// lacks is a task, which is returned. (HA-016)
-    pub async fn maintain_slots(&mut self) -> Option<Task> {
+    pub(super) async fn maintain_slots(&mut self) -> Option<Task> {
         let announced = std::mem::take(&mut self.loop_state.slot_maintenance.announces_copy);
         if self.pg.state != State::Running {
             return None;
@@ -101,7 +101,7 @@ impl Cycle<'_> {
     ///
     /// # Errors
     /// The list may not be in force, so the promotion has to wait.
-    pub async fn set_first_synchronized_slots(&mut self) -> Result<(), PgError> {
+    pub(super) async fn set_first_synchronized_slots(&mut self) -> Result<(), PgError> {
         let Some(mut slots) = first_synchronized_slots(&self.settings, &self.view, &self.pg) else {
             return Ok(());
         };

@@ -242,7 +242,7 @@ async fn check_divergence(cycle: &mut Cycle<'_>, source: &Upstream) -> bool {
         Some(end) => local.lsn = local.lsn.max(end.lsn),
         None => history.position = None,
     }
-    let has_foreign_origin = timeline_origin::has_foreign_origin(cycle, &local, source, &history);
+    let has_foreign_origin = has_two_origins(cycle, &local, source, &history);
     let has_forked = has_foreign_origin || has_other_switch_points(cycle, &local, &history).await;
     let shares_numbers = "we share the numbers of our timelines, not their history";
     let (divergence, rule) =
@@ -334,7 +334,7 @@ pub async fn is_earlier_state_of_leader(cycle: &mut Cycle<'_>) -> Option<bool> {
         checkpoint_end: None,
     };
     let is_shared = compare_histories(&local, &history).0 == Divergence::None
-        && !timeline_origin::has_foreign_origin(cycle, &local, &source, &history)
+        && !has_two_origins(cycle, &local, &source, &history)
         && !has_other_switch_points(cycle, &local, &history).await;
     Some(is_shared)
 }
@@ -349,4 +349,18 @@ async fn fetch_source_history(cycle: &mut Cycle<'_>, source: &Upstream) -> Optio
             None
         }
     }
+}
+
+/// True if the timeline that this server received from one primary was also begun by another. (PG-147)
+fn has_two_origins(
+    cycle: &mut Cycle<'_>,
+    local: &LocalEnd,
+    source: &Upstream,
+    history: &SourceHistory,
+) -> bool {
+    let (origin, me) = (&cycle.loop_state.origin, cycle.my_name());
+    let found = timeline_origin::find_two_origins(origin, &cycle.view, me, local, source, history);
+    let Some((originator, other)) = found else { return false };
+    cycle.add_reason("PG-147", format!("{other} began the timeline that I got from {originator}"));
+    true
 }

@@ -2,16 +2,16 @@
 //! this cluster. (sections 4 and 6 of docs/spec/ha-loop.md)
 
 use crate::context::Cycle;
-use crate::cycle::{config_source, creation, hang, standby_cluster};
+use crate::cycle::{config_source, creation, hang};
 use crate::freshness;
 use crate::switchover::on_leader;
-use hathi_dcs::{DcsError, Expect, Member, Millis, Role, State, Version};
+use crate::upstream::{clone_source, is_promotion_pending, remote_primary};
+use hathi_dcs::{DcsError, Expect, Millis, Role, State, Version};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::delta_copy::PendingStep;
 use hathi_model::observation::{DataDirContent, ServerStatus};
 use hathi_model::task::{Demotion, Task};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use hathi_model::upstream::Upstream;
 
 /// Time until a starting server is observed again.
 const START_POLL_MS: u64 = 500;
@@ -190,7 +190,7 @@ async fn bootstrap(cycle: &mut Cycle<'_>) -> Decision {
             if let Some(decision) = freshness::ensure_fresh(cycle).await {
                 return decision;
             }
-            if let Some(remote) = standby_cluster::remote_primary(cycle) {
+            if let Some(remote) = remote_primary(cycle) {
                 cycle.add_reason("HA-030", "the cluster begins as a copy of the remote member");
                 let line = "trying to bootstrap a new standby leader";
                 return Decision::task(line, Task::BootstrapStandbyLeader { remote });
@@ -293,54 +293,6 @@ fn is_idle(state: Option<State>) -> bool {
 fn wait_for_bootstrap(cycle: &Cycle<'_>) -> Decision {
     let what = if cycle.settings.standby_cluster.is_some() { "standby_" } else { "" };
     Decision::line(format!("waiting for {what}leader to bootstrap"))
-}
-
-/// True if the owner of the leader lock is still a standby. PostgreSQL rejects a base backup of a server that was promoted
-/// meanwhile, and only at its end. (HA-378)
-pub fn is_promotion_pending(cycle: &Cycle<'_>) -> bool {
-    let role = cycle.view.leader_member().and_then(|leader| leader.data.role);
-    cycle.settings.standby_cluster.is_none()
-        && matches!(
-            role,
-            Some(Role::Replica | Role::Promoted | Role::Demoted | Role::StandbyLeader)
-        )
-}
-
-/// Bytes by which the source of a copy may lag. The leader may not have the WAL that an older copy needs.
-const MAX_SOURCE_LAG: u64 = 1 << 30;
-
-/// The member to copy the data from: a running one with the tag `clonefrom` that is close to the leader, else the
-/// leader. One of these in this member's site goes before all others. (PG-120, PG-639, HA-407)
-pub fn clone_source(cycle: &Cycle<'_>) -> Option<Upstream> {
-    let leader = cycle.view.leader_name()?;
-    let mut sources: Vec<_> = cycle
-        .view
-        .members
-        .iter()
-        .filter(|member| {
-            member.name != *leader
-                && member.name != *cycle.my_name()
-                && member.data.state == Some(State::Running)
-                && member.data.tag_is_truthy("clonefrom")
-                && member.data.conn_url.is_some()
-                && member.data.replay_lsn.or(member.data.lsn()).is_none_or(|lsn| {
-                    cycle.view.status.optime.0.saturating_sub(lsn.0) <= MAX_SOURCE_LAG
-                })
-        })
-        .collect();
-    let is_local = |member: &&Member| member.data.site == cycle.settings.site;
-    if cycle.settings.site.is_some()
-        && sources.iter().chain(&cycle.view.leader_member()).any(is_local)
-    {
-        sources.retain(is_local);
-    }
-    let source_name = if sources.is_empty() {
-        leader
-    } else {
-        let at = cycle.ports.clock.random(sources.len() as u64) as usize;
-        sources.get(at).map_or(leader, |member| &member.name)
-    };
-    cycle.upstream(source_name)
 }
 
 /// Checks that the data directory belongs to this cluster. `None`: it does. (section 4.3)

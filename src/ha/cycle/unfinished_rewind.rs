@@ -4,9 +4,10 @@
 //! the options that protect diverged data are off: it does not hold the member's own data any more.
 
 use crate::context::Cycle;
-use crate::cycle::{rewind, standby_cluster, startup};
+use crate::cycle::{rewind, standby_cluster};
 use crate::freshness;
 use crate::loop_state::rewind::RewindState;
+use crate::upstream::{clone_source, is_promotion_pending, remote_primary};
 use hathi_dcs::{Deadline, State};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::UnfinishedRewind;
@@ -112,8 +113,8 @@ async fn reinitialize(cycle: &mut Cycle<'_>, why: &'static str) -> Decision {
     let others = cycle.view.members.iter().filter(|member| member.name != me);
     let alone = !others.into_iter().any(|member| member.data.state == Some(State::Running));
     let source = match cycle.view.leader_name() {
-        Some(_) => startup::clone_source(cycle).filter(|_| !startup::is_promotion_pending(cycle)),
-        None => standby_cluster::remote_primary(cycle).filter(|_| alone),
+        Some(_) => clone_source(cycle).filter(|_| !is_promotion_pending(cycle)),
+        None => remote_primary(cycle).filter(|_| alone),
     };
     let Some(source) = source else {
         return Decision::line("waiting for a leader to copy: pg_rewind did not finish here");

@@ -12,14 +12,12 @@
 //! its promise. So no member does.
 
 use crate::context::Cycle;
-use crate::lease::DemotionMargins;
 use crate::loop_state::failsafe::FailsafeState;
 use crate::promise;
-use crate::rules::fencing::failsafe_request_limit_ms;
+use crate::rules::fencing::{DemotionMargins, failsafe_request_limit_ms};
 use crate::rules::slots;
 use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, Deadline, Failsafe, Lsn, MemberName, Millis};
-use hathi_model::observation::ServerStatus;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest};
 use hathi_model::settings::HaSettings;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -148,19 +146,6 @@ fn apply_reported_positions(cycle: &mut Cycle<'_>, accepted: &BTreeMap<MemberNam
         }
     }
     cycle.view = Arc::new(view);
-}
-
-/// Advances the slots of a standby during a DCS outage to the positions of the primary that has its
-/// promise. (HA-152)
-pub async fn advance_slots_from_promise(cycle: &mut Cycle<'_>) {
-    let promised = cycle.ports.promises.current_promise(cycle.now());
-    if let (Some(promise), ServerStatus::Standby(_)) = (promised, &cycle.pg.server) {
-        let mut view = (*cycle.view).clone();
-        view.status.slots.extend(promise.call.slots);
-        cycle.view = Arc::new(view);
-        // No slot is copied during a DCS outage. (PG-277)
-        let _ = cycle.maintain_slots().await;
-    }
 }
 
 /// True if this member may not run for leader because `/failsafe` does not contain it. The map

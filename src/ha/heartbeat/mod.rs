@@ -21,13 +21,12 @@ mod standby;
 use crate::events::Events;
 use crate::lease::Lease;
 use crate::loop_state::LoopState;
-use crate::sync;
 use futures::channel::oneshot;
-use hathi_dcs::{ClusterView, FastFailoverRecord, MemberName, Millis};
+use hathi_dcs::{ClusterView, MemberName, Millis};
 use hathi_model::event::Event;
-use hathi_model::fast_failover::{FastFailoverMode, Obstacle, check_armed};
+use hathi_model::fast_failover::{FastFailoverMode, check_armed};
 use hathi_model::heartbeat::{Detachment, Heartbeat, Ping};
-use hathi_model::observation::{Observation, SynchronousCommit};
+use hathi_model::observation::Observation;
 use hathi_model::ports::Ports;
 use hathi_model::settings::HaSettings;
 use parking_lot::Mutex;
@@ -39,23 +38,6 @@ const ROUNDS: u64 = 5;
 
 fn round_ms(ports: &Ports) -> u64 {
     ports.configuration.settings().fast_failover_timeout_ms / ROUNDS
-}
-
-/// Returns what this member writes into its record about fast failover. (HA-420)
-pub fn own_record(settings: &HaSettings, pg: &Observation) -> Option<FastFailoverRecord> {
-    let obstacles = [
-        (settings.pause || settings.pause_is_unclear, Obstacle::Pause),
-        (settings.standby_cluster.is_some(), Obstacle::StandbyCluster),
-        (!sync::is_requested(settings), Obstacle::Asynchronous),
-        (
-            pg.is_primary && pg.replication.commit == SynchronousCommit::Local,
-            Obstacle::SynchronousCommit,
-        ),
-        (settings.primary_race_backoff > 0, Obstacle::RaceBackoff),
-    ];
-    let obstacle =
-        obstacles.iter().find(|(applies, _)| *applies).map(|(_, it)| it.as_str().to_owned());
-    (settings.fast_failover != FastFailoverMode::Off).then_some(FastFailoverRecord { obstacle })
 }
 
 /// What the cycles, the REST API and [`run`] share.

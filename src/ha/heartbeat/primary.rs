@@ -2,7 +2,7 @@
 
 use crate::events::Events;
 use crate::heartbeat::{Heartbeats, ROUNDS, round_ms};
-use crate::sync::is_same_name;
+use crate::rules::sync::is_same_name;
 use crate::task::stop::{immediate_stop, stop_or_report};
 use futures::FutureExt;
 use futures::future::{Fuse, FusedFuture};

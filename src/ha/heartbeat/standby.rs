@@ -2,7 +2,7 @@
 
 use crate::events::Events;
 use crate::heartbeat::{Heartbeats, ROUNDS, round_ms};
-use crate::sync::is_same_name;
+use crate::rules::sync::is_same_name;
 use futures::future::OptionFuture;
 use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, Deadline, Freshness, Leader, Member, MemberName, Millis};

@@ -1,20 +1,10 @@
 //! What a member remembers of the time without a leader, and of its own races.
 
+use crate::rules::race_backoff::{LeaderlessStatus, POSITION_INTERVAL_MS};
 use hathi_dcs::{ClusterView, Lsn, Millis, Version};
 use hathi_model::observation::StandbyStatus;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
-
-/// Time between two comparisons of the position that show whether WAL arrives.
-pub const POSITION_INTERVAL_MS: u64 = 1_000;
-
-/// A cluster without a leader, as a standby observes it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaderlessStatus {
-    /// Time without a leader, in milliseconds.
-    pub for_ms: u64,
-    pub wal_arrives: bool,
-}
 
 /// A time without a leader, as a standby observes it, and whether WAL still arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,6 +6,7 @@
 
 pub mod election;
 pub mod failsafe;
+pub mod fence;
 pub mod follower;
 pub mod gate;
 pub mod leader;
@@ -19,6 +20,7 @@ pub mod sync;
 
 use crate::loop_state::election::ElectionState;
 use crate::loop_state::failsafe::FailsafeState;
+use crate::loop_state::fence::FenceState;
 use crate::loop_state::follower::FollowerState;
 use crate::loop_state::gate::GateState;
 use crate::loop_state::leader::LeaderState;
@@ -33,7 +35,6 @@ use crate::rules::progress::ProgressMonitor;
 use crate::rules::slots::SlotState;
 use crate::rules::target_timeline::TargetTimeline;
 use crate::rules::timeline_origin::OriginState;
-use crate::sync::standby_fence::FenceState;
 use hathi_dcs::{ClusterView, MemberData, Millis};
 use hathi_model::command::{MemberCommand, ScheduledRestart};
 use hathi_model::effects::StartMode;

@@ -2,16 +2,17 @@
 
 mod withdraw;
 
-use crate::cycle::name::{Writer, record_writer};
 use crate::loop_state::LoopState;
 use crate::loop_state::leader::PromotionCheckpoint;
-use hathi_dcs::{Deadline, Freshness, MemberData, Millis, Role};
+use crate::rules::sync;
+use hathi_dcs::{ClusterView, Deadline, FastFailoverRecord, Freshness, MemberData, Millis, Role};
 use hathi_model::command::ScheduledRestart;
-use hathi_model::fast_failover::Obstacle;
-use hathi_model::observation::{Observation, ServerStatus};
+use hathi_model::fast_failover::{FastFailoverMode, Obstacle};
+use hathi_model::observation::{Observation, ServerStatus, SynchronousCommit};
 use hathi_model::ports::Ports;
 use hathi_model::settings::{EMULATED_VERSION, HaSettings};
 use hathi_model::task::TaskKind;
+use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// Builds the record from an observation. `with_positions`: no task controls PostgreSQL, or only a
 /// promotion.
@@ -37,7 +38,7 @@ pub fn build_record(
         scheduled_restart: scheduled_restart.map(ScheduledRestart::to_wire),
         pause: settings.pause,
         short_ttl: settings.short_ttl,
-        fast_failover: crate::heartbeat::own_record(settings, pg),
+        fast_failover: fast_failover_record(settings, pg),
         failover_slots: pg.replication.failover.ready.clone(),
         copy_progress: pg.copy_progress,
         agent: settings.agent.clone(),
@@ -67,6 +68,58 @@ pub fn build_record(
         ServerStatus::Down | ServerStatus::Starting | ServerStatus::Unresponsive(_) => {}
     }
     data
+}
+
+/// The writer of the record in this member's name.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Writer<'a> {
+    /// There is no such record.
+    Absent,
+    /// This agent, or an earlier one of this data directory.
+    Me,
+    Other(&'a MemberData),
+}
+
+/// Finds out who has written the record. `has_seen_own`: the record of this agent was there before. (HA-440)
+pub fn record_writer<'a>(
+    view: &'a ClusterView,
+    settings: &HaSettings,
+    has_seen_own: bool,
+) -> Writer<'a> {
+    let record = view.member(&settings.me).map(|member| &member.data);
+    // Every agent writes an address.
+    let Some(record) = record.filter(|record| record.api_url.is_some()) else {
+        return Writer::Absent;
+    };
+    let has_my_api = record.api_url.as_ref() == Some(&settings.api_url);
+    let is_mine = match (&record.agent, &settings.agent) {
+        // The lock on the data directory shows that an earlier agent of this mount has ended.
+        (Some(writer), Some(me)) if writer == me => true,
+        // This process wrote it before its locks moved.
+        (Some(writer), Some(_)) if has_my_api && settings.former_agents.contains(writer) => true,
+        // Either this machine before its reboot, or a snapshot of its disk on another one.
+        (Some(writer), Some(me)) => writer.volume == me.volume && has_my_api && !has_seen_own,
+        // Patroni, or an earlier release.
+        (None, _) | (_, None) => has_my_api || record.conn_url.as_ref() == Some(&settings.conn_url),
+    };
+    if is_mine || is_mutated(Mutation::NameIsIdentity) { Writer::Me } else { Writer::Other(record) }
+}
+
+/// Returns what this member writes into its record about fast failover. (HA-420)
+fn fast_failover_record(settings: &HaSettings, pg: &Observation) -> Option<FastFailoverRecord> {
+    let obstacles = [
+        (settings.pause || settings.pause_is_unclear, Obstacle::Pause),
+        (settings.standby_cluster.is_some(), Obstacle::StandbyCluster),
+        (!sync::is_requested(settings), Obstacle::Asynchronous),
+        (
+            pg.is_primary && pg.replication.commit == SynchronousCommit::Local,
+            Obstacle::SynchronousCommit,
+        ),
+        (settings.primary_race_backoff > 0, Obstacle::RaceBackoff),
+    ];
+    let obstacle =
+        obstacles.iter().find(|(applies, _)| *applies).map(|(_, it)| it.as_str().to_owned());
+    (settings.fast_failover != FastFailoverMode::Off).then_some(FastFailoverRecord { obstacle })
 }
 
 /// Returns what prevents PostgreSQL from starting or from streaming. (HA-350, HA-351, HA-377)
@@ -150,7 +203,7 @@ pub async fn publish(
     }
     data.outdated_records = loop_state.records.is_witness();
     data.handover.clone_from(&loop_state.switchover.handover);
-    if loop_state.is_withdrawn_from_sync && crate::sync::is_requested(settings) {
+    if loop_state.is_withdrawn_from_sync && sync::is_requested(settings) {
         data = withdraw::exclude_from_sync(data);
     }
     if !needs_writing(
@@ -203,7 +256,7 @@ pub async fn withdraw_to_copy_slots(ports: &Ports) {
 
 async fn publish_withdrawal(ports: &Ports, complete: fn(MemberData) -> MemberData) {
     let settings = ports.configuration.settings();
-    if !crate::sync::is_requested(&settings) || settings.nosync {
+    if !sync::is_requested(&settings) || settings.nosync {
         return;
     }
     let now = ports.clock.now();

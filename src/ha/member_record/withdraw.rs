@@ -1,7 +1,7 @@
 //! Withdrawal of a standby from synchronous replication before it stops or restarts, so that no
 //! commit waits for it. (HA-197, PG-060)
 
-use crate::sync::{active_record, candidates};
+use crate::rules::sync::{active_record, is_excluded_by_site};
 use futures::FutureExt;
 use futures::stream::StreamExt;
 use hathi_dcs::{Change, ClusterView, Deadline, Freshness, Member, MemberData, State};
@@ -26,7 +26,7 @@ fn is_last_standby(settings: &HaSettings, view: &ClusterView) -> bool {
             && Some(&member.name) != view.leader_name()
             && member.data.state == Some(State::Running)
             && !member.data.nosync()
-            && !candidates::is_excluded_by_site(settings, view, primary, &member.name)
+            && !is_excluded_by_site(settings, view, primary, &member.name)
     };
     settings.synchronous.strict && !view.members.iter().any(may_replace)
 }

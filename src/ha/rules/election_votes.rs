@@ -5,7 +5,7 @@
 //! lead, or whose PostgreSQL is down, is as good a witness as any other.
 
 use crate::rules::eligibility::LocalCandidate;
-use crate::sync::is_same_name;
+use crate::rules::sync::is_same_name;
 use hathi_dcs::{ClusterView, Lsn, MemberName, SyncState, Timeline};
 use hathi_model::peers::{PeerStatus, Probe};
 use hathi_model::testing::mutation::{Mutation, is_mutated};

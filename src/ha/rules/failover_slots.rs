@@ -6,7 +6,7 @@
 //! the standbys that `synchronized_standby_slots` lists have them. A listed standby that is gone
 //! holds up every consumer.
 
-use crate::sync;
+use crate::rules::sync;
 use hathi_dcs::{ClusterView, Member};
 use hathi_model::observation::{Observation, ServerStatus};
 use hathi_model::settings::HaSettings;

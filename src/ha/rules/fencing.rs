@@ -1,10 +1,32 @@
 //! Rules for fencing: when it must act, and when it may be disarmed. (HA-304, INV-26)
 
-use crate::lease::DemotionMargins;
-use hathi_dcs::Millis;
+use hathi_dcs::{Millis, Timing};
 use hathi_model::observation::ServerStatus;
 use hathi_model::settings::HaSettings;
 use hathi_model::task::TaskKind;
+
+/// The steps of a demotion if the lease is not renewed. All in milliseconds before its end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DemotionMargins {
+    /// Demotion begins: a fast stop. (HA-304)
+    pub demote: u64,
+    /// The stop becomes immediate.
+    pub immediate: u64,
+    /// The guard kills PostgreSQL, whatever the agent does.
+    pub guard: u64,
+}
+
+impl DemotionMargins {
+    /// Derives the margins from the ttl.
+    pub fn of(timing: Timing) -> Self {
+        let ttl = timing.ttl_ms();
+        // However short the lease is: the time that the guard needs to kill, and before that the
+        // time for a stop.
+        let guard = (ttl / 20).max(350);
+        let immediate = (ttl / 12).max(guard + 150);
+        Self { demote: (ttl / 6).max(immediate + 300), immediate, guard }
+    }
+}
 
 /// The most time that asking the members may take, in milliseconds. (HA-306)
 pub fn failsafe_request_limit_ms(settings: &HaSettings) -> u64 {

@@ -1,7 +1,7 @@
 //! The rules: small decisions, each on its own, from what was observed to what follows from it.
 //!
-//! Most are pure functions. Those that take a `Cycle` or the loop state apply such a function to
-//! the current cycle.
+//! A rule takes facts and returns a value, or updates a small state of its own. It knows no cycle, no port and no loop
+//! state, and never waits; the caller gathers the facts.
 
 pub mod cascade;
 pub mod divergence;
@@ -18,6 +18,7 @@ pub mod schedule;
 pub mod sites;
 pub mod slot_copies;
 pub mod slots;
+pub mod sync;
 pub mod target_timeline;
 pub mod timeline_history;
 pub mod timeline_origin;

@@ -3,7 +3,6 @@
 //! The watch knows no single cause. It sees only that the member does not do its work and gets no closer to it, so it also
 //! covers the causes that are not known yet.
 
-use crate::context::Cycle;
 use hathi_dcs::{Lsn, Millis};
 use hathi_model::decision::{Decision, Lock};
 use hathi_model::observation::{Observation, ServerStatus};
@@ -112,19 +111,31 @@ impl ProgressMonitor {
     }
 }
 
+/// What a cycle knows at its end.
+pub struct CycleEnd<'a> {
+    pub settings: &'a HaSettings,
+    pub pg: &'a Observation,
+    pub lock: &'a Lock,
+    /// The last position that a leader has published.
+    pub optime: Lsn,
+    /// The kind of the running task, and its start.
+    pub task: Option<(TaskKind, Millis)>,
+    pub now: Millis,
+}
+
 /// The time after which a wait is reported, in milliseconds.
 fn report_delay_ms(settings: &HaSettings) -> u64 {
     settings.timing.ttl_ms().max(MIN_REPORT_DELAY_MS)
 }
 
 /// Returns what this member waits for; `None`: it does its work, or an operator has taken charge of it.
-fn wait_target(cycle: &Cycle<'_>) -> Option<WaitTarget> {
-    let (settings, pg) = (&cycle.settings, &cycle.pg);
+fn wait_target(settings: &HaSettings, pg: &Observation, lock: &Lock) -> Option<WaitTarget> {
+    let holds_lock = matches!(lock, Lock::Mine { .. });
     let receives_wal = matches!(&pg.server, ServerStatus::Standby(standby) if standby.streaming
         || settings.nostream
-        || settings.standby_cluster.as_ref().is_some_and(|it| cycle.holds_lock() && !it.remote().has_address()));
+        || settings.standby_cluster.as_ref().is_some_and(|it| holds_lock && !it.remote().has_address()));
     let accepts_writes = pg.is_primary && pg.server != ServerStatus::Starting && pg.alive;
-    match cycle.lock {
+    match lock {
         _ if settings.pause || accepts_writes => None,
         Lock::Mine { .. } if settings.standby_cluster.is_none() => Some(WaitTarget::Promotion),
         Lock::Free | Lock::Lost { holder: None } => Some(WaitTarget::Leader),
@@ -135,37 +146,35 @@ fn wait_target(cycle: &Cycle<'_>) -> Option<WaitTarget> {
 }
 
 /// Brings the watch up to date at the end of a cycle that has read the DCS.
-pub fn update(cycle: &mut Cycle<'_>, decision: &Decision) {
-    let now = cycle.now();
-    let Some(target) = wait_target(cycle).filter(|_| !is_mutated(Mutation::WaitsInSilence)) else {
+pub fn update(monitor: &mut ProgressMonitor, end: CycleEnd<'_>, decision: &Decision) {
+    let CycleEnd { settings, pg, lock, optime, task, now } = end;
+    let Some(target) =
+        wait_target(settings, pg, lock).filter(|_| !is_mutated(Mutation::WaitsInSilence))
+    else {
         // A WAL receiver shows as streaming for a moment even if its request is refused, so one look proves nothing.
-        let monitor = &mut cycle.loop_state.progress;
         monitor.counted_until = None;
-        if std::mem::replace(&mut monitor.was_at_work, true) || cycle.pg.is_primary {
+        if std::mem::replace(&mut monitor.was_at_work, true) || pg.is_primary {
             *monitor = ProgressMonitor::default();
         }
         return;
     };
-    let (pg, task) = (&cycle.pg, cycle.loop_state.task);
-    let patience_ms = report_delay_ms(&cycle.settings);
-    let monitor = &mut cycle.loop_state.progress;
+    let patience_ms = report_delay_ms(settings);
     monitor.was_at_work = false;
     if target != WaitTarget::Promotion {
         monitor.promotes_since = None;
     }
     // A standby that only keeps up through the archive should stream.
-    let backlog =
-        cycle.view.status.optime.0.saturating_sub(monitor.furthest.0.unwrap_or_default().0);
+    let backlog = optime.0.saturating_sub(monitor.furthest.0.unwrap_or_default().0);
     if monitor.has_moved(pg, target == WaitTarget::Promotion || backlog > BACKLOG_BYTES) {
         (monitor.waited_ms, monitor.moved_at, monitor.overdue) = (0, now, None);
     } else if let Some(until) = monitor.counted_until {
         monitor.waited_ms += now.since(until);
     }
     // Not every copy and no rewind shows its progress, so they get the time that a start gets.
-    let work_limit_ms = patience_ms.max(u64::from(cycle.settings.primary_start_timeout) * 1000);
+    let work_limit_ms = patience_ms.max(u64::from(settings.primary_start_timeout) * 1000);
     let work_ms = task
-        .filter(|task| task.kind != TaskKind::Promote)
-        .map(|task| now.since(task.since.max(monitor.moved_at)));
+        .filter(|(kind, _)| *kind != TaskKind::Promote)
+        .map(|(_, since)| now.since(since.max(monitor.moved_at)));
     let is_recovering = pg.server == ServerStatus::Starting && pg.start_stalls_ms == 0;
     let is_working = !monitor.has_failed_task && (work_ms.is_some() || is_recovering);
     monitor.counted_until = (!is_working).then_some(now);

@@ -1,7 +1,5 @@
 //! Schedules: whether a command for a later time is due. (HA-074)
 
-use crate::context::Cycle;
-use chrono::{DateTime, FixedOffset};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 
 /// The state of a schedule.
@@ -34,21 +32,6 @@ pub fn classify(ahead_ms: i64, loop_wait_ms: u64, paused: bool) -> ScheduleState
     } else {
         ScheduleState::Now
     }
-}
-
-/// Like [`classify`], with the settings of this cycle. A later schedule starts a cycle when it is due.
-pub fn state(cycle: &mut Cycle<'_>, at: &DateTime<FixedOffset>) -> ScheduleState {
-    let ahead = at.timestamp_millis().saturating_sub(wall_ms(cycle));
-    let due = classify(ahead, cycle.settings.timing.loop_wait_ms(), cycle.settings.pause);
-    if let ScheduleState::Later(ms) = due {
-        let at = cycle.now().plus(ms);
-        cycle.wake_at(at);
-    }
-    due
-}
-
-fn wall_ms(cycle: &Cycle<'_>) -> i64 {
-    cycle.ports.clock.wall().timestamp_millis()
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 //! A member copies only after it has read the DCS with its own record in it. So of two members at
 //! least one sees the other.
 
-use crate::sync;
+use crate::rules::sync;
 use hathi_dcs::{ClusterView, Member, MemberName, Millis, State};
 use hathi_model::settings::HaSettings;
 

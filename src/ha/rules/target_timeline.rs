@@ -4,9 +4,9 @@
 //! archive also has the history files of standbys that were promoted by mistake, and of leaders that died at once. Then the
 //! standby is started with the number of the timeline instead.
 
-use crate::context::Cycle;
-use hathi_dcs::{Role, Timeline};
-use hathi_model::observation::{LaterTimeline, ServerStatus, WalEnd};
+use hathi_dcs::{ClusterView, Role, Timeline};
+use hathi_model::observation::{LaterTimeline, Observation, ServerStatus, WalEnd};
+use hathi_model::settings::HaSettings;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TargetTimeline {
     /// The target of the next start; `None`: `latest`.
-    wanted: Option<Timeline>,
+    pub wanted: Option<Timeline>,
     /// The highest timeline that was seen here. A rewind removes its history file, and the archive brings it back.
     highest: Timeline,
 }
@@ -50,14 +50,19 @@ fn choose(
 }
 
 /// Chooses the target of the next start. The leader of a standby cluster follows an archive, so there the archive is right.
-pub fn update(cycle: &mut Cycle<'_>) {
-    let (end, later) = (cycle.pg.wal_end(), cycle.pg.storage.later_timeline);
-    let before = cycle.loop_state.target_timeline;
+pub fn next(
+    before: TargetTimeline,
+    settings: &HaSettings,
+    view: &ClusterView,
+    pg: &Observation,
+    holds_lock: bool,
+) -> TargetTimeline {
+    let (end, later) = (pg.wal_end(), pg.storage.later_timeline);
     let observed = later.map(|later| later.timeline).max(end.map(|end| end.timeline));
-    let remembered = cycle.pg.storage.has_archive.then_some(before.highest);
+    let remembered = pg.storage.has_archive.then_some(before.highest);
     let highest = observed.max(remembered).unwrap_or_default();
-    let leader = cycle.view.leader_member().map(|leader| &leader.data);
-    let leadership = match (cycle.holds_lock(), cycle.view.leader_name()) {
+    let leader = view.leader_member().map(|leader| &leader.data);
+    let leadership = match (holds_lock, view.leader_name()) {
         (true, _) => Some(Leadership::Mine),
         (false, None) => Some(Leadership::None),
         (false, Some(_)) => leader
@@ -65,28 +70,24 @@ pub fn update(cycle: &mut Cycle<'_>) {
             .and_then(|leader| leader.timeline.map(Leadership::Primary)),
     };
     let is_exempt =
-        cycle.settings.standby_cluster.is_some() || is_mutated(Mutation::ArchiveChoosesTimeline);
+        settings.standby_cluster.is_some() || is_mutated(Mutation::ArchiveChoosesTimeline);
     let wanted = match leadership {
         _ if is_exempt => None,
         Some(leadership) => choose(leadership, end, later, highest),
         // The next leader is not promoted yet.
         None => before.wanted,
     };
-    if wanted != before.wanted {
-        cycle.ports.postgres.set_target_timeline(wanted);
-    }
-    cycle.loop_state.target_timeline = TargetTimeline { wanted, highest };
+    TargetTimeline { wanted, highest }
 }
 
 /// True if this follower gets no WAL until it is restarted with the wanted target.
-pub fn blocks_streaming(cycle: &Cycle<'_>) -> bool {
-    let wanted = cycle.loop_state.target_timeline.wanted;
-    let own = cycle.pg.wal_end().map(|end| end.timeline);
-    let streams = matches!(&cycle.pg.server, ServerStatus::Standby(standby) if standby.streaming);
-    let is_needed = match (wanted, cycle.pg.storage.target_timeline) {
+pub fn blocks_streaming(wanted: Option<Timeline>, pg: &Observation) -> bool {
+    let own = pg.wal_end().map(|end| end.timeline);
+    let streams = matches!(&pg.server, ServerStatus::Standby(standby) if standby.streaming);
+    let is_needed = match (wanted, pg.storage.target_timeline) {
         // With `latest` it is on the right way until it finds the history file.
         (Some(wanted), None) => {
-            cycle.pg.storage.later_timeline.is_some_and(|later| later.timeline > wanted)
+            pg.storage.later_timeline.is_some_and(|later| later.timeline > wanted)
         }
         (wanted, in_force) => wanted != in_force,
     };
@@ -94,14 +95,13 @@ pub fn blocks_streaming(cycle: &Cycle<'_>) -> bool {
 }
 
 /// True if the promotion of this standby would write a history that names a timeline which it has never reached.
-pub fn blocks_promotion(cycle: &Cycle<'_>) -> bool {
-    let (Some(end), Some(later)) = (cycle.pg.wal_end(), cycle.pg.storage.later_timeline) else {
+pub fn blocks_promotion(wanted: Option<Timeline>, pg: &Observation) -> bool {
+    let (Some(end), Some(later)) = (pg.wal_end(), pg.storage.later_timeline) else {
         return false;
     };
-    let wanted = cycle.loop_state.target_timeline.wanted;
     // A running server does not change to a timeline whose fork it has passed.
     let is_before_fork = later.fork.is_some_and(|fork| end.lsn < fork);
-    wanted.is_some() && wanted != cycle.pg.storage.target_timeline && is_before_fork
+    wanted.is_some() && wanted != pg.storage.target_timeline && is_before_fork
 }
 
 #[cfg(test)]

@@ -8,9 +8,8 @@
 //! It is therefore enough to remember from which primary a timeline was received, and to compare
 //! that with the next leader.
 
-use crate::context::Cycle;
 use crate::rules::timeline_history;
-use hathi_dcs::{ClusterView, Deadline, History, Member, MemberName, Role, Timeline};
+use hathi_dcs::{ClusterView, History, Member, MemberName, Role, Timeline};
 use hathi_model::observation::{ControlData, ControlState, Observation, ServerStatus};
 use hathi_model::upstream::{LocalEnd, SourceHistory, Upstream};
 use serde::{Deserialize, Serialize};
@@ -34,6 +33,11 @@ impl OriginState {
     /// Notes the end of a promotion by this agent.
     pub fn on_promotion_ended(&mut self, has_succeeded: bool) {
         self.is_just_promoted = has_succeeded;
+    }
+
+    /// Notes that this member began the timeline of its stopped server.
+    pub fn set_own(&mut self, timeline: Timeline, me: &MemberName) {
+        self.current = Some((timeline, me.clone()));
     }
 
     /// Forgets the origin after the data directory was copied or rewound. The next observation determines it again.
@@ -85,37 +89,29 @@ pub fn record_own_timeline(origin: &mut OriginState, pg: &Observation, me: &Memb
     }
 }
 
-/// Like [`record_origin`], for a server that is down when this agent starts.
-pub async fn record_origin_when_stopped(cycle: &mut Cycle<'_>, control: &ControlData) {
-    let timeline = control.checkpoint_timeline.max(control.min_recovery_timeline);
+/// Like [`record_origin`], for a server that is down when this agent starts. Returns the timeline of a primary that
+/// ended together with the previous agent; the caller finds out whether this server began it.
+pub fn record_origin_when_stopped(
+    origin: &mut OriginState,
+    view: &ClusterView,
+    control: &ControlData,
+) -> Option<Timeline> {
+    let timeline = control.checkpoint_timeline;
     match control.state {
         ControlState::ShutDownInRecovery | ControlState::InArchiveRecovery => {
-            record_origin_from_history(&mut cycle.loop_state.origin, &cycle.view, timeline);
+            record_origin_from_history(origin, view, timeline.max(control.min_recovery_timeline));
+            None
         }
         ControlState::ShutDown
         | ControlState::ShuttingDown
         | ControlState::InCrashRecovery
-        | ControlState::InProduction => record_crashed_primary(cycle, control).await,
-        ControlState::StartingUp | ControlState::Unknown => {}
-    }
-}
-
-/// Notes the timeline of a primary that ended together with the previous agent. A promotion first
-/// writes the next history file. If there is none, the server began the timeline of its last
-/// checkpoint.
-async fn record_crashed_primary(cycle: &mut Cycle<'_>, control: &ControlData) {
-    let timeline = control.checkpoint_timeline;
-    let copied = control.has_standby_signal || control.has_backup_label;
-    if copied
-        || timeline.0 <= 1
-        || std::mem::replace(&mut cycle.loop_state.origin.is_looked_up, true)
-    {
-        return;
-    }
-    let by = Deadline(cycle.now().plus(1_000));
-    let next = Timeline(timeline.0 + 1);
-    if cycle.ports.postgres.local_history(next, by).await.is_none() {
-        cycle.loop_state.origin.current = Some((timeline, cycle.my_name().clone()));
+        | ControlState::InProduction => {
+            let copied = control.has_standby_signal || control.has_backup_label;
+            let is_first_look =
+                !copied && timeline.0 > 1 && !std::mem::replace(&mut origin.is_looked_up, true);
+            is_first_look.then_some(timeline)
+        }
+        ControlState::StartingUp | ControlState::Unknown => None,
     }
 }
 
@@ -181,50 +177,53 @@ pub fn shared_timeline(timeline: Timeline, abandoned: Option<Timeline>) -> Timel
     if abandoned == Some(timeline) { Timeline(timeline.0.saturating_sub(1)) } else { timeline }
 }
 
-/// True if the timeline that this server received from one primary was also begun by another. The
+/// Returns the primary from which this server received its timeline, and another one that also began it. The
 /// other one is the source itself, if it is a primary on that timeline now. For an older timeline
 /// it is the member that `/history` names.
-pub fn has_foreign_origin(
-    cycle: &mut Cycle<'_>,
+pub fn find_two_origins(
+    origin: &OriginState,
+    view: &ClusterView,
+    me: &MemberName,
     local: &LocalEnd,
     source: &Upstream,
     source_history: &SourceHistory,
-) -> bool {
-    let recorded = cycle.loop_state.origin.current.as_ref().filter(|(of, _)| *of == local.timeline);
+) -> Option<(MemberName, MemberName)> {
+    let recorded = origin.current.as_ref().filter(|(of, _)| *of == local.timeline);
     let originator = match recorded {
-        _ if local.was_primary => Some(cycle.my_name().clone()),
+        _ if local.was_primary => Some(me.clone()),
         Some((_, originator)) => Some(originator.clone()),
-        None => expected_origin(&cycle.loop_state.origin, local.timeline),
+        None => expected_origin(origin, local.timeline),
     };
     // A promotion skips the numbers that the archive has, and the rows of `/history` do not show that.
     let has_number = source_history.timeline <= local.timeline
         || source_history.ends.iter().any(|end| end.timeline == local.timeline);
-    let Some(originator) = originator.filter(|_| has_number) else { return false };
+    let originator = originator.filter(|_| has_number)?;
     let source_is_primary =
         !source.remote && !source_history.in_recovery && source_history.timeline == local.timeline;
     let other = if source_is_primary {
         (local.timeline.0 > 1).then(|| source.name.clone())
     } else {
-        origin_in_history(&cycle.view.history, local.timeline)
-            .filter(|history_origin| cycle.view.member(history_origin).is_some())
+        origin_in_history(&view.history, local.timeline)
+            .filter(|history_origin| view.member(history_origin).is_some())
     };
-    let Some(other) = other.filter(|other| *other != originator) else { return false };
-    cycle.add_reason("PG-147", format!("{other} began the timeline that I got from {originator}"));
-    true
+    let other = other.filter(|other| *other != originator)?;
+    Some((originator, other))
 }
 
 /// Returns a corrected `/history` if it names another member for a promotion to this primary's
 /// timeline. This primary was promoted to it as well, by its agent or by hand in a pause, and the
 /// other members compare their origin with that row. `None`: nothing to correct. (HA-120; the
 /// simulator, seed 2249)
-pub fn corrected_history(cycle: &Cycle<'_>, timeline: Timeline) -> Option<History> {
-    let named =
-        origin_in_history(&cycle.view.history, timeline).filter(|name| name != cycle.my_name())?;
-    let recorded = cycle.loop_state.origin.current.as_ref();
-    let is_mine =
-        recorded.is_some_and(|(of, originator)| *of == timeline && originator == cycle.my_name());
+pub fn corrected_history(
+    origin: &OriginState,
+    view: &ClusterView,
+    me: &MemberName,
+    timeline: Timeline,
+) -> Option<History> {
+    let named = origin_in_history(&view.history, timeline).filter(|name| name != me)?;
+    let recorded = origin.current.as_ref();
+    let is_mine = recorded.is_some_and(|(of, originator)| *of == timeline && originator == me);
     // A name that no member has is an earlier name of this member.
-    let promoted = cycle.loop_state.origin.promoted_to == Some(timeline)
-        || is_mine && cycle.view.member(&named).is_some();
-    promoted.then(|| timeline_history::without_row(&cycle.view.history, timeline))
+    let promoted = origin.promoted_to == Some(timeline) || is_mine && view.member(&named).is_some();
+    promoted.then(|| timeline_history::without_row(&view.history, timeline))
 }

@@ -7,7 +7,7 @@
 
 use crate::context::Cycle;
 use crate::rules::failover_slots::{describe_with_consumers, lacks_slots_of_leader};
-use crate::rules::schedule::{self, ScheduleState};
+use crate::rules::schedule::ScheduleState;
 use crate::switchover::request;
 use hathi_dcs::{ClusterView, Deadline, Expect, Failover, MemberName, Millis, State, Stored};
 use hathi_model::ports::Ports;
@@ -81,7 +81,7 @@ pub fn must_copy_now(cycle: &mut Cycle<'_>) -> bool {
         return false;
     }
     let is_due = match stored.value.scheduled_at {
-        Some(at) => schedule::state(cycle, &at) == ScheduleState::Now,
+        Some(at) => cycle.schedule_state(&at) == ScheduleState::Now,
         None => true,
     };
     if is_due {

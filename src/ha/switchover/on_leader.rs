@@ -3,7 +3,6 @@
 
 use crate::context::Cycle;
 use crate::freshness;
-use crate::rules::schedule;
 use crate::rules::schedule::ScheduleState;
 use crate::switchover::request::CandidateSearch;
 use crate::switchover::{failover_slots, request};
@@ -24,7 +23,7 @@ pub async fn handle_request(cycle: &mut Cycle<'_>) -> Option<Decision> {
         return None;
     }
     if let Some(at) = request.scheduled_at {
-        match schedule::state(cycle, &at) {
+        match cycle.schedule_state(&at) {
             ScheduleState::Now => {}
             ScheduleState::Later(_) | ScheduleState::Paused => {
                 cycle.add_reason("HA-074", "the scheduled switchover is not due");

@@ -1,10 +1,11 @@
 //! The operator's request for another leader: the checks before it is written, the choice of a
 //! candidate, and the reply. (REST-190, HA-070, HA-076)
 
+use crate::peers::{self, PROBE_LIMIT_MS};
 use crate::promise::describe_promise;
 use crate::rules::eligibility;
+use crate::rules::sync;
 use crate::switchover::{completed, failover_slots};
-use crate::{peers, sync};
 use futures::FutureExt;
 use futures::stream::StreamExt;
 use hathi_dcs::{
@@ -145,9 +146,6 @@ pub fn overrule_gate(probe: Probe, view: &ClusterView) -> Probe {
         unreachable @ Probe::Unreachable(_) => unreachable,
     }
 }
-
-/// The time in which a member has to answer, in milliseconds. (HA-026)
-pub const PROBE_LIMIT_MS: u64 = 2_000;
 
 /// Returns the member, or else the site, that an operator named as the successor of this leader.
 fn named_successor<'a>(

@@ -1,7 +1,8 @@
 //! The choice of synchronous standbys. (HA-097, PG-283 … PG-285)
 
 use crate::rules::sites::{self, StandbyPlace};
-use crate::sync::{is_same_name, unknown_standbys};
+use crate::rules::sync::is_same_name;
+use crate::sync::unknown_standbys;
 use hathi_dcs::{ClusterView, Lsn, Member, MemberName, State};
 use hathi_model::observation::{Observation, ServerStatus, WalSender};
 use hathi_model::settings::{HaSettings, SynchronousMode};
@@ -73,19 +74,6 @@ pub fn choose(settings: &HaSettings, view: &ClusterView, pg: &Observation) -> Ve
         }
     }
     chosen
-}
-
-/// True if `synchronous_cross_site` forbids commits at `primary` to wait for this member. The site of a member without a
-/// record is unknown. (HA-406)
-pub fn is_excluded_by_site(
-    settings: &HaSettings,
-    view: &ClusterView,
-    primary: Option<&str>,
-    name: &MemberName,
-) -> bool {
-    let member = view.members.iter().find(|member| is_same_name(&member.name, name));
-    let site = member.and_then(|member| member.data.site.as_deref());
-    sites::place_standby(settings.synchronous.cross_site, primary, site) == StandbyPlace::Excluded
 }
 
 /// False if a voter that is no candidate may come to lack a confirmed commit: it replaces its data, or another standby

@@ -1,6 +1,6 @@
 //! Sets of members as bits, so that tests can try the order of changes for every possible state.
 
-use crate::sync::is_same_name;
+use crate::rules::sync::is_same_name;
 use hathi_dcs::MemberName;
 
 /// A set of the members of one [`MemberIndex`].

@@ -1,11 +1,12 @@
 //! Preparation of synchronous replication just before a promotion, with the leader lock. (HA-099)
 
 use crate::context::Cycle;
+use crate::rules::sync::{active_record, is_excluded_by_site, is_requested, is_same_name};
 use crate::sync::member_set::MemberSet;
 use crate::sync::quorum::{QuorumStep, handover};
 use crate::sync::reconcile::{apply_names, disable_synchronous_mode, initial_names, write_record};
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
-use crate::sync::{active_record, candidates, is_requested, is_same_name, proof, standby_fence};
+use crate::sync::{proof, standby_fence};
 use hathi_dcs::{Lsn, SyncState};
 use hathi_model::settings::SynchronousMode;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
@@ -85,8 +86,7 @@ fn names_excluded_site(cycle: &Cycle<'_>, record: &SyncState) -> bool {
     let (settings, view) = (&cycle.settings, &cycle.view);
     let mut others =
         record.voters.iter().chain(&record.leader).filter(|name| !is_same_name(name, &settings.me));
-    others
-        .any(|name| candidates::is_excluded_by_site(settings, view, settings.site.as_deref(), name))
+    others.any(|name| is_excluded_by_site(settings, view, settings.site.as_deref(), name))
 }
 
 /// Returns whether the promotion may go on, if the first commits may not wait for the names. Strict mode allows no such

@@ -4,12 +4,11 @@
 
 use crate::context::Cycle;
 use crate::loop_state::sync::SyncTracking;
+use crate::rules::sync::{is_configured, is_requested};
 use crate::sync::quorum::{QuorumFacts, QuorumState};
 use crate::sync::snapshot::{SyncChange, SyncSnapshot};
 use crate::sync::standby_names::{PLACEHOLDER, StandbyNames};
-use crate::sync::{
-    candidates, is_configured, is_requested, proof, standby_fence, unknown_standbys,
-};
+use crate::sync::{candidates, proof, standby_fence, unknown_standbys};
 use hathi_dcs::{DcsError, Expect, Lsn, Millis, SyncState};
 use hathi_model::observation::ServerStatus;
 use hathi_model::settings::HaSettings;

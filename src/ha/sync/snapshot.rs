@@ -1,9 +1,10 @@
 //! Both settings and the standbys, as sets of members.
 
+use crate::rules::sync::{is_excluded_by_site, is_same_name};
 use crate::sync::member_set::{MemberIndex, MemberSet, TooManyMembers};
 use crate::sync::quorum::{QuorumFacts, QuorumState, QuorumStep};
 use crate::sync::standby_names::StandbyNames;
-use crate::sync::{candidates, is_same_name, priority, quorum};
+use crate::sync::{candidates, priority, quorum};
 use hathi_dcs::{ClusterView, Lsn, MemberName, SyncState};
 use hathi_model::observation::{ALIAS_PREFIX, Observation};
 use hathi_model::settings::{HaSettings, SynchronousMode};
@@ -66,12 +67,7 @@ impl SyncSnapshot {
         if settings.synchronous.strict && active.is_empty() {
             let unfit = record.voters.iter().filter(|voter| {
                 !candidates::may_stay_voter(view, pg, voter)
-                    || candidates::is_excluded_by_site(
-                        settings,
-                        view,
-                        settings.site.as_deref(),
-                        voter,
-                    )
+                    || is_excluded_by_site(settings, view, settings.site.as_deref(), voter)
             });
             facts = facts.with_last_voters(state, directory.set_of_all(unfit)?);
         }

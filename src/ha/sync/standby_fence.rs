@@ -7,42 +7,21 @@
 //! of these steps, except for the ttl after which the primary's own fencing has acted.
 
 use crate::context::Cycle;
-use crate::cycle::election::is_leaderless_for_ttl;
-use crate::cycle::{gate, standby_cluster};
-use crate::sync::{active_record, is_same_name};
+use crate::peers;
+use crate::rules::sync::{active_record, is_same_name};
 use futures::stream::{BoxStream, StreamExt};
-use hathi_dcs::{Member, MemberName, Millis, Role, Stored, SyncState, Timeline, Version};
+use hathi_dcs::{MemberName, Stored, SyncState, Timeline};
 use hathi_model::decision::Decision;
 use hathi_model::fast_failover::FastFailoverMode;
 use hathi_model::heartbeat::{Detachment, Heartbeat};
 use hathi_model::observation::{ServerStatus, WalEnd};
 use hathi_model::testing::mutation::{Mutation, is_mutated};
-use serde::{Deserialize, Serialize};
 
 /// Time limits in milliseconds: for the answer that makes it needless to detach, for the answers of the voters, and for
 /// the end of the WAL receiver. The last one includes the time that sessions get before they are ended. (PG-546)
 const PRIMARY_LIMIT_MS: u64 = 300;
 const VOTERS_LIMIT_MS: u64 = 1_000;
 const DETACH_LIMIT_MS: u64 = 3_000;
-
-/// The part of the loop state about the fence.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct FenceState {
-    /// The promise of this standby. Other members see it from the end of the cycle that sets it to the end of the cycle
-    /// that takes it back.
-    pub detachment: Option<Detachment>,
-    /// Time at which this standby last detached.
-    pub detached_at: Option<Millis>,
-    /// The primary that did not answer the last pings, when the cycle began. No cycle waits for it. (HA-424)
-    pub silent_primary: Option<MemberName>,
-    /// The heartbeats of this member have ended, so the cluster is not armed. (HA-433)
-    pub has_no_heartbeats: bool,
-    /// The primary does not count the pings of this member, so the cluster is not armed. (HA-700)
-    #[serde(default)]
-    pub is_ping_refused: bool,
-    /// The version of `/sync` under which the last election needed no fence.
-    waived_for: Option<Version>,
-}
 
 /// Returns `/sync` and its leader, if that is another member which may still confirm commits under it. The record counts
 /// even if `/config` has the mode off, because that member may not know. (F5)
@@ -54,7 +33,7 @@ fn former_primary(cycle: &Cycle<'_>) -> Option<(MemberName, Stored<SyncState>)> 
         record.value.leader.as_ref().filter(|leader| !is_same_name(leader, cycle.my_name()))?;
     // An outdated record names another primary and other voters. Its election waits for the end of every lease. (HA-454)
     let applies = !cycle.settings.pause
-        && !standby_cluster::is_in_force(cycle)
+        && !cycle.is_standby_cluster()
         && !cycle.loop_state.records.is_outdated();
     applies.then(|| (primary.clone(), record.clone()))
 }
@@ -66,7 +45,7 @@ fn ask(
     limit_ms: u64,
 ) -> BoxStream<'static, (MemberName, Option<Heartbeat>)> {
     let silent = cycle.loop_state.fence.silent_primary.as_ref();
-    let members = gate::known_members(cycle).into_iter();
+    let members = peers::known_members(cycle).into_iter();
     let members = members.filter(|(name, _)| is_selected(name) && Some(name) != silent);
     cycle.ports.peers.heartbeats(members.collect(), None, cycle.deadline(limit_ms))
 }
@@ -75,7 +54,9 @@ fn ask(
 /// (HA-410)
 pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let (primary, _) = former_primary(cycle).filter(|(_, it)| !it.value.voters.is_empty())?;
-    if !matches!(cycle.pg.server, ServerStatus::Standby(_)) || is_detached_from(cycle, &primary) {
+    if !matches!(cycle.pg.server, ServerStatus::Standby(_))
+        || cycle.loop_state.fence.is_detached_from(&primary)
+    {
         return None;
     }
     // A member with a lease takes its lock back in a moment, and one that has stopped needs no fence.
@@ -105,19 +86,13 @@ pub async fn detach(cycle: &mut Cycle<'_>) -> Option<Decision> {
     Some(Decision::line(line).again_at(now))
 }
 
-fn is_detached_from(cycle: &Cycle<'_>, member: &MemberName) -> bool {
-    cycle.loop_state.fence.detachment.as_ref().is_some_and(|detachment| detachment.from == *member)
-}
-
-/// Checks the fence before this member asks for the leader lock. (HA-411)
+/// Checks the fence before this member asks for the leader lock. `is_waived`: this election needs no fence. (HA-411)
 ///
 /// # Errors
 /// Why it has to wait.
-pub async fn check_before_race(cycle: &mut Cycle<'_>) -> Result<(), String> {
-    cycle.loop_state.fence.waived_for = None;
-    if gate::is_overruled(cycle) || is_leaderless_for_ttl(cycle) {
-        cycle.loop_state.fence.waived_for = cycle.view.sync.as_ref().map(|record| record.version);
-    }
+pub async fn check_before_race(cycle: &mut Cycle<'_>, is_waived: bool) -> Result<(), String> {
+    let version = cycle.view.sync.as_ref().map(|record| record.version);
+    cycle.loop_state.fence.waived_for = version.filter(|_| is_waived);
     check(cycle).await
 }
 
@@ -140,8 +115,9 @@ async fn check(cycle: &mut Cycle<'_>) -> Result<(), String> {
     {
         return Ok(());
     }
-    let mut detached =
-        Vec::from_iter(is_detached_from(cycle, &primary).then(|| cycle.my_name().clone()));
+    let mut detached = Vec::from_iter(
+        cycle.loop_state.fence.is_detached_from(&primary).then(|| cycle.my_name().clone()),
+    );
     let is_fenced = |detached: &[MemberName]| {
         record.is_fence_set(|voter| detached.iter().any(|name| is_same_name(name, voter)))
     };
@@ -189,22 +165,6 @@ pub fn withdraw_if_over(cycle: &mut Cycle<'_>) {
     cycle.loop_state.fence.detachment = None;
     cycle.loop_state.needs_latest_view = true;
     cycle.wake_at(cycle.now());
-}
-
-/// True if this standby must not stream from the member: it has promised so, or the member is a primary that `/sync` shows
-/// as replaced. Such a primary may even own the lock, until its next cycle. (HA-413)
-pub fn is_fenced_off(cycle: &Cycle<'_>, member: &Member) -> bool {
-    let is_replaced = active_record(&cycle.settings, &cycle.view)
-        .and_then(|record| record.value.leader.as_ref())
-        .is_some_and(|leader| !is_same_name(leader, &member.name));
-    // Patroni, and an operator in a pause, promote before `/sync` is written.
-    let is_old = member
-        .data
-        .timeline
-        .zip(cycle.pg.wal_end())
-        .is_some_and(|(its, mine)| its <= mine.timeline);
-    (is_detached_from(cycle, &member.name) && !is_mutated(Mutation::AttachesByOldView))
-        || (is_replaced && is_old && member.data.role == Some(Role::Primary))
 }
 
 /// Returns the member that has written `/sync` after the lock of this primary was revoked. That member may have confirmed

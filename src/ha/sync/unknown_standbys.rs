@@ -10,7 +10,7 @@
 //! know aliases.
 
 use crate::context::Cycle;
-use crate::sync::is_same_name;
+use crate::rules::sync::is_same_name;
 use hathi_dcs::MemberName;
 use hathi_model::observation::{Observation, WalSender};
 

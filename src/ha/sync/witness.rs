@@ -1,10 +1,9 @@
 //! Witnesses: members of `/sync` that do not lead themselves, and help another member to. (HA-462, HA-465)
 
 use crate::context::Cycle;
-use crate::peers;
+use crate::peers::{self, PROBE_LIMIT_MS};
 use crate::rules::eligibility;
-use crate::switchover::request::PROBE_LIMIT_MS;
-use crate::sync::{active_record, is_same_name};
+use crate::rules::sync::{active_record, is_same_name};
 use futures::stream::StreamExt;
 use hathi_dcs::{ClusterView, Deadline, Freshness, MemberName, Timeline};
 use hathi_model::observation::WalEnd;

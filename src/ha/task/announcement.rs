@@ -1,7 +1,7 @@
 //! The part of a handover during which PostgreSQL still serves its clients: the checkpoint, the announcement, and
 //! the wait for the routers that pause their clients. (REST-500, REST-503)
 
-use crate::lease::DemotionMargins;
+use crate::rules::fencing::DemotionMargins;
 use crate::switchover::request;
 use crate::task::context::TaskContext;
 use futures::FutureExt;

@@ -1,10 +1,10 @@
 //! Demotes the primary: stops PostgreSQL, and releases the leader lock when nothing can be written
 //! here any more. (HA-105, HA-140)
 
-use crate::cycle::standby_cluster;
 use crate::switchover::request;
 use crate::task::announcement;
 use crate::task::announcement::HandoverReason;
+use crate::task::cluster_demotion;
 use crate::task::context::{TaskContext, dcs_deadline, start_deadline, start_server};
 use crate::task::stop::{
     ON_STOP_DELAY_MS, disarm_watchdog, fast_stop_within_lease, immediate_stop, stop_limit,
@@ -81,7 +81,7 @@ pub async fn demote(context: &TaskContext, how: Demotion) -> TaskOutcome {
             }
             failed.map_or(TaskOutcome::Done, TaskOutcome::Failed)
         }
-        Demotion::Cluster => standby_cluster::demote_cluster(context).await,
+        Demotion::Cluster => cluster_demotion::demote_cluster(context).await,
         Demotion::Offline { until } => {
             let until = until.unwrap_or_else(|| ports.clock.now());
             let how = fast_stop_within_lease(ports.configuration.settings().timing, until);

@@ -6,16 +6,17 @@
 
 pub mod announcement;
 mod bootstrap;
+mod cluster_demotion;
 pub mod context;
 mod delta_copy;
 pub mod demotion;
 mod reinitialize;
+mod restart;
 mod restore;
 mod rewind;
 pub mod stop;
 mod upgrade;
 
-use crate::commands::restart;
 use crate::member_record;
 use crate::task::context::{TaskContext, start_deadline, start_server, task_outcome};
 use crate::task::stop::{fast_stop_without_successor, stop_server};

@@ -1,6 +1,6 @@
 //! Stops PostgreSQL for a task: the ways to stop, and the watchdog meanwhile.
 
-use crate::lease::DemotionMargins;
+use crate::rules::fencing::DemotionMargins;
 use futures::FutureExt;
 use futures::stream::StreamExt;
 use hathi_dcs::{Millis, Timing};

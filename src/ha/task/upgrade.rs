@@ -1,8 +1,8 @@
 //! The task of a major upgrade: the port does the work, and this file what concerns the lease, the fence and the routers.
 
-use crate::commands::restart;
 use crate::task::announcement;
 use crate::task::context::{TaskContext, dcs_deadline};
+use crate::task::restart;
 use crate::task::stop::{fast_stop_without_successor, immediate_stop, stop_server};
 use async_trait::async_trait;
 use hathi_dcs::{Dcs, DcsError, Deadline, MemberName, Role, State};

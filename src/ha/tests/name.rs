@@ -1,6 +1,6 @@
 //! Two agents with one name, and a leader whose files were exchanged. (HA-440 … HA-446)
 
-use crate::cycle::name::{Writer, record_writer};
+use crate::member_record::{Writer, record_writer};
 use crate::tests::harness::{ME, Scenario, TestWorld, down, running, running_task, unreachable};
 use hathi_dcs::{AgentId, History, Leader, Lsn, Role, Stored, SyncState, Timeline, Version};
 use hathi_model::observation::{DataDirContent, ServerStatus, WalEnd};

@@ -1,0 +1,76 @@
+//! What the settings and `/sync` say about synchronous replication. (section 12 of docs/spec/ha-loop.md)
+
+use crate::rules::sites::{self, StandbyPlace};
+use hathi_dcs::{ClusterView, MemberName, Stored, SyncState, is_on};
+use hathi_model::settings::{HaSettings, SynchronousMode};
+
+/// True if synchronous replication is on for this cluster.
+pub fn is_requested(settings: &HaSettings) -> bool {
+    match settings.synchronous.mode {
+        SynchronousMode::Off => false,
+        SynchronousMode::Priority | SynchronousMode::Quorum => settings.standby_cluster.is_none(),
+    }
+}
+
+/// The `/sync` that binds every election; `None`: the healthiest member may lead.
+pub fn active_record<'a>(
+    settings: &HaSettings,
+    view: &'a ClusterView,
+) -> Option<&'a Stored<SyncState>> {
+    let binds = is_requested(settings) || is_configured(view);
+    view.sync.as_ref().filter(|sync| binds && sync.value.leader.is_some())
+}
+
+/// True if `/config` turns synchronous replication on, even if this agent could not apply it. Then
+/// `/sync` must not be deleted.
+pub fn is_configured(view: &ClusterView) -> bool {
+    is_on(view.config_value("synchronous_mode"))
+}
+
+/// True if an election needs votes. That includes a `/sync` written in quorum mode when the mode
+/// has just been changed: not every voter has all commits.
+pub fn needs_votes(settings: &HaSettings, record: &SyncState) -> bool {
+    match settings.synchronous.mode {
+        SynchronousMode::Quorum => true,
+        SynchronousMode::Priority | SynchronousMode::Off => record.quorum > 0,
+    }
+}
+
+/// False if `/config` lets commits return before a standby has them. `/sync` then says nothing about what a failover loses.
+/// (HA-461)
+pub fn do_commits_wait(view: &ClusterView) -> bool {
+    let value =
+        view.config_value("postgresql").and_then(|it| it.pointer("/parameters/synchronous_commit"));
+    let text = value.map(|it| it.as_str().map_or_else(|| it.to_string(), str::to_owned));
+    let is_local = |text: String| {
+        ["local", "off", "false", "no", "0"].iter().any(|word| text.eq_ignore_ascii_case(word))
+    };
+    !text.is_some_and(is_local)
+}
+
+/// True if a change of the leader to this member loses no confirmed commit, however far it lags: it has them all, or it
+/// streams and gets them before the leader has stopped. (HA-461)
+pub fn is_lag_harmless(view: &ClusterView, record: &SyncState, name: &MemberName) -> bool {
+    let state = view.member(name).and_then(|member| member.data.replication_state.as_deref());
+    do_commits_wait(view)
+        && record.voters.iter().any(|voter| is_same_name(voter, name))
+        && (record.quorum == 0 || state == Some("streaming"))
+}
+
+/// Compares two names without regard to case, as PostgreSQL does.
+pub fn is_same_name(one: &MemberName, other: &MemberName) -> bool {
+    one.as_str().eq_ignore_ascii_case(other.as_str())
+}
+
+/// True if `synchronous_cross_site` forbids commits at `primary` to wait for this member. The site of a member without a
+/// record is unknown. (HA-406)
+pub fn is_excluded_by_site(
+    settings: &HaSettings,
+    view: &ClusterView,
+    primary: Option<&str>,
+    name: &MemberName,
+) -> bool {
+    let member = view.members.iter().find(|member| is_same_name(&member.name, name));
+    let site = member.and_then(|member| member.data.site.as_deref());
+    sites::place_standby(settings.synchronous.cross_site, primary, site) == StandbyPlace::Excluded
+}
