@@ -7,8 +7,7 @@ use crate::refused_change::{is_refused_whole, path_of, refused_paths, replaced_b
 use crate::secret_service::SecretService;
 use hathi_api::{AgentCommand, ConfigOutcome};
 use hathi_dcs::{ClusterView, DcsError, Deadline, Expect, Failover, Freshness, boottime};
-use hathi_ha::events::Events;
-use hathi_ha::switchover::request;
+use hathi_ha::Events;
 use hathi_model::command::OperatorReply;
 use hathi_model::event::Event;
 use hathi_model::ports::{Configuration, Ports};
@@ -273,14 +272,14 @@ impl CommandHandler {
         &self,
         request: &hathi_model::command::SwitchoverRequest,
     ) -> OperatorReply {
-        match request::submit(&self.ports, request, self.deadline()).await {
+        match hathi_ha::submit_switchover(&self.ports, request, self.deadline()).await {
             Err(answer) => answer,
             Ok(old_leader) => {
                 self.events.post(Event::Poke("switchover or failover"));
                 let loop_wait = u64::from(self.configuration.settings().timing.loop_wait);
                 let wait_ms = 2 * loop_wait.max(10) * 1000;
                 let by = Deadline(boottime().plus(wait_ms));
-                request::await_outcome(&self.ports, request, old_leader, by).await
+                hathi_ha::await_switchover(&self.ports, request, old_leader, by).await
             }
         }
     }

@@ -4,7 +4,7 @@ use crate::active_config::ActiveConfig;
 use crate::publisher::Publisher;
 use futures::StreamExt;
 use hathi_dcs::{Change, Dcs, MemberName};
-use hathi_ha::events::Events;
+use hathi_ha::Events;
 use hathi_model::event::Event;
 use hathi_model::ports::Configuration;
 use hathi_postgres::LocalPostgres;

@@ -8,8 +8,7 @@
 
 use hathi_api::{Snapshot, inherited};
 use hathi_dcs::{Deadline, Freshness, Millis, boottime};
-use hathi_ha::events::Events;
-use hathi_ha::lease::Lease;
+use hathi_ha::{Events, Lease};
 use hathi_model::ports::Ports;
 use hathi_postgres::LocalPostgres;
 use hathi_process::systemd::notify;
@@ -115,7 +114,7 @@ impl Replacement {
     /// Waits until the keeper's last renewal is recent. A renewal from here could follow a release, and bring the lock back.
     async fn await_renewal(&self) -> Result<(), String> {
         let timing = self.ports.configuration.settings().timing;
-        let fresh_ms = hathi_ha::lease::lease_duration_ms(timing) * 4 / 5;
+        let fresh_ms = hathi_ha::lease_duration_ms(timing) * 4 / 5;
         loop {
             let now = boottime();
             let until = self.lease.confirmed_until(now).ok_or("the lease is not renewed")?;

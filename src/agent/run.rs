@@ -24,9 +24,7 @@ use hathi_config::LogControl;
 use hathi_config::{self as config, GuardMode, Local};
 use hathi_dcs::{Deadline, Scope, Timing};
 use hathi_guard::{GuardClient, NoGuard};
-use hathi_ha::events::Events;
-use hathi_ha::heartbeat::{self, Heartbeats};
-use hathi_ha::lease::{self, Lease};
+use hathi_ha::{Events, Heartbeats, Lease};
 use hathi_model::event::{Event, LoopExit};
 use hathi_model::namesake::NamesakeNotice;
 use hathi_model::observation::{DataDirContent, Observation, ServerStatus};
@@ -300,9 +298,12 @@ pub async fn run(
     if matches!(observation.server, ServerStatus::Standby(_)) {
         postgres.delta_copier.discard_earlier_fetch().await;
     }
-    let keeper = lease::run_keeper(ports.clone(), lease.clone(), events.clone());
+    let keeper = hathi_ha::run_keeper(ports.clone(), lease.clone(), events.clone());
     let keeper = start_lease_keeper(tasks.report_panic("lease keeper", keeper))?;
-    tasks.spawn("heartbeats", heartbeat::run(ports.clone(), heartbeats.clone(), events.clone()));
+    tasks.spawn(
+        "heartbeats",
+        hathi_ha::run_heartbeats(ports.clone(), heartbeats.clone(), events.clone()),
+    );
     tasks.spawn("DCS watch", watch_dcs(dcs.clone(), events.clone()));
     tasks.spawn("leader events", publish_leaders(dcs.clone(), publisher, active_config.clone()));
     tasks.spawn(
@@ -349,7 +350,7 @@ pub async fn run(
     }
     tracing::info!("starting as the member {} of the cluster {}", local.name, local.scope.scope());
 
-    let mut ha_loop = std::pin::pin!(hathi_ha::ha_loop::run_loop(
+    let mut ha_loop = std::pin::pin!(hathi_ha::run_loop(
         ports.clone(),
         lease.clone(),
         heartbeats,

@@ -6,7 +6,7 @@
 //! as long as its HA loop makes progress.
 
 use hathi_dcs::{Millis, Timing, boottime};
-use hathi_ha::lease::Lease;
+use hathi_ha::Lease;
 use hathi_model::ports::Fence;
 use hathi_process::systemd::notify;
 use sd_notify::NotifyState;

@@ -38,8 +38,8 @@ pub enum AgentCommand {
     /// List the values in force on this member, with their origins. (REST-476)
     ShowSettings { reply: oneshot::Sender<Value> },
     /// Switchover or failover: checks 2 and 10 … 20 of REST-190
-    /// ([`submit`](hathi_ha::switchover::request::submit)), then the waiting of REST-192
-    /// ([`await_outcome`](hathi_ha::switchover::request::await_outcome)). The agent answers within 2 × max(10,
+    /// ([`hathi_ha::submit_switchover`]), then the waiting of REST-192
+    /// ([`hathi_ha::await_switchover`]). The agent answers within 2 × max(10,
     /// `loop_wait`) seconds plus one `retry_timeout`; the API gives up five seconds after that.
     Manual { request: SwitchoverRequest, reply: oneshot::Sender<OperatorReply> },
     /// Restart, scheduled restart or reinitialize of this member. The member's HA loop answers; a

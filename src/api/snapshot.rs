@@ -11,10 +11,7 @@ use crate::pausing_routers::PausingRouters;
 use hathi_dcs::{
     ClusterView, Failsafe, Lsn, MemberName, Millis, Role, Timeline, Timing, boottime, is_on,
 };
-use hathi_ha::heartbeat::Heartbeats;
-use hathi_ha::promise::PromiseGuard;
-use hathi_ha::recording::decision_log::DecisionLog;
-use hathi_ha::switchover::completed::{CompletedHandover, find_completed};
+use hathi_ha::{CompletedHandover, DecisionLog, Heartbeats, PromiseGuard, find_completed};
 use hathi_model::handover::AnnouncedHandover;
 use hathi_model::observation::Observation;
 use hathi_model::problem::Problem;

@@ -1,7 +1,7 @@
 //! `hathi replay FILE`: runs a recorded cycle again and shows the reasons for its decision.
 //! (HA-320)
 
-use hathi_ha::recording::{RecordedCall, RecordedResult, ReplayedCycle, replay};
+use hathi_ha::{RecordedCall, RecordedResult, ReplayedCycle, replay};
 use std::io::Read;
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -48,7 +48,7 @@ impl Events {
         answer
     }
 
-    pub fn next_command(&self) -> Option<PendingCommand> {
+    pub(crate) fn next_command(&self) -> Option<PendingCommand> {
         self.commands.lock().pop_front()
     }
 

@@ -161,7 +161,7 @@ impl SentRequest {
 
 impl Lease {
     /// Creates a lease whose answers all come from `recorder`.
-    pub fn replayed_from(recorder: Box<dyn LeaseAnswers>) -> Self {
+    pub(crate) fn replayed_from(recorder: Box<dyn LeaseAnswers>) -> Self {
         Self { recorder: Some(recorder), ..Self::default() }
     }
 
@@ -192,7 +192,7 @@ impl Lease {
     /// `sent`: when the first of these requests was sent. The lease and the guard's deadline last
     /// as long as after a renewal sent then. False: the lease has ended, or the DCS answered
     /// meanwhile that another member owns the lock. (HA-154)
-    pub fn extend_by_failsafe(&self, ports: &Ports, sent: Millis) -> bool {
+    pub(crate) fn extend_by_failsafe(&self, ports: &Ports, sent: Millis) -> bool {
         if let Some(recorder) = &self.recorder {
             return recorder.extend_by_failsafe(sent);
         }
@@ -218,7 +218,7 @@ impl Lease {
     }
 
     /// The last answer of the DCS about the leader lock.
-    pub fn verdict(&self) -> LockStatus {
+    pub(crate) fn verdict(&self) -> LockStatus {
         if let Some(recorder) = &self.recorder {
             return recorder.verdict();
         }
@@ -236,7 +236,7 @@ impl Lease {
 
     /// Notes that the HA loop finished a cycle, which lets the keeper renew the lease. (design
     /// section 2)
-    pub fn cycle_done(&self, now: Millis) {
+    pub(crate) fn cycle_done(&self, now: Millis) {
         if let Some(recorder) = &self.recorder {
             return recorder.cycle_done(now);
         }
@@ -264,7 +264,7 @@ impl Lease {
     }
 
     /// Acquires the leader lock if no member owns it. (HA-080)
-    pub async fn acquire(&self, ports: &Ports, by: Deadline) -> Result<(), DcsError> {
+    pub(crate) async fn acquire(&self, ports: &Ports, by: Deadline) -> Result<(), DcsError> {
         if let Some(recorder) = &self.recorder {
             return recorder.acquire(by).await;
         }
@@ -277,7 +277,7 @@ impl Lease {
     }
 
     /// Takes the leader lock after a bootstrap. (HA-031)
-    pub async fn take(&self, ports: &Ports, by: Deadline) -> Result<(), DcsError> {
+    pub(crate) async fn take(&self, ports: &Ports, by: Deadline) -> Result<(), DcsError> {
         if let Some(recorder) = &self.recorder {
             return recorder.take(by).await;
         }
@@ -289,7 +289,7 @@ impl Lease {
     }
 
     /// Renews the leader lock now, and so asks the DCS whether this member still owns it. (DCS-003)
-    pub async fn renew(&self, ports: &Ports, by: Deadline) -> Result<(), DcsError> {
+    pub(crate) async fn renew(&self, ports: &Ports, by: Deadline) -> Result<(), DcsError> {
         if let Some(recorder) = &self.recorder {
             return recorder.renew(by).await;
         }
@@ -301,7 +301,7 @@ impl Lease {
 
     /// Renews the leader lock, and defeats every revocation that is under way. A lease that has ended is not
     /// brought back. (DCS-370)
-    pub async fn rewrite(&self, ports: &Ports, by: Deadline) -> Result<(), DcsError> {
+    pub(crate) async fn rewrite(&self, ports: &Ports, by: Deadline) -> Result<(), DcsError> {
         if let Some(recorder) = &self.recorder {
             return recorder.rewrite(by).await;
         }
@@ -315,14 +315,14 @@ impl Lease {
     }
 
     /// True if this member released the lock itself, which it does only when nothing can be written here. (INV-23)
-    pub fn has_handed_over(&self) -> bool {
+    pub(crate) fn has_handed_over(&self) -> bool {
         let state = self.state.lock();
         state.is_released && state.verdict == LockStatus::None
     }
 
     /// Releases the leader lock. The lease ends before the request is sent: whatever the DCS
     /// answers, this member is not the leader any more. (HA-104, INV-23)
-    pub async fn release(
+    pub(crate) async fn release(
         &self,
         ports: &Ports,
         status: Option<&Status>,
@@ -349,7 +349,7 @@ impl Lease {
 
     /// Shortens the lease to a ttl that was just reduced. The next request makes the lock in the
     /// DCS this short, even if its answer is lost. (INV-28)
-    pub fn shorten(&self, ports: &Ports) {
+    pub(crate) fn shorten(&self, ports: &Ports) {
         if let Some(recorder) = &self.recorder {
             return recorder.shorten();
         }
@@ -374,7 +374,7 @@ impl Lease {
     /// Turns the fencing off while the owner of the lock leads a standby cluster: there is no
     /// primary to fence, and a DCS outage must not stop its PostgreSQL. After `false` the next
     /// renewal arms the guard again, before anything is promoted. (HA-110, HA-113)
-    pub fn disable_fencing(&self, ports: &Ports, yes: bool) {
+    pub(crate) fn disable_fencing(&self, ports: &Ports, yes: bool) {
         if let Some(recorder) = &self.recorder {
             return recorder.disable_fencing(yes);
         }
@@ -386,7 +386,7 @@ impl Lease {
 
     /// Ends the lease here, because another member or none owns the lock. Writes nothing to the
     /// DCS.
-    pub fn end_locally(&self) {
+    pub(crate) fn end_locally(&self) {
         if let Some(recorder) = &self.recorder {
             return recorder.end_locally();
         }

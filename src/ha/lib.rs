@@ -16,7 +16,7 @@
 //!  lease: the keeper renews the leader lock beside all this, while the HA loop makes progress
 //! ```
 //!
-//! To read the core, begin with `Cycle::decide` in [`cycle`]. It goes through these situations in
+//! To read the core, begin with `Cycle::decide` in `cycle`. It goes through these situations in
 //! this order, and the first one that applies decides:
 //!
 //! ```text
@@ -40,46 +40,94 @@
 //!            config_source    a member that does not know the configuration must not lead
 //! ```
 //!
+//! A module uses only the rows below its own. `tests/e2e/layers.rs` holds the sources to this drawing.
+//!
+//! ```layers
+//! ha_loop
+//! heartbeat   recording    shutdown
+//! cycle
+//! task
+//! commands    switchover   sync
+//! peers
+//! failsafe    freshness    upstream
+//! context     member_record
+//! lease       loop_state   promise
+//! events      rules
+//! ```
+//!
 //! | Folder or file | Holds |
 //! |---|---|
-//! | [`ha_loop`], `shutdown` | the loop around the cycles, and its end |
-//! | [`cycle`] | one cycle: the context, the order of the steps, one file for each situation |
+//! | `ha_loop`, `shutdown` | the loop around the cycles, and its end |
+//! | `heartbeat` | fast failover: the standbys watch the primary, and revoke the lock of a silent one |
+//! | `recording` | the decision log, and recordings from which a cycle can be run again |
+//! | `cycle` | one cycle: the order of the steps, one file for each situation |
 //! | `task` | the long work that runs beside the cycles |
-//! | [`lease`] | the lease of the leader lock, and the keeper that renews it |
-//! | [`loop_state`] | what one cycle leaves to the next: the owner of one part for each situation |
-//! | [`rules`] | small decisions: eligibility, divergence, slots, schedules, backoffs |
-//! | [`sync`] | synchronous replication: `/sync` and `synchronous_standby_names` |
-//! | [`failsafe`] | promises by which a primary goes on during a DCS outage |
-//! | [`heartbeat`] | fast failover: the standbys watch the primary, and revoke the lock of a silent one |
-//! | [`switchover`] | planned changes of the leader, from the request to the reply |
-//! | [`commands`] | restart and reinitialize of this member |
-//! | [`recording`] | the decision log, and recordings from which a cycle can be run again |
-//! | [`events`], [`peers`] | the queue into the loop; requests for the state of other members |
+//! | `commands` | restart and reinitialize of this member |
+//! | `switchover` | planned changes of the leader, from the request to the reply |
+//! | `sync` | synchronous replication: `/sync` and `synchronous_standby_names` |
+//! | `peers` | requests for the state of other members |
+//! | `failsafe`, `promise` | a primary goes on during a DCS outage; the promises of the others that allow it |
+//! | `freshness` | the check that an observation is recent enough for an irreversible step |
+//! | `upstream` | the server from which this member streams or copies |
+//! | `context` | `Cycle`: what one cycle has observed, with the ports and the loop state |
+//! | `member_record` | what this member publishes about itself |
+//! | `lease` | the lease of the leader lock, and the keeper that renews it |
+//! | `loop_state` | what one cycle leaves to the next, in one part for each situation |
+//! | `events` | the queue into the loop |
+//! | `rules` | small decisions from facts alone: eligibility, divergence, slots, schedules, backoffs |
 //!
 //! The rules (`HA-063`, `PG-147`, ...) are those of docs/spec, the terms those of docs/glossary.md.
 
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::disallowed_methods))]
 
-pub mod commands;
-pub mod context;
-pub mod cycle;
-pub mod events;
-pub mod failsafe;
-pub mod freshness;
-pub mod ha_loop;
-pub mod heartbeat;
-pub mod lease;
-pub mod loop_state;
-pub mod member_record;
-pub mod peers;
-pub mod promise;
-pub mod recording;
-pub mod rules;
+mod commands;
+mod context;
+mod cycle;
+mod events;
+mod failsafe;
+mod freshness;
+mod ha_loop;
+mod heartbeat;
+mod lease;
+mod loop_state;
+mod member_record;
+mod peers;
+mod promise;
+mod recording;
+mod rules;
 mod shutdown;
-pub mod switchover;
-pub mod sync;
+mod switchover;
+mod sync;
 mod task;
 mod upstream;
+
+// Runs a member.
+pub use events::Events;
+pub use ha_loop::run_loop;
+pub use heartbeat::{Heartbeats, run as run_heartbeats};
+pub use lease::{Lease, lease_duration_ms, run_keeper};
+pub use promise::PromiseGuard;
+pub use switchover::request::{await_outcome as await_switchover, submit as submit_switchover};
+
+// Shows what a member did.
+pub use recording::decision_log::DecisionLog;
+pub use recording::{RecordedCall, RecordedResult, ReplayError, ReplayedCycle, replay};
+pub use switchover::completed::{CompletedHandover, HandoverMember, find_completed};
+
+// Lets the API and `hathi ctl` judge as the members do.
+pub use rules::eligibility::can_take_over;
+pub use rules::sites::{SitePreference, StandbyPlace, place_standby};
+pub use rules::sync::is_lag_harmless;
+pub use rules::timeline_history::NO_TARGET;
+pub use rules::timeline_origin::shared_timeline;
+pub use switchover::request::{OTHER_SITE, is_in_site, overrule_gate};
+
+// Serves the simulator's checks and its model of Patroni.
+pub use freshness::max_age_ms as max_observation_age_ms;
+pub use promise::with_promised_leader;
+pub use rules::timeline_history::{is_stale as is_history_stale, merge as merge_history};
+pub use switchover::request::is_manual_failover;
+pub use sync::standby_names::StandbyNames;
 
 #[cfg(test)]
 mod tests;

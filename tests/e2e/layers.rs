@@ -1,8 +1,9 @@
 //! Keeps the drawing of the crates in docs/design.md true. The compiler holds each crate to its manifest, and these
-//! tests hold the manifests to the design.
+//! tests hold the manifests to the design. They also hold the modules of `ha` to the drawing in its lib.rs.
 
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::process::Command;
 
 /// Returns the packages in `src` and `backends`, each with the packages that its product code uses directly.
@@ -25,23 +26,125 @@ fn dependencies() -> BTreeMap<String, Vec<String>> {
         .collect()
 }
 
-#[test]
-fn each_crate_uses_only_the_rows_below_its_own() {
-    let design =
-        std::fs::read_to_string(crate::checkout().join("docs/design.md")).expect("the design");
-    let drawing = design.split("```layers\n").nth(1).and_then(|rest| rest.split("```").next());
-    let rows: Vec<&str> = drawing.expect("the drawing of the crates").lines().collect();
-    let row_of = |package: &str| {
-        let name = package.trim_start_matches("hathi-");
+/// Asserts that the drawing in `file` has these parts and no others, and that each part uses only the rows below its own.
+fn assert_layers(file: &str, parts: &BTreeMap<String, Vec<String>>) {
+    let text =
+        std::fs::read_to_string(crate::checkout().join(file)).expect(file).replace("//!", "");
+    let drawing = text.split("```layers\n").nth(1).and_then(|rest| rest.split("```").next());
+    let rows: Vec<&str> = drawing.expect("a drawing").lines().collect();
+    let row_of = |part: &str| {
+        let name = part.trim_start_matches("hathi-");
         rows.iter().position(|row| row.split_whitespace().any(|word| word == name))
     };
-    let packages = dependencies();
-    assert_eq!(rows.iter().flat_map(|row| row.split_whitespace()).count(), packages.len());
-    for (package, used) in &packages {
-        let own = row_of(package).unwrap_or_else(|| panic!("{package} is not in the drawing"));
-        for other in used.iter().filter(|other| packages.contains_key(*other)) {
-            assert!(row_of(other) > Some(own), "{package} uses {other}, which is not below it");
+    for (part, used) in parts {
+        let own = row_of(part).unwrap_or_else(|| panic!("{part} is not in the drawing"));
+        for other in used {
+            assert!(row_of(other) > Some(own), "{part} uses {other}, which is not below it");
         }
+    }
+    assert_eq!(rows.iter().flat_map(|row| row.split_whitespace()).count(), parts.len());
+}
+
+#[test]
+fn each_crate_uses_only_the_rows_below_its_own() {
+    let mut packages = dependencies();
+    let names: BTreeSet<String> = packages.keys().cloned().collect();
+    for used in packages.values_mut() {
+        used.retain(|other| names.contains(other));
+    }
+    assert_layers("docs/design.md", &packages);
+}
+
+/// Returns the product code of `ha` without comments, each file with the path of its module.
+fn core_sources() -> Vec<(Vec<String>, String)> {
+    fn read(folder: &Path, parent: &[String], found: &mut Vec<(Vec<String>, String)>) {
+        for entry in std::fs::read_dir(folder).expect("a folder of the core") {
+            let path = entry.expect("a directory entry").path();
+            let name = path.file_stem().expect("a name").to_string_lossy().into_owned();
+            if name == "lib" || name == "tests" {
+                continue;
+            }
+            let mut module = parent.to_vec();
+            module.extend((name != "mod").then_some(name));
+            if path.is_dir() {
+                read(&path, &module, found);
+            } else if path.extension().is_some_and(|extension| extension == "rs") {
+                let text = std::fs::read_to_string(&path).expect("a source file");
+                let product = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+                let code = product.lines().filter_map(|line| line.split("//").next());
+                found.push((module, code.collect::<Vec<_>>().join("\n")));
+            }
+        }
+    }
+    let mut found = Vec::new();
+    read(&crate::checkout().join("src/ha"), &[], &mut found);
+    found
+}
+
+fn words(code: &str) -> impl Iterator<Item = &str> {
+    code.split(|it: char| !it.is_alphanumeric() && it != '_').filter(|word| !word.is_empty())
+}
+
+/// Returns the names in the crate's root that this code uses. Its module lies `depth` levels below the root.
+fn names_in_root(code: &str, depth: usize) -> Vec<&str> {
+    let up = "super::".repeat(depth);
+    let mut names = Vec::new();
+    for path in code.split("crate::").skip(1).chain(code.split(up.as_str()).skip(1)) {
+        names.extend(words(path).next());
+        if !path.starts_with('{') {
+            continue;
+        }
+        let mut level = 0;
+        for (at, sign) in path.char_indices() {
+            match sign {
+                '{' => level += 1,
+                '}' if level == 1 => break,
+                '}' => level -= 1,
+                ',' if level == 1 && !path[at + 1..].trim_start().starts_with('}') => {
+                    names.extend(words(&path[at..]).next());
+                }
+                _ => {}
+            }
+        }
+    }
+    names
+}
+
+#[test]
+fn each_form_of_a_path_is_seen() {
+    for (code, depth, names) in [
+        ("use crate::a::b; crate::c::d(e, f)", 2, "a c"),
+        ("use crate::{a, b::{c, d}, e,\n}; use f::{g, h};", 2, "a b e"),
+        ("use super::{a, b};", 1, "a b"),
+        ("super::a::b(); super::super::c::d()", 2, "c"),
+    ] {
+        assert_eq!(names_in_root(code, depth).join(" "), names, "{code}");
+    }
+}
+
+#[test]
+fn each_module_of_the_core_uses_only_the_rows_below_its_own() {
+    let mut modules: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (module, code) in core_sources() {
+        let others = names_in_root(&code, module.len()).into_iter().filter(|it| *it != module[0]);
+        modules.entry(module[0].clone()).or_default().extend(others.map(str::to_owned));
+        // A method is called without a path. So one that is added to `Cycle` higher up must stay in its module.
+        if module[0] != "context" {
+            for rest in code.split("\nimpl Cycle<").skip(1) {
+                let methods = rest.split("\n}").next().unwrap_or_default();
+                let is_shared = methods.contains(" pub ") || methods.contains(" pub(crate) ");
+                assert!(!is_shared, "{module:?} gives the modules below it a method of Cycle");
+            }
+        }
+    }
+    assert_layers("src/ha/lib.rs", &modules);
+}
+
+#[test]
+fn the_rules_know_no_cycle_and_no_port_and_never_wait() {
+    let banned = ["Cycle", "LoopState", "Ports", "ports", "async", "await"];
+    for (module, code) in core_sources().iter().filter(|(module, _)| module[0] == "rules") {
+        assert_eq!(words(code).find(|word| banned.contains(word)), None, "in {module:?}");
     }
 }
 

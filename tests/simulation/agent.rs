@@ -11,12 +11,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use hathi_dcs::{Deadline, Lsn, MemberName, Millis, Role, State, Timeline, Timing};
-use hathi_ha::events::Events;
-use hathi_ha::ha_loop;
-use hathi_ha::heartbeat::{self, Heartbeats};
-use hathi_ha::lease::{self, Lease};
-use hathi_ha::promise::PromiseGuard;
-use hathi_ha::rules::timeline_origin;
+use hathi_ha::{Events, Heartbeats, Lease, PromiseGuard};
 use hathi_model::cluster_settings::ClusterSettings;
 use hathi_model::event::Event;
 use hathi_model::fast_failover::FastFailoverMode;
@@ -236,16 +231,16 @@ impl World {
             return self.spawned.push((process, loops.boxed()));
         }
         let ports = agent_ports.ports_with(watchdog);
-        let keeper = lease::run_keeper(ports.clone(), lease.clone(), events.clone());
+        let keeper = hathi_ha::run_keeper(ports.clone(), lease.clone(), events.clone());
         let (world, part) = (self.shared(), Part::Keeper);
         let keeper = StalledPart { world, process, part, work: keeper.boxed() };
         self.spawned.push((process, keeper.boxed()));
         self.spawned.push((
             process,
-            heartbeat::run(ports.clone(), heartbeats.clone(), events.clone()).boxed(),
+            hathi_ha::run_heartbeats(ports.clone(), heartbeats.clone(), events.clone()).boxed(),
         ));
         let work = async move {
-            let exit = ha_loop::run_loop(ports, lease, heartbeats, events, reader).await;
+            let exit = hathi_ha::run_loop(ports, lease, heartbeats, events, reader).await;
             agent_ports.world().agent_exited(process, &exit);
         };
         let world = self.shared();
@@ -355,10 +350,7 @@ impl World {
         Probe::Answered(PeerStatus {
             in_recovery: server.recovering,
             lsn,
-            timeline: timeline_origin::shared_timeline(
-                Timeline(self.wal.timeline(data.tip)),
-                abandoned,
-            ),
+            timeline: hathi_ha::shared_timeline(Timeline(self.wal.timeline(data.tip)), abandoned),
             ..status
         })
     }

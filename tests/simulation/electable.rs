@@ -3,7 +3,7 @@
 use crate::random::Random;
 use crate::world::{MS, SECOND, World};
 use hathi_dcs::{State, SyncState};
-use hathi_ha::rules::sites::StandbyPlace;
+use hathi_ha::StandbyPlace;
 use hathi_model::settings::SynchronousMode;
 use std::collections::BTreeMap;
 

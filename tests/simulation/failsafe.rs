@@ -8,7 +8,7 @@ use futures::StreamExt;
 use futures::channel::mpsc;
 use futures::stream::BoxStream;
 use hathi_dcs::{Deadline, Expect, Lsn, MemberName, Millis};
-use hathi_ha::lease::lease_duration_ms;
+use hathi_ha::lease_duration_ms;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest};
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -4,7 +4,6 @@
 use crate::random::Random;
 use crate::store::RequestSender;
 use crate::world::{MS, Process, SECOND, World};
-use hathi_ha::freshness;
 
 /// Times of the last answer from the DCS and of the last observation of PostgreSQL, in microseconds of true
 /// time.
@@ -71,7 +70,7 @@ impl World {
         }
         let Some(agent) = self.agent(process) else { return };
         // The node's clock may run slower, and PostgreSQL may be observed once more before the step.
-        let most = (freshness::max_age_ms(agent.settings.timing) * 21 / 20 + 2_200) * MS;
+        let most = (hathi_ha::max_observation_age_ms(agent.settings.timing) * 21 / 20 + 2_200) * MS;
         let now = self.now_us;
         for (at, whom) in
             [(agent.observed.store, "the store"), (agent.observed.postgres, "PostgreSQL")]

@@ -446,10 +446,12 @@ impl World {
                 // So does a primary whose disk hangs. (HA-314)
                 let dead_disk = self.nodes[node].disk_hangs_since.is_some();
                 // So does one whose planned stop holds up an operator's failover. (HA-471)
-                let is_failed_over = self.store.failover.as_ref().is_some_and(|(request, _)| {
-                    hathi_ha::switchover::request::is_manual_failover(request)
-                }) && (self.runs(node, "restart")
-                    || self.runs(node, "switchover: demote"));
+                let is_failed_over = self
+                    .store
+                    .failover
+                    .as_ref()
+                    .is_some_and(|(request, _)| hathi_ha::is_manual_failover(request))
+                    && (self.runs(node, "restart") || self.runs(node, "switchover: demote"));
                 if self.holds_key(node)
                     && !is_failed_over
                     && !bootstrapping

@@ -15,7 +15,6 @@ use hathi_dcs::{
     Change, ClusterView, Dcs, DcsError, Deadline, Expect, Failover, Freshness, Lsn, MemberData,
     MemberName, Millis, Role, State, Status,
 };
-use hathi_ha::rules::timeline_history;
 use hathi_model::effects::CloneMethod;
 use hathi_model::effects::StartMode;
 use hathi_model::effects::StopMode;
@@ -726,10 +725,10 @@ impl PatroniMember {
                         .boxed(),
                     );
                 }
-                if timeline_history::is_stale(&view.history, timeline) {
+                if hathi_ha::is_history_stale(&view.history, timeline) {
                     let by = Deadline(self.now().plus(1_000));
                     let local = self.it.local_history(timeline, by).await.unwrap_or_default();
-                    let new = timeline_history::merge(&view.history, &local, &self.name(), None, 0);
+                    let new = hathi_ha::merge_history(&view.history, &local, &self.name(), None, 0);
                     let _ = self.it.write_history(&new, self.by()).await;
                 }
             }

@@ -10,7 +10,7 @@ use crate::patroni::{PROBE_MS, PatroniMember};
 use crate::world::{MS, SECOND, World};
 use futures::StreamExt;
 use hathi_dcs::{ClusterView, Dcs, Deadline, Failsafe, Lsn, MemberName, Millis};
-use hathi_ha::promise::with_promised_leader;
+use hathi_ha::with_promised_leader;
 use hathi_model::peers::{FailsafeReply, FailsafeRequest, Promise};
 use std::collections::BTreeMap;
 use std::sync::Arc;

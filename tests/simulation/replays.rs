@@ -1,7 +1,7 @@
 //! Records every cycle of some runs and replays it on the spot. (HA-320, INV-32)
 
 use crate::world::World;
-use hathi_ha::recording::replay;
+use hathi_ha::replay;
 use hathi_model::decision::DecisionEntry;
 
 /// One run in so many is recorded: recording and replaying cost more than the cycle itself.

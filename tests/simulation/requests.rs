@@ -7,7 +7,6 @@ use crate::random::Random;
 use crate::world::{Process, World};
 use futures::FutureExt;
 use hathi_dcs::{Expect, Failover, MemberName};
-use hathi_ha::switchover::request;
 
 pub const FAULTS: &[FaultKind] = &[
     FaultKind {
@@ -97,8 +96,10 @@ impl World {
         let work = async move {
             let ports = agent_ports.ports();
             let by = patience(agent_ports.local_now());
-            let answer = match request::submit(&ports, &request, by).await {
-                Ok(old_leader) => request::await_outcome(&ports, &request, old_leader, by).await,
+            let answer = match hathi_ha::submit_switchover(&ports, &request, by).await {
+                Ok(old_leader) => {
+                    hathi_ha::await_switchover(&ports, &request, old_leader, by).await
+                }
                 Err(refused) => refused,
             };
             agent_ports.world().say(process.node, 60, |_| {

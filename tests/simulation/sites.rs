@@ -4,7 +4,7 @@ use crate::random::Random;
 use crate::wal::Tip;
 use crate::world::{MS, SECOND, World};
 use hathi_dcs::Failover;
-use hathi_ha::rules::sites::{StandbyPlace, place_standby};
+use hathi_ha::{StandbyPlace, place_standby};
 use hathi_model::command::SwitchoverRequest;
 use hathi_model::settings::CrossSiteMode;
 

@@ -13,9 +13,7 @@ use crate::wal::Wal;
 use futures::channel::{mpsc, oneshot};
 use futures::future::BoxFuture;
 use hathi_dcs::{Change, ClusterView, MemberName, Millis, Role, State, Timeline};
-use hathi_ha::events::Events;
-use hathi_ha::lease::Lease;
-use hathi_ha::promise::PromiseGuard;
+use hathi_ha::{Events, Lease, PromiseGuard};
 use hathi_model::event::Event;
 use hathi_model::settings::HaSettings;
 use serde_json::{Map, Value};
@@ -77,7 +75,7 @@ pub struct Agent {
     pub unfrozen_at: u64,
     pub started_at: u64,
     pub lease: Arc<Lease>,
-    pub heartbeats: Arc<hathi_ha::heartbeat::Heartbeats>,
+    pub heartbeats: Arc<hathi_ha::Heartbeats>,
     pub watchdog: Arc<hathi_watchdog::KernelWatchdog>,
     pub events: Events,
     pub watchers: Vec<mpsc::UnboundedSender<Change>>,

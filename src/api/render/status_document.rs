@@ -3,7 +3,6 @@
 
 use crate::snapshot::{ShownSyncMode, Snapshot};
 use hathi_dcs::{Lsn, Millis, Role, State, Timeline, timestamp};
-use hathi_ha::rules::timeline_origin;
 use hathi_model::observation::{ServerStatus, StandbyStatus};
 use hathi_model::settings::EMULATED_VERSION;
 use hathi_rest::status::{
@@ -143,8 +142,7 @@ pub fn render(snapshot: &Snapshot, pg_status: &PostgresStatus, now: Millis) -> S
     let details = observation.details.as_ref().filter(|_| has_positions);
     let start_time = details.map(|details| details.postmaster_start_time.as_str());
     let replayed_at = details.and_then(|details| details.replayed_timestamp.as_deref());
-    let timeline =
-        timeline_origin::shared_timeline(pg_status.timeline, snapshot.abandoned_timeline);
+    let timeline = hathi_ha::shared_timeline(pg_status.timeline, snapshot.abandoned_timeline);
     let xlog = match pg_status.positions {
         Positions::Unknown => None,
         Positions::Primary { location } => {

@@ -7,7 +7,7 @@ use crate::render::response;
 use crate::routes::read_request::{ReadRequest, read_requests_under};
 use bytes::Bytes;
 use hathi_dcs::boottime;
-use hathi_ha::recording::decision_log::DecisionLog;
+use hathi_ha::DecisionLog;
 use hathi_rest::decision::DecisionDocument;
 use http::StatusCode;
 use warp::Filter;

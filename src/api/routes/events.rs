@@ -24,7 +24,7 @@ use bytes::Bytes;
 use futures::Stream;
 use futures::stream;
 use hathi_dcs::{Millis, boottime};
-use hathi_ha::switchover::completed::CompletedHandover;
+use hathi_ha::CompletedHandover;
 use hathi_model::decision::DecisionEntry;
 use hathi_rest::python_json;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};

@@ -1,5 +1,5 @@
 //! `/failsafe`: shows the record of the DCS, and answers a primary that lost the DCS and asks for a
-//! promise. [`hathi_ha::promise`] decides whether the promise is given and what it binds
+//! promise. [`hathi_ha::PromiseGuard`] decides whether the promise is given and what it binds
 //! this member to. (REST-250 … REST-252)
 
 use crate::context::ApiContext;

@@ -18,8 +18,7 @@ use crate::snapshot::Snapshot;
 use bytes::Bytes;
 use futures::{Stream, stream};
 use hathi_dcs::{Lsn, Millis, boottime};
-use hathi_ha::rules::timeline_origin;
-use hathi_ha::switchover::completed::{CompletedHandover, HandoverMember};
+use hathi_ha::{CompletedHandover, HandoverMember};
 use hathi_rest::cluster::host_and_port;
 use hathi_rest::python_json;
 use hathi_rest::traffic::{
@@ -103,8 +102,7 @@ fn document_without_lag(
     let http_metrics = &context.http_metrics;
     let input = HealthInput { query: &query, snapshot, pg_status, now, http_metrics };
     let (host, port) = host_and_port(&snapshot.conn_url).unzip();
-    let timeline =
-        timeline_origin::shared_timeline(pg_status.timeline, snapshot.abandoned_timeline);
+    let timeline = hathi_ha::shared_timeline(pg_status.timeline, snapshot.abandoned_timeline);
     let members = snapshot.last_view.iter().flat_map(|view| &view.members).map(|member| {
         let (host, port) = member.data.conn_url.as_deref().and_then(host_and_port).unzip();
         ListedMember { name: member.name.clone(), host, port, api_url: member.data.api_url.clone() }

@@ -3,7 +3,7 @@
 use super::{Served, primary};
 use chrono::Utc;
 use hathi_dcs::{Role, State};
-use hathi_ha::recording::decision_log::DecisionLog;
+use hathi_ha::DecisionLog;
 use hathi_model::decision::DecisionEntry;
 use hathi_model::status::Reason;
 

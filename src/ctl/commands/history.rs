@@ -4,7 +4,7 @@ use crate::connection::Context;
 use crate::outcome::{CtlError, Outcome};
 use crate::output::{Column, Format, Table};
 use hathi_dcs::{History, HistoryEntry};
-use hathi_ha::rules::timeline_history::NO_TARGET;
+use hathi_ha::NO_TARGET;
 use serde_json::{Value, json};
 
 /// `history`

@@ -10,7 +10,7 @@ use crate::output::cluster_table;
 use crate::plan::{self, PlannedOperation};
 use chrono::{DateTime, FixedOffset};
 use hathi_dcs::{ClusterView, Failover, Member, MemberName, timestamp};
-use hathi_ha::switchover::request::is_in_site;
+use hathi_ha::is_in_site;
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use hathi_model::handover::HandoverTimes;
 use serde_json::{Map, Value};

@@ -6,7 +6,7 @@ use crate::model::dynamic_settings;
 use crate::plan;
 use hathi_config::{CrossSiteMode, SynchronousMode};
 use hathi_dcs::{ClusterView, Member, MemberName, State, StoreServer};
-use hathi_ha::rules::sites::{StandbyPlace, place_standby};
+use hathi_ha::{StandbyPlace, place_standby};
 use hathi_rest::cluster::host_and_port;
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! A cluster as one JSON object: `-f json-full`, and the field `cluster` of `--json`. (CTL-304, CTL-355)
 
 use hathi_dcs::ClusterView;
-use hathi_ha::switchover::request::is_in_site;
+use hathi_ha::is_in_site;
 use hathi_rest::cluster::ClusterDocument;
 use serde_json::{Map, Value, json};
 

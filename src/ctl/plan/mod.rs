@@ -13,10 +13,7 @@ use crate::model::dynamic_settings;
 use futures::future::{join, join_all};
 use hathi_config::size_text;
 use hathi_dcs::{ClusterView, Failover, Lsn, Member, MemberName, Role, State, Timeline};
-use hathi_ha::rules::eligibility;
-use hathi_ha::rules::sites::SitePreference;
-use hathi_ha::switchover::request::{OTHER_SITE, is_in_site, overrule_gate};
-use hathi_ha::sync;
+use hathi_ha::{OTHER_SITE, SitePreference, is_in_site, overrule_gate};
 use hathi_model::command::SwitchoverRequest;
 use hathi_model::peers::{PeerStatus, Probe};
 use hathi_rest::client::HttpAnswer;
@@ -438,9 +435,10 @@ fn candidates(
             let probe =
                 if is_forced { &overrule_gate(report.probe.clone(), view) } else { &report.probe };
             let is_lag_harmless = !dynamic_settings::is_standby_cluster(view)
-                && record.is_some_and(|record| sync::is_lag_harmless(view, &record.value, name));
+                && record
+                    .is_some_and(|record| hathi_ha::is_lag_harmless(view, &record.value, name));
             let maximum_lag = if is_lag_harmless { u64::MAX } else { maximum_lag }; // HA-461
-            eligibility::can_take_over(probe, head, maximum_lag, timeline).err()
+            hathi_ha::can_take_over(probe, head, maximum_lag, timeline).err()
         };
         let lag = lsn_of(report).map(|Lsn(lsn)| head.0.saturating_sub(lsn));
         let lacks_failover_slots = missing_failover_slots(view, name);

@@ -15,7 +15,7 @@ pub enum StandbyNames {
     Empty,
     /// `*`: any one receiver.
     All,
-    /// [`PLACEHOLDER`]: commits wait until a standby is named.
+    /// `PLACEHOLDER`: commits wait until a standby is named.
     Placeholder,
     /// Commits wait for `num` of these.
     List { any: bool, num: u32, names: Vec<MemberName> },
