@@ -3,7 +3,7 @@
 use crate::active_config::{ActiveConfig, DocumentIssues};
 use crate::peers::HttpPeers;
 use crate::publisher::Publisher;
-use crate::refused_change::{is_refused_whole, path_of, refused_paths, replaced_by_defaults};
+use crate::refused_change::{is_refused_whole, refusals, refused_paths};
 use crate::secret_service::SecretService;
 use hathi_api::{AgentCommand, ConfigOutcome};
 use hathi_dcs::{ClusterView, DcsError, Deadline, Expect, Failover, Freshness, boottime};
@@ -14,6 +14,7 @@ use hathi_model::event::Event;
 use hathi_model::ports::{Configuration, Ports};
 use hathi_postgres::LocalPostgres;
 use hathi_rest::config_patch::apply_patch;
+use hathi_rest::reply::RefusedSettings;
 use serde_json::{Map, Value};
 use std::sync::Arc;
 use tokio::sync::{Notify, mpsc};
@@ -82,7 +83,9 @@ impl CommandHandler {
             AgentCommand::CheckConfig { document, reply } => {
                 let by = Deadline::in_ms(PARAMETER_CHECK_LIMIT_MS);
                 let issues = self.configuration.check_document(&document, by).await;
-                let _ = reply.send(issues.by_postgres);
+                let refused = issues.by_postgres.iter().map(ToString::to_string).collect();
+                let paths = refused_paths(&issues.by_postgres).into_iter().collect();
+                let _ = reply.send(RefusedSettings { refused, paths });
             }
             AgentCommand::ReadPageLsns { request, reply } => {
                 let _ = reply.send(self.postgres.page_lsns.serve_page_lsns(request.into()).await);
@@ -164,11 +167,10 @@ impl CommandHandler {
         let known = self.configuration.check_document(before, by).await;
         let new = self.configuration.check_document(after, by).await.without(&known);
         let refused = refused_paths(&new.by_postgres);
-        let DocumentIssues { by_agent: mut all, by_postgres, unchecked } = new;
+        let DocumentIssues { by_agent, by_postgres, unchecked } = new;
         let is_strict = self.configuration.is_strict();
-        let replaced = replaced_by_defaults(&all);
-        let useless = refused.iter().cloned().chain(replaced.iter().map(|text| path_of(text)));
-        let is_useless = is_refused_whole(before, after, &useless.collect());
+        // Every agent applies the same limits, so no member is asked about what this one refuses. (PG-183 … PG-189)
+        let is_useless = is_refused_whole(before, after, &(&refused | &refused_paths(&by_agent)));
         if let Some(view) =
             view.filter(|_| is_useless && !is_strict && !self.configuration.is_forced())
         {
@@ -176,16 +178,18 @@ impl CommandHandler {
             let others = view.members.iter().filter(|member| member.name != settings.me);
             let others = others.filter(|_| !refused.is_empty());
             let by = Deadline::in_ms(MEMBERS_CHECK_LIMIT_MS);
-            let requests = others.map(|member| self.peers.refusals(&member.data, after, by));
+            let requests = others.map(|member| self.peers.refused_paths(&member.data, after, by));
             // A member that does not answer may accept the change.
             let answers = futures::future::join_all(requests).await;
-            if answers.iter().all(|answer| {
-                answer.as_ref().is_some_and(|theirs| refused.is_subset(&refused_paths(theirs)))
-            }) {
-                return Err(ConfigOutcome::RefusedByAll([replaced, by_postgres].concat()));
+            if answers
+                .iter()
+                .all(|answer| answer.as_ref().is_some_and(|theirs| refused.is_subset(theirs)))
+            {
+                let reasons = refusals(&by_agent).chain(&by_postgres).map(ToString::to_string);
+                return Err(ConfigOutcome::RefusedByAll(reasons.collect()));
             }
         }
-        all.extend(by_postgres);
+        let mut all = Vec::from_iter(by_agent.iter().chain(&by_postgres).map(ToString::to_string));
         all.extend(unchecked.filter(|_| before.get("postgresql") != after.get("postgresql")));
         if !all.is_empty() && is_strict {
             return Err(ConfigOutcome::Refused(all));

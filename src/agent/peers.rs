@@ -18,6 +18,7 @@ use hathi_rest::status::{StatusDocument, parse_probe};
 use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value, json};
+use std::collections::BTreeSet;
 
 /// The port [`Peers`] over HTTP.
 #[derive(Debug)]
@@ -50,21 +51,27 @@ impl HttpPeers {
 }
 
 impl HttpPeers {
-    /// Returns what this member's PostgreSQL refuses of a dynamic configuration. `None`: it does not answer, or
-    /// its agent does not know the request, as Patroni. (REST-477)
-    pub async fn refusals(
+    /// Returns the paths of the values in a dynamic configuration that this member's PostgreSQL cannot use. `None`: it
+    /// does not answer, or its agent does not know the request, as Patroni. (REST-477)
+    pub async fn refused_paths(
         &self,
         member: &MemberData,
         document: &Map<String, Value>,
         by: Deadline,
-    ) -> Option<Vec<String>> {
+    ) -> Option<BTreeSet<String>> {
         let url = endpoint(member.api_url.as_deref()?, "settings")?;
         let document = Value::Object(document.clone());
         let answer = self.client().post(&url, &document, by).await.ok()?;
         if answer.status != http::StatusCode::OK {
             return None;
         }
-        Some(serde_json::from_slice::<RefusedSettings>(&answer.body).ok()?.refused)
+        Some(
+            serde_json::from_slice::<RefusedSettings>(&answer.body)
+                .ok()?
+                .paths
+                .into_iter()
+                .collect(),
+        )
     }
 }
 

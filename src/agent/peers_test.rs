@@ -243,11 +243,12 @@ proptest! {
 /// Proves REST-477 (the question): only a member that knows the request tells what it refuses.
 #[tokio::test]
 async fn a_member_tells_what_it_refuses() {
-    let told = r#"{"refused": ["a: x", "b: y"]}"#;
-    let refused = Some(vec!["a: x".to_owned(), "b: y".to_owned()]);
+    let told = r#"{"refused": ["a: x", "b: y"], "paths": ["a", "b"]}"#;
+    let refused = Some(vec!["a".to_owned(), "b".to_owned()]);
     for (status, body, expected) in [
         ("200 OK", told, refused),
-        ("200 OK", r#"{"refused": []}"#, Some(Vec::new())),
+        ("200 OK", r#"{"refused": [], "paths": []}"#, Some(Vec::new())),
+        ("200 OK", r#"{"refused": ["a: x"]}"#, Some(Vec::new())),
         ("200 OK", "{}", None),
         ("501 Unsupported method", told, None),
         ("401 Unauthorized", told, None),
@@ -257,8 +258,8 @@ async fn a_member_tells_what_it_refuses() {
         let member = MemberData { api_url: Some(url), ..MemberData::default() };
         let document = Map::from_iter([("ttl".to_owned(), Value::from(20))]);
         let peers = HttpPeers::new(client(), "batman");
-        let found = peers.refusals(&member, &document, Deadline::in_ms(30_000)).await;
-        assert_eq!(found, expected, "{status} {body}");
+        let found = peers.refused_paths(&member, &document, Deadline::in_ms(30_000)).await;
+        assert_eq!(found.map(Vec::from_iter), expected, "{status} {body}");
         assert!(server.await.expect("the server").starts_with("POST /settings "));
     }
 }

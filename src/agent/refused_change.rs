@@ -1,36 +1,17 @@
 //! Tells whether a change of `/config` is of use to any member. (REST-477)
-//!
-//! Pure: a refusal is one sentence of PostgreSQL's check, and begins with the path of the value.
 
+use hathi_config::{ConfigIssue, IssueSeverity};
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 
-/// Returns the paths of the values with which PostgreSQL would not work, in lower case, as PostgreSQL compares names. A
-/// value that is corrected is of use.
-pub fn refused_paths<'a>(refusals: impl IntoIterator<Item = &'a String>) -> BTreeSet<String> {
-    refusals
-        .into_iter()
-        .filter(|text| {
-            [" left out: ", " prevents a start: ", " names no program"]
-                .iter()
-                .any(|words| text.contains(words))
-        })
-        .map(|text| path_of(text))
-        .collect()
+/// Returns the paths of the values that are of no use, in lower case, as PostgreSQL compares names.
+pub fn refused_paths(issues: &[ConfigIssue]) -> BTreeSet<String> {
+    refusals(issues).map(|issue| canonical(&issue.path)).collect()
 }
 
-/// Returns the objections to parameters that all members share and that fall back to their defaults. Every member
-/// applies the same limits to those, so no member has to be asked. (PG-183 … PG-189)
-pub fn replaced_by_defaults(objections: &[String]) -> Vec<String> {
-    let is_replaced = |text: &&String| {
-        path_of(text).starts_with("postgresql.parameters.") && text.contains(" is out of range; ")
-    };
-    objections.iter().filter(is_replaced).cloned().collect()
-}
-
-/// Returns the path with which an objection begins.
-pub fn path_of(objection: &str) -> String {
-    canonical(objection.split(": ").next().unwrap_or_default())
+/// Returns the issues about values that are of no use.
+pub fn refusals(issues: &[ConfigIssue]) -> impl Iterator<Item = &ConfigIssue> {
+    issues.iter().filter(|issue| issue.severity == IssueSeverity::Refusal)
 }
 
 /// True if PostgreSQL refuses every value that the change sets, and the change does nothing else.
@@ -81,11 +62,11 @@ mod tests {
     /// Proves REST-477 (which changes are refused).
     #[test]
     fn a_change_with_one_good_value_is_of_use() {
-        let refusals = [
-            "postgresql.parameters.wrok_mem: \"9MB\" is left out: unrecognized".to_owned(),
-            "postgresql.parameters.jit: \"offf\" is left out: requires a Boolean: value".to_owned(),
-        ];
-        let refused = refused_paths(&refusals);
+        let refused = refused_paths(&[
+            ConfigIssue::refusal(None, "postgresql.parameters.wrok_mem", "is left out"),
+            ConfigIssue::refusal(None, "postgresql.parameters.jit", "is left out"),
+            ConfigIssue::warning(None, "postgresql.parameters.work_mem", "is corrected"),
+        ]);
         let before = json!({"ttl": 30, "postgresql": {"parameters": {"work_mem": "1MB"}}});
         for (after, expected) in [
             (json!({"Wrok_Mem": "9MB", "work_mem": "1MB"}), true),

@@ -7,6 +7,7 @@
 use hathi_model::command::MemberCommand;
 use hathi_model::command::{OperatorReply, SwitchoverRequest};
 use hathi_model::observation::Observation;
+use hathi_rest::reply::RefusedSettings;
 use hathi_secret::Caller;
 use hathi_secret::channel::{Request, Response};
 use serde_json::{Map, Value};
@@ -22,9 +23,8 @@ pub enum AgentCommand {
     PatchConfig { document: Map<String, Value>, force: bool, reply: oneshot::Sender<ConfigOutcome> },
     /// Replace the stored configuration; `force` as above. (REST-164)
     PutConfig { document: Map<String, Value>, force: bool, reply: oneshot::Sender<ConfigOutcome> },
-    /// Return what this member's PostgreSQL refuses of a dynamic configuration, one sentence for each value.
-    /// Nothing changes. (REST-477)
-    CheckConfig { document: Map<String, Value>, reply: oneshot::Sender<Vec<String>> },
+    /// Return what this member's PostgreSQL refuses of a dynamic configuration. Nothing changes. (REST-477)
+    CheckConfig { document: Map<String, Value>, reply: oneshot::Sender<RefusedSettings> },
     /// Read the LSNs of the pages that the request names. (REST-530)
     ReadPageLsns {
         request: Map<String, Value>,

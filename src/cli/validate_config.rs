@@ -154,7 +154,7 @@ fn rejected_parameters(local: &Local, settings: &config::Settings) -> Vec<String
     let settings = hathi_postgres::PostgresSettings::from_config(local, settings);
     let by = Deadline::in_ms(PARAMETER_CHECK_TIMEOUT_MS);
     let found = runtime.block_on(hathi_postgres::objections(settings, by));
-    found.refusals.into_iter().chain(found.unchecked).collect()
+    found.refusals.iter().map(ToString::to_string).chain(found.unchecked).collect()
 }
 
 /// Lists addresses that other machines cannot use. They are no errors, because a test set-up may

@@ -30,6 +30,9 @@ impl fmt::Display for Origin {
 pub enum IssueSeverity {
     /// Something was ignored, or read differently from its probable intention. The agent continues.
     Warning,
+    /// A warning about a value that is of no use: it is left out, falls back to its default, or prevents a start of
+    /// PostgreSQL. A value that is corrected is of use. (REST-477)
+    Refusal,
     /// The author has to correct the configuration.
     Error,
 }
@@ -55,6 +58,11 @@ impl ConfigIssue {
     /// Creates an issue that has to be corrected.
     pub fn error(origin: Option<Origin>, path: &str, text: impl Into<String>) -> Self {
         Self { severity: IssueSeverity::Error, ..Self::warning(origin, path, text) }
+    }
+
+    /// Creates a warning about a value that is of no use.
+    pub fn refusal(origin: Option<Origin>, path: &str, text: impl Into<String>) -> Self {
+        Self { severity: IssueSeverity::Refusal, ..Self::warning(origin, path, text) }
     }
 
     /// True if the issue has to be corrected.

@@ -117,7 +117,7 @@ fn cluster_wide_parameters(dynamic: &Reader<'_>) -> Parameters {
             let value = reader.raw().unwrap_or(&Value::Null);
             check(value).unwrap_or_else(|| {
                 let value = python_text(value);
-                reader.warn(format!(
+                reader.refuse(format!(
                     "{value} is out of range; it must be {expected}, or else {default} is used"
                 ));
                 default

@@ -139,6 +139,12 @@ impl<'a> Reader<'a> {
         self.findings.warn(&self.path, text);
     }
 
+    /// Warns that this value is of no use to any member. (REST-477)
+    pub fn refuse(&self, text: String) {
+        let origin = self.findings.origins.of(&self.path);
+        self.findings.add(ConfigIssue::refusal(origin, &self.path, text));
+    }
+
     /// A mapping; an empty one if the value is absent, or if Patroni treats it as absent.
     pub fn map(&self) -> Map<String, Value> {
         match self.value {

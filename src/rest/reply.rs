@@ -22,4 +22,7 @@ pub struct AnswerDocument<'a> {
 pub struct RefusedSettings {
     /// One sentence for each value.
     pub refused: Vec<String>,
+    /// The paths of the values that are of no use to this member, in lower case. A value that it corrects is of use.
+    #[serde(default)]
+    pub paths: Vec<String>,
 }

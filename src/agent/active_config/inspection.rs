@@ -1,19 +1,19 @@
 //! What the REST API asks about the configuration: the values in force, and the issues of another document.
 
 use super::ActiveConfig;
-use hathi_config as config;
+use hathi_config::{self as config, ConfigIssue};
 use hathi_dcs::Deadline;
 use hathi_model::settings::ConfigSource;
 use hathi_postgres::PostgresSettings;
 use serde_json::{Map, Value};
 
-/// What is wrong with a dynamic document; one sentence each.
+/// What is wrong with a dynamic document.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DocumentIssues {
     /// Entries that the agent would not apply as written.
-    pub by_agent: Vec<String>,
+    pub by_agent: Vec<ConfigIssue>,
     /// Values that PostgreSQL refuses.
-    pub by_postgres: Vec<String>,
+    pub by_postgres: Vec<ConfigIssue>,
     /// One sentence if PostgreSQL could not check its values.
     pub unchecked: Option<String>,
 }
@@ -21,16 +21,15 @@ pub struct DocumentIssues {
 impl DocumentIssues {
     /// Leaves out the objections that are `known`.
     pub fn without(mut self, known: &Self) -> Self {
-        self.by_agent.retain(|text| !known.by_agent.contains(text));
-        self.by_postgres.retain(|text| !known.by_postgres.contains(text));
+        self.by_agent.retain(|issue| !known.by_agent.contains(issue));
+        self.by_postgres.retain(|issue| !known.by_postgres.contains(issue));
         self
     }
 }
 
 impl ActiveConfig {
-    /// Lists the entries of a dynamic document that would not be applied as written; one sentence
-    /// each. (REST-465) They include PostgreSQL's objections to its parameters, if PostgreSQL
-    /// answers before `by`. (CFG-463)
+    /// Lists the entries of a dynamic document that would not be applied as written. (REST-465)
+    /// They include PostgreSQL's objections to its parameters, if PostgreSQL answers before `by`. (CFG-463)
     pub async fn check_document(
         &self,
         dynamic: &Map<String, Value>,
@@ -38,8 +37,10 @@ impl ActiveConfig {
     ) -> DocumentIssues {
         let local = self.state.lock().local.clone();
         let (settings, warnings) = config::effective(&local, dynamic);
-        let by_agent =
-            warnings.into_iter().map(without_origin).chain(settings.slot_errors.clone()).collect();
+        let of_slots = settings.slot_errors.iter().map(|text| ConfigIssue::warning(None, "", text));
+        // The client knows which document the issues are about.
+        let without_origin = |issue| ConfigIssue { origin: None, ..issue };
+        let by_agent = warnings.into_iter().map(without_origin).chain(of_slots).collect();
         let of_postgres = PostgresSettings::from_config(&local, &settings);
         let found = self.consumers.postgres.parameter_checker.objections(of_postgres, by).await;
         DocumentIssues { by_agent, by_postgres: found.refusals, unchecked: found.unchecked }
@@ -77,9 +78,4 @@ impl ActiveConfig {
     pub fn is_forced(&self) -> bool {
         self.state.lock().local.restapi.force_config
     }
-}
-
-/// Formats path and reason. The client knows which document they are about.
-fn without_origin(issue: config::ConfigIssue) -> String {
-    config::ConfigIssue { origin: None, ..issue }.to_string()
 }

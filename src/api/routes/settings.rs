@@ -9,7 +9,6 @@ use crate::command::AgentCommand;
 use crate::context::ApiContext;
 use crate::render::response;
 use crate::routes::write_request::{BodyPolicy, route, send_command};
-use hathi_rest::reply::RefusedSettings;
 use http::{Method, StatusCode};
 use warp::Filter;
 use warp::filters::BoxedFilter;
@@ -27,7 +26,7 @@ pub fn routes(context: &ApiContext) -> BoxedFilter<(Response,)> {
         |context, document| async move {
             let command = |reply| AgentCommand::CheckConfig { document, reply };
             match send_command(&context, ANSWER_LIMIT_MS, command).await {
-                Ok(refused) => response::json(StatusCode::OK, &RefusedSettings { refused }),
+                Ok(refused) => response::json(StatusCode::OK, &refused),
                 Err(busy) => busy,
             }
         },

@@ -7,6 +7,7 @@ use crate::tests::rest_config;
 use crate::{AgentCommand, ConfigOutcome, Snapshot};
 use hathi_config::RestConfig;
 use hathi_model::command::OperatorReply;
+use hathi_rest::reply::RefusedSettings;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 
@@ -48,7 +49,7 @@ pub async fn obedient(config: RestConfig, snapshot: Snapshot) -> Served {
                     let _ = reply.send(());
                 }
                 AgentCommand::CheckConfig { reply, .. } => {
-                    let _ = reply.send(Vec::new());
+                    let _ = reply.send(RefusedSettings { refused: Vec::new(), paths: Vec::new() });
                 }
                 AgentCommand::ReadPageLsns { reply, .. } => {
                     let _ = reply.send(Ok(json!({"lsns": []})));

@@ -87,9 +87,9 @@ pub async fn check(local: &Local, view: Option<&ClusterView>) -> Vec<Finding> {
     );
     let skipped = |what| Finding::skipped(Check::Postgresql, "parameters", what);
     findings.extend(parameters.unchecked.map(skipped));
-    findings.extend(parameters.refusals.into_iter().map(|what| {
+    findings.extend(parameters.refusals.iter().map(|issue| {
         let advice = "correct the parameter: members leave it out";
-        Finding::warning(Check::Postgresql, "parameters", what, advice)
+        Finding::warning(Check::Postgresql, "parameters", issue.to_string(), advice)
     }));
     findings
 }

@@ -20,7 +20,9 @@ pub mod postgresql_conf;
 
 pub use hathi_config::{BootstrapMethod, CustomBootstrap, ReplicaMethod, ToolOption};
 
-use hathi_config::{BootstrapSection, Postgresql, RoleSettings, ServerRole, StandbyCluster};
+use hathi_config::{
+    BootstrapSection, ConfigIssue, Postgresql, RoleSettings, ServerRole, StandbyCluster,
+};
 use hathi_dcs::{MemberName, Role};
 use hathi_pgclient::Login;
 use std::collections::BTreeMap;
@@ -218,12 +220,14 @@ impl PostgresSettings {
         self.has_program(self.file_of(name))
     }
 
-    /// Returns one sentence for each entry of `bin_name` that names no program here. (REST-477)
-    pub(crate) fn missing_programs(&self) -> Vec<String> {
+    /// Returns a refusal for each entry of `bin_name` that names no program here. (REST-477)
+    pub(crate) fn missing_programs(&self) -> Vec<ConfigIssue> {
         let missing = self.bin_name.iter().filter(|(_, file)| !self.has_program(file));
-        missing
-            .map(|(name, file)| format!("postgresql.bin_name.{name}: {file:?} names no program"))
-            .collect()
+        let refusal = |(name, file): (&String, &String)| {
+            let path = format!("postgresql.bin_name.{name}");
+            ConfigIssue::refusal(None, &path, format!("{file:?} names no program"))
+        };
+        missing.map(refusal).collect()
     }
 
     fn file_of<'a>(&'a self, name: &'a str) -> &'a str {

@@ -13,7 +13,7 @@ use crate::config::postgresql_conf::{is_generated, quote, written_value};
 use crate::config::{FORCED_PARAMETERS, PostgresSettings, included_files, missing_resources};
 use crate::data_dir::major_version;
 use crate::process::subprocess::{CancelSwitch, SubprocessOptions};
-use hathi_config::RECOVERY_PARAMETERS;
+use hathi_config::{ConfigIssue, IssueSeverity, RECOVERY_PARAMETERS};
 use hathi_dcs::Deadline;
 use hathi_model::effects::PgError;
 use hathi_process::ProcessId;
@@ -55,8 +55,10 @@ pub struct AcceptedParameters {
     pub included: Option<String>,
     /// The new text of postgresql.auto.conf, if it has refused lines or had them.
     pub auto_conf: Option<String>,
-    /// One sentence for each parameter that is not used as configured.
-    pub remarks: Vec<String>,
+    /// One issue for each parameter that is not used as configured.
+    pub remarks: Vec<ConfigIssue>,
+    /// A library is not installed, so the result may be different later. (PG-454)
+    pub lacks_library: bool,
     /// The program's major version; 0 if unknown.
     pub major: u32,
     /// The check of the whole server got no answer, so another trial may refuse more. (PG-643)
@@ -113,19 +115,27 @@ impl TrialLine {
         }
     }
 
-    /// Returns place, name and value for the log and for `/patroni`, which need no login: secrets are masked.
-    fn describe(&self) -> String {
+    /// Returns a warning with place, name and value, which `remark` continues. The log and `/patroni` show it, and
+    /// they need no login: secrets are masked.
+    fn warning(&self, remark: &str) -> ConfigIssue {
         let value = hathi_config::masked(&self.name, &self.value.as_str().into());
-        let value = value.as_str().unwrap_or_default();
-        match &self.source {
-            SettingSource::Ours(section) => {
-                format!("postgresql.{section}.{}: {value:?}", self.name)
-            }
+        let place = match &self.source {
+            SettingSource::Ours(section) => format!("postgresql.{section}.{}", self.name),
             SettingSource::Included(line) => {
-                format!("{} line {}: {value:?}", line.file.display(), line.number)
+                format!("{} line {}", line.file.display(), line.number)
             }
-            SettingSource::Auto(_) => format!("postgresql.auto.conf: {value:?}"),
-        }
+            SettingSource::Auto(_) => "postgresql.auto.conf".to_owned(),
+        };
+        ConfigIssue::warning(
+            None,
+            &place,
+            format!("{:?}{remark}", value.as_str().unwrap_or_default()),
+        )
+    }
+
+    /// Like [`Self::warning`], for a value that is of no use.
+    fn refusal(&self, remark: &str) -> ConfigIssue {
+        ConfigIssue { severity: IssueSeverity::Refusal, ..self.warning(remark) }
     }
 }
 
@@ -240,8 +250,8 @@ impl TrialKey {
         })
     }
 
-    /// Returns one sentence for each value for which this machine lacks a file or memory. Blocks on the disk. (REST-477)
-    pub fn missing_resources(&self, data_dir: &Path) -> Vec<String> {
+    /// Returns a refusal for each value for which this machine lacks a file or memory. Blocks on the disk. (REST-477)
+    pub fn missing_resources(&self, data_dir: &Path) -> Vec<ConfigIssue> {
         let line = |name: &str| self.lines.iter().rfind(|line| line.name == name);
         // An empty text is neither a demand nor a missing file.
         let missing = missing_resources::find(data_dir, |name| {
@@ -250,7 +260,7 @@ impl TrialKey {
         missing
             .iter()
             .filter_map(|(name, why)| {
-                Some(format!("{} prevents a start: {why}", line(name)?.describe()))
+                Some(line(name)?.refusal(&format!(" prevents a start: {why}")))
             })
             .collect()
     }
@@ -288,6 +298,7 @@ impl TrialKey {
             accepted: BTreeSet::new(),
             refused: BTreeMap::new(),
             remarks: Vec::new(),
+            lacks_library: false,
             major,
         };
         let result = trial.run().await;
@@ -380,7 +391,8 @@ struct Trial<'a> {
     accepted: BTreeSet<usize>,
     /// Refused lines, with the values that are used instead.
     refused: BTreeMap<usize, Option<String>>,
-    remarks: Vec<String>,
+    remarks: Vec<ConfigIssue>,
+    lacks_library: bool,
     major: u32,
 }
 
@@ -401,7 +413,7 @@ impl Trial<'_> {
             let is_limit = line.name.eq_ignore_ascii_case(SENDER_LIMIT_PARAMETER);
             if is_limit && !line.value.contains("-1") && !self.refused.contains_key(&at) {
                 let reason = "a switchover could lose rows that no standby has received yet";
-                self.remarks.push(format!("{} is left out: {reason}", line.describe()));
+                self.remarks.push(line.refusal(&format!(" is left out: {reason}")));
                 self.refused.insert(at, None);
             }
         }
@@ -448,19 +460,20 @@ impl Trial<'_> {
             if missing.is_empty() {
                 continue;
             }
+            self.lacks_library = true;
             if line.name == PRELOAD_PARAMETER && !self.may_go_without(&line, &missing) {
                 self.warn_of_failing_start(&line, MISSING_LIBRARY_ERROR);
                 continue;
             }
-            let (label, missing) = (line.describe(), missing.join(", "));
+            let missing = missing.join(", ");
             let reason = match line.name.as_str() {
                 "jit_provider" => "",
                 PRELOAD_PARAMETER => ", and PostgreSQL would not start",
                 _ => ", and every login would be refused",
             };
-            self.remarks.push(format!(
-                "{label}: {missing} is not installed here and left out: {MISSING_LIBRARY_ERROR}{reason}"
-            ));
+            self.remarks.push(line.refusal(&format!(
+                ": {missing} is not installed here and left out: {MISSING_LIBRARY_ERROR}{reason}"
+            )));
             self.refused.insert(at, Some(present.join(", ")).filter(|list| !list.is_empty()));
         }
     }
@@ -531,6 +544,7 @@ impl Trial<'_> {
     async fn refuse_line(&mut self, at: usize, why: &str) -> Option<()> {
         let line = self.lines.get(at)?.clone();
         let reason = error_reason(why);
+        self.lacks_library |= reason.contains(MISSING_LIBRARY_ERROR);
         if line.name == PRELOAD_PARAMETER && self.whole {
             return self.refuse_libraries(at, &line, &reason).await;
         }
@@ -551,9 +565,8 @@ impl Trial<'_> {
         for value in instead {
             match self.try_value(at, &value).await {
                 TrialResult::Accepted => {
-                    let label = line.describe();
-                    self.remarks
-                        .push(format!("{label} is not possible, {value:?} is used: {reason}"));
+                    let remark = format!(" is not possible, {value:?} is used: {reason}");
+                    self.remarks.push(line.warning(&remark));
                     self.refused.insert(at, Some(value));
                     self.accepted.insert(at);
                     return Some(());
@@ -562,7 +575,7 @@ impl Trial<'_> {
                 TrialResult::NoAnswer => return None,
             }
         }
-        self.remarks.push(format!("{} is left out: {reason}", line.describe()));
+        self.remarks.push(line.refusal(&format!(" is left out: {reason}")));
         self.refused.insert(at, None);
         Some(())
     }
@@ -585,9 +598,9 @@ impl Trial<'_> {
             self.lines.get_mut(at)?.clone_from(line);
             return Some(());
         }
-        let (label, missing) = (line.describe(), missing.join(", "));
-        self.remarks
-            .push(format!("{label}: {missing} is not installed here and left out: {reason}"));
+        let remark =
+            format!(": {} is not installed here and left out: {reason}", missing.join(", "));
+        self.remarks.push(line.refusal(&remark));
         self.refused.insert(at, Some(present.join(", ")).filter(|list| !list.is_empty()));
         Some(())
     }
@@ -601,7 +614,7 @@ impl Trial<'_> {
 
     fn warn_of_failing_start(&mut self, line: &TrialLine, reason: &str) {
         let advice = "the next start will fail: install what is missing, or take it out";
-        self.remarks.push(format!("{} cannot be loaded; {advice}: {reason}", line.describe()));
+        self.remarks.push(line.warning(&format!(" cannot be loaded; {advice}: {reason}")));
     }
 
     /// Tries another value for this line, and keeps that value.
@@ -673,6 +686,7 @@ impl Trial<'_> {
     fn outcome(self) -> AcceptedParameters {
         let mut outcome = AcceptedParameters {
             remarks: self.remarks,
+            lacks_library: self.lacks_library,
             major: self.major,
             is_partial: self.is_partial,
             unchecked: self.failure.or(self.key.unread_file.clone()),
@@ -769,8 +783,7 @@ impl TrialCache {
 
     /// Forgets results with missing libraries, which may have been installed since. (PG-454)
     pub fn forget_missing(&mut self) {
-        let is_missing = |remark: &String| remark.contains(MISSING_LIBRARY_ERROR);
-        self.0.retain(|(_, accepted)| !accepted.remarks.iter().any(is_missing));
+        self.0.retain(|(_, accepted)| !accepted.lacks_library);
     }
 
     /// Keeps a complete result. A partial one tells about the machine at that moment, not about the configuration.

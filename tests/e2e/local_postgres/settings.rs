@@ -456,7 +456,8 @@ async fn a_dry_run_that_is_cut_short_is_not_remembered() {
     let objections = async || {
         let found =
             node.pg.parameter_checker.objections((*node.pg.settings()).clone(), soon()).await;
-        (found.refusals.join("\n"), found.unchecked.is_some())
+        let refusals = Vec::from_iter(found.refusals.iter().map(ToString::to_string));
+        (refusals.join("\n"), found.unchecked.is_some())
     };
 
     std::fs::write(&failing, "").unwrap();

@@ -135,7 +135,7 @@ impl ConfigCheck {
         let (settings, _) = config::effective(local, document);
         let settings = postgres::PostgresSettings::from_config(local, &settings);
         let found = postgres::objections(settings, Deadline::in_ms(TRY_PARAMETERS_MS)).await;
-        findings.mistakes.extend(found.refusals);
+        findings.mistakes.extend(found.refusals.iter().map(ToString::to_string));
         (findings, found.unchecked)
     }
 }

@@ -11,6 +11,7 @@ use crate::data_dir::atomic_files::{mode_for, replace_if_changed};
 use crate::process::supervisor::{PostmasterHooks, Supervisor};
 use crate::replication::delta;
 use crate::state::ServerState;
+use hathi_config::ConfigIssue;
 use hathi_dcs::Deadline;
 use hathi_process::ProcessId;
 use parking_lot::Mutex;
@@ -85,9 +86,10 @@ impl ParameterChecker {
                 false => settings,
             };
         };
-        let held_back =
-            Vec::from_iter(self.server.active_settings.start_memory().restore_command_remark());
-        self.report_remarks(&[missing_programs, held_back, accepted.remarks.clone()].concat());
+        let mut remarks = Vec::from_iter(missing_programs.iter().map(ToString::to_string));
+        remarks.extend(self.server.active_settings.start_memory().restore_command_remark());
+        remarks.extend(accepted.remarks.iter().map(ToString::to_string));
+        self.report_remarks(&remarks);
         let mut adapted = apply_accepted(&settings, &accepted);
         if accepted.major >= delta::FIRST_MAJOR
             && settings.tries_delta_copy(accepted.major)
@@ -197,15 +199,15 @@ pub async fn objections(settings: PostgresSettings, by: Deadline) -> Objections 
 /// The result of a check of the settings. They have passed only if both fields are empty. (PG-453)
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Objections {
-    /// One sentence for each setting that is refused.
-    pub refusals: Vec<String>,
+    /// One issue for each setting that is not used as configured.
+    pub refusals: Vec<ConfigIssue>,
     /// One sentence if the check, or a part of it, could not run.
     pub unchecked: Option<String>,
 }
 
 impl Objections {
-    /// Adds the sentences that are not there yet: most of them concern every role.
-    fn add_refusals(&mut self, refusals: &[String]) {
+    /// Adds the issues that are not there yet: most of them concern every role.
+    fn add_refusals(&mut self, refusals: &[ConfigIssue]) {
         for refusal in refusals {
             if !self.refusals.contains(refusal) {
                 self.refusals.push(refusal.clone());
