@@ -257,7 +257,7 @@ pub async fn run(context: &TaskContext, how: StartMode, timeout_ms: u64) -> Task
     let _ = ports.postgres.checkpoint(by).await;
     ports.postgres.set_state(State::Restarting);
     let stop = StopRequest { checkpoint: true, ..fast_stop_without_successor() };
-    if let Some(why) = stop_server(ports, stop).await {
+    if let Err(why) = stop_server(ports, stop).await {
         ports.postgres.set_state(State::RestartFailed);
         return TaskOutcome::Failed(why);
     }

@@ -296,7 +296,7 @@ fn synchronous_refusal(
 /// leader at the time of the request, for [`await_outcome`]. (REST-190, checks 10 … 20)
 ///
 /// # Errors
-/// The reply for the operator: a refusal, or "it is scheduled".
+/// The refusal for the operator.
 pub async fn submit(
     ports: &Ports,
     request: &SwitchoverRequest,
@@ -381,9 +381,6 @@ pub async fn submit(
         }
     }
     match ports.dcs.write_failover(failover, Expect::Anything, by).await {
-        Ok(_) if failover.scheduled_at.is_some() => {
-            Err(OperatorReply::new(202, "Switchover scheduled"))
-        }
         Ok(_) => Ok(leader),
         Err(error) => {
             let text = "failed to write failover key into DCS";
@@ -392,14 +389,17 @@ pub async fn submit(
     }
 }
 
-/// Waits for the outcome of the request. Changes in the DCS wake it, so it does not poll.
-/// (REST-192, REST-464)
+/// Waits for the outcome of the request. Changes in the DCS wake it, so it does not poll. A scheduled
+/// request is answered at once. (REST-192, REST-464)
 pub async fn await_outcome(
     ports: &Ports,
     request: &SwitchoverRequest,
     old_leader: Option<MemberName>,
     by: Deadline,
 ) -> OperatorReply {
+    if request.failover.scheduled_at.is_some() {
+        return OperatorReply::new(202, "Switchover scheduled");
+    }
     let mut changes = ports.dcs.watch();
     let started_at = ports.clock.now();
     let noun = request.title();

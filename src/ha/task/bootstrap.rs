@@ -120,7 +120,7 @@ async fn stop_bootstrapped_server(context: &TaskContext) {
     let ports = &context.ports;
     let retry = ports.configuration.settings().timing.retry_timeout_ms();
     let immediate_at = Some(ports.clock.now().plus(retry));
-    stop_server(ports, StopRequest { immediate_at, ..immediate_stop() }).await;
+    let _ = stop_server(ports, StopRequest { immediate_at, ..immediate_stop() }).await;
 }
 
 async fn clear_bootstrap(context: &TaskContext) {

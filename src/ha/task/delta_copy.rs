@@ -98,7 +98,7 @@ async fn copy(context: &TaskContext, request: &DeltaRequest) -> Result<(), Delta
         DeltaReason::Rewound => None,
     };
     if let Some(stop) = stop
-        && let Some(why) = stop_server(ports, StopRequest { immediate_at, ..stop }).await
+        && let Err(why) = stop_server(ports, StopRequest { immediate_at, ..stop }).await
     {
         return Err(DeltaRefusal::KeepData(why));
     }

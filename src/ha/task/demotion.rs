@@ -60,34 +60,34 @@ pub async fn demote(context: &TaskContext, how: Demotion) -> TaskOutcome {
             }
         }
         Demotion::Immediate => {
-            let failed = stop_or_report(ports, immediate_stop()).await;
+            let stopped = stop_or_report(ports, immediate_stop()).await;
             ports.postgres.set_role(Role::Demoted);
-            match failed {
+            match stopped {
                 // The lock is not released, because PostgreSQL may still be writable. It expires.
                 // (INV-23)
-                Some(why) => TaskOutcome::Failed(why),
-                None => {
+                Err(why) => TaskOutcome::Failed(why),
+                Ok(()) => {
                     ports.fence.disarm();
                     release_lock(context, None).await
                 }
             }
         }
         Demotion::LostLock => {
-            let failed = stop_or_report(ports, immediate_stop()).await;
+            let stopped = stop_or_report(ports, immediate_stop()).await;
             ports.postgres.set_role(Role::Demoted);
-            if failed.is_none() {
+            if stopped.is_ok() {
                 ports.fence.disarm();
             }
-            failed.map_or(TaskOutcome::Done, TaskOutcome::Failed)
+            stopped.map_or_else(TaskOutcome::Failed, |()| TaskOutcome::Done)
         }
         Demotion::Cluster => standby_cluster::demote_cluster(context).await,
         Demotion::Offline { until } => {
             let until = until.unwrap_or_else(|| ports.clock.now());
             let how = fast_stop_within_lease(ports.configuration.settings().timing, until);
-            let failed = stop_or_report(ports, how).await;
+            let stopped = stop_or_report(ports, how).await;
             context.lease.end_locally();
             ports.postgres.set_role(Role::Demoted);
-            if let Some(why) = failed {
+            if let Err(why) = stopped {
                 return TaskOutcome::Failed(why);
             }
             // The server that starts now cannot write, and the guard would kill it when the lease

@@ -99,7 +99,7 @@ async fn follow(context: &TaskContext, upstream: Option<Upstream>, restart: bool
         member_record::withdraw_from_sync(ports).await; // HA-197
         ports.postgres.set_state(State::Restarting);
         let how = StopRequest { checkpoint: true, ..fast_stop_without_successor() };
-        if let Some(why) = stop_server(ports, how).await {
+        if let Err(why) = stop_server(ports, how).await {
             ports.postgres.set_state(State::RestartFailed);
             return TaskOutcome::Failed(why);
         }

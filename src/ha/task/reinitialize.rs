@@ -43,7 +43,7 @@ pub async fn reinitialize(
     let retry = ports.configuration.settings().timing.retry_timeout_ms();
     let immediate_at = Some(ports.clock.now().plus(retry));
     let stop = StopRequest { immediate_at, ..immediate_stop() };
-    if let Some(why) = stop_server(ports, stop).await {
+    if let Err(why) = stop_server(ports, stop).await {
         return TaskOutcome::Failed(why);
     }
     let by = match why {

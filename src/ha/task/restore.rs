@@ -10,14 +10,14 @@ use hathi_model::task::TaskOutcome;
 /// Stops PostgreSQL cleanly, so that a primary archives its last WAL, and releases the leader lock.
 pub async fn stop(context: &TaskContext) -> TaskOutcome {
     let ports = &context.ports;
-    let failure = if context.lease.until(ports.clock.now()).is_some() {
+    let stopped = if context.lease.until(ports.clock.now()).is_some() {
         let stopped = stop_and_release(context, false, stop_limit(ports)).await;
         ports.postgres.set_role(Role::Demoted);
-        stopped.err()
+        stopped
     } else {
         stop_server(ports, fast_stop_without_successor()).await
     };
-    failure.map_or(TaskOutcome::Done, TaskOutcome::Failed)
+    stopped.map_or_else(TaskOutcome::Failed, |()| TaskOutcome::Done)
 }
 
 pub async fn run(context: &TaskContext, work: &RestoreWork) -> TaskOutcome {

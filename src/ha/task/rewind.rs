@@ -43,7 +43,7 @@ pub async fn rewind(
     let ports = &context.ports;
     if stop_first {
         let how = fast_stop_without_successor();
-        if let Some(why) = stop_server(ports, how).await {
+        if let Err(why) = stop_server(ports, how).await {
             return TaskOutcome::Failed(why);
         }
         if let Err(why) = wait_for_source_checkpoint(ports, source).await {

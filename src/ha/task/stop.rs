@@ -35,13 +35,20 @@ pub fn stop_limit(ports: &Ports) -> Option<Millis> {
     (limited && limit > 0).then(|| ports.clock.now().plus(limit))
 }
 
-/// Stops PostgreSQL. `None`: it is gone; `Some`: why it is not.
-pub async fn stop_server(ports: &Ports, how: StopRequest) -> Option<String> {
+/// Stops PostgreSQL, and waits until it is gone.
+///
+/// # Errors
+/// Why it is not gone.
+pub async fn stop_server(ports: &Ports, how: StopRequest) -> Result<(), String> {
     stop_until(ports, how, &[StopProgress::Stopped]).await
 }
 
-/// Stops PostgreSQL. `None`: it has reached one of the steps `enough`; `Some`: why it has not.
-async fn stop_until(ports: &Ports, how: StopRequest, enough: &[StopProgress]) -> Option<String> {
+/// Stops PostgreSQL, and waits until it has reached one of the steps `enough`.
+async fn stop_until(
+    ports: &Ports,
+    how: StopRequest,
+    enough: &[StopProgress],
+) -> Result<(), String> {
     let mut steps = ports.postgres.stop(how);
     if is_mutated(Mutation::WatchdogOffTooEarly) {
         ports.watchdog.disable();
@@ -49,26 +56,26 @@ async fn stop_until(ports: &Ports, how: StopRequest, enough: &[StopProgress]) ->
     while let Some(step) = steps.next().await {
         disarm_watchdog(ports, &step);
         match step {
-            step if enough.contains(&step) => return None,
+            step if enough.contains(&step) => return Ok(()),
             StopProgress::SafePoint
             | StopProgress::ShutDown { .. }
             | StopProgress::Killed
             | StopProgress::Stopped => {}
-            StopProgress::Failed(why) => return Some(why),
+            StopProgress::Failed(why) => return Err(why),
         }
     }
-    Some("the stop was given up".into())
+    Err("the stop was given up".into())
 }
 
 /// Like [`stop_server`], for a primary that may soon have a successor. If the stop takes long, the
 /// callbacks run before its end, because they may hold an address. A server that was killed can write no more, so the
 /// kernel's removal of its processes is not waited for. (PG-089, PG-876)
-pub async fn stop_or_report(ports: &Ports, how: StopRequest) -> Option<String> {
+pub async fn stop_or_report(ports: &Ports, how: StopRequest) -> Result<(), String> {
     let enough = [StopProgress::Killed, StopProgress::Stopped];
     let mut stop = std::pin::pin!(stop_until(ports, how, &enough).fuse());
     let mut late = ports.clock.sleep_until(ports.clock.now().plus(ON_STOP_DELAY_MS)).fuse();
     futures::select_biased! {
-        failed = stop => return failed,
+        stopped = stop => return stopped,
         () = late => ports.postgres.report_demotion(),
     }
     stop.await

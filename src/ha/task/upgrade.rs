@@ -56,13 +56,13 @@ impl UpgradeHost for TaskContext {
         announcement::prepare_upgrade(self, &how).await;
         // As in a restart, an archiver that hangs is ended: no other member takes over meanwhile.
         self.ports.postgres.set_state(State::Restarting);
-        let failure = stop_server(&self.ports, StopRequest { prepared: true, ..how }).await;
-        self.ports.postgres.set_state(if failure.is_some() {
+        let stopped = stop_server(&self.ports, StopRequest { prepared: true, ..how }).await;
+        self.ports.postgres.set_state(if stopped.is_err() {
             State::StopFailed
         } else {
             State::Stopped
         });
-        failure.map_or(Ok(()), Err)
+        stopped
     }
 
     async fn stop_server(&self) -> Result<(), String> {
@@ -71,7 +71,7 @@ impl UpgradeHost for TaskContext {
         if pg.alive {
             let is_deposed = pg.may_become_primary() && !self.holds_lock();
             let how = if is_deposed { immediate_stop() } else { fast_stop_without_successor() };
-            stop_server(ports, how).await.map_or(Ok(()), Err)?;
+            stop_server(ports, how).await?;
         }
         if matches!(pg.role, Role::Primary | Role::Promoted) {
             ports.postgres.set_role(Role::Demoted);

@@ -108,8 +108,10 @@ fn what_is_written() {
     assert_eq!(said, Ok(Some("b".into())), "the leader of that moment");
     assert_eq!(scene.done(), [r#"failover {"leader":"b","member":"c"}"#]);
     let scene = Scenario::replica();
-    let said = answered(&scene, &asked(true, Some("b"), None, true));
-    assert_eq!(said, Err((202, "Switchover scheduled".into())));
+    let scheduled = asked(true, Some("b"), None, true);
+    let leader = answered(&scene, &scheduled).expect("accepted");
+    let reply = futures::executor::block_on(await_outcome(&scene.ports(), &scheduled, leader, BY));
+    assert_eq!((reply.status, reply.text.as_str()), (202, "Switchover scheduled"));
     let at = "2027-01-15T08:01:00+00:00";
     assert_eq!(scene.done(), [format!(r#"failover {{"leader":"b","scheduled_at":"{at}"}}"#)]);
 }
