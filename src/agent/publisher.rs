@@ -264,14 +264,10 @@ fn log_decision(decision: &DecisionEntry) {
     );
 }
 
-/// Rules whose reasons are logged as warnings, whatever else the cycle did. Each text is logged
-/// once, as long as it applies.
-const WARNING_RULES: [&str; 9] =
-    ["HA-340", "HA-350", "HA-351", "HA-400", "PG-271", "PG-274", "PG-456", "PG-571", "PG-572"];
-
 impl Publisher {
+    /// Logs each warning once, for as long as it applies.
     fn log_warnings(&self, reasons: &[Reason]) {
-        let warnings = reasons.iter().filter(|reason| WARNING_RULES.contains(&reason.rule));
+        let warnings = reasons.iter().filter(|reason| reason.is_warning);
         let now: Vec<String> = warnings.map(|reason| reason.why.clone()).collect();
         let mut logged = self.logged_warnings.lock();
         for line in now.iter().filter(|line| !logged.contains(line)) {

@@ -20,7 +20,6 @@ use hathi_model::observation::Observation;
 use hathi_model::problem::Problem;
 use hathi_model::settings::HaSettings;
 use hathi_model::status::LoopStatus;
-use hathi_model::task::PLANNED_DEMOTION;
 use hathi_rest::cluster::ClusterDocument;
 use serde_json::{Map, Value};
 use std::sync::Arc;
@@ -257,7 +256,7 @@ impl Snapshot {
         self.unknown_slots.clone_from(&status.unknown_slots);
         self.scheduled_restart = status.scheduled_restart.clone().map(without_start_time);
         // No member took over, and this one leads again.
-        if self.leads_in_view() && status.task != Some(PLANNED_DEMOTION) && !status.is_upgrading {
+        if self.leads_in_view() && !status.is_handing_over && !status.is_upgrading {
             self.handover = None;
         }
     }

@@ -508,10 +508,9 @@ fn publish_status(
     (observed_at, next_cycle): (Millis, Millis),
 ) {
     let is_serving = postgres.state == State::Running;
-    let demoting = loop_state.task.is_some_and(|task| {
-        task.kind == TaskKind::Demote
-            && !(is_serving && task.name == hathi_model::task::PLANNED_DEMOTION)
-    });
+    let demoting = loop_state
+        .task
+        .is_some_and(|task| task.kind == TaskKind::Demote && !(is_serving && task.is_handover));
     let view = loop_state.view.as_ref().map(|(view, _)| view);
     let abandoned_timeline = view
         .and_then(|view| timeline_origin::abandoned_timeline(&loop_state.origin, view, &postgres));
@@ -524,6 +523,7 @@ fn publish_status(
         line: decision.line.clone(),
         reasons,
         demoting,
+        is_handing_over: loop_state.task.is_some_and(|task| task.is_handover),
         is_upgrading: loop_state.upgrade_idle_since.is_some(),
         next_cycle,
         checkpoint_pending: loop_state.leader.checkpoint != PromotionCheckpoint::Done,

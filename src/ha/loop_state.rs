@@ -37,6 +37,8 @@ pub struct RunningTask {
     pub since: Millis,
     /// It is a demotion that releases the leader lock, so the lock must not be requested again.
     pub releases_lock: bool,
+    /// It is the demotion of a switchover. PostgreSQL serves clients until its checkpoint is done. (REST-455)
+    pub is_handover: bool,
     /// It was cancelled, and has not ended yet. (HA-160, HA-162, HA-163)
     pub is_cancelled: bool,
 }
@@ -156,8 +158,15 @@ impl LoopState {
             | Task::Restart { .. } => false,
         };
         let (name, kind) = (task.name(), task.kind());
-        self.task =
-            Some(RunningTask { name, kind, since: now, releases_lock, is_cancelled: false });
+        let is_handover = *task == Task::Demote(Demotion::Graceful);
+        self.task = Some(RunningTask {
+            name,
+            kind,
+            since: now,
+            releases_lock,
+            is_handover,
+            is_cancelled: false,
+        });
     }
 
     /// Takes the result of the task into every part that it concerns.

@@ -32,6 +32,8 @@ pub enum Lock {
 pub struct Decision {
     /// The status line, in Patroni's words where Patroni has one.
     pub line: String,
+    /// The status line says no more than that nothing was to be done.
+    pub is_idle: bool,
     /// The long work that the HA loop starts now.
     pub start: Option<Task>,
     /// Ends the HA loop, and with it the agent.
@@ -45,7 +47,7 @@ impl Decision {
     #[cfg_attr(feature = "mutations", track_caller)]
     pub fn line(line: impl Into<String>) -> Self {
         branch_coverage::mark_reached();
-        Self { line: line.into(), start: None, exit: None, again_at: None }
+        Self { line: line.into(), is_idle: false, start: None, exit: None, again_at: None }
     }
 
     /// Starts a task.
@@ -59,6 +61,11 @@ impl Decision {
     pub fn exit(line: impl Into<String>) -> Self {
         let line = line.into();
         Self { exit: Some(LoopExit::Fatal(line.clone())), ..Self::line(line) }
+    }
+
+    /// Sets [`Self::is_idle`].
+    pub fn idle(self, is_idle: bool) -> Self {
+        Self { is_idle, ..self }
     }
 
     /// Starts the next cycle at this moment at the latest.

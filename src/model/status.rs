@@ -27,6 +27,8 @@ pub struct LoopStatus {
     pub reasons: Vec<Reason>,
     /// True while a demotion is under way: no client should be sent here for writes. (REST-455)
     pub demoting: bool,
+    /// True while the demotion of a switchover runs, also before it has stopped the writes.
+    pub is_handing_over: bool,
     /// True while this member has a part in a major upgrade. (PG-830)
     pub is_upgrading: bool,
     /// The latest start of the next cycle. (REST-065)
@@ -64,4 +66,19 @@ pub struct Reason {
     #[serde(deserialize_with = "crate::serde_help::word")]
     pub rule: StaticStr,
     pub why: String,
+    /// An operator must read it, whatever else the cycle did. It is logged once, for as long as it applies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_warning: bool,
+}
+
+impl Reason {
+    /// Creates a reason that explains a decision.
+    pub fn new(rule: StaticStr, why: impl Into<String>) -> Self {
+        Self { rule, why: why.into(), is_warning: false }
+    }
+
+    /// Creates a reason that is logged as a warning.
+    pub fn warning(rule: StaticStr, why: impl Into<String>) -> Self {
+        Self { is_warning: true, ..Self::new(rule, why) }
+    }
 }

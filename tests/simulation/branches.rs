@@ -53,6 +53,7 @@ fn read(folder: &Path, below: &str, found: &mut BTreeMap<Branch, String>) {
 fn is_branch(line: &str) -> bool {
     const BRANCH_MARKS: &[&str] = &[
         ".add_reason(",
+        ".add_warning(",
         ".add_failure(",
         "Decision::line(",
         "Decision::task(",

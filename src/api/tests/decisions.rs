@@ -20,7 +20,7 @@ pub fn add(decision_log: &DecisionLog, number: u64, line: &str) {
         role: Role::Replica,
         state: State::Running,
         line: line.into(),
-        reasons: vec![Reason { rule: "HA-084", why: "somebody else was faster".into() }],
+        reasons: vec![Reason::new("HA-084", "somebody else was faster")],
         started: Some("promote".into()),
         exit: None,
         recording: None,

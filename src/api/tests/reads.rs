@@ -287,6 +287,7 @@ fn a_later_read_is_not_replaced_by_an_earlier_one() {
             line: String::new(),
             reasons: Vec::new(),
             demoting: false,
+            is_handing_over: false,
             is_upgrading: false,
             next_cycle: Millis(0),
             checkpoint_pending: false,

@@ -40,7 +40,14 @@ impl Cycle<'_> {
     #[cfg_attr(feature = "mutations", track_caller)]
     pub fn add_reason(&mut self, rule: &'static str, why: impl Into<String>) {
         branch_coverage::mark_reached();
-        self.reasons.push(Reason { rule, why: why.into() });
+        self.reasons.push(Reason::new(rule, why));
+    }
+
+    /// Records a rule whose reason is logged as a warning.
+    #[cfg_attr(feature = "mutations", track_caller)]
+    pub fn add_warning(&mut self, rule: &'static str, why: impl Into<String>) {
+        branch_coverage::mark_reached();
+        self.reasons.push(Reason::warning(rule, why));
     }
 
     /// Records a rule that keeps this member from its work. If that lasts, the reason becomes part of a problem. (HA-385)

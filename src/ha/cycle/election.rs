@@ -207,7 +207,9 @@ async fn on_race_refused(cycle: &mut Cycle<'_>, why: &str) -> Decision {
     if cycle.loop_state.follower.may_follow_remote && !cycle.pg.is_primary {
         // What the remote primary writes from now on is not part of this cluster's history.
         let reason = ("HA-113", "the cluster does not follow another one any more");
-        return crate::cycle::follower::stop_streaming(cycle, reason, line).await.again_at(at);
+        return crate::cycle::follower::stop_streaming(cycle, reason, Decision::line(line))
+            .await
+            .again_at(at);
     }
     Decision::line(line).again_at(at)
 }

@@ -74,6 +74,8 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
         return Decision::line(line).again_at(again);
     }
     let is_other_role = cycle.pg.role != plan.role;
+    // Only a new standby leader has something to report although its upstream stays.
+    let is_idle = !(is_other_role && plan.role == Role::StandbyLeader);
     if is_other_role && !cycle.pg.is_primary {
         cycle.ports.postgres.set_role(plan.role);
         cycle.pg.role = plan.role;
@@ -96,18 +98,19 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
     }
     let Some(upstream) = plan.upstream else {
         return if cycle.settings.nostream {
-            stop_streaming(cycle, ("HA-125", "nostream"), plan.line).await
+            stop_streaming(cycle, ("HA-125", "nostream"), Decision::line(plan.line).idle(is_idle))
+                .await
         } else {
-            Decision::line(plan.line)
+            Decision::line(plan.line).idle(is_idle)
         };
     };
     let by = Deadline(cycle.now().plus(2_000));
     match cycle.ports.postgres.follow_change(Some(&upstream), by).await {
         FollowChange::Nothing => {
-            if is_other_role && plan.role == Role::StandbyLeader {
+            if !is_idle {
                 cycle.ports.postgres.report_role_change();
             }
-            let line = Decision::line(plan.line);
+            let line = Decision::line(plan.line).idle(is_idle);
             match &cycle.pg.server {
                 ServerStatus::Standby(standby) if !standby.streaming && !standby.from_archive => {
                     recheck_stalled_streaming(cycle);
@@ -163,6 +166,7 @@ pub async fn apply_follow_plan(cycle: &mut Cycle<'_>, plan: FollowPlan) -> Decis
                             format!("following a different leader ({upstream_name})")
                         }
                     });
+                    let line = line.idle(is_idle && plan.role == Role::StandbyLeader);
                     schedule_after_reload(cycle, line, Some(&upstream))
                 }
                 Err(error) => Decision::line(format!("could not follow {upstream_name}: {error}")),
@@ -204,15 +208,15 @@ fn schedule_after_reload(
 pub async fn stop_streaming(
     cycle: &mut Cycle<'_>,
     (rule, why): (&'static str, &'static str),
-    line: String,
+    line: Decision,
 ) -> Decision {
     let by = Deadline(cycle.now().plus(2_000));
     match cycle.ports.postgres.follow_change(None, by).await {
-        FollowChange::Nothing => Decision::line(line),
+        FollowChange::Nothing => line,
         FollowChange::Reload => {
             cycle.add_reason(rule, format!("{why}: following no upstream"));
             match cycle.ports.postgres.follow_by_reload(None, by).await {
-                Ok(()) => schedule_after_reload(cycle, Decision::line(line), None),
+                Ok(()) => schedule_after_reload(cycle, line, None),
                 Err(error) => Decision::line(format!("could not stop streaming: {error}")),
             }
         }

@@ -171,7 +171,8 @@ pub async fn enforce_primary(cycle: &mut Cycle<'_>) -> Decision {
             if !cycle.is_lease_running_out() {
                 write_history(cycle, timeline).await;
             }
-            let line = Decision::line(format!("no action. I am ({me}), the leader with the lock"));
+            let line = Decision::line(format!("no action. I am ({me}), the leader with the lock"))
+                .idle(true);
             match again {
                 Some(at) => line.again_at(at),
                 None => line,
@@ -365,7 +366,7 @@ fn warn_of_unsafe_slots(cycle: &mut Cycle<'_>) {
             "the logical slots {slots} may lack rows of the system catalogs, because the former leader did not \
              keep them for this member yet: if decoding fails, create the slots again and copy the tables anew"
         );
-        cycle.add_reason("PG-274", why);
+        cycle.add_warning("PG-274", why);
     }
 }
 

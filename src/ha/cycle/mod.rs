@@ -250,8 +250,7 @@ async fn apply_configuration(
         return;
     }
     if let Err(why) = ports.configuration.apply(&config.value).await {
-        reasons
-            .push(Reason { rule: "CFG-038", why: format!("/config keeps its old values: {why}") });
+        reasons.push(Reason::new("CFG-038", format!("/config keeps its old values: {why}")));
     }
 }
 
@@ -280,7 +279,7 @@ fn agree_on_ttl(
         Some(_) | None if is_short => "all members support a ttl below 20 s".to_owned(),
         Some(_) | None => "a ttl below 20 s is no longer used".to_owned(),
     };
-    reasons.push(Reason { rule: "HA-324", why });
+    reasons.push(Reason::new("HA-324", why));
 }
 
 impl Cycle<'_> {

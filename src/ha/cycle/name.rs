@@ -213,7 +213,12 @@ pub async fn stand_by(cycle: &mut Cycle<'_>) -> Option<Decision> {
         cycle.ports.fence.disarm();
         cycle.ports.watchdog.disable();
         if is_standby && must_not_stream {
-            follower::stop_streaming(cycle, (rule, "the name is not mine"), line.clone()).await;
+            follower::stop_streaming(
+                cycle,
+                (rule, "the name is not mine"),
+                Decision::line(line.clone()),
+            )
+            .await;
         }
         Decision::line(format!("PAUSE: {line}"))
     } else if cycle.pg.alive && (must_not_stream || cycle.pg.may_become_primary()) {

@@ -44,9 +44,7 @@ impl Cycle<'_> {
         if !are_unknown_judged {
             self.loop_state.slot_maintenance.judged_postmaster = postmaster_start;
         }
-        for (rule, why) in std::mem::take(&mut plan.remarks) {
-            self.add_reason(rule, why);
-        }
+        self.reasons.append(&mut plan.remarks);
         if self.settings.pause {
             plan.slots.unwanted.clear(); // HA-137
         }

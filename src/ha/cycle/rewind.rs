@@ -127,7 +127,12 @@ async fn preserve_data(cycle: &mut Cycle<'_>, why: String, running: bool) -> Dec
     cycle.loop_state.rewind = RewindState::Check;
     let line = "not following: I have commits that the leader has lost".to_owned();
     if running {
-        return follower::stop_streaming(cycle, ("HA-382", "my data are kept"), line).await;
+        return follower::stop_streaming(
+            cycle,
+            ("HA-382", "my data are kept"),
+            Decision::line(line),
+        )
+        .await;
     }
     Decision::line(line)
 }
@@ -167,8 +172,12 @@ async fn on_other_history(cycle: &mut Cycle<'_>, source: Upstream, running: bool
         }
         let line = "not following: my timeline diverged from the leader's; reinitialize me";
         if running {
-            return follower::stop_streaming(cycle, ("PG-147", "another history"), line.into())
-                .await;
+            return follower::stop_streaming(
+                cycle,
+                ("PG-147", "another history"),
+                Decision::line(line),
+            )
+            .await;
         }
         return Decision::line(line);
     }

@@ -27,7 +27,7 @@ pub async fn on_server_starting(cycle: &mut Cycle<'_>) -> Option<Decision> {
     let is_stuck = cycle.pg.is_start_stuck();
     if is_stuck {
         let why = "PostgreSQL is starting and has made no progress for a minute: its log shows why";
-        cycle.add_reason("HA-351", why);
+        cycle.add_warning("HA-351", why);
     }
     match cycle.lock.clone() {
         Lock::Mine { .. } => {}

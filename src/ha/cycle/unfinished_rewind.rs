@@ -69,7 +69,7 @@ pub async fn repair(cycle: &mut Cycle<'_>) -> Option<Decision> {
     }
     let why =
         format!("a rewind to {} did not finish: no server can use my data", unfinished.source);
-    cycle.add_reason("HA-350", why);
+    cycle.add_warning("HA-350", why);
     cycle.loop_state.recovery.is_start_pending = false;
     cycle.ports.postgres.report_demotion(); // PG-089
     let leader = match cycle.lock.clone() {

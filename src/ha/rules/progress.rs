@@ -177,7 +177,7 @@ pub fn update(cycle: &mut Cycle<'_>, decision: &Decision) {
             WaitTarget::Wal => "this member has not streamed",
         };
         let mut text = format!("{what} for {} s", waited_ms / 1000);
-        if !decision.line.starts_with("no action") {
+        if !decision.is_idle {
             text += &format!("; {}", decision.line.lines().next().unwrap_or_default());
         }
         if let Some(why) = monitor.failure.as_ref().filter(|why| !text.contains(why.as_str())) {

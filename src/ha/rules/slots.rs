@@ -10,6 +10,7 @@ use hathi_dcs::{ClusterView, Lsn, Member, MemberName, Millis, Status};
 use hathi_model::observation::{Observation, ServerStatus, StandbyStatus};
 use hathi_model::settings::{ClusterType, HaSettings, PermanentSlot, PermanentSlotKind};
 use hathi_model::slots::{Slot, SlotPlan, WantedLogicalSlot};
+use hathi_model::status::Reason;
 use hathi_model::testing::mutation::{Mutation, is_mutated};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,8 +66,8 @@ pub struct PlannedSlots {
     pub unsynced: Vec<String>,
     /// Logical slots of this standby whose rows the leader may not keep yet. (PG-274)
     pub unproven: Vec<String>,
-    /// Declared slots that are impossible, or not possible now: the rule, and one sentence each.
-    pub remarks: Vec<(&'static str, String)>,
+    /// Declared slots that are impossible, or not possible now.
+    pub remarks: Vec<Reason>,
 }
 
 /// True if nothing has to be done. A slot that is only a little behind waits for the next
@@ -219,7 +220,7 @@ pub fn plan(
             if unknown_slots::is_due(settings, slot, since, are_unknown_judged, now) {
                 unwanted.push(slot.name.clone());
             } else {
-                plan.remarks.push(("PG-456", unknown_slots::remark(settings, slot)));
+                plan.remarks.push(Reason::warning("PG-456", unknown_slots::remark(settings, slot)));
             }
         }
     } else if settings.pause {
@@ -248,7 +249,7 @@ pub fn plan(
             "consumers of failover slots wait for {name}, a slot that no standby uses: the configured \
              synchronized_standby_slots names it; without that setting the agent keeps the list itself"
         );
-        plan.remarks.push(("PG-571", why));
+        plan.remarks.push(Reason::warning("PG-571", why));
     }
     plan
 }
@@ -350,7 +351,7 @@ fn plan_permanent_slots(
             }
             PermanentSlotKind::Logical { .. } if plan.slots.physical.contains_key(name) => {
                 let why = format!("the slot {name} is a member's, and not logical");
-                plan.remarks.push(("PG-271", why));
+                plan.remarks.push(Reason::warning("PG-271", why));
             }
             PermanentSlotKind::Logical { database, plugin, failover } => {
                 let standby = match &pg.server {
@@ -445,7 +446,7 @@ fn delay_repeated_copies(state: &SlotState, now: Millis, plan: &mut PlannedSlots
                 "the slot {name} was copied from the leader and is unusable again ({times} times): not copied \
                  before {seconds} s have passed"
             );
-            remarks.push(("PG-273", why));
+            remarks.push(Reason::new("PG-273", why));
         }
         remaining_ms == 0
     });

@@ -92,7 +92,7 @@ pub fn must_copy_now(cycle: &mut Cycle<'_>) -> bool {
 }
 
 fn add_slot_reason(cycle: &mut Cycle<'_>, why: String) {
-    cycle.add_reason("PG-572", why);
+    cycle.add_warning("PG-572", why);
 }
 
 /// Returns the longest delay for this request. A manual failover is urgent, and a scheduled

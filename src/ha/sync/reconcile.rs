@@ -38,7 +38,7 @@ pub async fn run(cycle: &mut Cycle<'_>) -> Option<Millis> {
         // Scripts search for these words.
         let line = "No active replication connections from Patroni members and synchronous_mode_strict is \
                     requested: commits wait for a standby";
-        cycle.add_reason("HA-400", line);
+        cycle.add_warning("HA-400", line);
     }
     let started_at = cycle.now();
     let timing = cycle.settings.timing;

@@ -67,6 +67,6 @@ pub fn report_namesakes(cycle: &mut Cycle<'_>) {
         }
     }
     for line in lines {
-        cycle.add_reason("HA-340", line);
+        cycle.add_warning("HA-340", line);
     }
 }

@@ -1319,7 +1319,7 @@ pub fn running_task(
     kind: hathi_model::task::TaskKind,
     since: Millis,
 ) -> RunningTask {
-    RunningTask { name, kind, since, releases_lock: false, is_cancelled: false }
+    RunningTask { name, kind, since, releases_lock: false, is_handover: false, is_cancelled: false }
 }
 
 /// Lets pg_rewind fail until one round of attempts is given up.

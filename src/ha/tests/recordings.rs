@@ -103,7 +103,7 @@ fn decision(number: u64, line: &str) -> DecisionEntry {
         role: Role::Primary,
         state: State::Running,
         line: line.into(),
-        reasons: vec![Reason { rule: "HA-062", why: format!("turn {number}") }],
+        reasons: vec![Reason::new("HA-062", format!("turn {number}"))],
         started: None,
         exit: None,
         recording: None,
