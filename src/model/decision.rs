@@ -4,11 +4,12 @@ use crate::command::CommandReply;
 use crate::event::LoopExit;
 use crate::observation::Observation;
 use crate::status::Reason;
-use crate::task::Task;
+use crate::task::{Task, TaskReport};
 use crate::testing::branch_coverage;
 use chrono::{DateTime, Utc};
 use hathi_dcs::{ClusterView, MemberName, Millis};
 use hathi_dcs::{Role, State};
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The leader lock, as this cycle concludes from the DCS and from its own lease.
@@ -25,6 +26,19 @@ pub enum Lock {
     /// The DCS does not answer, or did not confirm the lock. A lock that this member owned is valid
     /// until `until`.
     Unseen { until: Option<Millis> },
+}
+
+/// A [`Lock`] without its holder and its times, so that quiet cycles are equal in the decision log. (REST-471)
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LockState {
+    Free,
+    Mine,
+    Other,
+    Lost,
+    /// The DCS does not confirm the lock of this member, whose lease has not ended.
+    Unconfirmed,
+    Unseen,
 }
 
 /// The outcome of one cycle.
@@ -138,8 +152,10 @@ pub struct DecisionEntry {
     /// The events that started the cycle.
     pub woken_by: Vec<String>,
     /// The task that ended before this cycle, and its result.
-    pub ended: Option<String>,
-    pub lock: String,
+    pub ended: Option<TaskReport>,
+    pub lock: LockState,
+    /// The other member that holds the lock.
+    pub lock_holder: Option<MemberName>,
     pub role: Role,
     pub state: State,
     pub line: String,
@@ -162,9 +178,23 @@ impl DecisionEntry {
         };
         !eventful(self)
             && !eventful(other)
-            && (&self.line, &self.lock) == (&other.line, &other.lock)
+            && (&self.line, self.lock, &self.lock_holder)
+                == (&other.line, other.lock, &other.lock_holder)
             && (self.role, self.state) == (other.role, other.state)
             && rules(self) == rules(other)
+    }
+
+    /// Returns the lock in words, such as `held by a`.
+    pub fn describe_lock(&self) -> String {
+        match (self.lock, &self.lock_holder) {
+            (LockState::Free, _) => "free".to_owned(),
+            (LockState::Mine, _) => "mine".to_owned(),
+            (LockState::Lost, Some(holder)) => format!("lost to {holder}"),
+            (LockState::Lost, None) => "lost".to_owned(),
+            (LockState::Other, Some(holder)) => format!("held by {holder}"),
+            (LockState::Unconfirmed, _) => "unseen, the lease lives".to_owned(),
+            (LockState::Unseen, _) | (LockState::Other, None) => "unseen".to_owned(),
+        }
     }
 
     /// The number of the first cycle in this entry.

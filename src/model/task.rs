@@ -153,7 +153,7 @@ impl Task {
             Self::Rewind { .. } => "running pg_rewind",
             Self::CopySlots { .. } => "copy_logical_slots",
             Self::SingleUser => "doing crash recovery in a single user mode",
-            Self::Restart { .. } => "restart",
+            Self::Restart { .. } => RESTART,
             Self::StopForRestore => "stopping for the restore",
             Self::Restore(_) => "restore",
             Self::Upgrade { .. } => "upgrade",
@@ -215,15 +215,30 @@ impl Task {
     }
 }
 
-/// The name of the planned demotion. PostgreSQL serves clients until its checkpoint is done.
-/// (REST-455)
+/// The name of the planned demotion, by which clients of `/decisions` know it. (CTL-370)
 pub const PLANNED_DEMOTION: &str = "switchover: demote";
+/// The name of a restart, likewise.
+pub const RESTART: &str = "restart";
 
 /// The report of a task to the next cycle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskReport {
     pub kind: TaskKind,
     pub outcome: TaskOutcome,
+}
+
+impl std::fmt::Display for TaskReport {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:?}: ", self.kind)?;
+        match &self.outcome {
+            TaskOutcome::StillStarting => f.write_str("is still starting"),
+            TaskOutcome::Done => f.write_str("done"),
+            TaskOutcome::Failed(why) => write!(f, "failed: {why}"),
+            TaskOutcome::DataKept(why) => write!(f, "data kept: {why}"),
+            TaskOutcome::PromotionRefused(why) => write!(f, "refused: {why}"),
+            TaskOutcome::Fatal(why) => write!(f, "fatal: {why}"),
+        }
+    }
 }
 
 /// The result of a task.

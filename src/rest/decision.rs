@@ -2,7 +2,8 @@
 
 use crate::document::document;
 use chrono::{DateTime, TimeDelta, Utc};
-use hathi_model::decision::{DecisionEntry, Recording};
+use hathi_model::decision::{DecisionEntry, LockState, Recording};
+use hathi_model::task::{TaskKind, TaskOutcome};
 
 /// The path with all decisions that a member keeps, the newest first.
 pub const ALL_DECISIONS_PATH: &str = "decisions?limit=200";
@@ -23,8 +24,19 @@ document! {
         woken_by: Vec<String>,
         /// The task that ended before this cycle, and its result.
         ended: Option<String>,
+        /// That task has reached its aim.
+        is_task_done?: bool,
+        /// Why that task has failed, if it was a copy of the data directory.
+        copy_failure?: Option<String>,
+        /// Why that task has made no copy, and has left the data directory as it was.
+        data_kept?: Option<String>,
         /// The leader lock in words, such as `mine` or `held by a`.
         lock: String,
+        /// The leader lock for programs: `free`, `mine`, `other`, `lost`, `unconfirmed` or `unseen`.
+        #[cfg_attr(test, schemars(with = "String"))]
+        lock_state?: Option<LockState>,
+        /// The other member that holds the leader lock.
+        lock_holder?: Option<String>,
         role: String,
         state: String,
         /// The status line.
@@ -47,6 +59,31 @@ document! {
     }
 }
 
+/// Reads the answer to `GET /decisions`. `None`: it is another document, as Patroni's members send one.
+pub fn parse_log(body: &[u8]) -> Option<Vec<DecisionDocument>> {
+    let mut log: Vec<DecisionDocument> = serde_json::from_slice(body).ok()?;
+    log.iter_mut().filter(|entry| entry.lock_state.is_none()).for_each(complete_0_1_0);
+    Some(log)
+}
+
+/// Adds the fields that hathi 0.1.0 does not send. The words are those of that release, so they cannot change.
+fn complete_0_1_0(entry: &mut DecisionDocument) {
+    let (lock, ended) = (entry.lock.as_str(), entry.ended.as_deref().unwrap_or_default());
+    let (held, lost) = (lock.strip_prefix("held by "), lock.strip_prefix("lost to "));
+    entry.lock_state = Some(match lock {
+        "free" => LockState::Free,
+        "mine" => LockState::Mine,
+        "unseen, the lease lives" => LockState::Unconfirmed,
+        _ if held.is_some() => LockState::Other,
+        _ if lost.is_some() || lock == "lost" => LockState::Lost,
+        _ => LockState::Unseen,
+    });
+    entry.lock_holder = held.or(lost).map(str::to_owned);
+    entry.is_task_done = ended.ends_with(": done");
+    entry.copy_failure = ended.strip_prefix("Clone: failed: ").map(str::to_owned);
+    entry.data_kept = ended.strip_prefix("Clone: data kept: ").map(str::to_owned);
+}
+
 impl DecisionDocument {
     /// The moment at which the task began that this cycle decided on.
     pub fn task_began(&self) -> DateTime<Utc> {
@@ -56,7 +93,13 @@ impl DecisionDocument {
 
 impl From<&DecisionEntry> for DecisionDocument {
     fn from(entry: &DecisionEntry) -> Self {
-        let entry = entry.clone();
+        let (lock, entry) = (entry.describe_lock(), entry.clone());
+        let ended = entry.ended.as_ref();
+        let (copy_failure, data_kept) = match ended.map(|report| (report.kind, &report.outcome)) {
+            Some((TaskKind::Clone, TaskOutcome::Failed(why))) => (Some(why.clone()), None),
+            Some((TaskKind::Clone, TaskOutcome::DataKept(why))) => (None, Some(why.clone())),
+            Some(_) | None => (None, None),
+        };
         let reasons = entry.reasons.into_iter();
         Self {
             number: entry.number,
@@ -65,8 +108,13 @@ impl From<&DecisionEntry> for DecisionDocument {
             at: entry.at,
             took_ms: entry.took_ms.try_into().unwrap_or(u32::MAX),
             woken_by: entry.woken_by,
-            ended: entry.ended,
-            lock: entry.lock,
+            ended: ended.map(ToString::to_string),
+            is_task_done: ended.is_some_and(|report| report.outcome == TaskOutcome::Done),
+            copy_failure,
+            data_kept,
+            lock,
+            lock_state: Some(entry.lock),
+            lock_holder: entry.lock_holder.as_ref().map(ToString::to_string),
             role: entry.role.as_str().to_owned(),
             state: entry.state.as_str().to_owned(),
             line: entry.line,
@@ -76,6 +124,69 @@ impl From<&DecisionEntry> for DecisionDocument {
             started: entry.started,
             exit: entry.exit,
             recording_bytes: entry.recording.as_ref().map(Recording::len),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hathi_dcs::{MemberName, Role, State};
+    use hathi_model::task::TaskReport;
+    use serde_json::json;
+
+    /// Proves REST-471 (the fields for programs): they are sent, and an entry of 0.1.0 gives the same.
+    #[test]
+    fn an_entry_of_the_first_release_is_completed() {
+        use TaskOutcome::{DataKept, Done, Failed, StillStarting};
+        let (copy, rewind, why) = (TaskKind::Clone, TaskKind::Rewind, || "no".to_owned());
+        for (lock, holder, kind, outcome, lock_words, end_words) in [
+            (LockState::Free, None, copy, Done, "free", "Clone: done"),
+            (LockState::Mine, None, copy, Failed(why()), "mine", "Clone: failed: no"),
+            (
+                LockState::Other,
+                Some("a"),
+                copy,
+                DataKept(why()),
+                "held by a",
+                "Clone: data kept: no",
+            ),
+            (LockState::Lost, Some("a"), rewind, Failed(why()), "lost to a", "Rewind: failed: no"),
+            (LockState::Lost, None, rewind, DataKept(why()), "lost", "Rewind: data kept: no"),
+            (LockState::Unconfirmed, None, rewind, Done, "unseen, the lease lives", "Rewind: done"),
+            (LockState::Unseen, None, copy, StillStarting, "unseen", "Clone: is still starting"),
+        ] {
+            let sent = DecisionDocument::from(&DecisionEntry {
+                number: 1,
+                times: 1,
+                since: DateTime::UNIX_EPOCH,
+                at: DateTime::UNIX_EPOCH,
+                took_ms: 0,
+                woken_by: Vec::new(),
+                ended: Some(TaskReport { kind, outcome }),
+                lock,
+                lock_holder: holder.map(MemberName::from),
+                role: Role::Replica,
+                state: State::Running,
+                line: String::new(),
+                reasons: Vec::new(),
+                started: None,
+                exit: None,
+                recording: None,
+            });
+            let old = json!({"lock": lock_words, "ended": end_words});
+            let log = parse_log(json!([sent, old]).to_string().as_bytes()).unwrap();
+            let fields = |it: &DecisionDocument| {
+                json!([
+                    it.lock_state,
+                    it.lock_holder,
+                    it.is_task_done,
+                    it.copy_failure,
+                    it.data_kept
+                ])
+            };
+            assert_eq!(log[0], sent);
+            assert_eq!(fields(&log[1]), fields(&sent), "{lock_words}");
         }
     }
 }

@@ -278,10 +278,10 @@ fn decision_summary(decision: &DecisionEntry) -> serde_json::Value {
         "number": decision.number,
         "at": decision.at,
         "line": decision.line,
-        "lock": decision.lock,
+        "lock": decision.describe_lock(),
         "role": decision.role,
         "reasons": decision.reasons,
         "started": decision.started,
-        "ended": decision.ended,
+        "ended": decision.ended.as_ref().map(ToString::to_string),
     })
 }

@@ -4,7 +4,7 @@ use super::{Served, primary};
 use chrono::Utc;
 use hathi_dcs::{Role, State};
 use hathi_ha::recording::decision_log::DecisionLog;
-use hathi_model::decision::DecisionEntry;
+use hathi_model::decision::{DecisionEntry, LockState};
 use hathi_model::status::Reason;
 
 pub fn add(decision_log: &DecisionLog, number: u64, line: &str) {
@@ -16,7 +16,8 @@ pub fn add(decision_log: &DecisionLog, number: u64, line: &str) {
         took_ms: 3,
         woken_by: vec!["DCS: leader".into()],
         ended: None,
-        lock: "free".into(),
+        lock: LockState::Free,
+        lock_holder: None,
         role: Role::Replica,
         state: State::Running,
         line: line.into(),
@@ -44,6 +45,8 @@ async fn the_last_decisions_are_returned() {
     assert_eq!(all[0]["line"], "line 30");
     assert_eq!(all[0]["reasons"][0]["rule"], "HA-084");
     assert_eq!(all[0]["woken_by"][0], "DCS: leader");
+    assert_eq!(all[0]["lock"], "free");
+    assert_eq!(all[0]["lock_state"], "free");
     assert_eq!(all[0]["started"], "promote");
     assert_eq!(all[0]["recording_bytes"], serde_json::Value::Null);
     let two = served.get("/decisions?limit=2").await.json();

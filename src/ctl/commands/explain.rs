@@ -17,7 +17,7 @@ use crate::reports::member_status::fetch_status;
 use chrono::{DateTime, Local, Utc};
 use futures::future::{join, join_all};
 use hathi_dcs::{ClusterView, Member, MemberName};
-use hathi_rest::decision::{ALL_DECISIONS_PATH, DecisionDocument, DecisionReason};
+use hathi_rest::decision::{ALL_DECISIONS_PATH, DecisionDocument, DecisionReason, parse_log};
 use http::Method;
 use serde::{Serialize, Serializer};
 use std::time::{Duration, Instant};
@@ -134,7 +134,7 @@ async fn fetch_decisions(
 ) -> Result<Vec<DecisionDocument>, String> {
     let answer = context.members.send(member, Method::GET, ALL_DECISIONS_PATH, None).await;
     let answer = answer.map_err(|error| format!("it does not answer: {}", error.why))?;
-    let log = answer.status.is_success().then(|| serde_json::from_slice(&answer.body).ok());
+    let log = answer.status.is_success().then(|| parse_log(&answer.body));
     log.flatten().ok_or_else(|| "it keeps no decisions, as members that run Patroni".to_owned())
 }
 
@@ -259,6 +259,7 @@ mod tests {
     use super::decisions::tests::entry;
     use super::*;
     use crate::model::cluster_health::tests::cluster;
+    use hathi_model::decision::LockState::{Mine, Other};
     use serde_json::json;
 
     /// Proves CTL-380 (members of ours): the decision in force, its reasons, and whether the member could take over.
@@ -272,7 +273,7 @@ mod tests {
         let view = cluster(&[("members/p2", record_at(5)), ("members/p3", record_at(9))]);
         let log = vec![DecisionDocument {
             times: 3,
-            ..entry(60, "held by p1", "no action. I am (p2), a secondary", &[])
+            ..entry(60, (Other, Some("p1")), "no action. I am (p2), a secondary", &[])
         }];
         let actual = explain(&view, &"p2".into(), &Ok(log.clone()), None).lines();
         assert_eq!(actual[0], "p2 is not the leader: p1 holds the leader lock");
@@ -291,7 +292,8 @@ mod tests {
     /// Proves CTL-381: the last decision of a frozen leader does not last for ever.
     #[test]
     fn a_silent_member_is_no_leader_by_its_own_word() {
-        let log = Ok(vec![entry(900, "held by p1", "y", &[]), entry(60, "mine", "x", &[])]);
+        let log =
+            Ok(vec![entry(900, (Other, Some("p1")), "y", &[]), entry(60, (Mine, None), "x", &[])]);
         let actual = |second| {
             explain(&cluster(&[]), &"p2".into(), &log, DateTime::from_timestamp(second, 0))
         };
@@ -302,7 +304,7 @@ mod tests {
     /// Proves CTL-377 (a member that does not learn of the change).
     #[test]
     fn an_outdated_decision_is_marked() {
-        let log = Ok(vec![entry(60, "held by p3", "no action", &[])]);
+        let log = Ok(vec![entry(60, (Other, Some("p3")), "no action", &[])]);
         let actual = |at| explain(&cluster(&[]), &"p2".into(), &log, at).notes;
         assert!(actual(None).iter().any(|note| note.contains("the leader has changed")));
         assert_eq!(actual(DateTime::from_timestamp(61, 0)), [""; 0], "it was right at that time");
@@ -318,7 +320,7 @@ mod tests {
         assert!(
             actual.lines().last().is_some_and(|line| line.contains("does not answer: refused"))
         );
-        let log = Ok(vec![entry(600, "mine", "x", &[])]);
+        let log = Ok(vec![entry(600, (Mine, None), "x", &[])]);
         let past = DateTime::from_timestamp(60, 0);
         let actual = explain(&view, &"p1".into(), &log, past);
         assert_eq!((actual.is_leader, actual.source), (None, Source::Dcs));

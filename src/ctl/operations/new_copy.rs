@@ -11,10 +11,9 @@ use crate::output::status_line::StatusLine;
 use crate::reports::member_status::fetch_status;
 use futures::future::{join, join_all};
 use hathi_dcs::{CopyProgress, Member};
-use hathi_rest::decision::DecisionDocument;
+use hathi_rest::decision::{DecisionDocument, parse_log};
 use hathi_rest::status::StatusDocument;
 use http::Method;
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::io::{IsTerminal, stderr};
 use std::time::{Duration, Instant};
@@ -58,11 +57,11 @@ impl<'a> NewCopy<'a> {
         context: &Context<'_>,
         member: &'a Member,
     ) -> Result<Self, MemberError> {
-        let poll = join(fetch_status(context, member), get(context, member, "decisions?limit=1"));
+        let poll = join(fetch_status(context, member), fetch_decisions(context, member, 1));
         let (status, decisions) = poll.await;
         let unsent = |why| MemberError { member: member.name.clone(), why, may_have_acted: false };
         let old_start = status.map_err(unsent)?.postmaster_start_time;
-        let decisions: Vec<DecisionDocument> = decisions.map_err(|error| unsent(error.why))?;
+        let decisions = decisions.map_err(|error| unsent(error.why))?;
         Ok(Self {
             member,
             old_start,
@@ -80,40 +79,39 @@ impl<'a> NewCopy<'a> {
     }
 
     async fn poll(&self, context: &Context<'_>) -> Result<CopyState, MemberError> {
-        let (member, decisions) = (self.member, get(context, self.member, "decisions?limit=50"));
-        let (status, decisions) = join(get(context, member, "patroni"), decisions).await;
-        Ok(self.copy_state(status?, decisions?))
+        let status = context.members.send(self.member, Method::GET, "patroni", None);
+        let (status, decisions) = join(status, fetch_decisions(context, self.member, 50)).await;
+        let status = serde_json::from_slice(&status?.body).unwrap_or_default();
+        Ok(self.copy_state(status, decisions?))
     }
 
     fn copy_state(&self, status: StatusDocument, decisions: Vec<DecisionDocument>) -> CopyState {
         let start = &status.postmaster_start_time;
         let streams = status.is_streaming() || self.member.data.tag_is_truthy("nostream");
-        let ended = |how: &str| {
-            let mut later = decisions.iter().filter(|entry| entry.number > self.last_decision);
-            later.find_map(|entry| entry.ended.as_ref()?.strip_prefix(how))
-        };
+        let later = || decisions.iter().filter(|entry| entry.number > self.last_decision);
         // The member starts its old data again, which looks like a new copy.
-        if let Some(why) = ended("Clone: data kept: ") {
-            return CopyState::DataKept(why.to_owned());
+        if let Some(why) = later().find_map(|entry| entry.data_kept.clone()) {
+            return CopyState::DataKept(why);
         }
         if status.is_running() && start.is_some() && *start != self.old_start && streams {
             return CopyState::Done;
         }
-        match ended("Clone: failed: ") {
-            Some(why) => CopyState::Failed(why.to_owned()),
+        match later().find_map(|entry| entry.copy_failure.clone()) {
+            Some(why) => CopyState::Failed(why),
             None => CopyState::Ongoing(status.state, status.copy_progress),
         }
     }
 }
 
-/// Reads a document. A member of Patroni answers with another one to what it does not know.
-async fn get<T: DeserializeOwned + Default>(
+/// Reads the newest decisions of a member. A member of Patroni has none.
+async fn fetch_decisions(
     context: &Context<'_>,
     member: &Member,
-    path: &str,
-) -> Result<T, MemberError> {
-    let answer = context.members.send(member, Method::GET, path, None).await?;
-    Ok(serde_json::from_slice(&answer.body).unwrap_or_default())
+    limit: usize,
+) -> Result<Vec<DecisionDocument>, MemberError> {
+    let path = format!("decisions?limit={limit}");
+    let answer = context.members.send(member, Method::GET, &path, None).await?;
+    Ok(parse_log(&answer.body).unwrap_or_default())
 }
 
 /// Waits until all copies are there or have failed, for `limit` at most.
@@ -223,8 +221,7 @@ mod tests {
             )
         };
         let ongoing = |state: &str| CopyState::Ongoing(state.to_owned(), None);
-        let failed =
-            |number: u64| json!([{ "number": number, "ended": "Clone: failed: disk full" }]);
+        let failed = |number: u64| json!([{ "number": number, "copy_failure": "disk full" }]);
         for (state, start, replication, decisions, expected) in [
             ("running", Some("10:00"), "streaming", json!([]), ongoing("running")),
             ("stopping", None, "", json!([]), ongoing("stopping")),

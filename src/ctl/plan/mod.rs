@@ -20,7 +20,7 @@ use hathi_ha::sync;
 use hathi_model::command::SwitchoverRequest;
 use hathi_model::peers::{PeerStatus, Probe};
 use hathi_rest::client::HttpAnswer;
-use hathi_rest::decision::{ALL_DECISIONS_PATH, DecisionDocument};
+use hathi_rest::decision::{ALL_DECISIONS_PATH, DecisionDocument, parse_log};
 use hathi_rest::status::{StatusDocument, parse_probe};
 use http::Method;
 use serde::Serialize;
@@ -113,8 +113,8 @@ struct MemberReport {
     probe: Probe,
     /// False if its receivers and slots are unknown.
     has_status: bool,
-    /// Receivers of its WAL, members or not, such as `audit (streaming)`.
-    receivers: Vec<String>,
+    /// Receivers of its WAL, members or not: the name and the state of each.
+    receivers: Vec<(String, String)>,
     /// Its slots that belong to no member and are not declared. (REST-479)
     unknown_slots: Vec<String>,
     /// Empty for members that keep no decisions.
@@ -141,9 +141,7 @@ async fn fetch_report(context: &Context<'_>, member: &Member) -> MemberReport {
         has_status,
         receivers: receivers(&document),
         unknown_slots: document.unknown_slots,
-        decisions: decisions
-            .and_then(|answer| serde_json::from_slice(&answer.body).ok())
-            .unwrap_or_default(),
+        decisions: decisions.and_then(|answer| parse_log(&answer.body)).unwrap_or_default(),
     }
 }
 
@@ -185,13 +183,14 @@ pub fn refusals_by_records(view: &ClusterView) -> Vec<(MemberName, Option<String
 }
 
 /// Returns all receivers of a member's WAL, by its status document.
-fn receivers(status: &StatusDocument) -> Vec<String> {
+fn receivers(status: &StatusDocument) -> Vec<(String, String)> {
     let text = |connection: &Value, key: &str| {
         connection.get(key).and_then(Value::as_str).unwrap_or("unknown").to_owned()
     };
-    let named = status.replication.iter().map(|connection| {
-        format!("{} ({})", text(connection, "application_name"), text(connection, "state"))
-    });
+    let named = status
+        .replication
+        .iter()
+        .map(|connection| (text(connection, "application_name"), text(connection, "state")));
     named.collect()
 }
 
@@ -235,12 +234,12 @@ struct Plan {
 impl Plan {
     fn new(view: &ClusterView, operation: PlannedOperation<'_>, reports: &[MemberReport]) -> Self {
         let leader = view.leader_name();
-        let is_member = |receiver: &str| {
-            let name = receiver.rsplit_once(" (").map_or(receiver, |(name, _)| name);
+        let is_member = |name: &str| {
             view.members.iter().any(|member| member.name.as_str().eq_ignore_ascii_case(name))
         };
         let of_leader = reports.iter().find(|report| Some(&report.name) == leader);
-        let receivers = of_leader.map(|report| report.receivers.clone()).unwrap_or_default();
+        let receivers = of_leader.into_iter().flat_map(|report| &report.receivers);
+        let others = receivers.filter(|(name, _)| !is_member(name));
         let mut plan = Self {
             action: "restart",
             leader: leader.cloned(),
@@ -249,7 +248,7 @@ impl Plan {
             synchronous_standbys: synchronous_standbys(view).into_iter().cloned().collect(),
             permanent_slots: permanent_slots(view),
             unknown_slots: of_leader.map(|report| report.unknown_slots.clone()).unwrap_or_default(),
-            other_receivers: receivers.into_iter().filter(|name| !is_member(name)).collect(),
+            other_receivers: others.map(|(name, state)| format!("{name} ({state})")).collect(),
             is_leader_silent: leader.is_some() && of_leader.is_none_or(|report| !report.has_status),
             earlier_write_stops: Vec::new(),
         };
@@ -518,7 +517,7 @@ mod tests {
                 ..PeerStatus::default()
             }),
             has_status: true,
-            receivers: vec!["b (streaming)".into(), "audit (streaming)".into()],
+            receivers: ["b", "audit"].map(|name| (name.into(), "streaming".into())).into(),
             unknown_slots: Vec::new(),
             decisions: Vec::new(),
         };

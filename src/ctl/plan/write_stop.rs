@@ -4,7 +4,7 @@
 //! decisions the time is unknown.
 
 use chrono::{DateTime, TimeDelta, Utc};
-use hathi_model::task::PLANNED_DEMOTION;
+use hathi_model::task::{PLANNED_DEMOTION, RESTART};
 use hathi_rest::decision::DecisionDocument;
 
 /// Longest time that is taken for one operation. What lies further apart does not belong together.
@@ -33,14 +33,13 @@ pub fn of_switchovers(logs: &[&[DecisionDocument]]) -> Vec<f64> {
 pub fn of_restarts(logs: &[&[DecisionDocument]]) -> Vec<f64> {
     let stops = logs.iter().flat_map(|log| {
         let is_restart = |entry: &&DecisionDocument| {
-            entry.started.as_deref() == Some("restart") && entry.role == "primary"
+            entry.started.as_deref() == Some(RESTART) && entry.role == "primary"
         };
         log.iter().filter(is_restart).filter_map(|restart| {
             let began = restart.task_began();
             let ends = log.iter().filter(|entry| entry.at > began && entry.ended.is_some());
             let end = ends.min_by_key(|entry| entry.at)?;
-            let is_done = end.ended.as_deref().is_some_and(|ended| ended.ends_with(": done"));
-            is_done.then_some((began, end.at))
+            end.is_task_done.then_some((began, end.at))
         })
     });
     newest(stops.collect())
@@ -62,12 +61,12 @@ mod tests {
         second: f64,
         role: &str,
         started: Option<&str>,
-        ended: Option<&str>,
+        is_task_done: Option<bool>,
     ) -> DecisionDocument {
         let at = DateTime::UNIX_EPOCH + TimeDelta::milliseconds((second * 1000.0) as i64);
         let entry = json!({
             "since": at, "at": at, "times": 1, "took_ms": 100, "lock": "", "role": role, "line": "", "reasons": [],
-            "started": started, "ended": ended
+            "started": started, "ended": is_task_done.map(|_| "a task"), "is_task_done": is_task_done
         });
         serde_json::from_value(entry).unwrap()
     }
@@ -77,7 +76,7 @@ mod tests {
     fn a_switchover_lasts_from_demotion_to_promotion() {
         let a = [
             entry(500.0, "replica", None, None),
-            entry(103.0, "primary", None, Some("Promote: done")),
+            entry(103.0, "primary", None, Some(true)),
             entry(10.0, "primary", Some(PLANNED_DEMOTION), None),
             entry(1.0, "primary", None, None),
         ];
@@ -97,11 +96,11 @@ mod tests {
     #[test]
     fn a_restart_lasts_until_its_task_ends() {
         let log = [
-            entry(31.1, "primary", None, Some("Restart { primary: true }: failed: no")),
+            entry(31.1, "primary", None, Some(false)),
             entry(30.0, "primary", Some("restart"), None),
-            entry(21.5, "primary", None, Some("Restart { primary: true }: done")),
+            entry(21.5, "primary", None, Some(true)),
             entry(20.0, "primary", Some("restart"), None),
-            entry(11.0, "replica", None, Some("Restart { primary: false }: done")),
+            entry(11.0, "replica", None, Some(true)),
             entry(10.0, "replica", Some("restart"), None),
         ];
         assert_eq!(of_restarts(&[&log]), [1.4]);

@@ -6,10 +6,10 @@
 
 use chrono::{DateTime, Utc};
 use hathi_dcs::{Change, Millis};
-use hathi_model::decision::{CycleResult, DecisionEntry, Lock, Recording};
+use hathi_model::decision::{CycleResult, DecisionEntry, Lock, LockState, Recording};
 use hathi_model::event::Event;
 use hathi_model::observation::Observation;
-use hathi_model::task::{TaskOutcome, TaskReport};
+use hathi_model::task::TaskReport;
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -24,7 +24,7 @@ const MAX_RECORDED_BYTES: usize = 512 * 1024;
 #[derive(Debug, Default)]
 pub struct WakeReasons {
     events: Vec<Event>,
-    ended: Option<String>,
+    ended: Option<TaskReport>,
 }
 
 impl WakeReasons {
@@ -37,15 +37,7 @@ impl WakeReasons {
 
     /// Notes the result of a task.
     pub fn task_ended(&mut self, report: &TaskReport) {
-        let how = match &report.outcome {
-            TaskOutcome::StillStarting => "is still starting".to_owned(),
-            TaskOutcome::Done => "done".to_owned(),
-            TaskOutcome::Failed(why) => format!("failed: {why}"),
-            TaskOutcome::DataKept(why) => format!("data kept: {why}"),
-            TaskOutcome::PromotionRefused(why) => format!("refused: {why}"),
-            TaskOutcome::Fatal(why) => format!("fatal: {why}"),
-        };
-        self.ended = Some(format!("{:?}: {how}", report.kind));
+        self.ended = Some(report.clone());
     }
 
     fn describe(&self) -> Vec<String> {
@@ -81,19 +73,6 @@ fn describe_event(event: &Event) -> String {
     }
 }
 
-/// The lock in words. Without times, so that quiet cycles are equal.
-fn describe_lock(lock: &Lock) -> String {
-    match lock {
-        Lock::Free => "free".to_owned(),
-        Lock::Mine { .. } => "mine".to_owned(),
-        Lock::Other { holder } => format!("held by {holder}"),
-        Lock::Lost { holder: Some(holder) } => format!("lost to {holder}"),
-        Lock::Lost { holder: None } => "lost".to_owned(),
-        Lock::Unseen { until: Some(_) } => "unseen, the lease lives".to_owned(),
-        Lock::Unseen { until: None } => "unseen".to_owned(),
-    }
-}
-
 /// The start of a cycle on both clocks, and its number.
 #[derive(Clone, Copy, Debug)]
 pub struct CycleStart {
@@ -111,6 +90,14 @@ pub fn build_entry(
     recording: Option<Recording>,
 ) -> DecisionEntry {
     let pg: &Observation = &result.pg;
+    let (lock, lock_holder) = match &result.lock {
+        Lock::Free => (LockState::Free, None),
+        Lock::Mine { .. } => (LockState::Mine, None),
+        Lock::Other { holder } => (LockState::Other, Some(holder.clone())),
+        Lock::Lost { holder } => (LockState::Lost, holder.clone()),
+        Lock::Unseen { until: Some(_) } => (LockState::Unconfirmed, None),
+        Lock::Unseen { until: None } => (LockState::Unseen, None),
+    };
     DecisionEntry {
         number: start.number,
         times: 1,
@@ -119,7 +106,8 @@ pub fn build_entry(
         took_ms: now.since(start.at),
         woken_by: wake_reasons.describe(),
         ended: wake_reasons.ended.clone(),
-        lock: describe_lock(&result.lock),
+        lock,
+        lock_holder,
         role: pg.role,
         state: pg.state,
         line: result.decision.line.clone(),

@@ -8,8 +8,9 @@ use crate::recording::{ReplayError, replay};
 use crate::tests::harness::*;
 use chrono::DateTime;
 use hathi_dcs::{DcsError, Role, State};
-use hathi_model::decision::DecisionEntry;
+use hathi_model::decision::{DecisionEntry, LockState};
 use hathi_model::status::Reason;
+use hathi_model::task::{TaskKind, TaskOutcome, TaskReport};
 
 fn text(scene: &Scenario) -> String {
     String::from_utf8(scene.recording.as_ref().unwrap().as_bytes().to_vec()).unwrap()
@@ -99,7 +100,8 @@ fn decision(number: u64, line: &str) -> DecisionEntry {
         took_ms: 1,
         woken_by: vec!["time".into()],
         ended: None,
-        lock: "mine".into(),
+        lock: LockState::Mine,
+        lock_holder: None,
         role: Role::Primary,
         state: State::Running,
         line: line.into(),
@@ -119,7 +121,8 @@ fn the_decision_log_is_bounded_and_newest_first() {
     }
     decision_log.add(decision(6, "other"));
     decision_log.add(DecisionEntry { started: Some("promote".into()), ..decision(7, "quiet") });
-    decision_log.add(DecisionEntry { ended: Some("Promote: done".into()), ..decision(8, "quiet") });
+    let ended = Some(TaskReport { kind: TaskKind::Promote, outcome: TaskOutcome::Done });
+    decision_log.add(DecisionEntry { ended, ..decision(8, "quiet") });
     decision_log.add(decision(9, "quiet"));
     let last = decision_log.last(10);
     let seen: Vec<_> = last.iter().map(|kept| (kept.number, kept.times)).collect();

@@ -3,6 +3,7 @@
 use super::{Explanation, Source, local_time, reason};
 use chrono::{DateTime, Utc};
 use hathi_dcs::MemberName;
+use hathi_model::decision::LockState;
 use hathi_rest::decision::{DecisionDocument, DecisionReason};
 
 /// Explains the decision that was in force at that moment, by default the last one. `log` has the newest first.
@@ -16,7 +17,7 @@ pub fn explain(
     let which = log.iter().position(|entry| at.is_none_or(|at| entry.since <= at))?;
     let (decision, older) = (log.get(which)?, log.get(which + 1..)?);
     // The entries in which the lock was the same, and what came before it.
-    let same = older.iter().take_while(|entry| entry.lock == decision.lock).count();
+    let same = older.iter().take_while(|entry| lock_of(entry) == lock_of(decision)).count();
     let first = older.get(..same)?.last();
     let before = older.get(same..)?;
     let (is_leader, answer) = explain_lock(decision, first.unwrap_or(decision).since);
@@ -51,81 +52,72 @@ pub fn knows_leader(
     name: &MemberName,
     leader: Option<&MemberName>,
 ) -> bool {
-    let lock = decision.lock.as_str();
-    let owner = lock.strip_prefix("held by ").or_else(|| lock.strip_prefix("lost to "));
-    match leader {
-        _ if lock == "unseen" => true,
-        Some(leader) if leader == name => matches!(lock, "mine" | "unseen, the lease lives"),
-        Some(leader) => owner == Some(leader.as_str()),
-        None => matches!(lock, "free" | "lost"),
+    match lock_of(decision) {
+        (LockState::Unseen, _) => true,
+        (LockState::Mine | LockState::Unconfirmed, _) => leader == Some(name),
+        (LockState::Free | LockState::Other | LockState::Lost, holder) => {
+            leader != Some(name) && holder == leader.map(MemberName::as_str)
+        }
     }
 }
 
-/// Answers the question by what the member knew of the leader lock since that moment. The words are those of the
-/// decision log.
+/// Returns the state of the leader lock, and the other member that holds it.
+fn lock_of(decision: &DecisionDocument) -> (LockState, Option<&str>) {
+    (decision.lock_state.unwrap_or(LockState::Unseen), decision.lock_holder.as_deref())
+}
+
+/// Answers the question by what the member knew of the leader lock since that moment.
 fn explain_lock(
     decision: &DecisionDocument,
     since: DateTime<Utc>,
 ) -> (Option<bool>, DecisionReason) {
-    let lock = decision.lock.as_str();
-    let owner = |words: &str| lock.strip_prefix(words).map(str::to_owned);
-    if lock == "mine" {
-        let since = local_time(since);
-        let answer = match decision.role.as_str() {
-            "primary" => reason(
-                "HA-062",
-                format!("is the leader: it has held the leader lock since {since}"),
-            ),
-            "standby_leader" => reason(
-                "HA-110",
-                format!("leads this standby cluster: it has held the leader lock since {since}"),
-            ),
-            role => reason(
-                "HA-100",
-                format!(
-                    "has held the leader lock since {since}, but is not a primary yet (role: {role})"
-                ),
-            ),
-        };
-        return (Some(true), answer);
-    }
-    if let Some(owner) = owner("held by ") {
-        let why = format!("is not the leader: {owner} holds the leader lock");
-        return (Some(false), reason("HA-065", why));
-    }
-    if let Some(owner) = owner("lost to ") {
-        let why = format!("is no longer the leader: {owner} got the leader lock");
-        return (Some(false), reason("HA-063", why));
-    }
-    match lock {
-        "free" => {
-            let why = "is not the leader: no member holds the leader lock";
-            (Some(false), reason("HA-080", why))
+    let has_held = format!("has held the leader lock since {}", local_time(since));
+    let (is_leader, rule, why) = match lock_of(decision) {
+        (LockState::Mine, _) => match decision.role.as_str() {
+            "primary" => (true, "HA-062", format!("is the leader: it {has_held}")),
+            "standby_leader" => {
+                (true, "HA-110", format!("leads this standby cluster: it {has_held}"))
+            }
+            role => {
+                (true, "HA-100", format!("{has_held}, but is not a primary yet (role: {role})"))
+            }
+        },
+        (LockState::Other, Some(holder)) => {
+            (false, "HA-065", format!("is not the leader: {holder} holds the leader lock"))
         }
-        "lost" => {
-            let why = "is no longer the leader: its leader lock is gone";
-            (Some(false), reason("HA-063", why))
+        (LockState::Lost, Some(holder)) => {
+            (false, "HA-063", format!("is no longer the leader: {holder} got the leader lock"))
         }
-        "unseen, the lease lives" => {
+        (LockState::Lost, None) => {
+            (false, "HA-063", "is no longer the leader: its leader lock is gone".to_owned())
+        }
+        (LockState::Free, _) => {
+            (false, "HA-080", "is not the leader: no member holds the leader lock".to_owned())
+        }
+        (LockState::Unconfirmed, _) => {
             let why =
                 "is the leader until its lease ends: the DCS does not confirm the leader lock";
-            (Some(true), reason("HA-304", why))
+            (true, "HA-304", why.to_owned())
         }
-        _ => {
-            let why = "does not know who the leader is: the DCS does not say";
-            (None, reason("HA-152", why))
+        (LockState::Unseen, _) | (LockState::Other, None) => {
+            return (
+                None,
+                reason("HA-152", "does not know who the leader is: the DCS does not say"),
+            );
         }
-    }
+    };
+    (Some(is_leader), reason(rule, why))
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
+    use LockState::{Free, Lost, Mine, Other, Unconfirmed, Unseen};
 
     /// Makes an entry of one cycle, `second` seconds after the epoch.
     pub fn entry(
         second: i64,
-        lock: &str,
+        (state, holder): (LockState, Option<&str>),
         line: &str,
         reasons: &[(&str, &str)],
     ) -> DecisionDocument {
@@ -135,8 +127,9 @@ pub(super) mod tests {
             at,
             times: 1,
             took_ms: 1,
-            lock: lock.to_owned(),
-            role: if lock == "mine" { "primary" } else { "replica" }.to_owned(),
+            lock_state: Some(state),
+            lock_holder: holder.map(str::to_owned),
+            role: if state == Mine { "primary" } else { "replica" }.to_owned(),
             line: line.to_owned(),
             reasons: reasons.iter().map(|(rule, why)| reason(rule, *why)).collect(),
             started: None,
@@ -162,12 +155,12 @@ pub(super) mod tests {
     #[test]
     fn the_decision_in_force_answers_and_the_change_before_it_gives_the_cause() {
         let log = [
-            entry(50, "mine", "no action", &[]),
-            entry(40, "mine", "promoted self", &[("HA-080", "acquired the leader key")]),
-            entry(30, "held by a", "no action", &[]),
-            entry(21, "free", "postponing", &[]),
-            entry(20, "free", "following", &[("HA-095", "a is ahead of me at 0/5")]),
-            entry(10, "unseen, the lease lives", "DCS is not accessible", &[("HA-304", "x")]),
+            entry(50, (Mine, None), "no action", &[]),
+            entry(40, (Mine, None), "promoted self", &[("HA-080", "acquired the leader key")]),
+            entry(30, (Other, Some("a")), "no action", &[]),
+            entry(21, (Free, None), "postponing", &[]),
+            entry(20, (Free, None), "following", &[("HA-095", "a is ahead of me at 0/5")]),
+            entry(10, (Unconfirmed, None), "DCS is not accessible", &[("HA-304", "x")]),
         ];
         let time = |second| local_time(DateTime::from_timestamp(second, 0).unwrap());
         let leads = format!("HA-062 is the leader: it has held the leader lock since {}", time(40));
@@ -189,14 +182,14 @@ pub(super) mod tests {
     #[test]
     fn a_decision_knows_the_present_leader_or_not() {
         for (lock, of_itself, of_a, of_nobody) in [
-            ("mine", true, false, false),
-            ("unseen, the lease lives", true, false, false),
-            ("held by a", false, true, false),
-            ("lost to a", false, true, false),
-            ("held by c", false, false, false),
-            ("free", false, false, true),
-            ("lost", false, false, true),
-            ("unseen", true, true, true),
+            ((Mine, None), true, false, false),
+            ((Unconfirmed, None), true, false, false),
+            ((Other, Some("a")), false, true, false),
+            ((Lost, Some("a")), false, true, false),
+            ((Other, Some("c")), false, false, false),
+            ((Free, None), false, false, true),
+            ((Lost, None), false, false, true),
+            ((Unseen, None), true, true, true),
         ] {
             let (decision, name) = (entry(1, lock, "line", &[]), MemberName::from("b"));
             let knows = |leader: Option<&str>| {
@@ -204,25 +197,25 @@ pub(super) mod tests {
                 knows_leader(&decision, &name, leader.as_ref())
             };
             let known = (knows(Some("b")), knows(Some("a")), knows(None));
-            assert_eq!(known, (of_itself, of_a, of_nobody), "{lock}");
+            assert_eq!(known, (of_itself, of_a, of_nobody), "{lock:?}");
         }
     }
 
-    /// Proves CTL-380 (every state of the leader lock has an answer). The words come from the decision log.
+    /// Proves CTL-380 (every state of the leader lock has an answer).
     #[test]
     fn every_state_of_the_lock_has_an_answer() {
         for (lock, role, is_leader, rule, words) in [
-            ("mine", "standby_leader", Some(true), "HA-110", "leads this standby cluster"),
-            ("mine", "replica", Some(true), "HA-100", "not a primary yet (role: replica)"),
-            ("free", "replica", Some(false), "HA-080", "no member holds"),
-            ("lost to a", "primary", Some(false), "HA-063", "a got the leader lock"),
-            ("lost", "primary", Some(false), "HA-063", "is gone"),
-            ("unseen", "replica", None, "HA-152", "does not know"),
+            ((Mine, None), "standby_leader", Some(true), "HA-110", "leads this standby cluster"),
+            ((Mine, None), "replica", Some(true), "HA-100", "not a primary yet (role: replica)"),
+            ((Free, None), "replica", Some(false), "HA-080", "no member holds"),
+            ((Lost, Some("a")), "primary", Some(false), "HA-063", "a got the leader lock"),
+            ((Lost, None), "primary", Some(false), "HA-063", "is gone"),
+            ((Unseen, None), "replica", None, "HA-152", "does not know"),
         ] {
             let decision =
                 DecisionDocument { role: role.to_owned(), ..entry(1, lock, "line", &[]) };
             let (leads, answer) = explain_lock(&decision, decision.since);
-            assert_eq!((leads, answer.rule.as_str()), (is_leader, rule), "{lock}");
+            assert_eq!((leads, answer.rule.as_str()), (is_leader, rule), "{lock:?}");
             assert!(answer.why.contains(words), "{}", answer.why);
         }
     }
