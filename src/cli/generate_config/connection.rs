@@ -54,6 +54,16 @@ pub struct Connection {
     pub by_socket: bool,
 }
 
+/// The error of a login for which the server wants a password, and none is known.
+#[derive(Debug)]
+pub struct MissingPassword(pub String);
+
+impl std::fmt::Display for MissingPassword {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
 /// Logs in with the connection string and the `PG*` variables. A missing password is asked for, if there is a terminal.
 ///
 /// # Errors
@@ -93,11 +103,14 @@ pub async fn open(dsn: Option<&str>, environment: &Environment) -> anyhow::Resul
                 }
                 Err(error) => {
                     let user = connect.login.username.clone().unwrap_or_default();
-                    if is_missing_password(&error) {
-                        user_without_password = Some(user);
-                    }
                     let advice = advice(&error, by_socket);
-                    last_error = anyhow!("PostgreSQL at {endpoint}: {error}{advice}");
+                    let why = format!("PostgreSQL at {endpoint}: {error}{advice}");
+                    last_error = if is_missing_password(&error) {
+                        user_without_password = Some(user);
+                        anyhow::Error::msg(MissingPassword(why))
+                    } else {
+                        anyhow::Error::msg(why)
+                    };
                 }
             }
         }

@@ -64,7 +64,7 @@ pub async fn run(context: &Context<'_>, arguments: &HealthArguments) -> Result<O
             let (mut health, mut findings) = assess_health(&view);
             let reported =
                 reported_problem::of_cluster(context, &view, reported_problem::LONG_TIMEOUT).await;
-            if reported.known.iter().any(|line| reported_problem::is_about_gone_members(line)) {
+            if reported.names_gone_members {
                 let said_better = vanished_members(&view);
                 findings.retain(|finding| !said_better.contains(finding));
             }

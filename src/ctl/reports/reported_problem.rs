@@ -8,8 +8,6 @@ use hathi_rest::status::{ProblemDocument, StatusDocument};
 use http::Method;
 use std::time::Duration;
 
-/// The subject of a problem that is no single member's.
-const CLUSTER: &str = "the cluster";
 /// Time for which a command that shows the cluster waits for the problems of a member.
 pub const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which `health` waits. A member that is only busy must not raise an alarm.
@@ -22,6 +20,8 @@ pub struct ReportedProblems {
     pub known: Vec<String>,
     /// A line for each member that does not answer. (CTL-630)
     pub unknown: Vec<String>,
+    /// A problem of the whole cluster is among the known ones. It names the members that are gone.
+    pub names_gone_members: bool,
 }
 
 /// Asks all members, and waits for `limit` at most. The records in the DCS do not have the problems, because a DCS that
@@ -75,19 +75,15 @@ fn describe(
         }
         for it in answer.unwrap_or_default() {
             let is_of_cluster = ProblemKind::is_of_cluster(&it.kind);
-            let subject = if is_of_cluster { CLUSTER } else { name };
+            let subject = if is_of_cluster { "the cluster" } else { name };
             let line = format!("{subject} has a problem ({}): {}; {}", it.kind, it.what, it.advice);
             if !is_of_cluster || kinds.insert(it.kind) {
                 reported.known.push(line.replace(char::is_control, " "));
             }
         }
     }
+    reported.names_gone_members = !kinds.is_empty();
     reported
-}
-
-/// True if this line of [`of_cluster`] names the members that are gone.
-pub fn is_about_gone_members(line: &str) -> bool {
-    line.strip_prefix(CLUSTER).is_some_and(|rest| rest.starts_with(" has a problem"))
 }
 
 #[cfg(test)]

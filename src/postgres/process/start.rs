@@ -35,7 +35,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const OPERATION: &str = "start";
-const ENDED_DURING_START: &str = "PostgreSQL ended during its start";
 /// Time in milliseconds within which a start ends if PostgreSQL refuses its configuration.
 const REFUSAL_LIMIT_MS: u64 = 10_000;
 
@@ -78,9 +77,13 @@ impl Starter {
         } else {
             self.callbacks.expect_start();
         }
-        let mut started = self.start_with_recovery(recovery, State::Starting, by).await;
+        let mut was_launched = false;
+        let mut started =
+            self.attempt_start(recovery, State::Starting, by, &mut was_launched).await;
+        // A postmaster that was launched fails only by ending. The error has its output, if there is any.
         if let Err(PgError::Failed { why, .. }) = &mut started
-            && why == ENDED_DURING_START
+            && was_launched
+            && self.server_output().is_none()
             && let Some(reason) = self.reason_of_failed_start().await
         {
             *why = format!("{why}: {reason}");
@@ -99,6 +102,17 @@ impl Starter {
         state: State,
         by: Deadline,
     ) -> Result<StartOutcome, PgError> {
+        self.attempt_start(recovery, state, by, &mut false).await
+    }
+
+    /// Like [`Self::start_with_recovery`]. Sets `was_launched` if a postmaster ran in the attempt whose error is returned.
+    async fn attempt_start(
+        self: &Arc<Self>,
+        recovery: RecoverySettings,
+        state: State,
+        by: Deadline,
+        was_launched: &mut bool,
+    ) -> Result<StartOutcome, PgError> {
         self.supervisor.session.close();
         if let Some(postmaster) = self.supervisor.find_postmaster().await {
             tracing::error!(
@@ -106,6 +120,7 @@ impl Starter {
                 "PostgreSQL is already running"
             );
             self.server.set_state(state);
+            *was_launched = true;
             return self.wait_until_ready(&postmaster, by).await;
         }
         if let Err(why) = self.data_dir.refuse_half_written(OPERATION).await {
@@ -143,6 +158,9 @@ impl Starter {
                 }
                 Err(why) => why,
             };
+            if failed.is_none() {
+                *was_launched = has_run;
+            }
             // The WAL that a standby replays may require larger settings than its control file knew. Now the
             // control file contains them. Each attempt raises one of the settings, so the attempts end.
             // (PG-190)
@@ -284,7 +302,7 @@ impl Starter {
     /// Records that the postmaster ended before it was ready, and returns the error with its last output.
     pub(crate) fn record_exit_during_start(&self) -> PgError {
         self.server.set_state(State::StartFailed);
-        PgError::failed(OPERATION, self.with_server_output(ENDED_DURING_START))
+        PgError::failed(OPERATION, self.with_server_output("PostgreSQL ended during its start"))
     }
 
     /// Waits until the server accepts connections, ends, or time is up. (PG-027, PG-028, PG-031)
@@ -379,12 +397,11 @@ impl Starter {
 
     /// Appends the end of the server's output to `why`, if the output is kept in a file.
     pub(crate) fn with_server_output(&self, why: &str) -> String {
-        let settings = self.server.settings();
-        let output = settings.server_output.as_ref().and_then(|path| tail(path, 6));
-        match output {
-            Some(text) => format!("{why}: {text}"),
-            None => why.to_owned(),
-        }
+        self.server_output().map_or_else(|| why.to_owned(), |text| format!("{why}: {text}"))
+    }
+
+    fn server_output(&self) -> Option<String> {
+        self.server.settings().server_output.as_ref().and_then(|path| tail(path, 6))
     }
 
     /// Returns the reason for which the postmaster has just ended during its start.

@@ -137,7 +137,16 @@ impl<'a> SubprocessOptions<'a> {
     /// # Errors
     /// The command cannot be started, was cancelled, ran out of time, or showed no progress. After a cancellation or
     /// its deadline it is being ended; without progress it has ended, so that other work can take its place.
-    pub async fn run(self, mut command: Command) -> Result<ProcessOutput, PgError> {
+    pub async fn run(self, command: Command) -> Result<ProcessOutput, PgError> {
+        self.run_noting_start(command, &mut false).await
+    }
+
+    /// Like [`Self::run`]. Sets `has_started` as soon as the child exists.
+    pub async fn run_noting_start(
+        self,
+        mut command: Command,
+        has_started: &mut bool,
+    ) -> Result<ProcessOutput, PgError> {
         let what = self.what;
         let failed = |why: String| PgError::Failed { what, why };
         if let Some(cancel) = self.cancel {
@@ -149,6 +158,7 @@ impl<'a> SubprocessOptions<'a> {
         let program = command.as_std().get_program().to_string_lossy().into_owned();
         let mut child =
             command.spawn().map_err(|why| failed(format!("cannot start {program}: {why}")))?;
+        *has_started = true;
         let input = child.stdin.take();
         let lines = Arc::new(Mutex::new(VecDeque::new()));
         let output = Arc::new(Mutex::new(String::new()));

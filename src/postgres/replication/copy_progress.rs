@@ -48,6 +48,13 @@ struct SourceSize {
     tablespaces: Vec<String>,
 }
 
+/// The two ways to copy over existing data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CopyKind {
+    Delta,
+    Full,
+}
+
 /// What the observation reports about the copy that is being made, or was made last.
 pub(crate) struct CopyStatus {
     server: Arc<ServerState>,
@@ -56,7 +63,7 @@ pub(crate) struct CopyStatus {
     /// The last method that made no usable copy, and why. Cleared by a copy that succeeds. (PG-461)
     failure: Mutex<Option<String>>,
     /// Why the last copy over existing data was a delta copy, or a full one. (PG-636)
-    choice: Mutex<Option<String>>,
+    choice: Mutex<Option<(CopyKind, String)>>,
     /// A delta copy is being fetched while the server runs. (HA-386)
     is_fetching: AtomicBool,
 }
@@ -159,9 +166,9 @@ impl CopyStatus {
         })
     }
 
-    pub(crate) fn report_choice(&self, line: String) {
+    pub(crate) fn report_choice(&self, kind: CopyKind, line: String) {
         tracing::info!(target: "hathi::postgres", "{line}");
-        self.set_choice(Some(line));
+        *self.choice.lock() = Some((kind, line));
     }
 
     /// Returns the last measurement, while a copy is being made.
@@ -188,22 +195,22 @@ impl CopyStatus {
     }
 
     pub(crate) fn choice(&self) -> Option<String> {
-        self.choice.lock().clone()
+        self.choice.lock().as_ref().map(|(_, line)| line.clone())
     }
 
-    pub(crate) fn set_choice(&self, choice: Option<String>) {
-        *self.choice.lock() = choice;
+    pub(crate) fn forget_choice(&self) {
+        *self.choice.lock() = None;
     }
 
     pub(crate) fn append_to_choice(&self, line: &str) {
-        if let Some(choice) = &mut *self.choice.lock() {
+        if let Some((_, choice)) = &mut *self.choice.lock() {
             choice.push_str(&format!("; {line}"));
         }
     }
 
     /// Forgets the choice of a delta copy, because a full copy replaces it.
     pub(crate) fn forget_delta_choice(&self) {
-        self.choice.lock().take_if(|choice| choice.starts_with("delta"));
+        self.choice.lock().take_if(|(kind, _)| *kind == CopyKind::Delta);
     }
 }
 

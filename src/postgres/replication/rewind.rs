@@ -12,7 +12,7 @@ use crate::process::archiver::{Archiver, expand_placeholders};
 use crate::process::left_behind;
 use crate::process::single_user::SingleUserMode;
 use crate::process::spawn::dead_postmaster_variable;
-use crate::process::subprocess::{SubprocessOptions, command_line};
+use crate::process::subprocess::{ProcessOutput, SubprocessOptions, command_line};
 use crate::process::supervisor::Supervisor;
 use crate::process::supervisor::consistency::request_wal_record;
 use crate::replication::basebackup::option_word;
@@ -169,21 +169,23 @@ impl Rewinder {
             if settings.rewind_login().password.is_some() {
                 command.env("PGPASSFILE", passfile).env_remove("PGPASSWORD");
             }
-            let before = std::mem::replace(is_half_written, true);
-            let result = SubprocessOptions::new(OPERATION)
+            let before = *is_half_written;
+            let ended = SubprocessOptions::new(OPERATION)
                 .cancel(&self.server.cancel)
-                .run_checked(command)
-                .await;
-            let Err(why) = result else { return Ok(()) };
-            if !wrote_nothing(&why.to_string()) {
-                return Err(without_foreign_lines(why));
+                .run_noting_start(command, is_half_written)
+                .await?;
+            if ended.status.success() {
+                return Ok(());
+            }
+            if !wrote_nothing(&ended.last_lines) {
+                return Err(without_foreign_lines(&ended));
             }
             *is_half_written = before;
             // Without a restore command pg_rewind stops at the first segment that is only in the archive.
             // (PG-157)
-            let missing = missing_segment(&why.to_string())
+            let missing = missing_segment(&ended.last_lines)
                 .filter(|segment| !by_itself && !restore.is_empty() && !fetched.contains(segment));
-            let Some(segment) = missing else { return Err(without_foreign_lines(why)) };
+            let Some(segment) = missing else { return Err(without_foreign_lines(&ended)) };
             self.restore_segment(settings, &restore, &segment).await?;
             fetched.push(segment);
         }
@@ -247,22 +249,16 @@ fn missing_segment(output: &str) -> Option<String> {
 /// it says how much it is going to copy directly before its first change, and from then on how much it has
 /// copied. Without an error of its own, as after a signal, the output proves nothing. (PG-610)
 fn wrote_nothing(output: &str) -> bool {
-    let said_why = ["error: ", "fatal: ", "cannot start "].iter().any(|word| output.contains(word));
+    let said_why = ["error: ", "fatal: "].iter().any(|word| output.contains(word));
     said_why && !output.contains("need to copy") && !output.contains("%) copied")
 }
 
-/// Leaves out of an error what `restore_command` printed below pg_rewind. It may contain a secret. (PG-661)
-fn without_foreign_lines(error: PgError) -> PgError {
-    let PgError::Failed { what, why } = error else { return error };
-    let Some((status, output)) = why.split_once(": ").and_then(|(kind, rest)| {
-        let (code, output) =
-            rest.split_once(": ").filter(|_| ["exit status", "signal"].contains(&kind))?;
-        Some((format!("{kind}: {code}"), output))
-    }) else {
-        return PgError::Failed { what, why };
-    };
-    let own: Vec<&str> = output.lines().filter(|line| line.starts_with("pg_rewind: ")).collect();
-    PgError::Failed { what, why: format!("{status}: {}", own.join("\n")) }
+/// Returns the error of a pg_rewind that failed, without what `restore_command` printed below it, which may contain a secret. (PG-661)
+fn without_foreign_lines(ended: &ProcessOutput) -> PgError {
+    let own =
+        Vec::from_iter(ended.last_lines.lines().filter(|line| line.starts_with("pg_rewind: ")));
+    let separator = if own.is_empty() { "" } else { ": " };
+    PgError::failed(OPERATION, format!("{}{separator}{}", ended.status, own.join("\n")))
 }
 
 /// Splits and expands a restore command for one segment. (PG-157)
@@ -286,7 +282,6 @@ mod tests {
             ("pg_rewind: fatal: unexpected control file size 0, expected 8192".to_owned(), true),
             (format!("pg_rewind: need to copy 54 MB (total 72 MB)\n{lost}"), false),
             (format!("    0/55533 kB (0%) copied\n{lost}"), false),
-            ("cannot start /opt/renamed: No such file or directory".to_owned(), true),
             ("signal: 9 (SIGKILL): pg_rewind: reading WAL in target".to_owned(), false),
             (String::new(), false),
         ] {
@@ -328,13 +323,14 @@ mod tests {
     /// Proves PG-661 (pg_rewind).
     #[test]
     fn only_the_own_lines_are_in_the_error() {
-        let error = PgError::failed(
-            "rewind",
-            "exit status: 1: login with dummy\npg_rewind: error: no WAL\ndummy",
-        );
+        let ended = ProcessOutput {
+            status: std::os::unix::process::ExitStatusExt::from_raw(1 << 8),
+            stdout: String::new(),
+            last_lines: "login with dummy\npg_rewind: error: no WAL\ndummy".to_owned(),
+        };
         assert_eq!(
-            without_foreign_lines(error),
-            PgError::failed("rewind", "exit status: 1: pg_rewind: error: no WAL")
+            without_foreign_lines(&ended),
+            PgError::failed(OPERATION, "exit status: 1: pg_rewind: error: no WAL")
         );
     }
 }

@@ -16,6 +16,7 @@ use super::plan::{EMBEDDED, NodePlan, TlsFiles};
 use super::{InitArgs, READ_ONLY_FOR_THE_SERVICE, SYSTEM_SOCKETS, SYSTEM_UNITS, questions};
 use crate::cli::configuration_file;
 use crate::cli::demo::program::RunAs;
+use crate::cli::generate_config::connection::MissingPassword;
 use crate::cli::generate_config::systemd_unit;
 use anyhow::{Context, anyhow, bail, ensure};
 use hathi_ctl::console::{Console, escape_controls};
@@ -74,7 +75,7 @@ pub async fn find(args: &InitArgs, user: Option<&RunAs>) -> anyhow::Result<Optio
     }
     let mut access = Access { data_dir, password: None };
     let mut read = Step::Read(access.clone()).run::<RunningServer>(user);
-    let needs_password = read.as_ref().is_err_and(|why| why.to_string().contains("PGPASSWORD"));
+    let needs_password = read.as_ref().is_err_and(|why| why.is::<MissingPassword>());
     if needs_password && std::io::stdin().is_terminal() {
         access.password = Some(questions::secret("Password of its superuser").await?);
         read = Step::Read(access.clone()).run(user);

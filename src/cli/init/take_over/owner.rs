@@ -3,7 +3,7 @@
 
 use crate::cli::demo::program::RunAs;
 use crate::cli::environment;
-use crate::cli::generate_config::connection;
+use crate::cli::generate_config::connection::{self, MissingPassword};
 use anyhow::{Context, anyhow, ensure};
 use hathi_ctl::console::escape_controls;
 use hathi_dcs::Deadline;
@@ -86,9 +86,16 @@ impl Step {
         // If this fails, the process has ended, and its status is reported below.
         let _ = child.stdin.take().map(|mut input| input.write_all(&request));
         let output = child.wait_with_output()?;
-        let answer: Result<T, String> = serde_json::from_slice(&output.stdout)
+        let answer: Result<T, (String, bool)> = serde_json::from_slice(&output.stdout)
             .map_err(|_| anyhow!("a step of the take-over gave no answer ({})", output.status))?;
-        answer.map_err(|why| anyhow!("{}", escape_controls(&why).replace('\n', " ")))
+        answer.map_err(|(why, needs_password)| {
+            let why = escape_controls(&why).replace('\n', " ");
+            if needs_password {
+                anyhow::Error::msg(MissingPassword(why))
+            } else {
+                anyhow::Error::msg(why)
+            }
+        })
     }
 
     async fn perform(self) -> anyhow::Result<Value> {
@@ -152,7 +159,8 @@ pub fn serve() -> anyhow::Result<()> {
     }
     ensure!(!rustix::process::geteuid().is_root(), "this step does not run as root");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let answer = runtime.block_on(step.perform()).map_err(|why| format!("{why:#}"));
+    let answer = runtime.block_on(step.perform());
+    let answer = answer.map_err(|why| (format!("{why:#}"), why.is::<MissingPassword>()));
     Ok(writeln!(std::io::stdout(), "{}", serde_json::to_string(&answer)?)?)
 }
 

@@ -11,7 +11,7 @@ use crate::data_dir::backup_label::WalPosition;
 use crate::data_dir::directory::DataDirectory;
 use crate::process::supervisor::Supervisor;
 use crate::replication::copy_check::{check_copy, timelines_of};
-use crate::replication::copy_progress::CopyStatus;
+use crate::replication::copy_progress::{CopyKind, CopyStatus};
 use crate::replication::copy_target::CopyTarget;
 use crate::replication::delta::copier::audit::AuditOutcome;
 use crate::replication::delta::copier::fetch::discard_stage;
@@ -139,13 +139,16 @@ impl DeltaCopier {
             DeltaReason::Asked => "; the other pages stay, only --full replaces them",
             DeltaReason::WalIsGone | DeltaReason::Rewound => "",
         };
-        self.copy_status.report_choice(format!(
-            "delta copy from {}: about {} of {} changed since {}{limit}",
-            request.source.name,
-            size_text(plan.changed_bytes),
-            size_text(plan.source.total_bytes),
-            plan.local.base
-        ));
+        self.copy_status.report_choice(
+            CopyKind::Delta,
+            format!(
+                "delta copy from {}: about {} of {} changed since {}{limit}",
+                request.source.name,
+                size_text(plan.changed_bytes),
+                size_text(plan.source.total_bytes),
+                plan.local.base
+            ),
+        );
     }
 
     /// Makes the delta copy. The server must be stopped.
@@ -311,7 +314,8 @@ impl DeltaCopier {
         if run_blocking(move || stage.is_half_applied()).await != Some(true) {
             return Ok(false);
         }
-        self.copy_status.report_choice("delta copy: continuing after an interruption".into());
+        self.copy_status
+            .report_choice(CopyKind::Delta, "delta copy: continuing after an interruption".into());
         self.apply_stage(settings).await.inspect_err(|why| {
             let line = format!("{why}; remove the cause, or make a full copy: `hathi ctl reinit --from-leader --force`");
             tracing::warn!(target: "hathi::postgres", "{line}");
@@ -323,7 +327,9 @@ impl DeltaCopier {
         // The leader may be another one by now.
         let checked = check_copy(&self.data_dir, &self.server.cancel, settings, source).await;
         Ok(checked
-            .inspect_err(|why| self.copy_status.report_choice(format!("full copy: {why}")))
+            .inspect_err(|why| {
+                self.copy_status.report_choice(CopyKind::Full, format!("full copy: {why}"))
+            })
             .is_ok())
     }
 
@@ -336,7 +342,7 @@ impl DeltaCopier {
             && !self.server.cancel.is_set()
         {
             tracing::warn!(target: "hathi::postgres", "no delta copy from {name}: {why}; the archive may have the WAL");
-            self.copy_status.set_choice(None);
+            self.copy_status.forget_choice();
             return DeltaRefusal::NotNeeded;
         }
         let answers = async {
@@ -359,12 +365,15 @@ impl DeltaCopier {
             why = format!("{why}; for a full copy {lack}");
             "the data here stay; make room, or try `hathi ctl reinit --full`"
         } else {
-            self.copy_status.report_choice(format!("full copy, no delta copy from {name}: {why}"));
+            self.copy_status.report_choice(
+                CopyKind::Full,
+                format!("full copy, no delta copy from {name}: {why}"),
+            );
             return DeltaRefusal::UseFullCopy(why);
         };
         let line = format!("no delta copy from {name}: {why}; {advice}");
         tracing::warn!(target: "hathi::postgres", "{line}");
-        self.copy_status.set_choice(None);
+        self.copy_status.forget_choice();
         self.copy_status.set_failure(Some(line.clone()));
         DeltaRefusal::KeepData(line)
     }
